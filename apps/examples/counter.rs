@@ -52,7 +52,7 @@ impl Service for Counter {
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
-    if config.fan_out_works().is_err() {
+    if config.probe_multicast().is_err() {
         config.fan_out = FanOut::Unicast;
     }
 

@@ -45,7 +45,7 @@ pub fn gateway_address() -> Address {
 }
 
 /// Multicast group for requests. The world does the fan-out itself.
-pub(crate) const GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), REQUEST_PORT);
+pub(crate) const REQUEST_GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), REQUEST_PORT);
 
 /// All addresses of node `id`.
 pub fn addresses(id: u16) -> Addresses {
@@ -62,21 +62,21 @@ pub(crate) fn after_moves(address: Address, moves: u8) -> Address {
     Address::v4(Ipv4Addr::new(a, b, moves, d), address.port())
 }
 
-pub(crate) fn slot(id: u16) -> usize {
+pub(crate) fn host_index(id: u16) -> usize {
     usize::from(id - 1)
 }
 
-pub(crate) fn member(id: u16) -> MemberId {
+pub(crate) fn first_incarnation(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
 }
 
 pub(crate) fn first_membership(nodes: u16) -> Membership {
-    Membership::of_voters((1..=nodes).map(|id| (member(id), addresses(id))))
+    Membership::from_voters((1..=nodes).map(|id| (first_incarnation(id), addresses(id))))
 }
 
 /// Finds the party that uses `address`. Nodes are at `10.0.<moves>.<id>`, and clients at
 /// `10.1.<subnet>.<host>`.
-pub(crate) fn party(address: Address, hosts: u16, clients: usize) -> Party {
+pub(crate) fn party_at(address: Address, hosts: u16, clients: usize) -> Party {
     match octets(address) {
         [10, 2, ..] if address == aggregator_address() => Party::Aggregator(0),
         [10, 3, ..] if address == gateway_address() => Party::Gateway,

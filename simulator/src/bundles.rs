@@ -41,7 +41,7 @@ pub fn operations(packet: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
 
 /// Splits a bundle into one packet per operation. Other packets are returned unchanged.
 pub fn packets(packet: Bytes) -> Vec<Bytes> {
-    if header(&packet).is_none_or(|header| header.extensions.bundle.is_none()) {
+    if parse_header(&packet).is_none_or(|header| header.extensions.bundle.is_none()) {
         return vec![packet];
     }
 
@@ -63,10 +63,10 @@ pub fn packets(packet: Bytes) -> Vec<Bytes> {
 
 /// Whether a packet flushed by an applier is a response rather than a FEEDBACK message.
 pub(crate) fn has_replies(packet: &[u8]) -> bool {
-    header(packet).is_some_and(|header| header.kind == MessageType::Response)
+    parse_header(packet).is_some_and(|header| header.kind == MessageType::Response)
 }
 
-fn header(packet: &[u8]) -> Option<Header> {
+fn parse_header(packet: &[u8]) -> Option<Header> {
     Packet::new_checked(packet)
         .and_then(|packet| Header::parse(&packet))
         .ok()

@@ -189,7 +189,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         let caller = Location::caller();
         self.plan.new.invariants.push(Invariant {
             name: format!("the invariant at {}:{}", caller.file(), caller.line()),
-            holds: Arc::new(move |machine| S::of(machine.downcast()).is_none_or(&holds)),
+            holds: Arc::new(move |machine| S::from_machine(machine.downcast()).is_none_or(&holds)),
         });
         self
     }
@@ -260,13 +260,13 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         M: Model + 'static,
         Part: Ord + fmt::Debug + 'static,
     {
-        let split = move |operation: &Operation| split(S::request(&operation.request)?);
-        let convert = move |bytes: &Bytes| reply(S::reply(bytes)?);
+        let split = move |operation: &Operation| split(S::decode_request(&operation.request)?);
+        let convert = move |bytes: &Bytes| reply(S::decode_reply(bytes)?);
         self.plan.has_sessionless_writes = false;
         self.plan
             .models
             .push(Arc::new(move |operations, indices, budget| {
-                compare::<M, Part>(operations, indices, budget, &split, &convert)
+                check_parts::<M, Part>(operations, indices, budget, &split, &convert)
             }));
         self
     }
@@ -304,8 +304,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     ///
     /// [`Service`]: hovercraft_core::Service
     pub fn describe(mut self, request: fn(&[u8]) -> String, reply: fn(&[u8]) -> String) -> Self {
-        self.plan.new.texts.request = request;
-        self.plan.new.texts.reply = reply;
+        self.plan.new.formatters.request = request;
+        self.plan.new.formatters.reply = reply;
         self
     }
 
@@ -363,10 +363,10 @@ impl<S: Subject<Kind>, Kind> From<&Check<S, Kind>> for Simulation {
 
 struct PartHistory<M: Model> {
     history: History<M::Op, M::Ret>,
-    log_order: Vec<Logged>,
+    log_order: Vec<LoggedOperation>,
 }
 
-struct Logged {
+struct LoggedOperation {
     index: u64,
     is_read: bool,
     ticket: history::Ticket,
@@ -375,7 +375,7 @@ struct Logged {
 /// Partitions the history with `split`, and checks that each part is linearizable under `M`.
 ///
 /// `indices` holds each operation's log index, if known. The checker tries the log's order first.
-fn compare<M: Model, Part: Ord + fmt::Debug>(
+fn check_parts<M: Model, Part: Ord + fmt::Debug>(
     operations: &[Operation],
     indices: &[Option<u64>],
     budget: u64,
@@ -396,21 +396,21 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
             log_order: Vec::new(),
         });
 
-        let ticket = history.call(operation.client as u64, operation.call, op);
+        let ticket = history.call(operation.client as u64, operation.submitted_at, op);
         match &operation.end {
             Some((at, Outcome::Ok(reply))) => match convert(reply) {
                 Some(reply) => history.ret(ticket, *at, reply),
-                None => history.executed(ticket, *at),
+                None => history.record_executed(ticket, *at),
             },
             Some((at, Outcome::ReplyGone | Outcome::ServiceError(_))) => {
-                history.executed(ticket, *at)
+                history.record_executed(ticket, *at)
             }
             // Unknown outcome. Even if the session expired, an earlier copy may have executed.
             _ => {}
         }
 
         if let Some(index) = *index {
-            log_order.push(Logged {
+            log_order.push(LoggedOperation {
                 index,
                 is_read: operation.is_read,
                 ticket,
@@ -485,7 +485,7 @@ mod tests {
             version: 1,
             is_read: request.is_empty(),
             request: Bytes::copy_from_slice(request),
-            call: Instant::from_nanos(call),
+            submitted_at: Instant::from_nanos(call),
             end: Some((Instant::from_nanos(call + 1), outcome)),
             index: None,
         }
@@ -525,8 +525,9 @@ mod tests {
 
         let read = |operation: &Operation| Some(((), operation.request.clone()));
         let answer = |reply: &Bytes| Some(reply.clone());
-        let verdict =
-            |indices: &[Option<u64>]| compare::<List, ()>(&operations, indices, 0, &read, &answer);
+        let verdict = |indices: &[Option<u64>]| {
+            check_parts::<List, ()>(&operations, indices, 0, &read, &answer)
+        };
         assert_eq!(verdict(&indices), Verdict::Clean);
 
         let without_order = verdict(&vec![None; operations.len()]);

@@ -19,7 +19,7 @@ use hovercraft_storage::tables::TableFiles;
 const HEADER_LEN: usize = 16;
 /// A length that encodes an absent key or value. A change without a value deletes its key, and one
 /// without a key is a checkpoint whose value lists the tables to retain.
-const NONE: u32 = u32::MAX;
+const ABSENT_LEN: u32 = u32::MAX;
 
 /// Fails the next lookup or scrub on one disk, like a bad sector. Scans never fail, because the
 /// checkers read whole tables.
@@ -77,7 +77,7 @@ struct LogHeader {
 }
 
 impl LogHeader {
-    fn encode(self) -> [u8; HEADER_LEN] {
+    fn encode_change(self) -> [u8; HEADER_LEN] {
         let mut bytes = [0; HEADER_LEN];
         bytes[..8].copy_from_slice(&self.len.to_be_bytes());
         bytes[8..].copy_from_slice(&u64::from(self.checksum).to_be_bytes());
@@ -98,8 +98,8 @@ impl Contents {
         let mut has_checkpoint = false;
         while changes.has_remaining() {
             let table = changes.get_u64();
-            let key = decode_part(&mut changes);
-            let value = decode_part(&mut changes);
+            let key = decode_key_or_value(&mut changes);
+            let value = decode_key_or_value(&mut changes);
             if let Some(key) = key {
                 rows.write(table, &mut std::iter::once((key.into(), value)))?;
                 continue;
@@ -197,7 +197,7 @@ impl Engine for SimulatedEngine {
         let mut batch = Changes {
             contents,
             encoded: Vec::new(),
-            last: None,
+            last_key: None,
         };
         write(&mut batch)?;
 
@@ -222,7 +222,7 @@ impl Engine for SimulatedEngine {
         let append = || {
             file.write_all_at(&batch.encoded, HEADER_LEN as u64 + header.len)?;
             file.sync_data()?;
-            file.write_all_at(&next.encode(), 0)
+            file.write_all_at(&next.encode_change(), 0)
         };
         append().map_err(io_error)?;
 
@@ -248,7 +248,7 @@ impl Engine for SimulatedEngine {
         file.read_exact_at(&mut bytes, 0).map_err(io_error)?;
 
         let (stored_header, changes) = bytes.split_at(HEADER_LEN);
-        if stored_header != header.encode() || crc32fast::hash(changes) != header.checksum {
+        if stored_header != header.encode_change() || crc32fast::hash(changes) != header.checksum {
             return Err(StorageError::Damaged(
                 "it does not match its checksum".to_owned(),
             ));
@@ -281,20 +281,20 @@ impl Version for Contents {
 struct Changes {
     contents: Contents,
     encoded: Vec<u8>,
-    last: Option<(TableId, Vec<u8>)>,
+    last_key: Option<(TableId, Vec<u8>)>,
 }
 
 fn encode(to: &mut Vec<u8>, table: TableId, key_and_value: [Option<&[u8]>; 2]) {
     to.put_u64(table);
     for part in key_and_value {
-        to.put_u32(part.map_or(NONE, |part| part.len() as u32));
+        to.put_u32(part.map_or(ABSENT_LEN, |part| part.len() as u32));
         to.put_slice(part.unwrap_or_default());
     }
 }
 
-fn decode_part(from: &mut Bytes) -> Option<Bytes> {
+fn decode_key_or_value(from: &mut Bytes) -> Option<Bytes> {
     match from.get_u32() {
-        NONE => None,
+        ABSENT_LEN => None,
         len => Some(from.split_to(len as usize)),
     }
 }
@@ -306,9 +306,9 @@ impl Batch for Changes {
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
         let mut changes = changes.inspect(|(key, value)| {
-            let previous = self.last.replace((table, key.clone()));
+            let previous = self.last_key.replace((table, key.clone()));
             assert!(
-                previous < self.last,
+                previous < self.last_key,
                 "a commit must write its tables and keys in ascending order"
             );
             encode(&mut self.encoded, table, [Some(key), value.as_deref()]);

@@ -69,7 +69,7 @@ pub struct Event {
     /// When it happened.
     pub at: Instant,
     /// What happened.
-    pub what: EventKind,
+    pub kind: EventKind,
 }
 
 /// The kind of an [`Event`].
@@ -155,7 +155,7 @@ impl fmt::Display for Event {
             f,
             "{:>14.6} ms  {}",
             self.at.as_nanos() as f64 / 1e6,
-            self.what
+            self.kind
         )
     }
 }

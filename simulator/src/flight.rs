@@ -144,7 +144,7 @@ pub(crate) fn describe<'a>(
         Ok(MessageType::Drop) => "drop",
         Ok(MessageType::Event) => "event",
         Ok(MessageType::RaftRequest | MessageType::RaftReply | MessageType::RaftMessage) => {
-            internal(packet)
+            internal_kind(packet)
         }
     };
 
@@ -160,7 +160,7 @@ pub(crate) fn describe<'a>(
 }
 
 /// Looks up an internal message's kind without parsing it, since most rules need nothing else.
-pub(crate) fn internal(packet: &Bytes) -> &'static str {
+pub(crate) fn internal_kind(packet: &Bytes) -> &'static str {
     let Ok(view) = Packet::new_checked(&packet[..]) else {
         return "garbage";
     };

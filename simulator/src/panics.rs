@@ -35,7 +35,7 @@ pub fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
     result.map_err(|_| caught)
 }
 
-pub(crate) fn last() -> String {
+pub(crate) fn last_message() -> String {
     CAUGHT.with_borrow(Clone::clone).unwrap_or_default()
 }
 
@@ -76,7 +76,7 @@ mod tests {
                     .unwrap_err()
                     .starts_with("inner panic")
             );
-            assert_eq!(last(), "");
+            assert_eq!(last_message(), "");
             panic!("outer panic")
         });
         assert!(report.unwrap_err().starts_with("outer panic"));

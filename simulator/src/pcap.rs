@@ -24,9 +24,9 @@ const VERSION: [u16; 2] = [2, 4];
 /// Packets start with their IP header.
 const LINKTYPE_RAW: u32 = 101;
 const SNAPLEN: u32 = 65_535;
-const IP_LEN: usize = 20;
-const UDP_LEN: usize = 8;
-const UDP: u8 = 17;
+const IP_HEADER_LEN: usize = 20;
+const UDP_HEADER_LEN: usize = 8;
+const PROTOCOL_UDP: u8 = 17;
 
 /// Encodes the capture file.
 pub fn pcap(recording: &Recording) -> Vec<u8> {
@@ -54,24 +54,29 @@ pub fn pcap(recording: &Recording) -> Vec<u8> {
             last_multicast = Some(datagram);
             destination = Address::new(GROUP, destination.port());
         }
-        write(&mut file, datagram, destination, number as u16);
+        write_record(&mut file, datagram, destination, number as u16);
     }
     file
 }
 
 fn is_same_send(a: &Datagram, b: &Datagram) -> bool {
-    a.sent == b.sent && a.source == b.source && a.packet == b.packet
+    a.sent_at == b.sent_at && a.source == b.source && a.packet == b.packet
 }
 
-fn write(file: &mut Vec<u8>, datagram: &Datagram, destination: Address, identification: u16) {
+fn write_record(
+    file: &mut Vec<u8>,
+    datagram: &Datagram,
+    destination: Address,
+    identification: u16,
+) {
     let packet = ip_packet(
         datagram.source,
         destination,
         identification,
         &datagram.packet,
     );
-    let seconds = datagram.sent.as_nanos() / 1_000_000_000;
-    let nanos = datagram.sent.as_nanos() % 1_000_000_000;
+    let seconds = datagram.sent_at.as_nanos() / 1_000_000_000;
+    let nanos = datagram.sent_at.as_nanos() % 1_000_000_000;
     let len = packet.len() as u32;
 
     // The length appears twice: as captured, and as sent.
@@ -88,15 +93,15 @@ fn ip_packet(
     payload: &[u8],
 ) -> Vec<u8> {
     // A UDP payload is at most 65,507 bytes, so both lengths fit in 16 bits.
-    let udp_len = (UDP_LEN + payload.len()) as u16;
-    let mut packet = Vec::with_capacity(IP_LEN + usize::from(udp_len));
+    let udp_len = (UDP_HEADER_LEN + payload.len()) as u16;
+    let mut packet = Vec::with_capacity(IP_HEADER_LEN + usize::from(udp_len));
 
     // IPv4 header: version 4 with a length of 5 words, and no type of service.
     packet.extend([0x45, 0]);
-    packet.extend((IP_LEN as u16 + udp_len).to_be_bytes());
+    packet.extend((IP_HEADER_LEN as u16 + udp_len).to_be_bytes());
     packet.extend(identification.to_be_bytes());
     // Don't fragment, TTL 64, and a placeholder for the checksum.
-    packet.extend([0x40, 0, 64, UDP, 0, 0]);
+    packet.extend([0x40, 0, 64, PROTOCOL_UDP, 0, 0]);
     packet.extend(&source.ipv6().octets()[12..]);
     packet.extend(&destination.ipv6().octets()[12..]);
     let ip_checksum = checksum(&packet);
@@ -109,16 +114,16 @@ fn ip_packet(
     packet.extend(payload);
 
     // The UDP checksum also covers both addresses, the protocol and the length.
-    let mut covered = packet[12..IP_LEN].to_vec();
-    covered.extend([0, UDP]);
+    let mut covered = packet[12..IP_HEADER_LEN].to_vec();
+    covered.extend([0, PROTOCOL_UDP]);
     covered.extend(udp_len.to_be_bytes());
-    covered.extend(&packet[IP_LEN..]);
+    covered.extend(&packet[IP_HEADER_LEN..]);
     // Zero is reserved for "no checksum".
     let udp_checksum = match checksum(&covered) {
         0 => u16::MAX,
         sum => sum,
     };
-    packet[IP_LEN + 6..IP_LEN + 8].copy_from_slice(&udp_checksum.to_be_bytes());
+    packet[IP_HEADER_LEN + 6..IP_HEADER_LEN + 8].copy_from_slice(&udp_checksum.to_be_bytes());
     packet
 }
 
@@ -160,17 +165,17 @@ mod tests {
         let [a, b] = [1, 2].map(|last| Address::v4(Ipv4Addr::new(10, 0, 0, last), 9000));
         for payload in [&b""[..], b"x", b"whatever", &[0xff; 1464]] {
             let packet = ip_packet(a, b, 7, payload);
-            assert_eq!(checksum(&packet[..IP_LEN]), 0);
-            let mut pseudo = packet[12..IP_LEN].to_vec();
-            pseudo.extend([0, UDP]);
-            pseudo.extend((packet.len() as u16 - IP_LEN as u16).to_be_bytes());
-            pseudo.extend(&packet[IP_LEN..]);
+            assert_eq!(checksum(&packet[..IP_HEADER_LEN]), 0);
+            let mut pseudo = packet[12..IP_HEADER_LEN].to_vec();
+            pseudo.extend([0, PROTOCOL_UDP]);
+            pseudo.extend((packet.len() as u16 - IP_HEADER_LEN as u16).to_be_bytes());
+            pseudo.extend(&packet[IP_HEADER_LEN..]);
             assert_eq!(checksum(&pseudo), 0);
             assert_eq!(
                 usize::from(u16::from_be_bytes([packet[2], packet[3]])),
                 packet.len()
             );
-            assert_eq!(&packet[IP_LEN + UDP_LEN..], payload);
+            assert_eq!(&packet[IP_HEADER_LEN + UDP_HEADER_LEN..], payload);
         }
     }
 }

@@ -24,7 +24,7 @@ impl Probe {
 
 pub(crate) struct RecordedCall {
     pub(crate) call: Call,
-    pub(crate) done: CallOutput,
+    pub(crate) output: CallOutput,
     /// The deadline and id of the next timer after the call, or `None` for a read.
     pub(crate) next_timer: Option<(Instant, u64)>,
     /// Whether the call modified a parallel service.
@@ -76,7 +76,7 @@ impl Action {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct CallOutput {
-    pub(crate) answer: CallResult,
+    pub(crate) result: CallResult,
     /// Events sent to clients.
     pub(crate) messages: Vec<(ClientId, Bytes)>,
 }

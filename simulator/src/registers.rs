@@ -91,9 +91,9 @@ impl Registers {
 
     fn set(&mut self, key: u64, value: u64) {
         if let Some(old) = self.values.insert(key, value) {
-            self.hash = self.hash.wrapping_sub(pair_hash(key, old));
+            self.hash = self.hash.wrapping_sub(entry_hash(key, old));
         }
-        self.hash = self.hash.wrapping_add(pair_hash(key, value));
+        self.hash = self.hash.wrapping_add(entry_hash(key, value));
     }
 }
 
@@ -182,7 +182,7 @@ impl StateMachine for Registers {
     }
 }
 
-fn pair_hash(key: u64, value: u64) -> u64 {
+fn entry_hash(key: u64, value: u64) -> u64 {
     let mixed = (key ^ value.rotate_left(32))
         .wrapping_add(0x9e37_79b9_7f4a_7c15)
         .wrapping_mul(0xbf58_476d_1ce4_e5b9);

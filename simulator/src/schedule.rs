@@ -9,26 +9,26 @@ use r2p2::Instant;
 #[derive(Clone, Debug)]
 pub struct Schedule<E> {
     /// Holds slot numbers rather than events, because a heap moves its elements a lot.
-    due: BinaryHeap<Reverse<Due>>,
+    heap: BinaryHeap<Reverse<HeapEntry>>,
     events: Vec<Option<E>>,
-    free: Vec<u32>,
-    added: u64,
+    free_slots: Vec<u32>,
+    last_sequence: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Due {
+struct HeapEntry {
     at: Instant,
-    number: u64,
+    sequence: u64,
     slot: u32,
 }
 
 impl<E> Default for Schedule<E> {
     fn default() -> Self {
         Self {
-            due: BinaryHeap::new(),
+            heap: BinaryHeap::new(),
             events: Vec::new(),
-            free: Vec::new(),
-            added: 0,
+            free_slots: Vec::new(),
+            last_sequence: 0,
         }
     }
 }
@@ -40,23 +40,23 @@ impl<E> Schedule<E> {
             return;
         }
 
-        let slot = self.free.pop().unwrap_or_else(|| {
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
             self.events.push(None);
             u32::try_from(self.events.len() - 1).expect("fewer than 2^32 events are pending")
         });
         self.events[slot as usize] = Some(event);
 
-        self.added += 1;
-        self.due.push(Reverse(Due {
+        self.last_sequence += 1;
+        self.heap.push(Reverse(HeapEntry {
             at,
-            number: self.added,
+            sequence: self.last_sequence,
             slot,
         }));
     }
 
     /// When the next event is due.
     pub fn next_at(&self) -> Option<Instant> {
-        self.due.peek().map(|Reverse(due)| due.at)
+        self.heap.peek().map(|Reverse(due)| due.at)
     }
 
     /// Pops the next event if it's due by `end`.
@@ -64,38 +64,38 @@ impl<E> Schedule<E> {
         if self.next_at()? > end {
             return None;
         }
-        let Reverse(Due { at, slot, .. }) = self.due.pop()?;
-        self.free.push(slot);
+        let Reverse(HeapEntry { at, slot, .. }) = self.heap.pop()?;
+        self.free_slots.push(slot);
         self.events[slot as usize].take().map(|event| (at, event))
     }
 
     /// The pending events, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (Instant, &E)> {
-        self.due
+        self.heap
             .iter()
             .filter_map(|Reverse(due)| Some((due.at, self.events[due.slot as usize].as_ref()?)))
     }
 
     /// Reschedules the selected events to no later than `latest`.
     pub fn bring_forward(&mut self, latest: Instant, is_selected: impl Fn(&E) -> bool) {
-        let mut pending = std::mem::take(&mut self.due).into_vec();
+        let mut pending = std::mem::take(&mut self.heap).into_vec();
         for Reverse(due) in &mut pending {
             let event = self.events[due.slot as usize].as_ref();
             if event.is_some_and(&is_selected) {
                 due.at = due.at.min(latest);
             }
         }
-        self.due = pending.into();
+        self.heap = pending.into();
     }
 
     /// Number of pending events.
     pub fn len(&self) -> usize {
-        self.due.len()
+        self.heap.len()
     }
 
     /// Whether no event is pending.
     pub fn is_empty(&self) -> bool {
-        self.due.is_empty()
+        self.heap.is_empty()
     }
 }
 

@@ -34,31 +34,31 @@ pub struct Twin {
     /// Chance that new work triggers processing of the backlog. Low values fill the scheduler's
     /// window.
     advance_probability: f64,
-    expected: Expected,
+    expected: PendingResults,
 }
 
 /// Results from the original that the twin has yet to reproduce.
 #[derive(Debug)]
-struct Expected {
+struct PendingResults {
     node: NodeId,
     packets: BTreeMap<(Address, Bytes), usize>,
     digests: VecDeque<StateDigest>,
     local_replies: BTreeMap<LocalReadId, LocalReply>,
-    difference: Option<String>,
+    first_difference: Option<String>,
     /// Packets that only the twin sent, collected after the original's service panics.
-    early: Option<Vec<Bytes>>,
+    early_packets: Option<Vec<Bytes>>,
 }
 
 impl Twin {
     /// Creates a twin with `config.workers` workers.
     pub fn new(service: Box<dyn Machine>, config: ApplierConfig, mut rng: SmallRng) -> Self {
-        let expected = Expected {
+        let expected = PendingResults {
             node: config.me,
             packets: BTreeMap::new(),
             digests: VecDeque::new(),
             local_replies: BTreeMap::new(),
-            difference: None,
-            early: None,
+            first_difference: None,
+            early_packets: None,
         };
 
         let workers = config.workers;
@@ -85,7 +85,7 @@ impl Twin {
     ///
     /// Leave out packets sent in response to a pull, because the twin may not have sent the reply
     /// that prompted the pull yet.
-    pub fn expect(&mut self, packets: &[(Address, Bytes)]) {
+    pub fn expect_packets(&mut self, packets: &[(Address, Bytes)]) {
         for (to, packet) in packets {
             for single in bundles::packets(packet.clone()) {
                 *self.expected.packets.entry((*to, single)).or_default() += 1;
@@ -94,13 +94,13 @@ impl Twin {
     }
 
     /// Expects the same result for a local read.
-    pub fn expect_local(&mut self, reply: &LocalReply) {
+    pub fn expect_local_reply(&mut self, reply: &LocalReply) {
         self.expected.local_replies.insert(reply.id, reply.clone());
     }
 
     /// Queues work that the original has executed, with the state digest it produced, if any. Pass
     /// its packets to `expect` first. Fails if the twin has diverged so far.
-    pub fn follow(&mut self, work: Work, digest: Option<StateDigest>) -> Result {
+    pub fn enqueue(&mut self, work: Work, digest: Option<StateDigest>) -> Result {
         self.expected.digests.extend(digest);
         self.backlog.push_back(work);
 
@@ -109,22 +109,22 @@ impl Twin {
             self.advance(self.finish_probability);
         }
         if digest.is_some() {
-            self_check::applier(self.expected.node, &self.applier)?;
+            self_check::check_applier(self.expected.node, &self.applier)?;
         }
-        self.expected.verdict(self.workers)
+        self.expected.take_verdict(self.workers)
     }
 
     /// Queues an entry at or after the one that made the original's service panic. The twin may now
     /// send replies that the original didn't.
-    pub fn follow_halted(&mut self, work: Work) {
-        self.expected.early.get_or_insert_default();
+    pub fn enqueue_after_panic(&mut self, work: Work) {
+        self.expected.early_packets.get_or_insert_default();
         self.backlog.push_back(work);
     }
 
     /// Drains the replies to requests that only the twin executed ahead of a panic. Call this after
     /// [`catch_up`](Self::catch_up); from then on, the two must agree again.
     pub fn take_early_packets(&mut self) -> Vec<Bytes> {
-        self.expected.early.take().unwrap_or_default()
+        self.expected.early_packets.take().unwrap_or_default()
     }
 
     /// Finishes all work and fails on the first difference from the original. Compares the whole
@@ -133,12 +133,12 @@ impl Twin {
         self.advance(1.0);
 
         if !self.backlog.is_empty() || !self.applier.is_idle() {
-            self.expected.differs(format!(
+            self.expected.record_difference(format!(
                 "it is stuck after entry {}",
                 self.applier.applied()
             ));
         } else if original.halt().is_some() && self.applier.halt() != original.halt() {
-            self.expected.differs(format!(
+            self.expected.record_difference(format!(
                 "it halts at {:?} instead of {:?}",
                 self.applier.halt(),
                 original.halt()
@@ -146,25 +146,26 @@ impl Twin {
         } else if self.applier.halted().is_none() {
             if let Some(((to, packet), _)) = self.expected.packets.pop_first() {
                 self.expected
-                    .differs(format!("it has not sent {packet:?} to {to}"));
+                    .record_difference(format!("it has not sent {packet:?} to {to}"));
             }
             if let Some((id, _)) = self.expected.local_replies.pop_first() {
-                self.expected.differs(format!("it has not answered {id:?}"));
+                self.expected
+                    .record_difference(format!("it has not answered {id:?}"));
             }
             if self.applier.snapshot() != original.snapshot() {
-                self.expected.differs(format!(
+                self.expected.record_difference(format!(
                     "its state differs after entry {}",
                     original.applied()
                 ));
             }
         }
 
-        self.expected.verdict(self.workers)
+        self.expected.take_verdict(self.workers)
     }
 
     /// Replaces the twin's state with a snapshot of the original's. Call this after
     /// [`catch_up`](Self::catch_up).
-    pub fn install(&mut self, original: &Applier) {
+    pub fn install_state(&mut self, original: &Applier) {
         self.applier
             .restore(&mut &original.snapshot()[..])
             .expect("a frozen state can be restored");
@@ -177,7 +178,7 @@ impl Twin {
     fn advance(&mut self, finish_probability: f64) {
         loop {
             let progressed = self.step().unwrap_or_else(|panic| {
-                if self.expected.early.is_none() {
+                if self.expected.early_packets.is_none() {
                     // Logging an error fails a swarm run.
                     tracing::error!("with {} workers: {panic}", self.workers);
                 }
@@ -201,7 +202,7 @@ impl Twin {
 
         self.applier.flush(&mut |to, packet| {
             if bundles::has_replies(&packet) {
-                self.expected.sent(to, packet);
+                self.expected.match_packet(to, packet);
             }
         });
     }
@@ -211,13 +212,13 @@ impl Twin {
             let original_digest = self.expected.digests.pop_front();
             if original_digest != Some(digest) {
                 self.expected
-                    .differs(format!("its hash differs after entry {}", digest.index));
+                    .record_difference(format!("its hash differs after entry {}", digest.index));
             }
         }
 
         self.applier.take_executed_reads();
         for reply in self.applier.take_local_replies() {
-            self.expected.answered_locally(&reply);
+            self.expected.match_local_reply(&reply);
         }
     }
 
@@ -228,14 +229,15 @@ impl Twin {
             .remove(position)
             .expect("the position is in the queue");
         job.run();
-        self.applier
-            .complete(job, &mut |to, packet| self.expected.sent(to, packet));
+        self.applier.complete(job, &mut |to, packet| {
+            self.expected.match_packet(to, packet)
+        });
     }
 
     /// Gives the applier its next piece of work, or steps its scheduler if it can't take any.
     /// Returns whether that made progress.
     fn step(&mut self) -> std::result::Result<bool, ApplyPanic> {
-        let send = &mut |to, packet| self.expected.sent(to, packet);
+        let send = &mut |to, packet| self.expected.match_packet(to, packet);
         self.applier.look_ahead(&self.backlog);
         let route = self.applier.route(self.backlog.iter());
         let work = match route {
@@ -264,42 +266,42 @@ impl Twin {
     }
 }
 
-impl Expected {
-    fn sent(&mut self, to: Address, packet: Bytes) {
+impl PendingResults {
+    fn match_packet(&mut self, to: Address, packet: Bytes) {
         for single in bundles::packets(packet) {
-            self.sent_single(to, single);
+            self.match_operation(to, single);
         }
     }
 
     /// Crosses a packet that the twin sent off the list of the original's packets.
-    fn sent_single(&mut self, to: Address, packet: Bytes) {
+    fn match_operation(&mut self, to: Address, packet: Bytes) {
         let key = (to, packet.clone());
         if let Some(count) = self.packets.remove(&key) {
             if count > 1 {
                 self.packets.insert(key, count - 1);
             }
-        } else if let Some(early) = &mut self.early {
+        } else if let Some(early) = &mut self.early_packets {
             early.push(packet);
         } else {
-            self.differs(format!("only it sends {packet:?} to {to}"));
+            self.record_difference(format!("only it sends {packet:?} to {to}"));
         }
     }
 
-    fn answered_locally(&mut self, found: &LocalReply) {
+    fn match_local_reply(&mut self, found: &LocalReply) {
         let expected = self.local_replies.remove(&found.id);
         // Metrics need not be deterministic.
         let is_comparable = !matches!(found.result, Ok(LocalAnswer::Metrics(_)));
         if is_comparable && expected.as_ref() != Some(found) {
-            self.differs(format!("it answers {found:?} instead of {expected:?}"));
+            self.record_difference(format!("it answers {found:?} instead of {expected:?}"));
         }
     }
 
-    fn differs(&mut self, what: String) {
-        self.difference.get_or_insert(what);
+    fn record_difference(&mut self, what: String) {
+        self.first_difference.get_or_insert(what);
     }
 
-    fn verdict(&mut self, workers: usize) -> Result {
-        match self.difference.take() {
+    fn take_verdict(&mut self, workers: usize) -> Result {
+        match self.first_difference.take() {
             Some(what) => Err(Violation::WorkersDiffer {
                 node: self.node,
                 workers,

@@ -64,7 +64,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     keys::create_cluster(&key)?;
 
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
-    if config.fan_out_works().is_err() {
+    if config.probe_multicast().is_err() {
         config.fan_out = FanOut::Unicast;
     }
     config.key_file = Some(key);

@@ -48,7 +48,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for durability in [Durability::Os, Durability::Sync] {
         let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
         let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
-        if config.fan_out_works().is_err() {
+        if config.probe_multicast().is_err() {
             config.fan_out = FanOut::Unicast;
         }
         config.durability = Some(durability);

@@ -78,7 +78,7 @@ fn measure<
     let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
     let key = directory.join("cluster.key");
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
-    if config.fan_out_works().is_err() {
+    if config.probe_multicast().is_err() {
         config.fan_out = FanOut::Unicast;
     }
     fs::create_dir(&directory)?;

@@ -306,7 +306,7 @@ struct OutputFormat {
 
 impl OutputFormat {
     /// Formats `bytes` for the terminal, escaping them unless they're printable.
-    fn text(self, bytes: &[u8]) -> String {
+    fn to_text(self, bytes: &[u8]) -> String {
         if self.hex {
             return to_hex(bytes);
         }
@@ -318,7 +318,7 @@ impl OutputFormat {
     }
 
     /// Formats `bytes` as a JSON string, or as `{"hex": "00ff"}` if they aren't UTF-8.
-    fn value(self, bytes: &[u8]) -> Value {
+    fn to_json(self, bytes: &[u8]) -> Value {
         if self.hex {
             return to_hex(bytes).into();
         }
@@ -346,17 +346,20 @@ impl OutputFormat {
             }
             Response::Mismatch(found) => {
                 let why = match &found {
-                    Some(found) => format!("not swapped: the value is {}", self.text(found)),
+                    Some(found) => format!("not swapped: the value is {}", self.to_text(found)),
                     None => "not swapped: the key has no value".to_owned(),
                 };
-                let found = found.map(|found| self.value(&found));
+                let found = found.map(|found| self.to_json(&found));
                 return Ok(self.print_failure(&why, json!({ "swapped": false, "found": found })));
             }
             Response::Value(None) => {
                 return Ok(self.print_failure("the key has no value", json!({ "value": null })));
             }
             Response::Value(Some(value)) if self.json || self.hex => {
-                self.print_success(&self.text(&value), json!({ "value": self.value(&value) }));
+                self.print_success(
+                    &self.to_text(&value),
+                    json!({ "value": self.to_json(&value) }),
+                );
             }
             // Print the raw bytes, so that the output can be redirected to a file.
             Response::Value(Some(value)) => say_value(&value),
@@ -372,13 +375,13 @@ impl OutputFormat {
             Change::Expired(key) => ("expired", key, None),
         };
         if self.json {
-            let value = value.map(|value| self.value(&value));
-            say(json!({ "change": kind, "key": self.value(&key), "value": value }));
+            let value = value.map(|value| self.to_json(&value));
+            say(json!({ "change": kind, "key": self.to_json(&key), "value": value }));
         } else {
             let value = value
-                .map(|value| format!("\t{}", self.text(&value)))
+                .map(|value| format!("\t{}", self.to_text(&value)))
                 .unwrap_or_default();
-            say(format_args!("{kind}\t{}{value}", self.text(&key)));
+            say(format_args!("{kind}\t{}{value}", self.to_text(&key)));
         }
     }
 
@@ -489,12 +492,12 @@ impl Store {
 
             for (key, value) in page.pairs {
                 if format.json {
-                    pairs.push(json!([format.value(&key), format.value(&value)]));
+                    pairs.push(json!([format.to_json(&key), format.to_json(&value)]));
                 } else {
                     say(format_args!(
                         "{}\t{}",
-                        format.text(&key),
-                        format.text(&value)
+                        format.to_text(&key),
+                        format.to_text(&value)
                     ));
                 }
             }
@@ -505,7 +508,7 @@ impl Store {
         if format.json {
             say(json!({ "pairs": pairs, "more": has_more }));
         } else if has_more {
-            let next = format.text(&start);
+            let next = format.to_text(&start);
             tell(format_args!(
                 "stopped after {limit} keys: continue with --from {next}, or raise --limit"
             ));
@@ -563,10 +566,10 @@ mod tests {
             hex: false,
             json: false,
         };
-        assert_eq!(plain.text("größe".as_bytes()), "größe");
-        assert_eq!(plain.text(b"a\tb\xff"), "a\\tb\\xff");
-        assert_eq!(OutputFormat { hex: true, ..plain }.text(b"\x00"), "00");
-        assert_eq!(plain.value(b"a\tb"), json!("a\tb"));
-        assert_eq!(plain.value(b"\x00\xff"), json!({ "hex": "00ff" }));
+        assert_eq!(plain.to_text("größe".as_bytes()), "größe");
+        assert_eq!(plain.to_text(b"a\tb\xff"), "a\\tb\\xff");
+        assert_eq!(OutputFormat { hex: true, ..plain }.to_text(b"\x00"), "00");
+        assert_eq!(plain.to_json(b"a\tb"), json!("a\tb"));
+        assert_eq!(plain.to_json(b"\x00\xff"), json!({ "hex": "00ff" }));
     }
 }

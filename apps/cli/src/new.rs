@@ -30,7 +30,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
-    let dependency = dependency(args.from_path.as_deref())?;
+    let dependency = dependency_toml(args.from_path.as_deref())?;
     let path = args.path.unwrap_or_else(|| args.name.clone().into());
     let write_failed = |path: &Path, error: std::io::Error| {
         Failure::new(format!("cannot write {}: {error}", path.display()))
@@ -72,7 +72,7 @@ fn next_steps(path: &Path, checkout: Option<&Path>) -> String {
 }
 
 /// The TOML value of the `hovercraft` dependency: a version, or a path into `checkout`.
-fn dependency(checkout: Option<&Path>) -> Result<String, Failure> {
+fn dependency_toml(checkout: Option<&Path>) -> Result<String, Failure> {
     let Some(checkout) = checkout else {
         return Ok(concat!('"', env!("CARGO_PKG_VERSION"), '"').to_owned());
     };

@@ -81,7 +81,7 @@ impl Expiries {
         let Some(deadline) = self.deadlines.get(key) else {
             return false;
         };
-        context.has_passed(Instant::from_nanos(deadline_in(&deadline)))
+        context.has_passed(Instant::from_nanos(decode_deadline(&deadline)))
     }
 
     #[inline]
@@ -95,7 +95,7 @@ impl Expiries {
         let mut due_entries = Vec::new();
         let mut next_deadline = None;
         for (entry, _) in self.queue.range(&self.earliest.to_be_bytes()[..]..) {
-            let deadline = deadline_in(&entry);
+            let deadline = decode_deadline(&entry);
             if deadline > now.as_nanos() || due_entries.len() == BATCH_MAX {
                 next_deadline = Some(deadline);
                 break;
@@ -148,7 +148,7 @@ impl Expiries {
     }
 }
 
-fn deadline_in(entry: &[u8]) -> u64 {
+fn decode_deadline(entry: &[u8]) -> u64 {
     let bytes = entry
         .first_chunk()
         .expect("each entry starts with its deadline");

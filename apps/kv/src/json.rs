@@ -8,7 +8,7 @@ use hovercraft_commands::any_app::JsonForm;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::codec::{self, Change, Field, Request, Response, collect};
+use super::codec::{self, Change, Request, Response, SplitBuf, collect_bytes};
 
 /// Converts the store's requests, replies and changes to and from JSON.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl JsonForm for Json {
     type Event = Event;
 
     fn encode(request: Request<Text>) -> Result<Bytes, String> {
-        let encoded = collect(|out| request.write(out));
+        let encoded = collect_bytes(|out| request.write(out));
         // The size limits are only enforced when decoding.
         Request::decode(&encoded).map_err(|error| error.to_string())?;
         Ok(encoded)
@@ -114,7 +114,7 @@ impl Buf for Text {
     }
 }
 
-impl Field for Text {
+impl SplitBuf for Text {
     fn split_front(&mut self, len: usize) -> Self {
         Self(self.0.split_to(len))
     }

@@ -135,7 +135,7 @@ impl Partition {
                 key: Bytes::copy_from_slice(key),
                 value: Bytes::copy_from_slice(value),
             };
-            self.notify(key, &change, context);
+            self.notify_watchers(key, &change, context);
         }
         self.pairs.set(key, value);
     }
@@ -151,12 +151,12 @@ impl Partition {
         let existed = self.pairs.delete(key).is_some();
         if existed && !self.watches.is_empty() {
             let event = make_event(Bytes::copy_from_slice(key));
-            self.notify(key, &event, context);
+            self.notify_watchers(key, &event, context);
         }
         existed
     }
 
-    fn notify(&self, key: &[u8], change: &Change, context: &mut Context<'_>) {
+    fn notify_watchers(&self, key: &[u8], change: &Change, context: &mut Context<'_>) {
         let change = change.encode();
         for client in self.watches.watchers(key) {
             context.send_bytes(client, change.clone());
@@ -201,13 +201,13 @@ impl ParallelMachine for Partition {
         const NS_PER_ROW: u64 = 200;
 
         let copy_ns = request.len() as u64 / BYTES_PER_NS;
-        let scan_ns = Request::limit_in(request) * NS_PER_ROW;
+        let scan_ns = Request::peek_scan_limit(request) * NS_PER_ROW;
         Duration::from_nanos(copy_ns + scan_ns)
     }
 
     #[inline]
     fn needs(request: &[u8]) -> Needs {
-        Request::key_in(request).map_or(Needs::ALL, |key| Needs::one(partition_of(key)))
+        Request::peek_key(request).map_or(Needs::ALL, |key| Needs::one(partition_of(key)))
     }
 
     fn session_needs(_: ClientId, end: Option<SessionEnd>) -> Needs {
@@ -287,7 +287,7 @@ impl StateMachine for Partition {
         // Expired keys are removed in batches, so the request's key may have expired and still be
         // here.
         if self.expiries.may_be_overdue(context)
-            && let Some(key) = Request::key_in(request)
+            && let Some(key) = Request::peek_key(request)
             && self.expiries.is_overdue(key, context)
         {
             self.expiries.remove(key, context);
@@ -323,7 +323,7 @@ impl StateMachine for Partition {
     }
 
     fn prefetch(&self, request: &Bytes) {
-        if let Some(key) = Request::key_in(request) {
+        if let Some(key) = Request::peek_key(request) {
             self.pairs.prefetch(key);
             self.expiries.prefetch(key);
         }

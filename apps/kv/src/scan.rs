@@ -19,7 +19,7 @@ pub(super) fn scan(
 
     let mut page = Page::default();
     let mut page_len = Page::EMPTY_LEN;
-    let mut pairs = merged(ranges).peekable();
+    let mut pairs = merge_sorted(ranges).peekable();
     while let Some((key, value)) = pairs.next() {
         if page.pairs.len() as u64 >= limit.min(PAGE_MAX) {
             page.next = Some(key);
@@ -49,7 +49,7 @@ pub(super) fn scan(
 }
 
 /// Merges sorted ranges lazily, advancing a range only when the next row is requested.
-pub(super) fn merged(
+pub(super) fn merge_sorted(
     ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
 ) -> impl Iterator<Item = (Bytes, Bytes)> {
     let mut ranges: Vec<_> = ranges.collect();

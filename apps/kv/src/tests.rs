@@ -718,5 +718,5 @@ fn set_for(key: &str, value: &str, seconds: u64) -> Request {
 }
 
 fn pairs(kv: &Kv) -> Vec<(Bytes, Bytes)> {
-    scan::merged(kv.iter().map(|partition| partition.pairs.iter())).collect()
+    scan::merge_sorted(kv.iter().map(|partition| partition.pairs.iter())).collect()
 }

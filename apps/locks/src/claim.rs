@@ -36,7 +36,7 @@ pub struct Claim {
     state: State,
     delayed_until: Instant,
     /// When the in-flight request was sent.
-    sent: Option<Instant>,
+    in_flight_since: Option<Instant>,
     next_request_at: Instant,
 }
 
@@ -71,7 +71,7 @@ impl Claim {
             wait,
             state: State::Waiting,
             delayed_until: Instant::ZERO,
-            sent: None,
+            in_flight_since: None,
             next_request_at: Instant::ZERO,
         }
     }
@@ -100,8 +100,8 @@ impl Claim {
 
     /// Returns the request to send now, if any. At most one is in flight at a time.
     pub fn poll(&mut self, now: Instant) -> Option<Request> {
-        self.expire(now);
-        if self.sent.is_some() || now < self.next_request_at {
+        self.check_lease_expiry(now);
+        if self.in_flight_since.is_some() || now < self.next_request_at {
             return None;
         }
 
@@ -118,7 +118,7 @@ impl Claim {
             State::Busy | State::Lost | State::Refused(_) => return None,
         };
 
-        self.sent = Some(now);
+        self.in_flight_since = Some(now);
         // A waiting client doesn't poll, so only a reply or event schedules the next request.
         self.next_request_at = Instant::FAR_FUTURE;
         Some(request)
@@ -126,7 +126,7 @@ impl Claim {
 
     /// Returns the deadline for calling [`poll`](Self::poll) again.
     pub fn next(&self) -> Instant {
-        let send_at = match self.sent {
+        let send_at = match self.in_flight_since {
             Some(_) => Instant::FAR_FUTURE,
             None => self.next_request_at,
         };
@@ -138,8 +138,8 @@ impl Claim {
 
     /// Handles the reply to the in-flight request, or `None` if its outcome is unknown.
     pub fn handle_reply(&mut self, now: Instant, reply: Option<Reply>) {
-        self.expire(now);
-        let Some(sent_at) = self.sent.take() else {
+        self.check_lease_expiry(now);
+        let Some(sent_at) = self.in_flight_since.take() else {
             return;
         };
         let retry_interval = self.lease / RETRIES_PER_LEASE;
@@ -148,7 +148,7 @@ impl Claim {
             (Some(Reply::Held { token }), State::Waiting) => {
                 // A late reply leaves too little of the lease to be useful, so ask again.
                 if now < sent_at + self.lease / RENEWALS_PER_LEASE {
-                    self.hold(token, sent_at);
+                    self.start_lease(token, sent_at);
                 } else {
                     self.next_request_at = now;
                 }
@@ -159,7 +159,7 @@ impl Claim {
                     token: held_token, ..
                 },
             ) if token == held_token => {
-                self.hold(token, sent_at);
+                self.start_lease(token, sent_at);
             }
             (Some(Reply::Waiting), State::Waiting) => {}
             (Some(Reply::Delayed { left }), State::Waiting) => self.delayed_until = now + left,
@@ -194,7 +194,7 @@ impl Claim {
     }
 
     /// Records a new lease that started at `since`, and schedules its renewal.
-    fn hold(&mut self, token: u64, since: Instant) {
+    fn start_lease(&mut self, token: u64, since: Instant) {
         let drift_margin = self.lease / CLOCK_DRIFT_DIVISOR;
         let until = since + (self.lease - drift_margin);
         self.state = State::Held { token, until };
@@ -203,7 +203,7 @@ impl Claim {
         self.next_request_at = self.next_request_at.min(renew_at);
     }
 
-    fn expire(&mut self, now: Instant) {
+    fn check_lease_expiry(&mut self, now: Instant) {
         if matches!(self.state, State::Held { until, .. } if now >= until) {
             self.state = State::Lost;
         }
@@ -274,7 +274,7 @@ mod tests {
 
     /// The grant overtakes the `Waiting` reply.
     #[test]
-    fn a_message_that_arrives_before_the_reply_is_not_forgotten() {
+    fn an_event_that_arrives_before_the_reply_is_not_forgotten() {
         for is_early in [true, false] {
             let mut claim = new(true);
             claim.poll(at(0));

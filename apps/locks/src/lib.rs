@@ -161,7 +161,7 @@ pub enum Refusal {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Locks {
     /// All claims by fencing token, which doubles as the claim's timer id.
-    claims: BTreeMap<u64, Entry>,
+    claims: BTreeMap<u64, ClaimRecord>,
     /// Each lock's tokens, oldest first. The first is the holder, unless it's `delayed`.
     queues: BTreeMap<String, BTreeSet<u64>>,
     clients: BTreeMap<(ClientId, String), u64>,
@@ -170,7 +170,7 @@ pub struct Locks {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Entry {
+struct ClaimRecord {
     client: ClientId,
     name: String,
     owner: String,
@@ -200,11 +200,11 @@ impl Service for Locks {
             } => self
                 .claim(name, owner, lease, wait, context)
                 .unwrap_or_else(Reply::Refused),
-            Request::Renew { name } => match self.find(name, context) {
+            Request::Renew { name } => match self.find_token(name, context) {
                 Some(token) => self.renew(token, context),
                 None => Reply::NotClaimed,
             },
-            Request::Release { name } => match self.find(name, context) {
+            Request::Release { name } => match self.find_token(name, context) {
                 Some(token) => {
                     self.remove(token, context);
                     Reply::Released
@@ -268,7 +268,7 @@ impl Service for Locks {
                 let lease = self.claims[&token].lease;
                 let expiry = context.timeline().earlier_leases_end(lease);
                 set_timer(token, expiry, context);
-            } else if reason == SessionEnd::Closed || !self.holds(token) {
+            } else if reason == SessionEnd::Closed || !self.is_holder(token) {
                 self.remove(token, context);
             }
         }
@@ -278,12 +278,13 @@ impl Service for Locks {
 impl Locks {
     /// Checks the service's invariants, for use in simulations.
     pub fn is_consistent(&self) -> bool {
-        let is_indexed = |(token, claim): (&u64, &Entry)| {
+        let is_indexed = |(token, claim): (&u64, &ClaimRecord)| {
             let queue = self.queues.get(&claim.name);
             queue.is_some_and(|queue| queue.contains(token))
                 && self.clients.get(&(claim.client, claim.name.clone())) == Some(token)
         };
-        let is_first_claim = |token: &u64| self.claims.contains_key(token) && self.is_first(*token);
+        let is_first_claim =
+            |token: &u64| self.claims.contains_key(token) && self.is_first_in_queue(*token);
         let queued_count: usize = self.queues.values().map(BTreeSet::len).sum();
 
         self.claims.iter().all(is_indexed)
@@ -310,7 +311,7 @@ impl Locks {
             return Err(Refusal::LeaseOutOfRange);
         }
 
-        if let Some(token) = self.find(name.clone(), context) {
+        if let Some(token) = self.find_token(name.clone(), context) {
             // The client may be relying on either request's lease, so keep the longer one.
             if let Some(claim) = self.claims.get_mut(&token) {
                 claim.lease = claim.lease.max(lease);
@@ -331,7 +332,7 @@ impl Locks {
         let token = context.token();
         self.queues.entry(name.clone()).or_default().insert(token);
         self.clients.insert((client, name.clone()), token);
-        let entry = Entry {
+        let entry = ClaimRecord {
             client,
             name,
             owner,
@@ -339,22 +340,22 @@ impl Locks {
         };
         self.claims.insert(token, entry);
 
-        if self.is_first(token) {
+        if self.is_first_in_queue(token) {
             self.update_delay(token, context);
         }
         Ok(self.renew(token, context))
     }
 
-    fn find(&self, name: String, context: &QueryContext) -> Option<u64> {
+    fn find_token(&self, name: String, context: &QueryContext) -> Option<u64> {
         self.clients.get(&(context.client()?, name)).copied()
     }
 
-    fn is_first(&self, token: u64) -> bool {
+    fn is_first_in_queue(&self, token: u64) -> bool {
         self.queues[&self.claims[&token].name].first() == Some(&token)
     }
 
-    fn holds(&self, token: u64) -> bool {
-        self.is_first(token) && !self.delayed.contains(&token)
+    fn is_holder(&self, token: u64) -> bool {
+        self.is_first_in_queue(token) && !self.delayed.contains(&token)
     }
 
     /// Delays the first claim in a queue while an earlier timeline's leases may be valid. Otherwise
@@ -382,7 +383,7 @@ impl Locks {
     /// Restarts the lease if the claim holds its lock, and reports the claim's state.
     fn renew(&self, token: u64, context: &mut Context<'_, Event>) -> Reply {
         let lease = self.claims[&token].lease;
-        if !self.holds(token) {
+        if !self.is_holder(token) {
             return match remaining_delay(lease, context) {
                 Some(left) => Reply::Delayed { left },
                 None => Reply::Waiting,
@@ -399,10 +400,10 @@ impl Locks {
             return;
         }
 
-        let was_first = self.is_first(token);
+        let was_first = self.is_first_in_queue(token);
         self.delayed.remove(&token);
         context.cancel_timer(token);
-        let Some(Entry { client, name, .. }) = self.claims.remove(&token) else {
+        let Some(ClaimRecord { client, name, .. }) = self.claims.remove(&token) else {
             return;
         };
         let Some(queue) = self.queues.get_mut(&name) else {

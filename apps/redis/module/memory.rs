@@ -14,9 +14,9 @@ const IMPOSSIBLE_LEN: usize = 1 << 40;
 pub(crate) fn install_oom_handler() {
     type SetHandler = extern "C" fn(extern "C" fn(usize));
     // SAFETY: the function has this type in Redis and in Valkey.
-    if let Some(set_handler) =
-        unsafe { api::symbol::<SetHandler>(api::RTLD_DEFAULT, c"zmalloc_set_oom_handler") }
-    {
+    let symbol =
+        unsafe { api::symbol::<SetHandler>(api::RTLD_DEFAULT, c"zmalloc_set_oom_handler") };
+    if let Some(set_handler) = symbol {
         set_handler(on_out_of_memory);
     }
 }

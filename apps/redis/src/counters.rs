@@ -71,7 +71,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn len(&self) -> usize {
+    pub(crate) fn max_encoded_len(&self) -> usize {
         let names = self.counts.0.keys().chain(self.readings.0.keys());
         names.map(|name| name.len() + 12).sum::<usize>() + 32
     }

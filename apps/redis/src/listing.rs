@@ -51,7 +51,7 @@ impl Listing {
             && (matches!(self.reach, Reach::Everywhere(_)) || self.machine == other.machine)
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub(crate) fn max_encoded_len(&self) -> usize {
         2 * NAME_LEN_MAX + 3 * (self.users.len() + self.listeners.len()) + 32
     }
 }

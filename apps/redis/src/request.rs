@@ -1,8 +1,8 @@
 //! What a front end sends to the service.
 //!
 //! A request combines [`Part`]s from several connections, so they share the cost of a log entry.
-//! Each part gets exactly one `Notice::Done`. It comes in the reply, or in a message if it's
-//! delayed, too large, or must stay ordered with other messages.
+//! Each part gets exactly one `StorageCompletion::Done`. It comes in the reply, or in a message if
+//! it's delayed, too large, or must stay ordered with other messages.
 //!
 //! The transport sends and retransmits a request or reply as a single burst, which may never get
 //! through if it overflows a busy receiver's socket buffer. Large writes are therefore sent in
@@ -84,7 +84,7 @@ pub(crate) struct Mode {
 /// How to deliver a read's output if it exceeds [`BURST_MAX`].
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Route {
-    /// Send `Notice::Long` instead, so that the front end picks a route.
+    /// Send `StorageCompletion::ReplyTooLarge` instead, so that the front end picks a route.
     #[default]
     Undecided,
     /// Push it as messages. Only writes can do that, so the read runs as one.
@@ -105,8 +105,8 @@ pub(crate) enum Job {
     },
     /// Cancels the connection's subscriptions and blocked command.
     Leave,
-    /// Answers `Notice::WakeUp`, which proves that the front end is alive and retries its blocked
-    /// commands.
+    /// Answers `StorageCompletion::WakeUp`, which proves that the front end is alive and retries
+    /// its blocked commands.
     Collect,
     Report(Box<Report>, Box<Listing>),
 }
@@ -196,13 +196,13 @@ impl Job {
         }
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub(crate) fn max_encoded_len(&self) -> usize {
         let other_len = match self {
             Self::Transaction(_, watched) => {
                 watched.iter().map(|watched| watched.key.len() + 16).sum()
             }
             Self::Watch(keys) => keys.iter().map(|key| key.len() + 4).sum(),
-            Self::Report(report, listing) => report.len() + listing.len(),
+            Self::Report(report, listing) => report.max_encoded_len() + listing.max_encoded_len(),
             _ => 0,
         };
         let commands_len: usize = self

@@ -16,7 +16,7 @@ use hovercraft::service::Bytes;
 use rusqlite::ffi::{self, SQLITE_OK, sqlite3_file, sqlite3_vfs};
 
 /// Page size in bytes.
-pub const PAGE: usize = 4096;
+pub const PAGE_SIZE: usize = 4096;
 /// Maximum pages written per request, including the journal and temporary files.
 pub const WRITTEN_PAGES_MAX: usize = 16 << 10;
 /// The Unix epoch as a Julian day number in milliseconds, which is how SQLite counts time.
@@ -33,11 +33,11 @@ pub struct File {
 }
 
 /// Looks up a database page as it was before the request.
-pub type Stored<'a> = &'a dyn Fn(u64) -> Option<Bytes>;
+pub type PageLookup<'a> = &'a dyn Fn(u64) -> Option<Bytes>;
 
 /// The per-request state shared by the VFS callbacks.
 struct System {
-    stored: Stored<'static>,
+    stored: PageLookup<'static>,
     context: QueryContext,
     files: Vec<File>,
     written_pages: usize,
@@ -57,7 +57,7 @@ thread_local!(static SYSTEM: RefCell<Option<System>> = const { RefCell::new(None
 ///
 /// Resumes any panic from `stored` once SQLite has returned.
 pub fn run<T>(
-    stored: Stored<'_>,
+    stored: PageLookup<'_>,
     length: u64,
     context: &QueryContext,
     work: impl FnOnce() -> T,
@@ -70,7 +70,7 @@ pub fn run<T>(
 
     // SAFETY: the extended reference only lives in `SYSTEM`, which is cleared below even if `work`
     // panics.
-    let stored = unsafe { mem::transmute::<Stored<'_>, Stored<'static>>(stored) };
+    let stored = unsafe { mem::transmute::<PageLookup<'_>, PageLookup<'static>>(stored) };
     let files = vec![File {
         length,
         ..File::default()
@@ -122,7 +122,7 @@ impl System {
         {
             return page.into();
         }
-        vec![0; PAGE]
+        vec![0; PAGE_SIZE]
     }
 
     /// Fills `buffer` from `offset` up to the end of the file, and returns a SQLite result code.
@@ -132,9 +132,9 @@ impl System {
         let (mut unfilled, past_eof) = buffer.split_at_mut(len);
 
         while !unfilled.is_empty() {
-            let page = self.page(file, offset / PAGE as u64);
-            let offset_in_page = offset as usize % PAGE;
-            let chunk_len = unfilled.len().min(PAGE - offset_in_page);
+            let page = self.page(file, offset / PAGE_SIZE as u64);
+            let offset_in_page = offset as usize % PAGE_SIZE;
+            let chunk_len = unfilled.len().min(PAGE_SIZE - offset_in_page);
 
             let (chunk, tail) = unfilled.split_at_mut(chunk_len);
             chunk.copy_from_slice(&page[offset_in_page..][..chunk_len]);
@@ -152,8 +152,8 @@ impl System {
     /// Buffers a write page by page, and returns a SQLite result code.
     fn write(&mut self, file: usize, mut offset: u64, mut data: &[u8]) -> c_int {
         while !data.is_empty() {
-            let page_number = offset / PAGE as u64;
-            let offset_in_page = offset as usize % PAGE;
+            let page_number = offset / PAGE_SIZE as u64;
+            let offset_in_page = offset as usize % PAGE_SIZE;
             if !self.files[file].written.contains_key(&page_number) {
                 self.written_pages += 1;
             }
@@ -161,9 +161,9 @@ impl System {
                 return ffi::SQLITE_FULL;
             }
 
-            let (chunk, tail) = data.split_at(data.len().min(PAGE - offset_in_page));
-            let mut page = if chunk.len() == PAGE {
-                vec![0; PAGE]
+            let (chunk, tail) = data.split_at(data.len().min(PAGE_SIZE - offset_in_page));
+            let mut page = if chunk.len() == PAGE_SIZE {
+                vec![0; PAGE_SIZE]
             } else {
                 self.page(file, page_number)
             };

@@ -47,8 +47,8 @@ impl Controller {
     /// Finds the controller among the mounted file systems.
     pub fn find(resource: Resource) -> Result<Self, Failure> {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let mut controller = Self::among(&mounts, resource)
-            .ok_or_else(|| resource.unusable("no cgroup hierarchy is mounted"))?;
+        let mut controller = Self::find_in_mounts(&mounts, resource)
+            .ok_or_else(|| resource.limit_error("no cgroup hierarchy is mounted"))?;
 
         // v1 lets us nest inside our own cgroup, so that its memory limit still applies.
         if resource == Resource::Memory && controller.version == Version::One {
@@ -68,7 +68,7 @@ impl Controller {
 
     /// Finds the controller in the text of `/proc/self/mounts`. Prefers v1, because a controller
     /// bound to v1 is unavailable in v2.
-    fn among(mounts: &str, resource: Resource) -> Option<Self> {
+    fn find_in_mounts(mounts: &str, resource: Resource) -> Option<Self> {
         let find_version = |version| {
             mounts.lines().find_map(|line| {
                 let [_, root, fs_type, options, ..] = line.split(' ').collect::<Vec<_>>()[..]
@@ -98,7 +98,7 @@ impl Controller {
     /// Removes cgroups left behind by killed runs. The kernel refuses to remove any still in use.
     pub fn remove_orphans(&self) {
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
-            let creator_pid = entry.file_name().to_str().and_then(creator);
+            let creator_pid = entry.file_name().to_str().and_then(parse_creator_pid);
             if creator_pid.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
                 _ = fs::remove_dir(entry.path());
             }
@@ -106,7 +106,7 @@ impl Controller {
     }
 
     pub(super) fn limit_cpu(&self, pid: u32, percent: u32) -> Result<Cgroup, Failure> {
-        self.create(pid, self.version.settings(percent))
+        self.create_cgroup(pid, self.version.cpu_limit_settings(percent))
     }
 
     /// Limits the memory of process `pid`, including its page cache. With `None`, only measures it.
@@ -115,14 +115,14 @@ impl Controller {
             Version::One => ("memory.limit_in_bytes", "memory.swappiness"),
             Version::Two => ("memory.max", "memory.swap.max"),
         };
-        let cgroup = self.create(pid, bytes.map(|bytes| (limit_file, bytes.to_string())))?;
+        let cgroup = self.create_cgroup(pid, bytes.map(|bytes| (limit_file, bytes.to_string())))?;
         // Disable swapping. The file doesn't exist on kernels without swap.
-        _ = cgroup.set(swap_file, "0");
+        _ = cgroup.write_control_file(swap_file, "0");
         Ok(cgroup)
     }
 
     /// Creates a cgroup, writes `settings` to its control files, and moves `pid` into it.
-    fn create(
+    fn create_cgroup(
         &self,
         pid: u32,
         settings: impl IntoIterator<Item = (&'static str, String)>,
@@ -132,22 +132,22 @@ impl Controller {
             .root
             .join(format!("{PREFIX}{}-{pid}", std::process::id()));
         fs::create_dir_all(&path).map_err(|error| {
-            resource.unusable(format!("cannot create {}: {error}", path.display()))
+            resource.limit_error(format!("cannot create {}: {error}", path.display()))
         })?;
 
         let cgroup = Cgroup { path, resource };
         for (name, value) in settings {
-            cgroup.set(name, &value)?;
+            cgroup.write_control_file(name, &value)?;
         }
-        cgroup.add(pid)?;
+        cgroup.add_process(pid)?;
         Ok(cgroup)
     }
 }
 
 impl Cgroup {
     /// Moves the process `pid` into this cgroup.
-    pub fn add(&self, pid: u32) -> Result<(), Failure> {
-        self.set("cgroup.procs", &pid.to_string())
+    pub fn add_process(&self, pid: u32) -> Result<(), Failure> {
+        self.write_control_file("cgroup.procs", &pid.to_string())
     }
 
     /// Peak usage in bytes, including the page cache. `None` with cgroups v2 before Linux 5.19.
@@ -159,11 +159,11 @@ impl Cgroup {
         read("memory.max_usage_in_bytes").or_else(|| read("memory.peak"))
     }
 
-    fn set(&self, name: &str, value: &str) -> Result<(), Failure> {
+    fn write_control_file(&self, name: &str, value: &str) -> Result<(), Failure> {
         let file = self.path.join(name);
         fs::write(&file, value).map_err(|error| {
             self.resource
-                .unusable(format!("cannot write {}: {error}", file.display()))
+                .limit_error(format!("cannot write {}: {error}", file.display()))
         })
     }
 }
@@ -177,7 +177,7 @@ impl Resource {
     }
 
     /// Builds the error for a resource that can't be limited.
-    fn unusable(self, why: impl std::fmt::Display) -> Failure {
+    fn limit_error(self, why: impl std::fmt::Display) -> Failure {
         let name = self.name();
         let (resource, alternative) = match self {
             Self::Cpu => (
@@ -197,7 +197,7 @@ impl Resource {
 }
 
 impl Version {
-    fn settings(self, percent: u32) -> Vec<(&'static str, String)> {
+    fn cpu_limit_settings(self, percent: u32) -> Vec<(&'static str, String)> {
         let quota_us = percent * CPU_PERIOD_US / 100;
         match self {
             Self::One => vec![
@@ -215,7 +215,7 @@ impl Drop for Cgroup {
     }
 }
 
-fn creator(name: &str) -> Option<u32> {
+fn parse_creator_pid(name: &str) -> Option<u32> {
     name.strip_prefix(PREFIX)?.split_once('-')?.0.parse().ok()
 }
 
@@ -228,7 +228,7 @@ mod tests {
         let two = "cgroup2 /c/unified cgroup2 rw 0 0\ncgroup /c/cpuset cgroup rw,cpuset 0 0\n";
         let both = format!("{two}cgroup /c/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\n");
         let among = |mounts, resource| {
-            Controller::among(mounts, resource).map(|found| (found.root, found.version))
+            Controller::find_in_mounts(mounts, resource).map(|found| (found.root, found.version))
         };
         assert_eq!(
             among(two, Resource::Cpu),
@@ -248,11 +248,11 @@ mod tests {
     #[test]
     fn a_share_becomes_a_quota() {
         assert_eq!(
-            Version::One.settings(15)[1],
+            Version::One.cpu_limit_settings(15)[1],
             ("cpu.cfs_quota_us", "1500".to_owned())
         );
         assert_eq!(
-            Version::Two.settings(200),
+            Version::Two.cpu_limit_settings(200),
             [("cpu.max", "20000 10000".to_owned())]
         );
     }

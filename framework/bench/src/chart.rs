@@ -117,7 +117,7 @@ pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<Str
 }
 
 /// Draws quantities over time, with both axes starting at zero.
-pub fn amounts(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
+pub fn time_series(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
     let max_of = |coordinate: fn(&(f64, f64)) -> f64| {
         lines
             .iter()
@@ -155,7 +155,7 @@ pub fn amounts(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError>
     })
 }
 
-/// Arranges charts from [`amounts`] in two columns.
+/// Arranges charts from [`time_series`] in two columns.
 pub fn grid(charts: &[String]) -> String {
     let (width, height) = SIZE;
     let rows = charts.len().div_ceil(2) as u32;
@@ -232,7 +232,7 @@ pub fn bars(
 
 /// Draws multiples of a baseline, such as the gain by cluster size. A horizontal line marks the
 /// baseline.
-pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
+pub fn ratio_lines(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
     let points = || lines.iter().flat_map(|line| line.points.iter().copied());
     let y_max = points().map(|(_, y)| y).fold(0.0, f64::max);
     if y_max <= 0.0 {
@@ -421,7 +421,7 @@ mod tests {
             points: vec![(0.0, 10.0), (1.0, 0.0), (2.0, 12.0)],
         };
         assert!(
-            amounts(LABELS, &[line])
+            time_series(LABELS, &[line])
                 .expect("a chart with data can be drawn")
                 .contains("disk of n1")
         );
@@ -440,8 +440,8 @@ mod tests {
             lines(LABELS, &[], Some(1.0)),
             Err(ChartError::Empty)
         ));
-        assert!(matches!(amounts(LABELS, &[]), Err(ChartError::Empty)));
-        assert!(matches!(multiples(LABELS, &[]), Err(ChartError::Empty)));
+        assert!(matches!(time_series(LABELS, &[]), Err(ChartError::Empty)));
+        assert!(matches!(ratio_lines(LABELS, &[]), Err(ChartError::Empty)));
         assert!(matches!(
             horizontal_bars(LABELS, &[], &[]),
             Err(ChartError::Empty)

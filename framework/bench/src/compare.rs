@@ -7,11 +7,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hovercraft_commands::args::{DurabilityArg, ModeArg};
-use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, counted, say, tell};
+use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, pluralize, say, tell};
 use hovercraft_commands::processes::Events;
 use hovercraft_measure::load::Pace;
 use hovercraft_measure::machine::Machine;
-use hovercraft_measure::verdict::Demands;
+use hovercraft_measure::verdict::Requirements;
 use r2p2_udp::Provider;
 use serde_json::{Value, json};
 
@@ -113,7 +113,7 @@ pub struct Extras {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
-    let machine = Machine::this();
+    let machine = Machine::current();
     let events = Events::listen()?;
     let Some(rows) = measure(args, &events)? else {
         return Ok(ExitCode::from(EXIT_FAILED));
@@ -128,9 +128,9 @@ pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure
         load,
         placement,
         events,
-        demands: Demands::default(),
+        demands: Requirements::default(),
     };
-    let (single_core_load, single_core_placement) = args.on_one_core();
+    let (single_core_load, single_core_placement) = args.single_core_options();
     let mut passes = vec![(new_bench(&args.load, &args.placement), pace)];
     // Pinning needs Linux.
     if !args.one_core.is_zero() && hovercraft_platform::has_linux() {
@@ -147,14 +147,14 @@ pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure
     for round in 1..=args.rounds {
         for (group, system_trials) in systems.iter().zip(&mut trials) {
             for ((bench, pace), pass_trials) in passes.iter().zip(system_trials) {
-                let service = args.load.service()?;
+                let service = args.load.node_command()?;
                 let Some(system) =
                     System::start(*group, service, bench.placement, bench.load, events)?
                 else {
                     return Ok(None);
                 };
                 bar.set_name(format!("round {round} of {}: {}", args.rounds, system.name));
-                bench.fill(&system, &bar)?;
+                bench.preload(&system, &bar)?;
                 pass_trials.push(bench.run(&system, *pace, 1, &bar)?);
                 system.stop(events);
             }
@@ -185,16 +185,16 @@ pub fn report(
     for (name, value) in extras.json {
         results[name] = value;
     }
-    let document = super::document(machine, results);
+    let document = super::json_report(machine, results);
 
     if let Some(directory) = &args.out {
-        super::write(&directory.join("compare.json"), &format!("{document:#}\n"))?;
+        super::write_atomically(&directory.join("compare.json"), &format!("{document:#}\n"))?;
         for (name, svg) in [
             ("costs.svg", args.costs_chart(rows)),
             ("throughput.svg", args.throughput_chart(rows)),
         ] {
             match svg {
-                Ok(svg) => super::write(&directory.join(name), &svg)?,
+                Ok(svg) => super::write_atomically(&directory.join(name), &svg)?,
                 Err(error) => tell(format_args!("cannot draw {name}: {error}")),
             }
         }
@@ -210,7 +210,7 @@ pub fn report(
         "{}; {pace}; {}; {} of {} s",
         args.load.describe(),
         args.placement.describe(),
-        counted(args.rounds.into(), "round"),
+        pluralize(args.rounds.into(), "round"),
         args.load.duration.as_secs_f64()
     ));
 
@@ -218,7 +218,7 @@ pub fn report(
     for table in extras.before.into_iter().chain(tables).chain(extras.after) {
         say(format_args!("\n{table}"));
     }
-    if let Some(doubts) = rows::doubts(rows) {
+    if let Some(doubts) = rows::uncertainty_note(rows) {
         say(format_args!("\n{doubts}"));
     }
     Ok(ExitCode::SUCCESS)
@@ -230,7 +230,7 @@ impl Args {
     }
 
     /// Returns the options for the single-core pass: one client, with every process on one core.
-    fn on_one_core(&self) -> (LoadArgs, PlacementArgs) {
+    fn single_core_options(&self) -> (LoadArgs, PlacementArgs) {
         let load = LoadArgs {
             clients: 1,
             load_threads: 1,
@@ -238,7 +238,7 @@ impl Args {
             duration: self.one_core,
             ..self.load.clone()
         };
-        (load, self.placement.on_one_core())
+        (load, self.placement.pinned_to_one_core())
     }
 
     fn systems(&self) -> Vec<GroupArgs> {

@@ -3,19 +3,19 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, grouped, say, tell};
+use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, group_digits, say, tell};
 use hovercraft_commands::processes::Events;
 use hovercraft_measure::knee::{Finding, Search};
 use hovercraft_measure::load::Pace;
 use hovercraft_measure::machine::Machine;
-use hovercraft_measure::verdict::Demands;
+use hovercraft_measure::verdict::Requirements;
 use serde_json::json;
 
 use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress;
 use super::system::{GroupArgs, System};
-use super::trial::{Bench, Trial, UNCERTAIN_FOOTNOTE, class_table, marked};
+use super::trial::{Bench, Trial, UNCERTAIN_FOOTNOTE, class_table, format_latency};
 use crate::chart::{self, Labels, Line};
 
 /// The search stops once it has narrowed the knee to this fraction of the rate.
@@ -81,9 +81,9 @@ pub struct Args {
 /// Runs `bench curve`.
 pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
-    let machine = Machine::this();
+    let machine = Machine::current();
     let events = Events::listen()?;
-    let service = args.load.service()?;
+    let service = args.load.node_command()?;
     let Some(system) = System::start(args.group, service, &args.placement, &args.load, &events)?
     else {
         return Ok(ExitCode::from(EXIT_FAILED));
@@ -93,27 +93,27 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         load: &args.load,
         placement: &args.placement,
         events: &events,
-        demands: Demands {
+        demands: Requirements {
             quantile: args.percentile / 100.0,
-            ..Demands::default()
+            ..Requirements::default()
         },
     };
     let bar = progress::bar(system.name.clone());
-    bench.fill(&system, &bar)?;
+    bench.preload(&system, &bar)?;
 
     let mut points = Vec::new();
     let mut measure = |rate: f64| {
         bar.set_name(format!(
             "{}, {} operations/s",
             system.name,
-            grouped(rate as u64)
+            group_digits(rate as u64)
         ));
         let pace = Pace::Open {
             process: args.load.arrivals,
             rate,
         };
         let trial = bench.run(&system, pace, args.attempts, &bar)?;
-        let finding = args.finding(&trial);
+        let finding = args.classify(&trial);
         if !args.json {
             bar.clear();
             tell(args.progress_line(rate, &trial, finding));
@@ -128,9 +128,9 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let knee = if args.rates.is_empty() {
         let mut search = Search::new(args.from, args.factor, KNEE_PRECISION);
-        while let Some(rate) = search.next() {
+        while let Some(rate) = search.next_rate() {
             let finding = measure(rate)?;
-            search.found(finding);
+            search.record(finding);
         }
         search.knee()
     } else {
@@ -148,7 +148,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     points.sort_by(|a, b| a.rate.total_cmp(&b.rate));
     let name = points.first().map_or("", |point| &point.trial.system);
     let trials: Vec<&Trial> = points.iter().map(|point| &point.trial).collect();
-    let document = super::document(
+    let document = super::json_report(
         &machine,
         json!({
             "load": args.load.json(),
@@ -159,7 +159,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         }),
     );
     if let Some(directory) = &args.out {
-        super::save(directory, "curve", &document, args.chart(name, &points))?;
+        super::save_report(directory, "curve", &document, args.chart(name, &points))?;
     }
 
     if args.json {
@@ -193,7 +193,7 @@ impl Args {
 
         let trials_by_rate = points.iter().map(|point| {
             (
-                grouped(point.rate as u64),
+                group_digits(point.rate as u64),
                 std::slice::from_ref(&point.trial),
             )
         });
@@ -208,7 +208,7 @@ impl Args {
         say(match knee {
             Some(knee) => format!(
                 "knee: {} operations/s with a {objective}",
-                grouped(knee as u64)
+                group_digits(knee as u64)
             ),
             None => format!("no measured rate has a {objective}"),
         });
@@ -229,9 +229,9 @@ impl Args {
         }
     }
 
-    fn finding(&self, trial: &Trial) -> Finding {
+    fn classify(&self, trial: &Trial) -> Finding {
         // A system that can't keep up is past its knee, regardless of the other checks.
-        if trial.verdict.fails("rate") {
+        if trial.verdict.has_failed("rate") {
             return Finding::Missed;
         }
         if !trial.usable {
@@ -245,14 +245,17 @@ impl Args {
         }
     }
 
-    fn cells(&self, point: &Point) -> Vec<String> {
+    fn table_row(&self, point: &Point) -> Vec<String> {
         let trial = &point.trial;
-        let mut cells = vec![grouped(point.rate as u64), grouped(trial.rate as u64)];
+        let mut cells = vec![
+            group_digits(point.rate as u64),
+            group_digits(trial.rate as u64),
+        ];
 
         let latency = &trial.latency;
         if latency.count > 0 {
             let percentiles = [latency.p50_us, latency.p99_us, latency.p999_us];
-            cells.extend(percentiles.map(|us| marked(us, 0, !trial.usable)));
+            cells.extend(percentiles.map(|us| format_latency(us, 0, !trial.usable)));
             cells.push(match trial.verdict.interval(self.percentile / 100.0) {
                 Some(interval) if trial.usable => {
                     format!("{:.0} to {:.0}", interval.low_us, interval.high_us)
@@ -265,7 +268,7 @@ impl Args {
 
         let busiest_us = trial.costs.as_ref().and_then(|costs| costs.busiest_us);
         cells.push(busiest_us.map_or_else(|| "?".to_owned(), |us| format!("{us:.1}")));
-        cells.push(outcome(trial, point.finding));
+        cells.push(describe_outcome(trial, point.finding));
         cells
     }
 
@@ -274,14 +277,18 @@ impl Args {
         let latency = if trial.usable {
             format!("p{} {latency_us:.0} µs, objective ", self.percentile)
         } else if trial.latency.count > 0 && latency_us.is_finite() {
-            format!("p{} {} µs, ", self.percentile, marked(latency_us, 0, true))
+            format!(
+                "p{} {} µs, ",
+                self.percentile,
+                format_latency(latency_us, 0, true)
+            )
         } else {
             String::new()
         };
         format!(
             "{} operations/s: {latency}{}",
-            grouped(rate as u64),
-            outcome(trial, finding)
+            group_digits(rate as u64),
+            describe_outcome(trial, finding)
         )
     }
 
@@ -298,7 +305,7 @@ impl Args {
             "objective",
         ]);
         for point in points {
-            table.row(self.cells(point));
+            table.row(self.table_row(point));
         }
         table
     }
@@ -333,7 +340,7 @@ impl Args {
     }
 }
 
-fn outcome(trial: &Trial, finding: Finding) -> String {
+fn describe_outcome(trial: &Trial, finding: Finding) -> String {
     match finding {
         Finding::Met => "met".to_owned(),
         Finding::Missed if trial.usable => "missed".to_owned(),

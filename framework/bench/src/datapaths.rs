@@ -15,8 +15,8 @@ const RING_SHARE_MIN: f64 = 0.5;
 /// A system's datapaths, written as `SERVERS:CLIENTS` or as one name for both.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize)]
 pub struct Datapaths {
-    servers: Choice,
-    clients: Choice,
+    servers: NamedProvider,
+    clients: NamedProvider,
 }
 
 impl Datapaths {
@@ -32,7 +32,7 @@ impl Datapaths {
         &self.servers.name
     }
 
-    pub(crate) fn for_load(&self, options: ClientOptions) -> ClientOptions {
+    pub(crate) fn apply_to_client(&self, options: ClientOptions) -> ClientOptions {
         ClientOptions {
             datapath: self.clients.name.clone(),
             ..options
@@ -63,8 +63,8 @@ impl FromStr for Datapaths {
         }
 
         Ok(Self {
-            servers: Choice::named(servers)?,
-            clients: Choice::named(clients)?,
+            servers: NamedProvider::named(servers)?,
+            clients: NamedProvider::named(clients)?,
         })
     }
 }
@@ -82,13 +82,13 @@ impl fmt::Display for Datapaths {
 /// A provider and the name that selected it, which may be the alias `auto`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
-struct Choice {
+struct NamedProvider {
     name: String,
     #[serde(skip)]
     provider: Provider,
 }
 
-impl Choice {
+impl NamedProvider {
     fn named(name: &str) -> Result<Self, ParseDatapathsError> {
         let name = name.to_owned();
         match Provider::named(&name) {
@@ -98,7 +98,7 @@ impl Choice {
     }
 }
 
-impl Default for Choice {
+impl Default for NamedProvider {
     fn default() -> Self {
         Self {
             name: Provider::AUTO.to_owned(),
@@ -107,13 +107,13 @@ impl Default for Choice {
     }
 }
 
-impl PartialEq for Choice {
+impl PartialEq for NamedProvider {
     fn eq(&self, other: &Self) -> bool {
         self.name == other.name
     }
 }
 
-impl Eq for Choice {}
+impl Eq for NamedProvider {}
 
 /// An invalid `--datapath` value.
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +139,7 @@ pub(crate) fn register_fake_xdp() {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Datagrams {
+pub(crate) struct DatagramCounts {
     received: u64,
     ring_received: u64,
     transmitted: u64,
@@ -153,9 +153,9 @@ pub(crate) struct RingShare {
     pub(crate) transmitted: f64,
 }
 
-impl Datagrams {
+impl DatagramCounts {
     /// Sums the `socket.*` datagram counters over all sockets.
-    pub(crate) fn of<'a>(counters: impl IntoIterator<Item = &'a CounterValue>) -> Self {
+    pub(crate) fn from_counters<'a>(counters: impl IntoIterator<Item = &'a CounterValue>) -> Self {
         let mut sum = Self::default();
         for CounterValue { name, value } in counters {
             let counter = name
@@ -201,7 +201,7 @@ impl Datagrams {
 ///
 /// Sent datagrams aren't checked, because a batch for a single destination uses the socket by
 /// design.
-pub(crate) fn expect_rings(receiver: &str, received_share: f64) -> Result<(), Failure> {
+pub(crate) fn check_ring_share(receiver: &str, received_share: f64) -> Result<(), Failure> {
     if received_share >= RING_SHARE_MIN {
         return Ok(());
     }
@@ -241,7 +241,7 @@ mod tests {
                 name: name.to_owned(),
                 value,
             };
-            Datagrams::of(&counters.iter().map(counter).collect::<Vec<_>>())
+            DatagramCounts::from_counters(&counters.iter().map(counter).collect::<Vec<_>>())
         };
         let before = datagrams(&[("socket.received_datagrams.peers", 100)]);
         let after = datagrams(&[
@@ -263,9 +263,9 @@ mod tests {
 
     #[test]
     fn a_run_that_has_mostly_used_sockets_is_rejected() {
-        assert!(expect_rings("the nodes", RING_SHARE_MIN).is_ok());
+        assert!(check_ring_share("the nodes", RING_SHARE_MIN).is_ok());
         assert!(
-            expect_rings("the nodes", 0.49)
+            check_ring_share("the nodes", 0.49)
                 .unwrap_err()
                 .what()
                 .contains("the nodes received only 49 %")

@@ -8,7 +8,7 @@ use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::NodeCommand;
 use hovercraft_config::{ClusterConfig, LocalPorts, keys};
-use hovercraft_measure::machine::installed;
+use hovercraft_measure::machine::is_installed;
 use r2p2::Address;
 
 use crate::datapaths::Datapaths;
@@ -23,7 +23,7 @@ pub(crate) fn check_tools(link_mbit: Option<u32>) -> Result<(), Failure> {
     }
 
     for (tool, package) in tools {
-        if !installed(tool) {
+        if !is_installed(tool) {
             return Err(Failure::new(format!("`{tool}` is not on the PATH"))
                 .todo(format!("Install the {package} package.")));
         }
@@ -32,7 +32,7 @@ pub(crate) fn check_tools(link_mbit: Option<u32>) -> Result<(), Failure> {
 }
 
 /// Builds a cluster's network and moves this thread to the load generator's host.
-pub(crate) fn network(
+pub(crate) fn create_network(
     group: GroupArgs,
     datapaths: &Datapaths,
     link_mbit: Option<u32>,
@@ -53,7 +53,7 @@ pub(crate) fn start(
     placement: &PlacementArgs,
 ) -> Result<LocalCluster, Failure> {
     let files = ClusterFiles::temporary()?;
-    let mut config = config(group, placement, &files)?;
+    let mut config = cluster_config(group, placement, &files)?;
     datapaths.config_value().clone_into(&mut config.datapath);
 
     let node = node_command(service, network, &files.runtime_dir())?;
@@ -62,16 +62,17 @@ pub(crate) fn start(
     })
 }
 
-fn config(
+fn cluster_config(
     group: GroupArgs,
     placement: &PlacementArgs,
     files: &ClusterFiles,
 ) -> Result<ClusterConfig, Failure> {
     let mut config = ClusterConfig::local(group.nodes(), &LocalPorts::default());
-    group.apply(&mut config, files);
+    group.apply_to_config(&mut config, files);
 
     for entry in &mut config.nodes {
-        let on_node_host = |local: Address| Address::v4(network::address(entry.id), local.port());
+        let on_node_host =
+            |local: Address| Address::v4(network::host_address(entry.id), local.port());
         entry.requests = on_node_host(entry.requests);
         entry.peers = on_node_host(entry.peers);
         entry.group_requests = None;
@@ -121,5 +122,5 @@ fn node_command(
         "--app",
         service,
     ];
-    Ok(NodeCommand::Other(words.map(str::to_owned).into()))
+    Ok(NodeCommand::External(words.map(str::to_owned).into()))
 }

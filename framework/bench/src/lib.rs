@@ -58,7 +58,7 @@ pub trait Subcommands: Subcommand + 'static {
 
 /// The subcommands that work with any service.
 #[derive(Subcommand, Debug)]
-enum Standard {
+enum StandardSubcommands {
     Run(run::Args),
     Curve(curve::Args),
     Compare(compare::Args),
@@ -66,7 +66,7 @@ enum Standard {
     Failover(failover::Args),
 }
 
-impl Subcommands for Standard {
+impl Subcommands for StandardSubcommands {
     fn run(&self) -> Result<ExitCode, Failure> {
         match self {
             Self::Run(args) => run::run(args),
@@ -80,7 +80,7 @@ impl Subcommands for Standard {
 
 /// Returns the `bench` command, which uses the [installed](workload::Workloads::install) workloads.
 pub fn command() -> hovercraft_commands::Command {
-    command_with::<Standard>()
+    command_with::<StandardSubcommands>()
 }
 
 /// Returns the `bench` command with `S` in place of the standard subcommands.
@@ -123,7 +123,7 @@ fn hide_unused_options(mut command: clap::Command) -> clap::Command {
 }
 
 /// Wraps `results` in a JSON report with the command line, version and machine.
-pub fn document(machine: &Machine, results: Value) -> Value {
+pub fn json_report(machine: &Machine, results: Value) -> Value {
     json!({
         "command": std::env::args().collect::<Vec<_>>().join(" "),
         "version": env!("CARGO_PKG_VERSION"),
@@ -133,28 +133,28 @@ pub fn document(machine: &Machine, results: Value) -> Value {
 }
 
 /// Writes `<name>.json`, and `<name>.svg` if the chart could be drawn.
-pub fn save(
+pub fn save_report(
     directory: &Path,
     name: &str,
     document: &Value,
     chart: Result<String, ChartError>,
 ) -> Result<(), Failure> {
     let json_path = directory.join(format!("{name}.json"));
-    write(&json_path, &format!("{document:#}\n"))?;
+    write_atomically(&json_path, &format!("{document:#}\n"))?;
     match chart {
-        Ok(svg) => write(&directory.join(format!("{name}.svg")), &svg)?,
+        Ok(svg) => write_atomically(&directory.join(format!("{name}.svg")), &svg)?,
         Err(error) => tell(format_args!("cannot draw the chart: {error}")),
     }
     Ok(())
 }
 
 /// Creates the output directory up front, so that a bad path fails before a long measurement.
-fn prepare(directory: &Path) -> Result<(), Failure> {
+fn create_output_dir(directory: &Path) -> Result<(), Failure> {
     trusted::create_directory(directory)
         .map_err(|error| Failure::new(format!("cannot create {}: {error}", directory.display())))
 }
 
-fn write(path: &Path, text: &str) -> Result<(), Failure> {
+fn write_atomically(path: &Path, text: &str) -> Result<(), Failure> {
     let write_and_rename = || {
         if let Some(directory) = path.parent() {
             trusted::create_directory(directory)?;
@@ -201,7 +201,8 @@ mod tests {
 
     #[test]
     fn the_command_line_definition_is_valid() {
-        <Args<Standard> as clap::Args>::augment_args(clap::Command::new("bench")).debug_assert();
+        <Args<StandardSubcommands> as clap::Args>::augment_args(clap::Command::new("bench"))
+            .debug_assert();
     }
 
     #[test]

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use hovercraft_commands::any_app::AnyApp;
-use hovercraft_commands::output::{Failure, counted};
+use hovercraft_commands::output::{Failure, pluralize};
 use hovercraft_commands::processes::NodeCommand;
-use hovercraft_commands::requests::missing_requests;
+use hovercraft_commands::requests::missing_generator_failure;
 use hovercraft_config::ClientOptions;
 use hovercraft_measure::arrivals::Process;
 use hovercraft_measure::generator::{Options, Target};
@@ -96,12 +96,13 @@ impl LoadArgs {
         workloads()
             .iter()
             .find(|(_, workload)| workload.name() == name)
-            .ok_or_else(|| missing_requests("bench"))
+            .ok_or_else(|| missing_generator_failure("bench"))
     }
 
     /// Returns the command that starts a node with the workload's service.
-    pub fn service(&self) -> Result<NodeCommand, Failure> {
-        self.workload().map(|(app, _)| NodeCommand::Own(&app.name))
+    pub fn node_command(&self) -> Result<NodeCommand, Failure> {
+        self.workload()
+            .map(|(app, _)| NodeCommand::ThisBinary(&app.name))
     }
 
     /// Rejects conflicting or out-of-range options.
@@ -122,7 +123,7 @@ impl LoadArgs {
             .map_err(|error| Failure::usage(error.to_string()))
     }
 
-    pub(crate) fn client(&self, options: ClientOptions) -> ClientOptions {
+    pub(crate) fn apply_to_client(&self, options: ClientOptions) -> ClientOptions {
         ClientOptions {
             timeout: self.timeout,
             direct_reads: options.direct_reads && !self.as_in_paper,
@@ -132,13 +133,18 @@ impl LoadArgs {
     }
 
     /// Returns the load generator's options.
-    pub fn options(&self, target: Target, pace: Pace, placement: &PlacementArgs) -> Options {
+    pub fn generator_options(
+        &self,
+        target: Target,
+        pace: Pace,
+        placement: &PlacementArgs,
+    ) -> Options {
         let options = Options::new(target, pace, self.clients as usize, self.duration);
         Options {
             threads: self.load_threads as usize,
             warm_up: self.warm_up,
             seed: self.seed,
-            ..placement.place(options)
+            ..placement.apply_to_generator(options)
         }
     }
 
@@ -179,8 +185,8 @@ impl LoadArgs {
         };
         format!(
             "{operations}{variant}; {} on {}",
-            counted(self.clients, "client"),
-            counted(self.load_threads, "thread")
+            pluralize(self.clients, "client"),
+            pluralize(self.load_threads, "thread")
         )
     }
 

@@ -21,7 +21,7 @@ use hovercraft_platform::network::enter_namespace;
 use r2p2_udp::Provider;
 
 pub(crate) const INTERFACE: &str = "eth0";
-pub(crate) const AGGREGATOR: Ipv4Addr = address(AGGREGATOR_HOST);
+pub(crate) const AGGREGATOR: Ipv4Addr = host_address(AGGREGATOR_HOST);
 
 /// Host numbers. A node's host number is its id.
 const SOCKET_LOAD_HOST: u16 = 100;
@@ -50,10 +50,10 @@ pub(crate) struct Hosts {
 #[derive(Debug)]
 pub(crate) struct Network {
     switch: &'static Switch,
-    load: &'static Namespace,
+    load_host: &'static Namespace,
     nodes: BTreeMap<u16, Namespace>,
     aggregator: Option<Namespace>,
-    _home: Home,
+    _home: NamespaceGuard,
 }
 
 impl Network {
@@ -64,16 +64,16 @@ impl Network {
         link_mbit: Option<u32>,
         clients: &Provider,
     ) -> Result<Self, Failure> {
-        let home = Home::current()?;
+        let home = NamespaceGuard::current()?;
         let switch = Switch::shared()?;
         let load = if clients.bypasses_kernel() {
-            &switch.bypass_load
+            &switch.bypass_load_host
         } else {
-            &switch.socket_load
+            &switch.socket_load_host
         };
         let mut network = Self {
             switch,
-            load,
+            load_host: load,
             nodes: BTreeMap::new(),
             aggregator: None,
             _home: home,
@@ -106,28 +106,28 @@ impl Network {
         &self,
         start: impl FnOnce() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        self.aggregator.as_ref().unwrap_or(self.load).enter()?;
+        self.aggregator.as_ref().unwrap_or(self.load_host).enter()?;
         let started = start();
-        self.load.enter()?;
+        self.load_host.enter()?;
         started
     }
 
     /// Bytes carried so far by each node's link, with one entry per direction.
-    pub(crate) fn carried(&self) -> Vec<u64> {
-        let mut devices_file = &self.switch.devices;
+    pub(crate) fn link_bytes(&self) -> Vec<u64> {
+        let mut devices_file = &self.switch.proc_net_dev;
         let devices = devices_file
             .rewind()
             .and_then(|()| io::read_to_string(devices_file))
             .unwrap_or_default();
         self.nodes
             .keys()
-            .flat_map(|id| carried_by(&devices, &port(*id)).unwrap_or_default())
+            .flat_map(|id| parse_link_bytes(&devices, &bridge_port_name(*id)).unwrap_or_default())
             .collect()
     }
 
     /// Datagrams received so far by UDP sockets on the load generator's host.
     pub(crate) fn received_by_load_sockets(&self) -> Option<u64> {
-        udp_received(&fs::read_to_string("/proc/thread-self/net/snmp").ok()?)
+        parse_udp_received(&fs::read_to_string("/proc/thread-self/net/snmp").ok()?)
     }
 }
 
@@ -136,7 +136,7 @@ impl Drop for Network {
         // The kernel would remove the ports along with their hosts, but too late for the next
         // cluster.
         if self.switch.namespace.enter().is_ok() {
-            _ = execute(&format!("ip link delete group {CLUSTER_PORT_GROUP}"));
+            _ = run_command(&format!("ip link delete group {CLUSTER_PORT_GROUP}"));
         }
     }
 }
@@ -148,10 +148,10 @@ impl Drop for Network {
 #[derive(Debug)]
 struct Switch {
     namespace: Namespace,
-    devices: File,
-    socket_load: Namespace,
+    proc_net_dev: File,
+    socket_load_host: Namespace,
     /// Separate because an attached XDP program slows down the sockets on its interface.
-    bypass_load: Namespace,
+    bypass_load_host: Namespace,
 }
 
 impl Switch {
@@ -166,10 +166,10 @@ impl Switch {
     }
 
     fn new() -> Result<Self, Failure> {
-        let namespace = Namespace::enter_new()?;
+        let namespace = Namespace::create_and_enter()?;
         let devices = File::open("/proc/thread-self/net/dev")
-            .map_err(|error| forbidden("inspect", &error))?;
-        execute(&format!(
+            .map_err(|error| namespace_error("inspect", &error))?;
+        run_command(&format!(
             "ip link add {BRIDGE} up type bridge mcast_snooping 0"
         ))?;
         // If `br_netfilter` is loaded, its work would be charged to the senders.
@@ -179,9 +179,9 @@ impl Switch {
             let host = add_host(&namespace, number, None)?;
             // Clients don't join a multicast group, and each flooded copy would cost its sender CPU
             // time.
-            execute(&format!(
+            run_command(&format!(
                 "ip link set {} type bridge_slave mcast_flood off",
-                port(number)
+                bridge_port_name(number)
             ))?;
             Ok::<_, Failure>(host)
         };
@@ -189,17 +189,17 @@ impl Switch {
         let bypass_load = add_load_host(BYPASS_LOAD_HOST)?;
         Ok(Self {
             namespace,
-            devices,
-            socket_load,
-            bypass_load,
+            proc_net_dev: devices,
+            socket_load_host: socket_load,
+            bypass_load_host: bypass_load,
         })
     }
 
     fn add_cluster_host(&self, number: u16, link_mbit: Option<u32>) -> Result<Namespace, Failure> {
         let host = add_host(&self.namespace, number, link_mbit)?;
-        execute(&format!(
+        run_command(&format!(
             "ip link set {} group {CLUSTER_PORT_GROUP}",
-            port(number)
+            bridge_port_name(number)
         ))?;
         Ok(host)
     }
@@ -207,50 +207,50 @@ impl Switch {
 
 /// Creates a host and connects it to the bridge, leaving this thread in the `switch` namespace.
 fn add_host(switch: &Namespace, number: u16, link_mbit: Option<u32>) -> Result<Namespace, Failure> {
-    let host = Namespace::enter_new()?;
-    let port = port(number);
+    let host = Namespace::create_and_enter()?;
+    let port = bridge_port_name(number);
     // Use a fixed MAC, because the load hosts' ARP caches outlive the previous cluster.
     let mac = format!("02:00:00:00:00:{number:02x}");
-    execute(&format!(
+    run_command(&format!(
         "ip link add {INTERFACE} address {mac} type veth peer name {port} netns {}",
         switch.path()
     ))?;
-    bring_up(address(number))?;
-    shape(INTERFACE, link_mbit)?;
+    configure_interface(host_address(number))?;
+    limit_send_rate(INTERFACE, link_mbit)?;
 
     switch.enter()?;
-    execute(&format!("ip link set {port} master {BRIDGE} up"))?;
-    shape(&port, link_mbit)?;
+    run_command(&format!("ip link set {port} master {BRIDGE} up"))?;
+    limit_send_rate(&port, link_mbit)?;
     Ok(host)
 }
 
-pub(crate) const fn address(number: u16) -> Ipv4Addr {
+pub(crate) const fn host_address(number: u16) -> Ipv4Addr {
     Ipv4Addr::new(10, 9, 0, number as u8)
 }
 
-fn port(number: u16) -> String {
+fn bridge_port_name(number: u16) -> String {
     format!("n{number}")
 }
 
-fn bring_up(address: Ipv4Addr) -> Result<(), Failure> {
-    execute("ip link set lo up")?;
-    execute(&format!("ip address add {address}/24 dev {INTERFACE}"))?;
-    execute(&format!("ip link set {INTERFACE} up"))?;
-    execute(&format!("ip route add 224.0.0.0/4 dev {INTERFACE}"))
+fn configure_interface(address: Ipv4Addr) -> Result<(), Failure> {
+    run_command("ip link set lo up")?;
+    run_command(&format!("ip address add {address}/24 dev {INTERFACE}"))?;
+    run_command(&format!("ip link set {INTERFACE} up"))?;
+    run_command(&format!("ip route add 224.0.0.0/4 dev {INTERFACE}"))
 }
 
-fn shape(interface: &str, mbit: Option<u32>) -> Result<(), Failure> {
+fn limit_send_rate(interface: &str, mbit: Option<u32>) -> Result<(), Failure> {
     let Some(mbit) = mbit else {
         return Ok(());
     };
-    execute(&format!(
+    run_command(&format!(
         "tc qdisc add dev {interface} root {}",
-        token_bucket(mbit)
+        token_bucket_args(mbit)
     ))
 }
 
 /// The `tc` arguments for a link. Bursts cover at least 1 ms to compensate for late timers.
-fn token_bucket(mbit: u32) -> String {
+fn token_bucket_args(mbit: u32) -> String {
     let bytes_per_ms = mbit * 1000 / 8;
     let burst = bytes_per_ms.max(BURST_MIN);
     format!(
@@ -260,7 +260,7 @@ fn token_bucket(mbit: u32) -> String {
 }
 
 /// Parses an interface's received and sent bytes from `/proc/net/dev`.
-fn carried_by(devices: &str, interface: &str) -> Option<[u64; 2]> {
+fn parse_link_bytes(devices: &str, interface: &str) -> Option<[u64; 2]> {
     const RECEIVED_BYTES_COLUMN: usize = 0;
     const SENT_BYTES_COLUMN: usize = 8;
 
@@ -271,7 +271,7 @@ fn carried_by(devices: &str, interface: &str) -> Option<[u64; 2]> {
     Some([column(RECEIVED_BYTES_COLUMN)?, column(SENT_BYTES_COLUMN)?])
 }
 
-fn udp_received(snmp: &str) -> Option<u64> {
+fn parse_udp_received(snmp: &str) -> Option<u64> {
     // The first matching line is the header.
     let values = snmp
         .lines()
@@ -281,7 +281,7 @@ fn udp_received(snmp: &str) -> Option<u64> {
 }
 
 /// Runs a space-separated command line in the current namespace.
-fn execute(line: &str) -> Result<(), Failure> {
+fn run_command(line: &str) -> Result<(), Failure> {
     let mut words = line.split(' ');
     // A separate process group shields the command from Ctrl-C.
     let output = Command::new(words.next().unwrap_or_default())
@@ -302,12 +302,12 @@ fn execute(line: &str) -> Result<(), Failure> {
 
 /// Returns the thread to its original namespace on drop.
 #[derive(Debug)]
-struct Home {
+struct NamespaceGuard {
     namespace: Namespace,
     _bound_to_thread: PhantomData<*const ()>,
 }
 
-impl Home {
+impl NamespaceGuard {
     fn current() -> Result<Self, Failure> {
         Ok(Self {
             namespace: Namespace::current()?,
@@ -316,7 +316,7 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for NamespaceGuard {
     fn drop(&mut self) {
         _ = self.namespace.enter();
     }
@@ -329,16 +329,16 @@ impl Namespace {
     fn current() -> Result<Self, Failure> {
         File::open("/proc/thread-self/ns/net")
             .map(Self)
-            .map_err(|error| forbidden("open", &error))
+            .map_err(|error| namespace_error("open", &error))
     }
 
-    fn enter_new() -> Result<Self, Failure> {
-        enter_namespace(None).map_err(|error| forbidden("create", &error))?;
+    fn create_and_enter() -> Result<Self, Failure> {
+        enter_namespace(None).map_err(|error| namespace_error("create", &error))?;
         Self::current()
     }
 
     fn enter(&self) -> Result<(), Failure> {
-        enter_namespace(Some(&self.0)).map_err(|error| forbidden("enter", &error))
+        enter_namespace(Some(&self.0)).map_err(|error| namespace_error("enter", &error))
     }
 
     /// A path through which other processes can open this namespace.
@@ -347,7 +347,7 @@ impl Namespace {
     }
 }
 
-fn forbidden(verb: &str, error: &io::Error) -> Failure {
+fn namespace_error(verb: &str, error: &io::Error) -> Failure {
     Failure::new(format!("cannot {verb} a network namespace: {error}")).todo(
         "Run this outside a container, or in one with the capabilities SYS_ADMIN and NET_ADMIN.",
     )
@@ -360,11 +360,11 @@ mod tests {
     #[test]
     fn burst_and_queue_grow_with_fast_links() {
         assert_eq!(
-            token_bucket(100),
+            token_bucket_args(100),
             "tbf rate 100mbit burst 16384 limit 409600"
         );
         assert_eq!(
-            token_bucket(10_000),
+            token_bucket_args(10_000),
             "tbf rate 10000mbit burst 1250000 limit 31250000"
         );
     }
@@ -373,14 +373,14 @@ mod tests {
     fn the_bytes_of_an_interface_are_found() {
         let devices =
             " face |bytes packets\n   n12: 1 0 0 0 0 0 0 0 2 0\n    n1:700 7 0 0 0 0 0 0 900 9\n";
-        assert_eq!(carried_by(devices, "n1"), Some([700, 900]));
-        assert_eq!(carried_by(devices, "n2"), None);
+        assert_eq!(parse_link_bytes(devices, "n1"), Some([700, 900]));
+        assert_eq!(parse_link_bytes(devices, "n2"), None);
     }
 
     #[test]
     fn the_received_udp_datagrams_are_found() {
         let snmp = "Tcp: MaxConn\nTcp: -1\nUdp: InDatagrams NoPorts\nUdp: 42 7\nUdpLite: \
                     InDatagrams\nUdpLite: 0\n";
-        assert_eq!(udp_received(snmp), Some(42));
+        assert_eq!(parse_udp_received(snmp), Some(42));
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct Cores(Vec<usize>);
 
 impl PlacementArgs {
     /// Returns the nodes' cores; empty means any.
-    pub fn nodes(&self) -> Vec<usize> {
+    pub fn node_cores(&self) -> Vec<usize> {
         self.pin_nodes
             .as_ref()
             .or(self.pin.as_ref())
@@ -50,16 +50,16 @@ impl PlacementArgs {
     }
 
     /// Returns the load generator's cores; empty means any.
-    pub fn load(&self) -> Vec<usize> {
+    pub fn load_cores(&self) -> Vec<usize> {
         self.pin_load
             .as_ref()
             .or(self.pin.as_ref())
             .map_or_else(Vec::new, |cores| cores.0.clone())
     }
 
-    pub(crate) fn place(&self, options: Options) -> Options {
+    pub(crate) fn apply_to_generator(&self, options: Options) -> Options {
         Options {
-            cores: self.load(),
+            cores: self.load_cores(),
             realtime: self.realtime,
             spin: self.spin(),
             ..options
@@ -68,7 +68,8 @@ impl PlacementArgs {
 
     /// How long idle threads poll before they block.
     pub fn spin(&self) -> Duration {
-        let shares_one_core = self.nodes().len() == 1 && self.nodes() == self.load();
+        let shares_one_core =
+            self.node_cores().len() == 1 && self.node_cores() == self.load_cores();
         let default_us = if shares_one_core || !has_linux() {
             0
         } else {
@@ -79,7 +80,7 @@ impl PlacementArgs {
 
     /// Runs `start` pinned to the nodes' cores, so that the processes it spawns inherit them.
     pub fn on_node_cores<T>(&self, start: impl FnOnce() -> T) -> Result<T, Failure> {
-        thread::on_cores(&self.nodes(), start).map_err(|error| {
+        thread::on_cores(&self.node_cores(), start).map_err(|error| {
             let hint = if has_linux() {
                 "Choose cores that this machine has; `nproc` prints how many there are."
             } else {
@@ -89,8 +90,8 @@ impl PlacementArgs {
         })
     }
 
-    pub(crate) fn on_one_core(&self) -> Self {
-        let first_core = match self.nodes().first() {
+    pub(crate) fn pinned_to_one_core(&self) -> Self {
+        let first_core = match self.node_cores().first() {
             Some(&core) => core,
             None => thread::cores()
                 .ok()
@@ -117,8 +118,8 @@ impl PlacementArgs {
             }
         };
 
-        let nodes = describe_cores(&self.nodes());
-        let load = describe_cores(&self.load());
+        let nodes = describe_cores(&self.node_cores());
+        let load = describe_cores(&self.load_cores());
         let spin = self.spin().as_micros();
         let priority = if self.realtime {
             " with real-time priority"

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use hovercraft_commands::output::{grouped, tell_progress, terminal_width};
+use hovercraft_commands::output::{group_digits, tell_progress, terminal_width};
 use hovercraft_commands::processes::Events;
 use hovercraft_measure::generator::Observer;
 
@@ -42,16 +42,16 @@ pub fn bar(name: impl Into<String>) -> ProgressBar {
 impl ProgressBar {
     /// Sets the text before the bar.
     pub fn set_name(&self, name: String) {
-        self.change(|state| state.name = name);
+        self.update(|state| state.name = name);
     }
 
     /// Sets the total number of steps.
     pub fn set_length(&self, length: u64) {
-        self.change(|state| state.length = length);
+        self.update(|state| state.length = length);
     }
 
     pub(crate) fn set_position(&self, position: u64) {
-        self.change(|state| state.position = position);
+        self.update(|state| state.position = position);
     }
 
     /// Sets the completed fraction, from 0 to 1.
@@ -61,12 +61,12 @@ impl ProgressBar {
 
     /// Advances the bar by one step.
     pub fn inc(&self) {
-        self.change(|state| state.position += 1);
+        self.update(|state| state.position += 1);
     }
 
     /// Sets the text after the bar.
     pub fn set_message(&self, message: impl Into<String>) {
-        self.change(|state| state.message = message.into());
+        self.update(|state| state.message = message.into());
     }
 
     /// Removes the bar from the terminal.
@@ -77,13 +77,13 @@ impl ProgressBar {
     }
 
     /// Applies `modify` to the state and redraws the bar.
-    fn change(&self, modify: impl FnOnce(&mut State)) {
+    fn update(&self, modify: impl FnOnce(&mut State)) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         modify(&mut state);
         if self.is_visible {
             // Truncate the line, because a wrapped line can't be erased.
             let line: String = state
-                .line()
+                .render()
                 .chars()
                 .take(terminal_width().saturating_sub(1))
                 .collect();
@@ -93,7 +93,7 @@ impl ProgressBar {
 }
 
 impl State {
-    fn line(&self) -> String {
+    fn render(&self) -> String {
         let position = self.position.min(self.length);
         let length = self.length.max(1);
         let filled = "=".repeat((position * WIDTH_CHARS / length) as usize);
@@ -107,7 +107,7 @@ impl State {
 }
 
 /// An [`Observer`] that updates a progress bar and reports the measurement's start and end.
-pub struct Watch<'a> {
+pub struct ProgressObserver<'a> {
     /// The bar to update.
     pub bar: ProgressBar,
     /// A stop event here cancels the load.
@@ -116,11 +116,11 @@ pub struct Watch<'a> {
     pub on_boundary: Box<dyn FnMut(u64) + 'a>,
 }
 
-impl Observer for Watch<'_> {
+impl Observer for ProgressObserver<'_> {
     fn progress(&mut self, share: f64, answered: u64) {
         self.bar.set_share(share);
         self.bar
-            .set_message(format!("{} operations", grouped(answered)));
+            .set_message(format!("{} operations", group_digits(answered)));
     }
 
     fn measurement_started(&mut self, answered: u64) {
@@ -148,7 +148,7 @@ mod tests {
             bar.inc();
         }
         bar.set_message("3 of 4");
-        let line = |bar: &ProgressBar| bar.state.lock().expect("no test panics").line();
+        let line = |bar: &ProgressBar| bar.state.lock().expect("no test panics").render();
         assert_eq!(
             line(&bar),
             format!("floor [{}{}]  75 % 3 of 4", "=".repeat(24), " ".repeat(8))

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, grouped, say};
+use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, group_digits, say};
 use hovercraft_commands::processes::Events;
 use hovercraft_measure::machine::Machine;
-use hovercraft_measure::verdict::Demands;
+use hovercraft_measure::verdict::Requirements;
 use r2p2::Address;
 use serde_json::json;
 
@@ -14,7 +14,7 @@ use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress;
 use super::system::{Costs, GroupArgs, System, Traffic};
-use super::trial::{Bench, Trial, UNCERTAIN_FOOTNOTE, marked};
+use super::trial::{Bench, Trial, UNCERTAIN_FOOTNOTE, format_latency};
 
 /// Measure one system under one load: latency, throughput and cost per operation.
 ///
@@ -72,14 +72,14 @@ pub struct Args {
 /// Runs `bench run`.
 pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
-    let machine = Machine::this();
+    let machine = Machine::current();
     let events = Events::listen()?;
     let system = if let Some(server) = args.server {
-        System::plain(server, args.load.timeout)
+        System::r2p2_server(server, args.load.timeout)
     } else if let Some(config) = &args.config {
-        System::running(config, &args.load)?
+        System::from_config_file(config, &args.load)?
     } else {
-        let service = args.load.service()?;
+        let service = args.load.node_command()?;
         match System::start(args.group, service, &args.placement, &args.load, &events)? {
             Some(system) => system,
             None => return Ok(ExitCode::from(EXIT_FAILED)),
@@ -90,12 +90,12 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         load: &args.load,
         placement: &args.placement,
         events: &events,
-        demands: Demands::default(),
+        demands: Requirements::default(),
     };
 
     let pace = args.load.pace(args.rate, args.window);
     let bar = progress::bar(system.name.clone());
-    bench.fill(&system, &bar)?;
+    bench.preload(&system, &bar)?;
     let trial = bench.run(&system, pace, args.attempts, &bar)?;
     bar.clear();
     system.stop(&events);
@@ -106,7 +106,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
             "placement": args.placement.describe(),
             "run": trial,
         });
-        say(super::document(&machine, results));
+        say(super::json_report(&machine, results));
     } else {
         say(format_args!("{machine}"));
         say(format_args!(
@@ -132,13 +132,13 @@ fn print_trial(trial: &Trial) {
     say("");
     say(format_args!(
         "throughput   {} operations/s",
-        grouped(trial.rate as u64)
+        group_digits(trial.rate as u64)
     ));
     print_latency(trial);
 
     say(format_args!(
         "outcomes     {} answered, {} timed out, {} refused, {} failed, {} not sent",
-        grouped(trial.answered),
+        group_digits(trial.answered),
         trial.timed_out,
         trial.refused,
         trial.failed,
@@ -196,7 +196,7 @@ fn print_latency(trial: &Trial) {
             latency.p999_us,
             latency.max_us,
         ];
-        let cells = values.map(|us| marked(us, 1, !trial.usable));
+        let cells = values.map(|us| format_latency(us, 1, !trial.usable));
         table.row([name.to_owned()].into_iter().chain(cells));
     }
 

@@ -115,11 +115,11 @@ impl GroupArgs {
         if let Some(note) = note {
             tell(format_args!("note: {note}"));
         }
-        self.apply(&mut config, files);
+        self.apply_to_config(&mut config, files);
         Ok((config, ports))
     }
 
-    pub(super) fn apply(&self, config: &mut ClusterConfig, files: &ClusterFiles) {
+    pub(super) fn apply_to_config(&self, config: &mut ClusterConfig, files: &ClusterFiles) {
         config.mode = self.mode.into();
         config.durability = Some(self.durability.into());
         config.insecure = self.insecure;
@@ -156,13 +156,13 @@ impl System {
         events: &Events,
     ) -> Result<Option<Self>, Failure> {
         match start_cluster(group, node, placement, events)? {
-            Some(cluster) => Self::own(cluster, placement, load).map(Some),
+            Some(cluster) => Self::from_local_cluster(cluster, placement, load).map(Some),
             None => Ok(None),
         }
     }
 
     /// Wraps a cluster that we started, which must run the workload's service.
-    pub(crate) fn own(
+    pub(crate) fn from_local_cluster(
         cluster: LocalCluster,
         placement: &PlacementArgs,
         load: &LoadArgs,
@@ -171,12 +171,12 @@ impl System {
         let options = ClientOptions {
             spin: placement.spin(),
             service: Some(app.name.clone()),
-            ..load.client(cluster.client_options())
+            ..load.apply_to_client(cluster.client_options())
         };
 
         let target = Target::Cluster(Box::new(options));
         Ok(Self {
-            name: name(&cluster.config),
+            name: cluster_name(&cluster.config),
             target,
             cluster: Some(cluster),
         })
@@ -184,14 +184,14 @@ impl System {
 
     pub(crate) fn with_client_datapath(mut self, datapaths: &Datapaths) -> Self {
         if let Target::Cluster(options) = &mut self.target {
-            **options = datapaths.for_load((**options).clone());
+            **options = datapaths.apply_to_client((**options).clone());
         }
         self.name += &datapaths.name_suffix();
         self
     }
 
     /// Targets the running cluster that the configuration at `path` describes.
-    pub(crate) fn running(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
+    pub(crate) fn from_config_file(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
         let config = hovercraft_commands::command::load_config(path)?;
         let name = format!(
             "{}, N = {} (of {})",
@@ -200,9 +200,9 @@ impl System {
             path.display()
         );
 
-        let mut options = load.client(config.client_options());
+        let mut options = load.apply_to_client(config.client_options());
         let (app, _) = load.workload()?;
-        app.introduce(&mut options)?;
+        app.add_service_identity(&mut options)?;
         Ok(Self {
             name,
             target: Target::Cluster(Box::new(options)),
@@ -210,7 +210,7 @@ impl System {
         })
     }
 
-    pub(crate) fn plain(address: Address, timeout: Duration) -> Self {
+    pub(crate) fn r2p2_server(address: Address, timeout: Duration) -> Self {
         Self {
             name: format!("R2P2 server {address}"),
             target: Target::Server { address, timeout },
@@ -218,7 +218,7 @@ impl System {
         }
     }
 
-    pub(crate) const fn is_own(&self) -> bool {
+    pub(crate) const fn is_local(&self) -> bool {
         self.cluster.is_some()
     }
 
@@ -236,7 +236,7 @@ impl System {
     }
 
     /// Reads the nodes' resource usage, paired with the operations `answered` so far.
-    pub(crate) fn usage(&self, answered: u64) -> Usage {
+    pub(crate) fn read_usage(&self, answered: u64) -> Usage {
         let Some(options) = self.target.cluster() else {
             return Usage {
                 answered,
@@ -255,7 +255,7 @@ impl System {
             .and_then(|cluster| cluster.aggregator.as_ref())
             .and_then(|aggregator| process::cpu_time(aggregator.pid()).ok());
 
-        let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
+        let node_ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
         // Don't use the load's options: on a bypass datapath, a status request would set up rings
         // mid-measurement.
         let options = self
@@ -266,7 +266,7 @@ impl System {
             timeout: STATUS_TIMEOUT,
             ..options
         };
-        let reports: Vec<StatusReport> = local::ask_all(&options, &ids)
+        let reports: Vec<StatusReport> = local::query_statuses(&options, &node_ids)
             .into_iter()
             .filter_map(Result::ok)
             .collect();
@@ -275,7 +275,7 @@ impl System {
         Usage {
             answered,
             leader,
-            ids,
+            node_ids,
             cpu_times,
             aggregator_cpu_time,
             reports,
@@ -315,7 +315,7 @@ pub(super) fn start_cluster(
     Ok(cluster.wait_ready(events)?.map(|_| cluster))
 }
 
-pub(super) fn name(config: &ClusterConfig) -> String {
+pub(super) fn cluster_name(config: &ClusterConfig) -> String {
     let mut name = config.mode.name().to_owned();
     if config.fan_out == FanOut::Unicast {
         name += " by unicast";
@@ -343,7 +343,7 @@ pub(super) fn name(config: &ClusterConfig) -> String {
 pub(crate) struct Usage {
     answered: u64,
     leader: Option<u16>,
-    ids: Vec<u16>,
+    node_ids: Vec<u16>,
     /// Only for the processes that we started.
     cpu_times: BTreeMap<u16, Duration>,
     aggregator_cpu_time: Option<Duration>,
@@ -393,9 +393,9 @@ pub(crate) struct Traffic {
 impl Traffic {
     fn new(activity: &Activity, operations: u64) -> Self {
         let per_operation = |amount: u64| amount as f64 / operations as f64;
-        let sum = |prefix| per_operation(activity.increase_of_all(&[prefix]));
-        let kernel_drops = if activity.has(KERNEL_DROPS_PREFIX) {
-            Some(activity.increase_of_all(&[KERNEL_DROPS_PREFIX]))
+        let sum = |prefix| per_operation(activity.increase_by_prefixes(&[prefix]));
+        let kernel_drops = if activity.has_counter_with_prefix(KERNEL_DROPS_PREFIX) {
+            Some(activity.increase_by_prefixes(&[KERNEL_DROPS_PREFIX]))
         } else {
             None
         };
@@ -413,7 +413,7 @@ impl Traffic {
 
 impl Usage {
     /// Computes the costs per operation, or `None` if none was answered since `before`.
-    pub(crate) fn since(&self, before: &Self) -> Option<Costs> {
+    pub(crate) fn costs_since(&self, before: &Self) -> Option<Costs> {
         let operations = self
             .answered
             .checked_sub(before.answered)
@@ -435,7 +435,7 @@ impl Usage {
                 .activity(before, node)
                 .map(|activity| Traffic::new(&activity, operations)),
         };
-        let nodes: Vec<NodeCosts> = self.ids.iter().map(node_costs).collect();
+        let nodes: Vec<NodeCosts> = self.node_ids.iter().map(node_costs).collect();
         let leader = self.leader.and_then(|leader| self.activity(before, leader));
         let leader_increase = |name| leader.as_ref().map(|leader| leader.increase(name));
         let batches = leader_increase("node.batches_proposed").filter(|batches| *batches > 0);
@@ -505,7 +505,7 @@ mod tests {
         Usage {
             answered,
             leader: Some(1),
-            ids: vec![1, 2],
+            node_ids: vec![1, 2],
             aggregator_cpu_time: Some(Duration::from_nanos(nanos / 4)),
             cpu_times: BTreeMap::from([
                 (1, Duration::from_nanos(nanos)),
@@ -536,7 +536,9 @@ mod tests {
                 ("node.requests_ordered", 200),
             ],
         );
-        let costs = after.since(&before).expect("operations were answered");
+        let costs = after
+            .costs_since(&before)
+            .expect("operations were answered");
         assert_eq!((costs.operations, costs.leader_us), (200, Some(4.0)));
         assert_eq!(
             (costs.busiest_us, costs.all_us, costs.batch),
@@ -545,6 +547,6 @@ mod tests {
         let traffic = costs.nodes[0].traffic.expect("n1 reported its counters");
         assert_eq!((traffic.packets_in, traffic.bytes_in), (3.0, 25.0));
         assert_eq!(costs.nodes[1].traffic, None, "unknown is not zero");
-        assert!(after.since(&after).is_none());
+        assert!(after.costs_since(&after).is_none());
     }
 }

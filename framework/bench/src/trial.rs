@@ -4,24 +4,24 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hovercraft_commands::output::{Failure, Table, grouped};
+use hovercraft_commands::output::{Failure, Table, group_digits};
 use hovercraft_commands::processes::Events;
 use hovercraft_measure::generator::{self, GeneratorError, Options, Report};
 use hovercraft_measure::latencies::Summary;
 use hovercraft_measure::load::Pace;
 use hovercraft_measure::statistics::median;
-use hovercraft_measure::verdict::{self, Demands, Verdict};
+use hovercraft_measure::verdict::{self, Requirements, Verdict};
 use serde::Serialize;
 
 use super::load::LoadArgs;
 use super::placement::PlacementArgs;
-use super::progress::{ProgressBar, Watch};
+use super::progress::{ProgressBar, ProgressObserver};
 use super::system::{Costs, System, Usage};
 
 /// A system counts as dead after this long without a reply. Longer than an election.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// The duration for a load that isn't limited by time.
-pub const ENDLESS: Duration = Duration::from_secs(86_400);
+pub const UNLIMITED_DURATION: Duration = Duration::from_secs(86_400);
 
 /// The footnote for uncertain values.
 pub(crate) const UNCERTAIN_FOOTNOTE: &str = "~ uncertain: measured in a run that failed a check";
@@ -35,7 +35,7 @@ pub struct Bench<'a> {
     /// A stop event here cancels the run.
     pub events: &'a Events,
     /// The precision that a run must reach to count as usable.
-    pub demands: Demands,
+    pub demands: Requirements,
 }
 
 /// The result of a run. Its percentiles are uncertain unless it's `usable`.
@@ -73,7 +73,7 @@ pub struct Trial {
 
 impl Bench<'_> {
     /// Writes the workload's initial records.
-    pub fn fill(&self, system: &System, bar: &ProgressBar) -> Result<(), Failure> {
+    pub fn preload(&self, system: &System, bar: &ProgressBar) -> Result<(), Failure> {
         let (_, workload) = self.load.workload()?;
         let load = self.load;
         let fill_requests = |part| workload.fill(&load.operations, load.part(part));
@@ -84,21 +84,21 @@ impl Bench<'_> {
         let options = Options {
             // The record count ends this run.
             warm_up: Duration::ZERO,
-            duration: ENDLESS,
+            duration: UNLIMITED_DURATION,
             operations_max: Some(self.load.operations.records),
             retries_unsent: true,
             silence_max: Some(SILENCE_MAX),
-            ..self.options(system, Pace::Closed { window: 8 })
+            ..self.generator_options(system, Pace::Closed { window: 8 })
         };
         let requests = |part| {
             fill_requests(part).expect("`fill` returned early for workloads without records")
         };
-        let mut watch = Watch {
+        let mut watch = ProgressObserver {
             bar: bar.clone(),
             events: self.events,
             on_boundary: Box::new(|_| {}),
         };
-        let report = generator::run(&options, &requests, &mut watch).map_err(failure)?;
+        let report = generator::run(&options, &requests, &mut watch).map_err(generator_failure)?;
 
         let total = &report.measured.total;
         if let Some(why) = &report.failure {
@@ -131,7 +131,7 @@ impl Bench<'_> {
         loop {
             let trial = Trial {
                 attempts: attempt,
-                ..self.once(system, pace, bar, attempt, &mut || {})?
+                ..self.run_once(system, pace, bar, attempt, &mut || {})?
             };
             if trial.usable || attempt >= attempts_max {
                 return Ok(trial);
@@ -142,7 +142,7 @@ impl Bench<'_> {
     }
 
     /// Runs the load once, calling `at_boundary` at the start and end of the measurement.
-    pub(crate) fn once(
+    pub(crate) fn run_once(
         &self,
         system: &System,
         pace: Pace,
@@ -150,16 +150,16 @@ impl Bench<'_> {
         attempt: u32,
         at_boundary: &mut dyn FnMut(),
     ) -> Result<Trial, Failure> {
-        let mut options = self.options(system, pace);
+        let mut options = self.generator_options(system, pace);
         // Reseed each attempt, because the same schedule could fail the same way.
         options.seed = options.seed.wrapping_add(u64::from(attempt) << 32);
 
         let readings: RefCell<Vec<Usage>> = RefCell::default();
         let on_boundary = |answered| {
             at_boundary();
-            readings.borrow_mut().push(system.usage(answered));
+            readings.borrow_mut().push(system.read_usage(answered));
         };
-        let mut watch = Watch {
+        let mut watch = ProgressObserver {
             bar: bar.clone(),
             events: self.events,
             on_boundary: Box::new(on_boundary),
@@ -167,18 +167,24 @@ impl Bench<'_> {
         let load = self.load;
         let (_, workload) = load.workload()?;
         let requests = |part| workload.requests(&load.operations, load.part(part));
-        let report = generator::run(&options, &requests, &mut watch).map_err(failure)?;
+        let report = generator::run(&options, &requests, &mut watch).map_err(generator_failure)?;
 
         drop(watch);
         let costs = match &readings.into_inner()[..] {
-            [before, after] => after.since(before),
+            [before, after] => after.costs_since(before),
             _ => None,
         };
-        Ok(self.trial(system, pace, report, costs))
+        Ok(self.summarize(system, pace, report, costs))
     }
 
     /// Judges the generator's `report` and summarizes it as a trial.
-    fn trial(&self, system: &System, pace: Pace, report: Report, costs: Option<Costs>) -> Trial {
+    fn summarize(
+        &self,
+        system: &System,
+        pace: Pace,
+        report: Report,
+        costs: Option<Costs>,
+    ) -> Trial {
         let Report {
             measured,
             counts,
@@ -187,7 +193,7 @@ impl Bench<'_> {
             failure,
         } = report;
         let verdict = verdict::judge(&measured, &self.demands);
-        let mut reasons = verdict.reasons();
+        let mut reasons = verdict.failure_reasons();
         if let Some(why) = failure {
             reasons.push(format!("the service reported an error: {why}"));
         }
@@ -230,9 +236,9 @@ impl Bench<'_> {
         }
     }
 
-    fn options(&self, system: &System, pace: Pace) -> Options {
+    fn generator_options(&self, system: &System, pace: Pace) -> Options {
         // Silence is expected if we overload our own cluster on purpose.
-        let silence_max = if system.is_own() {
+        let silence_max = if system.is_local() {
             None
         } else {
             Some(SILENCE_MAX)
@@ -241,37 +247,37 @@ impl Bench<'_> {
             silence_max,
             ..self
                 .load
-                .options(system.target.clone(), pace, self.placement)
+                .generator_options(system.target.clone(), pace, self.placement)
         }
     }
 }
 
 /// Formats a latency with `digits` decimals, prefixed with `~` if uncertain.
-pub fn marked(latency: f64, digits: usize, is_uncertain: bool) -> String {
+pub fn format_latency(latency: f64, digits: usize, is_uncertain: bool) -> String {
     format!("{}{latency:.digits$}", if is_uncertain { "~" } else { "" })
 }
 
-pub(super) struct Shown<'a> {
+pub(super) struct ReportedTrials<'a> {
     pub(super) trials: Vec<&'a Trial>,
     pub(super) is_uncertain: bool,
 }
 
 /// Selects the trials whose latencies to report: the usable ones or, failing that, all that
 /// measured an operation.
-pub(super) fn shown(trials: &[Trial]) -> Shown<'_> {
+pub(super) fn select_reported(trials: &[Trial]) -> ReportedTrials<'_> {
     let is_uncertain = !trials.iter().any(|trial| trial.usable);
     let trials = trials
         .iter()
         .filter(|trial| trial.usable || (is_uncertain && trial.latency.count > 0))
         .collect();
-    Shown {
+    ReportedTrials {
         trials,
         is_uncertain,
     }
 }
 
-/// Tabulates each class's median percentiles over the [`shown`] trials of each group. `None` if the
-/// workload has no classes.
+/// Tabulates each class's median percentiles over the [`select_reported`] trials of each group.
+/// `None` if the workload has no classes.
 pub(super) fn class_table<'a>(
     title: &str,
     groups: impl Iterator<Item = (String, &'a [Trial])>,
@@ -279,10 +285,10 @@ pub(super) fn class_table<'a>(
     let mut table = None;
     for (name, trials) in groups {
         let mut classes: BTreeMap<&str, Vec<Summary>> = BTreeMap::new();
-        let Shown {
+        let ReportedTrials {
             trials,
             is_uncertain,
-        } = shown(trials);
+        } = select_reported(trials);
         for trial in trials {
             for (class, summary) in &trial.classes {
                 classes.entry(class).or_default().push(*summary);
@@ -300,14 +306,14 @@ pub(super) fn class_table<'a>(
                 if values.is_empty() {
                     "-".to_owned()
                 } else {
-                    marked(median(&values), 1, is_uncertain)
+                    format_latency(median(&values), 1, is_uncertain)
                 }
             };
             let header = [title, "class", "operations", "p50 µs", "p99 µs", "p99.9 µs"];
             table.get_or_insert_with(|| Table::new(&header)).row([
                 name.clone(),
                 class.to_owned(),
-                grouped(rounds.iter().map(|round| round.count).sum()),
+                group_digits(rounds.iter().map(|round| round.count).sum()),
                 cell(2, |round| round.p50_us),
                 cell(100, |round| round.p99_us),
                 cell(1000, |round| round.p999_us),
@@ -318,7 +324,7 @@ pub(super) fn class_table<'a>(
 }
 
 /// Converts a load generator error into a message for the user.
-pub fn failure(error: GeneratorError) -> Failure {
+pub fn generator_failure(error: GeneratorError) -> Failure {
     match error {
         GeneratorError::Interrupted => Failure::new("interrupted")
             .means("The benchmark's processes were stopped; there is no result."),

@@ -5,7 +5,7 @@ use std::sync::{LazyLock, OnceLock};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use hovercraft_commands::any_app::AnyApp;
 use hovercraft_commands::catalog::catalog;
-use hovercraft_commands::requests::Draw;
+use hovercraft_commands::requests::RequestGenerator;
 use hovercraft_core::service::BoxError;
 use hovercraft_measure::random_requests::RandomRequests;
 use hovercraft_measure::service_time::ServiceTime;
@@ -106,7 +106,7 @@ pub struct WorkloadOptions {
     #[arg(
         long,
         value_name = "SHARE",
-        value_parser = parse_whole_share,
+        value_parser = parse_share_inclusive,
         default_value = "0",
         help_heading = "Load"
     )]
@@ -126,7 +126,7 @@ pub struct WorkloadOptions {
 }
 
 const RECORDS_MAX: u64 = 10_000_000;
-const VALUE_SIZE: usize = 24;
+const DEFAULT_VALUE_SIZE: usize = 24;
 
 impl Default for WorkloadOptions {
     fn default() -> Self {
@@ -156,7 +156,7 @@ impl WorkloadOptions {
 
     /// Returns the value size in bytes, applying the default.
     pub fn value_len(&self) -> usize {
-        self.value_size.unwrap_or(VALUE_SIZE)
+        self.value_size.unwrap_or(DEFAULT_VALUE_SIZE)
     }
 }
 
@@ -216,7 +216,7 @@ impl Workloads {
 }
 
 /// The `requests` workload, which sends the application's own random requests.
-pub struct RandomWorkload(pub Draw);
+pub struct RandomWorkload(pub RequestGenerator);
 
 impl Workload for RandomWorkload {
     fn name(&self) -> &str {
@@ -237,7 +237,7 @@ impl Workload for RandomWorkload {
 }
 
 /// Like `parse_share`, but also accepts 100%.
-fn parse_whole_share(text: &str) -> Result<f64, String> {
+fn parse_share_inclusive(text: &str) -> Result<f64, String> {
     if matches!(text.trim(), "1" | "100%") {
         Ok(1.0)
     } else {
@@ -303,8 +303,8 @@ mod tests {
 
     #[test]
     fn a_whole_share_may_be_100_percent() {
-        assert_eq!(parse_whole_share("100%"), Ok(1.0));
-        assert_eq!(parse_whole_share("75%"), Ok(0.75));
-        assert!(parse_whole_share("101%").is_err());
+        assert_eq!(parse_share_inclusive("100%"), Ok(1.0));
+        assert_eq!(parse_share_inclusive("75%"), Ok(0.75));
+        assert!(parse_share_inclusive("101%").is_err());
     }
 }

@@ -22,12 +22,12 @@ use crate::checked::replay::Replay;
 use crate::health::Finding;
 use crate::output::Failure;
 use crate::replica::Replica;
-use crate::requests::Draw;
+use crate::requests::RequestGenerator;
 use crate::runnable::{Runnable, from_text, to_json};
 use crate::versions::Candidate;
 
 /// How many random requests `up` samples to find a read that it can suggest.
-const SAMPLES: usize = 200;
+const SAMPLE_COUNT: usize = 200;
 
 /// A subcommand that serves the service's clients over TCP.
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +125,7 @@ pub struct AnyApp {
     json: Option<Codec>,
     audit_form: AuditForm,
     /// Generates random requests. `up` suggests one if `suggestion` is unset.
-    pub requests: Option<Draw>,
+    pub requests: Option<RequestGenerator>,
     /// The service as `record` runs it: called directly, without a node or external resources.
     pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
@@ -152,7 +152,7 @@ impl AnyApp {
             examine: Vec::new,
             front_end: None,
             codec: Codec {
-                class: class::<K, S>,
+                class: classify::<K, S>,
                 parse: S::parse,
                 show_reply: S::show_reply,
                 show_event: S::show_event,
@@ -180,9 +180,9 @@ impl AnyApp {
         new_service: Arc<dyn Fn() -> S + Send + Sync>,
         generate: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
     ) {
-        let generate: Draw = Arc::new(move |rng, client| {
+        let generate: RequestGenerator = Arc::new(move |rng, client| {
             let request = S::encode(generate(rng, client));
-            (class::<K, S>(&request), request)
+            (classify::<K, S>(&request), request)
         });
         self.requests = Some(Arc::clone(&generate));
 
@@ -271,7 +271,7 @@ impl AnyApp {
 
     /// Adds the service's name and message types to `options`, so that a cluster running a
     /// different service rejects the client. Fails if one of the types can't be encoded.
-    pub fn introduce(&self, options: &mut ClientOptions) -> Result<(), Failure> {
+    pub fn add_service_identity(&self, options: &mut ClientOptions) -> Result<(), Failure> {
         options.interface = (self.client_hello)().map_err(Failure::new)?;
         options.service = Some(self.name.clone());
         Ok(())
@@ -310,7 +310,7 @@ impl AnyApp {
     ///
     /// If an app's name matches the stored service, only that app is tried. On failure, returns the
     /// first app's error.
-    pub(crate) fn first_to_load<'a>(
+    pub(crate) fn find_app_that_loads<'a>(
         apps: impl IntoIterator<Item = &'a Self>,
         config: &ClusterConfig,
         node: NodeId,
@@ -338,7 +338,7 @@ impl AnyApp {
         Err(first_error.unwrap_or_else(|| "this binary has no such service".to_owned()))
     }
 
-    pub(crate) fn suggest(&self) -> String {
+    pub(crate) fn suggested_command(&self) -> String {
         self.suggestion
             .clone()
             .or_else(|| self.sample_call())
@@ -352,7 +352,7 @@ impl AnyApp {
 
         let generate = self.requests.as_ref()?;
         let mut rng = SmallRng::seed_from_u64(1);
-        let samples = (0..SAMPLES).filter_map(|_| {
+        let samples = (0..SAMPLE_COUNT).filter_map(|_| {
             let (class, request) = generate(&mut rng, 0);
             let text = (self.show_request)(&request)?;
             let is_easy_to_type = text.len() < MAX_TEXT_LEN && !text.contains('\'');
@@ -383,7 +383,7 @@ fn reply_text<K, S: Runnable<K>>(reply: &[u8]) -> String {
     }
 }
 
-fn class<K, S: Runnable<K>>(request: &Bytes) -> Class {
+fn classify<K, S: Runnable<K>>(request: &Bytes) -> Class {
     let request = &request[..];
     // Treat a request that makes `classify` panic as a write, because only the cluster can confirm
     // that it has no effect.
@@ -444,7 +444,7 @@ mod tests {
                     Request::Reset
                 }
             });
-            app.suggest()
+            app.suggested_command()
         };
         assert_eq!(suggestion(50), "call Show");
         assert_eq!(suggestion(u32::MAX), "call Reset");
@@ -475,7 +475,11 @@ mod tests {
     #[test]
     fn a_write_of_an_incompatible_version_is_not_misread() {
         let app = AnyApp::new("stock", |_| Ok(Stock::default()));
-        let shown = |versions: Versions| app.auditor(versions.own()).request(&encode(&0_u32)).json;
+        let shown = |versions: Versions| {
+            app.auditor(versions.own())
+                .format_request(&encode(&0_u32))
+                .json
+        };
         assert_eq!(
             shown(Typed::<Stock>::versions("stock").unwrap()),
             r#""Reset""#

@@ -15,7 +15,7 @@ pub struct ServiceArgs {
     /// Service to run; must be the same on every node.
     #[arg(
         long,
-        value_parser = Catalog::names(catalog().apps.iter()),
+        value_parser = Catalog::app_parser(catalog().apps.iter()),
         default_value = catalog().default_app(),
         hide = catalog().apps.len() < 2
     )]
@@ -67,7 +67,7 @@ pub enum DurabilityArg {
 }
 
 impl DurabilityArg {
-    pub(crate) fn on_disk() -> impl TypedValueParser<Value = Self> {
+    pub(crate) fn on_disk_parser() -> impl TypedValueParser<Value = Self> {
         let durable_modes = Self::value_variants()
             .iter()
             .filter(|durability| **durability != Self::Memory);

@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 use crate::output::to_hex;
 use crate::runnable::to_json;
 
-type Show = fn(&Bytes) -> Option<String>;
+type ToJson = fn(&Bytes) -> Option<String>;
 
 /// Decoders for a service's writes and their replies.
 #[derive(Clone, Copy, Debug)]
 pub struct AuditForm {
-    request: Show,
-    reply: Show,
+    request: ToJson,
+    reply: ToJson,
     idempotency_key: fn(&[u8]) -> Option<&str>,
 }
 
@@ -26,7 +26,7 @@ impl AuditForm {
     pub(crate) const OPAQUE: Self = Self::new(|_| None, |_| None);
     pub(crate) const RAW: Self = Self::new(plain_text, plain_text);
 
-    pub(crate) const fn new(request: Show, reply: Show) -> Self {
+    pub(crate) const fn new(request: ToJson, reply: ToJson) -> Self {
         Self {
             request,
             reply,
@@ -60,20 +60,20 @@ impl Auditor {
         Self { form }
     }
 
-    pub(crate) fn request(&self, request: &Bytes) -> AuditedRequest {
+    pub(crate) fn format_request(&self, request: &Bytes) -> AuditedRequest {
         let bytes = &request[..];
         let key = catch_unwind(|| (self.form.idempotency_key)(bytes))
             .ok()
             .flatten();
         AuditedRequest {
-            json: show_or_hex(self.form.request, request),
+            json: json_or_hex(self.form.request, request),
             idempotency_key: key
                 .map(|key| key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).to_owned()),
         }
     }
 
-    pub(crate) fn reply(&self, reply: &[u8]) -> String {
-        show_or_hex(self.form.reply, &Bytes::copy_from_slice(reply))
+    pub(crate) fn format_reply(&self, reply: &[u8]) -> String {
+        json_or_hex(self.form.reply, &Bytes::copy_from_slice(reply))
     }
 }
 
@@ -82,7 +82,7 @@ pub fn hex(bytes: &[u8]) -> Value {
     json!({ "hex": to_hex(bytes) })
 }
 
-fn show_or_hex(show: Show, bytes: &Bytes) -> String {
+fn json_or_hex(show: ToJson, bytes: &Bytes) -> String {
     // The log also contains requests that were rejected because decoding them panics.
     catch_unwind(|| show(bytes))
         .ok()
@@ -141,10 +141,10 @@ mod tests {
     fn a_typed_write_keeps_all_digits_and_shows_its_key() {
         let auditor = Auditor::new(AuditForm::typed::<Till>());
         let pay = encode(&Request::Pay(u128::MAX));
-        assert_eq!(auditor.request(&pay).idempotency_key, None);
+        assert_eq!(auditor.format_request(&pay).idempotency_key, None);
 
         for key in ["order 7", "\0order 7"] {
-            let shown = auditor.request(&with_key(&pay, key));
+            let shown = auditor.format_request(&with_key(&pay, key));
             assert_eq!(
                 shown.json,
                 r#"{"Pay":340282366920938463463374607431768211455}"#
@@ -152,7 +152,7 @@ mod tests {
             assert_eq!(shown.idempotency_key.as_deref(), Some("order 7"));
         }
         assert_eq!(
-            auditor.reply(&encode(&Ok::<_, String>(u64::MAX))),
+            auditor.format_reply(&encode(&Ok::<_, String>(u64::MAX))),
             r#"{"Ok":18446744073709551615}"#
         );
     }
@@ -161,20 +161,20 @@ mod tests {
     fn what_has_no_json_form_is_hex() {
         let typed = Auditor::new(AuditForm::typed::<Till>());
         assert_eq!(
-            typed.request(&Bytes::from_static(b"\xffa")).json,
+            typed.format_request(&Bytes::from_static(b"\xffa")).json,
             r#"{"hex":"ff61"}"#
         );
         assert_eq!(
             typed
-                .request(&encode(&Request::Place([((2, 3), 4)].into())))
+                .format_request(&encode(&Request::Place([((2, 3), 4)].into())))
                 .json,
             r#"{"hex":"0101020304"}"#
         );
-        assert_eq!(typed.reply(b"\x09"), r#"{"hex":"09"}"#);
+        assert_eq!(typed.format_reply(b"\x09"), r#"{"hex":"09"}"#);
 
         let panicking = Auditor::new(AuditForm::new(|_| panic!("a bug in a decoder"), |_| None));
         assert_eq!(
-            panicking.request(&Bytes::from_static(b"a")).json,
+            panicking.format_request(&Bytes::from_static(b"a")).json,
             r#"{"hex":"61"}"#
         );
     }
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn raw_bytes_are_a_string_if_they_are_text() {
         let raw = Auditor::new(AuditForm::RAW);
-        assert_eq!(raw.reply(b"add 3\n"), r#""add 3\n""#);
-        assert_eq!(raw.reply(&[0, 3]), r#"{"hex":"0003"}"#);
+        assert_eq!(raw.format_reply(b"add 3\n"), r#""add 3\n""#);
+        assert_eq!(raw.format_reply(&[0, 3]), r#"{"hex":"0003"}"#);
     }
 }

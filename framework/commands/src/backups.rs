@@ -66,7 +66,7 @@ impl TrustArgs {
             let keys = source
                 .peek()
                 .map_err(Failure::new)?
-                .ok_or_else(|| no_key(&source))?;
+                .ok_or_else(|| missing_key_failure(&source))?;
             Ok(TrustedKey { source, keys })
         };
         let keys = sources
@@ -92,13 +92,13 @@ impl Trust {
     /// Verifies the backup at `path` and returns `config` with the key file that signed it.
     ///
     /// A service's writes may depend on the key: Redis derives its hash table order from it.
-    pub(crate) fn config_for(
+    pub(crate) fn verify_and_configure(
         &self,
         path: &Path,
         config: &ClusterConfig,
     ) -> Result<ClusterConfig, ArchiveError> {
         let mut config = config.clone();
-        if let Some(KeySource::File(key_file)) = self.signer_of(path)? {
+        if let Some(KeySource::File(key_file)) = self.find_signing_key(path)? {
             config.key_file = Some(key_file.clone());
             config.insecure = false;
         }
@@ -106,7 +106,7 @@ impl Trust {
     }
 
     /// Returns the key that signed the backup at `path`, or `None` if everything is trusted.
-    fn signer_of(&self, path: &Path) -> Result<Option<&KeySource>, ArchiveError> {
+    fn find_signing_key(&self, path: &Path) -> Result<Option<&KeySource>, ArchiveError> {
         let Self::SignedWith(trusted) = self else {
             return Ok(None);
         };
@@ -133,7 +133,7 @@ impl Verifier for Trust {
     }
 
     fn verify_backup(&self, path: &Path) -> Result<(), ArchiveError> {
-        self.signer_of(path).map(drop)
+        self.find_signing_key(path).map(drop)
     }
 }
 
@@ -174,7 +174,7 @@ fn key_error(error: impl std::error::Error + Send + Sync + 'static) -> ArchiveEr
     ArchiveError::Key(Box::new(error))
 }
 
-fn no_key(source: &KeySource) -> Failure {
+fn missing_key_failure(source: &KeySource) -> Failure {
     let message = match source.path() {
         Some(key_file) => format!(
             "cannot verify the backup: there is no key file {}",
@@ -191,7 +191,7 @@ fn no_key(source: &KeySource) -> Failure {
 pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
     match (source.peek().map_err(Failure::new)?, source.path()) {
         (Some(keys), _) => keys.verify_backup(path).map_err(Failure::new),
-        (None, Some(_)) => Err(no_key(source)),
+        (None, Some(_)) => Err(missing_key_failure(source)),
         (None, None) => Ok(()),
     }
 }
@@ -260,7 +260,7 @@ impl Read for ProgressReader {
 
         let len = self.inner.read(buffer)?;
         self.bytes_read += len as u64;
-        self.bar.set(self.bytes_read);
+        self.bar.set_position(self.bytes_read);
         Ok(len)
     }
 }
@@ -270,7 +270,7 @@ pub(crate) fn describe(backup: &Backup) -> String {
         Some(label) => format!(
             ", service {}, written {}",
             label.service,
-            utc(label.written_us)
+            format_utc(label.written_us)
         ),
         None => String::new(),
     };
@@ -282,7 +282,7 @@ pub(crate) fn describe(backup: &Backup) -> String {
 }
 
 /// Formats microseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
-pub(crate) fn utc(micros: u64) -> String {
+pub(crate) fn format_utc(micros: u64) -> String {
     (UnixTime::EPOCH + Duration::from_secs(micros / 1_000_000)).to_string()
 }
 
@@ -290,6 +290,9 @@ pub(crate) fn utc(micros: u64) -> String {
 mod tests {
     #[test]
     fn times_are_written_in_utc() {
-        assert_eq!(super::utc(1_709_210_096_999_999), "2024-02-29T12:34:56Z");
+        assert_eq!(
+            super::format_utc(1_709_210_096_999_999),
+            "2024-02-29T12:34:56Z"
+        );
     }
 }

@@ -55,7 +55,7 @@ impl Catalog {
     }
 
     /// Returns an `--app` parser that accepts these services.
-    pub fn names(apps: impl Iterator<Item = &'static AnyApp>) -> PossibleValuesParser {
+    pub fn app_parser(apps: impl Iterator<Item = &'static AnyApp>) -> PossibleValuesParser {
         PossibleValuesParser::new(
             apps.map(|app| PossibleValue::new(app.name.as_str()).help(app.about.as_str())),
         )

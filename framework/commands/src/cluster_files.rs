@@ -21,12 +21,12 @@ pub struct ClusterFiles {
     path: PathBuf,
     /// A lock on the directory itself, so that a crash can't leave a stale lock file.
     lock: File,
-    created: bool,
+    remove_directory_on_drop: bool,
 }
 
 impl ClusterFiles {
     /// Creates and locks the directory, removing any files left by a cluster that was killed.
-    pub fn take(path: &Path) -> Result<Self, Failure> {
+    pub fn acquire(path: &Path) -> Result<Self, Failure> {
         let io_failure = |action: &str, error: io::Error| {
             Failure::new(format!(
                 "cannot {action} the directory {}: {error}",
@@ -57,7 +57,7 @@ impl ClusterFiles {
         let files = Self {
             path: path.to_owned(),
             lock,
-            created: is_new || has_leftovers || path == default_directory(),
+            remove_directory_on_drop: is_new || has_leftovers || path == default_directory(),
         };
 
         files.remove_files();
@@ -77,7 +77,7 @@ impl ClusterFiles {
         remove_orphans(&prefix);
         let number = CREATED.fetch_add(1, Ordering::Relaxed);
         let name = format!("{prefix}{}.{number}", std::process::id());
-        Self::take(&std::env::temp_dir().join(name))
+        Self::acquire(&std::env::temp_dir().join(name))
     }
 
     /// Returns the path of the configuration file.
@@ -108,7 +108,7 @@ impl ClusterFiles {
 impl Drop for ClusterFiles {
     fn drop(&mut self) {
         self.remove_files();
-        if self.created {
+        if self.remove_directory_on_drop {
             _ = fs::remove_dir(&self.path);
         }
         _ = &self.lock;
@@ -127,7 +127,7 @@ fn remove_orphans(prefix: &str) {
         });
         if owner_pid.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
             // `take` removes the leftover files.
-            drop(ClusterFiles::take(&entry.path()));
+            drop(ClusterFiles::acquire(&entry.path()));
             _ = fs::remove_dir(entry.path());
         }
     }
@@ -175,10 +175,10 @@ mod tests {
     fn a_directory_is_locked_once_and_removed() {
         let path =
             std::env::temp_dir().join(format!("hovercraft-test-place-{}", std::process::id()));
-        let place = ClusterFiles::take(&path).expect("free");
+        let place = ClusterFiles::acquire(&path).expect("free");
         fs::write(place.config(), "").expect("write");
         fs::write(Role::Node(3).log(&path), "").expect("write");
-        let refused = ClusterFiles::take(&path).expect_err("taken").to_string();
+        let refused = ClusterFiles::acquire(&path).expect_err("taken").to_string();
         assert!(refused.contains("already running"), "{refused}");
         drop(place);
         assert!(!path.exists());
@@ -190,7 +190,7 @@ mod tests {
             std::env::temp_dir().join(format!("hovercraft-test-kept-{}", std::process::id()));
         fs::create_dir(&path).expect("create");
         fs::write(path.join("thesis.txt"), "years of work").expect("write");
-        let place = ClusterFiles::take(&path).expect("free");
+        let place = ClusterFiles::acquire(&path).expect("free");
         fs::write(place.config(), "").expect("write");
         drop(place);
         assert_eq!(fs::read_dir(&path).expect("still there").count(), 1);
@@ -205,7 +205,7 @@ mod tests {
         fs::create_dir(path.join("run")).expect("create");
         fs::write(path.join("run/marker"), "").expect("write");
         fs::write(path.join(CONFIG_NAME), "").expect("write");
-        let place = ClusterFiles::take(&path).expect("free");
+        let place = ClusterFiles::acquire(&path).expect("free");
         assert!(!place.config().exists());
         assert_eq!(
             fs::read_dir(place.runtime_dir())

@@ -102,7 +102,7 @@ impl ClientArgs {
         &self,
         change: impl FnOnce(&mut ClientOptions),
     ) -> Result<Connection, Failure> {
-        let (mut options, remaining) = within(self.timeout, || self.options())?;
+        let (mut options, remaining) = run_with_dns_timeout(self.timeout, || self.options())?;
         options.timeout = remaining;
         change(&mut options);
         Connection::open(&options)
@@ -111,7 +111,7 @@ impl ClientArgs {
     /// Connects as a client of `app`. A cluster that runs a different service rejects it.
     pub(crate) fn connect_as(&self, app: &AnyApp) -> Result<Connection, Failure> {
         let (mut config, remaining) =
-            within(self.timeout, || self.cluster.load_within(self.timeout))?;
+            run_with_dns_timeout(self.timeout, || self.cluster.load_within(self.timeout))?;
         // Adjust the configuration as the nodes do, since that may raise the request and reply size
         // limits.
         (app.configure)(&mut config);
@@ -120,7 +120,7 @@ impl ClientArgs {
             timeout: remaining,
             ..config.client_options().without_bypass()
         };
-        app.introduce(&mut options)?;
+        app.add_service_identity(&mut options)?;
         Connection::open(&options)
     }
 }
@@ -187,7 +187,7 @@ pub(crate) fn commit_quota(
 ) -> Result<QuotaStatus, Failure> {
     let command = bytes.map_or(AdminCommand::DefaultQuota(()), AdminCommand::Quota);
     let mut quota = QuotaStatus::default();
-    operator.settle(&command, timeout, |status| {
+    operator.command_until_status(&command, timeout, |status| {
         quota = status.quota.unwrap_or_default();
         match bytes {
             Some(bytes) => quota.is_explicit && quota.bytes == bytes,
@@ -198,7 +198,7 @@ pub(crate) fn commit_quota(
 }
 
 /// Runs `work` with name resolution limited to `timeout`, and also returns the remaining time.
-pub(crate) fn within<T>(
+pub(crate) fn run_with_dns_timeout<T>(
     timeout: Duration,
     work: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<(T, Duration), Failure> {
@@ -229,7 +229,7 @@ pub fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
     if source.path().is_some_and(|path| path.is_file())
         && let Ok(Some(keys)) = source.load()
         && keys.check_expiry().is_ok()
-        && let Some(warning) = keys.take_warning()
+        && let Some(warning) = keys.take_daily_expiry_warning()
     {
         tell(format_args!("warning: {warning}"));
     }

@@ -30,7 +30,7 @@ pub struct Command {
     add_arguments: fn(clap::Command) -> clap::Command,
     adapt: fn(clap::Command) -> clap::Command,
     run: Run,
-    is_left_out: bool,
+    is_placeholder: bool,
 }
 
 impl Command {
@@ -47,7 +47,7 @@ impl Command {
             add_arguments: A::augment_args,
             adapt: |command| command,
             run: Box::new(run),
-            is_left_out: false,
+            is_placeholder: false,
         }
     }
 
@@ -64,7 +64,7 @@ impl Command {
         Self { section, ..self }
     }
 
-    pub(crate) fn left_out(name: &'static str) -> Self {
+    pub(crate) fn placeholder(name: &'static str) -> Self {
         let fail = move |_: &ArgMatches| {
             let message = format!("this binary was built without the `{name}` command");
             let todo = format!("Build it with the `{name}` feature of the `hovercraft` crate.");
@@ -92,12 +92,12 @@ impl Command {
             add_arguments: accept_all,
             adapt: |command| command,
             run: Box::new(fail),
-            is_left_out: true,
+            is_placeholder: true,
         }
     }
 
-    pub(crate) const fn is_left_out(&self) -> bool {
-        self.is_left_out
+    pub(crate) const fn is_placeholder(&self) -> bool {
+        self.is_placeholder
     }
 
     /// Returns the command's name.

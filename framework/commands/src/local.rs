@@ -38,17 +38,17 @@ pub struct LocalCluster {
     pub(crate) files: ClusterFiles,
     /// The configuration that the processes were started with.
     pub config: ClusterConfig,
-    node: NodeCommand,
-    may_be_new: bool,
+    node_command: NodeCommand,
+    may_initialize: bool,
     _ports: Option<PortBlock>,
 }
 
 impl LocalCluster {
     /// Returns client options for this cluster, with the service name if the nodes run this binary.
     pub fn client_options(&self) -> ClientOptions {
-        let service = match self.node {
-            NodeCommand::Own(name) | NodeCommand::Recording(name) => Some(name.to_owned()),
-            NodeCommand::Other(_) => None,
+        let service = match self.node_command {
+            NodeCommand::ThisBinary(name) | NodeCommand::Recording(name) => Some(name.to_owned()),
+            NodeCommand::External(_) => None,
         };
         ClientOptions {
             service,
@@ -89,23 +89,23 @@ impl LocalCluster {
             gateway: None,
             files,
             config,
-            node,
-            may_be_new: true,
+            node_command: node,
+            may_initialize: true,
             _ports: ports,
         };
         cluster.start_roles()?;
-        cluster.start_missing()?;
+        cluster.start_missing_nodes()?;
         Ok(cluster)
     }
 
     /// Starts every node that isn't running. One without durability rejoins as a new incarnation.
-    pub fn start_missing(&mut self) -> Result<(), Failure> {
+    pub fn start_missing_nodes(&mut self) -> Result<(), Failure> {
         for id in self.config.nodes.iter().map(|entry| entry.id) {
-            if self.nodes.get(&id).is_some_and(Process::alive) {
+            if self.nodes.get(&id).is_some_and(Process::is_alive) {
                 continue;
             }
 
-            let mut command = self.node.command(id, &self.files.config());
+            let mut command = self.node_command.command(id, &self.files.config());
             let node = launch(Role::Node(id), &mut command, &self.files).map_err(|failure| {
                 failure.means("The processes that were already running have been stopped.")
             })?;
@@ -130,8 +130,8 @@ impl LocalCluster {
             .as_ref()
             .map(|_| (Role::Gateway, &mut self.gateway));
         for (role, process) in aggregator.into_iter().chain(gateway) {
-            if wanted.contains(&role) && !process.as_ref().is_some_and(Process::alive) {
-                let mut command = processes::this_program();
+            if wanted.contains(&role) && !process.as_ref().is_some_and(Process::is_alive) {
+                let mut command = processes::current_binary_command();
                 command.args(role.arguments(&self.files.config()));
                 *process = Some(launch(role, &mut command, &self.files)?);
             }
@@ -150,7 +150,7 @@ impl LocalCluster {
         // arrive in the same round.
         let mut reports: Vec<StatusReport> = Vec::new();
         // After the first call, a node without data must have lost it.
-        let mut may_be_new = std::mem::take(&mut self.may_be_new);
+        let mut may_be_new = std::mem::take(&mut self.may_initialize);
 
         loop {
             self.expect_all_alive("while the cluster was starting")?;
@@ -195,7 +195,7 @@ impl LocalCluster {
                 return Ok(Some(leader));
             }
             if clock.now() >= deadline {
-                return Err(self.not_ready(&ids, &reports));
+                return Err(self.not_ready_failure(&ids, &reports));
             }
             if events.wait(POLL_INTERVAL) == Some(Event::Stop) {
                 return Ok(None);
@@ -203,7 +203,7 @@ impl LocalCluster {
         }
     }
 
-    fn not_ready(&self, ids: &[u16], reports: &[StatusReport]) -> Failure {
+    fn not_ready_failure(&self, ids: &[u16], reports: &[StatusReport]) -> Failure {
         let silent: Vec<_> = ids
             .iter()
             .filter(|id| !reports.iter().any(|report| report.node == u32::from(**id)))
@@ -239,12 +239,13 @@ impl LocalCluster {
     /// error message.
     pub fn expect_all_alive(&mut self, when: &str) -> Result<(), Failure> {
         for (role, node) in self.processes().filter(|(role, _)| *role != Role::Gateway) {
-            if let Some(status) = node.just_ended() {
-                return Err(
-                    Failure::new(format!("{role} {} {when}", processes::describe(status)))
-                        .means(format!("Its log ends with:\n{}", node.log_tail()))
-                        .todo("The whole cluster was stopped. Fix the cause and start it again."),
-                );
+            if let Some(status) = node.poll_new_exit() {
+                return Err(Failure::new(format!(
+                    "{role} {} {when}",
+                    processes::describe_exit(status)
+                ))
+                .means(format!("Its log ends with:\n{}", node.log_tail()))
+                .todo("The whole cluster was stopped. Fix the cause and start it again."));
             }
         }
         Ok(())
@@ -255,18 +256,18 @@ impl LocalCluster {
         let alive: Vec<u16> = self
             .nodes
             .iter()
-            .filter(|(_, node)| node.alive())
+            .filter(|(_, node)| node.is_alive())
             .map(|(id, _)| *id)
             .collect();
-        self.ask(&alive)
+        self.reports_of(&alive)
     }
 
-    pub(crate) fn ask(&self, ids: &[u16]) -> Vec<StatusReport> {
+    pub(crate) fn reports_of(&self, ids: &[u16]) -> Vec<StatusReport> {
         let options = ClientOptions {
             timeout: STATUS_TIMEOUT,
             ..self.config.client_options()
         };
-        ask_all(&options, ids)
+        query_statuses(&options, ids)
             .into_iter()
             .filter_map(Result::ok)
             .collect()
@@ -310,7 +311,7 @@ pub(crate) fn launch(
 }
 
 /// Requests the status of several nodes in parallel.
-pub fn ask_all(
+pub fn query_statuses(
     options: &ClientOptions,
     ids: &[u16],
 ) -> Vec<Result<StatusReport, admin::StatusError>> {
@@ -353,7 +354,7 @@ pub fn new_config(
     let ports = PortBlock::reserve()?;
     let mut config = ClusterConfig::local(nodes, &ports.ports);
     config.fan_out = fan_out.unwrap_or_default();
-    match (config.fan_out_works(), fan_out) {
+    match (config.probe_multicast(), fan_out) {
         (Ok(()), _) => Ok((config, ports, None)),
         (Err(error), None) => {
             config.fan_out = FanOut::Unicast;

@@ -59,7 +59,7 @@ pub(crate) fn short_name() -> &'static str {
 }
 
 /// Replaces `hovercraft` with the binary's name in any commands that `text` quotes.
-pub(crate) fn own(text: &str) -> Cow<'_, str> {
+pub(crate) fn with_binary_name(text: &str) -> Cow<'_, str> {
     rename(text, binary_name())
 }
 
@@ -92,7 +92,7 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
     renamed.into()
 }
 
-/// Like [`own`], for the help of `command` and all its subcommands.
+/// Like [`with_binary_name`], for the help of `command` and all its subcommands.
 pub(crate) fn rename_in_help(mut command: clap::Command, name: &str) -> clap::Command {
     let renamed = |text: Option<&clap::builder::StyledStr>| {
         text.map(|text| rename(&text.to_string(), name).into_owned())

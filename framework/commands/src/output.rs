@@ -12,7 +12,7 @@ use hovercraft_control::log_output;
 use hovercraft_core::admin::RefusalReason;
 use hovercraft_runtime::client::{CallError, CallErrorKind, ConnectError, Executed};
 
-use crate::naming::own;
+use crate::naming::with_binary_name;
 
 /// The exit code for a failed command or check.
 pub const EXIT_FAILED: u8 = 1;
@@ -214,7 +214,7 @@ static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 /// Prints a line to stdout. Write errors are reported on exit.
 pub fn say(line: impl fmt::Display) {
     let line = line.to_string();
-    write_stdout(|stdout| writeln!(stdout, "{}", own(&line)));
+    write_stdout(|stdout| writeln!(stdout, "{}", with_binary_name(&line)));
 }
 
 /// Writes raw bytes to stdout. Write errors are reported on exit.
@@ -259,7 +259,7 @@ pub fn has_stdout_failed() -> bool {
 /// Prints a line to stderr. Never blocks once [`log_output::start`] has been called.
 pub fn tell(line: impl fmt::Display) {
     let line = line.to_string();
-    let line = own(&line);
+    let line = with_binary_name(&line);
     if log_output::is_started() {
         log_output::write(format!("{line}\n").into_bytes());
     } else {
@@ -306,11 +306,11 @@ pub fn terminal_width() -> usize {
 }
 
 /// Wraps `text` at spaces to `width` columns, with a [hanging indent](hanging_indent).
-pub(crate) fn wrapped(text: &str, width: usize) -> String {
+pub(crate) fn wrap_text(text: &str, width: usize) -> String {
     let mut lines = Vec::new();
     for mut line in text.split('\n').map(str::to_owned) {
         let indent = hanging_indent(&line);
-        while let Some(offset) = break_at(&line, indent, width) {
+        while let Some(offset) = find_line_break(&line, indent, width) {
             let rest = format!("{}{}", " ".repeat(indent), line[offset..].trim_start());
             line.truncate(line[..offset].trim_end().len());
             lines.push(std::mem::replace(&mut line, rest));
@@ -321,7 +321,7 @@ pub(crate) fn wrapped(text: &str, width: usize) -> String {
 }
 
 /// Yields the byte offset, column and value of each character, skipping escape sequences.
-fn visible(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
+fn visible_chars(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
     let mut column = 0;
     let mut is_in_escape = false;
     line.char_indices().filter_map(move |(offset, c)| {
@@ -340,7 +340,7 @@ fn hanging_indent(line: &str) -> usize {
     let mut indent = 0;
     let mut spaces = 0;
     let mut has_text = false;
-    for (_, column, c) in visible(line) {
+    for (_, column, c) in visible_chars(line) {
         if c == ' ' {
             spaces += 1;
             continue;
@@ -355,13 +355,13 @@ fn hanging_indent(line: &str) -> usize {
 }
 
 /// Returns the byte offset of the space to wrap at, if the line is too long and has one.
-fn break_at(line: &str, indent: usize, width: usize) -> Option<usize> {
-    let is_too_long = visible(line).nth(width).is_some();
+fn find_line_break(line: &str, indent: usize, width: usize) -> Option<usize> {
+    let is_too_long = visible_chars(line).nth(width).is_some();
     if !is_too_long {
         return None;
     }
 
-    visible(line)
+    visible_chars(line)
         .take_while(|(_, column, _)| *column <= width)
         .filter(|(_, column, c)| *c == ' ' && *column > indent)
         .map(|(offset, ..)| offset)
@@ -456,16 +456,16 @@ pub fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
 }
 
 /// Formats a duration compactly: 96 µs, 1.3 ms, 12 s.
-pub fn short_time(time: Duration) -> String {
-    scaled(time.as_micros() as f64, 1000.0, &["µs", "ms", "s"])
+pub fn format_duration(time: Duration) -> String {
+    format_scaled(time.as_micros() as f64, 1000.0, &["µs", "ms", "s"])
 }
 
 /// Formats a size compactly: 1.5 GiB, 120 MiB.
-pub fn short_bytes(bytes: u64) -> String {
-    scaled(bytes as f64, 1024.0, &["B", "KiB", "MiB", "GiB", "TiB"])
+pub fn format_size(bytes: u64) -> String {
+    format_scaled(bytes as f64, 1024.0, &["B", "KiB", "MiB", "GiB", "TiB"])
 }
 
-fn scaled(mut number: f64, step: f64, units: &[&str]) -> String {
+fn format_scaled(mut number: f64, step: f64, units: &[&str]) -> String {
     let mut unit = 0;
     while number >= step && unit + 1 < units.len() {
         number /= step;
@@ -477,12 +477,12 @@ fn scaled(mut number: f64, step: f64, units: &[&str]) -> String {
 }
 
 /// Formats a count with its noun: 1 thread, 2 threads.
-pub fn counted(number: u64, noun: &str) -> String {
+pub fn pluralize(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Formats a number with commas as thousands separators.
-pub fn grouped(number: u64) -> String {
+pub fn group_digits(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (i, digit) in digits.chars().enumerate() {
@@ -519,16 +519,16 @@ mod tests {
 
     #[test]
     fn digits_are_grouped_by_thousands() {
-        assert_eq!(grouped(0), "0");
-        assert_eq!(grouped(999), "999");
-        assert_eq!(grouped(1000), "1,000");
-        assert_eq!(grouped(12_345_678), "12,345,678");
+        assert_eq!(group_digits(0), "0");
+        assert_eq!(group_digits(999), "999");
+        assert_eq!(group_digits(1000), "1,000");
+        assert_eq!(group_digits(12_345_678), "12,345,678");
     }
 
     #[test]
     fn nouns_follow_their_number() {
         assert_eq!(
-            (counted(1, "thread"), counted(2, "thread")),
+            (pluralize(1, "thread"), pluralize(2, "thread")),
             ("1 thread".to_owned(), "2 threads".to_owned())
         );
     }
@@ -537,16 +537,19 @@ mod tests {
     fn long_lines_are_wrapped_under_their_text() {
         let text = "  --nodes <N>   Number of nodes, 1 to 9\n\n    a paragraph of some words";
         assert_eq!(
-            wrapped(text, 30),
+            wrap_text(text, 30),
             "  --nodes <N>   Number of\n                nodes, 1 to 9\n\n    a paragraph of some \
              words"
         );
-        assert_eq!(wrapped("\x1b[1mone\x1b[0m two", 7), "\x1b[1mone\x1b[0m two");
         assert_eq!(
-            wrapped("\x1b[1mone\x1b[0m two", 6),
+            wrap_text("\x1b[1mone\x1b[0m two", 7),
+            "\x1b[1mone\x1b[0m two"
+        );
+        assert_eq!(
+            wrap_text("\x1b[1mone\x1b[0m two", 6),
             "\x1b[1mone\x1b[0m\ntwo"
         );
-        assert_eq!(wrapped("unbreakable", 4), "unbreakable");
+        assert_eq!(wrap_text("unbreakable", 4), "unbreakable");
     }
 
     #[test]

@@ -20,8 +20,8 @@ use crate::naming::short_name;
 use crate::output::{Failure, tell};
 use crate::signals::is_ignored;
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-const LOG_TAIL: usize = 2000;
+const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(3);
+const LOG_TAIL_BYTES: usize = 2000;
 
 /// A process's role in a cluster. Displays as, for example, "node 3" or "the aggregator".
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,7 +81,7 @@ pub struct Process {
     /// Kills the child if we exit. `None` once the child has been reaped.
     tether: Option<Tether>,
     log: Option<LogFile>,
-    ended: Option<ExitStatus>,
+    exit_status: Option<ExitStatus>,
 }
 
 #[derive(Debug)]
@@ -102,7 +102,7 @@ impl Process {
             child,
             tether: Some(tether),
             log: None,
-            ended: None,
+            exit_status: None,
         })
     }
 
@@ -153,32 +153,32 @@ impl Process {
     }
 
     /// Whether no exit has been observed yet. Makes no system call, so this may be stale.
-    pub fn alive(&self) -> bool {
-        self.ended.is_none()
+    pub fn is_alive(&self) -> bool {
+        self.exit_status.is_none()
     }
 
     /// Returns the exit status, if any, without blocking.
     pub fn status(&mut self) -> Option<ExitStatus> {
-        self.just_ended().or(self.ended)
+        self.poll_new_exit().or(self.exit_status)
     }
 
     /// Returns the exit status only if this call is the first to observe it.
-    pub fn just_ended(&mut self) -> Option<ExitStatus> {
-        if self.ended.is_some() {
+    pub fn poll_new_exit(&mut self) -> Option<ExitStatus> {
+        if self.exit_status.is_some() {
             return None;
         }
-        self.ended = self.child.try_wait().ok().flatten();
-        if self.ended.is_some() {
+        self.exit_status = self.child.try_wait().ok().flatten();
+        if self.exit_status.is_some() {
             self.tether = None;
         }
-        self.ended
+        self.exit_status
     }
 
     /// Waits for the process to exit. Returns `None` if its status is unavailable.
     pub fn wait(&mut self) -> Option<ExitStatus> {
-        self.ended = self.child.wait().ok();
+        self.exit_status = self.child.wait().ok();
         self.tether = None;
-        self.ended
+        self.exit_status
     }
 
     /// Sends SIGKILL and waits for the process to exit.
@@ -190,7 +190,8 @@ impl Process {
     /// Sends a signal. Returns `false` if the process is known to have exited.
     pub fn signal(&self, signal: libc::c_int) -> bool {
         // SAFETY: the process hasn't been reaped, so its id can't have been reused.
-        self.ended.is_none() && unsafe { libc::kill(self.child.id() as libc::pid_t, signal) } == 0
+        self.exit_status.is_none()
+            && unsafe { libc::kill(self.child.id() as libc::pid_t, signal) } == 0
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped.
@@ -214,11 +215,11 @@ impl Process {
         let log = fs::read(path).unwrap_or_default();
         let bytes = log.get(*start as usize..).unwrap_or_default();
 
-        let tail = &bytes[bytes.len().saturating_sub(LOG_TAIL)..];
+        let tail = &bytes[bytes.len().saturating_sub(LOG_TAIL_BYTES)..];
         let text = String::from_utf8_lossy(tail).into_owned();
         // If the log was truncated, drop the partial first line.
         let whole_lines = match text.split_once('\n') {
-            Some((_, rest)) if bytes.len() > LOG_TAIL && !rest.is_empty() => rest,
+            Some((_, rest)) if bytes.len() > LOG_TAIL_BYTES && !rest.is_empty() => rest,
             _ => &text,
         };
         whole_lines.trim_end().to_owned()
@@ -226,8 +227,8 @@ impl Process {
 
     /// Reports if the process has just exited, and returns whether to restart it. A process is
     /// restarted only if a signal killed it, because one that exited by itself would do so again.
-    pub(crate) fn needs_replacement(&mut self, role: Role) -> bool {
-        let Some(status) = self.just_ended() else {
+    pub(crate) fn check_needs_restart(&mut self, role: Role) -> bool {
+        let Some(status) = self.poll_new_exit() else {
             return false;
         };
 
@@ -241,7 +242,7 @@ impl Process {
         tell(format_args!(
             "{role} (pid {}) {}; {consequence}",
             self.pid(),
-            describe(status)
+            describe_exit(status)
         ));
         status.code().is_none()
     }
@@ -254,15 +255,15 @@ impl Drop for Process {
 }
 
 /// Precedes the command in a [relaunched](relaunch_through_host) process's arguments.
-const RELAUNCH: &str = "--hovercraft-run";
+const RELAUNCH_MARKER: &str = "--hovercraft-run";
 
 static RELAUNCHES_THROUGH_HOST: AtomicBool = AtomicBool::new(false);
 
 /// Declares that this process's arguments go through a host's parser.
 ///
 /// That parser may require options, define its own `node` command, or pick the service from an
-/// option. [`this_program`] therefore repeats our own arguments, which are known to lead here, and
-/// appends the child's command after `--`.
+/// option. [`current_binary_command`] therefore repeats our own arguments, which are known to lead
+/// here, and appends the child's command after `--`.
 pub(crate) fn relaunch_through_host() {
     RELAUNCHES_THROUGH_HOST.store(true, Ordering::Relaxed);
 }
@@ -271,21 +272,21 @@ pub(crate) fn relaunch_through_host() {
 /// [relaunched](relaunch_through_host).
 pub(crate) fn relaunched_command() -> Option<Vec<OsString>> {
     // Without a parent, the marker is just a value that the user passed.
-    std::env::var_os(PARENT)?;
+    std::env::var_os(PARENT_PID_ENV)?;
     let mut arguments = std::env::args_os();
-    arguments.find(|argument| argument == RELAUNCH)?;
+    arguments.find(|argument| argument == RELAUNCH_MARKER)?;
     Some(arguments.collect())
 }
 
-pub(crate) fn this_program() -> Command {
+pub(crate) fn current_binary_command() -> Command {
     let mut command = child::current_exe_command();
-    command.env(PARENT, std::process::id().to_string());
+    command.env(PARENT_PID_ENV, std::process::id().to_string());
     if RELAUNCHES_THROUGH_HOST.load(Ordering::Relaxed) {
         let mut arguments = std::env::args_os();
         command
             .arg0(arguments.next().unwrap_or_default())
             .args(arguments)
-            .args(["--", RELAUNCH]);
+            .args(["--", RELAUNCH_MARKER]);
     } else {
         command.arg0(short_name());
     }
@@ -293,7 +294,7 @@ pub(crate) fn this_program() -> Command {
 }
 
 /// Returns a command that runs `program` through an optional `wrapper`, such as `ip netns exec n1`.
-pub fn wrapped(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command {
+pub fn wrapped_command(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command {
     let mut words = wrapper
         .iter()
         .map(AsRef::as_ref)
@@ -307,11 +308,11 @@ pub fn wrapped(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NodeCommand {
     /// Run this binary with the named service.
-    Own(&'static str),
+    ThisBinary(&'static str),
     /// Like `Own`, but record all writes for `demo`.
     Recording(&'static str),
     /// Run another executable, given as its path and arguments.
-    Other(Vec<String>),
+    External(Vec<String>),
 }
 
 impl NodeCommand {
@@ -325,13 +326,13 @@ impl NodeCommand {
         if !text.contains("{config}") && !text.contains("{id}") {
             words.extend(["node", "--config", "{config}", "--id", "{id}"].map(str::to_owned));
         }
-        Ok(Self::Other(words))
+        Ok(Self::External(words))
     }
 
     pub(crate) fn command(&self, id: u16, config: &Path) -> Command {
         match self {
-            Self::Own(app) | Self::Recording(app) => {
-                let mut command = this_program();
+            Self::ThisBinary(app) | Self::Recording(app) => {
+                let mut command = current_binary_command();
                 command
                     .args(Role::Node(id).arguments(config))
                     .args(["--app", app]);
@@ -340,7 +341,7 @@ impl NodeCommand {
                 }
                 command
             }
-            Self::Other(words) => {
+            Self::External(words) => {
                 let fill_placeholders = |word: &String| {
                     let parts: Vec<OsString> = word
                         .replace("{id}", &id.to_string())
@@ -354,18 +355,18 @@ impl NodeCommand {
                     Command::new(words.next().expect("`parse` rejects an empty command"));
                 command
                     .args(words)
-                    .env(PARENT, std::process::id().to_string());
+                    .env(PARENT_PID_ENV, std::process::id().to_string());
                 command
             }
         }
     }
 }
 
-const PARENT: &str = "HOVERCRAFT_PARENT";
+const PARENT_PID_ENV: &str = "HOVERCRAFT_PARENT";
 
 /// Ties this process's lifetime to its parent's, if one of our commands launched it.
 pub(crate) fn die_with_parent() {
-    let parent = std::env::var(PARENT)
+    let parent = std::env::var(PARENT_PID_ENV)
         .ok()
         .and_then(|parent| parent.parse().ok());
     if parent.is_some_and(|parent| !child::stay_tethered(parent)) {
@@ -378,7 +379,7 @@ pub(crate) fn stop_all(mut processes: Vec<(Role, &mut Process)>, events: &Events
     processes.retain(|(_, process)| process.signal(SIGTERM));
 
     let clock = Clock::new();
-    let deadline = clock.now() + STOP_TIMEOUT;
+    let deadline = clock.now() + SIGTERM_GRACE_PERIOD;
     loop {
         processes.retain_mut(|(_, process)| process.status().is_none());
         if processes.is_empty() || clock.now() >= deadline {
@@ -393,7 +394,7 @@ pub(crate) fn stop_all(mut processes: Vec<(Role, &mut Process)>, events: &Events
     processes.into_iter().map(|(role, _)| role).collect()
 }
 
-pub(crate) fn describe(status: ExitStatus) -> String {
+pub(crate) fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(0), _) => "stopped".to_owned(),
         (Some(code), _) => format!("exited with code {code}"),
@@ -485,12 +486,12 @@ mod tests {
 
     #[test]
     fn the_tail_of_a_log_has_only_the_lines_of_its_own_process() {
-        let files = crate::cluster_files::ClusterFiles::take(
+        let files = crate::cluster_files::ClusterFiles::acquire(
             &std::env::temp_dir().join(format!("hovercraft-test-launch-{}", std::process::id())),
         );
         let files = files.expect("the directory is free");
         for word in ["first", "second"] {
-            let mut echo = wrapped(&["env"], Path::new("echo"));
+            let mut echo = wrapped_command(&["env"], Path::new("echo"));
             let mut process = Process::launch(Role::Node(1), echo.arg(word), files.directory())
                 .expect("`env` exists");
             assert!(
@@ -505,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn other_programs_get_the_configuration_and_the_id() {
+    fn other_binaries_get_the_configuration_and_the_id() {
         assert_eq!(
             words("./book"),
             ["./book", "node", "--config", "/tmp/a b.toml", "--id", "3"]

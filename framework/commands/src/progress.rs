@@ -24,7 +24,7 @@ impl ProgressBar {
         }
     }
 
-    pub(crate) fn set(&mut self, done: u64) {
+    pub(crate) fn set_position(&mut self, done: u64) {
         let percent = (done.min(self.total) as f64 / self.total.max(1) as f64 * 100.0) as usize;
         if !self.is_enabled || self.shown_percent == Some(percent) {
             return;

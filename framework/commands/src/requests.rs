@@ -9,10 +9,10 @@ use rand::rngs::SmallRng;
 use crate::output::Failure;
 
 /// Generates a random request for the client with the given number.
-pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Class, Bytes) + Send + Sync>;
+pub type RequestGenerator = Arc<dyn Fn(&mut SmallRng, u64) -> (Class, Bytes) + Send + Sync>;
 
 /// Returns the error for a `command` that needs a request generator when there is none.
-pub fn missing_requests(command: &str) -> Failure {
+pub fn missing_generator_failure(command: &str) -> Failure {
     Failure::usage(format!(
         "`hovercraft {command}` needs requests to send, but this application has no request \
          generator"

@@ -174,9 +174,9 @@ impl Sender for Card {
 }
 
 #[derive(Debug)]
-struct Memory(Arc<Card>);
+struct MemoryDatapath(Arc<Card>);
 
-impl Memory {
+impl MemoryDatapath {
     fn open(setup: Setup) -> Result<Self, SetupError> {
         let clock = setup.clock();
         let (sockets, options): (Vec<_>, Vec<_>) = setup.into_sockets().into_iter().unzip();
@@ -215,7 +215,7 @@ impl Memory {
     }
 }
 
-impl Datapath for Memory {
+impl Datapath for MemoryDatapath {
     fn receive(
         &mut self,
         socket: SocketId,
@@ -306,7 +306,7 @@ impl Datapath for Memory {
 }
 
 fn provider() -> Provider {
-    Provider::new("memory", Memory::open)
+    Provider::new("memory", MemoryDatapath::open)
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -347,7 +347,7 @@ fn configure() -> Result<ClusterConfig, Box<dyn Error>> {
 }
 
 /// Counts to 1,000, stopping the leader halfway.
-fn count(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
+fn count_with_failover(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let start = |id| hovercraft::Node::spawn(config, NodeId(id), "counter", Counter::default);
     let mut nodes = vec![start(1)?, start(2)?, start(3)?];
     hovercraft::init(config, Duration::from_secs(10))?;
@@ -370,7 +370,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for check in Suite::new(provider()).run()? {
         println!("passed: {check}");
     }
-    count(&configure()?)?;
+    count_with_failover(&configure()?)?;
     println!("three nodes counted to 1,000 and survived the loss of their leader");
     Ok(())
 }
@@ -404,7 +404,7 @@ mod tests {
             hovercraft_control::roles::aggregator(std::slice::from_ref(&config)).unwrap(),
             hovercraft_control::roles::gateway(&config).unwrap(),
         ];
-        count(&config).unwrap();
+        count_with_failover(&config).unwrap();
 
         let cards: Vec<_> = CARDS
             .lock()

@@ -186,9 +186,10 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     fn into_contents(mut self) -> Contents {
         // Not every request type can be generated. In that case, the commands that need requests
         // report an error.
-        if self.app.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
+        if self.app.requests.is_none() && S::random_request(&mut SmallRng::seed_from_u64(0)).is_ok()
+        {
             self = self.requests(|rng, _| {
-                S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}"))
+                S::random_request(rng).unwrap_or_else(|why| panic!("no random request: {why}"))
             });
         }
 

@@ -53,14 +53,14 @@ impl Arrivals {
             rng: SmallRng::seed_from_u64(seed ^ part as u64),
         };
         arrivals.next_due_ns += match process {
-            Process::Poisson => arrivals.gap(),
+            Process::Poisson => arrivals.next_gap_ns(),
             Process::Fixed => mean_gap_ns * (part + 1) as f64 / parts as f64,
         };
         arrivals
     }
 
     /// Returns when the next operation is due.
-    pub fn due(&self) -> Instant {
+    pub fn next_due(&self) -> Instant {
         Instant::from_nanos(self.next_due_ns as u64)
     }
 
@@ -71,10 +71,10 @@ impl Arrivals {
 
     /// Advances to the next operation.
     pub fn advance(&mut self) {
-        self.next_due_ns += self.gap();
+        self.next_due_ns += self.next_gap_ns();
     }
 
-    fn gap(&mut self) -> f64 {
+    fn next_gap_ns(&mut self) -> f64 {
         match self.process {
             // 1 - [0, 1) is never 0, so the logarithm is finite.
             Process::Poisson => -self.mean_gap_ns * (1.0 - self.rng.random::<f64>()).ln(),
@@ -94,7 +94,7 @@ mod tests {
         for part in 0..3 {
             let mut arrivals = Arrivals::new(Process::Fixed, 3e6, Instant::ZERO, 1, part, 3);
             for _ in 0..4 {
-                due.push(arrivals.due().as_nanos().div_ceil(10) * 10);
+                due.push(arrivals.next_due().as_nanos().div_ceil(10) * 10);
                 arrivals.advance();
             }
         }
@@ -110,8 +110,8 @@ mod tests {
         let mut due = Vec::new();
         for part in 0..4 {
             let mut arrivals = Arrivals::new(Process::Poisson, 1000.0, Instant::ZERO, 7, part, 4);
-            while arrivals.due() < Instant::from_nanos(10_000_000_000) {
-                due.push(arrivals.due().as_nanos());
+            while arrivals.next_due() < Instant::from_nanos(10_000_000_000) {
+                due.push(arrivals.next_due().as_nanos());
                 arrivals.advance();
             }
         }
@@ -123,7 +123,7 @@ mod tests {
             .map(|pair| (pair[1] - pair[0]) as f64)
             .collect();
         assert!(
-            anderson_darling::exponential(&gaps).expect("there are enough gaps")
+            anderson_darling::statistic(&gaps).expect("there are enough gaps")
                 < anderson_darling::CRITICAL
         );
     }

@@ -12,7 +12,7 @@ use hovercraft_runtime::client::{CallError, CallErrorKind, Class, Executed};
 use crate::generator::{Ended, Request, Requests};
 use crate::outage::Answered;
 
-/// The requests that a [`Recorded`] load sends.
+/// The requests that a [`RecordingRequests`] load sends.
 pub enum Source {
     /// Increments of one counter.
     Counter {
@@ -37,24 +37,24 @@ pub struct Entries {
     /// The increments that were executed, or may have been.
     pub increments: Vec<Increment>,
     /// The first unexpected reply or error.
-    pub wrong: Option<String>,
+    pub first_error: Option<String>,
 }
 
 impl Journal {
-    /// Takes the entries of all [`Recorded`] loads that have been dropped.
+    /// Takes the entries of all [`RecordingRequests`] loads that have been dropped.
     pub fn take(&self) -> Entries {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// One thread's requests, whose results are added to the [`Journal`] on drop.
-pub struct Recorded {
+pub struct RecordingRequests {
     source: Source,
     entries: Entries,
     journal: Journal,
 }
 
-impl Recorded {
+impl RecordingRequests {
     /// Wraps `source` to record its results in `journal`.
     pub fn new(source: Source, journal: &Journal) -> Self {
         Self {
@@ -65,7 +65,7 @@ impl Recorded {
     }
 }
 
-impl Requests for Recorded {
+impl Requests for RecordingRequests {
     fn draw(&mut self) -> Request {
         match &mut self.source {
             Source::Counter { increment, .. } => Request {
@@ -82,8 +82,8 @@ impl Requests for Recorded {
         let increment = match ended.result {
             Ok(body) => {
                 self.entries.answered.push(Answered {
-                    sent: ended.sent,
-                    at: ended.at,
+                    sent_at: ended.sent,
+                    answered_at: ended.at,
                 });
                 let Source::Counter { value, .. } = &self.source else {
                     return;
@@ -91,7 +91,7 @@ impl Requests for Recorded {
                 match value(body) {
                     Some(value) => Increment::Answered { delta: 1, value },
                     None => {
-                        self.entries.wrong.get_or_insert_with(|| {
+                        self.entries.first_error.get_or_insert_with(|| {
                             format!("unexpected reply to an increment: {body:?}")
                         });
                         Increment::Executed { delta: 1 }
@@ -101,7 +101,7 @@ impl Requests for Recorded {
             Err(error) => {
                 if !is_caused_by_faults(error) {
                     self.entries
-                        .wrong
+                        .first_error
                         .get_or_insert_with(|| format!("an increment failed: {error}"));
                 }
                 match error.executed() {
@@ -124,7 +124,7 @@ fn is_caused_by_faults(error: &CallError) -> bool {
     is_transient || error.executed() == Executed::Maybe
 }
 
-impl Drop for Recorded {
+impl Drop for RecordingRequests {
     fn drop(&mut self) {
         let mut shared = self
             .journal
@@ -133,7 +133,10 @@ impl Drop for Recorded {
             .unwrap_or_else(PoisonError::into_inner);
         shared.answered.append(&mut self.entries.answered);
         shared.increments.append(&mut self.entries.increments);
-        shared.wrong = shared.wrong.take().or(self.entries.wrong.take());
+        shared.first_error = shared
+            .first_error
+            .take()
+            .or(self.entries.first_error.take());
     }
 }
 
@@ -148,7 +151,7 @@ mod tests {
     fn every_outcome_is_recorded_once() {
         let journal = Journal::default();
         let value = |reply: &Bytes| std::str::from_utf8(reply).ok()?.parse().ok();
-        let mut increments = Recorded::new(
+        let mut increments = RecordingRequests::new(
             Source::Counter {
                 increment: Bytes::from_static(b"+"),
                 value,
@@ -172,12 +175,18 @@ mod tests {
         drop(increments);
 
         let entries = journal.take();
-        assert_eq!(entries.answered, [Answered { sent, at }]);
+        assert_eq!(
+            entries.answered,
+            [Answered {
+                sent_at: sent,
+                answered_at: at
+            }]
+        );
         let totals = Totals::new(0, 2, entries.increments);
         assert_eq!(
             (totals.acknowledged, totals.unknown, totals.check().is_ok()),
             (2, 1, true)
         );
-        assert_eq!(entries.wrong, None);
+        assert_eq!(entries.first_error, None);
     }
 }

@@ -16,10 +16,11 @@ const TRIES_MAX: usize = 40;
 /// The limit while no rate has met the SLO.
 const BACK_OFF_TRIES_MAX: usize = TRIES_MAX / 4;
 
-/// A search in progress. Measure at [`Search::next`] and pass the result to [`Search::found`].
+/// A search in progress. Measure at [`Search::next_rate`] and pass the result to
+/// [`Search::visited`].
 #[derive(Debug)]
 pub struct Search {
-    next: Option<f64>,
+    next_rate: Option<f64>,
     factor: f64,
     precision: f64,
     highest_met: Option<f64>,
@@ -37,7 +38,7 @@ impl Search {
             "a search needs a positive rate, a factor above 1 and a positive precision"
         );
         Self {
-            next: Some(first),
+            next_rate: Some(first),
             factor,
             precision,
             highest_met: None,
@@ -48,13 +49,13 @@ impl Search {
     }
 
     /// Returns the next rate to measure, or `None` when done.
-    pub fn next(&self) -> Option<f64> {
-        self.next
+    pub fn next_rate(&self) -> Option<f64> {
+        self.next_rate
     }
 
-    /// Records the result for the rate from [`Search::next`].
-    pub fn found(&mut self, finding: Finding) {
-        let Some(rate) = self.next else { return };
+    /// Records the result for the rate from [`Search::next_rate`].
+    pub fn record(&mut self, finding: Finding) {
+        let Some(rate) = self.next_rate else { return };
 
         self.tries += 1;
         match finding {
@@ -72,7 +73,7 @@ impl Search {
             }
         }
 
-        self.next = match (self.highest_met, self.lowest_missed) {
+        self.next_rate = match (self.highest_met, self.lowest_missed) {
             _ if self.tries >= TRIES_MAX => None,
             (_, None) => Some(rate * self.factor),
             (Some(met), Some(missed)) if missed / met <= 1.0 + self.precision => None,
@@ -97,8 +98,8 @@ mod tests {
 
     fn run(search: &mut Search, mut finding: impl FnMut(f64) -> Finding) -> usize {
         let mut tries = 0;
-        while let Some(rate) = search.next() {
-            search.found(finding(rate));
+        while let Some(rate) = search.next_rate() {
+            search.record(finding(rate));
             tries += 1;
         }
         tries

@@ -94,12 +94,12 @@ impl Latencies {
 /// Batches consecutive equal durations into one histogram update. Equal durations are common,
 /// because the operations in a bundle start and end together.
 #[derive(Debug, Default)]
-pub(super) struct Run {
+pub(super) struct LatencyBatch {
     nanos: u64,
     count: u64,
 }
 
-impl Run {
+impl LatencyBatch {
     /// Counts a duration, first flushing the pending ones to `latencies` if they differ.
     #[inline]
     pub(super) fn record(&mut self, begin: Instant, end: Instant, latencies: &mut Latencies) {

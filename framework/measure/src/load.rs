@@ -1,8 +1,9 @@
 //! One thread's load, sans-IO: schedules operations and records their results.
 //!
-//! Submit each operation from [`Load::due`], report it with [`Load::submitted`] or
-//! [`Load::refused`], and call [`Load::ended`] when it completes. Poll again no later than
-//! [`Load::wake`]. Once [`Load::finished`], collect the results with [`Load::into_part`].
+//! Submit each operation from [`Load::poll_due`], report it with [`Load::on_submitted`] or
+//! [`Load::on_queue_full`], and call [`Load::on_completed`] when it completes. Poll again no later
+//! than [`Load::next_deadline`]. Once [`Load::is_finished`], collect the results with
+//! [`Load::into_results`].
 //!
 //! In an open loop, latency is measured from the due time, so a slow generator or system can't hide
 //! the wait that a real client would have seen. In a closed loop, each client keeps a window of
@@ -20,7 +21,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::arrivals::{Arrivals, Process};
-use crate::latencies::{Latencies, Run};
+use crate::latencies::{Latencies, LatencyBatch};
 use crate::samples::{Sample, Samples};
 
 /// What makes an operation due.
@@ -64,9 +65,9 @@ pub struct Plan {
     /// Logical clients on this thread.
     pub clients: usize,
     /// This thread's index.
-    pub part: usize,
+    pub thread_index: usize,
     /// Number of threads.
-    pub parts: usize,
+    pub thread_count: usize,
     /// Time under load before measuring starts.
     pub warm_up: Duration,
     /// Duration of the measurement.
@@ -97,7 +98,7 @@ pub struct InFlight {
 impl InFlight {
     /// Additionally records the operation's latency under `class`.
     #[must_use]
-    pub fn in_class(self, class: Option<&'static str>) -> Self {
+    pub fn with_class(self, class: Option<&'static str>) -> Self {
         Self { class, ..self }
     }
 
@@ -109,7 +110,7 @@ impl InFlight {
 
 /// How an operation ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub enum OperationOutcome {
     /// A reply arrived.
     Answered,
     /// No reply arrived in time.
@@ -129,7 +130,7 @@ const GAP_MIN: Duration = Duration::from_micros(1);
 
 /// One thread's results.
 #[derive(Debug, Default)]
-pub struct Part {
+pub struct ThreadResults {
     /// Operations due during the measurement.
     pub offered: u64,
     /// Offered operations that found their client's queue full.
@@ -167,17 +168,17 @@ pub struct Load {
     /// Open loop only.
     last_sent: Vec<Option<Instant>>,
     /// A client index for each free window slot. Closed loop only.
-    idle: Vec<usize>,
+    free_slots: Vec<usize>,
     in_flight: usize,
     issued: u64,
     measured_from: Instant,
     measured_until: Instant,
-    part: Part,
+    results: ThreadResults,
 
     /// Pending updates to the histograms in `part`.
-    from_due: Run,
-    from_sent: Run,
-    lag: Run,
+    from_due: LatencyBatch,
+    from_sent: LatencyBatch,
+    lag: LatencyBatch,
 }
 
 impl Load {
@@ -190,7 +191,12 @@ impl Load {
         match plan.pace {
             Pace::Open { process, rate } => {
                 arrivals = Some(Arrivals::new(
-                    process, rate, start, plan.seed, plan.part, plan.parts,
+                    process,
+                    rate,
+                    start,
+                    plan.seed,
+                    plan.thread_index,
+                    plan.thread_count,
                 ));
             }
             Pace::Closed { window } => {
@@ -203,31 +209,31 @@ impl Load {
         let measured_from = start + plan.warm_up;
         Self {
             arrivals,
-            rng: SmallRng::seed_from_u64(plan.seed.rotate_left(32) ^ plan.part as u64),
+            rng: SmallRng::seed_from_u64(plan.seed.rotate_left(32) ^ plan.thread_index as u64),
             last_sent: vec![None; plan.clients],
-            idle,
+            free_slots: idle,
             in_flight: 0,
             issued: 0,
             measured_from,
             measured_until: measured_from + plan.duration,
-            part: Part::default(),
-            from_due: Run::default(),
-            from_sent: Run::default(),
-            lag: Run::default(),
+            results: ThreadResults::default(),
+            from_due: LatencyBatch::default(),
+            from_sent: LatencyBatch::default(),
+            lag: LatencyBatch::default(),
             plan,
         }
     }
 
     /// Returns the next operation to submit, if one is due.
     #[inline]
-    pub fn due(&mut self, now: Instant) -> Option<Due> {
-        if self.all_issued() {
+    pub fn poll_due(&mut self, now: Instant) -> Option<Due> {
+        if self.has_issued_all() {
             return None;
         }
 
         let due = match &mut self.arrivals {
             Some(arrivals) => {
-                let at = arrivals.due();
+                let at = arrivals.next_due();
                 if at > now || at >= self.measured_until {
                     return None;
                 }
@@ -244,24 +250,24 @@ impl Load {
             }
             None if now >= self.measured_until => return None,
             None => Due {
-                client: self.idle.pop()?,
+                client: self.free_slots.pop()?,
                 at: now,
             },
         };
 
         self.issued += 1;
         if self.is_measured(due.at) {
-            self.part.offered += 1;
+            self.results.offered += 1;
         }
         Some(due)
     }
 
     /// Reports that an operation was submitted to its client.
     #[inline]
-    pub fn submitted(&mut self, due: Due, now: Instant) -> InFlight {
+    pub fn on_submitted(&mut self, due: Due, now: Instant) -> InFlight {
         self.in_flight += 1;
         if self.is_measured(due.at) {
-            self.lag.record(due.at, now, &mut self.part.lag);
+            self.lag.record(due.at, now, &mut self.results.lag);
         }
 
         if let Some(arrivals) = &self.arrivals {
@@ -269,10 +275,12 @@ impl Load {
             let previous_sent = self.last_sent[due.client].replace(now);
             if let Some(previous_sent) = previous_sent
                 && self.is_measured(due.at)
-                && self.part.gaps.len() < GAPS_MAX
+                && self.results.gaps.len() < GAPS_MAX
             {
                 let gap = now.since(previous_sent).max(GAP_MIN);
-                self.part.gaps.push(gap.as_nanos() as f64 / client_mean_gap);
+                self.results
+                    .gaps
+                    .push(gap.as_nanos() as f64 / client_mean_gap);
             }
         }
 
@@ -284,20 +292,20 @@ impl Load {
     }
 
     /// Reports that the client rejected an operation because its queue was full.
-    pub fn refused(&mut self, due: Due) {
+    pub fn on_queue_full(&mut self, due: Due) {
         if self.is_measured(due.at) {
-            self.part.overrun += 1;
+            self.results.overrun += 1;
         }
-        self.free_slot(due.client);
+        self.release_slot(due.client);
     }
 
     /// Reports that an operation completed.
     #[inline]
-    pub fn ended(&mut self, operation: InFlight, now: Instant, end: End) {
+    pub fn on_completed(&mut self, operation: InFlight, now: Instant, end: OperationOutcome) {
         self.in_flight -= 1;
-        self.free_slot(operation.due.client);
-        if end == End::Answered && self.is_measured(now) {
-            self.part.completed += 1;
+        self.release_slot(operation.due.client);
+        if end == OperationOutcome::Answered && self.is_measured(now) {
+            self.results.completed += 1;
         }
 
         let due = operation.due.at;
@@ -306,50 +314,52 @@ impl Load {
         }
 
         match end {
-            End::Answered => self.part.answered += 1,
-            End::TimedOut => self.part.timed_out += 1,
-            End::Refused => self.part.refused += 1,
-            End::Failed => self.part.failed += 1,
+            OperationOutcome::Answered => self.results.answered += 1,
+            OperationOutcome::TimedOut => self.results.timed_out += 1,
+            OperationOutcome::Refused => self.results.refused += 1,
+            OperationOutcome::Failed => self.results.failed += 1,
         }
 
-        self.from_due.record(due, now, &mut self.part.from_due);
+        self.from_due.record(due, now, &mut self.results.from_due);
         if let Some(class) = operation.class {
-            self.part
+            self.results
                 .classes
                 .entry(class)
                 .or_default()
                 .record(now.since(due));
         }
         self.from_sent
-            .record(operation.sent, now, &mut self.part.from_sent);
-        self.part.samples.push(Sample {
+            .record(operation.sent, now, &mut self.results.from_sent);
+        self.results.samples.push(Sample {
             due,
             nanos: now.as_nanos().saturating_sub(due.as_nanos()),
         });
     }
 
-    /// Returns the deadline for the next call to [`Load::due`].
-    pub fn wake(&self) -> Instant {
+    /// Returns the deadline for the next call to [`Load::poll_due`].
+    pub fn next_deadline(&self) -> Instant {
         match &self.arrivals {
-            Some(arrivals) if !self.all_issued() => arrivals.due().min(self.measured_until),
+            Some(arrivals) if !self.has_issued_all() => {
+                arrivals.next_due().min(self.measured_until)
+            }
             _ => self.measured_until,
         }
     }
 
     /// Whether all operations have been issued and completed.
-    pub fn finished(&self, now: Instant) -> bool {
-        (now >= self.measured_until || self.all_issued()) && self.in_flight == 0
+    pub fn is_finished(&self, now: Instant) -> bool {
+        (now >= self.measured_until || self.has_issued_all()) && self.in_flight == 0
     }
 
     /// Returns the results.
-    pub fn into_part(mut self) -> Part {
-        self.from_due.flush(&mut self.part.from_due);
-        self.from_sent.flush(&mut self.part.from_sent);
-        self.lag.flush(&mut self.part.lag);
-        self.part
+    pub fn into_results(mut self) -> ThreadResults {
+        self.from_due.flush(&mut self.results.from_due);
+        self.from_sent.flush(&mut self.results.from_sent);
+        self.lag.flush(&mut self.results.lag);
+        self.results
     }
 
-    fn all_issued(&self) -> bool {
+    fn has_issued_all(&self) -> bool {
         self.plan
             .operations_max
             .is_some_and(|max| self.issued >= max)
@@ -359,9 +369,9 @@ impl Load {
         self.measured_from <= at && at < self.measured_until
     }
 
-    fn free_slot(&mut self, client: usize) {
+    fn release_slot(&mut self, client: usize) {
         if self.arrivals.is_none() {
-            self.idle.push(client);
+            self.free_slots.push(client);
         }
     }
 }
@@ -376,8 +386,8 @@ mod tests {
         Plan {
             pace,
             clients: 2,
-            part: 0,
-            parts: 1,
+            thread_index: 0,
+            thread_count: 1,
             warm_up: 10 * MS,
             duration: 100 * MS,
             operations_max: None,
@@ -400,16 +410,16 @@ mod tests {
         );
         let mut in_flight = Vec::new();
         // A single late call returns all operations that were due by then.
-        while let Some(due) = load.due(at(50)) {
-            in_flight.push(load.submitted(due, at(50)));
+        while let Some(due) = load.poll_due(at(50)) {
+            in_flight.push(load.on_submitted(due, at(50)));
         }
         assert_eq!(in_flight.len(), 50);
-        assert_eq!(load.wake(), at(51));
+        assert_eq!(load.next_deadline(), at(51));
         for operation in in_flight {
-            load.ended(operation, at(60), End::Answered);
+            load.on_completed(operation, at(60), OperationOutcome::Answered);
         }
 
-        let part = load.into_part();
+        let part = load.into_results();
         // Due at 10, 11, ... 50 ms.
         assert_eq!((part.offered, part.answered, part.completed), (41, 41, 50));
         let nanos = |millis: u64| Duration::from_millis(millis).as_nanos() as f64;
@@ -421,35 +431,41 @@ mod tests {
     #[test]
     fn closed_loop_keeps_its_window_full() {
         let mut load = Load::new(plan(Pace::Closed { window: 3 }), Instant::ZERO);
-        let all: Vec<Due> = std::iter::from_fn(|| load.due(at(20))).collect();
+        let all: Vec<Due> = std::iter::from_fn(|| load.poll_due(at(20))).collect();
         let of_client = |client| all.iter().filter(|due| due.client == client).count();
         assert_eq!((of_client(0), of_client(1)), (3, 3));
-        let in_flight: Vec<InFlight> = all.iter().map(|&due| load.submitted(due, at(20))).collect();
-        load.ended(in_flight[0], at(21), End::Answered);
+        let in_flight: Vec<InFlight> = all
+            .iter()
+            .map(|&due| load.on_submitted(due, at(20)))
+            .collect();
+        load.on_completed(in_flight[0], at(21), OperationOutcome::Answered);
         assert_eq!(
-            load.due(at(21)),
+            load.poll_due(at(21)),
             Some(Due {
                 client: all[0].client,
                 at: at(21)
             })
         );
-        assert_eq!(load.due(at(21)), None);
+        assert_eq!(load.poll_due(at(21)), None);
     }
 
     #[test]
     fn operations_due_outside_the_measured_time_do_not_count() {
         let mut load = Load::new(plan(Pace::Closed { window: 1 }), Instant::ZERO);
-        let early = load.due(at(9)).expect("an operation is due");
-        let early = load.submitted(early, at(9));
-        let late = load.due(at(109)).expect("an operation is due");
-        let late = load.submitted(late, at(109));
-        load.ended(early, at(20), End::Answered);
-        assert_eq!(load.due(at(110)), None);
-        assert!(!load.finished(at(110)), "one operation is still in flight");
-        load.ended(late, at(500), End::TimedOut);
-        assert!(load.finished(at(500)));
+        let early = load.poll_due(at(9)).expect("an operation is due");
+        let early = load.on_submitted(early, at(9));
+        let late = load.poll_due(at(109)).expect("an operation is due");
+        let late = load.on_submitted(late, at(109));
+        load.on_completed(early, at(20), OperationOutcome::Answered);
+        assert_eq!(load.poll_due(at(110)), None);
+        assert!(
+            !load.is_finished(at(110)),
+            "one operation is still in flight"
+        );
+        load.on_completed(late, at(500), OperationOutcome::TimedOut);
+        assert!(load.is_finished(at(500)));
 
-        let part = load.into_part();
+        let part = load.into_results();
         assert_eq!(
             (part.offered, part.answered, part.timed_out, part.completed),
             (1, 0, 1, 1)
@@ -470,13 +486,13 @@ mod tests {
             },
             Instant::ZERO,
         );
-        let all: Vec<Due> = std::iter::from_fn(|| load.due(at(20))).collect();
+        let all: Vec<Due> = std::iter::from_fn(|| load.poll_due(at(20))).collect();
         assert_eq!(all.len(), 3);
         for due in all {
-            load.refused(due);
+            load.on_queue_full(due);
         }
-        assert!(load.finished(at(21)));
-        assert_eq!(load.into_part().overrun, 3);
+        assert!(load.is_finished(at(21)));
+        assert_eq!(load.into_results().overrun, 3);
     }
 
     #[test]
@@ -490,14 +506,14 @@ mod tests {
         );
         let mut now = Instant::ZERO;
         while now < at(110) {
-            now = load.wake();
-            while let Some(due) = load.due(now) {
-                let operation = load.submitted(due, now);
-                load.ended(operation, now, End::Answered);
+            now = load.next_deadline();
+            while let Some(due) = load.poll_due(now) {
+                let operation = load.on_submitted(due, now);
+                load.on_completed(operation, now, OperationOutcome::Answered);
             }
         }
 
-        let part = load.into_part();
+        let part = load.into_results();
         let mean = part.gaps.iter().sum::<f64>() / part.gaps.len() as f64;
         assert!(
             part.gaps.len() > 9000 && (mean - 1.0).abs() < 0.05,

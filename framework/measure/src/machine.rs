@@ -24,7 +24,7 @@ pub struct Machine {
 
 impl Machine {
     /// Describes this machine, leaving unavailable values empty or zero.
-    pub fn this() -> Self {
+    pub fn current() -> Self {
         let Names {
             system, release, ..
         } = machine::names();
@@ -70,8 +70,8 @@ pub fn disk_usage(directory: &Path) -> u64 {
         .sum()
 }
 
-/// Whether `program` is on the `PATH`.
-pub fn installed(program: &str) -> bool {
+/// Whether `program` is on the `PATH_ARG`.
+pub fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }

@@ -107,7 +107,7 @@ pub struct Operations {
     keys: Keys,
     rng: SmallRng,
     /// Inserts start here and advance by `step`, so that streams never collide.
-    first_new: u64,
+    first_inserted_record: u64,
     step: u64,
     inserted: u64,
 }
@@ -127,14 +127,14 @@ impl Operations {
             mix,
             keys: Keys::new(popularity, records),
             rng: SmallRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ part),
-            first_new: records + part,
+            first_inserted_record: records + part,
             step: parts,
             inserted: 0,
         }
     }
 
     /// Generates the next operation.
-    pub fn draw(&mut self) -> Operation {
+    pub fn next_operation(&mut self) -> Operation {
         let Mix {
             read,
             update,
@@ -145,18 +145,18 @@ impl Operations {
         let total = read + update + insert + scan + read_modify_write;
         let roll = self.rng.random::<f64>() * total;
         if roll < read {
-            Operation::Read(self.choose())
+            Operation::Read(self.choose_record())
         } else if roll < read + update {
-            Operation::Write(self.choose())
+            Operation::Write(self.choose_record())
         } else if roll < read + update + insert {
             self.inserted += 1;
             let local_number = self.keys.insert();
-            Operation::Write(self.record(local_number))
+            Operation::Write(self.to_global_record(local_number))
         } else if roll < read + update + insert + scan {
-            let first = self.choose();
+            let first = self.choose_record();
             Operation::Scan(first, self.rng.random_range(1..=SCAN_MAX))
         } else {
-            Operation::ReadModifyWrite(self.choose())
+            Operation::ReadModifyWrite(self.choose_record())
         }
     }
 
@@ -165,18 +165,18 @@ impl Operations {
         &mut self.rng
     }
 
-    fn choose(&mut self) -> u64 {
+    fn choose_record(&mut self) -> u64 {
         let local_number = self.keys.choose(&mut self.rng);
-        self.record(local_number)
+        self.to_global_record(local_number)
     }
 
-    /// Maps a record local_number local to this stream to the global one.
-    fn record(&self, local_number: u64) -> u64 {
+    /// Maps a record number local to this stream to the global one.
+    fn to_global_record(&self, local_number: u64) -> u64 {
         let initial_records = self.keys.records() - self.inserted;
         if local_number < initial_records {
             local_number
         } else {
-            self.first_new + (local_number - initial_records) * self.step
+            self.first_inserted_record + (local_number - initial_records) * self.step
         }
     }
 }
@@ -206,7 +206,7 @@ mod tests {
     fn operations_have_the_shares_of_the_mix() {
         let mut stream = Operations::new(Ycsb::B.mix(), Ycsb::B.popularity(), 1000, 3, 0, 1);
         let writes = (0..10_000)
-            .filter(|_| matches!(stream.draw(), Operation::Write(_)))
+            .filter(|_| matches!(stream.next_operation(), Operation::Write(_)))
             .count();
         // We expect 500, and allow four standard deviations.
         assert!((413..=587).contains(&writes), "{writes}");
@@ -224,7 +224,7 @@ mod tests {
             let mut stream = Operations::new(mix, Ycsb::D.popularity(), 10, 3, part, 2);
             let mut written = BTreeSet::new();
             for _ in 0..1000 {
-                match stream.draw() {
+                match stream.next_operation() {
                     Operation::Write(record) => assert!(record >= 10 && written.insert(record)),
                     Operation::Read(record) => assert!(record < 10 || written.contains(&record)),
                     other => panic!("{other:?} is not in the mix"),

@@ -12,9 +12,9 @@ use serde::{Serialize, Serializer};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Answered {
     /// When it was first sent.
-    pub sent: Instant,
+    pub sent_at: Instant,
     /// When its reply arrived.
-    pub at: Instant,
+    pub answered_at: Instant,
 }
 
 /// The times of a fault.
@@ -52,11 +52,11 @@ impl Outage {
         let Fault { began, done, until } = fault;
         let recovered_at = replies
             .iter()
-            .filter(|reply| reply.sent >= done)
-            .map(|reply| reply.at)
+            .filter(|reply| reply.sent_at >= done)
+            .map(|reply| reply.answered_at)
             .min()?;
 
-        let mut reply_times: Vec<Instant> = replies.iter().map(|reply| reply.at).collect();
+        let mut reply_times: Vec<Instant> = replies.iter().map(|reply| reply.answered_at).collect();
         reply_times.sort_unstable();
 
         // Ignore the wait for stragglers after the load has ended.
@@ -73,13 +73,13 @@ impl Outage {
             }
         }
 
-        let affected = replies.iter().filter(|reply| reply.at > began);
+        let affected = replies.iter().filter(|reply| reply.answered_at > began);
         Some(Self {
             until_answered: recovered_at.since(began),
             silence,
             silence_before,
             slowest: affected
-                .map(|reply| reply.at.since(reply.sent))
+                .map(|reply| reply.answered_at.since(reply.sent_at))
                 .max()
                 .unwrap_or_default(),
         })
@@ -101,8 +101,8 @@ mod tests {
 
     fn answered((sent, done): (u64, u64)) -> Answered {
         Answered {
-            sent: at(sent),
-            at: at(done),
+            sent_at: at(sent),
+            answered_at: at(done),
         }
     }
 

@@ -54,7 +54,7 @@ impl Keys {
     pub fn choose(&self, rng: &mut SmallRng) -> u64 {
         let rank = match &self.zipf {
             None => return rng.random_range(0..self.records),
-            Some(zipf) => zipf.draw(rng).min(self.records - 1),
+            Some(zipf) => zipf.sample(rng).min(self.records - 1),
         };
         match self.popularity {
             Popularity::Latest { .. } => self.records - 1 - rank,
@@ -122,7 +122,7 @@ impl Zipf {
     }
 
     /// Samples a rank, where 0 is the most popular.
-    fn draw(&self, rng: &mut SmallRng) -> u64 {
+    fn sample(&self, rng: &mut SmallRng) -> u64 {
         let uniform = rng.random::<f64>();
         let scaled = uniform * self.zeta;
         if scaled < 1.0 || self.ranks == 1 {
@@ -162,7 +162,7 @@ mod tests {
         let mut rng = SmallRng::seed_from_u64(1);
         let mut counts = vec![0_u64; 1000];
         for _ in 0..DRAWS {
-            counts[zipf.draw(&mut rng).min(999) as usize] += 1;
+            counts[zipf.sample(&mut rng).min(999) as usize] += 1;
         }
         for rank in [0, 1] {
             let share = 1.0 / ((rank + 1) as f64).powf(THETA_DEFAULT) / zipf.zeta;

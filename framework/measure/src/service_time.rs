@@ -30,7 +30,7 @@ pub enum ServiceTime {
 
 impl ServiceTime {
     /// Samples a time in µs.
-    pub fn draw(self, rng: &mut SmallRng) -> f64 {
+    pub fn sample_us(self, rng: &mut SmallRng) -> f64 {
         match self {
             Self::Fixed { us } => us,
             Self::Exponential { us } => -us * (1.0 - rng.random::<f64>()).ln(),
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn drawn_service_times_have_the_stated_mean() {
+    fn generated_service_times_have_the_stated_mean() {
         let mut rng = SmallRng::seed_from_u64(5);
         for time in [
             ServiceTime::Fixed { us: 3.0 },
@@ -97,7 +97,7 @@ mod tests {
                 share: 0.1,
             },
         ] {
-            let mean = (0..100_000).map(|_| time.draw(&mut rng)).sum::<f64>() / 1e5;
+            let mean = (0..100_000).map(|_| time.sample_us(&mut rng)).sum::<f64>() / 1e5;
             assert!((mean / time.mean() - 1.0).abs() < 0.05, "{time:?}: {mean}");
         }
     }

@@ -19,9 +19,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// A request-reply protocol.
 pub trait RequestProtocol {
     /// Writes the next request.
-    fn request(&mut self, to: &mut Vec<u8>);
+    fn write_request(&mut self, to: &mut Vec<u8>);
     /// Returns whether `bytes` is a complete reply, or describes it as an error if it's unexpected.
-    fn answered(&self, bytes: &[u8]) -> Result<bool, String>;
+    fn is_complete_reply(&self, bytes: &[u8]) -> Result<bool, String>;
 }
 
 /// Results of a run.
@@ -79,7 +79,7 @@ pub fn closed_loop(
     loop {
         poll(&mut fds, PROGRESS_INTERVAL)?;
         for (connection, fd) in pool.iter_mut().zip(&fds) {
-            if fd.revents == 0 || !connection.read(protocol)? {
+            if fd.revents == 0 || !connection.read_reply(protocol)? {
                 continue;
             }
 
@@ -142,7 +142,7 @@ impl Connection {
         request: &mut Vec<u8>,
     ) -> io::Result<()> {
         request.clear();
-        protocol.request(request);
+        protocol.write_request(request);
         self.sent_at = now;
         self.reply.clear();
         // A single request always fits in the socket buffer.
@@ -150,7 +150,7 @@ impl Connection {
     }
 
     /// Reads the available bytes, and returns whether the reply is now complete.
-    fn read(&mut self, protocol: &dyn RequestProtocol) -> io::Result<bool> {
+    fn read_reply(&mut self, protocol: &dyn RequestProtocol) -> io::Result<bool> {
         let mut bytes = [0; 4096];
         match self.stream.read(&mut bytes) {
             Ok(0) => {
@@ -168,7 +168,9 @@ impl Connection {
                 "the reply is longer than {REPLY_MAX} bytes"
             )));
         }
-        protocol.answered(&self.reply).map_err(io::Error::other)
+        protocol
+            .is_complete_reply(&self.reply)
+            .map_err(io::Error::other)
     }
 }
 
@@ -185,10 +187,10 @@ mod tests {
     struct Lines;
 
     impl RequestProtocol for Lines {
-        fn request(&mut self, to: &mut Vec<u8>) {
+        fn write_request(&mut self, to: &mut Vec<u8>) {
             to.extend_from_slice(b"hello\n");
         }
-        fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
+        fn is_complete_reply(&self, bytes: &[u8]) -> Result<bool, String> {
             if bytes.starts_with(b"no") {
                 Err("server refused".to_owned())
             } else {

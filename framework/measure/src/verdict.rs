@@ -19,7 +19,7 @@
 use serde::Serialize;
 
 use crate::arrivals::Process;
-use crate::load::{Pace, Part};
+use crate::load::{Pace, ThreadResults};
 use crate::samples::{Sample, Samples};
 use crate::statistics::{anderson_darling, dickey_fuller, interval, median, spearman};
 
@@ -34,14 +34,14 @@ const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 
 /// The precision that a run must reach.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
-pub struct Demands {
+pub struct Requirements {
     /// The quantile to measure.
     pub quantile: f64,
     /// Maximum relative width of its confidence interval.
     pub width_max: f64,
 }
 
-impl Default for Demands {
+impl Default for Requirements {
     fn default() -> Self {
         Self {
             quantile: 0.99,
@@ -87,12 +87,12 @@ pub struct Verdict {
 
 impl Verdict {
     /// Whether the run passed all checks.
-    pub fn usable(&self) -> bool {
+    pub fn is_usable(&self) -> bool {
         self.checks.iter().all(|check| check.passed)
     }
 
     /// Describes each failed check and suggests a remedy.
-    pub fn reasons(&self) -> Vec<String> {
+    pub fn failure_reasons(&self) -> Vec<String> {
         self.checks
             .iter()
             .filter(|check| !check.passed)
@@ -101,7 +101,7 @@ impl Verdict {
     }
 
     /// Whether the named check failed.
-    pub fn fails(&self, name: &str) -> bool {
+    pub fn has_failed(&self, name: &str) -> bool {
         self.checks
             .iter()
             .any(|check| check.name == name && !check.passed)
@@ -132,7 +132,7 @@ pub struct Measured {
     /// Duration of the measurement.
     pub seconds: f64,
     /// The summed counts and histograms, without the samples.
-    pub total: Part,
+    pub total: ThreadResults,
     /// All samples, ordered by due time.
     pub samples: Vec<Sample>,
     /// Number of operations per sample.
@@ -141,8 +141,8 @@ pub struct Measured {
 
 impl Measured {
     /// Merges the results of all threads.
-    pub fn merge(pace: Pace, seconds: f64, parts: Vec<Part>) -> Self {
-        let mut total = Part::default();
+    pub fn merge(pace: Pace, seconds: f64, parts: Vec<ThreadResults>) -> Self {
+        let mut total = ThreadResults::default();
         let mut samples = Vec::new();
         for part in parts {
             total.offered += part.offered;
@@ -179,7 +179,7 @@ impl Measured {
 }
 
 /// Applies the [checks](self) to a run and computes its confidence intervals.
-pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
+pub fn judge(run: &Measured, demands: &Requirements) -> Verdict {
     let mut checks = Vec::new();
     if let Pace::Open { process, rate } = run.pace {
         checks.push(rate_check(run, process, rate));
@@ -193,12 +193,12 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
         .iter()
         .map(|sample| sample.nanos as f64)
         .collect();
-    let mut thinning = thin(&latencies, demands.quantile);
+    let mut thinning = thin_until_independent(&latencies, demands.quantile);
     thinning.kept.sort_by(f64::total_cmp);
 
     let sorted = &thinning.kept;
     let interval_of = |quantile| {
-        let (low_rank, high_rank) = interval::ranks(sorted.len(), quantile)?;
+        let (low_rank, high_rank) = interval::enclosing_ranks(sorted.len(), quantile)?;
         Some(Interval {
             quantile,
             low_us: sorted[low_rank - 1] / 1e3,
@@ -235,12 +235,12 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
     }
 }
 
-fn interval_check(interval: Option<Interval>, samples: usize, demands: &Demands) -> Check {
+fn interval_check(interval: Option<Interval>, samples: usize, demands: &Requirements) -> Check {
     let Some(Interval {
         low_us, high_us, ..
     }) = interval
     else {
-        return too_few(
+        return insufficient_data(
             "interval",
             "independent samples",
             samples,
@@ -291,7 +291,7 @@ fn arrivals_check(gaps: &[f64], process: Process) -> Check {
         .take(GAPS_TESTED)
         .collect();
     let too_few_gaps = || {
-        too_few(
+        insufficient_data(
             "arrivals",
             "gaps between requests",
             tested.len(),
@@ -301,7 +301,7 @@ fn arrivals_check(gaps: &[f64], process: Process) -> Check {
 
     match process {
         Process::Poisson => {
-            let Some(statistic) = anderson_darling::exponential(&tested) else {
+            let Some(statistic) = anderson_darling::statistic(&tested) else {
                 return too_few_gaps();
             };
             Check {
@@ -330,7 +330,7 @@ fn arrivals_check(gaps: &[f64], process: Process) -> Check {
 }
 
 /// Checks that the generator itself kept to its schedule.
-fn lag_check(total: &Part) -> Check {
+fn lag_check(total: &ThreadResults) -> Check {
     let lag = total.lag.quantile(0.99);
     let latency = total.from_due.quantile(0.99);
     Check {
@@ -349,7 +349,7 @@ fn lag_check(total: &Part) -> Check {
 /// Checks that latency was in a steady state instead of drifting.
 fn stationarity_check(samples: &[Sample]) -> Check {
     if samples.len() < STRETCHES {
-        return too_few("stationarity", "samples", samples.len(), STRETCHES);
+        return insufficient_data("stationarity", "samples", samples.len(), STRETCHES);
     }
 
     let stretch_medians = |count: usize| -> Vec<f64> {
@@ -379,7 +379,7 @@ fn median_latency(samples: &[Sample]) -> f64 {
     median(&latencies)
 }
 
-fn too_few(name: &'static str, what: &str, found: usize, needed: usize) -> Check {
+fn insufficient_data(name: &'static str, what: &str, found: usize, needed: usize) -> Check {
     Check {
         name,
         passed: false,
@@ -402,12 +402,12 @@ struct Thinning {
 }
 
 /// Halves the samples until they're independent, or until too few would remain for `quantile`.
-fn thin(latencies: &[f64], quantile: f64) -> Thinning {
+fn thin_until_independent(latencies: &[f64], quantile: f64) -> Thinning {
     let mut step = 1;
     loop {
         let kept: Vec<f64> = latencies.iter().copied().step_by(step).collect();
         let correlation = spearman::autocorrelation(&kept);
-        let critical = spearman::critical(kept.len());
+        let critical = spearman::critical_value(kept.len());
         if correlation.abs() <= critical || kept.len() / 2 < samples_min(quantile) {
             return Thinning {
                 kept,
@@ -443,9 +443,9 @@ mod tests {
     }
 
     fn with(latencies: &[f64]) -> Measured {
-        let mut part = Part {
+        let mut part = ThreadResults {
             gaps: known::exponential(5000, 1),
-            ..Part::default()
+            ..ThreadResults::default()
         };
         for (number, &nanos) in latencies.iter().enumerate() {
             let due = Instant::from_nanos(number as u64 * 100_000);
@@ -470,7 +470,7 @@ mod tests {
     }
 
     fn failed(run: &Measured) -> Vec<&'static str> {
-        judge(run, &Demands::default())
+        judge(run, &Requirements::default())
             .checks
             .iter()
             .filter(|check| !check.passed)
@@ -480,8 +480,8 @@ mod tests {
 
     #[test]
     fn a_valid_run_is_usable_and_its_interval_contains_the_true_percentile() {
-        let verdict = judge(&good(), &Demands::default());
-        assert_eq!(verdict.reasons(), Vec::<String>::new());
+        let verdict = judge(&good(), &Requirements::default());
+        assert_eq!(verdict.failure_reasons(), Vec::<String>::new());
         assert_eq!(verdict.thinned_by, 1);
         let interval = verdict
             .interval(0.99)
@@ -542,9 +542,9 @@ mod tests {
             .collect();
         let mut run = with(&latencies);
         run.total.completed = (RATE * SECONDS) as u64;
-        let verdict = judge(&run, &Demands::default());
+        let verdict = judge(&run, &Requirements::default());
         assert!(verdict.thinned_by >= 8, "{}", verdict.thinned_by);
-        assert_eq!(verdict.reasons(), Vec::<String>::new());
+        assert_eq!(verdict.failure_reasons(), Vec::<String>::new());
     }
 
     #[test]
@@ -561,7 +561,7 @@ mod tests {
         let mut run = good();
         run.pace = Pace::Closed { window: 1 };
         run.total.gaps.clear();
-        let names: Vec<_> = judge(&run, &Demands::default())
+        let names: Vec<_> = judge(&run, &Requirements::default())
             .checks
             .iter()
             .map(|check| check.name)
@@ -572,6 +572,6 @@ mod tests {
     #[test]
     fn a_run_without_measurements_is_not_usable() {
         let run = Measured::merge(Pace::Closed { window: 1 }, 1.0, Vec::new());
-        assert!(!judge(&run, &Demands::default()).usable());
+        assert!(!judge(&run, &Requirements::default()).is_usable());
     }
 }

@@ -15,19 +15,19 @@ pub(super) struct Arming {
     pub(super) term: Term,
     pub(super) leader: MemberId,
     pub(super) request: u64,
-    pub(super) to: To,
+    pub(super) all_members: To,
     /// Where to relay Appends if there is no multicast.
-    pub(super) others: Option<To>,
+    pub(super) relay_to: Option<To>,
     epoch: u64,
-    first: LogIndex,
+    term_first_index: LogIndex,
     members: Vec<Member>,
-    last: LogIndex,
+    leader_last_index: LogIndex,
     /// Stays 0 until a majority has an entry from this term.
     commit: LogIndex,
     /// Whether `commit` has advanced since it was last announced.
     commit_advanced: bool,
     /// When to report pending progress that hasn't advanced `commit`.
-    forward_at: Option<Instant>,
+    report_due_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -40,14 +40,14 @@ struct Member {
     applied: LogIndex,
     /// Proves to the other nodes that this member really acknowledged `matched`.
     tag: u64,
-    early: Option<EarlyAck>,
+    early_ack: Option<EarlyAck>,
 }
 
 /// An acknowledgement beyond the known end of the leader's log.
 #[derive(Clone, Copy, Debug)]
 struct EarlyAck {
     ack: AppendAck,
-    received: Instant,
+    received_at: Instant,
 }
 
 pub(super) struct PendingCommit {
@@ -56,7 +56,7 @@ pub(super) struct PendingCommit {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Refused {
+pub(super) enum AckRejection {
     NotArmed,
     OtherArm,
     OtherTerm,
@@ -90,7 +90,7 @@ impl Arming {
             matched: 0,
             applied: 0,
             tag: 0,
-            early: None,
+            early_ack: None,
         });
 
         Self {
@@ -99,31 +99,31 @@ impl Arming {
             term: envelope.term,
             leader: envelope.from,
             request: arm.request,
-            to,
-            others,
+            all_members: to,
+            relay_to: others,
             epoch: arm.epoch,
-            first: arm.first,
+            term_first_index: arm.first,
             members: members.collect(),
-            last: 0,
+            leader_last_index: 0,
             commit: 0,
             commit_advanced: false,
-            forward_at: None,
+            report_due_at: None,
         }
     }
 
     /// Returns whether a message was sent by this arming's leader, in the same term.
-    pub(super) fn is_leader(&self, from: Address, envelope: &Envelope) -> bool {
+    pub(super) fn is_from_leader(&self, from: Address, envelope: &Envelope) -> bool {
         let is_sending_leader =
             |member: &Member| member.id == self.leader && member.is_sender(from, envelope);
         envelope.term == self.term && self.members.iter().any(is_sending_leader)
     }
 
-    pub(super) fn is_member_at(&self, address: Address) -> bool {
+    pub(super) fn has_member_at(&self, address: Address) -> bool {
         self.members.iter().any(|member| member.address == address)
     }
 
     /// Records how far the leader's log reaches, and counts the acknowledgements that were waiting
-    /// for this Append. The caller must have checked [`is_leader`](Self::is_leader).
+    /// for this Append. The caller must have checked [`is_from_leader`](Self::is_from_leader).
     pub(super) fn handle_append(
         &mut self,
         now: Instant,
@@ -131,7 +131,7 @@ impl Arming {
         config: &AggregatorConfig,
     ) {
         // The leader may have persisted entries beyond this Append.
-        self.last = self.last.max(head.last()).max(head.persisted);
+        self.leader_last_index = self.leader_last_index.max(head.last()).max(head.persisted);
 
         // No report is scheduled for this, because the leader already knows its own progress.
         let leader = self
@@ -157,12 +157,12 @@ impl Arming {
         envelope: &Envelope,
         ack: AppendAck,
         config: &AggregatorConfig,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), AckRejection> {
         if guard!("aggregator-ack-of-other-arming", ack.arm != self.id) {
-            return Err(Refused::OtherArm);
+            return Err(AckRejection::OtherArm);
         }
         if guard!("aggregator-ack-of-other-term", envelope.term != self.term) {
-            return Err(Refused::OtherTerm);
+            return Err(AckRejection::OtherTerm);
         }
 
         let Some(member) = self
@@ -170,39 +170,42 @@ impl Arming {
             .iter_mut()
             .find(|member| member.id == envelope.from)
         else {
-            return Err(Refused::UnknownSender);
+            return Err(AckRejection::UnknownSender);
         };
         if guard!("aggregator-ack-from-other-address", member.address != from)
             && !mutated!(AggregatorCountsNonMembers)
         {
-            return Err(Refused::UnknownSender);
+            return Err(AckRejection::UnknownSender);
         }
         if guard!(
             "aggregator-ack-of-other-process",
             member.boot_id != envelope.boot_id
         ) && !mutated!(AggregatorCountsAnyProcess)
         {
-            return Err(Refused::OtherProcess);
+            return Err(AckRejection::OtherProcess);
         }
         if guard!("aggregator-ack-of-other-epoch", ack.epoch != self.epoch) {
-            return Err(Refused::OtherEpoch);
+            return Err(AckRejection::OtherEpoch);
         }
 
         if member.id == self.leader {
             // The leader's own acknowledgement proves that its log reaches this far.
-            self.last = self.last.max(ack.matched);
+            self.leader_last_index = self.leader_last_index.max(ack.matched);
         }
         if guard!(
             "aggregator-ack-beyond-log",
-            ack.matched.max(ack.applied) > self.last
+            ack.matched.max(ack.applied) > self.leader_last_index
         ) {
-            member.early = Some(EarlyAck { ack, received: now });
-            return Err(Refused::Early);
+            member.early_ack = Some(EarlyAck {
+                ack,
+                received_at: now,
+            });
+            return Err(AckRejection::Early);
         }
 
         let has_advanced = member.record_ack(&ack);
         if has_advanced {
-            self.forward_at.get_or_insert(now + config.forward_after);
+            self.report_due_at.get_or_insert(now + config.forward_after);
         }
         self.update_commit();
         Ok(())
@@ -217,18 +220,18 @@ impl Arming {
     ) -> Option<PendingCommit> {
         let to = if self.commit_advanced {
             counters.commits_announced += 1;
-            self.to.clone()
-        } else if self.forward_at.is_some_and(|at| now >= at) {
+            self.all_members.clone()
+        } else if self.report_due_at.is_some_and(|at| now >= at) {
             counters.changes_forwarded += 1;
             match self.members.iter().find(|member| member.id == self.leader) {
                 Some(leader) => To::One(leader.address),
-                None => self.to.clone(),
+                None => self.all_members.clone(),
             }
         } else {
             return None;
         };
         self.commit_advanced = false;
-        self.forward_at = None;
+        self.report_due_at = None;
 
         let members = self.members.iter().map(|member| MemberProgress {
             id: member.id,
@@ -248,9 +251,9 @@ impl Arming {
     pub(super) fn next_timeout(&self, config: &AggregatorConfig) -> Option<Instant> {
         self.members
             .iter()
-            .filter_map(|member| member.early)
-            .map(|early| early.received + config.early_max)
-            .chain(self.forward_at)
+            .filter_map(|member| member.early_ack)
+            .map(|early| early.received_at + config.early_max)
+            .chain(self.report_due_at)
             .min()
     }
 
@@ -261,10 +264,10 @@ impl Arming {
         counters: &mut Counters,
     ) {
         for member in &mut self.members {
-            if let Some(early) = &member.early
-                && now.since(early.received) >= config.early_max
+            if let Some(early) = &member.early_ack
+                && now.since(early.received_at) >= config.early_max
             {
-                member.early = None;
+                member.early_ack = None;
                 counters.acks_ignored_without_append += 1;
             }
         }
@@ -275,11 +278,11 @@ impl Arming {
         let ahead = self
             .members
             .iter()
-            .find(|member| member.matched.max(member.applied) > self.last);
+            .find(|member| member.matched.max(member.applied) > self.leader_last_index);
         invariant!(
             ahead.is_none(),
             "{ahead:?} is beyond the leader's last index {}",
-            self.last
+            self.leader_last_index
         );
 
         let voter_matches = || {
@@ -292,7 +295,7 @@ impl Arming {
             2 * voter_matches().filter(|matched| matched >= index).count() > voter_matches().count()
         };
         let commit = voter_matches()
-            .filter(|index| *index >= self.first && has_majority(index))
+            .filter(|index| *index >= self.term_first_index && has_majority(index))
             .max()
             .unwrap_or(0);
         invariant!(
@@ -305,19 +308,22 @@ impl Arming {
 
     /// Counts the early acknowledgements that the leader's log now covers.
     fn apply_early_acks(&mut self, now: Instant, config: &AggregatorConfig) {
-        let last = self.last;
-        let is_ready = |EarlyAck { ack, received }: &mut EarlyAck| {
+        let last = self.leader_last_index;
+        let is_ready = |EarlyAck {
+                            ack,
+                            received_at: received,
+                        }: &mut EarlyAck| {
             ack.matched.max(ack.applied) <= last && now.since(*received) < config.early_max
         };
 
         for member in &mut self.members {
-            let Some(early) = member.early.take_if(is_ready) else {
+            let Some(early) = member.early_ack.take_if(is_ready) else {
                 continue;
             };
 
             let has_advanced = member.record_ack(&early.ack);
             if has_advanced {
-                self.forward_at.get_or_insert(now + config.forward_after);
+                self.report_due_at.get_or_insert(now + config.forward_after);
             }
         }
     }
@@ -338,7 +344,10 @@ impl Arming {
             return;
         };
         if majority_index > self.commit
-            && !guard!("aggregator-commit-before-term", majority_index < self.first)
+            && !guard!(
+                "aggregator-commit-before-term",
+                majority_index < self.term_first_index
+            )
         {
             self.commit = majority_index;
             self.commit_advanced = true;

@@ -1,4 +1,4 @@
-use super::arming::Refused;
+use super::arming::AckRejection;
 
 r2p2::counters! {
     /// Event counts for an [`Aggregator`](super::Aggregator).
@@ -78,15 +78,15 @@ r2p2::counters! {
 }
 
 impl Counters {
-    pub(super) fn refuse(&mut self, reason: Refused) {
+    pub(super) fn count_rejected_ack(&mut self, reason: AckRejection) {
         let counter = match reason {
-            Refused::NotArmed => &mut self.acks_ignored_not_armed,
-            Refused::OtherArm => &mut self.acks_ignored_other_arm,
-            Refused::OtherTerm => &mut self.acks_ignored_other_term,
-            Refused::OtherEpoch => &mut self.acks_ignored_other_epoch,
-            Refused::UnknownSender => &mut self.acks_ignored_unknown_sender,
-            Refused::OtherProcess => &mut self.acks_ignored_other_boot_id,
-            Refused::Early => &mut self.acks_early,
+            AckRejection::NotArmed => &mut self.acks_ignored_not_armed,
+            AckRejection::OtherArm => &mut self.acks_ignored_other_arm,
+            AckRejection::OtherTerm => &mut self.acks_ignored_other_term,
+            AckRejection::OtherEpoch => &mut self.acks_ignored_other_epoch,
+            AckRejection::UnknownSender => &mut self.acks_ignored_unknown_sender,
+            AckRejection::OtherProcess => &mut self.acks_ignored_other_boot_id,
+            AckRejection::Early => &mut self.acks_early,
         };
         *counter += 1;
     }

@@ -52,7 +52,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use arming::{Arming, PendingCommit, Refused};
+use arming::{AckRejection, Arming, PendingCommit};
 use bytes::Bytes;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, HEADER_LEN, MessageType, PAYLOAD_MAX, Policy};
@@ -61,7 +61,7 @@ use r2p2::{Address, Instant};
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use crate::message::{
     AggCommit, AggregatorInput, AppendAck, AppendHead, Arm, ArmMember, Armed, Envelope,
-    MessageError, Writer, kind, whole_message,
+    MessageError, Writer, kind, parse_single_packet_message,
 };
 use crate::{Output, Role, To};
 pub use counters::{Counters, Gauges};
@@ -113,11 +113,11 @@ impl AggregatorConfig {
 pub struct Aggregator {
     config: AggregatorConfig,
     /// Indexed like `config.groups`.
-    armed: Vec<Option<Arming>>,
+    armings: Vec<Option<Arming>>,
     /// When each group's leader was last heard from or, until there is one, when an unknown address
     /// first tried to arm.
-    heard: Vec<Option<Instant>>,
-    count: u64,
+    leader_heard_at: Vec<Option<Instant>>,
+    arming_count: u64,
     replies: Vec<Outgoing>,
     relayed: VecDeque<Outgoing>,
     rid: u16,
@@ -139,10 +139,10 @@ impl Aggregator {
     /// Creates an unarmed aggregator.
     pub fn new(config: AggregatorConfig) -> Self {
         Self {
-            armed: config.groups.iter().map(|_| None).collect(),
-            heard: vec![None; config.groups.len()],
+            armings: config.groups.iter().map(|_| None).collect(),
+            leader_heard_at: vec![None; config.groups.len()],
             config,
-            count: 0,
+            arming_count: 0,
             replies: Vec::new(),
             relayed: VecDeque::new(),
             rid: 0,
@@ -158,12 +158,12 @@ impl Aggregator {
     /// Returns the current arm id for `group`, if it's armed.
     pub fn arm_id(&self, group: GroupId) -> Option<u64> {
         let index = self.group_index(group)?;
-        self.armed[index].as_ref().map(|arming| arming.id)
+        self.armings[index].as_ref().map(|arming| arming.id)
     }
 
     /// Checks internal invariants for tests and simulations, and describes the first violation.
     pub fn check(&self) -> Result<(), String> {
-        self.armed.iter().flatten().try_for_each(Arming::check)
+        self.armings.iter().flatten().try_for_each(Arming::check)
     }
 
     fn group_index(&self, group: GroupId) -> Option<usize> {
@@ -174,7 +174,7 @@ impl Aggregator {
     }
 
     fn receive(&mut self, now: Instant, from: Address, packet: &[u8]) {
-        let Some((_, body)) = whole_message(packet) else {
+        let Some((_, body)) = parse_single_packet_message(packet) else {
             self.counters.packets_malformed += 1;
             return;
         };
@@ -194,7 +194,7 @@ impl Aggregator {
             return;
         };
 
-        let arming = self.armed[index].as_ref();
+        let arming = self.armings[index].as_ref();
         let is_other_cluster =
             arming.is_some_and(|arming| !arming.cluster.agrees_with(envelope.cluster));
         if is_other_cluster && !matches!(input, AggregatorInput::Arm(_)) {
@@ -212,8 +212,8 @@ impl Aggregator {
             AggregatorInput::Other => {
                 self.counters.messages_ignored_not_needed += 1;
                 // Heartbeats and the like still show that the leader is alive.
-                if arming.is_some_and(|arming| arming.is_leader(from, &envelope)) {
-                    self.heard[index] = Some(now);
+                if arming.is_some_and(|arming| arming.is_from_leader(from, &envelope)) {
+                    self.leader_heard_at[index] = Some(now);
                 }
             }
         }
@@ -233,7 +233,7 @@ impl Aggregator {
             self.counters.appends_ignored_not_armed += 1;
             return;
         }
-        let Some(arming) = self.armed[index]
+        let Some(arming) = self.armings[index]
             .as_mut()
             .filter(|arming| arming.id == head.arm)
         else {
@@ -241,17 +241,17 @@ impl Aggregator {
             self.counters.appends_ignored_other_arm += 1;
             return;
         };
-        if !arming.is_leader(from, envelope) {
+        if !arming.is_from_leader(from, envelope) {
             guard!("aggregator-append-not-of-leader");
             self.counters.appends_ignored_not_leader += 1;
             return;
         }
 
         self.counters.appends_accepted += 1;
-        self.heard[index] = Some(now);
+        self.leader_heard_at[index] = Some(now);
         arming.handle_append(now, head, &self.config);
 
-        let Some(others) = &arming.others else {
+        let Some(others) = &arming.relay_to else {
             return;
         };
         if self.relayed.len() >= RELAYED_MAX {
@@ -273,14 +273,14 @@ impl Aggregator {
         envelope: &Envelope,
         ack: AppendAck,
     ) {
-        let result = match &mut self.armed[index] {
-            _ if ack.arm == 0 => Err(Refused::NotArmed),
-            None => Err(Refused::OtherArm),
+        let result = match &mut self.armings[index] {
+            _ if ack.arm == 0 => Err(AckRejection::NotArmed),
+            None => Err(AckRejection::OtherArm),
             Some(arming) => arming.handle_ack(now, from, envelope, ack, &self.config),
         };
         match result {
             Ok(()) => self.counters.acks_counted += 1,
-            Err(reason) => self.counters.refuse(reason),
+            Err(reason) => self.counters.count_rejected_ack(reason),
         }
     }
 
@@ -294,14 +294,14 @@ impl Aggregator {
         arm: &Arm,
     ) {
         let config = &self.config.groups[index];
-        let current = self.armed[index].as_ref();
+        let current = self.armings[index].as_ref();
         let is_silent = |last_heard_at: Instant| now.since(last_heard_at) >= self.config.silence;
 
-        let is_known_sender =
-            config.nodes.contains(&from) || current.is_some_and(|arming| arming.is_member_at(from));
+        let is_known_sender = config.nodes.contains(&from)
+            || current.is_some_and(|arming| arming.has_member_at(from));
         if !is_known_sender {
             // If no leader has been heard yet, the silence is measured from this first attempt.
-            let silent_since = *self.heard[index].get_or_insert(now);
+            let silent_since = *self.leader_heard_at[index].get_or_insert(now);
             if !is_silent(silent_since) {
                 self.counters.arms_refused_unknown_sender += 1;
                 return;
@@ -324,7 +324,7 @@ impl Aggregator {
 
         // While its leader is active, an arming can only be replaced by a newer request.
         if let Some(current) = current
-            && !self.heard[index].is_some_and(is_silent)
+            && !self.leader_heard_at[index].is_some_and(is_silent)
         {
             let requested = (envelope.term, arm.request);
             let active = (current.term, current.request);
@@ -338,20 +338,20 @@ impl Aggregator {
             if requested == active {
                 // Either a duplicate, or our reply was lost.
                 let id = current.id;
-                self.queue_armed(from, envelope, arm.request, id);
+                self.queue_armed_reply(from, envelope, arm.request, id);
                 return;
             }
         }
 
-        self.count += 1;
-        let id = arm_id(self.config.boot_id, self.count);
-        self.armed[index] = Some(Arming::new(id, envelope, arm, config.multicast));
-        self.heard[index] = Some(now);
+        self.arming_count += 1;
+        let id = arm_id(self.config.boot_id, self.arming_count);
+        self.armings[index] = Some(Arming::new(id, envelope, arm, config.multicast));
+        self.leader_heard_at[index] = Some(now);
         self.counters.arms_accepted += 1;
-        self.queue_armed(from, envelope, arm.request, id);
+        self.queue_armed_reply(from, envelope, arm.request, id);
     }
 
-    fn queue_armed(&mut self, to: Address, leader: &Envelope, request: u64, arm: u64) {
+    fn queue_armed_reply(&mut self, to: Address, leader: &Envelope, request: u64, arm: u64) {
         if self.replies.len() >= REPLIES_MAX {
             self.counters.replies_dropped += 1;
             return;
@@ -361,7 +361,7 @@ impl Aggregator {
             .envelope(leader.group, leader.cluster, leader.term)
             .emit(kind::ARMED);
         Armed { request, arm }.emit(&mut message);
-        let packet = self.packet(message);
+        let packet = self.encode_packet(message);
         self.replies.push(Outgoing {
             to: To::One(to),
             packet,
@@ -371,11 +371,11 @@ impl Aggregator {
     fn envelope(&self, group: GroupId, cluster: ClusterId, term: u64) -> Envelope {
         Envelope {
             cluster,
-            ..Envelope::new(group, NOBODY, self.config.boot_id, term)
+            ..Envelope::new(group, AGGREGATOR_SENDER_ID, self.config.boot_id, term)
         }
     }
 
-    fn packet(&mut self, message: Writer) -> Bytes {
+    fn encode_packet(&mut self, message: Writer) -> Bytes {
         self.rid = self.rid.wrapping_add(1);
         let head = MessageHead {
             kind: MessageType::RaftMessage,
@@ -408,7 +408,7 @@ impl Role for Aggregator {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        for arming in self.armed.iter_mut().flatten() {
+        for arming in self.armings.iter_mut().flatten() {
             arming.expire_early_acks(now, &self.config, &mut self.counters);
         }
     }
@@ -423,8 +423,8 @@ impl Role for Aggregator {
             return Output::Send { to, packet };
         }
 
-        for index in 0..self.armed.len() {
-            let Some(arming) = &mut self.armed[index] else {
+        for index in 0..self.armings.len() {
+            let Some(arming) = &mut self.armings[index] else {
                 continue;
             };
             let Some(PendingCommit { to, message }) = arming.poll_commit(now, &mut self.counters)
@@ -434,12 +434,12 @@ impl Role for Aggregator {
 
             let cluster = arming.cluster;
             let term = arming.term;
-            let packet = self.agg_commit(index, cluster, term, &message);
+            let packet = self.encode_agg_commit(index, cluster, term, &message);
             return Output::Send { to, packet };
         }
 
         let next = self
-            .armed
+            .armings
             .iter()
             .flatten()
             .filter_map(|arming| arming.next_timeout(&self.config))
@@ -455,8 +455,8 @@ impl Role for Aggregator {
     }
 
     fn gauges(&self) -> Vec<(String, u64)> {
-        let armings = || self.armed.iter().flatten();
-        let without_multicast = armings().filter(|arming| arming.others.is_some());
+        let armings = || self.armings.iter().flatten();
+        let without_multicast = armings().filter(|arming| arming.relay_to.is_some());
         let gauges = Gauges {
             armed_groups: armings().count() as u64,
             groups_without_multicast: without_multicast.count() as u64,
@@ -469,7 +469,7 @@ impl Role for Aggregator {
 }
 
 impl Aggregator {
-    fn agg_commit(
+    fn encode_agg_commit(
         &mut self,
         index: usize,
         cluster: ClusterId,
@@ -479,11 +479,11 @@ impl Aggregator {
         let group = self.config.groups[index].group;
         let mut message = self.envelope(group, cluster, term).emit(kind::AGG_COMMIT);
         commit.emit(&mut message);
-        self.packet(message)
+        self.encode_packet(message)
     }
 }
 
-const NOBODY: MemberId = MemberId::new(NodeId::NONE, Incarnation(0));
+const AGGREGATOR_SENDER_ID: MemberId = MemberId::new(NodeId::NONE, Incarnation(0));
 
 /// Derives the nonzero id of this process's `count`th arming with SplitMix64. Ids don't repeat
 /// within a process, and collisions between processes are negligibly rare.

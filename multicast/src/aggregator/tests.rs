@@ -523,7 +523,7 @@ fn groups_are_independent() {
             envelope.from,
             envelope.boot_id
         ),
-        (other, TERM, NOBODY, 5)
+        (other, TERM, AGGREGATOR_SENDER_ID, 5)
     );
     assert_eq!((sent.commit, to), (20, To::One(multicast_of(other))));
     assert_eq!(
@@ -549,7 +549,7 @@ fn without_multicast_every_member_gets_a_copy() {
         panic!("the Append must be forwarded")
     };
     assert_eq!(to.addresses(), [address(2), address(3)]);
-    let (_, body) = whole_message(&packet).expect("the message has one packet");
+    let (_, body) = parse_single_packet_message(&packet).expect("the message has one packet");
     let (head, seen) = AggregatorInput::parse(body).expect("the message is valid");
     assert!(
         head == envelope(1) && matches!(seen, AggregatorInput::Append(head) if head.last() == 20)
@@ -749,7 +749,7 @@ impl Harness {
             return None;
         };
         assert_eq!(to.addresses().len(), 1);
-        let (_, body) = whole_message(&packet).expect("the message has one packet");
+        let (_, body) = parse_single_packet_message(&packet).expect("the message has one packet");
         let mut from = Reader::new(body);
         let (_, kind) = Envelope::parse(&mut from).expect("the envelope is valid");
         assert_eq!(kind, kind::ARMED);
@@ -815,12 +815,12 @@ impl Harness {
         let Output::Send { to, packet } = self.core.poll_output(self.now) else {
             return None;
         };
-        let (_, body) = whole_message(&packet).expect("the message has one packet");
+        let (_, body) = parse_single_packet_message(&packet).expect("the message has one packet");
         let mut from = Reader::new(body);
         let (envelope, kind) = Envelope::parse(&mut from).expect("the envelope is valid");
         assert_eq!(kind, kind::AGG_COMMIT);
         let sent = AggCommit::parse(&mut from).expect("the message is valid");
-        from.end().expect("no bytes follow");
+        from.expect_end().expect("no bytes follow");
         Some((to, envelope, sent))
     }
 

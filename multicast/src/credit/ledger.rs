@@ -20,16 +20,16 @@ pub struct RpcId {
 /// Each credit stores an `O`, which is handed back when it's released.
 #[derive(Debug)]
 pub struct Credits<O> {
-    held: ExpiringMap<RpcId, Held<O>>,
+    held: ExpiringMap<RpcId, Credit<O>>,
     inbox: Inbox,
     counters: CreditsCounters,
 }
 
 /// A credit in use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Held<O> {
+pub struct Credit<O> {
     /// When it was charged.
-    pub since: Instant,
+    pub charged_at: Instant,
     /// The caller's data.
     pub owner: O,
 }
@@ -78,11 +78,11 @@ impl<O: Copy> Credits<O> {
     }
 
     /// Returns the credit held by `rpc`, if any.
-    pub fn get(&self, rpc: &RpcId) -> Option<&Held<O>> {
+    pub fn get(&self, rpc: &RpcId) -> Option<&Credit<O>> {
         self.held.get(rpc)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&RpcId, &Held<O>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&RpcId, &Credit<O>)> {
         self.held.iter().map(|(rpc, held, _)| (rpc, held))
     }
 
@@ -90,7 +90,14 @@ impl<O: Copy> Credits<O> {
     ///
     /// If `rpc` already holds one, that credit is replaced and counts as returned.
     pub fn charge(&mut self, now: Instant, rpc: RpcId, owner: O) -> bool {
-        let Ok(replaced) = self.held.insert(now, rpc, Held { since: now, owner }) else {
+        let Ok(replaced) = self.held.insert(
+            now,
+            rpc,
+            Credit {
+                charged_at: now,
+                owner,
+            },
+        ) else {
             return false;
         };
 
@@ -102,7 +109,7 @@ impl<O: Copy> Credits<O> {
     }
 
     /// Releases the credit held by `rpc`, if any.
-    pub fn release(&mut self, rpc: &RpcId) -> Option<Held<O>> {
+    pub fn release(&mut self, rpc: &RpcId) -> Option<Credit<O>> {
         let held = self.held.remove(rpc)?;
         self.counters.credits_returned += 1;
         Some(held)
@@ -113,12 +120,12 @@ impl<O: Copy> Credits<O> {
     ///
     /// Accepts both the sequenced format and that of R2P2's C implementation. The caller must have
     /// checked that `from` may send FEEDBACK at all; `may_release` decides for each credit.
-    pub fn feedback(
+    pub fn handle_feedback(
         &mut self,
         from: Address,
         packet: &Packet<&[u8]>,
         may_release: impl Fn(&O) -> bool,
-        on_release: &mut dyn FnMut(RpcId, Held<O>),
+        on_release: &mut dyn FnMut(RpcId, Credit<O>),
     ) {
         let Self {
             held,
@@ -153,7 +160,7 @@ impl<O: Copy> Credits<O> {
     }
 
     /// Reclaims the oldest credit if its deadline has passed.
-    pub fn pop_expired(&mut self, now: Instant) -> Option<(RpcId, Held<O>)> {
+    pub fn pop_expired(&mut self, now: Instant) -> Option<(RpcId, Credit<O>)> {
         let expired = self.held.pop_expired(now)?;
         self.counters.credits_expired += 1;
         Some(expired)

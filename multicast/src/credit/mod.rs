@@ -11,4 +11,4 @@ mod ledger;
 mod tests;
 
 pub(crate) use expiring_map::ExpiringMap;
-pub use ledger::{Credits, CreditsCounters, Held, RpcId};
+pub use ledger::{Credit, Credits, CreditsCounters, RpcId};

@@ -29,7 +29,7 @@ fn at(ms: u64) -> Instant {
 fn feed(credits: &mut Credits<()>, packet: &[u8], may: bool) -> usize {
     let packet = Packet::new_checked(packet).unwrap();
     let mut returned = 0;
-    credits.feedback(WORKER, &packet, |()| may, &mut |_, _| returned += 1);
+    credits.handle_feedback(WORKER, &packet, |()| may, &mut |_, _| returned += 1);
     returned
 }
 
@@ -160,7 +160,7 @@ proptest! {
                 Step::Deliver { index, may } if !sent.is_empty() => {
                     let packet = Packet::new_checked(&sent[index % sent.len()][..]).unwrap();
                     let mut returned = Vec::new();
-                    credits.feedback(WORKER, &packet, |()| may, &mut |rpc, _| returned.push(rpc));
+                    credits.handle_feedback(WORKER, &packet, |()| may, &mut |rpc, _| returned.push(rpc));
                     prop_assert!(may || returned.is_empty());
                     for rpc in returned {
                         prop_assert!(model.remove(&rpc).is_some(), "each credit returns once");

@@ -18,7 +18,7 @@ pub struct Attachment {
     group: Group,
     socket: UdpSocket,
     /// `None` for a receiver.
-    ttl: Option<u32>,
+    sender_ttl: Option<u32>,
     interface: Option<LocalInterface>,
 }
 
@@ -39,14 +39,14 @@ impl Attachment {
         Ok(Some(Self {
             group: group.clone(),
             socket: socket.try_clone()?,
-            ttl,
+            sender_ttl: ttl,
             interface: interface.resolve().ok(),
         }))
     }
 
     /// Rejoins the group or reconfigures the sender if the interface has changed. Failures are
     /// retried on the next call.
-    pub fn renew(&mut self) {
+    pub fn reattach_if_changed(&mut self) {
         let Group::Multicast { address, interface } = &self.group else {
             return;
         };
@@ -62,7 +62,7 @@ impl Attachment {
             return;
         }
 
-        let is_attached = match self.ttl {
+        let is_attached = match self.sender_ttl {
             Some(ttl) => self.group.configure_sender(&self.socket, ttl).is_ok(),
             None => self.rejoin(address.ip(), &current).is_ok(),
         };
@@ -76,8 +76,9 @@ impl Attachment {
         }
     }
 
-    /// Records that an interface was removed, so that [`renew`](Self::renew) restores its
-    /// memberships even if it reappears unchanged.
+    /// Records that an interface was removed, so that
+    /// [`reattach_if_changed`](Self::reattach_if_changed) restores its memberships even if it
+    /// reappears unchanged.
     pub fn mark_removed(&mut self, index: u32) {
         if let Some(attached) = &mut self.interface
             && attached.index == index
@@ -89,7 +90,7 @@ impl Attachment {
     /// Sets whether a sender's datagrams also reach sockets on this host, including its own. This
     /// is enabled initially and after an interface change.
     pub fn set_loopback(&self, enabled: bool) {
-        if let (Group::Multicast { address, .. }, Some(_)) = (&self.group, self.ttl) {
+        if let (Group::Multicast { address, .. }, Some(_)) = (&self.group, self.sender_ttl) {
             // On failure, the previous setting still works.
             _ = match address.ip() {
                 IpAddr::V4(_) => self.socket.set_multicast_loop_v4(enabled),
@@ -105,8 +106,8 @@ impl Attachment {
         let old = self.interface.as_ref().unwrap_or(current);
         match group {
             IpAddr::V4(group) => {
-                _ = socket.leave_multicast_v4_n(&group, &old.for_ipv4_groups());
-                socket.join_multicast_v4_n(&group, &current.for_ipv4_groups())
+                _ = socket.leave_multicast_v4_n(&group, &old.ipv4_multicast_interface());
+                socket.join_multicast_v4_n(&group, &current.ipv4_multicast_interface())
             }
             IpAddr::V6(group) => {
                 _ = socket.leave_multicast_v6(&group, old.index);

@@ -52,7 +52,7 @@ impl Interface {
         let Some(position) = position else {
             return Err(InterfaceError::Unknown {
                 wanted: self.clone(),
-                existing: describe(&interfaces),
+                existing: describe_interfaces(&interfaces),
             });
         };
 
@@ -114,7 +114,7 @@ pub struct LocalInterface {
 
 impl LocalInterface {
     /// Identifies this interface when joining or leaving an IPv4 group.
-    pub(crate) fn for_ipv4_groups(&self) -> InterfaceIndexOrAddress {
+    pub(crate) fn ipv4_multicast_interface(&self) -> InterfaceIndexOrAddress {
         let first_ipv4 = self.addresses.iter().find_map(|ip| match ip {
             IpAddr::V4(ip) => Some(*ip),
             IpAddr::V6(_) => None,
@@ -126,7 +126,7 @@ impl LocalInterface {
     }
 
     /// Returns the first address in the same family as `other`, or the unspecified address.
-    pub(crate) fn address_like(&self, other: IpAddr) -> IpAddr {
+    pub(crate) fn address_in_family_of(&self, other: IpAddr) -> IpAddr {
         let unspecified = if other.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
@@ -181,7 +181,7 @@ pub fn interfaces() -> io::Result<Vec<LocalInterface>> {
     let mut interfaces: Vec<LocalInterface> = Vec::new();
 
     // The OS returns a separate entry for each address of an interface, in any family.
-    for entry in entries()? {
+    for entry in read_address_entries()? {
         if let Some(existing) = interfaces
             .iter_mut()
             .find(|existing| existing.name == entry.name)
@@ -191,7 +191,7 @@ pub fn interfaces() -> io::Result<Vec<LocalInterface>> {
         }
 
         interfaces.push(LocalInterface {
-            index: index(&entry.name),
+            index: interface_index(&entry.name),
             name: entry.name,
             addresses: entry.address.into_iter().collect(),
             loopback: entry.flags & libc::IFF_LOOPBACK != 0,
@@ -202,7 +202,7 @@ pub fn interfaces() -> io::Result<Vec<LocalInterface>> {
     Ok(interfaces)
 }
 
-fn describe(interfaces: &[LocalInterface]) -> String {
+fn describe_interfaces(interfaces: &[LocalInterface]) -> String {
     if interfaces.is_empty() {
         return "none".to_owned();
     }
@@ -227,14 +227,14 @@ fn describe(interfaces: &[LocalInterface]) -> String {
         .join(", ")
 }
 
-struct Entry {
+struct AddressEntry {
     name: String,
     flags: libc::c_int,
     address: Option<IpAddr>,
 }
 
 /// Copies the entries that `getifaddrs` returns, omitting link-local IPv6 addresses.
-fn entries() -> io::Result<Vec<Entry>> {
+fn read_address_entries() -> io::Result<Vec<AddressEntry>> {
     let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
     // SAFETY: `list` is valid for writes.
     if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
@@ -273,7 +273,7 @@ fn entries() -> io::Result<Vec<Entry>> {
             }
         };
 
-        entries.push(Entry {
+        entries.push(AddressEntry {
             name,
             flags: entry.ifa_flags.cast_signed(),
             address,
@@ -286,7 +286,7 @@ fn entries() -> io::Result<Vec<Entry>> {
 }
 
 /// Returns the interface's kernel index, or 0 (never a valid index) if it no longer exists.
-fn index(name: &str) -> u32 {
+fn interface_index(name: &str) -> u32 {
     let Ok(name) = CString::new(name) else {
         return 0;
     };

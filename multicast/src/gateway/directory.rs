@@ -4,8 +4,8 @@
 //! reports. Reports from other clusters are ignored. So are those with an earlier epoch, because a
 //! lagging node still lists members that have left.
 //!
-//! These rules are relaxed after [`SILENCE`], since a new group may have taken over the addresses,
-//! or all nodes may have moved.
+//! These rules are relaxed after [`UNVERIFIED_STATE_RULE`], since a new group may have taken over
+//! the addresses, or all nodes may have moved.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use r2p2::wire::{NodeAddresses, Nodes};
 use r2p2::{Address, Instant};
 
 use super::GatewayConfig;
-use super::reach::Reach;
+use super::reach::Reachability;
 
 /// Limits the addresses learned from reports. The least recently reported is evicted first.
 const LEARNED_MAX: usize = 64;
 /// How long a membership is trusted without confirmation: four report intervals.
-const SILENCE: Duration = Duration::from_secs(1);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Directory {
@@ -32,12 +32,12 @@ pub(super) struct Directory {
     multicast: Option<Address>,
     members: Vec<NodeAddresses>,
     /// Keyed by each member's request address.
-    reach: BTreeMap<Address, Reach>,
+    reach: BTreeMap<Address, Reachability>,
     /// 0 while unknown.
     cluster: u64,
     epoch: u64,
     /// When a report last confirmed `cluster` and `epoch`.
-    confirmed: Instant,
+    confirmed_at: Instant,
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -66,7 +66,7 @@ impl Directory {
             reach: BTreeMap::new(),
             cluster: 0,
             epoch: 0,
-            confirmed: Instant::ZERO,
+            confirmed_at: Instant::ZERO,
         }
     }
 
@@ -75,7 +75,7 @@ impl Directory {
     }
 
     /// Returns whether `cluster` is the one behind this gateway, or that isn't known yet.
-    pub(super) fn serves(&self, cluster: u64) -> bool {
+    pub(super) fn accepts_cluster(&self, cluster: u64) -> bool {
         self.cluster == 0 || self.cluster == cluster
     }
 
@@ -90,22 +90,22 @@ impl Directory {
 
     /// Returns whether `from` may be a member at a new address: the known nodes have gone silent,
     /// and its report is for our cluster and lists `from` itself.
-    pub(super) fn has_moved(&self, now: Instant, from: Address, nodes: &Nodes) -> bool {
-        now.since(self.confirmed) >= SILENCE
+    pub(super) fn is_from_moved_member(&self, now: Instant, from: Address, nodes: &Nodes) -> bool {
+        now.since(self.confirmed_at) >= MEMBERSHIP_TIMEOUT
             && nodes.cluster != 0
-            && self.serves(nodes.cluster)
+            && self.accepts_cluster(nodes.cluster)
             && nodes.nodes.iter().any(|node| node.requests == from)
     }
 
     /// Starts or stops unicast copies to `node`, depending on whether it's receiving our multicast.
-    pub(super) fn update_reach(&mut self, node: Address, received: u64, sent: u64) {
+    pub(super) fn update_reachability(&mut self, node: Address, received: u64, sent: u64) {
         let is_member = |member: &NodeAddresses| member.requests == node;
         if self.multicast.is_none() || !self.members.iter().any(is_member) {
             return;
         }
 
         let reach = self.reach.entry(node).or_default();
-        let has_changed = reach.report(received, sent);
+        let has_changed = reach.record_report(received, sent);
         if !has_changed {
             return;
         }
@@ -115,10 +115,10 @@ impl Directory {
         } else {
             tracing::info!(%node, "multicast reaches this node again");
         }
-        self.choose_receivers();
+        self.update_receivers();
     }
 
-    pub(super) fn unreached(&self) -> impl Iterator<Item = Address> {
+    pub(super) fn nodes_without_multicast(&self) -> impl Iterator<Item = Address> {
         self.reach
             .iter()
             .filter(|(_, reach)| reach.needs_copies)
@@ -151,9 +151,11 @@ impl Directory {
         Ok(())
     }
 
-    fn choose_receivers(&mut self) {
+    fn update_receivers(&mut self) {
         self.receivers = match self.multicast {
-            Some(group) => std::iter::once(group).chain(self.unreached()).collect(),
+            Some(group) => std::iter::once(group)
+                .chain(self.nodes_without_multicast())
+                .collect(),
             None => self
                 .members
                 .iter()
@@ -164,14 +166,14 @@ impl Directory {
 
     /// Applies a membership report from a trusted sender.
     pub(super) fn update(&mut self, now: Instant, nodes: &Nodes) -> Update {
-        let is_other_cluster = nodes.cluster != 0 && !self.serves(nodes.cluster);
+        let is_other_cluster = nodes.cluster != 0 && !self.accepts_cluster(nodes.cluster);
         let is_stale = nodes.epoch < self.epoch;
-        let is_recently_confirmed = now.since(self.confirmed) < SILENCE;
+        let is_recently_confirmed = now.since(self.confirmed_at) < MEMBERSHIP_TIMEOUT;
         if (is_other_cluster || is_stale) && is_recently_confirmed {
             return Update::Outdated;
         }
 
-        self.confirmed = now;
+        self.confirmed_at = now;
         if nodes.cluster != 0 {
             self.cluster = nodes.cluster;
         }
@@ -190,7 +192,7 @@ impl Directory {
         self.members.clone_from(&nodes.nodes);
         self.reach
             .retain(|address, _| nodes.nodes.iter().any(|node| node.requests == *address));
-        self.choose_receivers();
+        self.update_receivers();
 
         let excess = self.learned.len().saturating_sub(LEARNED_MAX);
         Update::Changed {
@@ -259,11 +261,14 @@ mod tests {
         let mut directory = directory(&[at(1, 2)]);
         directory.update(LATER, &named(9, [3]));
         assert_eq!(
-            directory.update(LATER + SILENCE - Duration::from_nanos(1), &named(1, [1])),
+            directory.update(
+                LATER + MEMBERSHIP_TIMEOUT - Duration::from_nanos(1),
+                &named(1, [1])
+            ),
             Update::Outdated
         );
         assert_eq!(
-            directory.update(LATER + SILENCE, &named(1, [1])),
+            directory.update(LATER + MEMBERSHIP_TIMEOUT, &named(1, [1])),
             Update::Changed { forgotten: vec![] }
         );
         assert_eq!(
@@ -293,13 +298,13 @@ mod tests {
             Update::Unchanged,
             "this node does not know its cluster"
         );
-        assert!(directory.serves(7) && !directory.serves(8));
+        assert!(directory.accepts_cluster(7) && !directory.accepts_cluster(8));
 
         assert!(matches!(
-            directory.update(LATER + SILENCE, &other),
+            directory.update(LATER + MEMBERSHIP_TIMEOUT, &other),
             Update::Changed { .. }
         ));
-        assert!(directory.serves(8) && !directory.serves(7));
+        assert!(directory.accepts_cluster(8) && !directory.accepts_cluster(7));
     }
 
     #[test]

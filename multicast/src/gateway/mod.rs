@@ -59,7 +59,7 @@ pub use config::GatewayConfig;
 pub use counters::{GatewayCounters, GatewayGauges};
 
 use directory::{Directory, Update};
-use pace::Pace;
+use pace::AdaptiveLimit;
 
 /// Limits the refused multi-packet messages that we remember. Once one is evicted, its next packet
 /// goes through admission again.
@@ -74,7 +74,7 @@ const UPDATE_LEN_MAX: usize = 9 + AUTH_TAG_LEN;
 const SACK_LEN_MAX: usize = r2p2::wire::Sack::LEN_MAX + AUTH_TAG_LEN;
 const _: () = assert!(UPDATE_LEN_MAX < r2p2::wire::Sack::LEN_MIN);
 /// Delays timeouts so that several are handled together.
-const SLACK: Duration = Duration::from_millis(1);
+const TIMER_SLACK: Duration = Duration::from_millis(1);
 
 /// The gateway's sans-I/O state machine. See the [module documentation](self).
 #[derive(Debug)]
@@ -84,12 +84,12 @@ pub struct Gateway {
     credits: Credits<OperationId>,
     /// Requests in flight per client key.
     shares: Shares,
-    updates: UpdateBudget,
+    update_budget: UpdateBudget,
     /// Lets further packets and retransmissions of these operations through.
     admitted: ExpiringMap<OperationId, Admitted>,
     /// Multi-packet messages whose remaining packets must be dropped too.
     refused: ExpiringMap<OperationId, ()>,
-    pace: Option<Pace>,
+    adaptive_limit: Option<AdaptiveLimit>,
     forwarder: Forwarder,
     /// Packets sent to the nodes, for comparison with the number that they report.
     packets_sent: u64,
@@ -189,12 +189,12 @@ impl Gateway {
             credits: Credits::new(config.credit_deadline, config.in_flight_max, seed)
                 .with_feedback_window(config.feedback_window),
             shares: Shares::default(),
-            updates: UpdateBudget::default(),
+            update_budget: UpdateBudget::default(),
             admitted: ExpiringMap::new(config.remember, config.remembered_max, seed),
             refused: ExpiringMap::new(COPY_AGE_MAX, REFUSED_MAX, seed),
-            pace: config
+            adaptive_limit: config
                 .delay_target
-                .map(|target| Pace::new(target, config.in_flight_max)),
+                .map(|target| AdaptiveLimit::new(target, config.in_flight_max)),
             forwarder: Forwarder::new(),
             packets_sent: 0,
             outputs: VecDeque::new(),
@@ -216,9 +216,9 @@ impl Gateway {
 
     /// Returns the current limit on requests in flight.
     pub fn limit(&self) -> usize {
-        self.pace
+        self.adaptive_limit
             .as_ref()
-            .map_or(self.config.in_flight_max, Pace::limit)
+            .map_or(self.config.in_flight_max, AdaptiveLimit::limit)
     }
 
     /// Returns all counters except those for [credits](Self::credits).
@@ -252,10 +252,10 @@ impl Gateway {
 
         let timeout = self.next_timeout();
         let mut deadlines = credits()
-            .map(|held| held.since + self.config.credit_deadline)
+            .map(|held| held.charged_at + self.config.credit_deadline)
             .chain(self.refused.iter().map(|(.., expires_at)| expires_at));
         invariant!(
-            deadlines.all(|deadline| timeout <= deadline + SLACK),
+            deadlines.all(|deadline| timeout <= deadline + TIMER_SLACK),
             "a credit or refusal expires before the timeout at {timeout:?}"
         );
 
@@ -272,7 +272,7 @@ impl Gateway {
             .into_iter()
             .flatten()
             .min()
-            .map_or(Instant::FAR_FUTURE, |deadline| deadline + SLACK)
+            .map_or(Instant::FAR_FUTURE, |deadline| deadline + TIMER_SLACK)
     }
 }
 
@@ -284,7 +284,7 @@ impl Role for Gateway {
         let packet = match Packet::new_checked(bytes) {
             Ok(packet) => packet,
             Err(error) => {
-                self.reject(error);
+                self.count_malformed(error);
                 return;
             }
         };
@@ -292,7 +292,7 @@ impl Role for Gateway {
         match packet.kind() {
             MessageType::Request => match Header::parse(&packet) {
                 Ok(header) => self.handle_request(now, from, &packet, &header),
-                Err(error) => self.reject(error),
+                Err(error) => self.count_malformed(error),
             },
             MessageType::Feedback => self.handle_feedback(now, from, &packet),
             MessageType::Response
@@ -335,7 +335,7 @@ impl Role for Gateway {
             in_flight_requests_limit: self.limit() as u64,
             remembered_operations: self.admitted.len() as u64,
             membership_epoch: self.epoch(),
-            nodes_without_multicast: self.directory.unreached().count() as u64,
+            nodes_without_multicast: self.directory.nodes_without_multicast().count() as u64,
         };
         gauges
             .iter()
@@ -365,7 +365,7 @@ impl Gateway {
             return;
         }
         if let Some(cluster) = header.extensions.cluster
-            && !self.directory.serves(cluster)
+            && !self.directory.accepts_cluster(cluster)
         {
             guard!("gateway-other-cluster");
             self.counters.packets_refused_other_cluster += 1;
@@ -375,7 +375,7 @@ impl Gateway {
         // After the process was paused, requests are handled before the overdue timeout. Expire
         // credits first, or a duplicate could be let through on a credit that is then reclaimed and
         // given to another request.
-        self.expire(now - SLACK);
+        self.expire(now - TIMER_SLACK);
         if !self.admit_packet(now, from, header, packet.payload().len()) {
             return;
         }
@@ -409,7 +409,9 @@ impl Gateway {
         // Session updates and SACKs use seq 0, and have their own budget.
         let is_update = matches!(id.operation, Operation::Session { seq: 0, .. });
         if is_update && header.first && header.last {
-            if payload_len <= SACK_LEN_MAX && self.updates.try_charge(now, id.key, payload_len) {
+            if payload_len <= SACK_LEN_MAX
+                && self.update_budget.try_charge(now, id.key, payload_len)
+            {
                 self.counters.packets_of_session_updates += 1;
                 return true;
             }
@@ -428,7 +430,7 @@ impl Gateway {
             // time.
             let needs_credit = !answered && self.credits.get(&rpc).is_none();
             if needs_credit && self.shares.admits(id.key, 1, self.limit()) {
-                let is_charged = self.charge(now, rpc, id);
+                let is_charged = self.try_charge_credit(now, rpc, id);
                 if is_charged {
                     self.counters.credits_charged_again += 1;
                 }
@@ -458,10 +460,10 @@ impl Gateway {
         let credits_needed = if replaced_key.is_some() { 0 } else { 1 };
         let limit = self.limit();
         let is_full = !self.shares.admits(id.key, credits_needed, limit);
-        if let Some(pace) = &mut self.pace {
+        if let Some(pace) = &mut self.adaptive_limit {
             pace.record_request(now, is_full);
         }
-        if is_full || !self.charge(now, rpc, id) {
+        if is_full || !self.try_charge_credit(now, rpc, id) {
             return false;
         }
 
@@ -498,7 +500,7 @@ impl Gateway {
         });
     }
 
-    fn charge(&mut self, now: Instant, rpc: RpcId, id: OperationId) -> bool {
+    fn try_charge_credit(&mut self, now: Instant, rpc: RpcId, id: OperationId) -> bool {
         if !self.credits.charge(now, rpc, id) {
             return false;
         }
@@ -520,7 +522,7 @@ impl Gateway {
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let report = Nodes::of(packet);
         let is_moved_node = match &report {
-            Ok(Some(nodes)) => self.directory.has_moved(now, from, nodes),
+            Ok(Some(nodes)) => self.directory.is_from_moved_member(now, from, nodes),
             _ => false,
         };
         if !self.directory.is_node(from) && !is_moved_node && !mutated!(GatewayTrustsNonMembers) {
@@ -534,16 +536,16 @@ impl Gateway {
             Ok(Some(nodes)) => {
                 self.update_nodes(now, &nodes);
                 self.directory
-                    .update_reach(from, nodes.shared, self.packets_sent);
+                    .update_reachability(from, nodes.shared, self.packets_sent);
             }
-            Err(error) => self.reject(error),
+            Err(error) => self.count_malformed(error),
         }
     }
 
     fn release_credits(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let any_node_may_release = |_: &OperationId| true;
         self.credits
-            .feedback(from, packet, any_node_may_release, &mut |_, held| {
+            .handle_feedback(from, packet, any_node_may_release, &mut |_, held| {
                 self.shares.remove(held.owner.key, 1);
                 if held.owner.is_sessionless() {
                     self.admitted.remove(&held.owner);
@@ -551,7 +553,7 @@ impl Gateway {
                     admitted.answered = true;
                 }
 
-                if let Some(pace) = &mut self.pace {
+                if let Some(pace) = &mut self.adaptive_limit {
                     pace.record_reply(now);
                 }
             });
@@ -575,7 +577,7 @@ impl Gateway {
         }
     }
 
-    fn reject(&mut self, error: ParseError) {
+    fn count_malformed(&mut self, error: ParseError) {
         tracing::trace!(%error, "packet refused");
         self.counters.rejected.count(&error);
     }

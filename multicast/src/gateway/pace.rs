@@ -1,8 +1,8 @@
 //! Adapts the in-flight limit to a target delay.
 //!
 //! By Little's law, the limit is the reply rate times the target. As in BBR, the rate is the
-//! maximum over the last [`WINDOWS`] windows. A window without refusals may just have been lightly
-//! loaded, so it can only raise the estimate.
+//! maximum over the last [`WINDOW_COUNT`] windows. A window without refusals may just have been
+//! lightly loaded, so it can only raise the estimate.
 //!
 //! While the limit is too low, each window measures a higher rate than the one before, so the limit
 //! grows as long as the target exceeds the minimum latency. If the group slows down, its old rates
@@ -13,36 +13,36 @@ use std::time::Duration;
 use r2p2::Instant;
 
 const WINDOW: Duration = Duration::from_millis(10);
-const WINDOWS: usize = 10;
+const WINDOW_COUNT: usize = 10;
 /// Keeps the limit from reaching 0, where it would stay. A lower `ceiling` takes precedence.
-const FLOOR: usize = 16;
+const LIMIT_MIN: usize = 16;
 
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct AdaptiveLimit {
     target: Duration,
     ceiling: usize,
     /// `None` before the first request.
     window_start: Option<Instant>,
-    completed: u64,
+    reply_count: u64,
     /// Whether a request was refused in this window.
     saturated: bool,
     /// Ring buffer of replies per second.
-    rates: [f64; WINDOWS],
-    next: usize,
+    rates: [f64; WINDOW_COUNT],
+    next_slot: usize,
     limit: usize,
 }
 
-impl Pace {
+impl AdaptiveLimit {
     /// The limit starts at `ceiling` and never exceeds it.
     pub(super) fn new(target: Duration, ceiling: usize) -> Self {
         Self {
             target,
             ceiling,
             window_start: None,
-            completed: 0,
+            reply_count: 0,
             saturated: false,
-            rates: [0.0; WINDOWS],
-            next: 0,
+            rates: [0.0; WINDOW_COUNT],
+            next_slot: 0,
             limit: ceiling,
         }
     }
@@ -52,43 +52,43 @@ impl Pace {
     }
 
     pub(super) fn record_request(&mut self, now: Instant, refused: bool) {
-        self.roll(now);
+        self.advance_window(now);
         self.saturated |= refused;
     }
 
     pub(super) fn record_reply(&mut self, now: Instant) {
-        self.roll(now);
-        self.completed += 1;
+        self.advance_window(now);
+        self.reply_count += 1;
     }
 
     /// Starts a new window if the current one has ended, and updates the limit from its reply rate.
-    fn roll(&mut self, now: Instant) {
+    fn advance_window(&mut self, now: Instant) {
         let window_start = *self.window_start.get_or_insert(now);
         let elapsed = now.since(window_start);
         if elapsed < WINDOW {
             return;
         }
 
-        let rate = self.completed as f64 / elapsed.as_secs_f64();
-        if self.saturated || rate > self.highest() {
+        let rate = self.reply_count as f64 / elapsed.as_secs_f64();
+        if self.saturated || rate > self.max_rate() {
             // After a long gap, fill in every window that it covered.
             let windows_elapsed = elapsed.as_nanos() / WINDOW.as_nanos();
-            for _ in 0..windows_elapsed.min(WINDOWS as u128) as usize {
-                self.rates[self.next] = rate;
-                self.next = (self.next + 1) % WINDOWS;
+            for _ in 0..windows_elapsed.min(WINDOW_COUNT as u128) as usize {
+                self.rates[self.next_slot] = rate;
+                self.next_slot = (self.next_slot + 1) % WINDOW_COUNT;
             }
 
-            let limit = self.highest() * self.target.as_secs_f64();
-            let floor = FLOOR.min(self.ceiling);
+            let limit = self.max_rate() * self.target.as_secs_f64();
+            let floor = LIMIT_MIN.min(self.ceiling);
             self.limit = (limit as usize).clamp(floor, self.ceiling);
         }
 
         self.window_start = Some(now);
-        self.completed = 0;
+        self.reply_count = 0;
         self.saturated = false;
     }
 
-    fn highest(&self) -> f64 {
+    fn max_rate(&self) -> f64 {
         self.rates.iter().copied().fold(0.0, f64::max)
     }
 }
@@ -102,7 +102,7 @@ mod tests {
     /// Simulates a server that takes `service` per request, with a latency of at least `least`, and
     /// a request every `interval`. Returns the reply rate and worst delay over the second half.
     fn run(
-        pace: &mut Pace,
+        pace: &mut AdaptiveLimit,
         start: Duration,
         service: Duration,
         least: Duration,
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn refusing_overload_keeps_the_delay_near_its_target() {
         let target = Duration::from_millis(5);
-        let mut pace = Pace::new(target, 100_000);
+        let mut pace = AdaptiveLimit::new(target, 100_000);
         // About 300,000 requests per second, for a server that can handle 100,000.
         let (rate, longest) = run(
             &mut pace,
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn the_limit_adapts_in_both_directions() {
         let target = Duration::from_millis(5);
-        let mut pace = Pace::new(target, 100_000);
+        let mut pace = AdaptiveLimit::new(target, 100_000);
         let second = Duration::from_secs(1);
         let (rate, _) = run(
             &mut pace,
@@ -170,7 +170,7 @@ mod tests {
             second,
         );
         assert!(
-            rate < 510.0 && pace.limit() == FLOOR,
+            rate < 510.0 && pace.limit() == LIMIT_MIN,
             "{rate} {}",
             pace.limit()
         );
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_limit_stays_within_its_bounds() {
-        let mut pace = Pace::new(Duration::from_millis(5), 8);
+        let mut pace = AdaptiveLimit::new(Duration::from_millis(5), 8);
         run(
             &mut pace,
             Duration::ZERO,
@@ -213,10 +213,10 @@ mod tests {
         assert_eq!(pace.limit(), 8);
 
         // The group never answers.
-        let mut pace = Pace::new(Duration::from_millis(5), 1000);
+        let mut pace = AdaptiveLimit::new(Duration::from_millis(5), 1000);
         for ms in 0..300 {
             pace.record_request(Instant::ZERO + Duration::from_millis(ms), true);
         }
-        assert_eq!(pace.limit(), FLOOR);
+        assert_eq!(pace.limit(), LIMIT_MIN);
     }
 }

@@ -5,7 +5,7 @@
 //! docs/internals/protocol/networks.md#networks-without-multicast.
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Reach {
+pub(super) struct Reachability {
     /// The node's last reported count.
     received: u64,
     /// Our own count when `received` last changed. `None` before the first report.
@@ -15,10 +15,10 @@ pub(super) struct Reach {
     pub(super) needs_copies: bool,
 }
 
-impl Reach {
+impl Reachability {
     /// Records that the node has `received` multicast packets while we have `sent` that many in
     /// total, and returns whether `needs_copies` changed.
-    pub(super) fn report(&mut self, received: u64, sent: u64) -> bool {
+    pub(super) fn record_report(&mut self, received: u64, sent: u64) -> bool {
         let needed_copies = self.needs_copies;
         let is_first_report = self.sent.is_none();
         if received != self.received || is_first_report {
@@ -43,11 +43,14 @@ mod tests {
 
     #[test]
     fn only_packets_that_had_time_to_arrive_count_as_lost() {
-        let mut reach = Reach::default();
-        assert!(!(0..5).any(|_| reach.report(3, 9)), "the gateway is idle");
-        assert!(!reach.report(3, 10), "the packet may be on its way");
-        assert!(reach.report(3, 10) && reach.needs_copies);
-        assert!(!reach.report(3, 20));
-        assert!(reach.report(4, 21) && !reach.needs_copies);
+        let mut reach = Reachability::default();
+        assert!(
+            !(0..5).any(|_| reach.record_report(3, 9)),
+            "the gateway is idle"
+        );
+        assert!(!reach.record_report(3, 10), "the packet may be on its way");
+        assert!(reach.record_report(3, 10) && reach.needs_copies);
+        assert!(!reach.record_report(3, 20));
+        assert!(reach.record_report(4, 21) && !reach.needs_copies);
     }
 }

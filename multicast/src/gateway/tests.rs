@@ -204,7 +204,9 @@ fn credits_of_unanswered_requests_return_at_the_deadline() {
         assert_eq!(one(&mut gateway, at(0), 1, rid), Fate::Passed);
     }
 
-    assert!(matches!(gateway.poll_output(at(0)), Output::Timeout(due) if due == at(100) + SLACK));
+    assert!(
+        matches!(gateway.poll_output(at(0)), Output::Timeout(due) if due == at(100) + TIMER_SLACK)
+    );
     gateway.handle_timeout(at(99));
     assert_eq!(one(&mut gateway, at(99), 1, 3), Fate::Dropped);
     gateway.handle_timeout(at(100));

@@ -54,7 +54,7 @@ pub struct AppendAck {
     pub heartbeat: bool,
     /// Whether this answers a Heartbeat's unicast copy, with no multicast Heartbeat received since
     /// the last reply.
-    pub of_copy: bool,
+    pub answers_unicast_copy: bool,
     /// Recent mean wait of entries for the disk, in microseconds. Heartbeat replies only.
     pub disk_wait_us: u32,
     /// Recent mean wait of entries for the service, in microseconds. Heartbeat replies only.
@@ -101,7 +101,7 @@ impl AppendAck {
 
     /// Writes the fields.
     pub fn emit(&self, writer: &mut Writer) {
-        let mut reply_kind = u8::from(self.heartbeat) + u8::from(self.of_copy);
+        let mut reply_kind = u8::from(self.heartbeat) + u8::from(self.answers_unicast_copy);
         if self.disk_size.is_some() {
             reply_kind |= HAS_DISK_SIZE;
         }
@@ -163,14 +163,14 @@ impl AppendAck {
         let has_arrived = flags & HAS_ARRIVED != 0;
 
         let mut ack = Self {
-            matched: reader.number()?,
-            applied: reader.number()?,
-            commit: reader.number()?,
+            matched: reader.term_or_index()?,
+            applied: reader.term_or_index()?,
+            commit: reader.term_or_index()?,
             arm: reader.u64()?,
             version: reader.u32()?,
             format,
             heartbeat,
-            of_copy,
+            answers_unicast_copy: of_copy,
             ..Self::default()
         };
 
@@ -191,13 +191,13 @@ impl AppendAck {
         }
         if has_reject {
             ack.reject = Some(Reject {
-                index: reader.number()?,
-                hint: reader.number()?,
-                hint_term: reader.number()?,
+                index: reader.term_or_index()?,
+                hint: reader.term_or_index()?,
+                hint_term: reader.term_or_index()?,
             });
         }
         if has_arrived {
-            ack.arrived = reader.number()?;
+            ack.arrived = reader.term_or_index()?;
             if ack.arrived == 0 {
                 return Err(MessageError::BadValue(
                     "index of an Append that has arrived",

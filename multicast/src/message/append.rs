@@ -48,12 +48,12 @@ impl AppendHead {
     /// Parses the fields up to the first entry.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, MessageError> {
         let head = Self {
-            prev: reader.number()?,
-            prev_term: reader.number()?,
-            commit: reader.number()?,
-            persisted: reader.number()?,
+            prev: reader.term_or_index()?,
+            prev_term: reader.term_or_index()?,
+            commit: reader.term_or_index()?,
+            persisted: reader.term_or_index()?,
             arm: reader.u64()?,
-            entries_term: reader.number()?,
+            entries_term: reader.term_or_index()?,
             count: reader.u32()?,
         };
 

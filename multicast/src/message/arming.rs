@@ -100,13 +100,13 @@ impl Arm {
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, MessageError> {
         let request = reader.u64()?;
         let epoch = reader.u64()?;
-        let first = reader.number()?;
+        let first = reader.term_or_index()?;
         if first == 0 {
             return Err(MessageError::BadValue("first index of the term"));
         }
         let unicast = reader.bool()?;
 
-        let count = reader.count(MEMBERS_MAX, ARM_MEMBER_LEN, "number of members")?;
+        let count = reader.list_len(MEMBERS_MAX, ARM_MEMBER_LEN, "number of members")?;
         let mut members: Vec<ArmMember> = Vec::with_capacity(count);
         for _ in 0..count {
             let node = parse_node_id(reader)?;
@@ -181,9 +181,9 @@ impl AggCommit {
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, MessageError> {
         let arm = parse_arm_id(reader)?;
         let epoch = reader.u64()?;
-        let commit = reader.number()?;
+        let commit = reader.term_or_index()?;
 
-        let count = reader.count(MEMBERS_MAX, MEMBER_PROGRESS_LEN, "number of members")?;
+        let count = reader.list_len(MEMBERS_MAX, MEMBER_PROGRESS_LEN, "number of members")?;
         let mut members = Vec::with_capacity(count);
         for _ in 0..count {
             let node = parse_node_id(reader)?;
@@ -193,8 +193,8 @@ impl AggCommit {
             let id = MemberId::new(node, Incarnation(reader.u32()?));
             members.push(MemberProgress {
                 id,
-                matched: reader.number()?,
-                applied: reader.number()?,
+                matched: reader.term_or_index()?,
+                applied: reader.term_or_index()?,
                 tag: reader.u64()?,
             });
         }

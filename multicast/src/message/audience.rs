@@ -42,7 +42,7 @@ pub fn is_for_aggregator(packet: &[u8]) -> bool {
 /// extension. Request identities are keyed hashes too, so with a session extension an attacker
 /// could pass one off as an Append's digest.
 pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
-    let Some((extensions, body)) = whole_message(packet) else {
+    let Some((extensions, body)) = parse_single_packet_message(packet) else {
         return false;
     };
 
@@ -60,7 +60,7 @@ pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
 }
 
 /// Returns the extensions and body of `packet` if it's a valid single-packet internal message.
-pub(crate) fn whole_message(packet: &[u8]) -> Option<(Extensions, &[u8])> {
+pub(crate) fn parse_single_packet_message(packet: &[u8]) -> Option<(Extensions, &[u8])> {
     let view = Packet::new_checked(packet).ok()?;
     let header = Header::parse(&view).ok()?;
     if header.kind != MessageType::RaftMessage || !header.first || !header.last {

@@ -174,7 +174,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a term or index, which must be below [`NUMBER_MAX`].
     #[inline]
-    pub fn number(&mut self) -> Result<u64, MessageError> {
+    pub fn term_or_index(&mut self) -> Result<u64, MessageError> {
         let number = self.u64()?;
         if number >= NUMBER_MAX {
             return Err(MessageError::BadValue("term or index"));
@@ -187,7 +187,7 @@ impl<'a> Reader<'a> {
     /// Fails with `BadValue(name)` if the length exceeds `max`, or with `Truncated` if that many
     /// items of `item_len_min` bytes can't follow.
     #[inline]
-    pub fn count(
+    pub fn list_len(
         &mut self,
         max: usize,
         item_len_min: usize,
@@ -205,7 +205,7 @@ impl<'a> Reader<'a> {
 
     /// Checks that no bytes are left.
     #[inline]
-    pub fn end(&self) -> Result<(), MessageError> {
+    pub fn expect_end(&self) -> Result<(), MessageError> {
         match self.remaining() {
             0 => Ok(()),
             len => Err(MessageError::TrailingBytes(len)),

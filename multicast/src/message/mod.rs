@@ -14,7 +14,7 @@ mod codec;
 pub use acknowledgement::{AppendAck, Reject};
 pub use append::{APPEND_LEN, AppendHead};
 pub use arming::{AggCommit, Arm, ArmMember, Armed, MEMBERS_MAX, MemberProgress};
-pub(crate) use audience::whole_message;
+pub(crate) use audience::parse_single_packet_message;
 pub use audience::{is_for_aggregator, may_come_from_aggregator};
 pub use codec::{MessageError, Reader, Writer};
 
@@ -124,7 +124,7 @@ impl Envelope {
             from: MemberId::new(node, Incarnation(reader.u32()?)),
             cluster: ClusterId(reader.u64()?),
             boot_id: reader.u64()?,
-            term: reader.number()?,
+            term: reader.term_or_index()?,
             stored: reader.u64()?,
             group: GroupId(reader.u32()?),
             process: reader.u32()?,
@@ -156,12 +156,12 @@ impl AggregatorInput {
             kind::APPEND => Self::Append(AppendHead::parse(&mut reader)?),
             kind::APPEND_ACK => {
                 let ack = AppendAck::parse(&mut reader)?;
-                reader.end()?;
+                reader.expect_end()?;
                 Self::AppendAck(ack)
             }
             kind::ARM => {
                 let arm = Arm::parse(&mut reader)?;
-                reader.end()?;
+                reader.expect_end()?;
                 Self::Arm(arm)
             }
             _ => Self::Other,

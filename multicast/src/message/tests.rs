@@ -168,7 +168,7 @@ proptest! {
         let mut from = Reader::new(&bytes);
         prop_assert_eq!(Armed::parse(&mut from), Ok(armed));
         prop_assert_eq!(AggCommit::parse(&mut from), Ok(commit));
-        prop_assert_eq!(from.end(), Ok(()));
+        prop_assert_eq!(from.expect_end(), Ok(()));
     }
 
     #[test]
@@ -342,7 +342,7 @@ fn any_seen() -> impl Strategy<Value = AggregatorInput> {
                 format: crate::Format::new(clock as u8 % 64 + 1).unwrap(),
                 fingerprint: clock.rotate_left(3),
                 heartbeat,
-                of_copy,
+                answers_unicast_copy: of_copy,
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
                 disk_size: (heartbeat && commit % 2 == 1).then_some(commit),

@@ -47,13 +47,13 @@ use r2p2::reassembly::Reject;
 use r2p2::wire::{Answered, Extensions, HEADER_LEN, Header, MessageType, Packet, Policy};
 use r2p2::{Address, Forwarder, Instant};
 
-use crate::credit::{Credits, CreditsCounters, Held, RpcId};
+use crate::credit::{Credit, Credits, CreditsCounters, RpcId};
 use crate::{Output, Role, To};
 
 pub use config::{Choice, RouterConfig};
 pub use counters::{RouterCounters, RouterGauges, WorkerGauges};
 
-use waiting::{PushError, Waiting};
+use waiting::{PushError, WaitQueue};
 use workers::{Registration, WorkerRef, Workers};
 
 /// The router's sans-I/O state machine. See the [module documentation](self).
@@ -62,7 +62,7 @@ pub struct Router {
     config: RouterConfig,
     workers: Workers,
     credits: Credits<WorkerRef>,
-    waiting: Waiting,
+    waiting: WaitQueue,
     forwarder: Forwarder,
     transmits: VecDeque<Transmit>,
     counters: RouterCounters,
@@ -93,7 +93,7 @@ impl Router {
             workers,
             credits: Credits::new(config.credit_deadline, config.in_flight_max, seed)
                 .with_feedback_window(config.feedback_window),
-            waiting: Waiting::new(
+            waiting: WaitQueue::new(
                 config.waiting_max,
                 config.waiting_bytes_max,
                 config.waiting_age_max,
@@ -154,7 +154,7 @@ impl Router {
         let timeout = self.next_timeout().unwrap_or(Instant::FAR_FUTURE);
         for (rpc, held) in self.credits.iter() {
             invariant!(
-                timeout <= held.since + self.config.credit_deadline,
+                timeout <= held.charged_at + self.config.credit_deadline,
                 "the credit of {rpc:?} has no timer"
             );
             let is_at_worker = self.workers.address(held.owner).is_some();
@@ -184,7 +184,7 @@ impl Role for Router {
         let packet = match Packet::new_checked(bytes) {
             Ok(packet) => packet,
             Err(error) => {
-                self.reject(error.into());
+                self.count_malformed(error.into());
                 return;
             }
         };
@@ -192,7 +192,7 @@ impl Role for Router {
         match packet.kind() {
             MessageType::Request => match Header::parse(&packet) {
                 Ok(header) => self.handle_request(now, from, &packet, &header),
-                Err(error) => self.reject(error.into()),
+                Err(error) => self.count_malformed(error.into()),
             },
             MessageType::Feedback => self.handle_feedback(now, from, &packet),
             MessageType::Response
@@ -208,7 +208,7 @@ impl Role for Router {
     /// Reclaims overdue credits, evicts silent workers and refuses requests that have waited too
     /// long.
     fn handle_timeout(&mut self, now: Instant) {
-        while let Some((_, Held { owner, .. })) = self.credits.pop_expired(now) {
+        while let Some((_, Credit { owner, .. })) = self.credits.pop_expired(now) {
             self.workers.finish_request(owner);
         }
 
@@ -401,7 +401,7 @@ impl Router {
 
     /// Sends queued requests to workers, oldest first, until no worker or credit is free.
     fn dispatch_waiting(&mut self, now: Instant) {
-        while self.workers.any_free()
+        while self.workers.has_free_worker()
             && let Some((rpc, packets)) = self.waiting.first()
         {
             let packets = packets.to_vec();
@@ -430,7 +430,7 @@ impl Router {
         let answered = match Answered::of(packet) {
             Ok(answered) => answered,
             Err(error) => {
-                self.reject(error.into());
+                self.count_malformed(error.into());
                 return;
             }
         };
@@ -445,9 +445,9 @@ impl Router {
         }
 
         let is_sender = |owner: &WorkerRef| owner.address == from;
-        let mut on_release = |_, held: Held<WorkerRef>| self.workers.finish_request(held.owner);
+        let mut on_release = |_, held: Credit<WorkerRef>| self.workers.finish_request(held.owner);
         self.credits
-            .feedback(from, packet, is_sender, &mut on_release);
+            .handle_feedback(from, packet, is_sender, &mut on_release);
 
         if let Some(answered) = answered
             && answered.leaves
@@ -475,7 +475,7 @@ impl Router {
         }
 
         match self.workers.register(now, from, epoch) {
-            Registration::Known => {}
+            Registration::AlreadyRegistered => {}
             Registration::Replaced => return false,
             Registration::New => {
                 tracing::info!(worker = %from, "worker registered");
@@ -486,7 +486,7 @@ impl Router {
         true
     }
 
-    fn reject(&mut self, reject: Reject) {
+    fn count_malformed(&mut self, reject: Reject) {
         tracing::trace!(%reject, "packet refused");
         self.counters.packets_refused_malformed += 1;
     }

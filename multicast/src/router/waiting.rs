@@ -8,7 +8,7 @@ use crate::credit::{ExpiringMap, RpcId};
 
 /// A FIFO of requests waiting for a worker, bounded by count, size and age.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaitQueue {
     requests: ExpiringMap<RpcId, Request>,
     bytes: usize,
     bytes_max: usize,
@@ -16,7 +16,7 @@ pub(super) struct Waiting {
 
 #[derive(Debug, Default)]
 struct Request {
-    orders: Vec<u16>,
+    positions: Vec<u16>,
     packets: Vec<Bytes>,
 }
 
@@ -27,7 +27,7 @@ pub(super) enum PushError {
     Duplicate,
 }
 
-impl Waiting {
+impl WaitQueue {
     pub(super) fn new(limit: usize, bytes_max: usize, age_max: Duration, seed: u64) -> Self {
         Self {
             requests: ExpiringMap::new(age_max, limit, seed),
@@ -63,7 +63,7 @@ impl Waiting {
         let request = self.requests.get_mut(&rpc);
         let slot = request
             .as_ref()
-            .and_then(|request| request.orders.iter().position(|queued| *queued == order));
+            .and_then(|request| request.positions.iter().position(|queued| *queued == order));
 
         let replaced_len = match (request, slot) {
             // Checked first, so that a duplicate can't get its request refused when the queue is
@@ -76,13 +76,13 @@ impl Waiting {
                 std::mem::replace(&mut request.packets[slot], packet).len()
             }
             (Some(request), None) => {
-                request.orders.push(order);
+                request.positions.push(order);
                 request.packets.push(packet);
                 0
             }
             (None, _) => {
                 let request = Request {
-                    orders: vec![order],
+                    positions: vec![order],
                     packets: vec![packet],
                 };
                 self.requests
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_still_recognises_a_duplicate() {
-        let mut waiting = Waiting::new(2, 4, Duration::from_secs(1), 0);
+        let mut waiting = WaitQueue::new(2, 4, Duration::from_secs(1), 0);
         let rpc = RpcId {
             client: Address::new([10, 0, 0, 1], 9),
             rid: 1,

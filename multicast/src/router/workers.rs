@@ -19,15 +19,15 @@ pub(super) struct WorkerRef {
 struct Worker {
     id: WorkerRef,
     epoch: u64,
-    unanswered: usize,
-    heard: Instant,
+    in_flight: usize,
+    last_heard_at: Instant,
     /// `Workers::turn` when this worker was last chosen, used to break ties.
-    chosen: u64,
+    last_chosen_turn: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Registration {
-    Known,
+    AlreadyRegistered,
     New,
     /// Stale, because a newer process has registered at the same address.
     Replaced,
@@ -40,7 +40,7 @@ pub(super) struct Workers {
     bound: usize,
     limit: usize,
     /// In order of registration.
-    all: Vec<Worker>,
+    registered: Vec<Worker>,
     /// The last `limit` processes that were replaced, oldest first.
     replaced: VecDeque<Process>,
     next_number: u64,
@@ -61,7 +61,7 @@ impl Workers {
             choice,
             bound: bound.max(1),
             limit,
-            all: Vec::new(),
+            registered: Vec::new(),
             replaced: VecDeque::new(),
             next_number: 0,
             turn: 0,
@@ -77,14 +77,14 @@ impl Workers {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (Address, usize)> {
-        self.all
+        self.registered
             .iter()
-            .map(|worker| (worker.id.address, worker.unanswered))
+            .map(|worker| (worker.id.address, worker.in_flight))
     }
 
     /// Returns the worker's address, or `None` if this registration is no longer current.
     pub(super) fn address(&self, worker: WorkerRef) -> Option<Address> {
-        self.all
+        self.registered
             .iter()
             .find(|known| known.id == worker)
             .map(|known| known.id.address)
@@ -94,12 +94,12 @@ impl Workers {
     /// the same address.
     pub(super) fn register(&mut self, now: Instant, address: Address, epoch: u64) -> Registration {
         let existing = self
-            .all
+            .registered
             .iter()
             .position(|worker| worker.id.address == address);
         if let Some(index) = existing {
-            if self.all[index].epoch == epoch {
-                return Registration::Known;
+            if self.registered[index].epoch == epoch {
+                return Registration::AlreadyRegistered;
             }
 
             // A late registration must not displace the process that replaced it. If this is in
@@ -112,12 +112,12 @@ impl Workers {
             if self.replaced.len() >= self.limit {
                 self.replaced.pop_front();
             }
-            let previous = self.all.remove(index);
+            let previous = self.registered.remove(index);
             self.replaced.push_back(Process {
                 address,
                 epoch: previous.epoch,
             });
-        } else if self.all.len() >= self.limit {
+        } else if self.registered.len() >= self.limit {
             return Registration::Full;
         }
 
@@ -126,12 +126,12 @@ impl Workers {
             number: self.next_number,
         };
         self.next_number += 1;
-        self.all.push(Worker {
+        self.registered.push(Worker {
             id,
             epoch,
-            unanswered: 0,
-            heard: now,
-            chosen: 0,
+            in_flight: 0,
+            last_heard_at: now,
+            last_chosen_turn: 0,
         });
         Registration::New
     }
@@ -139,72 +139,73 @@ impl Workers {
     /// Records a packet from `address`, and returns whether that's a worker.
     pub(super) fn mark_heard(&mut self, now: Instant, address: Address) -> bool {
         let worker = self
-            .all
+            .registered
             .iter_mut()
             .find(|worker| worker.id.address == address);
         let Some(worker) = worker else {
             return false;
         };
 
-        worker.heard = worker.heard.max(now);
+        worker.last_heard_at = worker.last_heard_at.max(now);
         true
     }
 
     /// Removes a worker, and returns whether it was registered. `epoch` must match, because a
     /// process's last message can arrive after its successor's first.
     pub(super) fn remove(&mut self, address: Address, epoch: u64) -> bool {
-        let before = self.all.len();
-        self.all
+        let before = self.registered.len();
+        self.registered
             .retain(|worker| worker.id.address != address || worker.epoch != epoch);
-        self.all.len() < before
+        self.registered.len() < before
     }
 
     /// Evicts the workers not heard from for `silence`, and returns their addresses.
     pub(super) fn evict_silent(&mut self, now: Instant, silence: Duration) -> Vec<Address> {
-        let is_silent = |worker: &Worker| worker.heard + silence <= now;
+        let is_silent = |worker: &Worker| worker.last_heard_at + silence <= now;
         let evicted = self
-            .all
+            .registered
             .iter()
             .filter(|worker| is_silent(worker))
             .map(|worker| worker.id.address)
             .collect();
-        self.all.retain(|worker| !is_silent(worker));
+        self.registered.retain(|worker| !is_silent(worker));
         evicted
     }
 
     pub(super) fn next_eviction(&self, silence: Duration) -> Option<Instant> {
-        self.all.iter().map(|worker| worker.heard + silence).min()
+        self.registered
+            .iter()
+            .map(|worker| worker.last_heard_at + silence)
+            .min()
     }
 
-    pub(super) fn any_free(&self) -> bool {
-        self.all.iter().any(|worker| self.is_free(worker))
+    pub(super) fn has_free_worker(&self) -> bool {
+        self.registered.iter().any(|worker| self.is_free(worker))
     }
 
     fn is_free(&self, worker: &Worker) -> bool {
-        self.choice != Choice::Jbsq
-            || worker.unanswered < self.bound
-            || mutated!(RouterIgnoresBound)
+        self.choice != Choice::Jbsq || worker.in_flight < self.bound || mutated!(RouterIgnoresBound)
     }
 
     /// Picks a worker for the next request. Ties go to the worker that was chosen least recently.
     pub(super) fn choose(&mut self) -> Option<WorkerRef> {
         let index = match self.choice {
-            Choice::Random if self.all.is_empty() => None,
-            Choice::Random => Some(self.rng.random_range(0..self.all.len())),
-            Choice::RoundRobin => self.min_free_by_key(|worker| (0, worker.chosen)),
+            Choice::Random if self.registered.is_empty() => None,
+            Choice::Random => Some(self.rng.random_range(0..self.registered.len())),
+            Choice::RoundRobin => self.min_free_by_key(|worker| (0, worker.last_chosen_turn)),
             Choice::Jbsq | Choice::ShortestQueue => {
-                self.min_free_by_key(|worker| (worker.unanswered, worker.chosen))
+                self.min_free_by_key(|worker| (worker.in_flight, worker.last_chosen_turn))
             }
         }?;
 
         self.turn += 1;
-        let worker = &mut self.all[index];
-        worker.chosen = self.turn;
+        let worker = &mut self.registered[index];
+        worker.last_chosen_turn = self.turn;
         Some(worker.id)
     }
 
     fn min_free_by_key(&self, key: impl Fn(&Worker) -> (usize, u64)) -> Option<usize> {
-        self.all
+        self.registered
             .iter()
             .enumerate()
             .filter(|(_, worker)| self.is_free(worker))
@@ -220,15 +221,15 @@ impl Workers {
         silence: Duration,
         credits_of: impl Fn(WorkerRef) -> usize,
     ) -> Result<(), String> {
-        for (index, worker) in self.all.iter().enumerate() {
+        for (index, worker) in self.registered.iter().enumerate() {
             let Worker {
                 id,
-                unanswered,
-                heard,
+                in_flight: unanswered,
+                last_heard_at: heard,
                 ..
             } = worker;
             invariant!(
-                self.all[..index]
+                self.registered[..index]
                     .iter()
                     .all(|other| other.id.address != id.address),
                 "{id:?} shares its address"
@@ -247,16 +248,16 @@ impl Workers {
     }
 
     pub(super) fn add_request(&mut self, worker: WorkerRef) {
-        if let Some(known) = self.all.iter_mut().find(|known| known.id == worker) {
-            known.unanswered += 1;
+        if let Some(known) = self.registered.iter_mut().find(|known| known.id == worker) {
+            known.in_flight += 1;
         }
     }
 
     /// A no-op if the worker has since left, restarted or been evicted.
     pub(super) fn finish_request(&mut self, worker: WorkerRef) {
-        if let Some(known) = self.all.iter_mut().find(|known| known.id == worker) {
-            verify!(known.unanswered > 0, "each credit returns once");
-            known.unanswered = known.unanswered.saturating_sub(1);
+        if let Some(known) = self.registered.iter_mut().find(|known| known.id == worker) {
+            verify!(known.in_flight > 0, "each credit returns once");
+            known.in_flight = known.in_flight.saturating_sub(1);
         }
     }
 }

@@ -24,11 +24,11 @@ use crate::{CounterValue, Output, Role, RoleStatus};
 mod tests;
 
 /// Datagrams read from one socket before moving on to the next.
-const BUDGET: usize = 256;
+const RECEIVE_BUDGET: usize = 256;
 /// Status requests answered per iteration. The rest are dropped, and clients retry.
-const ADMIN_MAX: usize = 16;
+const STATUS_REQUESTS_MAX: usize = 16;
 /// The socket at the role's own address, which it sends from.
-const OWN: SocketId = SocketId(0);
+const MAIN_SOCKET: SocketId = SocketId(0);
 
 /// Options for [`start`].
 #[derive(Clone, Debug)]
@@ -85,7 +85,7 @@ pub fn start<R: Role>(
 ) -> Result<RunningRole, RoleStartError> {
     let mut setup = Setup::new(clock);
     setup.set_spin(options.spin);
-    assert_eq!(setup.add_socket(own, options.socket), OWN);
+    assert_eq!(setup.add_socket(own, options.socket), MAIN_SOCKET);
     let joined: Vec<SocketId> = joined
         .into_iter()
         .map(|socket| setup.add_socket(socket, options.socket))
@@ -111,21 +111,21 @@ pub fn start<R: Role>(
     if let Some(advice) = datapath.advice() {
         tracing::warn!(role = R::NAME, "{advice}");
     }
-    let address = datapath.local_address(OWN);
+    let address = datapath.local_address(MAIN_SOCKET);
     let waker = datapath.waker();
 
     let stop = Arc::new(AtomicBool::new(false));
     let (relocator, locations) = mpsc::sync_channel(1);
     let (rekeyer, protectors) = mpsc::sync_channel(1);
     let shell = Shell {
-        locations,
+        location_rx: locations,
         addresses: None,
-        protectors,
+        protector_config_rx: protectors,
         joined,
         core,
         clock,
         datapath: Protected::new(datapath, protector),
-        raw,
+        raw_socket: raw,
         group: options.group,
         process_counters: options.process_counters,
         stop: Arc::clone(&stop),
@@ -316,14 +316,14 @@ struct Shell<R> {
     clock: Clock,
     datapath: Protected<Box<dyn Datapath>>,
     /// For [`Output::SendAs`]. It never receives, and has the highest id.
-    raw: Option<SocketId>,
+    raw_socket: Option<SocketId>,
     group: u32,
     process_counters: fn() -> Vec<(String, u64)>,
     stop: Arc<AtomicBool>,
-    locations: mpsc::Receiver<Location>,
+    location_rx: mpsc::Receiver<Location>,
     /// From the latest `Location`, kept to configure the next protector after a key change.
     addresses: Option<Vec<Address>>,
-    protectors: mpsc::Receiver<ProtectorConfig>,
+    protector_config_rx: mpsc::Receiver<ProtectorConfig>,
     joined: Vec<SocketId>,
     timeout: Instant,
     received: ReceiveBatch,
@@ -390,20 +390,23 @@ impl<R: Role> Shell<R> {
 
     /// Applies pending address and key changes.
     fn reconfigure(&mut self) {
-        if let Ok(Location { addresses, source }) = self.locations.try_recv() {
-            self.datapath.inner().sender().set_source(OWN, source);
+        if let Ok(Location { addresses, source }) = self.location_rx.try_recv() {
+            self.datapath
+                .inner()
+                .sender()
+                .set_source(MAIN_SOCKET, source);
             if let Some(protector) = self.datapath.protector_mut() {
-                protector.set_addresses(OWN.0, &addresses);
+                protector.set_addresses(MAIN_SOCKET.0, &addresses);
             }
             self.addresses = Some(addresses);
         }
 
-        if let Ok(config) = self.protectors.try_recv()
+        if let Ok(config) = self.protector_config_rx.try_recv()
             && let Some(protector) = self.datapath.protector_mut()
         {
             *protector = new_protector(config, &self.joined);
             if let Some(addresses) = &self.addresses {
-                protector.set_addresses(OWN.0, addresses);
+                protector.set_addresses(MAIN_SOCKET.0, addresses);
             }
         }
     }
@@ -415,8 +418,10 @@ impl<R: Role> Shell<R> {
             // Once we've read a packet, check the remaining sockets even if they weren't readable:
             // it may refer to a group datagram that arrived after the wait.
             if self.datapath.inner().readable(socket) || !self.received.is_empty() {
-                let count = self.datapath.receive(socket, BUDGET, &mut self.received)?;
-                has_more |= count >= BUDGET;
+                let count = self
+                    .datapath
+                    .receive(socket, RECEIVE_BUDGET, &mut self.received)?;
+                has_more |= count >= RECEIVE_BUDGET;
             }
         }
         Ok(has_more)
@@ -426,14 +431,22 @@ impl<R: Role> Shell<R> {
     fn handle_received(&mut self, now: Instant) {
         // Our own socket is read first but handled last, because its packets refer to those sent to
         // the group.
-        let to_group = self.received.iter().filter(|packet| packet.socket != OWN);
-        let to_us = self.received.iter().filter(|packet| packet.socket == OWN);
+        let to_group = self
+            .received
+            .iter()
+            .filter(|packet| packet.socket != MAIN_SOCKET);
+        let to_us = self
+            .received
+            .iter()
+            .filter(|packet| packet.socket == MAIN_SOCKET);
 
         for packet in to_group.chain(to_us) {
             match AdminRequest::parse(packet.bytes) {
                 None => self.core.handle_packet(now, packet.from, packet.bytes),
                 Some(AdminRequest::Unsupported) => self.counters.admin_requests_invalid += 1,
-                Some(AdminRequest::Status { .. }) if self.status_requests.len() >= ADMIN_MAX => {
+                Some(AdminRequest::Status { .. })
+                    if self.status_requests.len() >= STATUS_REQUESTS_MAX =>
+                {
                     self.counters.admin_requests_dropped_full += 1;
                 }
                 Some(AdminRequest::Status { rid, nonce }) => {
@@ -452,7 +465,9 @@ impl<R: Role> Shell<R> {
     fn drain_outputs(&mut self, now: Instant) -> Instant {
         loop {
             match self.core.poll_output(now) {
-                Output::Send { to, packet } => self.outgoing.push_many(OWN, to.addresses(), packet),
+                Output::Send { to, packet } => {
+                    self.outgoing.push_many(MAIN_SOCKET, to.addresses(), packet)
+                }
                 Output::SendAs { from, to, packet } => self.send_as(from, to, &packet),
                 Output::Timeout(at) => return at,
             }
@@ -460,7 +475,7 @@ impl<R: Role> Shell<R> {
     }
 
     fn send_as(&mut self, from: Address, to: Address, packet: &[u8]) {
-        let Some(raw) = self.raw else {
+        let Some(raw) = self.raw_socket else {
             debug_assert!(false, "`Output::SendAs` requires `send_as_clients`");
             return;
         };
@@ -492,7 +507,7 @@ impl<R: Role> Shell<R> {
                 extensions,
                 &report,
                 BASE_PACKET_MAX - SEAL_LEN,
-                &mut |packet| self.outgoing.push(OWN, from, packet),
+                &mut |packet| self.outgoing.push(MAIN_SOCKET, from, packet),
             );
             debug_assert!(
                 written.is_ok(),
@@ -520,7 +535,7 @@ impl<R: Role> Shell<R> {
             .into_iter()
             .map(|(name, value)| (format!("{}.{name}", R::NAME), value));
 
-        let socket_count = 1 + self.joined.len() + usize::from(self.raw.is_some());
+        let socket_count = 1 + self.joined.len() + usize::from(self.raw_socket.is_some());
         let sockets = (0..socket_count).map(SocketId).flat_map(|socket| {
             let label = self.socket_label(socket);
             let counters = self.datapath.inner().measured(socket);
@@ -546,14 +561,14 @@ impl<R: Role> Shell<R> {
                 .collect(),
             group: self.group,
             gauges: gauges.map(to_counter_value).collect(),
-            address: self.datapath.inner().local_address(OWN).to_string(),
+            address: self.datapath.inner().local_address(MAIN_SOCKET).to_string(),
         }
     }
 
     fn socket_label(&self, socket: SocketId) -> String {
         match socket {
-            OWN => "own".to_owned(),
-            _ if Some(socket) == self.raw => "raw".to_owned(),
+            MAIN_SOCKET => "own".to_owned(),
+            _ if Some(socket) == self.raw_socket => "raw".to_owned(),
             SocketId(index) => format!("joined{index}"),
         }
     }
@@ -577,7 +592,7 @@ enum AdminRequest {
 }
 
 /// The *admin* extension's type code. See docs/internals/protocol/sessions.md.
-const ADMIN: u8 = 7;
+const ADMIN_EXTENSION: u8 = 7;
 
 impl AdminRequest {
     /// Returns `None` if `bytes` isn't an admin request, and so is meant for the core.
@@ -595,7 +610,7 @@ impl AdminRequest {
         let packet = Packet::new_checked(bytes).ok()?;
         let is_admin = packet
             .extensions()
-            .any(|extension| extension.is_ok_and(|extension| extension.kind == ADMIN));
+            .any(|extension| extension.is_ok_and(|extension| extension.kind == ADMIN_EXTENSION));
         if !is_admin {
             return None;
         }

@@ -107,8 +107,8 @@ impl History {
                 continue;
             }
 
-            let last = self.reach(first);
-            let until = self.time_of_segment_end(last);
+            let last = self.last_reachable_from(first);
+            let until = self.segment_end_time(last);
             let from = match (written_at(base), until) {
                 (Some(written), Some(until)) => Some(written.min(until)),
                 (written, _) => written,
@@ -127,16 +127,16 @@ impl History {
     /// cover the target, or the target is ambiguous.
     pub fn base_for(&self, target: Target) -> Result<&Backup, ArchiveError> {
         let candidates = match target {
-            Target::Entry(index) if index > self.last() => return Err(self.after_end()),
+            Target::Entry(index) if index > self.last() => return Err(self.after_end_error()),
             Target::Entry(index) => index..=index,
-            Target::Time(time) => self.locate(time)?,
+            Target::Time(time) => self.locate_time(time)?,
         };
 
         let newest = self
             .bases
             .iter()
             .rfind(|base| base.info.index <= *candidates.start());
-        let reached = newest.map(|base| self.reach(base.info.index));
+        let reached = newest.map(|base| self.last_reachable_from(base.info.index));
         if let Some(base) = newest
             && reached >= Some(*candidates.end())
         {
@@ -149,7 +149,7 @@ impl History {
             .iter()
             .find(|base| candidates.contains(&base.info.index))
             .ok_or_else(|| match reached {
-                Some(reached) => self.gap_after(reached),
+                Some(reached) => self.gap_error(reached),
                 None => ArchiveError::NoBase,
             })
     }
@@ -211,7 +211,7 @@ impl History {
     }
 
     /// Builds the error for the gap between `index` and the next file.
-    pub fn gap_after(&self, index: LogIndex) -> ArchiveError {
+    pub fn gap_error(&self, index: LogIndex) -> ArchiveError {
         // The gap ends just before the next segment, or at the next base.
         let before_segments = self.segments.iter().map(|segment| segment.first - 1);
         let at_bases = self.bases.iter().map(|base| base.info.index);
@@ -227,18 +227,18 @@ impl History {
         }
     }
 
-    pub(crate) fn missing_before(&self, index: LogIndex) -> ArchiveError {
+    pub(crate) fn missing_before_error(&self, index: LogIndex) -> ArchiveError {
         let earlier = self.bases.iter().rfind(|base| base.info.index < index);
         let reached = earlier
-            .map(|base| self.reach(base.info.index))
+            .map(|base| self.last_reachable_from(base.info.index))
             .filter(|reached| *reached < index);
-        reached.map_or(ArchiveError::NoBase, |reached| self.gap_after(reached))
+        reached.map_or(ArchiveError::NoBase, |reached| self.gap_error(reached))
     }
 
-    pub(crate) fn after_end(&self) -> ArchiveError {
+    pub(crate) fn after_end_error(&self) -> ArchiveError {
         ArchiveError::AfterEnd {
             last: self.last(),
-            time: self.time_of_segment_end(self.last()),
+            time: self.segment_end_time(self.last()),
         }
     }
 
@@ -273,7 +273,7 @@ impl History {
             .sum()
     }
 
-    pub(crate) fn reach(&self, index: LogIndex) -> LogIndex {
+    pub(crate) fn last_reachable_from(&self, index: LogIndex) -> LogIndex {
         let mut reached = index;
         for segment in &self.segments {
             if segment.first <= reached + 1 {
@@ -285,15 +285,15 @@ impl History {
 
     pub(crate) fn newest_time(&self) -> Option<UnixTime> {
         let newest_base = self.bases.iter().filter_map(written_at).max();
-        newest_base.max(self.newest_time_of_entries())
+        newest_base.max(self.newest_entry_time())
     }
 
-    pub(crate) fn newest_time_of_entries(&self) -> Option<UnixTime> {
-        self.time_of_segment_end(self.last_segment()?.last)
+    pub(crate) fn newest_entry_time(&self) -> Option<UnixTime> {
+        self.segment_end_time(self.last_segment()?.last)
     }
 
     /// Syncs the directories, in case a previous archiver was killed right after a rename.
-    pub(crate) fn sync_names(&self) -> Result<(), StorageError> {
+    pub(crate) fn sync_directories(&self) -> Result<(), StorageError> {
         for directory in [parent(&self.directory), &self.directory] {
             if self.files.kind(directory).is_some() {
                 self.files.sync_directory(directory)?;
@@ -316,14 +316,14 @@ impl History {
     }
 
     /// Returns a range of indexes that contains the last entry at or before `time`.
-    fn locate(&self, time: UnixTime) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
+    fn locate_time(&self, time: UnixTime) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
         let mut headers = self.headers().map(|(_, header)| header);
         let Some(found) = headers.find(|header| header.last_time() > time) else {
             // The archiver may have died after its last entry, so later times are unknown.
             let last = self.last();
-            return match self.time_of_segment_end(last) {
+            return match self.segment_end_time(last) {
                 Some(end) if end == time => Ok(last..=last),
-                _ => Err(self.after_end()),
+                _ => Err(self.after_end_error()),
             };
         };
 
@@ -336,15 +336,15 @@ impl History {
 
     fn headers(&self) -> impl Iterator<Item = (&SegmentFile, Header)> {
         self.segments.iter().filter_map(|segment| {
-            let header = segment.peek(&self.files)?;
+            let header = segment.peek_header(&self.files)?;
             let matches_name = header.first == segment.first && header.last == segment.last;
             matches_name.then_some((segment, header))
         })
     }
 
-    fn time_of_segment_end(&self, last: LogIndex) -> Option<UnixTime> {
+    fn segment_end_time(&self, last: LogIndex) -> Option<UnixTime> {
         let segment = self.segments.iter().rfind(|segment| segment.last == last)?;
-        segment.peek(&self.files)?.clock.time_of_day()
+        segment.peek_header(&self.files)?.clock.time_of_day()
     }
 }
 

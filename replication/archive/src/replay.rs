@@ -12,7 +12,7 @@ use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::service::{Reply, Versions};
 use hovercraft_core::snapshot::{
-    Opened, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotWanted,
+    Opened, SnapshotInfo, SnapshotRequest, SnapshotStore, SnapshotStoreEvent,
 };
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::table::{EngineFiles, Store, peek_tables};
@@ -38,7 +38,7 @@ pub struct Executed<'a> {
     pub time: Option<UnixTime>,
     /// Its effect, which is the only way to tell a write from its retransmission.
     pub effect: Effect,
-    /// Only meaningful if the effect is `Wrote`, `Refused` or `Skipped`.
+    /// Only meaningful if the effect is `Wrote`, `AckRejection` or `Skipped`.
     pub reply: &'a Reply,
 }
 
@@ -63,10 +63,10 @@ pub struct Replay {
     versions: Versions,
     meta: SnapshotMeta,
     clock: LogClock,
-    source: PathBuf,
+    current_file: PathBuf,
     base_index: LogIndex,
     verified: Option<LogIndex>,
-    saved_growth: u64,
+    table_growth_at_checkpoint: u64,
 }
 
 impl Replay {
@@ -89,7 +89,7 @@ impl Replay {
         let open_store = |tables: &TableFiles<'_>| Store::open(tables(), 0);
         match tables {
             Some(tables) if peek_tables(&mut backup)? => {
-                let wanted = SnapshotWanted {
+                let wanted = SnapshotRequest {
                     index: meta.index,
                     term: meta.term,
                     meta: backup.meta,
@@ -121,10 +121,10 @@ impl Replay {
             versions,
             meta,
             clock,
-            source: path.to_owned(),
+            current_file: path.to_owned(),
             base_index,
             verified: None,
-            saved_growth: 0,
+            table_growth_at_checkpoint: 0,
         })
     }
 
@@ -167,8 +167,8 @@ impl Replay {
         verifier: &dyn Verifier,
         observer: &mut dyn Observer,
     ) -> Result<(), ArchiveError> {
-        if is_after(target, self.index(), self.clock.now()) {
-            return Err(history.missing_before(self.base_index));
+        if is_past_target(target, self.index(), self.clock.now()) {
+            return Err(history.missing_before_error(self.base_index));
         }
 
         let mut files = history.segments_after(self.index());
@@ -177,9 +177,9 @@ impl Replay {
             let Some(file) = next_file else {
                 // No segment continues from here, which is fine only at exactly the target time.
                 return match target {
-                    _ if self.index() < history.last() => Err(history.gap_after(self.index())),
+                    _ if self.index() < history.last() => Err(history.gap_error(self.index())),
                     Target::Time(time) if Some(time) == self.time() => Ok(()),
-                    _ => Err(history.after_end()),
+                    _ => Err(history.after_end_error()),
                 };
             };
             if file.last <= self.index() {
@@ -213,7 +213,7 @@ impl Replay {
 
     /// Writes the state to `store` as the snapshot that a node would have taken at this entry.
     pub fn save(&self, store: &mut dyn SnapshotStore) -> Result<SnapshotInfo, StorageError> {
-        let SnapshotWanted { index, term, meta } = self.snapshot_wanted();
+        let SnapshotRequest { index, term, meta } = self.snapshot_wanted();
         let saved = store.put(index, term, &meta, Box::new(self.applier.freeze()));
         self.check_tables()?;
         saved
@@ -229,19 +229,19 @@ impl Replay {
         if segment.term_at(self.index()) != self.meta.term {
             return Err(ArchiveError::Conflict {
                 one: segment.path().to_owned(),
-                other: self.source.clone(),
+                other: self.current_file.clone(),
                 index: self.index(),
             });
         }
-        segment.path().clone_into(&mut self.source);
+        segment.path().clone_into(&mut self.current_file);
 
         let records = segment.records_from(self.index() + 1);
         let mut clock = self.clock;
         let first_past_target = (self.index() + 1..)
             .zip(records)
             .position(|(index, record)| {
-                clock = clock.after(&record.entry, &record.body);
-                is_after(target, index, clock.now())
+                clock = clock.after_entry(&record.entry, &record.body);
+                is_past_target(target, index, clock.now())
             });
         let records = &records[..first_past_target.unwrap_or(records.len())];
 
@@ -314,7 +314,7 @@ impl Replay {
                 let archived = hash_at(digest.index);
                 if !archived.is_some_and(|hash| hash.matches(digest, self.versions.version())) {
                     return Err(ArchiveError::HashMismatch {
-                        path: self.source.clone(),
+                        path: self.current_file.clone(),
                         index: digest.index,
                     });
                 }
@@ -345,7 +345,7 @@ impl Replay {
             _ => {}
         }
 
-        let clock = self.clock.after(&committed.entry, &committed.body);
+        let clock = self.clock.after_entry(&committed.entry, &committed.body);
         let time = clock.time_of_day();
         let mut observe = |applier: &mut Applier, operation: &Committed, effect| {
             observer.executed(&Executed {
@@ -375,13 +375,13 @@ impl Replay {
     fn checkpoint_if_due(&mut self) -> Result<(), StorageError> {
         let growth = self.applier.apply_report().table_growth;
         if let Some(store) = self.applier.store()
-            && growth >= self.saved_growth + CHECKPOINT_BYTES
+            && growth >= self.table_growth_at_checkpoint + CHECKPOINT_BYTES
         {
             let saved = self.applier.freeze().save(store, &self.snapshot_wanted())?;
             if let SnapshotStoreEvent::NotSaved(Some(error)) = saved {
                 return Err(error);
             }
-            self.saved_growth = growth;
+            self.table_growth_at_checkpoint = growth;
         }
         Ok(())
     }
@@ -391,7 +391,7 @@ impl Replay {
         self.applier.store().map_or(Ok(()), |store| store.check())
     }
 
-    fn snapshot_wanted(&self) -> SnapshotWanted {
+    fn snapshot_wanted(&self) -> SnapshotRequest {
         let meta = SnapshotMeta {
             known_in: self.meta.known_in.max(self.meta.term),
             log_time: self.clock.log_time(),
@@ -402,7 +402,7 @@ impl Replay {
             ..self.meta
         };
 
-        SnapshotWanted {
+        SnapshotRequest {
             index: meta.index,
             term: meta.term,
             meta: meta.emit(),
@@ -410,7 +410,7 @@ impl Replay {
     }
 }
 
-fn is_after(target: Target, index: LogIndex, time: UnixTime) -> bool {
+fn is_past_target(target: Target, index: LogIndex, time: UnixTime) -> bool {
     match target {
         Target::Entry(last) => index > last,
         Target::Time(last) => time > last,

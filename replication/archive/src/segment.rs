@@ -32,7 +32,7 @@ const MAGIC: &[u8; 8] = b"hcraftlg";
 const VERSION: u16 = 1;
 const PREFIX_LEN: usize = MAGIC.len() + 2 + 4;
 const SUFFIX: &str = ".log";
-const UNFINISHED: &str = ".part";
+const TEMPORARY_NAME: &str = ".part";
 
 /// Soft limit on a segment's records; the last one may overshoot it.
 pub(crate) const RECORDS_LEN_MAX: usize = 16 << 20;
@@ -135,7 +135,7 @@ impl SegmentFile {
         }
         check_reserve(files, directory, bytes.len() as u64)?;
 
-        let unfinished = directory.join(UNFINISHED);
+        let unfinished = directory.join(TEMPORARY_NAME);
         let path = directory.join(format!("{:020}-{:020}{SUFFIX}", header.first, header.last));
         let write = || {
             let file = files.open(&unfinished, Access::Replace)?;
@@ -150,12 +150,12 @@ impl SegmentFile {
         Ok(files.sync_directory(directory)?)
     }
 
-    pub(crate) fn peek(&self, files: &Files) -> Option<Header> {
+    pub(crate) fn peek_header(&self, files: &Files) -> Option<Header> {
         let file = files.open(&self.path, Access::Read).ok()?;
         let mut prefix = [0; PREFIX_LEN];
         file.read_exact_at(&mut prefix, 0).ok()?;
 
-        let mut header = vec![0; self.header_len(&prefix).ok()?];
+        let mut header = vec![0; self.parse_header_len(&prefix).ok()?];
         file.read_exact_at(&mut header, PREFIX_LEN as u64).ok()?;
         Header::decode(&header[..]).ok()
     }
@@ -192,7 +192,7 @@ impl SegmentFile {
         cluster: ClusterId,
         verifier: &dyn Verifier,
     ) -> Result<Segment, ArchiveError> {
-        let header_len = self.header_len(bytes)?;
+        let header_len = self.parse_header_len(bytes)?;
         let truncated = || self.damaged("it is truncated");
         let (signed, signature) = bytes
             .split_last_chunk::<{ size_of::<Signature>() }>()
@@ -241,7 +241,7 @@ impl SegmentFile {
         })
     }
 
-    fn header_len(&self, mut prefix: &[u8]) -> Result<usize, ArchiveError> {
+    fn parse_header_len(&self, mut prefix: &[u8]) -> Result<usize, ArchiveError> {
         if prefix.len() < PREFIX_LEN || !prefix.starts_with(MAGIC) {
             return Err(self.damaged("it does not start like a segment"));
         }

@@ -14,7 +14,7 @@ use hovercraft_storage::snapshot_store::{FileSnapshotStore, RECEIVING, file_name
 
 use crate::{ArchiveError, Signer};
 
-const STAGING: &str = ".staging";
+const STAGING_DIRECTORY: &str = ".staging";
 
 /// A hidden subdirectory where a backup is labeled and signed, so that a crash can't leave an
 /// unsigned backup that looks forged.
@@ -30,7 +30,7 @@ impl Staging {
     /// Starts a backup in `destination`, resuming any partial download. The caller must hold the
     /// directory lock.
     pub fn open(files: &Files, destination: &Path) -> Result<Self, StorageError> {
-        let path = destination.join(STAGING);
+        let path = destination.join(STAGING_DIRECTORY);
         for name in &names_in(files, &path)? {
             if name != RECEIVING {
                 remove_file(files, &path.join(name))?;
@@ -48,7 +48,7 @@ impl Staging {
 
     /// Deletes any unfinished backup. The caller must hold the directory lock.
     pub fn discard(files: &Files, destination: &Path) -> Result<(), StorageError> {
-        remove_file(files, &destination.join(STAGING))
+        remove_file(files, &destination.join(STAGING_DIRECTORY))
     }
 
     /// The store that receives the snapshot.
@@ -79,11 +79,11 @@ impl Staging {
 
         for name in &names_in(files, &self.path)? {
             if *name != snapshot_name {
-                self.move_out(name)?;
+                self.move_to_destination(name)?;
             }
         }
         files.sync_directory(&self.destination)?;
-        self.move_out(&snapshot_name)?;
+        self.move_to_destination(&snapshot_name)?;
         files.sync_directory(&self.destination)?;
 
         remove_file(files, &self.path)?;
@@ -111,7 +111,7 @@ impl Staging {
         self.publish(info, now, signer)
     }
 
-    fn move_out(&self, name: &str) -> Result<(), StorageError> {
+    fn move_to_destination(&self, name: &str) -> Result<(), StorageError> {
         let to = self.destination.join(name);
         self.files
             .rename(&self.path.join(name), &to)

@@ -111,7 +111,7 @@ impl Fixture {
         let (entry, body) = &mut self.log[index as usize - 1];
         *body = TickEntry {
             clock: Some(zero),
-            goes_back,
+            may_go_back: goes_back,
             updates: Vec::new(),
         }
         .emit();
@@ -145,7 +145,7 @@ impl Fixture {
         self.log[..index as usize]
             .iter()
             .fold(LogClock::default(), |clock, (entry, body)| {
-                clock.after(entry, body)
+                clock.after_entry(entry, body)
             })
     }
 
@@ -162,7 +162,7 @@ impl Fixture {
             term: 1,
             known_in: 1,
             log_time: self.clock_at(index).log_time(),
-            membership: Membership::of_voters([(
+            membership: Membership::from_voters([(
                 MemberId::new(NodeId(1), Incarnation(1)),
                 addresses,
             )]),

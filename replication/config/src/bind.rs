@@ -22,7 +22,7 @@ pub enum BindError {
         address.port(),
         address.ip(),
         address.port(),
-        keys_for(field)
+        describe_config_keys(field)
     )]
     PortInUse {
         /// The configuration key.
@@ -34,7 +34,7 @@ pub enum BindError {
     #[error(
         "cannot open a UDP socket at {address}: {source}; check that this machine has that \
          address (`ip addr`) and that the port is at least 1024, or change {} in the configuration",
-        keys_for(field)
+        describe_config_keys(field)
     )]
     Rejected {
         /// The configuration key.
@@ -47,7 +47,7 @@ pub enum BindError {
 }
 
 /// Describes the keys that can set `field`. Most files only use the `advertise` shorthand.
-fn keys_for(field: &str) -> String {
+fn describe_config_keys(field: &str) -> String {
     match field {
         "requests" => "the node's `advertise` (or its `requests`)".to_owned(),
         "peers" => {
@@ -60,14 +60,14 @@ fn keys_for(field: &str) -> String {
 /// Binds a socket to `address`, waiting up to a second for the port to become free. `field` is the
 /// configuration key to mention in errors.
 pub fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindError> {
-    let mut result = open(address);
+    let mut result = open_socket(address);
     for _ in 0..RETRIES {
         if !matches!(&result, Err(error) if error.kind() == io::ErrorKind::AddrInUse) {
             break;
         }
         #[expect(clippy::disallowed_methods, reason = "no event announces a free port")]
         std::thread::sleep(RETRY_DELAY);
-        result = open(address);
+        result = open_socket(address);
     }
 
     result.map_err(|source| match source.kind() {
@@ -81,7 +81,7 @@ pub fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindErro
 }
 
 /// Binds a socket. `::` is always dual-stack, regardless of the system default.
-pub(crate) fn open(address: Address) -> io::Result<UdpSocket> {
+pub(crate) fn open_socket(address: Address) -> io::Result<UdpSocket> {
     let address = SocketAddr::from(address);
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     if address.is_ipv6() {

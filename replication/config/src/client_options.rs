@@ -2,7 +2,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Contacts, Endpoint, Receivers};
+use hovercraft_core::client::{Contacts, Endpoint, GATEWAY_BYPASS_TIMEOUTS, Receivers};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{ClientHello, Interface};
@@ -186,7 +186,7 @@ impl ClientOptions {
     /// Creates a sans-I/O client for callers with their own sockets, such as load generators.
     #[doc(hidden)]
     pub fn endpoint(&self, seed: u64) -> Endpoint {
-        Endpoint::new(self.core(), self.contacts(), seed)
+        Endpoint::new(self.core_config(), self.contacts(), seed)
     }
 
     /// Opens a socket that can reach the group and every node. Unless they are all on loopback, it
@@ -211,7 +211,7 @@ impl ClientOptions {
             Ipv4Addr::UNSPECIFIED.into()
         };
 
-        let socket = crate::bind::open(Address::new(ip, 0))
+        let socket = crate::bind::open_socket(Address::new(ip, 0))
             .map_err(|source| SenderError::Bind { ip, source })?;
         self.group.configure_sender(&socket, self.ttl)?;
         Ok(socket)
@@ -253,7 +253,7 @@ impl ClientOptions {
         }
     }
 
-    fn core(&self) -> ClientConfig {
+    fn core_config(&self) -> ClientConfig {
         let fan_out = match self.mode {
             Mode::Hovercraft | Mode::HovercraftPlusPlus => Route::Group,
             Mode::Raft | Mode::Unreplicated => Route::Sticky,
@@ -303,7 +303,7 @@ impl ClientOptions {
             fan_out: Route::Group,
             // Leave space for the extension that the gateway or router adds.
             packet_max: config.packet_max - r2p2::FORWARDED_LEN,
-            unicast_after: AROUND_GATEWAY_AFTER,
+            unicast_after: GATEWAY_BYPASS_TIMEOUTS,
             ..config.clone()
         };
 

@@ -208,7 +208,7 @@ pub enum Threads {
 
 impl Threads {
     #[doc(hidden)]
-    pub fn are_two(self, cores: usize) -> bool {
+    pub fn uses_two_threads(self, cores: usize) -> bool {
         match self {
             Self::Auto => cores >= 4,
             Self::One => false,
@@ -278,7 +278,7 @@ impl ClusterConfig {
         let deadline = clock.now() + timeout;
         let load = || {
             let config = Self::load(path)?;
-            config.check_own_name(node)?;
+            config.check_node_host_name(node)?;
             Ok::<_, ConfigError>(config)
         };
 
@@ -303,7 +303,7 @@ impl ClusterConfig {
 
     /// Checks that `node`'s host name resolved to an address that it can start with.
     #[doc(hidden)]
-    pub fn check_own_name(&self, node: NodeId) -> Result<(), ConfigError> {
+    pub fn check_node_host_name(&self, node: NodeId) -> Result<(), ConfigError> {
         if self.names.discovery.is_some() && self.names.nodes.is_empty() {
             return Err(Problem::NoIds.into());
         }
@@ -313,7 +313,7 @@ impl ClusterConfig {
         let unresolved = entry
             .addresses()
             .all()
-            .find_map(|address| self.names.unresolved(address));
+            .find_map(|address| self.names.name_of_placeholder(address));
         if let Some(name) = unresolved {
             return Err(look_up_error(name));
         }
@@ -334,18 +334,18 @@ impl ClusterConfig {
         let nodes = self.nodes.iter().filter_map(|entry| {
             [entry.requests, entry.peers]
                 .into_iter()
-                .find_map(|address| self.names.unresolved(address))
+                .find_map(|address| self.names.name_of_placeholder(address))
         });
         let roles = self
             .forwarders()
             .into_iter()
             .chain(self.aggregator())
-            .filter_map(|address| self.names.unresolved(address));
+            .filter_map(|address| self.names.name_of_placeholder(address));
         nodes.chain(roles)
     }
 
     /// Maps IPv4 multicast groups, such as the defaults, into ff15::/16 if all nodes use IPv6.
-    fn match_groups_to_nodes(&mut self) {
+    fn map_groups_to_ipv6(&mut self) {
         if !self.nodes.iter().all(|entry| entry.peers.ip().is_ipv6()) {
             return;
         }
@@ -371,7 +371,7 @@ impl ClusterConfig {
 
     /// Builds a validated configuration from `file`, resolving its host names and discovering its
     /// nodes.
-    fn check_and_look_up(file: &File) -> Result<Self, ConfigError> {
+    fn from_file(file: &File) -> Result<Self, ConfigError> {
         let schema = Self::schema();
         file.check_keys(&schema)?;
         let misplaced_keys = file.misplaced_keys(&schema);
@@ -379,20 +379,20 @@ impl ClusterConfig {
             tracing::warn!("{warning}");
         }
 
-        let names = Names::of_file(file.table());
-        names.prepare();
+        let names = Names::from_table(file.table());
+        names.start_look_ups();
         let mut config = file.read::<Unchecked>()?.into_section();
         config.names = names;
         config.misplaced_keys = misplaced_keys;
         if let Some(name) = &config.names.discovery {
-            let discovered = discovery::nodes(name, config.initial_nodes, &config.names)
+            let discovered = discovery::discover_nodes(name, config.initial_nodes, &config.names)
                 .map_err(Problem::LookUp)?;
             config.nodes = discovered.entries;
             config.names.nodes = discovered.names;
         }
-        config.match_groups_to_nodes();
+        config.map_groups_to_ipv6();
 
-        let validation = config.find_problem();
+        let validation = config.validate_all();
 
         // Report an unresolved name if no node resolved, or if it may be why a key is required:
         // placeholders look like remote addresses.
@@ -435,7 +435,7 @@ impl ClusterConfig {
              keys.\n\n"
                 .to_owned();
         for section in self.sections() {
-            text += &section.write(&values, &defaults);
+            text += &section.to_toml(&values, &defaults);
         }
         text
     }
@@ -457,7 +457,7 @@ impl ClusterConfig {
             .into_iter()
             .filter_map(|(name, fields)| Some(Section::new(name, fields?)));
         let nodes = self.nodes.iter().enumerate().map(|(index, entry)| {
-            Section::element("nodes", index, NodeSection::from(*entry).fields())
+            Section::array_element("nodes", index, NodeSection::from(*entry).fields())
         });
         tables.chain(nodes).collect()
     }
@@ -478,7 +478,7 @@ impl TryFrom<File> for ClusterConfig {
     type Error = ConfigError;
 
     fn try_from(file: File) -> Result<Self, ConfigError> {
-        resolver::within(LOOK_UP_TIMEOUT, || Self::check_and_look_up(&file))
+        resolver::within(LOOK_UP_TIMEOUT, || Self::from_file(&file))
     }
 }
 
@@ -488,10 +488,10 @@ impl ClusterConfig {
     /// # Errors
     /// Returns the first problem found.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        Ok(self.find_problem()?)
+        Ok(self.validate_all()?)
     }
 
-    fn find_problem(&self) -> Result<(), Problem> {
+    fn validate_all(&self) -> Result<(), Problem> {
         for section in self.sections() {
             section.check_ranges()?;
         }
@@ -750,7 +750,7 @@ impl ClusterConfig {
     fn validate_families(&self) -> Result<(), Problem> {
         for (index, entry) in self.nodes.iter().enumerate() {
             let can_reach = |advertised: Address, target: Address| {
-                let local = entry.local(advertised);
+                let local = entry.bind_address(advertised);
                 let is_unknown = host::is_placeholder(local) || host::is_placeholder(target);
                 let is_dual_stack = local.ipv6().is_unspecified();
                 is_unknown || is_dual_stack || local.ip().is_ipv4() == target.ip().is_ipv4()
@@ -792,7 +792,7 @@ impl ClusterConfig {
         if self.has_plain_servers() {
             return Err(Problem::RouterServersSealed);
         }
-        if let Some(exposed) = self.exposed()
+        if let Some(exposed) = self.describe_exposure()
             && self.key_file.is_none()
         {
             return Err(Problem::NoKey { exposed });
@@ -801,7 +801,7 @@ impl ClusterConfig {
     }
 
     /// Describes the first setting that exposes the cluster to other machines.
-    fn exposed(&self) -> Option<String> {
+    fn describe_exposure(&self) -> Option<String> {
         let node_addresses = self.nodes.iter().enumerate().flat_map(|(index, entry)| {
             let addresses = [
                 ("peers", Some(entry.peers)),
@@ -826,7 +826,7 @@ impl ClusterConfig {
                 return Some(format!("{field} is {address}, outside this machine"));
             }
         }
-        if self.leaves_this_machine() {
+        if self.uses_external_network() {
             let interface = &self.interface;
             return Some(format!(
                 "interface = \"{interface}\" carries multicast outside this machine"
@@ -889,8 +889,8 @@ impl ClusterConfig {
 
         match &self.data_dir {
             // The log depends on the key, so the key must be just as durable.
-            Some(data_dir) if self.is_durable() => KeySource::Own(data_dir.join(KEY_NAME)),
-            _ => KeySource::Own(self.runtime_dir().join(KEY_NAME)),
+            Some(data_dir) if self.is_durable() => KeySource::AutoCreated(data_dir.join(KEY_NAME)),
+            _ => KeySource::AutoCreated(self.runtime_dir().join(KEY_NAME)),
         }
     }
 
@@ -913,7 +913,7 @@ impl ClusterConfig {
     /// Where clients send requests for all nodes.
     #[doc(hidden)]
     pub fn request_fan_out(&self) -> Group {
-        self.group_at(self.request_group, |entry| {
+        self.fan_out_group(self.request_group, |entry| {
             entry.group_requests.or(Some(entry.requests))
         })
     }
@@ -921,7 +921,7 @@ impl ClusterConfig {
     /// Where nodes send messages for all nodes.
     #[doc(hidden)]
     pub fn peer_fan_out(&self) -> Group {
-        self.group_at(self.peer_group, |entry| Some(entry.peers))
+        self.fan_out_group(self.peer_group, |entry| Some(entry.peers))
     }
 
     #[doc(hidden)]
@@ -949,7 +949,7 @@ impl ClusterConfig {
     }
 
     #[doc(hidden)]
-    pub fn fan_out_works(&self) -> Result<(), hovercraft_multicast::fan_out::ProbeError> {
+    pub fn probe_multicast(&self) -> Result<(), hovercraft_multicast::fan_out::ProbeError> {
         match self.fan_out {
             FanOut::Auto => hovercraft_multicast::fan_out::probe(
                 &self.request_fan_out(),
@@ -961,7 +961,7 @@ impl ClusterConfig {
 
     /// Returns the maximum UDP payload of an internal datagram, in bytes.
     pub fn packet_max(&self) -> usize {
-        let default = if self.leaves_this_machine() {
+        let default = if self.uses_external_network() {
             Self::PACKET_MAX_NETWORK
         } else {
             Self::PACKET_MAX_LOOPBACK
@@ -971,7 +971,7 @@ impl ClusterConfig {
 
     /// Whether internal messages travel over a network that other machines can reach.
     #[doc(hidden)]
-    pub fn leaves_this_machine(&self) -> bool {
+    pub fn uses_external_network(&self) -> bool {
         let has_remote_node = self.nodes.iter().any(|entry| {
             !entry.peers.ip().is_loopback()
                 || entry
@@ -997,7 +997,7 @@ impl ClusterConfig {
     /// Returns the maximum UDP payload between clients and nodes. A first request can't wait for
     /// path MTU discovery, so across machines this is small enough for any tunnel.
     fn client_packet_max(&self) -> usize {
-        let ceiling = if self.leaves_this_machine() {
+        let ceiling = if self.uses_external_network() {
             BASE_PACKET_MAX
         } else {
             HEADER_LEN + PAYLOAD_MAX
@@ -1031,7 +1031,7 @@ impl ClusterConfig {
         interface
     }
 
-    fn group_at(
+    fn fan_out_group(
         &self,
         multicast: Address,
         unicast_address: impl Fn(&NodeEntry) -> Option<Address>,
@@ -1064,14 +1064,14 @@ impl ClusterConfig {
     pub fn attach_datapath(&self, advertised: &[Address]) -> Result<Provider, SetupError> {
         datapath::attach(
             Provider::named(&self.datapath)?,
-            || self.interface_at(advertised.first().copied()),
+            || self.bypass_interface(advertised.first().copied()),
             advertised,
         )
     }
 
     /// Returns the interface for kernel bypass. `auto` selects the one that has the `advertised`
     /// address, if any, because only datagrams for an interface's own addresses bypass the kernel.
-    fn interface_at(&self, advertised: Option<Address>) -> Interface {
+    fn bypass_interface(&self, advertised: Option<Address>) -> Interface {
         if self.interface == "auto"
             && let Some(advertised) = advertised
         {
@@ -1088,9 +1088,9 @@ impl ClusterConfig {
 
 impl ClusterConfig {
     #[doc(hidden)]
-    pub fn first_membership(&self) -> Membership {
+    pub fn initial_membership(&self) -> Membership {
         let initial = self.nodes.iter().filter(|entry| !entry.join);
-        Membership::of_voters(initial.map(|entry| (entry.member(), entry.addresses())))
+        Membership::from_voters(initial.map(|entry| (entry.member(), entry.addresses())))
     }
 
     /// Returns the protocol configuration for the member `me`. `boot_id` identifies its copy of the
@@ -1107,7 +1107,7 @@ impl ClusterConfig {
             && self.router.is_some()
             && let Some(member) = membership.get(me)
         {
-            membership = Membership::of_voters([(me, member.addresses)]);
+            membership = Membership::from_voters([(me, member.addresses)]);
         }
 
         let entry = self.entry(me.node());
@@ -1126,10 +1126,10 @@ impl ClusterConfig {
             seed: boot_id,
             aggregator: self.aggregator(),
             unicast: self.fan_out == FanOut::Unicast,
-            timing: self.timing.timing(),
+            timing: self.timing.core_timing(),
             limits: self
                 .limits
-                .limits(self.packet_max() - self.seal_len(), self.is_durable()),
+                .core_limits(self.packet_max() - self.seal_len(), self.is_durable()),
             replier_choice: self.replier_choice,
             ..NodeConfig::new(me, membership)
         }
@@ -1263,8 +1263,8 @@ impl ClusterConfig {
             servers: section.servers.clone(),
             bound: section.bound,
             permitted: Some(self.nodes.iter().map(|entry| entry.requests).collect()),
-            silence: self.timing.stretch(default.silence),
-            waiting_age_max: self.timing.stretch(default.waiting_age_max),
+            silence: self.timing.scale_timeout(default.silence),
+            waiting_age_max: self.timing.scale_timeout(default.waiting_age_max),
             ..default
         })
     }

@@ -48,7 +48,7 @@ enum DeviceError {
         "this process's address is on {0}, so no datagram would bypass the kernel; set \
          `interface` to \"{0}\" or \"auto\""
     )]
-    Elsewhere(String),
+    AddressOnOtherDevice(String),
 }
 
 /// Returns the name of the network device behind `interface`, checking that it receives the traffic
@@ -71,7 +71,7 @@ fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String
         .map(|owner| device_of(&owner))
         .collect();
     if !owners.is_empty() && !owners.contains(&device) {
-        return Err(DeviceError::Elsewhere(owners[0].clone()));
+        return Err(DeviceError::AddressOnOtherDevice(owners[0].clone()));
     }
     Ok(device)
 }

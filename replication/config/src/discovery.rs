@@ -21,12 +21,12 @@ pub(super) struct Discovered {
 }
 
 /// Looks up the nodes under `name`, which must be `names.discovery`.
-pub(super) fn nodes(
+pub(super) fn discover_nodes(
     name: &str,
     initial_nodes: Option<u16>,
     names: &Names,
 ) -> Result<Discovered, String> {
-    let initial_nodes = if srv::is_service(name) {
+    let initial_nodes = if srv::is_srv_name(name) {
         initial_nodes
     } else {
         None
@@ -36,7 +36,7 @@ pub(super) fn nodes(
     let mut node_names = Vec::new();
     if let Some(count) = initial_nodes {
         for (id, target) in targets_by_id(&host::look_up_service(name)?, count)? {
-            node_names.extend(NodeNames::advertised(NodeId(id), &target));
+            node_names.extend(NodeNames::from_advertised(NodeId(id), &target));
             addresses.insert(id, host::look_up_or_placeholder(&target)?);
         }
     } else {
@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(config.nodes[0].requests, "127.0.0.1:7400".parse().unwrap());
         assert!(
             config
-                .check_own_name(NodeId(1))
+                .check_node_host_name(NodeId(1))
                 .unwrap_err()
                 .to_string()
                 .contains("initial_nodes")

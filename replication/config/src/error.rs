@@ -40,9 +40,9 @@ impl ConfigError {
             Problem::Unreadable { .. } => ConfigErrorKind::Unreadable,
             Problem::Untrusted(_) => ConfigErrorKind::Untrusted,
             Problem::Syntax(_) | Problem::Value { .. } => ConfigErrorKind::Syntax,
-            Problem::UnknownKey { .. } | Problem::MisspeltSection(_) | Problem::RemovedKeys(_) => {
-                ConfigErrorKind::UnknownKey
-            }
+            Problem::UnknownKey { .. }
+            | Problem::MisspelledSection(_)
+            | Problem::RemovedKeys(_) => ConfigErrorKind::UnknownKey,
             Problem::LookUp(_) => ConfigErrorKind::LookUp,
             _ => ConfigErrorKind::Invalid,
         }
@@ -83,7 +83,7 @@ pub(crate) enum Problem {
     InFile { path: PathBuf, error: ConfigError },
     #[error("the configuration cannot be parsed:\n{0}")]
     Syntax(Box<toml::de::Error>),
-    #[error("`{key}` is invalid:{}", detail(error))]
+    #[error("`{key}` is invalid:{}", format_toml_error(error))]
     Value {
         /// For example, `nodes[1].advertise`.
         key: String,
@@ -99,8 +99,8 @@ pub(crate) enum Problem {
         known: String,
     },
     #[error("unknown table `{0}` (did you mean `hovercraft`?)")]
-    MisspeltSection(String),
-    #[error("{}", removed(.0))]
+    MisspelledSection(String),
+    #[error("{}", removed_keys_message(.0))]
     RemovedKeys(Vec<String>),
     #[error(
         "aggregator.address is the loopback address {address}, which the node at {peers} cannot \
@@ -236,7 +236,7 @@ pub(crate) enum Problem {
 }
 
 /// Quotes the offending line, if it's known.
-fn detail(error: &toml::de::Error) -> String {
+fn format_toml_error(error: &toml::de::Error) -> String {
     if error.span().is_some() {
         format!("\n{error}")
     } else {
@@ -244,7 +244,7 @@ fn detail(error: &toml::de::Error) -> String {
     }
 }
 
-fn removed(keys: &[String]) -> String {
+fn removed_keys_message(keys: &[String]) -> String {
     let mut text = match keys {
         [key] => format!("the key `{key}` was removed; delete its line"),
         _ => format!(

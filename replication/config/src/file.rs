@@ -7,7 +7,7 @@ use crate::schema::Section;
 use crate::unknown_fields;
 
 /// The table that holds the configuration in an application's own file.
-const SECTION: &str = "hovercraft";
+const HOVERCRAFT_TABLE: &str = "hovercraft";
 
 /// Unvalidated TOML, parsed from a file or deserialized from any serde format.
 #[derive(Deserialize)]
@@ -21,14 +21,14 @@ pub(crate) struct File {
 
 /// An application's own file, whose other keys are ignored.
 #[derive(Deserialize)]
-struct Shared<T> {
+struct ApplicationFile<T> {
     hovercraft: T,
 }
 
 impl File {
     pub(crate) fn parse(text: &str) -> Result<Self, Problem> {
         Ok(Self {
-            root: text.parse().map_err(syntax)?,
+            root: text.parse().map_err(syntax_error)?,
             text: Some(text.to_owned()),
         })
     }
@@ -36,10 +36,10 @@ impl File {
     pub(crate) fn check_keys(&self, schema: &[Section]) -> Result<(), Problem> {
         // Look for a misspelled `[hovercraft]` first, or the application's own keys would be
         // reported as unknown instead.
-        if self.section().is_none() {
+        if self.hovercraft_table().is_none() {
             for (name, value) in &self.root {
-                if value.is_table() && unknown_fields::is_near(name, SECTION) {
-                    return Err(Problem::MisspeltSection(name.clone()));
+                if value.is_table() && unknown_fields::is_likely_typo(name, HOVERCRAFT_TABLE) {
+                    return Err(Problem::MisspelledSection(name.clone()));
                 }
             }
         }
@@ -51,7 +51,7 @@ impl File {
     /// file doesn't silently lose its nodes or durability. This can't be an error, because the
     /// application may use the same names.
     pub(crate) fn misplaced_keys(&self, schema: &[Section]) -> Vec<String> {
-        let Some(section) = self.section() else {
+        let Some(section) = self.hovercraft_table() else {
             return Vec::new();
         };
 
@@ -68,10 +68,13 @@ impl File {
                 "data_dir" => {
                     "move it into the table, or set `durability = \"memory\"` there".to_owned()
                 }
-                _ => format!("if it is meant for the cluster, rename it to `{SECTION}.{key}`"),
+                _ => format!(
+                    "if it is meant for the cluster, rename it to `{HOVERCRAFT_TABLE}.{key}`"
+                ),
             };
             warnings.push(format!(
-                "`{key}` is outside the [{SECTION}] table, so the cluster ignores it; {remedy}"
+                "`{key}` is outside the [{HOVERCRAFT_TABLE}] table, so the cluster ignores it; \
+                 {remedy}"
             ));
         }
         warnings
@@ -79,24 +82,24 @@ impl File {
 
     /// The `[hovercraft]` table, or else the whole file.
     pub(crate) fn table(&self) -> &Table {
-        self.section().unwrap_or(&self.root)
+        self.hovercraft_table().unwrap_or(&self.root)
     }
 
     /// Deserializes the [configuration's table](Self::table).
     pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         // Parse the text again to get line numbers in errors.
-        let parse = |text| toml::Deserializer::parse(text).map_err(syntax);
-        match (&self.text, self.section()) {
+        let parse = |text| toml::Deserializer::parse(text).map_err(syntax_error);
+        match (&self.text, self.hovercraft_table()) {
             (Some(text), Some(_)) => {
-                deserialize(parse(text)?).map(|shared: Shared<T>| shared.hovercraft)
+                deserialize(parse(text)?).map(|shared: ApplicationFile<T>| shared.hovercraft)
             }
             (Some(text), None) => deserialize(parse(text)?),
             (None, _) => deserialize(Value::Table(self.table().clone())),
         }
     }
 
-    fn section(&self) -> Option<&Table> {
-        self.root.get(SECTION).and_then(Value::as_table)
+    fn hovercraft_table(&self) -> Option<&Table> {
+        self.root.get(HOVERCRAFT_TABLE).and_then(Value::as_table)
     }
 }
 
@@ -109,6 +112,6 @@ fn deserialize<'de, T: DeserializeOwned>(
     })
 }
 
-fn syntax(error: toml::de::Error) -> Problem {
+fn syntax_error(error: toml::de::Error) -> Problem {
     Problem::Syntax(Box::new(error))
 }

@@ -192,7 +192,7 @@ impl NodeEntry {
 
     /// Maps one of the node's advertised addresses to the address that it binds.
     #[doc(hidden)]
-    pub fn local(&self, address: Address) -> Address {
+    pub fn bind_address(&self, address: Address) -> Address {
         let Some(listen) = self.listen else {
             return address;
         };

@@ -61,7 +61,8 @@ impl LocalPorts {
     /// If no port is free, or sockets can't be opened.
     pub fn free(nodes: usize) -> io::Result<Self> {
         let random = entropy::random_u64();
-        let start = *FREE_START.get_or_init(|| (random % u64::from(CANDIDATES)) as u16);
+        let start =
+            *SEARCH_START_OFFSET.get_or_init(|| (random % u64::from(CANDIDATE_PORT_COUNT)) as u16);
         let next_port = || next_free_port(start);
 
         let nodes = (0..nodes)
@@ -122,13 +123,13 @@ impl LocalPorts {
 /// that its groups never share one.
 fn next_free_port(start: u16) -> io::Result<u16> {
     loop {
-        let tried = FREE_SEEN.fetch_add(1, Ordering::Relaxed);
-        if tried >= usize::from(CANDIDATES) {
+        let tried = PORTS_TRIED.fetch_add(1, Ordering::Relaxed);
+        if tried >= usize::from(CANDIDATE_PORT_COUNT) {
             let message = "no untried UDP port from 12000 to 31999 is free";
             return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
         }
 
-        let port = FIRST + (start + tried as u16) % CANDIDATES;
+        let port = FIRST_CANDIDATE_PORT + (start + tried as u16) % CANDIDATE_PORT_COUNT;
         if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok() {
             return Ok(port);
         }
@@ -144,10 +145,10 @@ fn random_groups(random: u64, ports: [u16; 2]) -> [Address; 2] {
 }
 
 /// Start of the range that [`LocalPorts::free`] searches, which lies below the ephemeral ports.
-const FIRST: u16 = 12_000;
-const CANDIDATES: u16 = 20_000;
-static FREE_START: OnceLock<u16> = OnceLock::new();
-static FREE_SEEN: AtomicUsize = AtomicUsize::new(0);
+const FIRST_CANDIDATE_PORT: u16 = 12_000;
+const CANDIDATE_PORT_COUNT: u16 = 20_000;
+static SEARCH_START_OFFSET: OnceLock<u16> = OnceLock::new();
+static PORTS_TRIED: AtomicUsize = AtomicUsize::new(0);
 
 impl Default for LocalPorts {
     fn default() -> Self {

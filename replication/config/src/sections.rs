@@ -7,7 +7,7 @@ use hovercraft_core::log::Retention;
 use hovercraft_core::log::settings::{LEASE_WAIT_S_MAX, Settings};
 use hovercraft_core::requests::unordered::UnorderedLimits;
 use hovercraft_core::service::KEY_BYTES_MAX;
-use hovercraft_core::session::{REPLY_COST, SessionLimits};
+use hovercraft_core::session::{REPLY_OVERHEAD, SessionLimits};
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::{Choice, RouterConfig};
 use hovercraft_platform::machine;
@@ -78,7 +78,7 @@ section! {
         /// Maximum total size of the replies cached for retransmitted requests, in bytes. Must be
         /// at least `reply_max` + 128.
         pub reply_cache_bytes_max: usize = SessionLimits::default().cache_bytes_max,
-            range limits.reply_max.saturating_add(REPLY_COST)..=1 << 36;
+            range limits.reply_max.saturating_add(REPLY_OVERHEAD)..=1 << 36;
         /// Size of each socket's kernel receive buffer, in bytes.
         pub receive_buffer: usize = SocketOptions::default().receive_buffer, range 4096..=1 << 30;
     }
@@ -86,7 +86,7 @@ section! {
 
 impl LimitsSection {
     /// Converts to the core's limits, with defaults for those that have no key.
-    pub(super) fn limits(&self, packet_max: usize, is_durable: bool) -> Limits {
+    pub(super) fn core_limits(&self, packet_max: usize, is_durable: bool) -> Limits {
         let default = Limits::default();
         let limits = Limits {
             request_max: self.request_max,
@@ -114,14 +114,14 @@ impl LimitsSection {
         };
 
         if is_durable {
-            limits.within_memory(self.share_base())
+            limits.within_memory(self.effective_memory_budget())
         } else {
             limits
         }
     }
 
     /// A durable node's memory budget, in bytes.
-    fn memory(&self) -> usize {
+    fn memory_budget(&self) -> usize {
         let bytes = match self.memory_bytes {
             Some(configured) => configured,
             None => match machine::memory() {
@@ -135,13 +135,13 @@ impl LimitsSection {
     /// Returns the amount from which caches and queues take their shares, which add up to half of
     /// it. This is the whole memory budget, unless the replicated state needs more than the other
     /// half.
-    fn share_base(&self) -> usize {
+    fn effective_memory_budget(&self) -> usize {
         let replicated = replicated_bytes(
             self.sessions_max,
             self.reply_cache_bytes_max,
             self.reply_max,
         );
-        let memory = self.memory();
+        let memory = self.memory_budget();
         let available = memory.saturating_sub(MEMORY_FIXED + 2 * replicated);
         (2 * available).clamp(MEMORY_MIN, memory)
     }
@@ -149,13 +149,13 @@ impl LimitsSection {
     /// Size of the table cache.
     #[doc(hidden)]
     pub fn cache_bytes(&self) -> u64 {
-        self.share_base() as u64 / 8
+        self.effective_memory_budget() as u64 / 8
     }
 
     /// Returns the memory limit for large replies that clients have yet to pull.
     pub(super) fn response_bytes_max(&self, is_durable: bool) -> usize {
         let share = if is_durable {
-            self.share_base() / 16
+            self.effective_memory_budget() / 16
         } else {
             usize::MAX
         };
@@ -174,7 +174,7 @@ impl LimitsSection {
             reassembly_bytes_max,
             snapshots,
             ..
-        } = self.limits(0, true);
+        } = self.core_limits(0, true);
         let queues = retention.bytes_max
             + unordered.bytes_max
             + pending_appends.bytes_max
@@ -192,7 +192,7 @@ impl LimitsSection {
             needed += self.cache_bytes() as usize + 4 * snapshots.checkpoint_bytes_max + replicated;
         }
 
-        let memory = self.memory();
+        let memory = self.memory_budget();
         if needed <= memory {
             return None;
         }
@@ -251,14 +251,14 @@ impl TimingSection {
         self.hang_timeout_ms = 60_000;
     }
 
-    pub(crate) fn timing(&self) -> Timing {
+    pub(crate) fn core_timing(&self) -> Timing {
         let default = Timing::default();
         let acknowledged_within = Duration::from_millis(self.acknowledged_within_ms);
         Timing {
             tick: Duration::from_millis(self.tick_ms),
             fresh: acknowledged_within,
             stuck_after: Duration::from_millis(self.hang_timeout_ms),
-            deaf_window: self.stretch(default.deaf_window),
+            deaf_window: self.scale_timeout(default.deaf_window),
             // Followers keep bodies for 3 s, so the cap leaves time for two retransmissions by a
             // default client.
             order_age_max: acknowledged_within.clamp(default.order_age_max, Duration::from_secs(2)),
@@ -268,7 +268,7 @@ impl TimingSection {
 
     /// Scales a built-in `timeout` up in proportion to `acknowledged_within_ms`, because failure
     /// detection must outlast the silence that the operator allows.
-    pub(super) fn stretch(&self, timeout: Duration) -> Duration {
+    pub(super) fn scale_timeout(&self, timeout: Duration) -> Duration {
         let default_ms = millis(Timing::default().fresh);
         let stretched_ms = millis(timeout).saturating_mul(self.acknowledged_within_ms) / default_ms;
         timeout.max(Duration::from_millis(stretched_ms))

@@ -49,7 +49,7 @@ fn keys_reach_the_node_applier_and_client_configurations() {
     )
     .unwrap();
 
-    let node = config.node_config(config.nodes[1].member(), 5, config.first_membership());
+    let node = config.node_config(config.nodes[1].member(), 5, config.initial_membership());
     assert_eq!(
         (node.group, node.mode, node.boot_id),
         (GroupId(9), Mode::Raft, 5)
@@ -64,7 +64,7 @@ fn keys_reach_the_node_applier_and_client_configurations() {
     );
     assert_eq!(node.timing.tick, Duration::from_millis(8));
     assert_eq!(node.replier_choice, ReplierChoice::Random);
-    let other = config.node_config(config.nodes[0].member(), 6, config.first_membership());
+    let other = config.node_config(config.nodes[0].member(), 6, config.initial_membership());
     assert_ne!(
         node.seed, other.seed,
         "nodes need different seeds, or their elections would collide"
@@ -159,7 +159,7 @@ fn removed_keys_are_reported_together() {
 #[test]
 fn parameters_without_a_key_follow_the_keys_that_they_depend_on() {
     let core = |config: &ClusterConfig| {
-        config.node_config(config.nodes[0].member(), 1, config.first_membership())
+        config.node_config(config.nodes[0].member(), 1, config.initial_membership())
     };
     let mut config = ClusterConfig {
         router: Some(RouterSection::default()),
@@ -412,7 +412,7 @@ fn traffic_leaves_this_machine_only_with_a_key() {
 #[test]
 fn the_key_of_a_local_cluster_lies_beside_its_state() {
     let own = |config: &ClusterConfig| match config.key_source() {
-        KeySource::Own(path) => path,
+        KeySource::AutoCreated(path) => path,
         other => panic!("{other:?}"),
     };
     let config = ClusterConfig::default();
@@ -481,7 +481,7 @@ fn the_aggregator_needs_an_address_that_all_nodes_can_reach() {
     let config = ClusterConfig::parse("mode = \"hovercraft++\"").unwrap();
     assert_eq!(config.mode, Mode::HovercraftPlusPlus);
     assert_eq!(config.aggregator(), Some("127.0.0.1:7405".parse().unwrap()));
-    let node = config.node_config(config.nodes[0].member(), 1, config.first_membership());
+    let node = config.node_config(config.nodes[0].member(), 1, config.initial_membership());
     assert_eq!(node.aggregator, config.aggregator());
     assert_eq!(
         ClusterConfig::default().aggregator(),
@@ -734,7 +734,7 @@ fn listening_and_advertised_addresses_are_separate() {
     };
     let peers = |keys| {
         node(keys)
-            .map(|entry| format!("{} {}", entry.peers, entry.local(entry.peers)))
+            .map(|entry| format!("{} {}", entry.peers, entry.bind_address(entry.peers)))
             .unwrap()
     };
     assert_eq!(

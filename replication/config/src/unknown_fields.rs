@@ -4,7 +4,7 @@ use super::error::Problem;
 use super::schema::Section;
 
 /// Fields from earlier versions. `snapshots` was a whole section.
-const REMOVED: &[&str] = &[
+const REMOVED_KEYS: &[&str] = &[
     "early_commit",
     "seed",
     "snapshots",
@@ -46,7 +46,7 @@ pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
             .iter()
             .any(|(_, table)| table.contains_key(name)),
     };
-    let removed: Vec<String> = REMOVED
+    let removed: Vec<String> = REMOVED_KEYS
         .iter()
         .copied()
         .filter(|path| contains_path(path))
@@ -74,8 +74,8 @@ pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
             };
             let nearest = known
                 .iter()
-                .min_by_key(|candidate| distance(name, candidate))
-                .filter(|candidate| is_near(name, candidate));
+                .min_by_key(|candidate| edit_distance(name, candidate))
+                .filter(|candidate| is_likely_typo(name, candidate));
             return Err(Problem::UnknownKey {
                 key: format!("{prefix}{name}"),
                 nearest: nearest.map(ToString::to_string),
@@ -101,12 +101,12 @@ fn tables<'a>(file: &'a Table, section: &str) -> Vec<(String, &'a Table)> {
 }
 
 /// Whether `name` looks like a typo for `candidate`.
-pub(super) fn is_near(name: &str, candidate: &str) -> bool {
-    distance(name, candidate) <= name.len().max(candidate.len()) / 2
+pub(super) fn is_likely_typo(name: &str, candidate: &str) -> bool {
+    edit_distance(name, candidate) <= name.len().max(candidate.len()) / 2
 }
 
 /// Returns the Levenshtein distance, keeping only one row of the usual table.
-fn distance(from: &str, to: &str) -> usize {
+fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
 
@@ -139,7 +139,7 @@ mod tests {
             ("fanout", "fan_out", 1),
             ("kitten", "sitting", 3),
         ] {
-            assert_eq!(distance(from, to), expected, "{from} {to}");
+            assert_eq!(edit_distance(from, to), expected, "{from} {to}");
         }
     }
 }

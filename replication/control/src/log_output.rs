@@ -22,7 +22,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use hovercraft_runtime::metrics::of_part;
+use hovercraft_runtime::metrics::with_prefix;
 use r2p2_udp::Clock;
 
 /// Maximum number of queued lines.
@@ -53,7 +53,7 @@ pub fn start() {
 
     let output = move || {
         hovercraft_platform::capabilities::drop_in_helper_thread();
-        write_all(&receiver, Output::new(io::stderr()));
+        run_output_loop(&receiver, Output::new(io::stderr()));
     };
     _ = thread::Builder::new().name("log".to_owned()).spawn(output);
 
@@ -124,14 +124,14 @@ pub fn counters() -> LogCounters {
 
 /// The [`counters`], named as in status reports.
 pub(crate) fn named_counters() -> Vec<(String, u64)> {
-    of_part("log", counters().iter()).collect()
+    with_prefix("log", counters().iter()).collect()
 }
 
-fn write_all<W: Write + AsRawFd>(lines: &Receiver<Item>, mut output: Output<W>) {
+fn run_output_loop<W: Write + AsRawFd>(lines: &Receiver<Item>, mut output: Output<W>) {
     for item in lines {
         match item {
             Item::Line(line) => {
-                let is_written = output.put(&line, DROPPED.load(Ordering::Relaxed));
+                let is_written = output.write_line(&line, DROPPED.load(Ordering::Relaxed));
                 let counter = if is_written { &WRITTEN } else { &DROPPED };
                 counter.fetch_add(1, Ordering::Relaxed);
             }
@@ -142,8 +142,8 @@ fn write_all<W: Write + AsRawFd>(lines: &Receiver<Item>, mut output: Output<W>) 
 }
 
 struct Output<W> {
-    to: W,
-    mentioned: u64,
+    writer: W,
+    reported_drops: u64,
     /// Whether the last line was only partly written.
     is_torn: bool,
 }
@@ -151,33 +151,33 @@ struct Output<W> {
 impl<W: Write + AsRawFd> Output<W> {
     fn new(to: W) -> Self {
         Self {
-            to,
-            mentioned: 0,
+            writer: to,
+            reported_drops: 0,
             is_torn: false,
         }
     }
 
     /// Writes `line`, after a note about any lines dropped since the last note. `dropped` is the
     /// running total. Returns whether the whole line was written.
-    fn put(&mut self, line: &[u8], dropped: u64) -> bool {
-        let missing = dropped - self.mentioned;
+    fn write_line(&mut self, line: &[u8], dropped: u64) -> bool {
+        let missing = dropped - self.reported_drops;
         if missing > 0 {
             let newline = if self.is_torn { "\n" } else { "" };
             let note = format!(
                 "{newline}[{missing} log lines are missing here: they could not be written]\n"
             );
-            if !self.put_bytes(note.as_bytes()) {
+            if !self.write_bytes(note.as_bytes()) {
                 return false;
             }
-            self.mentioned = dropped;
+            self.reported_drops = dropped;
         }
-        self.put_bytes(line)
+        self.write_bytes(line)
     }
 
     /// Writes all of `bytes`, or returns `false` on failure.
-    fn put_bytes(&mut self, mut bytes: &[u8]) -> bool {
+    fn write_bytes(&mut self, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
-            match self.to.write(bytes) {
+            match self.writer.write(bytes) {
                 Ok(0) => return false,
                 Ok(len) => {
                     self.is_torn = len < bytes.len();
@@ -185,7 +185,7 @@ impl<W: Write + AsRawFd> Output<W> {
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 // Another process made the shared terminal or pipe non-blocking.
-                Err(error) if error.kind() == ErrorKind::WouldBlock => wait_writable(&self.to),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => wait_writable(&self.writer),
                 Err(_) => return false,
             }
         }
@@ -254,12 +254,15 @@ mod tests {
             ..Script::default()
         });
 
-        assert!(!output.put(b"first\n", 0), "only a part of the line fits");
-        assert!(!output.put(b"second\n", 1));
-        assert!(output.put(b"third\n", 2));
-        assert!(output.put(b"fourth\n", 2));
+        assert!(
+            !output.write_line(b"first\n", 0),
+            "only a part of the line fits"
+        );
+        assert!(!output.write_line(b"second\n", 1));
+        assert!(output.write_line(b"third\n", 2));
+        assert!(output.write_line(b"fourth\n", 2));
 
-        let written = String::from_utf8(output.to.written).unwrap();
+        let written = String::from_utf8(output.writer.written).unwrap();
         let note = "[2 log lines are missing here: they could not be written]";
         assert_eq!(written, format!("fi\n{note}\nthird\nfourth\n"));
     }

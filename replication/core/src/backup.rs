@@ -14,7 +14,7 @@ use crate::snapshot::SnapshotInfo;
 
 /// The metadata by which backups are ordered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct BackupPlace {
+pub struct BackupMetadata {
     /// The cluster that took the snapshot.
     pub cluster: ClusterId,
     /// Index of the last entry in the snapshot.
@@ -25,7 +25,7 @@ pub struct BackupPlace {
     pub written_us: Option<u64>,
 }
 
-impl BackupPlace {
+impl BackupMetadata {
     /// Whether this backup is later in the same timeline as `old`. Write times must agree with the
     /// indexes, because rolling back a VM keeps the cluster id, and can leave a stale backup with a
     /// higher index.
@@ -43,20 +43,20 @@ impl BackupPlace {
 }
 
 /// Returns the latest backup of each timeline, ordered by write time.
-pub fn latest<T>(all: &[T], metadata_of: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
-    let metadata: Vec<BackupPlace> = all.iter().map(&metadata_of).collect();
+pub fn latest<T>(all: &[T], metadata_of: impl Fn(&T) -> BackupMetadata) -> Vec<&T> {
+    let metadata: Vec<BackupMetadata> = all.iter().map(&metadata_of).collect();
 
     // Different nodes write different files for the same entry. Keep the one written last, and
     // break ties by position in the list.
-    let last_entry = |backup: &BackupPlace| (backup.cluster, backup.index, backup.term);
-    let has_newer_copy = |i: usize, backup: &BackupPlace| {
+    let last_entry = |backup: &BackupMetadata| (backup.cluster, backup.index, backup.term);
+    let has_newer_copy = |i: usize, backup: &BackupMetadata| {
         metadata.iter().enumerate().any(|(j, other)| {
             last_entry(other) == last_entry(backup)
                 && (other.written_us, j) > (backup.written_us, i)
         })
     };
     let is_superseded =
-        |backup: &BackupPlace| metadata.iter().any(|other| other.supersedes(backup));
+        |backup: &BackupMetadata| metadata.iter().any(|other| other.supersedes(backup));
 
     let mut latest: Vec<&T> = (0..all.len())
         .filter(|&i| !has_newer_copy(i, &metadata[i]) && !is_superseded(&metadata[i]))
@@ -71,7 +71,7 @@ pub fn latest<T>(all: &[T], metadata_of: impl Fn(&T) -> BackupPlace) -> Vec<&T> 
 pub fn choose<T>(
     all: &[T],
     prefer_newest: bool,
-    metadata_of: impl Fn(&T) -> BackupPlace,
+    metadata_of: impl Fn(&T) -> BackupMetadata,
 ) -> Result<&T, Vec<&T>> {
     let candidates = latest(all, &metadata_of);
     let all_have_times = candidates
@@ -130,7 +130,9 @@ impl Restored {
         let (meta, membership, known_term) =
             for_new_group(meta, &|old| old.for_new_group(founder_addresses()))
                 .ok_or(RestoreRefusal::Version)?;
-        let (member, _) = membership.of_node(node).ok_or(RestoreRefusal::NotMember)?;
+        let (member, _) = membership
+            .member_of(node)
+            .ok_or(RestoreRefusal::NotMember)?;
 
         guard!("restore-below-known-term", known_term > info.term);
         Ok(Self {

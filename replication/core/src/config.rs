@@ -440,7 +440,7 @@ fn at_most(limit: usize, max: u64) -> usize {
 
 impl NodeConfig {
     /// How long a follower keeps a body, at least, after the leader orders it.
-    pub(crate) fn bodies_kept_for(&self) -> Duration {
+    pub(crate) fn body_retention(&self) -> Duration {
         self.limits
             .unordered
             .age_max
@@ -491,7 +491,7 @@ impl NodeConfig {
         }
     }
 
-    pub(crate) fn program(&self) -> BuildInfo {
+    pub(crate) fn build_info(&self) -> BuildInfo {
         BuildInfo {
             version: self.service.version(),
             build: self.build,

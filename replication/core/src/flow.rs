@@ -10,20 +10,20 @@ use r2p2::{Instant, RttEstimator};
 pub(crate) const FLOW_BYTES_MAX: usize = 8 << 20;
 
 /// Initial window in bytes: half an election timeout at 10 Mbit/s.
-pub(crate) const INITIAL: usize = 64 << 10;
+pub(crate) const INITIAL_WINDOW: usize = 64 << 10;
 
 /// Window growth per round trip, in bytes. Sustains at least 0.5 MB in flight at 1% random loss.
-const UNIT: usize = 32 << 10;
+const WINDOW_GROWTH: usize = 32 << 10;
 
 /// Minimum window in bytes, so that client traffic can't starve a transfer.
-const MIN: usize = 8 << 10;
+const WINDOW_MIN: usize = 8 << 10;
 
 /// Maximum bytes charged for a lost message. Losing one datagram loses the whole message, so random
 /// loss would otherwise limit us to one large message per round trip.
-const LOSS_MAX: usize = 8 << 10;
+const LOSS_COST_MAX: usize = 8 << 10;
 
 /// Caps the retransmission timeout regardless of the round trip.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+const TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 /// The queueing indicated by a round-trip sample.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -33,7 +33,7 @@ pub(crate) enum Queueing {
     None,
     /// Delay is rising, but may be just a burst. The window stops growing, so that it doesn't
     /// overshoot while we find out.
-    Begun,
+    Building,
     /// A standing queue, with the delay above target; the window shrinks.
     Standing(Duration),
 }
@@ -42,15 +42,15 @@ impl Queueing {
     pub(crate) fn observe(path: &mut PathDelay, now: Instant, round_trip: Duration) -> Self {
         match path.observe(now, round_trip) {
             Some(excess) => Self::Standing(excess),
-            None if path.is_queueing() => Self::Begun,
+            None if path.is_queueing() => Self::Building,
             None => Self::None,
         }
     }
 
-    pub(crate) fn adapt(self, window: &mut Window, now: Instant, message: InFlight) {
+    pub(crate) fn adjust_window(self, window: &mut Window, now: Instant, message: InFlight) {
         match self {
             Self::None => window.acknowledged(now, message, None),
-            Self::Begun => {}
+            Self::Building => {}
             Self::Standing(excess) => window.acknowledged(now, message, Some(excess)),
         }
     }
@@ -66,9 +66,9 @@ pub(crate) struct Flow {
 impl Flow {
     pub(crate) fn new(bytes_max: usize) -> Self {
         let limits = WindowLimits {
-            unit: UNIT,
-            initial: INITIAL,
-            min: MIN.min(bytes_max),
+            unit: WINDOW_GROWTH,
+            initial: INITIAL_WINDOW,
+            min: WINDOW_MIN.min(bytes_max),
             max: bytes_max,
         };
         Self {
@@ -86,35 +86,41 @@ impl Flow {
         self.size().saturating_sub(self.in_flight)
     }
 
-    pub(crate) fn sent(&mut self, now: Instant, len: usize) {
+    pub(crate) fn on_sent(&mut self, now: Instant, len: usize) {
         self.in_flight += len;
         // Called for its side effect: the window only grows while it is the bottleneck.
         self.window.admits(now, self.in_flight, len);
     }
 
     /// Records the delivery of a message, and adapts the window to the queueing it met.
-    pub(crate) fn arrived(&mut self, now: Instant, sent: Instant, len: usize, queueing: Queueing) {
+    pub(crate) fn on_delivered(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        len: usize,
+        queueing: Queueing,
+    ) {
         let message = InFlight {
             sent,
             cost: len,
             total: self.in_flight,
         };
-        queueing.adapt(&mut self.window, now, message);
-        self.forget(len);
+        queueing.adjust_window(&mut self.window, now, message);
+        self.release(len);
     }
 
     /// Shrinks the window. The message still counts as in flight.
-    pub(crate) fn lost(&mut self, now: Instant, sent: Instant, len: usize) {
+    pub(crate) fn on_lost(&mut self, now: Instant, sent: Instant, len: usize) {
         let message = InFlight {
             sent,
-            cost: len.min(LOSS_MAX),
+            cost: len.min(LOSS_COST_MAX),
             total: self.in_flight,
         };
         self.window.lost(now, message);
     }
 
     /// Releases in-flight bytes without adjusting the window.
-    pub(crate) fn forget(&mut self, len: usize) {
+    pub(crate) fn release(&mut self, len: usize) {
         self.in_flight -= len;
     }
 }
@@ -124,23 +130,23 @@ impl Flow {
 pub(crate) struct RoundTrip {
     estimator: RttEstimator,
     /// Caps the backoff, unless two round trips take longer.
-    near_wait_max: Duration,
+    base_timeout_max: Duration,
     /// Likely upper bound on the round trip.
-    bound: Duration,
+    rtt_bound: Duration,
 }
 
 impl RoundTrip {
     pub(crate) fn new(initial: Duration, min: Duration, near_wait_max: Duration) -> Self {
-        let estimator = RttEstimator::new(initial, min, WAIT_MAX.max(near_wait_max));
+        let estimator = RttEstimator::new(initial, min, TIMEOUT_MAX.max(near_wait_max));
         Self {
             estimator,
-            near_wait_max,
-            bound: Duration::ZERO,
+            base_timeout_max: near_wait_max,
+            rtt_bound: Duration::ZERO,
         }
     }
 
     pub(crate) fn timeout(&self) -> Duration {
-        self.estimator.timeout().min(self.wait_max())
+        self.estimator.timeout().min(self.timeout_max())
     }
 
     pub(crate) fn smoothed(&self) -> Option<Duration> {
@@ -152,24 +158,24 @@ impl RoundTrip {
     /// After a retransmission, `elapsed` may overstate the round trip, so the bound grows by at
     /// most a quarter. We can't ignore such replies, because a distant peer would never yield a
     /// sample.
-    pub(crate) fn answered(&mut self, elapsed: Duration, was_retransmitted: bool) {
+    pub(crate) fn on_reply(&mut self, elapsed: Duration, was_retransmitted: bool) {
         if was_retransmitted {
-            let previous = self.bound.max(self.near_wait_max);
-            self.bound = elapsed.min(previous + previous / 4);
+            let previous = self.rtt_bound.max(self.base_timeout_max);
+            self.rtt_bound = elapsed.min(previous + previous / 4);
         } else {
             self.estimator.sample(elapsed);
-            self.bound = elapsed;
+            self.rtt_bound = elapsed;
         }
     }
 
     /// Backs off, and returns the next timeout.
-    pub(crate) fn timed_out(&mut self, waited: Duration) -> Duration {
+    pub(crate) fn on_timeout(&mut self, waited: Duration) -> Duration {
         self.estimator.timed_out(waited);
-        self.estimator.doubled(waited).min(self.wait_max())
+        self.estimator.doubled(waited).min(self.timeout_max())
     }
 
-    fn wait_max(&self) -> Duration {
-        self.near_wait_max.max(self.bound * 2)
+    fn timeout_max(&self) -> Duration {
+        self.base_timeout_max.max(self.rtt_bound * 2)
     }
 }
 
@@ -185,11 +191,11 @@ mod tests {
         let mut waited = wait;
         let mut repeats = 0;
         while waited < round_trip {
-            wait = estimate.timed_out(wait);
+            wait = estimate.on_timeout(wait);
             waited += wait;
             repeats += 1;
         }
-        estimate.answered(round_trip, repeats > 0);
+        estimate.on_reply(round_trip, repeats > 0);
         repeats
     }
 
@@ -207,21 +213,21 @@ mod tests {
     #[test]
     fn the_wait_for_a_silent_near_node_stops_doubling() {
         let mut estimate = RoundTrip::new(4 * MS, MS, 50 * MS);
-        estimate.answered(MS / 10, false);
+        estimate.on_reply(MS / 10, false);
         assert_eq!(
-            (0..20).fold(MS, |wait, _| estimate.timed_out(wait)),
+            (0..20).fold(MS, |wait, _| estimate.on_timeout(wait)),
             50 * MS
         );
     }
 
     #[test]
     fn a_full_window_doubles_up_to_its_limit() {
-        let mut flow = Flow::new(5 * INITIAL);
+        let mut flow = Flow::new(5 * INITIAL_WINDOW);
         let sizes = [(); 3].map(|()| {
             let len = flow.available();
-            flow.sent(Instant::ZERO, len);
-            flow.arrived(Instant::ZERO, Instant::ZERO, len, Queueing::None);
-            flow.size() / INITIAL
+            flow.on_sent(Instant::ZERO, len);
+            flow.on_delivered(Instant::ZERO, Instant::ZERO, len, Queueing::None);
+            flow.size() / INITIAL_WINDOW
         });
         assert_eq!(sizes, [2, 4, 5]);
     }

@@ -1,22 +1,22 @@
 //! A fast hash that is stable across platforms and versions, for comparing replicas and deriving
 //! seeds. It is unkeyed, so not safe against chosen inputs.
 
-const ROUND: u64 = 0x9e37_79b9_7f4a_7c15;
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Independent lanes let the CPU overlap the multiplications.
-const LANES: [u64; 4] = [
+const LANE_SEEDS: [u64; 4] = [
     0xa076_1d64_78bd_642f,
     0xe703_7ed1_a0b4_28db,
     0x8ebc_6af0_9c88_c6e3,
     0x5899_65cc_7537_4cc3,
 ];
-const BLOCK_LEN: usize = 16 * LANES.len();
+const BLOCK_LEN: usize = 16 * LANE_SEEDS.len();
 
 #[inline]
 pub(crate) const fn mix(words: &[u64]) -> u64 {
-    let mut state = ROUND;
+    let mut state = GOLDEN_RATIO;
     let mut rest = words;
     while let [word, tail @ ..] = rest {
-        state = fold(state ^ *word, ROUND) ^ word.rotate_left(32);
+        state = folded_multiply(state ^ *word, GOLDEN_RATIO) ^ word.rotate_left(32);
         rest = tail;
     }
     finish(state ^ words.len() as u64)
@@ -34,11 +34,11 @@ pub(crate) fn mix_bytes(bytes: &[u8]) -> u64 {
         .rfold(0, |word, byte| word << 8 | u64::from(*byte));
     let mut block = [0; BLOCK_LEN];
     block[..8].copy_from_slice(&word.to_le_bytes());
-    finish_bytes([ROUND; LANES.len()], &block, bytes.len())
+    finish_bytes([GOLDEN_RATIO; LANE_SEEDS.len()], &block, bytes.len())
 }
 
 fn mix_long(bytes: &[u8]) -> u64 {
-    let mut lanes = [ROUND; LANES.len()];
+    let mut lanes = [GOLDEN_RATIO; LANE_SEEDS.len()];
     let (blocks, rest) = bytes.as_chunks();
     for block in blocks {
         mix_block(&mut lanes, block);
@@ -50,23 +50,23 @@ fn mix_long(bytes: &[u8]) -> u64 {
 }
 
 #[inline(always)]
-fn finish_bytes(mut lanes: [u64; LANES.len()], last: &[u8; BLOCK_LEN], len: usize) -> u64 {
+fn finish_bytes(mut lanes: [u64; LANE_SEEDS.len()], last: &[u8; BLOCK_LEN], len: usize) -> u64 {
     mix_block(&mut lanes, last);
     mix(&[lanes[0], lanes[1], lanes[2], lanes[3], len as u64])
 }
 
 #[inline(always)]
-fn mix_block(lanes: &mut [u64; LANES.len()], block: &[u8; BLOCK_LEN]) {
+fn mix_block(lanes: &mut [u64; LANE_SEEDS.len()], block: &[u8; BLOCK_LEN]) {
     let word_at = |offset: usize| {
         u64::from_le_bytes(block[offset..offset + 8].try_into().expect("eight bytes"))
     };
     for (i, lane) in lanes.iter_mut().enumerate() {
-        *lane = fold(word_at(16 * i) ^ LANES[i], word_at(16 * i + 8) ^ *lane);
+        *lane = folded_multiply(word_at(16 * i) ^ LANE_SEEDS[i], word_at(16 * i + 8) ^ *lane);
     }
 }
 
 /// Folded multiply: every output bit depends on all bits of both inputs.
-const fn fold(a: u64, b: u64) -> u64 {
+const fn folded_multiply(a: u64, b: u64) -> u64 {
     let product = a as u128 * b as u128;
     product as u64 ^ (product >> 64) as u64
 }

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub(crate) fn catch<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     // Unwind safety: a partial reply is discarded, and a service that panics in `apply` is never
     // used again.
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| message(&*panic))
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| panic_message(&*panic))
 }
 
 /// Locks a mutex, ignoring poisoning.
@@ -14,7 +14,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn message(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     if let Some(text) = panic.downcast_ref::<&str>() {
         (*text).to_owned()
     } else if let Some(text) = panic.downcast_ref::<String>() {

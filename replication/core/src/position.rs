@@ -99,7 +99,7 @@ impl FromStr for Position {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "Position")]
-struct Binary {
+struct BinaryPosition {
     cluster: u64,
     index: u64,
 }
@@ -110,7 +110,7 @@ impl Serialize for Position {
             return serializer.collect_str(self);
         }
 
-        let binary = Binary {
+        let binary = BinaryPosition {
             cluster: self.cluster.0,
             index: self.index,
         };
@@ -125,7 +125,7 @@ impl<'de> Deserialize<'de> for Position {
             return text.parse().map_err(de::Error::custom);
         }
 
-        let binary = Binary::deserialize(deserializer)?;
+        let binary = BinaryPosition::deserialize(deserializer)?;
         Ok(Self::new(ClusterId(binary.cluster), binary.index))
     }
 }

@@ -7,7 +7,7 @@
 //! Replicas cache and hash these texts like replies, so changing one makes builds diverge.
 
 /// Refusal prefix for a write with a read-only key.
-pub const ONLY_READS: &str = "the key of this client permits only reads";
+pub const READ_ONLY_KEY: &str = "the key of this client permits only reads";
 
 /// Refusal prefix for a write while over quota.
 pub const OVER_QUOTA: &str = "the cluster's data exceeds its quota";
@@ -105,12 +105,12 @@ pub enum CallErrorKind {
 }
 
 impl CallErrorKind {
-    pub(crate) fn of_refusal(reason: &str) -> Self {
+    pub(crate) fn from_refusal(reason: &str) -> Self {
         match reason {
             KEY_REUSED => Self::IdempotencyKeyReused,
             SKIPPED => Self::Skipped,
             _ if reason.starts_with(OVER_QUOTA) => Self::OverQuota,
-            _ if reason.starts_with(ONLY_READS) => Self::PermissionDenied,
+            _ if reason.starts_with(READ_ONLY_KEY) => Self::PermissionDenied,
             _ => Self::Refused,
         }
     }

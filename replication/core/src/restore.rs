@@ -84,7 +84,7 @@ pub(crate) fn read_exactly(from: &mut dyn Read, len: u64) -> Result<Vec<u8>, Res
     Ok(bytes)
 }
 
-pub(crate) fn array<const LEN: usize>(from: &mut dyn Read) -> Result<[u8; LEN], RestoreError> {
+pub(crate) fn read_array<const LEN: usize>(from: &mut dyn Read) -> Result<[u8; LEN], RestoreError> {
     let mut bytes = [0; LEN];
     from.read_exact(&mut bytes)
         .map_err(|error| read_error(&error))?;

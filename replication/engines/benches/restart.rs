@@ -56,7 +56,7 @@ fn measure(directory: &Path, body: usize) {
         requests: address,
         group_requests: None,
     };
-    let membership = Membership::of_voters([(member, addresses)]);
+    let membership = Membership::from_voters([(member, addresses)]);
     let entries = write(directory, member, &membership, body);
 
     let clock = Clock::new();
@@ -156,7 +156,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         starts: Default::default(),
         hashes: Default::default(),
         compacted: None,
-        starts_afresh: false,
+        isolates_damage: false,
         follows_checkpoint: false,
         is_repair: false,
         first: 1,

@@ -47,7 +47,7 @@ fn main() {
 fn measure(directory: &Path, entries: u64) {
     let member = MemberId::new(NodeId(1), Incarnation(1));
     let address = "127.0.0.1:1".parse().expect("the address is valid");
-    let membership = Membership::of_voters([(
+    let membership = Membership::from_voters([(
         member,
         Addresses {
             peers: address,
@@ -84,7 +84,7 @@ fn measure(directory: &Path, entries: u64) {
         starts: Default::default(),
         hashes: Default::default(),
         compacted: None,
-        starts_afresh: false,
+        isolates_damage: false,
         follows_checkpoint: false,
         is_repair: false,
         first: 1,

@@ -21,7 +21,7 @@ use sled::{Config, Db};
 pub(super) const LOG_FILE: &str = "db";
 
 const OPEN_ATTEMPTS_MAX: u32 = 500;
-const OPEN_PAUSE: Duration = Duration::from_millis(10);
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(super) struct Sled {
@@ -46,7 +46,7 @@ impl Sled {
     }
 
     /// Opens a temporary copy, because sled writes to any database it opens.
-    pub(super) fn copy(path: &Path) -> Result<Self, StorageError> {
+    pub(super) fn open_copy(path: &Path) -> Result<Self, StorageError> {
         let scratch = copy_to_scratch(path)?;
         let copy = Self::open(scratch.path())?;
         Ok(Self {
@@ -147,7 +147,7 @@ fn open_database(path: &Path) -> Result<Db, StorageError> {
                 if attempts_left == 0 {
                     return Err(StorageError::InUse(path.to_owned()));
                 }
-                thread::park_timeout(OPEN_PAUSE);
+                thread::park_timeout(OPEN_RETRY_INTERVAL);
             }
             opened => return opened.map_err(sled_error),
         }

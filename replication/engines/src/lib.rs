@@ -29,7 +29,7 @@ impl Engines for SledAndLsm {
     }
 
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
-        Ok(Arc::new(Sled::copy(directory)?))
+        Ok(Arc::new(Sled::open_copy(directory)?))
     }
 
     fn open_tables(

@@ -46,7 +46,7 @@ impl TempStore {
             member: N1,
             boot_id: 1,
             cluster: ClusterId::UNKNOWN,
-            membership: Membership::of_voters([(N1, addresses)]),
+            membership: Membership::from_voters([(N1, addresses)]),
         };
 
         let mut store = match DiskStorage::open(&self.0, GroupId(1), N1.node(), &config)? {

@@ -18,9 +18,9 @@ pub(super) struct Contents {
     cached: Vec<u8>,
     /// Never longer than `cached`.
     durable: Vec<u8>,
-    dirty: BTreeSet<usize>,
+    dirty_pages: BTreeSet<usize>,
     flipped: BTreeMap<usize, u8>,
-    bad: BTreeSet<usize>,
+    unreadable_pages: BTreeSet<usize>,
 }
 
 impl Contents {
@@ -28,12 +28,12 @@ impl Contents {
         &self.cached
     }
 
-    pub(super) fn spoil(&mut self, at: usize) {
-        self.bad.insert(at / PAGE);
+    pub(super) fn make_unreadable(&mut self, at: usize) {
+        self.unreadable_pages.insert(at / PAGE);
     }
 
     pub(super) fn is_readable(&self, offsets: Range<usize>) -> bool {
-        self.bad
+        self.unreadable_pages
             .iter()
             .all(|page| offsets.end <= page * PAGE || (page + 1) * PAGE <= offsets.start)
     }
@@ -47,7 +47,7 @@ impl Contents {
         self.flipped.retain(|offset, _| !(at..end).contains(offset));
         for page in at / PAGE..end.div_ceil(PAGE) {
             // The OS may write a page back at any time, so any version of it may survive.
-            let was_dirty = !self.dirty.insert(page);
+            let was_dirty = !self.dirty_pages.insert(page);
             if was_dirty && rng.random_ratio(1, 8) {
                 self.write_back(page_range(page));
             }
@@ -59,14 +59,14 @@ impl Contents {
 
     pub(super) fn sync(&mut self) {
         self.durable.resize(self.cached.len(), 0);
-        while let Some(page) = self.dirty.pop_first() {
+        while let Some(page) = self.dirty_pages.pop_first() {
             self.write_back(page_range(page));
         }
     }
 
     /// Writes only some dirty pages but, like Linux, marks them all clean and keeps them cached.
     pub(super) fn fail_sync(&mut self, rng: &mut SmallRng) {
-        self.dirty.retain(|_| rng.random_ratio(1, 4));
+        self.dirty_pages.retain(|_| rng.random_ratio(1, 4));
         self.sync();
     }
 
@@ -74,7 +74,7 @@ impl Contents {
     pub(super) fn drop_cache(&mut self, offsets: Range<usize>) {
         let end = (offsets.end / PAGE).min(self.durable.len().div_ceil(PAGE));
         for page in offsets.start / PAGE..end {
-            if !self.dirty.contains(&page) {
+            if !self.dirty_pages.contains(&page) {
                 let bytes = page * PAGE..self.durable.len().min((page + 1) * PAGE);
                 self.cached[bytes.clone()].copy_from_slice(&self.durable[bytes]);
             }
@@ -83,7 +83,7 @@ impl Contents {
 
     /// Discards the cache. With [`Loss::Random`], some of the dirty sectors are persisted first.
     pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
-        let dirty = std::mem::take(&mut self.dirty);
+        let dirty = std::mem::take(&mut self.dirty_pages);
         if loss == Loss::Random && !dirty.is_empty() {
             // The new length may persist without the new data.
             if rng.random() {

@@ -68,7 +68,7 @@ impl SimulatedDisk {
     ) -> (T, Option<Self>) {
         self.0.lock().schedule_copy(changes);
         let result = work();
-        (result, self.0.lock().take_watched(seed).map(Self))
+        (result, self.0.lock().take_copy(seed).map(Self))
     }
 
     /// Ends the current process and clears any pending [`Trap`].
@@ -152,8 +152,8 @@ impl SimulatedDisk {
     }
 
     /// Makes the page containing offset `at` permanently unreadable.
-    pub fn spoil(&self, path: &Path, at: u64) {
-        self.with_contents(path, |contents| contents.spoil(at as usize));
+    pub fn make_unreadable(&self, path: &Path, at: u64) {
+        self.with_contents(path, |contents| contents.make_unreadable(at as usize));
     }
 
     /// Exempts a file's current flips from [`Self::undo_flips`].

@@ -17,7 +17,7 @@ pub(super) struct Shared(Arc<Mutex<Machine>>);
 
 impl Shared {
     pub(super) fn new(seed: u64) -> Self {
-        Machine::share(Tree::new(), seed)
+        Machine::new_shared(Tree::new(), seed)
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Machine> {
@@ -102,7 +102,7 @@ pub(super) enum Change {
 
 #[derive(Clone, Copy, Debug)]
 struct Capacity {
-    size: u64,
+    reported_size: u64,
     usable: u64,
 }
 
@@ -114,7 +114,7 @@ pub(super) struct Machine {
     capacity: Option<Capacity>,
     trap: Option<(Trap, u32)>,
     changes_until_copy: Option<u32>,
-    watched: Option<Tree>,
+    captured_copy: Option<Tree>,
     process: u64,
     has_crashed: bool,
     handle_counts: BTreeMap<Inode, usize>,
@@ -126,7 +126,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    fn share(tree: Tree, seed: u64) -> Shared {
+    fn new_shared(tree: Tree, seed: u64) -> Shared {
         Shared(Arc::new(Mutex::new(Self {
             tree,
             rng: SmallRng::seed_from_u64(seed),
@@ -134,7 +134,7 @@ impl Machine {
             capacity: None,
             trap: None,
             changes_until_copy: None,
-            watched: None,
+            captured_copy: None,
             process: 0,
             has_crashed: false,
             handle_counts: BTreeMap::new(),
@@ -145,17 +145,19 @@ impl Machine {
     }
 
     pub(super) fn copy(&self, seed: u64) -> Shared {
-        Self::share(self.tree.clone(), seed)
+        Self::new_shared(self.tree.clone(), seed)
     }
 
     pub(super) fn schedule_copy(&mut self, changes: u32) {
         self.changes_until_copy = Some(changes);
-        self.watched = None;
+        self.captured_copy = None;
     }
 
-    pub(super) fn take_watched(&mut self, seed: u64) -> Option<Shared> {
+    pub(super) fn take_copy(&mut self, seed: u64) -> Option<Shared> {
         self.changes_until_copy = None;
-        self.watched.take().map(|tree| Self::share(tree, seed))
+        self.captured_copy
+            .take()
+            .map(|tree| Self::new_shared(tree, seed))
     }
 
     pub(super) fn tree(&mut self) -> &mut Tree {
@@ -171,11 +173,17 @@ impl Machine {
     }
 
     pub(super) fn set_size(&mut self, size: u64, usable: u64) {
-        self.capacity = Some(Capacity { size, usable });
+        self.capacity = Some(Capacity {
+            reported_size: size,
+            usable,
+        });
     }
 
     pub(super) fn space(&self) -> Option<DiskSpace> {
-        let Capacity { size, usable } = self.capacity?;
+        let Capacity {
+            reported_size: size,
+            usable,
+        } = self.capacity?;
         let used = self.tree.sizes().map(|(_, len)| len).sum();
         Some(DiskSpace {
             available: usable.saturating_sub(used),
@@ -218,11 +226,11 @@ impl Machine {
     }
 
     /// Counts a change towards the pending copy and trap, and fails if a trap or fault hits it.
-    pub(super) fn admit(&mut self, process: u64, change: Change) -> io::Result<()> {
+    pub(super) fn inject_faults(&mut self, process: u64, change: Change) -> io::Result<()> {
         self.check_alive(process)?;
 
         if self.changes_until_copy == Some(0) {
-            self.watched = Some(self.tree.clone());
+            self.captured_copy = Some(self.tree.clone());
         }
         self.changes_until_copy = self.changes_until_copy.and_then(|left| left.checked_sub(1));
 
@@ -269,7 +277,7 @@ impl Machine {
             Change::Overwrite
         };
 
-        let mut result = self.admit(process, change);
+        let mut result = self.inject_faults(process, change);
         let exceeds_capacity = change == Change::Allocate
             && self
                 .space()
@@ -293,7 +301,7 @@ impl Machine {
 
     pub(super) fn sync_file(&mut self, process: u64, inode: Inode) -> io::Result<()> {
         self.check_alive(process)?;
-        let result = self.admit(process, Change::SyncFile);
+        let result = self.inject_faults(process, Change::SyncFile);
         let contents = self.tree.contents(inode)?;
         if result.is_ok() {
             contents.sync();
@@ -327,8 +335,8 @@ impl Machine {
         }
     }
 
-    pub(super) fn free(&mut self) {
-        self.tree.free(&self.handle_counts);
+    pub(super) fn drop_unreachable(&mut self) {
+        self.tree.drop_unreachable(&self.handle_counts);
     }
 }
 

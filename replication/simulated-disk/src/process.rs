@@ -36,13 +36,13 @@ impl Process {
         read(&mut machine)
     }
 
-    fn change<T>(
+    fn apply_change<T>(
         &self,
         change: Change,
         apply: impl FnOnce(&mut Machine) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut machine = self.shared.lock_for_change();
-        machine.admit(self.number, change)?;
+        machine.inject_faults(self.number, change)?;
         apply(&mut machine)
     }
 
@@ -51,7 +51,7 @@ impl Process {
     }
 
     fn create(&self, path: &Path, item: Item) -> io::Result<Inode> {
-        self.change(Change::Allocate, |machine| {
+        self.apply_change(Change::Allocate, |machine| {
             machine.tree().create(path, item)
         })
     }
@@ -60,7 +60,7 @@ impl Process {
         self.find(path).or_else(|_| self.create(path, item))
     }
 
-    fn handle(&self, inode: Inode) -> Handle {
+    fn open_handle(&self, inode: Inode) -> Handle {
         self.shared.lock().open_handle(inode);
         Handle {
             process: self.clone(),
@@ -92,17 +92,17 @@ impl FileSystem for Process {
             Access::Write => self.find_or_create(path, empty),
             Access::Replace => self.create(path, empty),
         };
-        Ok(Box::new(self.handle(inode?)))
+        Ok(Box::new(self.open_handle(inode?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.change(Change::Other, |machine| {
+        self.apply_change(Change::Other, |machine| {
             machine.tree().rename(from, Some(to))
         })
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.change(Change::Other, |machine| machine.tree().rename(path, None))
+        self.apply_change(Change::Other, |machine| machine.tree().rename(path, None))
     }
 
     fn space(&self, _: &Path) -> Option<DiskSpace> {
@@ -118,9 +118,9 @@ impl FileSystem for Process {
     }
 
     fn sync_directory(&self, path: &Path) -> Result<(), StorageError> {
-        self.change(Change::Other, |machine| {
+        self.apply_change(Change::Other, |machine| {
             machine.tree().sync_directory(path)?;
-            machine.free();
+            machine.drop_unreachable();
             Ok(())
         })
         .map_err(io_error)
@@ -144,7 +144,7 @@ impl FileSystem for Process {
         let inode = self
             .find_or_create(&directory.join(DATABASE_FILE), empty)
             .map_err(io_error)?;
-        Ok(Arc::new(self.handle(inode)))
+        Ok(Arc::new(self.open_handle(inode)))
     }
 
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
@@ -161,7 +161,7 @@ impl FileSystem for Process {
         let inode = scratch
             .create(&path, Item::Database(values))
             .map_err(io_error)?;
-        Ok(Arc::new(scratch.handle(inode)))
+        Ok(Arc::new(scratch.open_handle(inode)))
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>> {
@@ -238,7 +238,7 @@ impl Database for Handle {
             Ok(())
         };
         self.process
-            .change(Change::Overwrite, put)
+            .apply_change(Change::Overwrite, put)
             .map_err(io_error)
     }
 
@@ -247,6 +247,8 @@ impl Database for Handle {
             machine.tree().values(self.inode)?.sync();
             Ok(())
         };
-        self.process.change(Change::Other, sync).map_err(io_error)
+        self.process
+            .apply_change(Change::Other, sync)
+            .map_err(io_error)
     }
 }

@@ -52,7 +52,7 @@ impl Change {
 #[derive(Clone, Debug)]
 pub(super) struct Tree {
     items: BTreeMap<Inode, Item>,
-    next: Inode,
+    next_inode: Inode,
     names: BTreeMap<Name, Inode>,
     durable: BTreeMap<Name, Inode>,
     /// The changes from `durable` to `names`, in order.
@@ -63,7 +63,7 @@ impl Tree {
     pub(super) fn new() -> Self {
         Self {
             items: BTreeMap::from([(ROOT, Item::Directory)]),
-            next: ROOT + 1,
+            next_inode: ROOT + 1,
             names: BTreeMap::new(),
             durable: BTreeMap::new(),
             unsynced: Vec::new(),
@@ -123,7 +123,7 @@ impl Tree {
     }
 
     pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        let directory = self.directory(path)?;
+        let directory = self.find_directory(path)?;
         Ok(self
             .names
             .keys()
@@ -133,11 +133,11 @@ impl Tree {
     }
 
     pub(super) fn create(&mut self, path: &Path, item: Item) -> io::Result<Inode> {
-        let inode = self.next;
-        let to = self.name(path)?;
-        self.next += 1;
+        let inode = self.next_inode;
+        let to = self.resolve_name(path)?;
+        self.next_inode += 1;
         self.items.insert(inode, item);
-        self.change(Change {
+        self.record_change(Change {
             inode,
             from: None,
             to: Some(to),
@@ -147,10 +147,10 @@ impl Tree {
 
     /// Unlinks `from` if `to` is `None`.
     pub(super) fn rename(&mut self, from: &Path, to: Option<&Path>) -> io::Result<()> {
-        let to = to.map(|to| self.name(to)).transpose()?;
-        self.change(Change {
+        let to = to.map(|to| self.resolve_name(to)).transpose()?;
+        self.record_change(Change {
             inode: self.find(from)?,
-            from: Some(self.name(from)?),
+            from: Some(self.resolve_name(from)?),
             to,
         });
         Ok(())
@@ -158,7 +158,7 @@ impl Tree {
 
     /// Persists a directory's changes, along with the earlier ones they depend on.
     pub(super) fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
-        let directory = self.directory(path)?;
+        let directory = self.find_directory(path)?;
 
         // Walk backwards, so that each persisted change pulls in earlier ones to the same names.
         let mut needed_names = BTreeSet::new();
@@ -187,7 +187,7 @@ impl Tree {
             }
         }
         self.names.clone_from(&self.durable);
-        self.free(&BTreeMap::new());
+        self.drop_unreachable(&BTreeMap::new());
 
         for item in self.items.values_mut() {
             match item {
@@ -213,7 +213,7 @@ impl Tree {
     }
 
     /// Drops the items that are closed, unlinked, and can't reappear after a power loss.
-    pub(super) fn free(&mut self, open: &BTreeMap<Inode, usize>) {
+    pub(super) fn drop_unreachable(&mut self, open: &BTreeMap<Inode, usize>) {
         let changed = self.unsynced.iter().map(|change| &change.inode);
         let used: BTreeSet<&Inode> = self
             .durable
@@ -225,7 +225,7 @@ impl Tree {
         self.items.retain(|inode, _| used.contains(inode));
     }
 
-    fn directory(&self, path: &Path) -> io::Result<Inode> {
+    fn find_directory(&self, path: &Path) -> io::Result<Inode> {
         let inode = self.find(path)?;
         if matches!(self.items[&inode], Item::Directory) {
             Ok(inode)
@@ -234,15 +234,18 @@ impl Tree {
         }
     }
 
-    fn name(&self, path: &Path) -> io::Result<Name> {
+    fn resolve_name(&self, path: &Path) -> io::Result<Name> {
         let (parent, name) = path
             .parent()
             .zip(path.file_name())
             .ok_or(ErrorKind::InvalidInput)?;
-        Ok((self.directory(parent)?, name.to_string_lossy().into_owned()))
+        Ok((
+            self.find_directory(parent)?,
+            name.to_string_lossy().into_owned(),
+        ))
     }
 
-    fn change(&mut self, change: Change) {
+    fn record_change(&mut self, change: Change) {
         change.apply(&mut self.names);
         self.unsynced.push(change);
     }

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use hovercraft_core::backup::{self, BackupPlace};
+use hovercraft_core::backup::{self, BackupMetadata};
 use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::id::ClusterId;
 use hovercraft_core::node::cluster_of_snapshot;
@@ -114,9 +114,9 @@ impl Backup {
         self.label.as_ref().map(|label| label.written_us)
     }
 
-    fn place(&self) -> BackupPlace {
+    fn place(&self) -> BackupMetadata {
         let SnapshotInfo { index, term, .. } = self.info;
-        BackupPlace {
+        BackupMetadata {
             cluster: self.cluster,
             index,
             term,

@@ -28,8 +28,8 @@ const LEN_MAX: u64 = 64 << 20;
 
 /// Covers the batches before `next`, all of which are persisted.
 pub(crate) struct Bookmark {
-    pub(crate) next: u64,
-    pub(crate) last_at: u64,
+    pub(crate) next_batch: u64,
+    pub(crate) last_batch_offset: u64,
     pub(crate) segments: Vec<BookmarkedSegment>,
     pub(crate) points: Vec<Point>,
     pub(crate) summary: Payload<'static>,
@@ -37,7 +37,7 @@ pub(crate) struct Bookmark {
 
 pub(crate) struct BookmarkedSegment {
     pub(crate) extent: Extent,
-    pub(crate) highest: LogIndex,
+    pub(crate) highest_index: LogIndex,
 }
 
 pub(crate) fn bookmark_path(path: &Path) -> PathBuf {
@@ -55,19 +55,23 @@ impl Bookmark {
         put_words(&[
             VERSION.into(),
             boot_id,
-            self.next,
-            self.last_at,
+            self.next_batch,
+            self.last_batch_offset,
             self.segments.len() as u64,
         ]);
-        for &BookmarkedSegment { extent, highest } in &self.segments {
+        for &BookmarkedSegment {
+            extent,
+            highest_index: highest,
+        } in &self.segments
+        {
             let Extent { header, end } = extent;
-            put_words(&[header.number, header.first, header.salt, end, highest]);
+            put_words(&[header.number, header.first_batch, header.salt, end, highest]);
         }
         put_words(&[self.points.len() as u64]);
         for point in &self.points {
-            put_words(&[point.first, point.segment, point.at]);
+            put_words(&[point.first, point.segment, point.offset]);
         }
-        codec::put(&self.summary, &mut bytes);
+        codec::encode(&self.summary, &mut bytes);
         bytes.put_u64(codec::checksum(&bytes));
 
         let temporary = bookmark_path(path).with_extension("part");
@@ -93,37 +97,41 @@ impl Bookmark {
         }
 
         let from = &mut rest;
-        let [version, found_boot_id, next, last_at, segment_count] = words(from)?;
+        let [version, found_boot_id, next, last_at, segment_count] = read_words(from)?;
         if version != u64::from(VERSION) || found_boot_id != boot_id {
             return None;
         }
 
-        let to_segment = |[number, first, salt, end, highest]: [u64; 5]| {
+        let to_segment = |[number, first, salt, end, highest_index]: [u64; 5]| {
             let header = SegmentHeader {
                 number,
-                first,
+                first_batch: first,
                 boot_id,
                 salt,
             };
             BookmarkedSegment {
                 extent: Extent { header, end },
-                highest,
+                highest_index,
             }
         };
         let segments = (0..segment_count)
-            .map(|_| words(from).map(to_segment))
+            .map(|_| read_words(from).map(to_segment))
             .collect::<Option<_>>()?;
 
-        let [point_count] = words(from)?;
-        let to_point = |[first, segment, at]: [u64; 3]| Point { first, segment, at };
+        let [point_count] = read_words(from)?;
+        let to_point = |[first, segment, at]: [u64; 3]| Point {
+            first,
+            segment,
+            offset: at,
+        };
         let points = (0..point_count)
-            .map(|_| words(from).map(to_point))
+            .map(|_| read_words(from).map(to_point))
             .collect::<Option<_>>()?;
 
         let (summary, _) = codec::parse(next, Bytes::copy_from_slice(from)).ok()?;
         Some(Self {
-            next,
-            last_at,
+            next_batch: next,
+            last_batch_offset: last_at,
             segments,
             points,
             summary,
@@ -131,7 +139,7 @@ impl Bookmark {
     }
 }
 
-fn words<const COUNT: usize>(from: &mut &[u8]) -> Option<[u64; COUNT]> {
+fn read_words<const COUNT: usize>(from: &mut &[u8]) -> Option<[u64; COUNT]> {
     if from.len() < 8 * COUNT {
         return None;
     }

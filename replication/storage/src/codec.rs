@@ -69,7 +69,7 @@ pub(crate) fn checksum(bytes: &[u8]) -> u64 {
     hasher.finish()
 }
 
-pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>) {
+pub(super) fn encode(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>) {
     let records_len: usize = batch
         .records
         .iter()
@@ -106,7 +106,11 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
     }
     if !batch.starts.is_empty() {
         to.put_u8(batch.starts.iter().len() as u8);
-        for Start { process, loaded } in batch.starts.iter() {
+        for Start {
+            process,
+            last_loaded_batch: loaded,
+        } in batch.starts.iter()
+        {
             to.put_u32(process);
             to.put_u64(loaded);
         }
@@ -139,12 +143,12 @@ fn put_hashes(hashes: &ConfirmedHashes, to: &mut Vec<u8>) {
     for (hash, outcome) in hashes.iter() {
         to.put_u64(hash.index);
         to.put_u64(hash.replies);
-        to.put_u32(hash.program.version);
-        to.put_u64(hash.program.build);
+        to.put_u32(hash.build_info.version);
+        to.put_u64(hash.build_info.build);
         to.put_u8(
             flag(hash.state.is_some(), HASH_HAS_STATE)
                 | flag(outcome == Outcome::Held, HASH_HELD)
-                | flag(hash.is_of_tables, HASH_OF_TABLES),
+                | flag(hash.is_table_hash, HASH_OF_TABLES),
         );
         to.put_u64(hash.state.unwrap_or(0));
     }
@@ -250,7 +254,7 @@ fn parse_starts(from: &mut Bytes) -> Option<Starts> {
     for _ in 0..from.try_get_u8().ok()? {
         starts.push(Start {
             process: from.try_get_u32().ok()?,
-            loaded: from.try_get_u64().ok()?,
+            last_loaded_batch: from.try_get_u64().ok()?,
         });
     }
     Some(starts)
@@ -272,8 +276,8 @@ fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
             index,
             replies,
             state: (flags & HASH_HAS_STATE != 0).then_some(state),
-            is_of_tables: flags & HASH_OF_TABLES != 0,
-            program,
+            is_table_hash: flags & HASH_OF_TABLES != 0,
+            build_info: program,
         };
         let outcome = if flags & HASH_HELD != 0 {
             Outcome::Held
@@ -292,7 +296,7 @@ fn parse_terms(from: &mut Bytes) -> Option<Terms> {
             .filter(|number| *number <= NUMBER_MAX)
     };
 
-    let mut log = Terms::after((read_number(from)?, read_number(from)?));
+    let mut log = Terms::starting_after((read_number(from)?, read_number(from)?));
     let last = read_number(from)?;
     for _ in 0..from.try_get_u32().ok()? {
         let first = read_number(from).filter(|first| *first > log.last())?;
@@ -316,7 +320,7 @@ pub(super) mod tests {
         let log = proptest::option::of((0..9u64, proptest::collection::vec(1..4u64, 0..9)))
             .prop_map(|log| {
                 let (base, terms) = log?;
-                let mut log = Terms::after((base, 1));
+                let mut log = Terms::starting_after((base, 1));
                 log.put(base + 1, terms);
                 Some(log)
             });
@@ -367,15 +371,18 @@ pub(super) mod tests {
             });
         let records = proptest::collection::vec(record, 0..9);
         let compacted = proptest::option::of((1..99u64, 1..9u64));
-        let start = any::<(u32, u64)>().prop_map(|(process, loaded)| Start { process, loaded });
+        let start = any::<(u32, u64)>().prop_map(|(process, loaded)| Start {
+            process,
+            last_loaded_batch: loaded,
+        });
         let starts = proptest::collection::vec(start, 0..3).prop_map(Starts::from_iter);
         let hash = any::<(u64, u64, Option<u64>, u32, u64)>().prop_map(
             |(index, replies, state, version, build)| StateHash {
                 index,
                 replies,
                 state,
-                is_of_tables: build % 2 == 1,
-                program: BuildInfo { version, build },
+                is_table_hash: build % 2 == 1,
+                build_info: BuildInfo { version, build },
             },
         );
         let hashes = proptest::collection::vec(hash, 0..3).prop_map(ConfirmedHashes::from_iter);
@@ -409,7 +416,7 @@ pub(super) mod tests {
                     starts,
                     hashes,
                     compacted,
-                    starts_afresh: false,
+                    isolates_damage: false,
                     follows_checkpoint: false,
                     is_repair: false,
                     first,
@@ -422,7 +429,7 @@ pub(super) mod tests {
         #[test]
         fn a_stored_batch_is_parsed_back(batch in batches(), behind in 0..9usize) {
             let mut bytes = Vec::new();
-            put(&batch, &mut bytes);
+            encode(&batch, &mut bytes);
             bytes.resize(bytes.len() + behind, 7);
             prop_assert_eq!(parse(1, bytes.into()), Ok((batch, vec![7; behind].into())));
         }
@@ -433,7 +440,7 @@ pub(super) mod tests {
             at in any::<proptest::sample::Index>(),
         ) {
             let mut bytes = Vec::new();
-            put(&batch, &mut bytes);
+            encode(&batch, &mut bytes);
             bytes.truncate(at.index(bytes.len()));
             prop_assert!(parse(1, bytes.into()).is_err());
         }

@@ -72,7 +72,7 @@ impl StoreConfig {
     }
 
     /// Source of a new store's salts. It can't be inferred from the public boot id.
-    pub(crate) fn secret(&self) -> u64 {
+    pub(crate) fn salt_secret(&self) -> u64 {
         derive(self.seed, 1)
     }
 }

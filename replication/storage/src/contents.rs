@@ -39,7 +39,7 @@ impl Contents {
     }
 
     /// An empty record that only carries the current position.
-    pub(super) fn mark(&self) -> Payload<'static> {
+    pub(super) fn position_marker(&self) -> Payload<'static> {
         let empty_batch = Persist {
             number: self.stored.number,
             first: 1,
@@ -96,7 +96,7 @@ impl Contents {
 
     /// Whether `batch` changes more than later records could reveal if it were lost. Repairs and
     /// updates to `hashes` or `peers` don't count.
-    fn is_revision(&self, batch: &Persist) -> bool {
+    fn starts_revision(&self, batch: &Persist) -> bool {
         let Stored {
             hard_state,
             boot_ids,
@@ -126,7 +126,7 @@ impl Contents {
             None
         };
 
-        if self.is_revision(batch) {
+        if self.starts_revision(batch) {
             self.revision = self.revision.wrapping_add(1);
         }
         self.apply_without_log(batch);
@@ -191,7 +191,7 @@ impl Contents {
     }
 
     /// Replaces the state with `payload` if that is a summary, and returns whether it was.
-    pub(super) fn adopt(&mut self, payload: &Payload<'_>) -> bool {
+    pub(super) fn adopt_summary(&mut self, payload: &Payload<'_>) -> bool {
         let Some(log) = &payload.log else {
             return false;
         };

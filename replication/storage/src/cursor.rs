@@ -13,14 +13,14 @@ use super::record::{ALIGNMENT, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN};
 const READ_AHEAD: usize = 64 << 10;
 
 /// More unreadable pages than this count as a disk failure instead of data loss.
-const UNREADABLE_MAX: u32 = 16;
+const UNREADABLE_PAGES_MAX: u32 = 16;
 
 #[derive(Debug)]
 pub(super) struct Cursor {
     file: Box<dyn File>,
-    rest: Range<u64>,
+    unread: Range<u64>,
     buffer: Vec<u8>,
-    buffered: u64,
+    buffer_offset: u64,
     unreadable: Option<Unreadable>,
     last_header: Option<u64>,
 }
@@ -52,9 +52,9 @@ impl Cursor {
 
         Ok(Self {
             file,
-            rest: offsets.start..offsets.end.min(len),
+            unread: offsets.start..offsets.end.min(len),
             buffer: Vec::new(),
-            buffered: offsets.start,
+            buffer_offset: offsets.start,
             unreadable: None,
             last_header: None,
         })
@@ -64,22 +64,22 @@ impl Cursor {
         &*self.file
     }
 
-    pub(super) fn at(&self) -> u64 {
-        self.rest.start
+    pub(super) fn offset(&self) -> u64 {
+        self.unread.start
     }
 
-    pub(super) fn limit(&mut self, end: u64) {
-        self.rest.end = self.rest.end.min(end);
+    pub(super) fn limit_to(&mut self, end: u64) {
+        self.unread.end = self.unread.end.min(end);
     }
 
-    pub(super) fn header(&mut self) -> Result<Vec<u8>, StorageError> {
+    pub(super) fn read_segment_header(&mut self) -> Result<Vec<u8>, StorageError> {
         let header: Vec<u8> = self
             .peek(SEGMENT_HEADER_LEN)?
             .iter()
             .take(SEGMENT_HEADER_LEN)
             .copied()
             .collect();
-        self.rest.start += header.len() as u64;
+        self.unread.start += header.len() as u64;
         Ok(header)
     }
 
@@ -87,7 +87,7 @@ impl Cursor {
     /// there is no header with `salt`.
     pub(super) fn record_end(&mut self, salt: u64) -> Result<u64, StorageError> {
         let stated_len = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
-        Ok(self.at() + stated_len.unwrap_or(0) as u64)
+        Ok(self.offset() + stated_len.unwrap_or(0) as u64)
     }
 
     /// Whether the next record header is all zeros or past the end of the file.
@@ -97,7 +97,7 @@ impl Cursor {
     }
 
     /// Reads the next record if it is valid and `is_wanted` accepts its number.
-    pub(super) fn take(
+    pub(super) fn read_record_if(
         &mut self,
         salt: u64,
         is_wanted: impl FnOnce(u64) -> bool,
@@ -105,30 +105,39 @@ impl Cursor {
         let Some(len) = self.load_record(salt)? else {
             return Ok(None);
         };
-        match Record::at(self.loaded(), salt) {
-            Some(Record { number, safe, .. }) if is_wanted(number) => {
-                Ok(Some(self.consume(number, safe, len)))
-            }
+        match Record::parse(self.buffered_bytes(), salt) {
+            Some(Record {
+                number,
+                persisted_before: safe,
+                ..
+            }) if is_wanted(number) => Ok(Some(self.consume(number, safe, len))),
             _ => Ok(None),
         }
     }
 
     /// Skips ahead to the next valid record, recognized by the `salt` it starts with, and reads it.
-    pub(super) fn find(&mut self, salt: u64) -> Result<Option<Record<'_>>, StorageError> {
-        while self.left() >= ALIGNMENT as u64 {
+    pub(super) fn find_next_record(
+        &mut self,
+        salt: u64,
+    ) -> Result<Option<Record<'_>>, StorageError> {
+        while self.remaining_len() >= ALIGNMENT as u64 {
             let words = self.peek(ALIGNMENT)?.chunks_exact(ALIGNMENT);
             let words_before_salt = words
                 .take_while(|word| **word != salt.to_be_bytes())
                 .count();
             if words_before_salt == 0 {
-                self.last_header = Some(self.at());
+                self.last_header = Some(self.offset());
                 if let Some(len) = self.load_record(salt)?
-                    && let Some(Record { number, safe, .. }) = Record::at(self.loaded(), salt)
+                    && let Some(Record {
+                        number,
+                        persisted_before: safe,
+                        ..
+                    }) = Record::parse(self.buffered_bytes(), salt)
                 {
                     return Ok(Some(self.consume(number, safe, len)));
                 }
             }
-            self.rest.start += (words_before_salt.max(1) * ALIGNMENT) as u64;
+            self.unread.start += (words_before_salt.max(1) * ALIGNMENT) as u64;
         }
         Ok(None)
     }
@@ -152,7 +161,7 @@ impl Cursor {
         let Some(len) = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt) else {
             return Ok(None);
         };
-        if len as u64 > self.left() {
+        if len as u64 > self.remaining_len() {
             return Ok(None);
         }
 
@@ -161,38 +170,38 @@ impl Cursor {
     }
 
     fn consume(&mut self, number: u64, safe: u64, len: usize) -> Record<'_> {
-        let start = (self.rest.start - self.buffered) as usize;
-        self.rest.start += len as u64;
+        let start = (self.unread.start - self.buffer_offset) as usize;
+        self.unread.start += len as u64;
         Record {
             number,
-            safe,
+            persisted_before: safe,
             batch: &self.buffer[start + RECORD_HEADER_LEN..start + len],
         }
     }
 
-    fn loaded(&self) -> &[u8] {
-        &self.buffer[(self.rest.start - self.buffered) as usize..]
+    fn buffered_bytes(&self) -> &[u8] {
+        &self.buffer[(self.unread.start - self.buffer_offset) as usize..]
     }
 
-    fn left(&self) -> u64 {
-        self.rest.end.saturating_sub(self.rest.start)
+    fn remaining_len(&self) -> u64 {
+        self.unread.end.saturating_sub(self.unread.start)
     }
 
     /// Buffers and returns at least the next `len` bytes, or all that are left.
     fn peek(&mut self, len: usize) -> Result<&[u8], StorageError> {
-        let remaining = usize::try_from(self.left()).unwrap_or(usize::MAX);
-        let consumed = (self.rest.start - self.buffered) as usize;
+        let remaining = usize::try_from(self.remaining_len()).unwrap_or(usize::MAX);
+        let consumed = (self.unread.start - self.buffer_offset) as usize;
         let available = self.buffer.len() - consumed;
         if available >= len.min(remaining) {
             return Ok(&self.buffer[consumed..]);
         }
 
         self.buffer.drain(..consumed);
-        self.buffered = self.rest.start;
+        self.buffer_offset = self.unread.start;
         self.buffer.resize(len.max(READ_AHEAD).min(remaining), 0);
 
         // If the read fails, retry page by page, so that a bad page loses only its own data.
-        let offset = self.buffered + available as u64;
+        let offset = self.buffer_offset + available as u64;
         let result = self
             .file
             .read_exact_at(&mut self.buffer[available..], offset);
@@ -208,13 +217,13 @@ impl Cursor {
     /// Fills the rest of the buffer page by page, zeroing unreadable ones.
     fn read_pages(&mut self, mut from: usize) -> Result<(), StorageError> {
         while from < self.buffer.len() {
-            let offset = self.buffered + from as u64;
+            let offset = self.buffer_offset + from as u64;
             let end = (offset + 1).next_multiple_of(PAGE);
-            let to = self.buffer.len().min((end - self.buffered) as usize);
+            let to = self.buffer.len().min((end - self.buffer_offset) as usize);
             if let Err(error) = self.file.read_exact_at(&mut self.buffer[from..to], offset) {
                 let pages = self.unreadable.as_ref().map_or(0, |last| last.pages) + 1;
                 let error = io_error(error);
-                if pages > UNREADABLE_MAX {
+                if pages > UNREADABLE_PAGES_MAX {
                     return Err(error);
                 }
                 self.buffer[from..to].fill(0);

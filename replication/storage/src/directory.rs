@@ -11,7 +11,7 @@ use super::Safety;
 
 /// The snapshot subdirectory.
 pub const SNAPSHOTS: &str = "snapshots";
-const SEGMENT_NAME: &str = "segment-";
+const SEGMENT_PREFIX: &str = "segment-";
 /// A retired segment, kept for its allocated blocks.
 const SPARE: &str = "spare";
 /// The manifest subdirectory.
@@ -19,7 +19,7 @@ pub const MANIFEST: &str = "registers";
 
 /// Path of a WAL segment.
 pub fn segment_path(path: &Path, number: u64) -> PathBuf {
-    path.join(format!("{SEGMENT_NAME}{number:010}"))
+    path.join(format!("{SEGMENT_PREFIX}{number:010}"))
 }
 
 pub(crate) fn spare_path(path: &Path) -> PathBuf {
@@ -30,10 +30,10 @@ pub(crate) fn manifest_path(path: &Path) -> PathBuf {
     path.join(MANIFEST)
 }
 
-pub(crate) fn segments_in(files: &Files, path: &Path) -> Result<Vec<u64>, StorageError> {
+pub(crate) fn list_segments(files: &Files, path: &Path) -> Result<Vec<u64>, StorageError> {
     let mut numbers: Vec<u64> = names_in(files, path)?
         .into_iter()
-        .filter_map(|name| name.strip_prefix(SEGMENT_NAME)?.parse().ok())
+        .filter_map(|name| name.strip_prefix(SEGMENT_PREFIX)?.parse().ok())
         .collect();
     numbers.sort_unstable();
     Ok(numbers)

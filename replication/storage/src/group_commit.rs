@@ -5,7 +5,7 @@ use std::time::Duration;
 use hovercraft_core::storage::{Persist, Storage, StorageError};
 
 /// Idle time before calling [`Storage::on_idle`], which may cost a sync that delays the next batch.
-pub const REST_AFTER: Duration = Duration::from_millis(100);
+pub const IDLE_DELAY: Duration = Duration::from_millis(100);
 
 /// Writes `batches` and persists them with one sync.
 ///

@@ -12,11 +12,11 @@ use super::config::derive;
 #[derive(Debug)]
 pub(super) struct HighWater {
     salt: u64,
-    at: u64,
+    mark_offset: u64,
     /// How far past the records the mark is raised.
-    ahead: u64,
-    written: u64,
-    safe: u64,
+    headroom: u64,
+    written_mark: u64,
+    synced_mark: u64,
 }
 
 fn mark_offset(len: u64) -> Option<u64> {
@@ -42,32 +42,37 @@ impl HighWater {
         let at = mark_offset(len).filter(|at| *at >= end)?;
         Some(Self {
             salt,
-            at,
-            ahead,
-            written: 0,
-            safe: 0,
+            mark_offset: at,
+            headroom: ahead,
+            written_mark: 0,
+            synced_mark: 0,
         })
     }
 
     /// Ensures that the durable mark is at least `end`. Call before writing up to there.
     pub(super) fn raise_for(&mut self, file: &dyn File, end: u64) -> io::Result<()> {
         // Raise the mark early, so that an ordinary sync usually persists it in time.
-        if end.saturating_add(self.ahead / 2) > self.written {
+        if end.saturating_add(self.headroom / 2) > self.written_mark {
             // Near the end, lift the limit, because records may overwrite the mark itself.
-            let mark = end.saturating_add(self.ahead);
-            self.written = if mark <= self.at { mark } else { u64::MAX };
-            let words = [self.written, derive(self.salt, self.written)].map(u64::to_be_bytes);
-            file.write_all_at(words.as_flattened(), self.at)?;
+            let mark = end.saturating_add(self.headroom);
+            self.written_mark = if mark <= self.mark_offset {
+                mark
+            } else {
+                u64::MAX
+            };
+            let words =
+                [self.written_mark, derive(self.salt, self.written_mark)].map(u64::to_be_bytes);
+            file.write_all_at(words.as_flattened(), self.mark_offset)?;
         }
 
-        if guard!("wal-write-beyond-high-water", end > self.safe) {
+        if guard!("wal-write-beyond-high-water", end > self.synced_mark) {
             file.sync_data()?;
-            self.synced();
+            self.on_synced();
         }
         Ok(())
     }
 
-    pub(super) fn synced(&mut self) {
-        self.safe = self.written;
+    pub(super) fn on_synced(&mut self) {
+        self.synced_mark = self.written_mark;
     }
 }

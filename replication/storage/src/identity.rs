@@ -76,7 +76,7 @@ mod tests {
             requests: address,
             group_requests: None,
         };
-        let membership = Membership::of_voters([(member, addresses)]);
+        let membership = Membership::from_voters([(member, addresses)]);
         Identity {
             group: GroupId(7),
             member,

@@ -20,7 +20,7 @@ use hovercraft_core::storage::{Persist, Terms};
 
 use super::record::SegmentHeader;
 
-pub(super) const POINT_EVERY: u64 = 64 << 10;
+pub(super) const POINT_INTERVAL_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Index(Arc<Mutex<Contents>>);
@@ -45,7 +45,7 @@ pub(super) struct Extent {
 pub(super) struct Point {
     pub(super) first: LogIndex,
     pub(super) segment: u64,
-    pub(super) at: u64,
+    pub(super) offset: u64,
 }
 
 /// Consecutive entries stored in order in one segment, starting at offset `at`.
@@ -53,7 +53,7 @@ pub(super) struct Point {
 pub(super) struct Span {
     pub(super) entries: RangeInclusive<LogIndex>,
     pub(super) segment: Extent,
-    pub(super) at: u64,
+    pub(super) offset: u64,
 }
 
 impl Index {
@@ -85,7 +85,7 @@ impl Index {
             spans.push(Span {
                 entries,
                 segment,
-                at: point.at,
+                offset: point.offset,
             });
         }
         spans
@@ -95,7 +95,7 @@ impl Index {
         self.lock().segment(number)
     }
 
-    pub(super) fn ends(&self) -> Option<(Extent, Extent)> {
+    pub(super) fn first_and_last_segments(&self) -> Option<(Extent, Extent)> {
         let contents = self.lock();
         Some((*contents.segments.front()?, *contents.segments.back()?))
     }
@@ -113,7 +113,7 @@ impl Index {
             .filter(|segment| segment.header.number >= point.segment)
             .map(|segment| segment.end)
             .sum();
-        total.saturating_sub(point.at)
+        total.saturating_sub(point.offset)
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
@@ -134,7 +134,7 @@ pub(super) struct IndexWriter {
     pending: Vec<PendingPoint>,
     segment: u64,
     last_point: Option<u64>,
-    next: LogIndex,
+    next_index: LogIndex,
 }
 
 #[derive(Debug)]
@@ -177,7 +177,7 @@ impl IndexWriter {
         let point = Point {
             first: batch.first,
             segment: self.segment,
-            at: offsets.start,
+            offset: offsets.start,
         };
         let end = batch.first + batch.records.len() as u64;
         if batch.is_repair {
@@ -185,14 +185,14 @@ impl IndexWriter {
                 point,
                 repair_end: Some(end),
             });
-            self.interrupt();
+            self.force_next_point();
             return;
         }
 
-        let needs_point = batch.first != self.next
+        let needs_point = batch.first != self.next_index
             || self
                 .last_point
-                .is_none_or(|last_point| offsets.end - last_point > POINT_EVERY);
+                .is_none_or(|last_point| offsets.end - last_point > POINT_INTERVAL_BYTES);
         if needs_point {
             self.pending.push(PendingPoint {
                 point,
@@ -200,11 +200,11 @@ impl IndexWriter {
             });
             self.last_point = Some(offsets.start);
         }
-        self.next = end;
+        self.next_index = end;
     }
 
     /// Forces a point for the next batch, which readers can't reach sequentially.
-    pub(super) fn interrupt(&mut self) {
+    pub(super) fn force_next_point(&mut self) {
         self.last_point = None;
     }
 
@@ -220,7 +220,7 @@ impl IndexWriter {
 
         for PendingPoint { point, repair_end } in self.pending.drain(..) {
             if let Some(end) = repair_end {
-                insert(points, point, end);
+                insert_repair_point(points, point, end);
                 continue;
             }
 
@@ -262,7 +262,7 @@ impl IndexWriter {
 }
 
 /// Redirects the entries `point.first..end` to `point`, leaving later ones where they were.
-fn insert(points: &mut VecDeque<Point>, point: Point, end: LogIndex) {
+fn insert_repair_point(points: &mut VecDeque<Point>, point: Point, end: LogIndex) {
     let replaced_start = points.partition_point(|other| other.first < point.first);
     let replaced_end = points.partition_point(|other| other.first <= end);
     let continuation = replaced_end.checked_sub(1).map(|position| Point {

@@ -60,7 +60,7 @@ impl Manifest {
         })
     }
 
-    pub(super) fn copy(files: &Files, path: &Path) -> Result<Self, StorageError> {
+    pub(super) fn open_copy(files: &Files, path: &Path) -> Result<Self, StorageError> {
         Ok(Self {
             db: files.copy_database(path)?,
             safety: Safety::Written,
@@ -84,12 +84,12 @@ impl Manifest {
     ) -> Result<(), StorageError> {
         self.db.put(&[
             (IDENTITY, identity::emit(identity)),
-            (ManifestKey::First.key(), emit(segment, None)),
-            (ManifestKey::Last.key(), emit(segment, None)),
-            (ManifestKey::Secret.key(), emit(secret, None)),
-            (SAFE, emit(safe.next, Some(&safe.summary))),
+            (ManifestKey::First.key(), encode_value(segment, None)),
+            (ManifestKey::Last.key(), encode_value(segment, None)),
+            (ManifestKey::Secret.key(), encode_value(secret, None)),
+            (SAFE, encode_value(safe.next, Some(&safe.summary))),
         ])?;
-        self.persist()
+        self.sync_if_required()
     }
 
     pub(super) fn number(&self, key: ManifestKey) -> Result<u64, StorageError> {
@@ -97,7 +97,7 @@ impl Manifest {
         Ok(number)
     }
 
-    pub(super) fn safe(&self) -> Result<SafePoint, StorageError> {
+    pub(super) fn safe_point(&self) -> Result<SafePoint, StorageError> {
         let (next, bytes) = self.get(SAFE)?;
         let (summary, _) = codec::parse(next, bytes)?;
         Ok(SafePoint { next, summary })
@@ -112,7 +112,8 @@ impl Manifest {
         };
 
         let intact = bytes.split_last_chunk().filter(|(value, checksum)| {
-            value.len() >= NUMBER_END && codec::checksum(value) == u64::from_be_bytes(**checksum)
+            value.len() >= VALUE_HEADER_LEN
+                && codec::checksum(value) == u64::from_be_bytes(**checksum)
         });
         let Some((mut value, _)) = intact else {
             guard!("store-register-damaged");
@@ -131,16 +132,21 @@ impl Manifest {
     }
 
     pub(super) fn put(&self, key: ManifestKey, number: u64) -> Result<(), StorageError> {
-        self.db.put(&[(key.key(), emit(number, None))])?;
-        self.persist()
+        self.db.put(&[(key.key(), encode_value(number, None))])?;
+        self.sync_if_required()
     }
 
-    pub(super) fn put_safe(&self, number: u64, summary: &Payload<'_>) -> Result<(), StorageError> {
-        self.db.put(&[(SAFE, emit(number, Some(summary)))])?;
-        self.persist()
+    pub(super) fn put_safe_point(
+        &self,
+        number: u64,
+        summary: &Payload<'_>,
+    ) -> Result<(), StorageError> {
+        self.db
+            .put(&[(SAFE, encode_value(number, Some(summary)))])?;
+        self.sync_if_required()
     }
 
-    pub(super) fn persist(&self) -> Result<(), StorageError> {
+    pub(super) fn sync_if_required(&self) -> Result<(), StorageError> {
         match self.safety {
             Safety::Written => Ok(()),
             Safety::Synced => self.sync(),
@@ -152,14 +158,14 @@ impl Manifest {
     }
 }
 
-const NUMBER_END: usize = 10;
+const VALUE_HEADER_LEN: usize = 10;
 
-fn emit(number: u64, summary: Option<&Payload<'_>>) -> Vec<u8> {
+fn encode_value(number: u64, summary: Option<&Payload<'_>>) -> Vec<u8> {
     let mut to = Vec::new();
     to.put_u16(record::VERSION);
     to.put_u64(number);
     if let Some(summary) = summary {
-        codec::put(summary, &mut to);
+        codec::encode(summary, &mut to);
     }
     let checksum = codec::checksum(&to);
     to.put_u64(checksum);

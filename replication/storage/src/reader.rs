@@ -15,11 +15,11 @@ use hovercraft_core::storage::{HardState, Persist, StorageError, StoredRecord, W
 
 use super::cursor::Cursor;
 use super::directory::segment_path;
-use super::index::{Extent, Index, POINT_EVERY, Span};
+use super::index::{Extent, Index, POINT_INTERVAL_BYTES, Span};
 use super::record::{RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader};
 
 /// Spans fetched per read, which bounds how long the index stays locked.
-const SPANS_MAX: usize = 128;
+const SPANS_PER_READ_MAX: usize = 128;
 
 /// Reads the WAL of a [`DiskStorage`](super::DiskStorage) from any thread.
 #[derive(Debug)]
@@ -27,49 +27,49 @@ pub struct DiskWal {
     files: Files,
     path: PathBuf,
     index: Index,
-    unfinished: Option<CachedBatch>,
-    pass: Option<Pass>,
+    cached_batch: Option<CachedBatch>,
+    pass: Option<ScrubPass>,
 }
 
 /// A large batch that the last read stopped inside, kept so that it isn't reloaded for each part.
 #[derive(Debug)]
 struct CachedBatch {
     segment: u64,
-    at: u64,
+    offset: u64,
     batch: Persist,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Pass {
+struct ScrubPass {
     segment: u64,
-    at: u64,
+    offset: u64,
     last: Extent,
 }
 
-struct Gathered {
+struct ReadProgress {
     records: Vec<StoredRecord>,
-    next: LogIndex,
+    next_index: LogIndex,
     bytes_left: usize,
 }
 
-impl Gathered {
+impl ReadProgress {
     fn wants_more_of(&self, span: &Span) -> bool {
-        self.bytes_left > 0 && span.entries.contains(&self.next)
+        self.bytes_left > 0 && span.entries.contains(&self.next_index)
     }
 
     /// Collects the records of `batch` within `span`. Returns whether the byte limit left some out.
     fn add(&mut self, batch: &Persist, span: &Span) -> bool {
-        let Some(already_read) = self.next.checked_sub(batch.first) else {
+        let Some(already_read) = self.next_index.checked_sub(batch.first) else {
             return false;
         };
         let already_read = usize::try_from(already_read).unwrap_or(usize::MAX);
 
         for record in batch.records.iter().skip(already_read) {
             if !self.wants_more_of(span) {
-                return span.entries.contains(&self.next);
+                return span.entries.contains(&self.next_index);
             }
             self.records.push(record.clone());
-            self.next += 1;
+            self.next_index += 1;
             self.bytes_left = self
                 .bytes_left
                 .saturating_sub(ENTRY_LEN + record.body.len());
@@ -84,7 +84,7 @@ impl DiskWal {
             files,
             path,
             index,
-            unfinished: None,
+            cached_batch: None,
             pass: None,
         }
     }
@@ -93,17 +93,20 @@ impl DiskWal {
     pub fn locate(&self, index: LogIndex) -> Option<(PathBuf, Range<u64>)> {
         let Span {
             segment: Extent { header, end },
-            at,
+            offset: at,
             ..
         } = self.index.spans(index, 1).pop()?;
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end).ok()?;
 
         loop {
-            let start = cursor.at();
+            let start = cursor.offset();
             let record = next_record(&mut cursor, &header).ok()?;
             let batch = record.payload().ok()?.batch;
             if (batch.first..batch.first + batch.records.len() as u64).contains(&index) {
-                return Some((segment_path(&self.path, header.number), start..cursor.at()));
+                return Some((
+                    segment_path(&self.path, header.number),
+                    start..cursor.offset(),
+                ));
             }
         }
     }
@@ -111,7 +114,7 @@ impl DiskWal {
     /// Locates the readable batches with this term and vote, oldest first, followed by the safety
     /// marker's position, so that tests can corrupt them.
     pub fn locate_vote(&self, hard_state: HardState) -> Vec<(PathBuf, Range<u64>)> {
-        let Some((first, last)) = self.index.ends() else {
+        let Some((first, last)) = self.index.first_and_last_segments() else {
             return Vec::new();
         };
         let path = |number| segment_path(&self.path, number);
@@ -131,18 +134,18 @@ impl DiskWal {
 
             let mut matches = Vec::new();
             let mut has_earlier_state = false;
-            let mut record_start = cursor.at();
+            let mut record_start = cursor.offset();
             while let Ok(payload) =
                 next_record(&mut cursor, &header).and_then(|record| record.payload())
             {
                 match payload.batch.hard_state {
                     Some(stored) if stored == hard_state => {
-                        matches.push((path(header.number), record_start..cursor.at()));
+                        matches.push((path(header.number), record_start..cursor.offset()));
                     }
                     Some(_) => has_earlier_state = true,
                     None => {}
                 }
-                record_start = cursor.at();
+                record_start = cursor.offset();
             }
 
             locations.splice(..0, matches);
@@ -154,29 +157,31 @@ impl DiskWal {
     }
 
     /// Adds the entries of `span` to `gathered`, skipping corrupt batches that aren't needed.
-    fn read_span(&mut self, span: &Span, gathered: &mut Gathered) -> Result<(), StorageError> {
+    fn read_span(&mut self, span: &Span, gathered: &mut ReadProgress) -> Result<(), StorageError> {
         let Extent { header, end } = span.segment;
         // A cached batch is large, so it is the only one in its span.
-        if let Some(cached) = self.unfinished.take()
+        if let Some(cached) = self.cached_batch.take()
             && cached.segment == header.number
-            && cached.at == span.at
+            && cached.offset == span.offset
         {
             if gathered.add(&cached.batch, span) {
-                self.unfinished = Some(cached);
+                self.cached_batch = Some(cached);
             }
             return Ok(());
         }
 
-        let mut cursor = Cursor::open(&self.files, &self.path, header.number, span.at..end)?;
+        let mut cursor = Cursor::open(&self.files, &self.path, header.number, span.offset..end)?;
         let mut first_damage = None;
         while gathered.wants_more_of(span) {
-            let at = cursor.at();
+            let at = cursor.offset();
             let result = next_record(&mut cursor, &header).and_then(|record| record.payload());
             let payload = match result {
                 // Search for the next intact record. The index may have no point there, because
                 // startup doesn't read the batches before the bookmark.
                 Err(error @ StorageError::Damaged(_)) => {
-                    let next_intact = cursor.find(header.salt)?.map(|record| record.payload());
+                    let next_intact = cursor
+                        .find_next_record(header.salt)?
+                        .map(|record| record.payload());
                     let damage = first_damage.get_or_insert(error);
                     next_intact.unwrap_or(Err(damage.clone()))?
                 }
@@ -184,22 +189,22 @@ impl DiskWal {
             };
 
             let batch = payload.batch.into_owned();
-            if batch.first > gathered.next && !batch.records.is_empty() {
+            if batch.first > gathered.next_index && !batch.records.is_empty() {
                 guard!("wal-read-skips-entry");
                 let missing = || {
                     StorageError::Damaged(format!(
                         "entry {} is missing from the WAL",
-                        gathered.next
+                        gathered.next_index
                     ))
                 };
                 return Err(first_damage.unwrap_or_else(missing));
             }
 
             let has_more = gathered.add(&batch, span);
-            if has_more && cursor.at() - at > POINT_EVERY && first_damage.is_none() {
-                self.unfinished = Some(CachedBatch {
+            if has_more && cursor.offset() - at > POINT_INTERVAL_BYTES && first_damage.is_none() {
+                self.cached_batch = Some(CachedBatch {
                     segment: header.number,
-                    at,
+                    offset: at,
                     batch,
                 });
             }
@@ -209,7 +214,7 @@ impl DiskWal {
 
     /// Verifies up to one scrub step of a segment, and returns the offset reached. Data before
     /// `bypass_limit` is read from the disk, not the page cache.
-    fn check(
+    fn scrub_segment(
         &self,
         Extent { header, end }: Extent,
         start: u64,
@@ -221,7 +226,11 @@ impl DiskWal {
         cursor.file().bypass_cache(start..bypassed_end);
 
         if start == 0 {
-            let on_disk = SegmentHeader::parse(&cursor.header()?, header.number, header.boot_id)?;
+            let on_disk = SegmentHeader::parse(
+                &cursor.read_segment_header()?,
+                header.number,
+                header.boot_id,
+            )?;
             if on_disk != header {
                 return Err(StorageError::Damaged(format!(
                     "the header of segment {} has changed",
@@ -230,7 +239,7 @@ impl DiskWal {
             }
         }
 
-        while cursor.at() < step_end {
+        while cursor.offset() < step_end {
             // The last record may extend far beyond the step.
             let record_end = cursor.record_end(header.salt)?.min(bypass_limit);
             if record_end > bypassed_end {
@@ -239,7 +248,7 @@ impl DiskWal {
             }
             next_record(&mut cursor, &header)?;
         }
-        Ok(cursor.at())
+        Ok(cursor.offset())
     }
 }
 
@@ -249,12 +258,12 @@ impl Wal for DiskWal {
         first: LogIndex,
         bytes_max: usize,
     ) -> Result<Vec<StoredRecord>, StorageError> {
-        let mut gathered = Gathered {
+        let mut gathered = ReadProgress {
             records: Vec::new(),
-            next: first,
+            next_index: first,
             bytes_left: bytes_max.max(1),
         };
-        let spans_max = (bytes_max / POINT_EVERY as usize + 2).min(SPANS_MAX);
+        let spans_max = (bytes_max / POINT_INTERVAL_BYTES as usize + 2).min(SPANS_PER_READ_MAX);
 
         for span in self.index.spans(first, spans_max) {
             if !gathered.wants_more_of(&span) {
@@ -278,17 +287,17 @@ impl Wal for DiskWal {
     }
 
     fn scrub(&mut self) -> Result<bool, StorageError> {
-        let Some((first, newest)) = self.index.ends() else {
+        let Some((first, newest)) = self.index.first_and_last_segments() else {
             return Ok(true);
         };
-        let mut pass = self.pass.take().unwrap_or(Pass {
+        let mut pass = self.pass.take().unwrap_or(ScrubPass {
             segment: 0,
-            at: 0,
+            offset: 0,
             last: newest,
         });
         if pass.segment < first.header.number {
             pass.segment = first.header.number;
-            pass.at = 0;
+            pass.offset = 0;
         }
 
         let last_number = pass.last.header.number;
@@ -302,13 +311,13 @@ impl Wal for DiskWal {
             } else {
                 segment
             };
-            match self.check(segment, pass.at, bypass_limit) {
-                Ok(offset) if offset < segment.end => pass.at = offset,
+            match self.scrub_segment(segment, pass.offset, bypass_limit) {
+                Ok(offset) if offset < segment.end => pass.offset = offset,
                 Err(error) if self.index.segment(pass.segment).is_some() => return Err(error),
                 // The segment is finished, or was removed during the read.
                 Ok(_) | Err(_) => {
                     pass.segment += 1;
-                    pass.at = 0;
+                    pass.offset = 0;
                 }
             }
         }
@@ -330,9 +339,9 @@ fn next_record<'a>(
     header: &SegmentHeader,
 ) -> Result<Record<'a>, StorageError> {
     let number = header.number;
-    let at = cursor.at();
+    let at = cursor.offset();
     cursor
-        .take(header.salt, |number| number != super::record::SAFETY_MARKER)?
+        .read_record_if(header.salt, |number| number != super::record::SAFETY_MARKER)?
         .ok_or_else(|| {
             StorageError::Damaged(format!(
                 "the batch at byte {at} of segment {number} does not match its checksum"

@@ -49,7 +49,7 @@ const RECORD_LEN_OFFSET: usize = 12;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SegmentHeader {
     pub(super) number: u64,
-    pub(super) first: u64,
+    pub(super) first_batch: u64,
     pub(super) boot_id: u64,
     pub(super) salt: u64,
 }
@@ -61,7 +61,7 @@ impl SegmentHeader {
         to.put_slice(&MAGIC);
         to.put_u16(VERSION);
         to.put_u16(0);
-        for word in [self.number, self.first, self.boot_id, self.salt] {
+        for word in [self.number, self.first_batch, self.boot_id, self.salt] {
             to.put_u64(word);
         }
 
@@ -70,7 +70,7 @@ impl SegmentHeader {
         bytes
     }
 
-    pub(super) fn boot_id_in(bytes: &[u8]) -> Option<u64> {
+    pub(super) fn peek_boot_id(bytes: &[u8]) -> Option<u64> {
         Some(bytes.get(BOOT_ID_OFFSET..BOOT_ID_OFFSET + 8)?.get_u64())
     }
 
@@ -104,7 +104,7 @@ impl SegmentHeader {
 
         let header = Self {
             number: from.get_u64(),
-            first: from.get_u64(),
+            first_batch: from.get_u64(),
             boot_id: from.get_u64(),
             salt: from.get_u64(),
         };
@@ -121,7 +121,7 @@ impl SegmentHeader {
 }
 
 /// Appends a record for batch `number`, stating that all batches before `safe` are persisted.
-pub(super) fn put(
+pub(super) fn append(
     to: &mut Vec<u8>,
     salt: u64,
     number: u64,
@@ -133,7 +133,7 @@ pub(super) fn put(
     to.put_u64(0); // The checksum and length, filled in below.
     to.put_u64(number);
     to.put_u64(safe);
-    codec::put(batch, to);
+    codec::encode(batch, to);
     let padded_len = (to.len() - start).next_multiple_of(ALIGNMENT);
     to.resize(start + padded_len, 0);
 
@@ -155,7 +155,7 @@ pub(super) fn put(
 pub(super) struct Record<'a> {
     pub(super) number: u64,
     /// All earlier batches were persisted when this record was written.
-    pub(super) safe: u64,
+    pub(super) persisted_before: u64,
     pub(super) batch: &'a [u8],
 }
 
@@ -171,7 +171,7 @@ impl<'a> Record<'a> {
         RECORD_HEADER_LEN.checked_add(len as usize)
     }
 
-    pub(super) fn at(bytes: &'a [u8], salt: u64) -> Option<Self> {
+    pub(super) fn parse(bytes: &'a [u8], salt: u64) -> Option<Self> {
         let mut head = bytes.get(..RECORD_HEADER_LEN)?;
         if head.get_u64() != salt {
             return None;
@@ -189,15 +189,15 @@ impl<'a> Record<'a> {
 
         Some(Self {
             number: head.get_u64(),
-            safe: head.get_u64(),
+            persisted_before: head.get_u64(),
             batch: &record[RECORD_HEADER_LEN..],
         })
     }
 
     /// The batch number, or for a safety marker, that of the next batch.
-    pub(super) fn place(&self) -> u64 {
+    pub(super) fn sequence_position(&self) -> u64 {
         if self.number == SAFETY_MARKER {
-            self.safe
+            self.persisted_before
         } else {
             self.number
         }
@@ -211,7 +211,7 @@ impl<'a> Record<'a> {
     pub(super) fn payload(&self) -> Result<Payload<'static>, StorageError> {
         let (batch, rest) = codec::parse(self.number, Bytes::copy_from_slice(self.batch))?;
         let is_padding = rest.len() < ALIGNMENT && rest.iter().all(|byte| *byte == 0);
-        if self.place() > NUMBER_MAX || !is_padding {
+        if self.sequence_position() > NUMBER_MAX || !is_padding {
             return Err(StorageError::Damaged(format!(
                 "batch {} has an invalid format",
                 self.number
@@ -242,7 +242,7 @@ mod tests {
     fn header() -> SegmentHeader {
         SegmentHeader {
             number: 3,
-            first: 40,
+            first_batch: 40,
             boot_id: 0x0102_0304_0506_0708,
             salt: 99,
         }
@@ -297,7 +297,7 @@ mod tests {
             let mut bytes = Vec::new();
             for ((batch, gap), number) in batches.iter().zip(gaps).zip(7..) {
                 bytes.resize(bytes.len() + gap * ALIGNMENT, 0xa5);
-                put(&mut bytes, 99, number, number - 1, batch).unwrap();
+                append(&mut bytes, 99, number, number - 1, batch).unwrap();
             }
             let files = SimulatedDisk::new(0).files();
             let path = std::path::Path::new("/");
@@ -306,8 +306,8 @@ mod tests {
             let find = |salt| {
                 let mut cursor = Cursor::open(&files, path, 1, 0..u64::MAX).unwrap();
                 let mut found = Vec::new();
-                while let Some(record) = cursor.find(salt).unwrap() {
-                    found.push((record.number, record.safe, record.payload()));
+                while let Some(record) = cursor.find_next_record(salt).unwrap() {
+                    found.push((record.number, record.persisted_before, record.payload()));
                 }
                 found
             };
@@ -326,11 +326,11 @@ mod tests {
             bit in 0..8u32,
         ) {
             let mut bytes = Vec::new();
-            put(&mut bytes, 99, 7, 6, &batch).unwrap();
+            append(&mut bytes, 99, 7, 6, &batch).unwrap();
             let at = at.index(bytes.len());
-            prop_assert!(Record::at(&bytes[..at], 99).is_none());
+            prop_assert!(Record::parse(&bytes[..at], 99).is_none());
             bytes[at] ^= 1u8 << bit;
-            prop_assert!(Record::at(&bytes, 99).is_none());
+            prop_assert!(Record::parse(&bytes, 99).is_none());
         }
     }
 }

@@ -11,7 +11,7 @@ use super::manifest::SafePoint;
 #[derive(Debug)]
 pub(super) struct Replay {
     contents: Contents,
-    next: u64,
+    next_batch: u64,
     /// The first lost batch with unknown effects. Cleared by the next summary.
     unknown_since: Option<u64>,
     safe_point: Option<SafePoint>,
@@ -21,7 +21,7 @@ impl Replay {
     pub(super) fn new(safe_point: SafePoint) -> Self {
         Self {
             contents: Contents::default(),
-            next: 0,
+            next_batch: 0,
             unknown_since: Some(0),
             safe_point: Some(safe_point),
         }
@@ -30,19 +30,19 @@ impl Replay {
     /// Jumps to batch `next`, given a `summary` of all earlier ones.
     pub(super) fn skip_to(&mut self, next: u64, summary: &Payload<'_>) {
         self.safe_point.take_if(|point| point.next <= next);
-        self.contents.adopt(summary);
-        self.next = next;
+        self.contents.adopt_summary(summary);
+        self.next_batch = next;
         self.unknown_since = None;
     }
 
-    pub(super) fn next(&self) -> u64 {
-        self.next
+    pub(super) fn next_batch(&self) -> u64 {
+        self.next_batch
     }
 
     /// Applies batch `number`, treating any skipped ones as lost.
     pub(super) fn apply(&mut self, number: u64, payload: &Payload<'_>) -> Result<(), StorageError> {
         self.apply_before(number, payload)?;
-        self.next = number + 1;
+        self.next_batch = number + 1;
         Ok(())
     }
 
@@ -54,9 +54,9 @@ impl Replay {
         payload: &Payload<'_>,
     ) -> Result<(), StorageError> {
         self.apply_safe_point(number);
-        let expected_number = self.next;
-        self.next = number;
-        if self.contents.adopt(payload) {
+        let expected_number = self.next_batch;
+        self.next_batch = number;
+        if self.contents.adopt_summary(payload) {
             self.unknown_since = None;
             return Ok(());
         }
@@ -101,8 +101,8 @@ impl Replay {
 
     fn apply_safe_point(&mut self, number: u64) {
         if let Some(point) = self.safe_point.take_if(|point| point.next <= number) {
-            self.contents.adopt(&point.summary);
-            self.next = point.next;
+            self.contents.adopt_summary(&point.summary);
+            self.next_batch = point.next;
             self.unknown_since = None;
         }
     }
@@ -117,15 +117,15 @@ impl Replay {
         );
 
         let mut lost = self.unknown_since;
-        if lost.is_none() && guard!("wal-lost-end-unrecovered", self.next < safe) {
-            lost = Some(self.next);
+        if lost.is_none() && guard!("wal-lost-end-unrecovered", self.next_batch < safe) {
+            lost = Some(self.next_batch);
         }
         match lost {
             Some(lost) if !mutated!(LostRevisionIgnored) => Err(StorageError::Damaged(format!(
                 "batch {lost} of the WAL is missing or does not match its checksum, and it \
                  may have changed the node's term or vote"
             ))),
-            _ => Ok((self.contents, self.next)),
+            _ => Ok((self.contents, self.next_batch)),
         }
     }
 }

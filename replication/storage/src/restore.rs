@@ -8,7 +8,7 @@ use hovercraft_core::file_system::Files;
 use hovercraft_core::id::{ClusterId, GroupId, NodeId, Term};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
-use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore, SnapshotWanted};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotRequest, SnapshotStore};
 use hovercraft_core::storage::{HardState, Identity, Persist, StorageError};
 use hovercraft_core::table::{EngineFiles, Store, peek_tables};
 
@@ -28,7 +28,7 @@ pub enum RestoreError {
 }
 
 /// Opens the table files in a directory.
-pub type TablesIn<'a> = dyn Fn(&Path) -> Box<dyn EngineFiles> + 'a;
+pub type OpenTables<'a> = dyn Fn(&Path) -> Box<dyn EngineFiles> + 'a;
 
 /// Whether a restore into `path` would overwrite data. Fails if it holds unrelated files.
 pub fn has_data(
@@ -47,7 +47,7 @@ pub fn restore(
     (group, node): (GroupId, NodeId),
     initial_membership: &Membership,
     backup: Opened,
-    (config, tables): (&StoreConfig, &TablesIn<'_>),
+    (config, tables): (&StoreConfig, &OpenTables<'_>),
 ) -> Result<SnapshotInfo, RestoreError> {
     if has_data(config.files(), path, group, node).map_err(RestoreError::Storage)?
         && !mutated!(RestoreOverwrites)
@@ -82,7 +82,7 @@ fn write_files(
     term: Term,
     mut snapshot: Opened,
     config: &StoreConfig,
-    tables: &TablesIn<'_>,
+    tables: &OpenTables<'_>,
 ) -> Result<SnapshotInfo, StorageError> {
     let has_tables = peek_tables(&mut snapshot)?;
     let Opened {
@@ -103,7 +103,7 @@ fn write_files(
     let mut snapshot_store =
         FileSnapshotStore::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
     let restored = if has_tables {
-        let wanted = SnapshotWanted {
+        let wanted = SnapshotRequest {
             index: info.index,
             term: info.term,
             meta,
@@ -222,7 +222,7 @@ mod tests {
     fn a_node_starts_from_a_complete_restore_or_not_at_all() {
         let path = Path::new("/data/n1");
         let address = "127.0.0.1:1".parse().unwrap();
-        let first = Membership::of_voters([(
+        let first = Membership::from_voters([(
             N1,
             Addresses {
                 peers: address,

@@ -25,7 +25,7 @@ use super::{Safety, StoreConfig};
 
 const STRIDE_MAX: u64 = 1 << 20;
 /// Bytes between syncs while preallocating, so that other syncs don't wait for the whole file.
-const ZEROS_SYNCED: u64 = 4 << 20;
+const PREALLOCATION_SYNC_BYTES: u64 = 4 << 20;
 
 #[derive(Debug)]
 pub(super) struct Segment {
@@ -33,7 +33,7 @@ pub(super) struct Segment {
     salt: u64,
     safety: Safety,
     stride: u64,
-    end: u64,
+    buffer_offset: u64,
     allocated_len: u64,
     /// `None` unless the file is longer than its records.
     high_water: Option<HighWater>,
@@ -48,7 +48,7 @@ impl Segment {
         header: &SegmentHeader,
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
-        let segment = Self::at(file, header.salt, 0, config).map_err(io_error)?;
+        let segment = Self::open_at(file, header.salt, 0, config).map_err(io_error)?;
         Ok(Self {
             buffer: header.emit().to_vec(),
             ..segment
@@ -65,10 +65,11 @@ impl Segment {
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
         let resume = || {
-            let segment = Self::at(config.files().open(path, Access::Write)?, salt, end, config)?;
+            let segment =
+                Self::open_at(config.files().open(path, Access::Write)?, salt, end, config)?;
             if leftover > 0 {
                 let zeros_end = end.saturating_add(leftover).min(segment.allocated_len);
-                put_zeros(&*segment.file, end, zeros_end)?;
+                write_zeros(&*segment.file, end, zeros_end)?;
                 segment.file.sync_data()?;
             }
             Ok(segment)
@@ -77,7 +78,7 @@ impl Segment {
     }
 
     /// Creates a writer that appends at `end`. Everything before it must be persisted.
-    fn at(file: Box<dyn File>, salt: u64, end: u64, config: &StoreConfig) -> io::Result<Self> {
+    fn open_at(file: Box<dyn File>, salt: u64, end: u64, config: &StoreConfig) -> io::Result<Self> {
         let allocated_len = file.size()?;
         let mut high_water = HighWater::new(salt, allocated_len, end, config.segment_bytes() / 8);
 
@@ -97,14 +98,14 @@ impl Segment {
             salt,
             safety: config.safety(),
             stride: stride(config),
-            end,
+            buffer_offset: end,
             buffer: Vec::new(),
             is_dirty: false,
         })
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.end + self.buffer.len() as u64
+        self.buffer_offset + self.buffer.len() as u64
     }
 
     pub(super) fn is_persisted(&self) -> bool {
@@ -113,10 +114,10 @@ impl Segment {
 
     #[cfg(test)]
     pub(super) fn written(&self) -> u64 {
-        self.end
+        self.buffer_offset
     }
 
-    pub(super) fn put(
+    pub(super) fn append(
         &mut self,
         number: u64,
         safe: u64,
@@ -128,16 +129,16 @@ impl Segment {
         );
 
         self.is_dirty = true;
-        record::put(&mut self.buffer, self.salt, number, safe, batch)?;
+        record::append(&mut self.buffer, self.salt, number, safe, batch)?;
         if self.buffer.len() as u64 > self.stride {
-            self.write()?;
+            self.flush()?;
         }
         Ok(())
     }
 
     /// Writes a safety marker, stating that all batches are persisted. `safe` is the next batch
     /// number.
-    pub(super) fn mark(
+    pub(super) fn write_safety_marker(
         &mut self,
         safe: u64,
         safety_marker: &Payload<'_>,
@@ -147,9 +148,9 @@ impl Segment {
             "a marker follows only persisted batches"
         );
 
-        let end = self.end;
+        let end = self.buffer_offset;
 
-        record::put(
+        record::append(
             &mut self.buffer,
             self.salt,
             record::SAFETY_MARKER,
@@ -158,18 +159,18 @@ impl Segment {
         )?;
 
         // Rewind, so that the next batch overwrites the marker.
-        let result = self.write();
+        let result = self.flush();
         self.buffer.clear();
-        self.end = end;
+        self.buffer_offset = end;
         result
     }
 
     pub(super) fn persist(&mut self) -> Result<(), StorageError> {
-        self.write()?;
+        self.flush()?;
         if self.safety == Safety::Synced {
             self.file.sync_data().map_err(io_error)?;
             if let Some(mark) = &mut self.high_water {
-                mark.synced();
+                mark.on_synced();
             }
         }
         self.is_dirty = false;
@@ -177,28 +178,29 @@ impl Segment {
     }
 
     /// Writes the buffer, padded to a page boundary, extending the file with zeros if needed.
-    pub(super) fn write(&mut self) -> Result<(), StorageError> {
+    pub(super) fn flush(&mut self) -> Result<(), StorageError> {
         let end = self.len();
-        if end == self.end {
+        if end == self.buffer_offset {
             return Ok(());
         }
 
         let padded_end = end.next_multiple_of(PAGE);
-        self.buffer.resize((padded_end - self.end) as usize, 0);
+        self.buffer
+            .resize((padded_end - self.buffer_offset) as usize, 0);
         let mut write = || {
             if let Some(mark) = &mut self.high_water {
                 mark.raise_for(&*self.file, padded_end)?;
             }
             if self.safety == Safety::Synced && padded_end > self.allocated_len {
                 let new_len = padded_end.next_multiple_of(self.stride);
-                put_zeros(&*self.file, padded_end, new_len)?;
+                write_zeros(&*self.file, padded_end, new_len)?;
                 self.allocated_len = new_len;
             }
-            self.file.write_all_at(&self.buffer, self.end)
+            self.file.write_all_at(&self.buffer, self.buffer_offset)
         };
         write().map_err(io_error)?;
 
-        self.end = end;
+        self.buffer_offset = end;
         self.buffer.clear();
         self.buffer.shrink_to(2 * self.stride as usize);
         Ok(())
@@ -235,8 +237,8 @@ pub(super) fn prepare(
         if config.safety() == Safety::Synced {
             let mut start = file.size()?;
             while start < len {
-                let end = len.min(start + ZEROS_SYNCED);
-                put_zeros(&*file, start, end)?;
+                let end = len.min(start + PREALLOCATION_SYNC_BYTES);
+                write_zeros(&*file, start, end)?;
                 file.sync_data()?;
                 start = end;
             }
@@ -246,7 +248,7 @@ pub(super) fn prepare(
     prepare().map_err(io_error)
 }
 
-fn put_zeros(file: &dyn File, mut from: u64, to: u64) -> io::Result<()> {
+fn write_zeros(file: &dyn File, mut from: u64, to: u64) -> io::Result<()> {
     let zeros = vec![0; to.saturating_sub(from).min(STRIDE_MAX) as usize];
     while from < to {
         let len = (to - from).min(STRIDE_MAX);

@@ -60,7 +60,7 @@ pub fn free_at_start(
 }
 
 /// Whether there is space to preallocate `bytes` while staying well clear of the reserve.
-pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
+pub(crate) fn can_preallocate(files: &Files, path: &Path, bytes: u64) -> bool {
     files
         .space(path)
         .is_none_or(|space| space.available >= 2 * (space.reserve() + bytes))
@@ -71,7 +71,7 @@ pub(crate) fn release_spare(
     path: &Path,
     segment_bytes: u64,
 ) -> Result<(), StorageError> {
-    if can_spare(files, path, segment_bytes / 2) {
+    if can_preallocate(files, path, segment_bytes / 2) {
         Ok(())
     } else {
         remove_file(files, &spare_path(path))
@@ -121,8 +121,8 @@ pub(crate) fn restore_ballast(files: &Files, path: &Path) {
 pub fn check_growth(files: &Files, directory: &Path, bytes: u64) -> Result<(), StorageError> {
     let missing = files
         .space(directory)
-        .map_or(0, |space| space.missing_for(bytes));
-    require(directory, missing)
+        .map_or(0, |space| space.shortfall_for(bytes));
+    fail_if_missing(directory, missing)
 }
 
 /// Like [`check_growth`], but keeps the whole reserve free, since a backup may share its disk with
@@ -130,11 +130,11 @@ pub fn check_growth(files: &Files, directory: &Path, bytes: u64) -> Result<(), S
 pub fn check_reserve(files: &Files, directory: &Path, bytes: u64) -> Result<(), StorageError> {
     let missing = files
         .space(directory)
-        .map_or(0, |space| space.missing_above_reserve(bytes));
-    require(directory, missing)
+        .map_or(0, |space| space.reserve_shortfall_for(bytes));
+    fail_if_missing(directory, missing)
 }
 
-fn require(directory: &Path, missing: u64) -> Result<(), StorageError> {
+fn fail_if_missing(directory: &Path, missing: u64) -> Result<(), StorageError> {
     if missing == 0 {
         return Ok(());
     }

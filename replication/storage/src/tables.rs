@@ -52,7 +52,7 @@ impl TableFiles {
         self.directory.join(format!("{number:010}{SUFFIX}"))
     }
 
-    fn sync_names(&self) -> Result<(), StorageError> {
+    fn sync_directory(&self) -> Result<(), StorageError> {
         if mutated!(TablesNameUnsynced) {
             return Ok(());
         }
@@ -72,7 +72,7 @@ impl EngineFiles for TableFiles {
     /// Always syncs, because a killed process may have created the file without doing so.
     fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError> {
         let engine = (self.open)(&self.path(number))?;
-        self.sync_names()?;
+        self.sync_directory()?;
         Ok(engine)
     }
 

@@ -33,11 +33,11 @@ use tokio::task::AbortHandle;
 
 /// Buffer limit per subscription, beyond which events are only counted as missed. It's large
 /// because one retransmitted message can release the client's whole inbox at once.
-const QUEUE_BYTES: usize = 2 * INBOX_BYTES;
+const QUEUE_BYTES_MAX: usize = 2 * INBOX_BYTES;
 
 const RUNTIME_ENDED: &str = "the tokio runtime of the client has shut down";
 
-type Answer = Result<Bytes, CallError>;
+type CallResult = Result<Bytes, CallError>;
 
 /// An async client for the service `S`.
 ///
@@ -146,12 +146,12 @@ impl<S: Interface> AsyncClient<S> {
     /// cluster ends the session after a period without operations.
     pub fn subscribe(&self) -> Subscription<S> {
         let mut state = self.driver.shared.state();
-        state.subscriptions += 1;
-        let id = state.subscriptions;
+        state.last_subscription_id += 1;
+        let id = state.last_subscription_id;
         state.queues.insert(id, EventQueue::default());
 
         // Let the driver deliver any earlier events.
-        self.driver.shared.changed.notify_one();
+        self.driver.shared.wake_driver.notify_one();
         Subscription {
             driver: Arc::clone(&self.driver),
             id,
@@ -165,7 +165,7 @@ impl<S: Interface> AsyncClient<S> {
     /// opens a new session.
     #[must_use = "nothing happens unless the future is awaited"]
     pub fn close(&self) -> impl Future<Output = ()> + Send + use<S> {
-        self.end(Connection::begin_close)
+        self.end_session(Connection::begin_close)
     }
 
     /// Like [`close`](Self::close), but the service sees the session as expired rather than closed.
@@ -174,7 +174,7 @@ impl<S: Interface> AsyncClient<S> {
     /// leases, which a service may end immediately when a session is closed.
     #[must_use = "nothing happens unless the future is awaited"]
     pub fn abandon(&self) -> impl Future<Output = ()> + Send + use<S> {
-        self.end(Connection::begin_abandon)
+        self.end_session(Connection::begin_abandon)
     }
 
     /// Renews the session now, or opens one if there is none.
@@ -189,21 +189,23 @@ impl<S: Interface> AsyncClient<S> {
             let timeout = {
                 let mut state = driver.shared.state();
                 let requested_at = state.connection.begin_renewal();
-                state.renewing.retain(|renewal| !renewal.caller.is_closed());
-                state.renewing.push(Renewal {
-                    asked: requested_at,
+                state
+                    .pending_renewals
+                    .retain(|renewal| !renewal.caller.is_closed());
+                state.pending_renewals.push(Renewal {
+                    requested_at,
                     caller,
                 });
                 state.connection.core().core().config().timeout
             };
 
-            driver.shared.changed.notify_one();
+            driver.shared.wake_driver.notify_one();
             tokio::time::timeout(timeout, confirmation).await == Ok(Ok(()))
         }
     }
 
     /// Starts ending the session with `begin`, and waits until the driver task sees it finish.
-    fn end(&self, begin: fn(&mut Connection)) -> impl Future<Output = ()> + Send + use<S> {
+    fn end_session(&self, begin: fn(&mut Connection)) -> impl Future<Output = ()> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
         async move {
             let (caller, confirmation) = oneshot::channel();
@@ -213,10 +215,10 @@ impl<S: Interface> AsyncClient<S> {
                     return;
                 }
                 begin(&mut state.connection);
-                state.closing.push(caller);
+                state.pending_closes.push(caller);
             }
 
-            driver.shared.changed.notify_one();
+            driver.shared.wake_driver.notify_one();
             _ = confirmation.await;
         }
     }
@@ -303,7 +305,7 @@ impl<S: Interface> Stream for Subscription<S> {
         let Some(queue) = state.queues.get_mut(&self.id) else {
             return Poll::Ready(None);
         };
-        let Some(event) = queue.take() else {
+        let Some(event) = queue.pop() else {
             queue.waker = Some(context.waker().clone());
             return Poll::Pending;
         };
@@ -342,7 +344,8 @@ impl EventQueue {
     /// Queues `event`, or only records its loss if the queue is full. After a loss, nothing is
     /// queued until the subscriber has been told, which keeps events in order.
     fn push(&mut self, event: Event) {
-        let has_capacity = self.bytes < QUEUE_BYTES && self.missed == 0 && !self.has_session_ended;
+        let has_capacity =
+            self.bytes < QUEUE_BYTES_MAX && self.missed == 0 && !self.has_session_ended;
 
         self.silence = None;
         match event {
@@ -359,7 +362,7 @@ impl EventQueue {
     }
 
     /// Returns the next queued event, followed by what was recorded instead of queued.
-    fn take(&mut self) -> Option<Event> {
+    fn pop(&mut self) -> Option<Event> {
         if let Some(event) = self.events.pop_front() {
             self.bytes -= Self::cost(&event);
             return Some(event);
@@ -395,7 +398,7 @@ struct Driver {
 struct Shared {
     state: Mutex<State>,
     /// Wakes the driver task.
-    changed: Notify,
+    wake_driver: Notify,
     /// One permit per outstanding operation, sent or not.
     permits: Semaphore,
 }
@@ -404,12 +407,12 @@ struct Shared {
 struct State {
     connection: Connection,
     /// Sorted by ticket.
-    waiting: VecDeque<PendingCall>,
-    closing: Vec<oneshot::Sender<()>>,
-    renewing: Vec<Renewal>,
+    pending_calls: VecDeque<PendingCall>,
+    pending_closes: Vec<oneshot::Sender<()>>,
+    pending_renewals: Vec<Renewal>,
     /// Keyed by subscription id.
     queues: BTreeMap<u64, EventQueue>,
-    subscriptions: u64,
+    last_subscription_id: u64,
     /// The driver task has ended, along with its runtime.
     has_ended: bool,
 }
@@ -417,12 +420,12 @@ struct State {
 #[derive(Debug)]
 struct PendingCall {
     ticket: Ticket,
-    caller: oneshot::Sender<Answer>,
+    caller: oneshot::Sender<CallResult>,
 }
 
 #[derive(Debug)]
 struct Renewal {
-    asked: Instant,
+    requested_at: Instant,
     caller: oneshot::Sender<()>,
 }
 
@@ -440,29 +443,29 @@ impl Driver {
         let permits = Semaphore::new(connection.core().core().config().outstanding_max);
         let state = State {
             connection,
-            waiting: VecDeque::new(),
-            closing: Vec::new(),
-            renewing: Vec::new(),
+            pending_calls: VecDeque::new(),
+            pending_closes: Vec::new(),
+            pending_renewals: Vec::new(),
             queues: BTreeMap::new(),
-            subscriptions: 0,
+            last_subscription_id: 0,
             has_ended: false,
         };
 
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
-            changed: Notify::new(),
+            wake_driver: Notify::new(),
             permits,
         });
-        let task = tokio::spawn(drive(EndOnDrop(Arc::clone(&shared)), socket)).abort_handle();
+        let task = tokio::spawn(drive(ShutdownGuard(Arc::clone(&shared)), socket)).abort_handle();
         Ok(Self { shared, task })
     }
 
     /// Waits for a slot, submits the operation and awaits its result.
-    async fn run(&self, class: Class, request: Bytes) -> Answer {
+    async fn run(&self, class: Class, request: Bytes) -> CallResult {
         let (_permit, waited) = self.shared.acquire_permit().await;
         let mut operation = Operation::submit(&self.shared, class, request, waited)?;
         let answer = (&mut operation.answer).await;
-        operation.has_ended = true;
+        operation.is_complete = true;
 
         // The sender is dropped when the driver task ends.
         answer.unwrap_or_else(|_| {
@@ -505,11 +508,11 @@ impl Shared {
 }
 
 /// The driver task, which runs a turn whenever a caller, the socket or a timer needs one.
-async fn drive(shared: EndOnDrop, socket: AsyncFd<OwnedFd>) {
+async fn drive(shared: ShutdownGuard, socket: AsyncFd<OwnedFd>) {
     loop {
         let timeout = shared.0.state().turn();
         tokio::select! {
-            () = shared.0.changed.notified() => {}
+            () = shared.0.wake_driver.notified() => {}
             ready = socket.readable() => match ready {
                 // The next turn drains the socket.
                 Ok(mut ready) => ready.clear_ready(),
@@ -521,16 +524,16 @@ async fn drive(shared: EndOnDrop, socket: AsyncFd<OwnedFd>) {
 }
 
 /// Fails all operations when the driver task ends, so that no caller waits forever.
-struct EndOnDrop(Arc<Shared>);
+struct ShutdownGuard(Arc<Shared>);
 
-impl Drop for EndOnDrop {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.has_ended = true;
         state.cancel_all(RUNTIME_ENDED);
-        state.waiting.clear();
-        state.closing.clear();
-        state.renewing.clear();
+        state.pending_calls.clear();
+        state.pending_closes.clear();
+        state.pending_renewals.clear();
 
         for mut queue in std::mem::take(&mut state.queues).into_values() {
             queue.wake();
@@ -556,11 +559,11 @@ impl State {
         }
 
         if !self.connection.core().core().is_updating() {
-            for caller in self.closing.drain(..) {
+            for caller in self.pending_closes.drain(..) {
                 _ = caller.send(());
             }
         }
-        if !self.renewing.is_empty() {
+        if !self.pending_renewals.is_empty() {
             self.complete_renewals();
         }
         self.connection.poll_after()
@@ -570,13 +573,13 @@ impl State {
     /// others are dropped, which they see as failure.
     fn complete_renewals(&mut self) {
         let used_at = self.connection.core().core().session_used();
-        let is_confirmed = |renewal: &mut Renewal| used_at >= Some(renewal.asked);
-        for renewal in self.renewing.extract_if(.., is_confirmed) {
+        let is_confirmed = |renewal: &mut Renewal| used_at >= Some(renewal.requested_at);
+        for renewal in self.pending_renewals.extract_if(.., is_confirmed) {
             _ = renewal.caller.send(());
         }
 
         if !self.connection.core().core().is_renewing() {
-            self.renewing.clear();
+            self.pending_renewals.clear();
         }
     }
 
@@ -592,16 +595,16 @@ impl State {
         has_any
     }
 
-    fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<Answer>> {
+    fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<CallResult>> {
         // Fast path: most operations complete in ticket order.
-        let index = if self.waiting.front()?.ticket == ticket {
+        let index = if self.pending_calls.front()?.ticket == ticket {
             0
         } else {
-            self.waiting
+            self.pending_calls
                 .binary_search_by_key(&ticket, |call| call.ticket)
                 .ok()?
         };
-        self.waiting.remove(index).map(|call| call.caller)
+        self.pending_calls.remove(index).map(|call| call.caller)
     }
 
     fn complete(&mut self, completions: Vec<Completion>) {
@@ -616,8 +619,8 @@ impl State {
     /// Fails all operations. They are cancelled in the core, which knows which ones were never
     /// sent.
     fn cancel_all(&mut self, reason: &str) {
-        let tickets = self.waiting.iter().map(|call| call.ticket);
-        for completion in self.connection.give_up(tickets) {
+        let tickets = self.pending_calls.iter().map(|call| call.ticket);
+        for completion in self.connection.cancel_and_collect(tickets) {
             if let Some(caller) = self.take_caller(completion.ticket) {
                 let answer = self
                     .connection
@@ -632,8 +635,8 @@ impl State {
 struct Operation<'a> {
     shared: &'a Shared,
     ticket: Ticket,
-    answer: oneshot::Receiver<Answer>,
-    has_ended: bool,
+    answer: oneshot::Receiver<CallResult>,
+    is_complete: bool,
 }
 
 impl<'a> Operation<'a> {
@@ -655,29 +658,31 @@ impl<'a> Operation<'a> {
 
         let ticket = state.connection.submit_after(waited, class, request)?;
         let (caller, answer) = oneshot::channel();
-        state.waiting.push_back(PendingCall { ticket, caller });
-        shared.changed.notify_one();
+        state
+            .pending_calls
+            .push_back(PendingCall { ticket, caller });
+        shared.wake_driver.notify_one();
         Ok(Self {
             shared,
             ticket,
             answer,
-            has_ended: false,
+            is_complete: false,
         })
     }
 }
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
-        if self.has_ended {
+        if self.is_complete {
             return;
         }
 
         let mut state = self.shared.state();
         if state.take_caller(self.ticket).is_some() {
-            let completions = state.connection.give_up([self.ticket]);
+            let completions = state.connection.cancel_and_collect([self.ticket]);
             state.complete(completions);
             // The freed slot may have released another operation, whose timer the driver must see.
-            self.shared.changed.notify_one();
+            self.shared.wake_driver.notify_one();
         }
     }
 }
@@ -689,7 +694,7 @@ mod tests {
     #[test]
     fn a_slow_subscription_learns_what_it_has_missed() {
         let mut queue = EventQueue::default();
-        let fitting = (QUEUE_BYTES / MESSAGE_COST) as u64;
+        let fitting = (QUEUE_BYTES_MAX / MESSAGE_COST) as u64;
         let message = |number| Event::Message {
             number,
             body: Bytes::new(),
@@ -701,11 +706,11 @@ mod tests {
         queue.push(Event::SessionEnded);
 
         for number in 1..=fitting {
-            assert_eq!(queue.take(), Some(message(number)));
+            assert_eq!(queue.pop(), Some(message(number)));
         }
-        assert_eq!(queue.take(), Some(Event::Missed { count: 5 }));
+        assert_eq!(queue.pop(), Some(Event::Missed { count: 5 }));
         assert_eq!(
-            (queue.take(), queue.take()),
+            (queue.pop(), queue.pop()),
             (Some(Event::SessionEnded), None)
         );
 
@@ -716,7 +721,7 @@ mod tests {
         queue.push(lost(1));
         queue.push(lost(2));
         assert_eq!(
-            [(); 3].map(|()| queue.take()),
+            [(); 3].map(|()| queue.pop()),
             [Some(message(1)), Some(lost(2)), None]
         );
     }

@@ -82,7 +82,7 @@ impl<I, O> History<I, O> {
     }
 
     /// Like [`ret`](Self::ret), for an operation that executed but whose reply was lost.
-    pub fn executed(&mut self, ticket: Ticket, now: Instant) {
+    pub fn record_executed(&mut self, ticket: Ticket, now: Instant) {
         self.complete(ticket, now);
     }
 
@@ -90,7 +90,7 @@ impl<I, O> History<I, O> {
     ///
     /// Don't use this after a timeout or a DROP, because the operation may still execute. See
     /// docs/internals/protocol/flow-control.md.
-    pub fn not_executed(&mut self, ticket: Ticket) {
+    pub fn record_not_executed(&mut self, ticket: Ticket) {
         let slot = &mut self.slots[ticket.0];
         assert!(
             slot.as_ref()
@@ -111,7 +111,7 @@ impl<I, O> History<I, O> {
     }
 
     /// Maps tickets to indices into [`History::operations`], skipping those that weren't executed.
-    pub(crate) fn indices(&self, tickets: &[Ticket]) -> Vec<usize> {
+    pub(crate) fn operation_indices(&self, tickets: &[Ticket]) -> Vec<usize> {
         let mut index_by_ticket = vec![None; self.slots.len()];
         let mut next_index = 0;
         for (ticket, slot) in self.slots.iter().enumerate() {
@@ -183,8 +183,8 @@ mod tests {
         let refused = history.call(3, at(3), 'c');
         history.call(4, at(4), 'd');
         history.ret(answered, at(5), 10);
-        history.executed(lost, at(6));
-        history.not_executed(refused);
+        history.record_executed(lost, at(6));
+        history.record_not_executed(refused);
 
         let seen: Vec<_> = history
             .operations()
@@ -208,7 +208,7 @@ mod tests {
         one.call(1, at(1), 'a');
         let mut two = History::new();
         let refused = two.call(2, at(1), 'b');
-        two.not_executed(refused);
+        two.record_not_executed(refused);
         two.call(2, at(2), 'c');
 
         one.append(two);

@@ -29,37 +29,37 @@ use r2p2::{Address, Instant};
 use super::violation::{Operation, Result, Violation};
 
 /// How late a gateway may be in forgetting an operation, since it only does so when it wakes up.
-const MARGIN: Duration = Duration::from_millis(5);
-const PRUNE_EVERY: usize = 4096;
+const EXPIRY_MARGIN: Duration = Duration::from_millis(5);
+const PRUNE_INTERVAL: usize = 4096;
 
 /// Tracks what one gateway process has admitted and rejected.
 #[derive(Debug, Default)]
 pub struct Admission {
-    deadline: Duration,
-    remember: Duration,
-    passed: BTreeMap<Operation, Passed>,
+    credit_deadline: Duration,
+    remember_for: Duration,
+    admitted: BTreeMap<Operation, AdmittedRequest>,
     by_rpc: BTreeMap<RpcId, Operation>,
-    refused: BTreeMap<Operation, Instant>,
-    clusters: BTreeSet<u64>,
+    partly_rejected_at: BTreeMap<Operation, Instant>,
+    announced_clusters: BTreeSet<u64>,
     /// Addresses from which the gateway always accepts FEEDBACK.
-    configured: BTreeSet<Address>,
+    configured_nodes: BTreeSet<Address>,
     /// Highest count of answered requests seen in FEEDBACK, by sender and epoch.
-    counts: BTreeMap<(Address, u64), u64>,
+    answered_counts: BTreeMap<(Address, u64), u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Passed {
-    at: Instant,
-    answered: bool,
+struct AdmittedRequest {
+    admitted_at: Instant,
+    is_answered: bool,
 }
 
 impl Admission {
     /// Creates a checker for a new gateway process.
     pub fn new(config: &GatewayConfig) -> Self {
         Self {
-            deadline: config.credit_deadline,
-            remember: config.remember,
-            configured: config.nodes.clone(),
+            credit_deadline: config.credit_deadline,
+            remember_for: config.remember,
+            configured_nodes: config.nodes.clone(),
             ..Self::default()
         }
     }
@@ -80,9 +80,9 @@ impl Admission {
         };
         if packet.kind() == MessageType::Feedback && is_node {
             match Nodes::of(&packet) {
-                Ok(None) => self.answered(packet.payload()),
+                Ok(None) => self.mark_answered(packet.payload()),
                 Ok(Some(nodes)) if nodes.cluster != 0 => {
-                    self.clusters.insert(nodes.cluster);
+                    self.announced_clusters.insert(nodes.cluster);
                 }
                 _ => {}
             }
@@ -120,7 +120,7 @@ impl Admission {
         let is_for_other_cluster = header
             .extensions
             .cluster
-            .is_some_and(|cluster| self.clusters.iter().any(|id| *id != cluster));
+            .is_some_and(|cluster| self.announced_clusters.iter().any(|id| *id != cluster));
         let may_ignore =
             is_oversized || is_for_other_cluster || header.extensions.forwarded.is_some();
         if sent.is_empty() && may_ignore {
@@ -137,10 +137,10 @@ impl Admission {
         } else if has_sent(MessageType::Drop) {
             self.check_rejected(now, operation)?;
             if !is_single_packet && !header.wants_ack() {
-                self.refused.insert(operation, now);
+                self.partly_rejected_at.insert(operation, now);
             }
             return Ok(());
-        } else if self.refused.contains_key(&operation) {
+        } else if self.partly_rejected_at.contains_key(&operation) {
             // After a pause, a gateway drains its socket before it forgets earlier rejections.
             return Ok(());
         }
@@ -176,7 +176,7 @@ impl Admission {
         }
         self.forget_released(packet.payload(), core);
 
-        if !self.configured.contains(&from) {
+        if !self.configured_nodes.contains(&from) {
             return Ok(());
         }
         let (Ok(Some(answered)), Ok(None)) = (Answered::of(&packet), Nodes::of(&packet)) else {
@@ -184,7 +184,10 @@ impl Admission {
         };
 
         let items = packet.payload().chunks_exact(Feedback::LEN);
-        let highest_count = self.counts.entry((from, answered.epoch)).or_default();
+        let highest_count = self
+            .answered_counts
+            .entry((from, answered.epoch))
+            .or_default();
         let new_items = answered.count.saturating_sub(*highest_count);
         *highest_count += new_items;
 
@@ -233,9 +236,9 @@ impl Admission {
 
     /// Returns a lower bound on the number of requests in flight.
     pub fn in_flight(&self, now: Instant) -> usize {
-        self.passed
+        self.admitted
             .values()
-            .filter(|passed| !passed.answered && now < passed.at + self.deadline)
+            .filter(|passed| !passed.is_answered && now < passed.admitted_at + self.credit_deadline)
             .count()
     }
 
@@ -248,7 +251,7 @@ impl Admission {
         rpc: RpcId,
         operation: Operation,
     ) -> Result {
-        if let Some(&refused_at) = self.refused.get(&operation)
+        if let Some(&refused_at) = self.partly_rejected_at.get(&operation)
             && now < refused_at + COPY_AGE_MAX
         {
             return Err(Violation::MessagePartlyForwarded { operation });
@@ -259,9 +262,9 @@ impl Admission {
 
         // If the RPC id is being reused, the client has stopped waiting for the earlier operation.
         if let Some(earlier) = self.by_rpc.insert(rpc, operation)
-            && let Some(passed) = self.passed.get_mut(&earlier)
+            && let Some(passed) = self.admitted.get_mut(&earlier)
         {
-            passed.answered = true;
+            passed.is_answered = true;
         }
 
         let in_flight = self.in_flight(now);
@@ -273,36 +276,42 @@ impl Admission {
             });
         }
 
-        self.passed.insert(
+        self.admitted.insert(
             operation,
-            Passed {
-                at: now,
-                answered: false,
+            AdmittedRequest {
+                admitted_at: now,
+                is_answered: false,
             },
         );
-        if self.passed.len().is_multiple_of(PRUNE_EVERY) {
+        if self.admitted.len().is_multiple_of(PRUNE_INTERVAL) {
             self.prune(now);
         }
         Ok(())
     }
 
     fn prune(&mut self, now: Instant) {
-        let remember = self.remember + MARGIN;
-        self.passed.retain(|_, passed| now < passed.at + remember);
+        let remember = self.remember_for + EXPIRY_MARGIN;
+        self.admitted
+            .retain(|_, passed| now < passed.admitted_at + remember);
         self.by_rpc
-            .retain(|_, operation| self.passed.contains_key(operation));
-        self.refused.retain(|_, at| now < *at + COPY_AGE_MAX);
+            .retain(|_, operation| self.admitted.contains_key(operation));
+        self.partly_rejected_at
+            .retain(|_, at| now < *at + COPY_AGE_MAX);
     }
 
     /// Checks that a gateway didn't reject an admitted operation that it must still remember.
     fn check_rejected(&self, now: Instant, operation: Operation) -> Result {
-        let Some(passed) = self.passed.get(&operation) else {
+        let Some(passed) = self.admitted.get(&operation) else {
             return Ok(());
         };
 
         let is_remembered = match operation {
-            Operation::Plain(_) => !passed.answered && now < passed.at + self.deadline,
-            Operation::Session(..) | Operation::Opening(..) => now < passed.at + self.remember,
+            Operation::Plain(_) => {
+                !passed.is_answered && now < passed.admitted_at + self.credit_deadline
+            }
+            Operation::Session(..) | Operation::Opening(..) => {
+                now < passed.admitted_at + self.remember_for
+            }
         };
         if is_remembered {
             return Err(Violation::AdmittedOperationRefused { operation });
@@ -313,25 +322,25 @@ impl Admission {
     /// Returns whether the gateway has never admitted `operation`, or must have forgotten it by
     /// now.
     fn is_certainly_new(&self, now: Instant, operation: Operation) -> bool {
-        let Some(passed) = self.passed.get(&operation) else {
+        let Some(passed) = self.admitted.get(&operation) else {
             return true;
         };
         let remembered_for = match operation {
-            Operation::Plain(_) if passed.answered => return false,
-            Operation::Plain(_) => self.deadline,
-            Operation::Session(..) | Operation::Opening(..) => self.remember,
+            Operation::Plain(_) if passed.is_answered => return false,
+            Operation::Plain(_) => self.credit_deadline,
+            Operation::Session(..) | Operation::Opening(..) => self.remember_for,
         };
-        now > passed.at + remembered_for + MARGIN
+        now > passed.admitted_at + remembered_for + EXPIRY_MARGIN
     }
 
-    fn answered(&mut self, payload: &[u8]) {
+    fn mark_answered(&mut self, payload: &[u8]) {
         for item in payload.chunks(Feedback::LEN) {
             let Ok(Feedback { rid, client }) = Feedback::parse(item) else {
                 continue;
             };
             let operation = self.by_rpc.get(&RpcId { client, rid });
-            if let Some(passed) = operation.and_then(|operation| self.passed.get_mut(operation)) {
-                passed.answered = true;
+            if let Some(passed) = operation.and_then(|operation| self.admitted.get_mut(operation)) {
+                passed.is_answered = true;
             }
         }
     }
@@ -350,10 +359,10 @@ impl Admission {
             let rpc = RpcId { client, rid };
             let operation = Operation::Plain(rpc);
             if !core.has_credit(&rpc)
-                && let Some(passed) = self.passed.get(&operation)
-                && passed.answered
+                && let Some(passed) = self.admitted.get(&operation)
+                && passed.is_answered
             {
-                self.passed.remove(&operation);
+                self.admitted.remove(&operation);
             }
         }
     }

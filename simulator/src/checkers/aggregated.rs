@@ -15,7 +15,7 @@ use bytes::Bytes;
 use hovercraft_core::message::{AggCommit, Arm, Armed, Envelope, Message};
 use hovercraft_core::{LogIndex, MemberId, Membership, NodeId, Term};
 
-use super::recent::{HISTORY_MAX, Recent, bound};
+use super::recent::{HISTORY_MAX, Recent, trim_history};
 use super::violation::{Result, Violation};
 use crate::flight::message;
 
@@ -46,7 +46,7 @@ struct Progress {
 
 impl Aggregated {
     /// Forgets what aggregator `number` has received, because it restarted.
-    pub fn started(&mut self, number: u16) {
+    pub fn on_start(&mut self, number: u16) {
         self.armed
             .retain(|(aggregator, _), _| *aggregator != number);
         self.progress
@@ -55,7 +55,7 @@ impl Aggregated {
 
     /// Checks that a leader arms the aggregator only for its latest `membership`, and only if that
     /// is committed and not joint.
-    pub fn requests_arming(
+    pub fn check_arm_request(
         &self,
         node: NodeId,
         arm: &Arm,
@@ -73,7 +73,7 @@ impl Aggregated {
     }
 
     /// Records the arm requests and acknowledgements that reach aggregator `number`.
-    pub fn received(&mut self, number: u16, packet: &Bytes) {
+    pub fn on_receive(&mut self, number: u16, packet: &Bytes) {
         let Some((envelope, message)) = message(packet) else {
             return;
         };
@@ -82,14 +82,14 @@ impl Aggregated {
             Message::Arm(arm) => {
                 self.requests
                     .insert((envelope.term, envelope.from, arm.request), arm);
-                bound(&mut self.requests);
+                trim_history(&mut self.requests);
             }
             Message::Append(append) if self.is_armed(number, append.arm, envelope.term) => {
                 let progress = Progress {
                     matched: append.persisted,
                     applied: 0,
                 };
-                self.acknowledge(number, append.arm, &envelope, progress);
+                self.record_progress(number, append.arm, &envelope, progress);
             }
             Message::AppendAck(ack) if self.is_armed(number, ack.arm, envelope.term) => {
                 if let Some(arming) = self.armed.get(&(number, ack.arm))
@@ -99,7 +99,7 @@ impl Aggregated {
                         matched: ack.matched,
                         applied: ack.applied,
                     };
-                    self.acknowledge(number, ack.arm, &envelope, progress);
+                    self.record_progress(number, ack.arm, &envelope, progress);
                 }
             }
             _ => {}
@@ -107,7 +107,7 @@ impl Aggregated {
     }
 
     /// Checks a datagram that aggregator `number` sends against what it has received.
-    pub fn sends(&mut self, number: u16, packet: &Bytes) -> Result {
+    pub fn check_sent(&mut self, number: u16, packet: &Bytes) -> Result {
         let Some((envelope, message)) = message(packet) else {
             return Ok(());
         };
@@ -148,7 +148,7 @@ impl Aggregated {
                 request: request.clone(),
             };
             self.armed.entry((number, armed.arm)).or_insert(arming);
-            bound(&mut self.armed);
+            trim_history(&mut self.armed);
         }
         Ok(())
     }
@@ -211,7 +211,7 @@ impl Aggregated {
 
     /// Records the progress that a message reports, unless its sender isn't a process named in the
     /// arm request.
-    fn acknowledge(&mut self, number: u16, arm: u64, envelope: &Envelope, progress: Progress) {
+    fn record_progress(&mut self, number: u16, arm: u64, envelope: &Envelope, progress: Progress) {
         let Some(arming) = self.armed.get(&(number, arm)) else {
             return;
         };
@@ -226,7 +226,7 @@ impl Aggregated {
             .or_default();
         highest.matched = highest.matched.max(progress.matched);
         highest.applied = highest.applied.max(progress.applied);
-        bound(&mut self.progress);
+        trim_history(&mut self.progress);
     }
 }
 
@@ -271,12 +271,12 @@ mod tests {
     /// Returns a checker whose aggregator is armed with voters 1 and 2 and learner 3.
     fn armed() -> Aggregated {
         let mut checker = Aggregated::default();
-        checker.received(0, &datagram(M1, TERM, &Message::Arm(arm())));
+        checker.on_receive(0, &datagram(M1, TERM, &Message::Arm(arm())));
         let armed = Message::Armed(Armed {
             request: 1,
             arm: ARM,
         });
-        assert_eq!(checker.sends(0, &aggregator(&armed)), Ok(()));
+        assert_eq!(checker.check_sent(0, &aggregator(&armed)), Ok(()));
         checker
     }
 
@@ -293,7 +293,7 @@ mod tests {
             ..AppendAck::default()
         };
         change(&mut ack);
-        checker.received(0, &datagram(from, TERM, &Message::AppendAck(ack)));
+        checker.on_receive(0, &datagram(from, TERM, &Message::AppendAck(ack)));
     }
 
     fn announces(
@@ -308,7 +308,7 @@ mod tests {
             tag: 0,
         };
         let members = of.iter().map(figures).collect();
-        checker.sends(
+        checker.check_sent(
             0,
             &aggregator(&Message::AggCommit(AggCommit {
                 arm: ARM,
@@ -347,7 +347,7 @@ mod tests {
             epoch: 1,
             ..AppendAck::default()
         };
-        checker.received(0, &datagram(M2, TERM - 1, &Message::AppendAck(other_term)));
+        checker.on_receive(0, &datagram(M2, TERM - 1, &Message::AppendAck(other_term)));
 
         let invents = Violation::AggregatorOverstatesMember {
             number: 0,
@@ -357,7 +357,7 @@ mod tests {
         };
         assert_eq!(announces(&mut checker, 0, &[(M2, 11)]), Err(invents));
 
-        checker.started(0);
+        checker.on_start(0);
         let unarmed = Violation::AggregatorNotArmed {
             number: 0,
             arm: ARM,
@@ -399,15 +399,18 @@ mod tests {
     #[test]
     fn arming_during_a_membership_change_is_found() {
         let checker = Aggregated::default();
-        assert_eq!(checker.requests_arming(N1, &arm(), &group(3), true), Ok(()));
+        assert_eq!(
+            checker.check_arm_request(N1, &arm(), &group(3), true),
+            Ok(())
+        );
         let during = Err(Violation::ArmedDuringMembershipChange { node: N1, epoch: 1 });
         assert_eq!(
-            checker.requests_arming(N1, &arm(), &with_joining(2, 3), true),
+            checker.check_arm_request(N1, &arm(), &with_joining(2, 3), true),
             during,
             "joint"
         );
         assert_eq!(
-            checker.requests_arming(N1, &arm(), &group(3), false),
+            checker.check_arm_request(N1, &arm(), &group(3), false),
             during,
             "not committed"
         );

@@ -13,18 +13,18 @@ use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::{ClusterId, LogIndex, Membership, NodeId, Settings, Term, UnixTime};
 use r2p2::Instant;
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 use super::{same_state, self_check};
 
-type Place = (ClusterId, LogIndex);
+type ClusterIndex = (ClusterId, LogIndex);
 
 /// The state after each executed entry.
 #[derive(Debug, Default)]
 pub struct Archived {
-    states: BTreeMap<Place, State>,
-    memberships: BTreeMap<Place, Membership>,
-    settings: BTreeMap<Place, Settings>,
+    states: BTreeMap<ClusterIndex, State>,
+    memberships: BTreeMap<ClusterIndex, Membership>,
+    settings: BTreeMap<ClusterIndex, Settings>,
     replaced: BTreeSet<ClusterId>,
     has_damage: bool,
 }
@@ -42,7 +42,7 @@ struct State {
 impl Archived {
     /// Records the state after an entry that `applier` has just completed. The hash is left out if
     /// an injected fault has corrupted the state (`is_damaged`).
-    pub(super) fn applied(
+    pub(super) fn record_applied(
         &mut self,
         operation: &Committed,
         term: Option<Term>,
@@ -88,12 +88,12 @@ impl Archived {
                 .entry(applier.service().version())
                 .or_insert_with(|| same_state::hash_of(applier));
         }
-        bound(&mut self.states);
+        trim_history(&mut self.states);
     }
 
     /// Stops recording `cluster`, because its successor executes a few entries under the old id
     /// that belong to neither history.
-    pub(super) fn replace(&mut self, cluster: ClusterId) {
+    pub(super) fn mark_replaced(&mut self, cluster: ClusterId) {
         self.replaced.insert(cluster);
     }
 
@@ -103,7 +103,7 @@ impl Archived {
         self.has_damage
     }
 
-    pub(crate) fn time(&self, cluster: ClusterId, index: LogIndex) -> Option<UnixTime> {
+    pub(crate) fn time_of_day(&self, cluster: ClusterId, index: LogIndex) -> Option<UnixTime> {
         self.states.get(&(cluster, index)).map(|state| state.time)
     }
 
@@ -113,7 +113,7 @@ impl Archived {
             .is_some_and(|state| state.is_clock_set)
     }
 
-    pub(crate) fn has_gone_back(&self, cluster: ClusterId) -> bool {
+    pub(crate) fn has_time_gone_back(&self, cluster: ClusterId) -> bool {
         !self
             .states
             .range(up_to(cluster, LogIndex::MAX))
@@ -134,7 +134,7 @@ impl Archived {
 
     /// Checks that a backup of `cluster`, loaded into `applier`, matches the state recorded at its
     /// index.
-    pub(super) fn loaded(
+    pub(super) fn check_loaded(
         &self,
         cluster: ClusterId,
         meta: &SnapshotMeta,
@@ -147,7 +147,7 @@ impl Archived {
                 what: format!("no node has executed entry {index} of {cluster}"),
             });
         };
-        self_check::applier(NodeId(1), applier)?;
+        self_check::check_applier(NodeId(1), applier)?;
 
         compare(index, "cluster", &meta.settings.cluster, Some(&cluster))?;
         compare(index, "term", &meta.term, state.term.as_ref())?;
@@ -155,9 +155,9 @@ impl Archived {
 
         let time = applier.apply_report().clock.at(meta.log_time);
         compare(index, "time of day", &time, Some(&state.time))?;
-        let membership = latest(&self.memberships, cluster, index);
+        let membership = value_at(&self.memberships, cluster, index);
         compare(index, "membership", &meta.membership, membership)?;
-        let settings = latest(&self.settings, cluster, index);
+        let settings = value_at(&self.settings, cluster, index);
         compare(index, "settings", &meta.settings, settings)?;
 
         let hash = if is_damaged {
@@ -169,12 +169,16 @@ impl Archived {
     }
 }
 
-fn up_to(cluster: ClusterId, index: LogIndex) -> RangeInclusive<Place> {
+fn up_to(cluster: ClusterId, index: LogIndex) -> RangeInclusive<ClusterIndex> {
     (cluster, 0)..=(cluster, index)
 }
 
 /// Returns the value in effect after entry `index`, or `None` if no entry of `cluster` has set one.
-fn latest<T>(changes: &BTreeMap<Place, T>, cluster: ClusterId, index: LogIndex) -> Option<&T> {
+fn value_at<T>(
+    changes: &BTreeMap<ClusterIndex, T>,
+    cluster: ClusterId,
+    index: LogIndex,
+) -> Option<&T> {
     changes
         .range(up_to(cluster, index))
         .next_back()

@@ -8,24 +8,24 @@ use hovercraft_core::NodeId;
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::Entry;
 
-use super::bundled::Place;
-use super::recent::{HISTORY_MAX, Recent, bound};
+use super::bundled::OperationIndex;
+use super::recent::{HISTORY_MAX, Recent, trim_history};
 use super::violation::{Result, Violation};
 
 /// Tracks the effect of each operation, and where each write took effect.
 #[derive(Debug, Default)]
 pub struct AtMostOnce {
-    effects: BTreeMap<Place, Effect>,
-    written: Recent<(u64, u64), Place, HISTORY_MAX>,
+    effects: BTreeMap<OperationIndex, Effect>,
+    written: Recent<(u64, u64), OperationIndex, HISTORY_MAX>,
 }
 
 impl AtMostOnce {
     /// Checks that a write takes effect only once, and that an operation has the same effect on all
     /// nodes.
-    pub fn applied(
+    pub fn check_applied(
         &mut self,
         node: NodeId,
-        operation_id @ (index, _): Place,
+        operation_id @ (index, _): OperationIndex,
         entry: &Entry,
         effect: Effect,
     ) -> Result {
@@ -55,7 +55,7 @@ impl AtMostOnce {
             effect
         };
         let known = *self.effects.entry(operation_id).or_insert(found);
-        bound(&mut self.effects);
+        trim_history(&mut self.effects);
         if known == found {
             Ok(())
         } else {
@@ -79,24 +79,24 @@ mod tests {
         let mut checker = AtMostOnce::default();
         for node in [N1, N2] {
             assert_eq!(
-                checker.applied(node, (1, 0), &write(1), Effect::Wrote),
+                checker.check_applied(node, (1, 0), &write(1), Effect::Wrote),
                 Ok(())
             );
             assert_eq!(
-                checker.applied(node, (2, 0), &write(1), Effect::Duplicate),
+                checker.check_applied(node, (2, 0), &write(1), Effect::Duplicate),
                 Ok(())
             );
             assert_eq!(
-                checker.applied(node, (3, 0), &write(2), Effect::Wrote),
+                checker.check_applied(node, (3, 0), &write(2), Effect::Wrote),
                 Ok(())
             );
         }
         assert_eq!(
-            checker.applied(N1, (4, 0), &write(3), Effect::Queried),
+            checker.check_applied(N1, (4, 0), &write(3), Effect::Queried),
             Ok(())
         );
         assert_eq!(
-            checker.applied(N2, (4, 0), &write(3), Effect::ReadElsewhere),
+            checker.check_applied(N2, (4, 0), &write(3), Effect::ReadElsewhere),
             Ok(())
         );
     }
@@ -106,7 +106,7 @@ mod tests {
         for node in [N1, N2] {
             let mut checker = AtMostOnce::default();
             assert_eq!(
-                checker.applied(N1, (1, 0), &write(1), Effect::Wrote),
+                checker.check_applied(N1, (1, 0), &write(1), Effect::Wrote),
                 Ok(())
             );
             let twice = Violation::ExecutedTwice {
@@ -117,7 +117,7 @@ mod tests {
                 second: 2,
             };
             assert_eq!(
-                checker.applied(node, (2, 0), &write(1), Effect::Wrote),
+                checker.check_applied(node, (2, 0), &write(1), Effect::Wrote),
                 Err(twice)
             );
         }
@@ -127,7 +127,7 @@ mod tests {
     fn a_different_effect_on_another_node_is_found() {
         let mut checker = AtMostOnce::default();
         assert_eq!(
-            checker.applied(N1, (1, 0), &write(1), Effect::Wrote),
+            checker.check_applied(N1, (1, 0), &write(1), Effect::Wrote),
             Ok(())
         );
         let found = Effect::Expired;
@@ -139,7 +139,7 @@ mod tests {
             known,
         };
         assert_eq!(
-            checker.applied(N2, (1, 0), &write(1), Effect::Expired),
+            checker.check_applied(N2, (1, 0), &write(1), Effect::Expired),
             Err(differ)
         );
     }

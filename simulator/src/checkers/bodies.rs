@@ -10,7 +10,7 @@ use r2p2::DigestKey;
 use super::violation::{Result, Violation};
 
 /// Checks that the `body` a node has stored matches the length and digest in `entry`.
-pub fn holds(
+pub fn check_body(
     key: &DigestKey,
     node: NodeId,
     index: LogIndex,
@@ -36,7 +36,7 @@ pub fn holds(
     let digest = identity(
         key,
         request.client,
-        request.number(),
+        request.nonce_or_rid(),
         request.session.as_ref(),
         request.key,
         body,
@@ -50,7 +50,7 @@ pub fn holds(
 }
 
 /// Checks that a node acknowledges only the persisted part of its log.
-pub fn acknowledged(node: NodeId, matched: LogIndex, persisted: LogIndex) -> Result {
+pub fn check_ack(node: NodeId, matched: LogIndex, persisted: LogIndex) -> Result {
     if matched <= persisted {
         Ok(())
     } else {
@@ -74,7 +74,7 @@ mod tests {
         request.identity = identity(
             &DigestKey::default(),
             request.client,
-            request.number(),
+            request.nonce_or_rid(),
             request.session.as_ref(),
             request.key,
             body,
@@ -86,11 +86,11 @@ mod tests {
     fn the_named_body_is_accepted() {
         let body = Bytes::from_static(b"body");
         assert_eq!(
-            holds(&DigestKey::default(), N1, 1, &entry_for(&body), &body),
+            check_body(&DigestKey::default(), N1, 1, &entry_for(&body), &body),
             Ok(())
         );
         assert_eq!(
-            holds(
+            check_body(
                 &DigestKey::default(),
                 N1,
                 1,
@@ -99,7 +99,7 @@ mod tests {
             ),
             Ok(())
         );
-        assert_eq!(acknowledged(N1, 7, 7), Ok(()));
+        assert_eq!(check_ack(N1, 7, 7), Ok(()));
     }
 
     #[test]
@@ -112,13 +112,13 @@ mod tests {
             found: 0,
         };
         assert_eq!(
-            holds(&DigestKey::default(), N1, 1, &entry, &Bytes::new()),
+            check_body(&DigestKey::default(), N1, 1, &entry, &Bytes::new()),
             Err(missing)
         );
 
         let wrong = Violation::BodyWrong { node: N1, index: 1 };
         assert_eq!(
-            holds(
+            check_body(
                 &DigestKey::default(),
                 N1,
                 1,
@@ -136,6 +136,6 @@ mod tests {
             matched: 8,
             persisted: 7,
         };
-        assert_eq!(acknowledged(N1, 8, 7), Err(beyond));
+        assert_eq!(check_ack(N1, 8, 7), Err(beyond));
     }
 }

@@ -12,11 +12,11 @@ use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::wire::Session;
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 
 /// An operation's log index and its position within that entry.
-pub type Place = (LogIndex, u8);
+pub type OperationIndex = (LogIndex, u8);
 
 /// Checks that an executed operation is the one at its position in the log `record`.
 pub fn check_record(node: NodeId, operation: &Committed, record: &LogRecord) -> Result {
@@ -61,8 +61,8 @@ fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
         && operation.body[..] == record.body[item.body]
         && request.client == bundle.client
         && request.key == bundle.key
-        && request.only_reads == bundle.only_reads
-        && request.operates == bundle.operates
+        && request.key_is_read_only == bundle.key_is_read_only
+        && request.key_is_operator == bundle.key_is_operator
         && entry.read_only == is_flagged(reads)
         && request.is_refused == is_flagged(refused)
         && entry.replier == record.entry.replier
@@ -74,20 +74,20 @@ fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
 /// A bundle uses one number per operation, and any other entry uses one. Assumes that the cluster
 /// started with an empty log.
 #[derive(Debug, Default)]
-pub struct Numbers {
+pub struct OperationNumbers {
     bundles: BTreeMap<LogIndex, Bundle>,
 }
 
 #[derive(Debug)]
 struct Bundle {
-    first: u64,
+    first_number: u64,
     /// Session id and seq of each operation executed so far.
     operations: Vec<(u64, u64)>,
 }
 
-impl Numbers {
+impl OperationNumbers {
     /// Records an executed operation if it's part of a bundle.
-    pub fn applied(&mut self, operation: &Committed) {
+    pub fn record_applied(&mut self, operation: &Committed) {
         let Committed { index, part, .. } = *operation;
         let Some(session) = operation.entry.request.session else {
             return;
@@ -96,35 +96,35 @@ impl Numbers {
             return;
         }
 
-        let first = self.last_of(index - 1) + 1;
+        let first = self.last_number_at(index - 1) + 1;
         let bundle = self.bundles.entry(index).or_insert(Bundle {
-            first,
+            first_number: first,
             operations: Vec::new(),
         });
         // Every node reports the operation, but only the first report is recorded.
         if bundle.operations.len() == usize::from(part.position) {
             bundle.operations.push((session.client, session.seq));
         }
-        bound(&mut self.bundles);
+        trim_history(&mut self.bundles);
     }
 
     /// Returns the number of the last operation in the entries up to `index`.
-    pub fn last_of(&self, index: LogIndex) -> u64 {
+    pub fn last_number_at(&self, index: LogIndex) -> u64 {
         let Some((bundle_index, bundle)) = self.bundles.range(..=index).next_back() else {
             return index;
         };
-        bundle.first + bundle.operations.len() as u64 - 1 + (index - bundle_index)
+        bundle.first_number + bundle.operations.len() as u64 - 1 + (index - bundle_index)
     }
 
     /// Returns the number of the operation with this session id and seq, if it's in a bundle at
     /// `index`.
-    pub fn within(&self, index: LogIndex, session_seq: (u64, u64)) -> Option<u64> {
+    pub fn number_in_bundle(&self, index: LogIndex, session_seq: (u64, u64)) -> Option<u64> {
         let bundle = self.bundles.get(&index)?;
         let position = bundle
             .operations
             .iter()
             .position(|other| *other == session_seq)?;
-        Some(bundle.first + position as u64)
+        Some(bundle.first_number + position as u64)
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn each_operation_takes_one_number_however_often_it_is_executed() {
-        let mut numbers = Numbers::default();
+        let mut numbers = OperationNumbers::default();
         for (index, position, is_last) in [
             (2, 0, false),
             (2, 1, true),
@@ -151,7 +151,7 @@ mod tests {
             let part = Part { position, is_last };
             let body = Bytes::new();
             let received = Instant::ZERO;
-            numbers.applied(&Committed {
+            numbers.record_applied(&Committed {
                 index,
                 entry,
                 body,
@@ -162,11 +162,11 @@ mod tests {
         }
 
         assert_eq!(
-            [1, 2, 3, 4, 5].map(|index| numbers.last_of(index)),
+            [1, 2, 3, 4, 5].map(|index| numbers.last_number_at(index)),
             [1, 3, 4, 6, 7]
         );
         assert_eq!(
-            [20, 40, 41].map(|seq| numbers.within(4, (5, seq))),
+            [20, 40, 41].map(|seq| numbers.number_in_bundle(4, (5, seq))),
             [None, Some(5), Some(6)]
         );
     }

@@ -19,7 +19,7 @@ use hovercraft_core::service::AgreedClock;
 use hovercraft_core::{LogIndex, QueryContext, UnixTime};
 use r2p2::{Instant, invariant};
 
-use super::bundled::Place;
+use super::bundled::OperationIndex;
 use super::session_model::SessionModel;
 use super::violation::{Result, Violation};
 use crate::probe::{Action, RecordedCall};
@@ -29,7 +29,7 @@ use crate::probe::{Action, RecordedCall};
 const LEASE: Duration = Duration::from_secs(30);
 
 /// The result of a check, whose error describes the violated rule.
-type Holds = std::result::Result<(), String>;
+type RuleResult = std::result::Result<(), String>;
 
 /// The first execution of an entry, or of one operation of a bundle.
 pub(crate) struct Execution<'a> {
@@ -44,14 +44,14 @@ pub(crate) struct Execution<'a> {
 /// Models the clock, tokens, timers and events as of the last entry that any node has executed.
 #[derive(Debug, Default)]
 pub struct Calls {
-    executed: Option<Place>,
+    last_checked: Option<OperationIndex>,
     clock: AgreedClock,
     /// Index and log time of the current timeline's first entry.
-    began: Option<(LogIndex, Instant)>,
-    token: u64,
-    seeds: BTreeSet<u64>,
+    timeline_start: Option<(LogIndex, Instant)>,
+    last_token: u64,
+    used_seeds: BTreeSet<u64>,
     /// Deadline and id of the next timer.
-    timer: Option<(Instant, u64)>,
+    next_timer: Option<(Instant, u64)>,
     /// Keyed by the ids of open sessions.
     events: BTreeMap<u64, EventProgress>,
     /// Total bytes of all events sent so far, including `MESSAGE_COST` for each.
@@ -67,24 +67,28 @@ struct EventProgress {
 
 impl Calls {
     /// Checks the service calls of `execution`, which `sessions` must already have processed.
-    pub(crate) fn applied(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Result {
+    pub(crate) fn check_applied(
+        &mut self,
+        execution: &Execution<'_>,
+        sessions: &SessionModel,
+    ) -> Result {
         let Committed { index, part, .. } = *execution.operation;
         let operation_id = (index, part.position);
         let applier = execution.applier;
-        let is_repeat = self.executed.is_some_and(|last| operation_id <= last);
-        if is_repeat || !sessions.is_after(operation_id) {
+        let is_repeat = self.last_checked.is_some_and(|last| operation_id <= last);
+        if is_repeat || !sessions.is_at(operation_id) {
             return Ok(());
         }
 
         if applier.settings().timeline.begins_at(index) {
-            self.began = Some((index, sessions.time()));
+            self.timeline_start = Some((index, sessions.time()));
         }
 
         // The state that a timeline inherits is unknown, so checking starts after the first entry.
-        let is_first_entry = self.executed.replace(operation_id).is_none();
+        let is_first_entry = self.last_checked.replace(operation_id).is_none();
         if is_first_entry {
             self.clock = execution.apply_report.clock;
-            self.timer = applier.timers().iter().next();
+            self.next_timer = applier.timers().iter().next();
             return Ok(());
         }
 
@@ -106,7 +110,7 @@ impl Calls {
 
     /// Checks the order of an entry's calls: session expiries, then due timers, then the request
     /// itself, and finally the remaining session callbacks.
-    fn check_calls(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Holds {
+    fn check_calls(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> RuleResult {
         let Execution {
             operation: Committed { entry, body, .. },
             effect,
@@ -124,7 +128,7 @@ impl Calls {
 
         let expired = calls.split_off(..before.len()).unwrap_or_default();
         invariant!(
-            are_calls(expired, before),
+            calls_match(expired, before),
             "expired sessions must be reported to the service first: {before:?}"
         );
         for recorded in expired {
@@ -132,7 +136,7 @@ impl Calls {
         }
 
         while !skips_callbacks
-            && let Some((deadline, id)) = self.timer
+            && let Some((deadline, id)) = self.next_timer
             && deadline <= now
         {
             let fired = calls
@@ -153,7 +157,7 @@ impl Calls {
         };
         let callbacks = calls.get(request_calls..).unwrap_or_default();
         invariant!(
-            are_calls(callbacks, after),
+            calls_match(callbacks, after),
             "the entry must cause exactly the callbacks {after:?}"
         );
         for recorded in calls {
@@ -162,21 +166,21 @@ impl Calls {
 
         let timer = applier.timers().iter().next();
         invariant!(
-            skips_callbacks || timer == self.timer,
+            skips_callbacks || timer == self.next_timer,
             "only the service may change its timers"
         );
         invariant!(
             timer.is_none_or(|(at, _)| at > now),
             "no timer may still be due after an entry"
         );
-        self.timer = timer;
+        self.next_timer = timer;
         Ok(())
     }
 
     /// Applies a tick entry's clock correction and event acknowledgements to the model.
     fn apply_tick(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
         if let Some(zero) = tick_entry.clock {
-            let is_monotonic = self.clock.zero != UnixTime::EPOCH && !tick_entry.goes_back;
+            let is_monotonic = self.clock.zero != UnixTime::EPOCH && !tick_entry.may_go_back;
             let floor = if is_monotonic {
                 self.time_of_day(sessions.time())
             } else {
@@ -200,7 +204,7 @@ impl Calls {
         recorded: &RecordedCall,
         execution: &Execution<'_>,
         sessions: &SessionModel,
-    ) -> Holds {
+    ) -> RuleResult {
         self.check_context(&recorded.call.context, execution, sessions.time())?;
 
         let caller = match recorded.call.action {
@@ -218,10 +222,10 @@ impl Calls {
 
         if !matches!(recorded.call.action, Action::Read(_)) {
             self.check_token(recorded, execution)?;
-            self.timer = recorded.next_timer;
+            self.next_timer = recorded.next_timer;
         }
 
-        for (client, event) in &recorded.done.messages {
+        for (client, event) in &recorded.output.messages {
             if sessions.is_announced(client.0) {
                 self.events.entry(client.0).or_default().sent += 1;
                 self.event_bytes += event.len() + MESSAGE_COST;
@@ -231,9 +235,9 @@ impl Calls {
     }
 
     /// Checks that a mutating call has a fresh token and a unique seed.
-    fn check_token(&mut self, recorded: &RecordedCall, execution: &Execution<'_>) -> Holds {
+    fn check_token(&mut self, recorded: &RecordedCall, execution: &Execution<'_>) -> RuleResult {
         let context = &recorded.call.context;
-        if self.began.is_some() {
+        if self.timeline_start.is_some() {
             let first_token = execution.applier.settings().timeline.first_token();
             invariant!(
                 context.token() >= first_token,
@@ -247,13 +251,13 @@ impl Calls {
             return Ok(());
         }
 
-        let previous_token = std::mem::replace(&mut self.token, context.token());
+        let previous_token = std::mem::replace(&mut self.last_token, context.token());
         invariant!(
             context.token() > previous_token,
             "tokens must increase with each call"
         );
         invariant!(
-            self.seeds.insert(context.seed()),
+            self.used_seeds.insert(context.seed()),
             "each call must have a unique seed"
         );
         Ok(())
@@ -265,7 +269,7 @@ impl Calls {
         context: &QueryContext,
         execution: &Execution<'_>,
         now: Instant,
-    ) -> Holds {
+    ) -> RuleResult {
         let Execution {
             operation: Committed {
                 index, entry, part, ..
@@ -288,7 +292,7 @@ impl Calls {
         if entry.kind == EntryKind::Settings {
             return Ok(());
         }
-        let Some((first_index, started_at)) = self.began else {
+        let Some((first_index, started_at)) = self.timeline_start else {
             return Ok(());
         };
 
@@ -315,7 +319,7 @@ impl Calls {
     }
 
     /// Compares the model with the applier's retained events and its report to the leader.
-    fn check_pending(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Holds {
+    fn check_pending(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> RuleResult {
         let Execution {
             applier,
             apply_report,
@@ -336,13 +340,13 @@ impl Calls {
             "the node must retain {count} unacknowledged events, but has {kept}"
         );
 
-        let next_timer = self.timer.map(|(deadline, _)| deadline);
+        let next_timer = self.next_timer.map(|(deadline, _)| deadline);
         let due = next_timer.into_iter().chain(sessions.next_expiry()).min();
         let expected = ApplyReport {
             due: due.unwrap_or(Instant::FAR_FUTURE),
             clock: self.clock,
             has_messages: count > 0,
-            has_timers: self.timer.is_some(),
+            has_timers: self.next_timer.is_some(),
             ..*apply_report
         };
         invariant!(
@@ -359,7 +363,7 @@ impl Calls {
 }
 
 /// Returns whether `calls` is a permutation of `expected`, which must have no duplicates.
-fn are_calls(calls: &[RecordedCall], expected: &[Action]) -> bool {
+fn calls_match(calls: &[RecordedCall], expected: &[Action]) -> bool {
     calls.len() == expected.len()
         && expected
             .iter()

@@ -48,7 +48,7 @@ pub fn check_proposal(
         });
     }
 
-    if is_step(before, after) {
+    if is_valid_step(before, after) {
         Ok(())
     } else {
         Err(Violation::InvalidMembershipStep {
@@ -124,7 +124,7 @@ fn keeps_identities(before: &Membership, after: &Membership) -> bool {
 
 /// Returns whether `after` may follow `before`. The voters may change only through a joint
 /// membership.
-fn is_step(before: &Membership, after: &Membership) -> bool {
+fn is_valid_step(before: &Membership, after: &Membership) -> bool {
     let old_voters: BTreeSet<MemberId> = before.incoming().collect();
     let new_voters: BTreeSet<MemberId> = after.incoming().collect();
     let is_safe = if after.is_joint() {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_membership_in_force_comes_from_the_log() {
+    fn the_active_membership_comes_from_the_log() {
         assert_eq!(
             check_active(N1, 4, (5, 9), |_| false),
             Ok(()),

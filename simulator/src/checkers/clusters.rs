@@ -37,14 +37,14 @@ impl Allowance {
 
 impl Clusters {
     /// Records an operator command that may create a cluster.
-    pub fn command(&mut self) {
+    pub fn on_command(&mut self) {
         self.founded.may_grow = true;
         self.committed.may_grow = true;
     }
 
     /// Checks that a command accounts for a founding member's `cluster`, and returns whether the id
     /// is new.
-    pub fn founds(
+    pub fn check_founder(
         &mut self,
         node: NodeId,
         cluster: ClusterId,
@@ -62,7 +62,7 @@ impl Clusters {
     }
 
     /// Checks that a command accounts for the cluster id in a node's committed settings.
-    pub fn commits(&mut self, node: NodeId, cluster: ClusterId) -> Result {
+    pub fn check_committed(&mut self, node: NodeId, cluster: ClusterId) -> Result {
         if cluster.is_complete() {
             self.committed.add(node, cluster)?;
         }
@@ -79,21 +79,25 @@ mod tests {
         let mut clusters = Clusters::default();
         let node = NodeId(1);
         let origin = ClusterId::from_origin(1);
-        clusters.command();
+        clusters.on_command();
         assert_eq!(
-            [origin, origin.complete_with(1)].map(|id| clusters.founds(node, id)),
+            [origin, origin.complete_with(1)].map(|id| clusters.check_founder(node, id)),
             [Ok(true), Ok(false)]
         );
         assert_eq!(
             [origin, origin.complete_with(1), origin.complete_with(1)]
-                .map(|id| clusters.commits(node, id)),
+                .map(|id| clusters.check_committed(node, id)),
             [Ok(()), Ok(()), Ok(())]
         );
-        assert!(clusters.commits(node, origin.complete_with(2)).is_err());
+        assert!(
+            clusters
+                .check_committed(node, origin.complete_with(2))
+                .is_err()
+        );
         assert!(
             [ClusterId::from_origin(2), ClusterId::UNKNOWN]
                 .iter()
-                .all(|id| clusters.founds(node, *id).is_err())
+                .all(|id| clusters.check_founder(node, *id).is_err())
         );
     }
 }

@@ -11,14 +11,14 @@ use super::violation::{Result, Violation};
 /// Commit index of every node.
 #[derive(Debug, Default)]
 pub struct CommitIndex {
-    known: BTreeMap<NodeId, LogIndex>,
+    by_node: BTreeMap<NodeId, LogIndex>,
 }
 
 impl CommitIndex {
     /// Forgets the commit index of a restarted node, which resumes from its snapshot or its last
     /// stored hash.
-    pub fn started(&mut self, node: NodeId) {
-        self.known.remove(&node);
+    pub fn on_start(&mut self, node: NodeId) {
+        self.by_node.remove(&node);
     }
 
     /// Checks that a node's commit index hasn't decreased, and that `applied <= commit <= last`.
@@ -29,7 +29,7 @@ impl CommitIndex {
         applied: LogIndex,
         last: LogIndex,
     ) -> Result {
-        let previous = self.known.entry(node).or_default();
+        let previous = self.by_node.entry(node).or_default();
         if commit < *previous {
             return Err(Violation::CommitIndexDecreases {
                 node,
@@ -66,7 +66,7 @@ mod tests {
         assert_eq!(checker.check(N1, 5, 5, 5), Ok(()));
         assert_eq!(checker.check(N1, 5, 3, 9), Ok(()));
         assert_eq!(checker.check(N2, 2, 2, 9), Ok(()), "another node");
-        checker.started(N1);
+        checker.on_start(N1);
         assert_eq!(checker.check(N1, 1, 0, 9), Ok(()), "a new process");
     }
 

@@ -1,6 +1,6 @@
 //! A node's files contain everything that its store reported as durable.
 //!
-//! [`Acknowledged`] models a store as the sequence of its write batches. A load must return all
+//! [`ExpectedStore`] models a store as the sequence of its write batches. A load must return all
 //! durable batches, and may also return a prefix of the pending ones. This is checked at every
 //! start, and occasionally on a copy of a running node's disk.
 //!
@@ -12,25 +12,26 @@ use std::collections::{BTreeSet, VecDeque};
 use hovercraft_core::LogIndex;
 use hovercraft_core::storage::{MemoryWal, PeerStorage, Persist, Stored, Wal};
 
-const BYTES_MAX: usize = 1 << 20;
+const READ_BYTES_MAX: usize = 1 << 20;
 
 /// The expected contents of a store.
 #[derive(Clone, Debug, Default)]
-pub struct Acknowledged {
+pub struct ExpectedStore {
     stored: Stored,
     /// The expected log records; `stored` has only their terms.
     wal: MemoryWal,
     /// Batches written but not yet reported as durable.
     pending: VecDeque<Persist>,
     lost: BTreeSet<LogIndex>,
-    /// The state as of the last [write-back](Self::written_back), with all later batches pending.
+    /// The state as of the last [write-back](Self::mark_written_back), with all later batches
+    /// pending.
     on_disk: Option<Box<Self>>,
     /// Set when power was lost after an unsynced compaction. A segment's removal may have reached
     /// the disk without its replacement, so the log may end early.
     may_be_shorter: bool,
 }
 
-impl Acknowledged {
+impl ExpectedStore {
     /// Returns the expected state after all durable batches.
     pub fn stored(&self) -> &Stored {
         &self.stored
@@ -60,19 +61,19 @@ impl Acknowledged {
     }
 
     /// Records batches that are written but not yet durable.
-    pub fn written(&mut self, batches: Vec<Persist>) {
+    pub fn record_written(&mut self, batches: Vec<Persist>) {
         self.pending.extend(batches);
     }
 
     /// Marks all pending batches as durable.
-    pub fn synced(&mut self) {
+    pub fn mark_synced(&mut self) {
         while let Some(batch) = self.pending.pop_front() {
             self.apply(batch);
         }
     }
 
     /// Records that the OS has flushed the files of a store that doesn't sync.
-    pub fn written_back(&mut self) {
+    pub fn mark_written_back(&mut self) {
         // Drop the previous copy first, so that the clone doesn't nest it.
         self.on_disk = None;
         self.on_disk = Some(Box::new(Self {
@@ -104,7 +105,7 @@ impl Acknowledged {
     /// Checks what a new process has loaded, and makes that the expected state from now on.
     ///
     /// `is_damaged` means that a bit has flipped in the files, which excuses some losses.
-    pub fn loaded(
+    pub fn check_loaded(
         &mut self,
         found: &Stored,
         wal: &mut dyn Wal,
@@ -133,7 +134,7 @@ impl Acknowledged {
         let log = &self.stored.log;
         let mut next = log.base().0 + 1;
         while next <= log.last() {
-            let records = wal.read(next, BYTES_MAX).into_iter().flatten();
+            let records = wal.read(next, READ_BYTES_MAX).into_iter().flatten();
             let intact = records
                 .zip(next..)
                 .take_while(|(record, index)| log.term_at(*index) == Some(record.term))
@@ -163,7 +164,7 @@ impl Acknowledged {
                 continue;
             }
             next += self
-                .check_read(wal, next, BYTES_MAX)?
+                .check_read(wal, next, READ_BYTES_MAX)?
                 .map_err(|why| format!("entry {next} cannot be read: {why}"))?;
         }
         Ok(())
@@ -190,7 +191,7 @@ impl Acknowledged {
             records.truncate((lost - first) as usize);
         }
 
-        let written = self.wal.read(first, BYTES_MAX);
+        let written = self.wal.read(first, READ_BYTES_MAX);
         if !written.is_ok_and(|written| written.starts_with(&records)) {
             return Err(format!(
                 "the records read from entry {first} on differ from those written"
@@ -276,7 +277,7 @@ mod tests {
     use super::*;
 
     /// Returns the contents after `safe` durable and `pending` further batches of one record each.
-    fn after(safe: u64, pending: u64, body: &'static [u8]) -> Acknowledged {
+    fn after(safe: u64, pending: u64, body: &'static [u8]) -> ExpectedStore {
         let records = vec![StoredRecord {
             term: 1,
             entry: [0; ENTRY_LEN],
@@ -288,18 +289,18 @@ mod tests {
             records: records.clone(),
             ..Persist::default()
         };
-        let mut all = Acknowledged::default();
-        all.written((1..=safe).map(batch).collect());
-        all.synced();
-        all.written((safe + 1..=safe + pending).map(batch).collect());
+        let mut all = ExpectedStore::default();
+        all.record_written((1..=safe).map(batch).collect());
+        all.mark_synced();
+        all.record_written((safe + 1..=safe + pending).map(batch).collect());
         all
     }
 
     #[test]
     fn a_load_returns_the_safe_batches_and_a_prefix_of_the_others() {
-        let accepts = |mut found: Acknowledged| {
+        let accepts = |mut found: ExpectedStore| {
             after(2, 2, b"a")
-                .loaded(&found.stored, &mut found.wal, false)
+                .check_loaded(&found.stored, &mut found.wal, false)
                 .is_ok()
         };
         assert_eq!(

@@ -11,7 +11,7 @@ use hovercraft_core::{MemberId, Membership, NodeId, Term};
 use super::changes::is_quorum;
 use super::violation::{Result, Violation};
 
-const TERMS_MAX: usize = 8;
+const REMEMBERED_TERMS_MAX: usize = 8;
 
 /// Votes that each candidate has received.
 #[derive(Debug, Default)]
@@ -21,22 +21,22 @@ pub struct Elected {
 
 impl Elected {
     /// Forgets the votes that a restarted node had received.
-    pub fn started(&mut self, node: NodeId) {
+    pub fn on_start(&mut self, node: NodeId) {
         self.votes.remove(&node);
     }
 
     /// Records that `node` received a vote from `from`.
-    pub fn granted(&mut self, node: NodeId, term: Term, from: MemberId) {
+    pub fn record_vote(&mut self, node: NodeId, term: Term, from: MemberId) {
         let terms = self.votes.entry(node).or_default();
         terms.entry(term).or_default().insert(from);
-        while terms.len() > TERMS_MAX {
+        while terms.len() > REMEMBERED_TERMS_MAX {
             terms.pop_first();
         }
     }
 
     /// Checks that the new leader of `term` has a majority of votes in at least one of
     /// `memberships`.
-    pub fn leads<'a>(
+    pub fn check_elected<'a>(
         &self,
         node: MemberId,
         term: Term,
@@ -79,14 +79,14 @@ mod tests {
     use super::*;
 
     fn leads(checker: &Elected, membership: &Membership) -> Result {
-        checker.leads(M1, 4, slice::from_ref(membership).iter())
+        checker.check_elected(M1, 4, slice::from_ref(membership).iter())
     }
 
     #[test]
     fn a_majority_elects_a_leader_and_a_single_node_elects_itself() {
         let mut checker = Elected::default();
         assert_eq!(leads(&checker, &group(1)), Ok(()));
-        checker.granted(N1, 4, M2);
+        checker.record_vote(N1, 4, M2);
         assert_eq!(leads(&checker, &group(3)), Ok(()));
         assert_eq!(leads(&checker, &with_joining(2, 3)), Ok(()));
     }
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn too_few_votes_and_those_of_another_term_or_process_are_found() {
         let mut checker = Elected::default();
-        checker.granted(N1, 3, M2);
+        checker.record_vote(N1, 3, M2);
         let alone = Violation::NotElected {
             node: M1,
             term: 4,
@@ -103,17 +103,17 @@ mod tests {
         };
         assert_eq!(leads(&checker, &group(3)), Err(alone));
 
-        checker.granted(N1, 4, M2);
-        checker.started(N1);
+        checker.record_vote(N1, 4, M2);
+        checker.on_start(N1);
         assert!(leads(&checker, &group(3)).is_err());
-        checker.granted(N1, 4, M2_AGAIN);
+        checker.record_vote(N1, 4, M2_AGAIN);
         assert!(leads(&checker, &group(3)).is_err(), "n2.2 is not n2.1");
     }
 
     #[test]
     fn votes_of_learners_and_of_half_a_joint_membership_are_not_enough() {
         let mut checker = Elected::default();
-        checker.granted(N1, 4, M3);
+        checker.record_vote(N1, 4, M3);
         assert!(leads(&checker, &with_learner(2, 3)).is_err());
         assert!(
             leads(&checker, &with_joining(2, 3)).is_err(),

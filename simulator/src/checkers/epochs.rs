@@ -51,7 +51,7 @@ impl Epochs {
 
     /// Checks that a joining node starts with the members and roles that were committed for its
     /// epoch.
-    pub fn joined(&mut self, node: NodeId, membership: &Membership) -> Result {
+    pub fn check_joined(&mut self, node: NodeId, membership: &Membership) -> Result {
         let roles = |membership: &Membership| {
             membership
                 .members
@@ -70,7 +70,7 @@ impl Epochs {
     }
 
     /// Checks that a membership that `node` sends to a peer has been committed.
-    pub fn told(&self, node: NodeId, membership: &Membership) -> Result {
+    pub fn check_sent(&self, node: NodeId, membership: &Membership) -> Result {
         // The message may omit removed members other than the receiver.
         let matches = |committed: &Membership| {
             let mut removed = membership.removed.iter();
@@ -103,14 +103,14 @@ mod tests {
     #[test]
     fn committed_memberships_may_be_sent() {
         let mut checker = Epochs::new(&group(3));
-        assert_eq!(checker.told(N1, &group(3)), Ok(()));
+        assert_eq!(checker.check_sent(N1, &group(3)), Ok(()));
         let next = Membership {
             epoch: 2,
             ..group(2)
         };
         assert_eq!(checker.check_committed(N1, &next), Ok(()));
         assert_eq!(checker.check_committed(N2, &next), Ok(()));
-        assert_eq!(checker.told(N2, &next), Ok(()));
+        assert_eq!(checker.check_sent(N2, &next), Ok(()));
 
         let left = |node| Membership {
             epoch: 3,
@@ -119,7 +119,7 @@ mod tests {
         };
         assert_eq!(checker.check_committed(N1, &left(N1)), Ok(()));
         assert_eq!(
-            checker.told(
+            checker.check_sent(
                 N1,
                 &Membership {
                     epoch: 3,
@@ -129,7 +129,7 @@ mod tests {
             Ok(()),
             "removed members may be left out"
         );
-        assert!(checker.told(N1, &left(N2)).is_err());
+        assert!(checker.check_sent(N1, &left(N2)).is_err());
     }
 
     #[test]
@@ -152,15 +152,15 @@ mod tests {
         for member in moved.members.values_mut() {
             member.addresses.peers = member.addresses.requests;
         }
-        assert!(checker.told(N2, &moved).is_err());
-        assert_eq!(checker.joined(N2, &moved), Ok(()));
+        assert!(checker.check_sent(N2, &moved).is_err());
+        assert_eq!(checker.check_joined(N2, &moved), Ok(()));
         assert_eq!(
             checker
-                .told(N2, &moved)
+                .check_sent(N2, &moved)
                 .and(checker.check_committed(N2, &moved)),
             Ok(())
         );
-        assert!(checker.joined(N2, &group(2)).is_err());
+        assert!(checker.check_joined(N2, &group(2)).is_err());
     }
 
     #[test]
@@ -171,7 +171,7 @@ mod tests {
             Err(Violation::EpochReused { node: N2, .. })
         ));
         assert!(matches!(
-            checker.told(N1, &group(2)),
+            checker.check_sent(N1, &group(2)),
             Err(Violation::UncommittedMembershipSent { node: N1, .. })
         ));
         let next = Membership {
@@ -179,7 +179,7 @@ mod tests {
             ..group(3)
         };
         assert!(matches!(
-            checker.told(N1, &next),
+            checker.check_sent(N1, &next),
             Err(Violation::UncommittedMembershipSent { .. })
         ));
     }

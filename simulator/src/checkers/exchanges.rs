@@ -50,12 +50,12 @@ impl Exchanges {
     }
 
     /// Records the receipt of a datagram at `position` in its exchange.
-    pub fn received(&mut self, position: u32) {
+    pub fn on_receive(&mut self, position: u32) {
         self.len = self.len.max(position);
     }
 
     /// Ends the current exchange if the node has made progress since its last step.
-    pub fn acted(&mut self, node: &Node) {
+    pub fn on_step(&mut self, node: &Node) {
         let id = usize::from(node.me().node().0);
         let current = progress(node);
         if self.progress.len() <= id {
@@ -69,7 +69,7 @@ impl Exchanges {
     }
 
     /// Records the router's queue length after a step, before its packets are sent.
-    pub fn routed(&mut self, waiting: usize) {
+    pub fn on_router_step(&mut self, waiting: usize) {
         let released = self.waiting.len().saturating_sub(waiting);
         self.len = self.waiting.drain(..released).max().unwrap_or(self.len);
         self.waiting.resize(waiting, self.len);
@@ -81,7 +81,7 @@ impl Exchanges {
     }
 
     /// Checks that a datagram of kind `what` doesn't make the current exchange too long.
-    pub fn sent(&self, from: Party, what: &'static str) -> Result {
+    pub fn check_sent(&self, from: Party, what: &'static str) -> Result {
         if self.len < self.len_max {
             Ok(())
         } else {
@@ -118,14 +118,14 @@ mod tests {
     fn an_exchange_is_found_one_past_the_limit() {
         let mut exchanges = Exchanges::new(3);
         for _ in 0..2 * 3 + EXTRA_DATAGRAMS {
-            assert_eq!(exchanges.sent(Party::Gateway, "ack"), Ok(()));
+            assert_eq!(exchanges.check_sent(Party::Gateway, "ack"), Ok(()));
             let position = exchanges.position();
             exchanges.end();
-            exchanges.received(position);
+            exchanges.on_receive(position);
         }
-        assert!(exchanges.sent(Party::Gateway, "ack").is_err());
+        assert!(exchanges.check_sent(Party::Gateway, "ack").is_err());
         exchanges.end();
-        assert_eq!(exchanges.sent(Party::Gateway, "ack"), Ok(()));
+        assert_eq!(exchanges.check_sent(Party::Gateway, "ack"), Ok(()));
     }
 
     #[test]
@@ -133,8 +133,8 @@ mod tests {
         let mut exchanges = Exchanges::new(3);
         let mut step = |position, waiting| {
             exchanges.end();
-            exchanges.received(position);
-            exchanges.routed(waiting);
+            exchanges.on_receive(position);
+            exchanges.on_router_step(waiting);
             exchanges.position()
         };
         step(1, 1);

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::Entry;
 
-use super::bundled::Place;
+use super::bundled::OperationIndex;
 use super::violation::{Result, Violation};
 
 /// The lowest seq that each session may still be waiting for, as of the last executed entry.
 #[derive(Debug, Default)]
 pub struct Fence {
-    executed: Place,
+    last_checked: OperationIndex,
     first_unacked: BTreeMap<u64, u64>,
 }
 
@@ -24,16 +24,16 @@ impl Fence {
     ///
     /// Only the first execution is checked, because [`super::at_most_once`] covers the other
     /// replicas.
-    pub fn applied(
+    pub fn check_applied(
         &mut self,
-        operation_id @ (index, _): Place,
+        operation_id @ (index, _): OperationIndex,
         entry: &Entry,
         effect: Effect,
     ) -> Result {
-        if operation_id <= self.executed {
+        if operation_id <= self.last_checked {
             return Ok(());
         }
-        self.executed = operation_id;
+        self.last_checked = operation_id;
 
         let Some(session) = entry.request.session else {
             return Ok(());
@@ -81,23 +81,23 @@ mod tests {
     fn effects_at_the_fence_and_rejected_copies_below_it_are_accepted() {
         let mut checker = Fence::default();
         assert_eq!(
-            checker.applied((1, 0), &saying(1, 2), Effect::Wrote),
+            checker.check_applied((1, 0), &saying(1, 2), Effect::Wrote),
             Ok(())
         );
         assert_eq!(
-            checker.applied((2, 0), &saying(0, 1), Effect::Wrote),
+            checker.check_applied((2, 0), &saying(0, 1), Effect::Wrote),
             Ok(())
         );
         assert_eq!(
-            checker.applied((3, 0), &saying(2, 3), Effect::Wrote),
+            checker.check_applied((3, 0), &saying(2, 3), Effect::Wrote),
             Ok(())
         );
         assert_eq!(
-            checker.applied((4, 0), &saying(0, 1), Effect::BelowWindow),
+            checker.check_applied((4, 0), &saying(0, 1), Effect::BelowWindow),
             Ok(())
         );
         assert_eq!(
-            checker.applied((1, 0), &saying(1, 1), Effect::Wrote),
+            checker.check_applied((1, 0), &saying(1, 1), Effect::Wrote),
             Ok(()),
             "a slower node"
         );
@@ -107,7 +107,7 @@ mod tests {
     fn an_effect_below_the_fence_is_found() {
         let mut checker = Fence::default();
         assert_eq!(
-            checker.applied((1, 0), &saying(2, 3), Effect::Wrote),
+            checker.check_applied((1, 0), &saying(2, 3), Effect::Wrote),
             Ok(())
         );
         let fenced = Violation::AbandonedOperationExecuted {
@@ -117,7 +117,7 @@ mod tests {
             index: 2,
         };
         assert_eq!(
-            checker.applied((2, 0), &saying(0, 1), Effect::Wrote),
+            checker.check_applied((2, 0), &saying(0, 1), Effect::Wrote),
             Err(fenced)
         );
     }

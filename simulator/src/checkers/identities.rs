@@ -21,7 +21,7 @@ pub struct Identities {
 impl Identities {
     /// Checks that a process without a store uses a fresh identity, and that a stale store isn't
     /// forgotten.
-    pub fn starts(&mut self, startup: &Startup) -> Result {
+    pub fn check_startup(&mut self, startup: &Startup) -> Result {
         let member = startup.identity.member;
         let is_reused = !self.used.insert(member);
         if is_reused && !startup.is_stored {
@@ -75,21 +75,21 @@ mod tests {
         };
 
         assert_eq!(
-            [&new, &stored].map(|startup| checker.starts(startup)),
+            [&new, &stored].map(|startup| checker.check_startup(startup)),
             [Ok(()), Ok(())]
         );
         assert_eq!(
-            checker.starts(&new),
+            checker.check_startup(&new),
             Err(Violation::IdentityReused { member })
         );
 
         checker.set_stale_store(member, true);
         assert_eq!(
-            checker.starts(&stored),
+            checker.check_startup(&stored),
             Err(Violation::StaleStoreForgotten { member })
         );
         assert_eq!(
-            checker.starts(&Startup {
+            checker.check_startup(&Startup {
                 stale_store: Some(StaleStore::RolledBack {
                     by: NodeId(1),
                     stored: 9

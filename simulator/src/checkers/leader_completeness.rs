@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 
 /// Tracks committed entries, and checks new leaders against them.
@@ -39,7 +39,7 @@ impl LeaderCompleteness {
         });
         entry.committed_in = entry.committed_in.min(current_term);
         let known = entry.term;
-        bound(&mut self.committed);
+        trim_history(&mut self.committed);
         if known == term {
             Ok(())
         } else {
@@ -64,7 +64,7 @@ impl LeaderCompleteness {
 
     /// Checks that a new leader's log, which starts at `first`, has every entry committed before
     /// `term`.
-    pub fn leads(
+    pub fn check_new_leader(
         &self,
         node: NodeId,
         term: Term,
@@ -103,14 +103,14 @@ mod tests {
     #[test]
     fn a_leader_with_all_committed_entries_is_accepted() {
         let checker = two_committed();
-        assert_eq!(checker.leads(N2, 2, 1, |_| Some(1)), Ok(()));
+        assert_eq!(checker.check_new_leader(N2, 2, 1, |_| Some(1)), Ok(()));
         assert_eq!(
-            checker.leads(N2, 2, 2, |index| (index >= 2).then_some(1)),
+            checker.check_new_leader(N2, 2, 2, |index| (index >= 2).then_some(1)),
             Ok(()),
             "compacted"
         );
         assert_eq!(
-            checker.leads(N2, 1, 1, |_| None),
+            checker.check_new_leader(N2, 1, 1, |_| None),
             Ok(()),
             "entries committed in its own term do not matter"
         );
@@ -123,14 +123,14 @@ mod tests {
         let mut checker = two_committed();
         assert_eq!(checker.check_committed(N1, 3, 1, 5), Ok(()));
         let has_two = |index| (index <= 2).then_some(1);
-        assert_eq!(checker.leads(N2, 3, 1, has_two), Ok(()));
-        assert!(checker.leads(N2, 6, 1, has_two).is_err());
+        assert_eq!(checker.check_new_leader(N2, 3, 1, has_two), Ok(()));
+        assert!(checker.check_new_leader(N2, 6, 1, has_two).is_err());
         assert_eq!(
             checker.check_committed(N2, 3, 1, 2),
             Ok(()),
             "the entry was committed before term 3"
         );
-        assert!(checker.leads(N2, 3, 1, has_two).is_err());
+        assert!(checker.check_new_leader(N2, 3, 1, has_two).is_err());
     }
 
     #[test]
@@ -144,7 +144,7 @@ mod tests {
             found: None,
         };
         assert_eq!(
-            checker.leads(N2, 2, 1, |index| (index < 2).then_some(1)),
+            checker.check_new_leader(N2, 2, 1, |index| (index < 2).then_some(1)),
             Err(incomplete)
         );
     }

@@ -57,7 +57,7 @@ impl LocalReads {
     }
 
     /// Records failed reads, and checks that the node doesn't sleep past a pending read's deadline.
-    pub fn output(&mut self, node: &Node, output: &Output) -> Result {
+    pub fn check_output(&mut self, node: &Node, output: &Output) -> Result {
         match output {
             Output::LocalReadFailed { id, error } if self.pending.remove(id).is_some() => {
                 self.replies.push(LocalReply {
@@ -69,7 +69,7 @@ impl LocalReads {
                 if let Some(read) = self.pending.values().find(|read| read.deadline < *wakes_at) {
                     let rule = "a local read must finish by its deadline \
                                 (docs/internals/protocol/services.md#local-reads)";
-                    return Err(broken(
+                    return Err(rule_violation(
                         node,
                         rule,
                         format!("would sleep until {wakes_at:?} with {read:?} pending"),
@@ -83,7 +83,7 @@ impl LocalReads {
 
     /// Records the result of a read that `applier` has just executed, and checks that it saw a
     /// complete and sufficiently recent state.
-    pub fn executed(&mut self, node: &Node, applier: &Applier, reply: LocalReply) -> Result {
+    pub fn check_executed(&mut self, node: &Node, applier: &Applier, reply: LocalReply) -> Result {
         // The read may already have timed out.
         let Some(Pending { after, .. }) = self.pending.remove(&reply.id) else {
             return Ok(());
@@ -101,7 +101,7 @@ impl LocalReads {
         if !is_between_entries || !is_up_to_date {
             let rule = "a local read must run between entries, at or after its position \
                         (docs/internals/protocol/services.md#local-reads)";
-            return Err(broken(
+            return Err(rule_violation(
                 node,
                 rule,
                 format!("read at {state} for position {after}"),
@@ -112,7 +112,7 @@ impl LocalReads {
         if state < earlier {
             let rule = "local reads must not go back in the log \
                         (docs/internals/protocol/services.md#local-reads)";
-            return Err(broken(
+            return Err(rule_violation(
                 node,
                 rule,
                 format!("read at {state} after reading at {earlier}"),
@@ -132,7 +132,7 @@ impl LocalReads {
     }
 }
 
-fn broken(node: &Node, rule: &'static str, what: String) -> Violation {
+fn rule_violation(node: &Node, rule: &'static str, what: String) -> Violation {
     Violation::RuleBroken {
         rule,
         node: node.me().node(),

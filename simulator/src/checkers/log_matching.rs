@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId, Term};
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 
 /// Every entry that any log has held.
@@ -19,7 +19,7 @@ pub struct LogMatching {
 #[derive(Debug)]
 struct KnownEntry {
     entry: Entry,
-    before: Option<Term>,
+    prev_term: Option<Term>,
 }
 
 impl LogMatching {
@@ -27,7 +27,7 @@ impl LogMatching {
     /// term.
     ///
     /// By induction, comparing the preceding entry's term (if known) covers all earlier entries.
-    pub fn holds(
+    pub fn check_entry(
         &mut self,
         node: NodeId,
         index: LogIndex,
@@ -37,10 +37,10 @@ impl LogMatching {
     ) -> Result {
         let known = self.known.entry((index, term)).or_insert(KnownEntry {
             entry: *entry,
-            before: prev_term,
+            prev_term,
         });
         let prev_terms_agree =
-            known.before.is_none() || prev_term.is_none() || known.before == prev_term;
+            known.prev_term.is_none() || prev_term.is_none() || known.prev_term == prev_term;
         if known.entry != *entry || !prev_terms_agree {
             return Err(Violation::LogsDiffer {
                 node,
@@ -48,13 +48,13 @@ impl LogMatching {
                 term,
                 found_before: prev_term.unwrap_or(0),
                 found: Box::new(*entry),
-                known_before: known.before.unwrap_or(0),
+                known_before: known.prev_term.unwrap_or(0),
                 known: Box::new(known.entry),
             });
         }
 
-        known.before = known.before.or(prev_term);
-        bound(&mut self.known);
+        known.prev_term = known.prev_term.or(prev_term);
+        trim_history(&mut self.known);
         Ok(())
     }
 }
@@ -67,15 +67,15 @@ mod tests {
     #[test]
     fn equal_logs_and_entries_of_other_terms_are_accepted() {
         let mut checker = LogMatching::default();
-        assert_eq!(checker.holds(N1, 7, 2, Some(1), &write(1)), Ok(()));
-        assert_eq!(checker.holds(N2, 7, 2, Some(1), &write(1)), Ok(()));
+        assert_eq!(checker.check_entry(N1, 7, 2, Some(1), &write(1)), Ok(()));
+        assert_eq!(checker.check_entry(N2, 7, 2, Some(1), &write(1)), Ok(()));
         assert_eq!(
-            checker.holds(N2, 7, 2, None, &write(1)),
+            checker.check_entry(N2, 7, 2, None, &write(1)),
             Ok(()),
             "the preceding entry is compacted"
         );
         assert_eq!(
-            checker.holds(N2, 7, 3, Some(2), &write(2)),
+            checker.check_entry(N2, 7, 3, Some(2), &write(2)),
             Ok(()),
             "a divergent tail"
         );
@@ -84,9 +84,9 @@ mod tests {
     #[test]
     fn a_different_entry_of_the_same_term_is_found() {
         let mut checker = LogMatching::default();
-        assert_eq!(checker.holds(N1, 7, 2, Some(1), &write(1)), Ok(()));
+        assert_eq!(checker.check_entry(N1, 7, 2, Some(1), &write(1)), Ok(()));
         assert!(matches!(
-            checker.holds(N2, 7, 2, Some(1), &write(2)),
+            checker.check_entry(N2, 7, 2, Some(1), &write(2)),
             Err(Violation::LogsDiffer { index: 7, .. })
         ));
     }
@@ -94,10 +94,10 @@ mod tests {
     #[test]
     fn a_different_preceding_term_is_found() {
         let mut checker = LogMatching::default();
-        assert_eq!(checker.holds(N1, 7, 3, None, &write(1)), Ok(()));
-        assert_eq!(checker.holds(N1, 7, 3, Some(1), &write(1)), Ok(()));
+        assert_eq!(checker.check_entry(N1, 7, 3, None, &write(1)), Ok(()));
+        assert_eq!(checker.check_entry(N1, 7, 3, Some(1), &write(1)), Ok(()));
         assert!(matches!(
-            checker.holds(N2, 7, 3, Some(2), &write(1)),
+            checker.check_entry(N2, 7, 3, Some(2), &write(1)),
             Err(Violation::LogsDiffer { index: 7, .. })
         ));
     }

@@ -9,18 +9,18 @@ use super::violation::{Result, Violation};
 /// Time of the last entry that any node has executed.
 #[derive(Debug, Default)]
 pub struct LogTime {
-    executed: LogIndex,
+    last_checked: LogIndex,
     time: Option<Instant>,
 }
 
 impl LogTime {
     /// Checks that an entry's time isn't earlier than that of any previous entry.
-    pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
+    pub fn check_applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         // The first entry of a term has no time.
-        if index <= self.executed || entry.kind == EntryKind::TermStart {
+        if index <= self.last_checked || entry.kind == EntryKind::TermStart {
             return Ok(());
         }
-        self.executed = index;
+        self.last_checked = index;
 
         let known = *self.time.get_or_insert(entry.time);
         self.time = Some(entry.time.max(known));
@@ -51,21 +51,21 @@ mod tests {
     #[test]
     fn equal_times_and_a_new_term_are_accepted() {
         let mut checker = LogTime::default();
-        assert_eq!(checker.applied(1, &at(5)), Ok(()));
-        assert_eq!(checker.applied(2, &Entry::term_start()), Ok(()));
-        assert_eq!(checker.applied(3, &at(5)), Ok(()));
-        assert_eq!(checker.applied(1, &at(4)), Ok(()), "a slower node");
+        assert_eq!(checker.check_applied(1, &at(5)), Ok(()));
+        assert_eq!(checker.check_applied(2, &Entry::term_start()), Ok(()));
+        assert_eq!(checker.check_applied(3, &at(5)), Ok(()));
+        assert_eq!(checker.check_applied(1, &at(4)), Ok(()), "a slower node");
     }
 
     #[test]
     fn a_decreasing_time_is_found() {
         let mut checker = LogTime::default();
-        assert_eq!(checker.applied(1, &at(5)), Ok(()));
+        assert_eq!(checker.check_applied(1, &at(5)), Ok(()));
         let back = Violation::LogTimeDecreases {
             index: 2,
             found: Instant::from_nanos(4),
             known: Instant::from_nanos(5),
         };
-        assert_eq!(checker.applied(2, &at(4)), Err(back));
+        assert_eq!(checker.check_applied(2, &at(4)), Err(back));
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 
 /// The log of each term's leader, compressed to the first known index of each term in it.
@@ -17,17 +17,21 @@ pub struct Matched(BTreeMap<Term, Vec<(LogIndex, Term)>>);
 
 impl Matched {
     /// Records the log of a new leader, which ends with an entry of its own `term`.
-    pub fn leads(&mut self, term: Term, entries: impl Iterator<Item = (LogIndex, Term)>) {
+    pub fn record_leader_log(
+        &mut self,
+        term: Term,
+        entries: impl Iterator<Item = (LogIndex, Term)>,
+    ) {
         let mut term_starts: Vec<_> = entries.collect();
         term_starts.dedup_by_key(|(_, term)| *term);
         term_starts.shrink_to_fit();
         self.0.insert(term, term_starts);
-        bound(&mut self.0);
+        trim_history(&mut self.0);
     }
 
     /// Checks that the leader of `term` has the entry that a node acknowledges. `found` is the term
     /// of the node's entry at `index`.
-    pub fn acknowledges(
+    pub fn check_ack(
         &self,
         node: NodeId,
         term: Term,
@@ -50,7 +54,12 @@ impl Matched {
 
     /// Checks that a node doesn't truncate an entry that the leader of `term` has, since the leader
     /// may have counted it. `removed` is that entry's term.
-    pub fn removes(&self, node: NodeId, term: Term, (index, removed): (LogIndex, Term)) -> Result {
+    pub fn check_truncation(
+        &self,
+        node: NodeId,
+        term: Term,
+        (index, removed): (LogIndex, Term),
+    ) -> Result {
         if self.term_at(term, index) != Some(removed) {
             return Ok(());
         }
@@ -81,9 +90,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_that_the_leader_lacks_must_not_be_acknowledged() {
+    fn an_entry_that_the_leader_is_missing_must_not_be_acknowledged() {
         let mut matched = Matched::default();
-        matched.leads(3, [(4, 1), (5, 1), (6, 3)].into_iter());
+        matched.record_leader_log(3, [(4, 1), (5, 1), (6, 3)].into_iter());
         for (index, found, is_right) in [
             (3, 1, true),
             (5, 1, true),
@@ -92,7 +101,7 @@ mod tests {
             (9, 3, true),
         ] {
             assert_eq!(
-                matched.acknowledges(N2, 3, index, Some(found)).is_ok(),
+                matched.check_ack(N2, 3, index, Some(found)).is_ok(),
                 is_right,
                 "{index}"
             );

@@ -5,7 +5,7 @@ use hovercraft_core::{Limits, Node, NodeId};
 use super::violation::{Result, Violation};
 
 /// Checks that a node holds at most `limit` of `what`.
-pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> Result {
+pub fn check_limit(node: NodeId, what: &'static str, found: usize, limit: usize) -> Result {
     if found <= limit {
         Ok(())
     } else {
@@ -19,11 +19,11 @@ pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> R
 }
 
 /// Checks the peak number of entries that a restarted node held in memory while reading its WAL.
-pub fn restarted(node: &Node, limits: &Limits) -> Result {
+pub fn check_startup_peak(node: &Node, limits: &Limits) -> Result {
     let log = node.consensus().log();
     let commit = node.consensus().commit();
     let retained = limits.retention.entries_max;
-    let maybe_uncommitted = if log.may_compact(commit) {
+    let maybe_uncommitted = if log.can_compact(commit) {
         log.last().saturating_sub(commit)
     } else {
         log.last()
@@ -38,7 +38,7 @@ pub fn restarted(node: &Node, limits: &Limits) -> Result {
         .max(maybe_uncommitted as usize)
         .max(unversioned)
         .saturating_add(one_read);
-    within(
+    check_limit(
         node.me().node(),
         "log entries during startup",
         log.len_peak(),
@@ -53,13 +53,13 @@ mod tests {
 
     #[test]
     fn the_limit_is_accepted_and_one_past_it_is_found() {
-        assert_eq!(within(N1, "bodies", 7, 7), Ok(()));
+        assert_eq!(check_limit(N1, "bodies", 7, 7), Ok(()));
         let too_many = Violation::Unbounded {
             node: N1,
             what: "bodies",
             found: 8,
             limit: 7,
         };
-        assert_eq!(within(N1, "bodies", 8, 7), Err(too_many));
+        assert_eq!(check_limit(N1, "bodies", 8, 7), Err(too_many));
     }
 }

@@ -138,11 +138,11 @@ pub struct Checkers {
     log_time: log_time::LogTime,
     same_reply: same_reply::SameReply,
     aggregated: aggregated::Aggregated,
-    numbers: bundled::Numbers,
+    numbers: bundled::OperationNumbers,
     archived: archived::Archived,
     records_states: bool,
-    callbacks: BTreeMap<NodeId, ServiceActivity>,
-    seen: BTreeMap<NodeId, Seen>,
+    service_activity: BTreeMap<NodeId, ServiceActivity>,
+    observed: BTreeMap<NodeId, ObservedState>,
 }
 
 /// Tracks what can change a service's state without a write.
@@ -195,11 +195,11 @@ impl Checkers {
             log_time: log_time::LogTime::default(),
             same_reply: same_reply::SameReply::default(),
             aggregated: aggregated::Aggregated::default(),
-            numbers: bundled::Numbers::default(),
+            numbers: bundled::OperationNumbers::default(),
             archived: archived::Archived::default(),
             records_states: false,
-            callbacks: BTreeMap::new(),
-            seen: BTreeMap::new(),
+            service_activity: BTreeMap::new(),
+            observed: BTreeMap::new(),
         }
     }
 
@@ -230,22 +230,22 @@ impl Checkers {
     /// Records that a new process starts as `member`.
     ///
     /// A process that inherits its predecessor's storage is bound by that process's term and vote.
-    pub fn started(&mut self, member: MemberId, has_storage: bool) {
+    pub fn on_start(&mut self, member: MemberId, has_storage: bool) {
         if has_storage {
-            self.votes.restarted(member);
+            self.votes.on_restart(member);
         } else {
-            self.votes.started(member);
+            self.votes.on_fresh_start(member);
         }
 
         let node = member.node();
-        self.pre_vote.started(node);
-        self.elected.started(node);
-        self.seen.remove(&node);
-        self.commit_index.started(node);
-        self.same_log.started(node);
-        self.read_only.started(node);
-        self.replier_queue.started(node);
-        self.same_state.settled(node, false);
+        self.pre_vote.on_start(node);
+        self.elected.on_start(node);
+        self.observed.remove(&node);
+        self.commit_index.on_start(node);
+        self.same_log.on_start(node);
+        self.read_only.forget_hash(node);
+        self.replier_queue.on_start(node);
+        self.same_state.set_diverged(node, false);
     }
 
     pub(crate) fn snapshots(&self) -> &snapshots::Snapshots {
@@ -256,7 +256,7 @@ impl Checkers {
         &self.archived
     }
 
-    pub(crate) fn numbers(&self) -> &bundled::Numbers {
+    pub(crate) fn numbers(&self) -> &bundled::OperationNumbers {
         &self.numbers
     }
 
@@ -264,13 +264,13 @@ impl Checkers {
         self.snapshots.advance(now);
     }
 
-    pub(crate) fn snapshot_stores(&mut self, work: &SnapshotStoreWork) {
+    pub(crate) fn on_snapshot_work(&mut self, work: &SnapshotStoreWork) {
         if let SnapshotStoreWork::Read { id, .. } = work {
-            self.snapshots.chunk_read(*id);
+            self.snapshots.record_chunk_read(*id);
         }
     }
 
-    pub(crate) fn dispatches_work(&self, node: &Node) -> Result {
+    pub(crate) fn check_dispatch(&self, node: &Node) -> Result {
         if node.diverged_at().is_some() {
             return self.same_state.check_diverged_work(node.me().node());
         }
@@ -279,18 +279,18 @@ impl Checkers {
 
     /// Records an entry scheduled for parallel execution, because workers may reply to it before
     /// any node has executed it in log order.
-    pub(crate) fn scheduled(&mut self, operation: &Committed) {
-        self.same_reply.ordered(&operation.entry);
+    pub(crate) fn record_scheduled(&mut self, operation: &Committed) {
+        self.same_reply.record_ordered(&operation.entry);
         if !operation.part.is_last {
             self.same_reply
-                .precedes_others(operation.index, &operation.entry);
+                .record_mid_bundle(operation.index, &operation.entry);
         }
     }
 
     /// Records that a node re-executes its log from the start in order to skip an entry.
-    pub(crate) fn reset(&mut self, node: NodeId) {
-        self.same_log.installed(node, 0);
-        self.read_only.started(node);
+    pub(crate) fn on_replay_from_start(&mut self, node: NodeId) {
+        self.same_log.on_install(node, 0);
+        self.read_only.forget_hash(node);
     }
 
     pub(crate) fn committed_term(&self, index: LogIndex) -> Option<Term> {
@@ -308,30 +308,30 @@ impl Checkers {
 
     /// Records that an operator resolved a hash mismatch by telling `node` to adopt its leader's
     /// state.
-    pub(crate) fn adopts_leader_state(&mut self, node: NodeId) {
+    pub(crate) fn on_adopt_leader_state(&mut self, node: NodeId) {
         self.same_state.adopting.insert(node);
     }
 
     /// Checks that a node that stops because its replies changed has a reason to distrust its
     /// state.
-    pub fn stopped(&self, node: NodeId, reason: &StopReason) -> Result {
+    pub fn check_stop(&self, node: NodeId, reason: &StopReason) -> Result {
         let StopReason::ChangedReplies(changed) = reason else {
             return Ok(());
         };
-        self.same_state.distrusts(node, changed.index())
+        self.same_state.check_distrust(node, changed.index())
     }
 
     /// Checks the identity that a newly added node stores.
     ///
     /// The check can't wait until the node runs, because the process may die first, and its
     /// successor would then load the identity without it counting as new.
-    pub(crate) fn stores_identity(&mut self, identity: &Identity) -> Result {
+    pub(crate) fn check_stored_identity(&mut self, identity: &Identity) -> Result {
         self.epochs
-            .joined(identity.member.node(), &identity.membership)
+            .check_joined(identity.member.node(), &identity.membership)
     }
 
     /// Checks that a starting process may use the member identity that it has chosen.
-    pub fn starts(&mut self, startup: &Startup) -> Result {
+    pub fn check_startup(&mut self, startup: &Startup) -> Result {
         // An unreplicated node never votes or acknowledges, so it may reuse an identity.
         if self.mode == Mode::Unreplicated {
             return Ok(());
@@ -339,9 +339,9 @@ impl Checkers {
 
         if !startup.is_stored {
             self.epochs
-                .joined(startup.identity.member.node(), &startup.identity.membership)?;
+                .check_joined(startup.identity.member.node(), &startup.identity.membership)?;
         }
-        self.identities.starts(startup)
+        self.identities.check_startup(startup)
     }
 
     pub(crate) fn identities(&mut self) -> &mut identities::Identities {
@@ -356,8 +356,8 @@ impl Checkers {
         self.epochs.newest()
     }
 
-    pub(crate) fn executed(&self) -> LogIndex {
-        self.stated.executed()
+    pub(crate) fn highest_executed(&self) -> LogIndex {
+        self.stated.highest_executed()
     }
 
     /// Switches to `new` checkers after `cluster` was restored from a backup at `index`, and
@@ -365,13 +365,13 @@ impl Checkers {
     pub(crate) fn restore(&mut self, mut new: Self, cluster: ClusterId, index: LogIndex) -> Self {
         new.stated = self.stated.successor(cluster);
         new.archived = std::mem::take(&mut self.archived);
-        new.archived.replace(cluster);
-        new.verified = verified::Verified::after(index);
-        new.session_model = session_model::SessionModel::after(index);
+        new.archived.mark_replaced(cluster);
+        new.verified = verified::Verified::inheriting(index);
+        new.session_model = session_model::SessionModel::inheriting(index);
         std::mem::replace(self, new)
     }
 
-    pub(crate) fn restored_with(&mut self, initial: &Membership) {
+    pub(crate) fn set_initial_membership(&mut self, initial: &Membership) {
         self.epochs = epochs::Epochs::new(initial);
     }
 
@@ -382,8 +382,8 @@ impl Checkers {
         let consensus = survivor.consensus();
         let mut old = self.restore(new, survivor.cluster(), consensus.commit());
 
-        self.session_model = session_model::SessionModel::after(consensus.log().last());
-        self.same_log.installed(id, applier.applied());
+        self.session_model = session_model::SessionModel::inheriting(consensus.log().last());
+        self.same_log.on_install(id, applier.applied());
 
         // The new cluster's log still contains the old memberships.
         self.epochs = old.epochs.clone();
@@ -391,15 +391,15 @@ impl Checkers {
         self.snapshots.continue_from(applier.applied());
 
         // The survivor may still lead or campaign with votes from the lost nodes.
-        let last_term_led = old.seen.get(&id).map_or(0, |seen| seen.led);
-        self.seen.entry(id).or_default().led = last_term_led;
+        let last_term_led = old.observed.get(&id).map_or(0, |seen| seen.last_term_led);
+        self.observed.entry(id).or_default().last_term_led = last_term_led;
         std::mem::swap(&mut self.pre_vote, &mut old.pre_vote);
 
         old
     }
 
     /// Records the votes and applied indexes in a message that node `to` receives.
-    pub fn received(&mut self, to: NodeId, envelope: &Envelope, message: &Message) {
+    pub fn on_peer_message(&mut self, to: NodeId, envelope: &Envelope, message: &Message) {
         let from = envelope.from;
         match message {
             Message::AppendAck(ack) => {
@@ -416,14 +416,14 @@ impl Checkers {
                 self.pre_vote.record_pre_vote(to, envelope.term, from)
             }
             Message::VoteReply(reply) if !reply.pre && !reply.reject => {
-                self.elected.granted(to, envelope.term, from)
+                self.elected.record_vote(to, envelope.term, from)
             }
             _ => {}
         }
     }
 
     /// Checks a message that a node sends to other nodes.
-    pub fn sent(
+    pub fn check_sent(
         &mut self,
         node: &Node,
         to: Destination,
@@ -435,12 +435,12 @@ impl Checkers {
         let id = me.node();
 
         match message {
-            Message::Members(membership) => self.epochs.told(id, membership),
+            Message::Members(membership) => self.epochs.check_sent(id, membership),
             Message::Arm(arm) => {
                 let membership = node.membership();
                 let is_committed = node.committed_membership() == membership;
                 self.aggregated
-                    .requests_arming(id, arm, membership, is_committed)
+                    .check_arm_request(id, arm, membership, is_committed)
             }
             // An acknowledgement from an earlier term may refer to a log that has since been
             // replaced.
@@ -448,23 +448,23 @@ impl Checkers {
                 let consensus = node.consensus();
                 let matched_term = consensus.log().term_at(ack.matched);
                 self.matched
-                    .acknowledges(id, term, ack.matched, matched_term)?;
-                bodies::acknowledged(id, ack.matched, consensus.persisted())
+                    .check_ack(id, term, ack.matched, matched_term)?;
+                bodies::check_ack(id, ack.matched, consensus.persisted())
             }
             Message::Vote(vote) if !vote.pre => {
-                self.votes.votes(me, term, id)?;
+                self.votes.check_vote(me, term, id)?;
                 let memberships = possible_memberships(node);
                 if vote.transfer {
                     // A leader transfer skips the pre-vote.
                     Ok(())
                 } else {
-                    self.pre_vote.requests_votes(me, term, memberships)
+                    self.pre_vote.check_vote_request(me, term, memberships)
                 }
             }
             Message::VoteReply(reply) if !reply.pre && !reply.reject => match to {
                 Destination::Peer {
                     node: candidate, ..
-                } => self.votes.votes(me, term, candidate),
+                } => self.votes.check_vote(me, term, candidate),
                 Destination::Group | Destination::Aggregator { .. } => Ok(()),
             },
             _ => Ok(()),
@@ -473,7 +473,7 @@ impl Checkers {
 
     /// Returns whether messages of this [kind](crate::Flight::what) need to be parsed for the
     /// checkers.
-    pub fn inspects(what: &str) -> bool {
+    pub fn should_inspect(what: &str) -> bool {
         matches!(
             what,
             "append_ack" | "vote" | "vote_reply" | "members" | "arm" | "agg_commit" | "installed"
@@ -481,39 +481,39 @@ impl Checkers {
     }
 
     /// Records that an attacker replays a packet with the source address `from`.
-    pub fn attacker_sends(&mut self, from: Address, packet: &Bytes) {
-        self.stated.replayed(from, packet);
+    pub fn on_attacker_send(&mut self, from: Address, packet: &Bytes) {
+        self.stated.record_replayed(from, packet);
     }
 
     /// Records a packet that a client sends.
-    pub fn client_sends(&mut self, from: Address, packet: &Bytes) {
+    pub fn on_client_send(&mut self, from: Address, packet: &Bytes) {
         if self.is_enabled {
-            self.stated.sends(from, packet);
+            self.stated.record_sent(from, packet);
         }
     }
 
     /// Records that a new process starts as aggregator `number`.
-    pub fn aggregator_started(&mut self, number: u16) {
-        self.aggregated.started(number);
+    pub fn on_aggregator_start(&mut self, number: u16) {
+        self.aggregated.on_start(number);
     }
 
     /// Records a datagram that reaches an aggregator.
-    pub fn aggregator_received(&mut self, number: u16, packet: &Bytes) {
-        self.aggregated.received(number, packet);
+    pub fn on_aggregator_receive(&mut self, number: u16, packet: &Bytes) {
+        self.aggregated.on_receive(number, packet);
     }
 
     /// Checks a datagram that an aggregator sends.
-    pub fn aggregator_sent(&mut self, number: u16, packet: &Bytes) -> Result {
-        self.aggregated.sends(number, packet)
+    pub fn check_aggregator_sent(&mut self, number: u16, packet: &Bytes) -> Result {
+        self.aggregated.check_sent(number, packet)
     }
 
     /// Checks a packet that a node sends to a client.
-    pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
-        self.same_reply.answered(node, packet)
+    pub fn check_reply(&mut self, node: NodeId, packet: &Bytes) -> Result {
+        self.same_reply.check_packet(node, packet)
     }
 
     /// Runs all checks on an operation that a node has just executed.
-    pub fn applied(
+    pub fn check_applied(
         &mut self,
         node: &Node,
         operation: &Committed,
@@ -531,32 +531,33 @@ impl Checkers {
 
         self.check_against_log(node, operation, applier)?;
         self.check_effect(node, operation, effect, applier)?;
-        self.at_most_once.applied(id, operation_id, entry, effect)?;
+        self.at_most_once
+            .check_applied(id, operation_id, entry, effect)?;
         self.stated.check_applied(index, entry)?;
-        self.fence.applied(operation_id, entry, effect)?;
+        self.fence.check_applied(operation_id, entry, effect)?;
         self.check_sessions(node, operation, effect, applier)?;
 
         // Without a log, nodes don't remember sessionless requests.
         if self.mode != Mode::Unreplicated && part.is_last {
-            self.plain_once.applied(index, entry)?;
+            self.plain_once.check_applied(index, entry)?;
             self.snapshots
-                .applied(node, (entry, &operation.body), applier)?;
+                .check_applied(node, (entry, &operation.body), applier)?;
         }
-        self.log_time.applied(index, entry)?;
-        self.scheduled(operation);
+        self.log_time.check_applied(index, entry)?;
+        self.record_scheduled(operation);
 
         let sessions = applier.sessions();
         let limits = sessions.limits();
-        memory::within(id, "sessions", sessions.len(), limits.sessions_max)?;
-        memory::within(
+        memory::check_limit(id, "sessions", sessions.len(), limits.sessions_max)?;
+        memory::check_limit(
             id,
             "bytes of cached replies",
             sessions.cached_bytes(),
             limits.cache_bytes_max,
         )?;
 
-        if index.is_multiple_of(self_check::EVERY) {
-            self_check::applier(id, applier)?;
+        if index.is_multiple_of(self_check::CHECK_INTERVAL) {
+            self_check::check_applier(id, applier)?;
         }
         if part.is_last {
             self.check_hash(id, index, applier)?;
@@ -583,12 +584,12 @@ impl Checkers {
         let log = consensus.log();
 
         self.scan_log(node)?;
-        self.same_log.applied(id, (index, part), entry)?;
+        self.same_log.check_applied(id, (index, part), entry)?;
         if let Some(record) = log.get(index) {
             bundled::check_record(id, operation, record)?;
         }
         if part != Part::WHOLE {
-            self.numbers.applied(operation);
+            self.numbers.record_applied(operation);
             let version = applier.settings().service_version();
             self.check_class(id, index, entry, body, version)?;
         }
@@ -608,7 +609,7 @@ impl Checkers {
     fn check_commit(&mut self, node: &Node, index: LogIndex) -> Result {
         let consensus = node.consensus();
         let log = consensus.log();
-        self.verified.commits(
+        self.verified.check_commit(
             node.me().node(),
             consensus.term(),
             index,
@@ -638,14 +639,15 @@ impl Checkers {
             callbacks: counters.timers_fired + counters.sessions_opened + counters.sessions_ended,
             version: applier.settings().service_version(),
         };
-        let previous_activity = self.callbacks.insert(id, activity);
+        let previous_activity = self.service_activity.insert(id, activity);
         if previous_activity != Some(activity) {
-            self.read_only.started(id);
+            self.read_only.forget_hash(id);
         }
-        self.read_only.applied(id, index, entry, effect, hash)?;
+        self.read_only
+            .check_applied(id, index, entry, effect, hash)?;
 
-        quota::applied(node, operation, effect, applier)?;
-        if effect == Effect::Wrote && entry.request.only_reads {
+        quota::check_applied(node, operation, effect, applier)?;
+        if effect == Effect::Wrote && entry.request.key_is_read_only {
             return Err(Violation::RightsExceeded {
                 index,
                 what: "an executed write from a read-only key",
@@ -672,16 +674,18 @@ impl Checkers {
         } = *operation;
         let operation_id = (index, part.position);
         let sessions = applier.sessions();
-        self.session_model.start_with(&applier.settings().service);
+        self.session_model.init_service(&applier.settings().service);
 
         // A skipped write counts as executed, because its session caches an error as the reply.
         let settings = node.consensus().log().settings();
         let is_skipped = effect == Effect::Skipped
-            && settings.skip(index).covers(Skip::operation(part.position));
+            && settings
+                .skip_at(index)
+                .contains(Skip::operation(part.position));
         let effect = if is_skipped { Effect::Wrote } else { effect };
 
         self.session_model
-            .applied(sessions.limits(), operation_id, (entry, body), effect)?;
+            .check_applied(sessions.limits(), operation_id, (entry, body), effect)?;
         self.session_model.compare(operation_id, entry, sessions)
     }
 
@@ -695,25 +699,27 @@ impl Checkers {
         if self.records_states && operation.part.is_last {
             let term = node.consensus().log().term_at(operation.index);
             let is_damaged = (self.probe.is_damaged)(applier);
-            self.archived.applied(operation, term, applier, is_damaged);
+            self.archived
+                .record_applied(operation, term, applier, is_damaged);
         }
     }
 
     /// Checks a backup produced by replaying the archive of `cluster`, once `applier` has loaded
     /// it.
-    pub(crate) fn replayed(
+    pub(crate) fn check_archive_replay(
         &self,
         cluster: ClusterId,
         meta: &SnapshotMeta,
         applier: &mut Applier,
     ) -> Result {
         let is_damaged = (self.probe.is_damaged)(applier);
-        self.archived.loaded(cluster, meta, applier, is_damaged)
+        self.archived
+            .check_loaded(cluster, meta, applier, is_damaged)
     }
 
-    /// Checks the service calls of an operation that [`applied`](Self::applied) has already
-    /// checked.
-    pub(crate) fn called(
+    /// Checks the service calls of an operation that [`check_applied`](Self::check_applied) has
+    /// already checked.
+    pub(crate) fn check_service_calls(
         &mut self,
         node: &Node,
         (operation, effect): (&Committed, Effect),
@@ -726,7 +732,7 @@ impl Checkers {
         }
 
         let settings = node.consensus().log().settings();
-        let skips_callbacks = settings.skip(operation.index).covers(Skip::CALLBACKS);
+        let skips_callbacks = settings.skip_at(operation.index).contains(Skip::CALLBACKS);
         let apply_report = applier.apply_report();
         let execution = calls::Execution {
             operation,
@@ -736,7 +742,7 @@ impl Checkers {
             applier,
             apply_report,
         };
-        self.calls.applied(&execution, &self.session_model)
+        self.calls.check_applied(&execution, &self.session_model)
     }
 
     /// Checks that an entry's read-only flag matches the service's classification of `body` under
@@ -765,30 +771,30 @@ impl Checkers {
         self.classifiers
             .iter()
             .filter(|(build, _)| *build >= version)
-            .map(|(_, classify)| read_only::marked(id, index, entry, class_by(classify)))
+            .map(|(_, classify)| read_only::check_flag(id, index, entry, class_by(classify)))
             .reduce(Result::or)
             .unwrap_or(Ok(()))
     }
 
     /// Checks a node's state and log after it has installed a snapshot at `index`.
-    pub fn installed(&mut self, node: &Node, index: LogIndex, applier: &Applier) -> Result {
+    pub fn check_installed(&mut self, node: &Node, index: LogIndex, applier: &Applier) -> Result {
         let id = node.me().node();
-        self_check::applier(id, applier)?;
-        self.same_log.installed(id, index);
-        self.read_only.started(id);
+        self_check::check_applier(id, applier)?;
+        self.same_log.on_install(id, index);
+        self.read_only.forget_hash(id);
         self.snapshots
             .check_log(id, node.consensus().log(), applier)?;
         self.check_hash(id, index, applier)
     }
 
     /// Checks an applier that has loaded the backup taken by `node` at `index`.
-    pub(crate) fn loaded_backup(
+    pub(crate) fn check_loaded_backup(
         &mut self,
         node: NodeId,
         index: LogIndex,
         applier: &Applier,
     ) -> Result {
-        self_check::applier(node, applier)?;
+        self_check::check_applier(node, applier)?;
         self.check_hash(node, index, applier)
     }
 
@@ -802,11 +808,11 @@ impl Checkers {
 
         let version = applier.service().version();
         self.same_state
-            .applied((id, version), index, same_state::hash_of(applier))
+            .check_hash((id, version), index, same_state::hash_of(applier))
     }
 
     /// Checks a direct read that a node answers after executing the log up to `applied`.
-    pub(crate) fn read_directly(
+    pub(crate) fn check_direct_read(
         &mut self,
         node: &Node,
         applied: LogIndex,
@@ -814,7 +820,7 @@ impl Checkers {
     ) -> Result {
         // A direct read has no entry, so register a synthetic one to have its replies treated as a
         // read's.
-        self.same_reply.ordered(&Entry {
+        self.same_reply.record_ordered(&Entry {
             read_only: true,
             request: *request,
             ..Entry::term_start()
@@ -822,7 +828,7 @@ impl Checkers {
 
         let term = node.consensus().log().term_at(applied);
         self.stated
-            .reads(node.me().node(), (term, applied), request)
+            .check_direct_read(node.me().node(), (term, applied), request)
     }
 }
 
@@ -842,19 +848,19 @@ mod samples;
 
 /// A node's state as of the last check.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct ObservedState {
     last: LogIndex,
     last_term: Term,
     persisted: LogIndex,
-    led: Term,
-    proposed: LogIndex,
-    committed: LogIndex,
+    last_term_led: Term,
+    proposed_membership_index: LogIndex,
+    committed_membership_index: LogIndex,
     /// The commit index and the term of its entry.
     commit: (LogIndex, Option<Term>),
     summary: Option<Summary>,
 }
 
-/// The state that [`Checkers::acted`] compares to detect whether a step changed anything.
+/// The state that [`Checkers::check_step`] compares to detect whether a step changed anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Summary {
     role: Role,
@@ -890,7 +896,7 @@ impl Summary {
 
 impl Checkers {
     /// Checks a node's consensus state after it has finished a step or crashed partway through it.
-    pub fn acted(&mut self, node: &Node) -> Result {
+    pub fn check_step(&mut self, node: &Node) -> Result {
         if self.mode == Mode::Unreplicated {
             return Ok(());
         }
@@ -899,7 +905,7 @@ impl Checkers {
         let id = me.node();
         let consensus = node.consensus();
         if let Some(index) = node.diverged_at() {
-            self.same_state.distrusts(id, index)?;
+            self.same_state.check_distrust(id, index)?;
         }
         if consensus.is_leader() {
             self.check_followers(node)?;
@@ -907,23 +913,28 @@ impl Checkers {
 
         // Fast path: most steps change nothing that the remaining checks look at.
         let summary = Summary::of(node);
-        let previous = self.seen.entry(id).or_default().summary.replace(summary);
+        let previous = self
+            .observed
+            .entry(id)
+            .or_default()
+            .summary
+            .replace(summary);
         if previous == Some(summary) {
             return Ok(());
         }
 
         let term = consensus.term();
         let is_leader = consensus.role() == Role::Leader;
-        self.votes.enters_term(me, term)?;
+        self.votes.check_term(me, term)?;
         if is_leader {
-            self.one_leader.leads(me, term)?;
+            self.one_leader.check_leader(me, term)?;
         }
         if consensus.role() == Role::Candidate && consensus.hard_state().vote == Some(me) {
             self.pre_vote
-                .becomes_candidate(id, term, possible_memberships(node));
+                .record_candidacy(id, term, possible_memberships(node));
         }
-        let seen = self.seen.entry(id).or_default();
-        let is_new_leader = is_leader && std::mem::replace(&mut seen.led, term) != term;
+        let seen = self.observed.entry(id).or_default();
+        let is_new_leader = is_leader && std::mem::replace(&mut seen.last_term_led, term) != term;
 
         self.scan_log(node)?;
         let commit = consensus.commit();
@@ -932,7 +943,7 @@ impl Checkers {
             .check(id, commit, node.applied(), log.last())?;
 
         let committed = (commit, log.term_at(commit));
-        let seen = self.seen.entry(id).or_default();
+        let seen = self.observed.entry(id).or_default();
         let previously_committed = std::mem::replace(&mut seen.commit, committed);
         if previously_committed != committed {
             self.check_commit(node, commit)?;
@@ -957,16 +968,17 @@ impl Checkers {
 
         let entries =
             (log.first() - 1..=log.last()).filter_map(|index| Some((index, log.term_at(index)?)));
-        self.matched.leads(term, entries);
-        self.elected.leads(me, term, possible_memberships(node))?;
+        self.matched.record_leader_log(term, entries);
+        self.elected
+            .check_elected(me, term, possible_memberships(node))?;
         self.leader_completeness
-            .leads(me.node(), term, log.first(), |index| log.term_at(index))
+            .check_new_leader(me.node(), term, log.first(), |index| log.term_at(index))
     }
 
     /// Checks that an idle node's queues are within their limits.
-    pub fn settled(&mut self, node: &Node) -> Result {
+    pub fn check_idle(&mut self, node: &Node) -> Result {
         self.same_state
-            .settled(node.me().node(), node.diverged_at().is_some());
+            .set_diverged(node.me().node(), node.diverged_at().is_some());
         if self.mode == Mode::Unreplicated {
             Ok(())
         } else {
@@ -980,12 +992,12 @@ impl Checkers {
         let consensus = node.consensus();
         let members = consensus.membership().members.keys();
         for &follower in members.filter(|id| **id != node.me()) {
-            if let Some((index, _)) = consensus.peer(follower)
+            if let Some((index, _)) = consensus.peer_progress(follower)
                 && index > consensus.commit()
                 && let Some(term) = self.matched.term_at(consensus.term(), index)
             {
                 self.verified
-                    .counts(node.me().node(), follower, (index, term))?;
+                    .check_counted(node.me().node(), follower, (index, term))?;
             }
         }
         Ok(())
@@ -999,14 +1011,14 @@ impl Checkers {
         let log = consensus.log();
         let persisted = consensus.persisted();
 
-        let seen = self.seen.entry(id).or_default();
+        let seen = self.observed.entry(id).or_default();
         let is_append_only = log.last() >= seen.last
             && log
                 .term_at(seen.last)
                 .is_none_or(|term| term == seen.last_term);
         if !is_append_only {
             self.matched
-                .removes(id, consensus.term(), (seen.last, seen.last_term))?;
+                .check_truncation(id, consensus.term(), (seen.last, seen.last_term))?;
         }
 
         // After a truncation, the whole log is scanned again.
@@ -1019,7 +1031,7 @@ impl Checkers {
         };
         let appended_from = resume_after(seen.last);
         let persisted_from = resume_after(seen.persisted);
-        *seen = Seen {
+        *seen = ObservedState {
             last: log.last(),
             last_term: log.term_at(log.last()).unwrap_or(0),
             persisted,
@@ -1034,7 +1046,7 @@ impl Checkers {
 
         for index in persisted_from..=persisted {
             if let Some(term) = log.term_at(index) {
-                self.verified.persisted(node.me(), index, term);
+                self.verified.record_persisted(node.me(), index, term);
             }
         }
         Ok(())
@@ -1047,10 +1059,10 @@ impl Checkers {
         let entry = &record.entry;
 
         self.log_matching
-            .holds(id, index, record.term, log.term_at(index - 1), entry)?;
-        bodies::holds(&self.digest_key, id, index, entry, &record.body)?;
-        self.snapshots.holds(entry);
-        self.stated.holds(record.term, index);
+            .check_entry(id, index, record.term, log.term_at(index - 1), entry)?;
+        bodies::check_body(&self.digest_key, id, index, entry, &record.body)?;
+        self.snapshots.record_appended(entry);
+        self.stated.record_appended(record.term, index);
 
         let settings = log.settings_at(index);
         if entry.is_request() && settings.revoked.contains(&entry.request.key) {
@@ -1074,7 +1086,7 @@ impl Checkers {
         let log = consensus.log();
         let commit = consensus.commit();
         let term = consensus.term();
-        let seen = self.seen.entry(id).or_default();
+        let seen = self.observed.entry(id).or_default();
 
         let active_index = log.membership_since();
         let is_membership = |index| {
@@ -1084,20 +1096,24 @@ impl Checkers {
         changes::check_active(id, active_index, (log.first(), log.last()), is_membership)?;
 
         let is_leader = consensus.role() == Role::Leader;
-        let has_unchecked_proposal = is_leader && active_index > seen.proposed;
-        if active_index <= seen.committed && !has_unchecked_proposal {
+        let has_unchecked_proposal = is_leader && active_index > seen.proposed_membership_index;
+        if active_index <= seen.committed_membership_index && !has_unchecked_proposal {
             return Ok(());
         }
 
         let mut previous = None;
-        for (index, membership) in log.memberships_from(seen.committed.min(seen.proposed)) {
-            if (seen.committed..=commit).contains(&index) {
-                seen.committed = index;
+        for (index, membership) in log.memberships_from(
+            seen.committed_membership_index
+                .min(seen.proposed_membership_index),
+        ) {
+            if (seen.committed_membership_index..=commit).contains(&index) {
+                seen.committed_membership_index = index;
                 self.epochs.check_committed(id, membership)?;
             }
 
-            let is_new_proposal =
-                is_leader && index > seen.proposed && log.term_at(index) == Some(term);
+            let is_new_proposal = is_leader
+                && index > seen.proposed_membership_index
+                && log.term_at(index) == Some(term);
             if is_new_proposal && let Some(previous) = previous {
                 changes::check_proposal(
                     id,
@@ -1111,7 +1127,7 @@ impl Checkers {
         }
 
         if is_leader {
-            seen.proposed = active_index;
+            seen.proposed_membership_index = active_index;
         }
         Ok(())
     }
@@ -1123,9 +1139,9 @@ impl Checkers {
         let term = consensus.term();
         let log = consensus.log();
         self.replier_queue.record_applied(id, id, node.applied());
-        self.replier_queue.leads(id, term);
+        self.replier_queue.record_leader(id, term);
 
-        let mut scanned = self.replier_queue.scanned(id);
+        let mut scanned = self.replier_queue.last_scanned(id);
         if scanned == 0 {
             // This is the term's first scan, so skip the entries inherited from earlier terms.
             scanned = log.last();
@@ -1143,7 +1159,7 @@ impl Checkers {
             } else {
                 None
             };
-            self.replier_queue.announced(id, index, request);
+            self.replier_queue.record_proposal(id, index, request);
         }
 
         let members = log.membership();
@@ -1155,7 +1171,7 @@ impl Checkers {
                 .check(id, self.limits.replier_queue_max)?;
         }
 
-        let first_request = self.replier_queue.first(id);
+        let first_request = self.replier_queue.first_request(id);
         let is_request = |index| {
             log.get(index)
                 .is_some_and(|record| record.entry.is_request())
@@ -1185,7 +1201,7 @@ impl Checkers {
         };
         let unapplied = log.last() - node.applied().min(log.last());
         // Entries before the service's first version can't be compacted.
-        let uncompactable = if log.may_compact(node.applied()) {
+        let uncompactable = if log.can_compact(node.applied()) {
             0
         } else {
             node.applied() as usize
@@ -1195,7 +1211,7 @@ impl Checkers {
             .entries_max
             .max(held_for_peers)
             .max(uncompactable);
-        memory::within(
+        memory::check_limit(
             id,
             "log entries",
             log.len(),
@@ -1207,15 +1223,20 @@ impl Checkers {
         let counters = node.counters();
         let excess_allowed = (counters.entries_replaced + counters.bodies_fetched) as usize;
         let unordered_max = limits.unordered.count_max + excess_allowed;
-        memory::within(
+        memory::check_limit(
             id,
             "unordered bodies",
             node.unordered().len(),
             unordered_max,
         )?;
-        memory::within(id, "requests to order", node.pending(), unordered_max)?;
+        memory::check_limit(
+            id,
+            "requests to order",
+            node.pending_requests(),
+            unordered_max,
+        )?;
         if excess_allowed == 0 {
-            memory::within(
+            memory::check_limit(
                 id,
                 "bytes of unordered bodies",
                 node.unordered().bytes(),
@@ -1224,7 +1245,7 @@ impl Checkers {
         }
 
         for queue in node.queues() {
-            memory::within(id, queue.what, queue.len, queue.max)?;
+            memory::check_limit(id, queue.what, queue.len, queue.max)?;
         }
         Ok(())
     }

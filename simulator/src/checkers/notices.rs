@@ -11,16 +11,16 @@ use super::violation::{Result, Violation};
 
 /// A follower's term, commit index and verified(T).
 #[derive(Clone, Copy, Debug)]
-pub struct Knowledge {
+pub struct FollowerState {
     term: Term,
     verified: LogIndex,
     commit: LogIndex,
 }
 
-impl Knowledge {
+impl FollowerState {
     /// Captures a follower's state around a message of kind `what`. Returns `None` for a leader, or
     /// if the message isn't a notice.
-    pub fn at(what: &str, consensus: &Consensus) -> Option<Self> {
+    pub fn capture(what: &str, consensus: &Consensus) -> Option<Self> {
         let is_notice = matches!(
             what,
             "heartbeat" | "commit_notice" | "read_round" | "agg_commit"
@@ -38,7 +38,7 @@ impl Knowledge {
 }
 
 /// Checks that a notice neither raised a follower's verified index nor committed beyond it.
-pub fn check(node: NodeId, before: Knowledge, after: Knowledge) -> Result {
+pub fn check(node: NodeId, before: FollowerState, after: FollowerState) -> Result {
     // The verified index starts at 0 in each term.
     let verified = if before.term == after.term {
         before.verified
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn a_notice_commits_only_what_was_verified_in_its_term() {
-        let before = Knowledge {
+        let before = FollowerState {
             term: 1,
             verified: 5,
             commit: 3,
@@ -73,7 +73,7 @@ mod tests {
             check(
                 N1,
                 before,
-                Knowledge {
+                FollowerState {
                     term,
                     verified,
                     commit,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::{MemberId, Term};
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 
 /// Leader of each term.
@@ -17,9 +17,9 @@ pub struct OneLeader {
 
 impl OneLeader {
     /// Records that `node` leads `term`, and fails if another node has led it.
-    pub fn leads(&mut self, node: MemberId, term: Term) -> Result {
+    pub fn check_leader(&mut self, node: MemberId, term: Term) -> Result {
         let first = *self.leaders.entry(term).or_insert(node);
-        bound(&mut self.leaders);
+        trim_history(&mut self.leaders);
         if first == node {
             Ok(())
         } else {
@@ -40,29 +40,29 @@ mod tests {
     #[test]
     fn each_term_may_have_its_own_leader() {
         let mut checker = OneLeader::default();
-        assert_eq!(checker.leads(M1, 1), Ok(()));
-        assert_eq!(checker.leads(M1, 1), Ok(()));
-        assert_eq!(checker.leads(M2, 2), Ok(()));
+        assert_eq!(checker.check_leader(M1, 1), Ok(()));
+        assert_eq!(checker.check_leader(M1, 1), Ok(()));
+        assert_eq!(checker.check_leader(M2, 2), Ok(()));
     }
 
     #[test]
     fn another_incarnation_is_a_second_leader() {
         let mut checker = OneLeader::default();
-        assert_eq!(checker.leads(M2, 1), Ok(()));
+        assert_eq!(checker.check_leader(M2, 1), Ok(()));
         let two = Violation::TwoLeaders {
             term: 1,
             first: M2,
             second: M2_AGAIN,
         };
-        assert_eq!(checker.leads(M2_AGAIN, 1), Err(two));
+        assert_eq!(checker.check_leader(M2_AGAIN, 1), Err(two));
     }
 
     #[test]
     fn two_leaders_of_one_term_are_found() {
         let mut checker = OneLeader::default();
-        assert_eq!(checker.leads(M1, 1), Ok(()));
+        assert_eq!(checker.check_leader(M1, 1), Ok(()));
         assert_eq!(
-            checker.leads(M2, 1),
+            checker.check_leader(M2, 1),
             Err(Violation::TwoLeaders {
                 term: 1,
                 first: M1,

@@ -26,11 +26,11 @@ use crate::bundles;
 pub struct Outcomes {
     client: usize,
     /// Header and send time of each operation's first packet.
-    sent: BTreeMap<Ticket, (Header, Instant)>,
+    in_flight: BTreeMap<Ticket, (Header, Instant)>,
     /// The datagram being handled, and its source.
-    arrived: Option<(Address, Bytes)>,
+    current_datagram: Option<(Address, Bytes)>,
     /// Operations that the client must complete because `arrived` answers them.
-    answered: Vec<Ticket>,
+    must_complete: Vec<Ticket>,
     /// The client's cluster id when it was last idle.
     cluster: u64,
 }
@@ -40,22 +40,22 @@ impl Outcomes {
     pub fn new(client: usize) -> Self {
         Self {
             client,
-            sent: BTreeMap::new(),
-            arrived: None,
-            answered: Vec::new(),
+            in_flight: BTreeMap::new(),
+            current_datagram: None,
+            must_complete: Vec::new(),
             cluster: 0,
         }
     }
 
     /// Returns the header and send time of an in-flight operation's first packet.
     pub fn first_packet(&self, ticket: Ticket) -> Option<&(Header, Instant)> {
-        self.sent.get(&ticket)
+        self.in_flight.get(&ticket)
     }
 
     /// Checks the first packet of each transmission of an operation. A retransmission needs a
     /// session, and must keep the rid, seq and cluster.
-    pub fn sends(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
-        let (first, first_sent_at) = *self.sent.entry(ticket).or_insert((*header, now));
+    pub fn check_sent(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
+        let (first, first_sent_at) = *self.in_flight.entry(ticket).or_insert((*header, now));
         if header.extensions.session.is_none() && first_sent_at < now {
             return self.violation(format!("retransmitted the sessionless {ticket:?}"));
         }
@@ -71,7 +71,7 @@ impl Outcomes {
     ///
     /// The client accepts replies of up to `reply_max` bytes. `ticket_of` maps a header to its
     /// operation.
-    pub fn receives(
+    pub fn on_receive(
         &mut self,
         from: Address,
         packet: &Bytes,
@@ -89,21 +89,21 @@ impl Outcomes {
             }
 
             if let Some(ticket) = ticket_of(&reply)
-                && let Some((request, _)) = self.sent.get(&ticket)
+                && let Some((request, _)) = self.in_flight.get(&ticket)
                 && refers_to(&reply, request)
                 && extensions.cluster == request.extensions.cluster
                 && extensions.session.is_some() == request.extensions.session.is_some()
             {
-                self.answered.push(ticket);
+                self.must_complete.push(ticket);
             }
         }
-        self.arrived = Some((from, packet.clone()));
+        self.current_datagram = Some((from, packet.clone()));
     }
 
     /// Checks that the client's `position` covers an executed operation. Call this before
-    /// [`ended`](Self::ended).
+    /// [`check_completion`](Self::check_completion).
     pub fn check_position(&self, completion: &Completion, position: Position) -> Result {
-        let Some((request, _)) = self.sent.get(&completion.ticket) else {
+        let Some((request, _)) = self.in_flight.get(&completion.ticket) else {
             return Ok(());
         };
         let is_executed = matches!(
@@ -132,11 +132,11 @@ impl Outcomes {
     }
 
     /// Checks that the packets sent and received justify the outcome of a completed operation.
-    pub fn ended(&mut self, completion: &Completion) -> Result {
+    pub fn check_completion(&mut self, completion: &Completion) -> Result {
         let Completion {
             ticket, outcome, ..
         } = completion;
-        let request = self.sent.remove(ticket).map(|(request, _)| request);
+        let request = self.in_flight.remove(ticket).map(|(request, _)| request);
         let got_reply = |status, reply: Option<&Bytes>| {
             request.is_some_and(|request| self.has_reply(&request, completion, status, reply))
         };
@@ -176,7 +176,7 @@ impl Outcomes {
         status: Option<ReplyStatus>,
         reply: Option<&Bytes>,
     ) -> bool {
-        let Some((source, packet)) = &self.arrived else {
+        let Some((source, packet)) = &self.current_datagram else {
             return false;
         };
 
@@ -193,7 +193,7 @@ impl Outcomes {
     }
 
     fn has_drop(&self, request: &Header) -> bool {
-        let Some((_, packet)) = &self.arrived else {
+        let Some((_, packet)) = &self.current_datagram else {
             return false;
         };
         bundles::operations(packet)
@@ -202,12 +202,12 @@ impl Outcomes {
 
     /// Checks that an idle client has completed every operation that was answered, or that was sent
     /// to a cluster other than `cluster`.
-    pub fn waits(&mut self, cluster: u64) -> Result {
-        self.arrived = None;
+    pub fn check_idle(&mut self, cluster: u64) -> Result {
+        self.current_datagram = None;
         let ignored = self
-            .answered
+            .must_complete
             .drain(..)
-            .find(|ticket| self.sent.contains_key(ticket));
+            .find(|ticket| self.in_flight.contains_key(ticket));
         if let Some(ticket) = ignored {
             return self.violation(format!("ignored the reply to {ticket:?}"));
         }
@@ -215,7 +215,7 @@ impl Outcomes {
         let is_stale =
             |(request, _): &(Header, _)| request.extensions.cluster.is_some_and(|id| id != cluster);
         let has_switched = std::mem::replace(&mut self.cluster, cluster) != cluster;
-        if has_switched && self.sent.values().any(is_stale) {
+        if has_switched && self.in_flight.values().any(is_stale) {
             return self.violation("kept an operation for a replaced cluster".to_owned());
         }
         Ok(())

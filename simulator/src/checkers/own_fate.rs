@@ -13,7 +13,7 @@ use r2p2::Instant;
 use r2p2::client::{Class, Ticket};
 use r2p2::wire::{Header, MessageType, Session};
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 use crate::bundles;
 
@@ -21,10 +21,10 @@ use crate::bundles;
 #[derive(Debug)]
 pub struct OwnFate {
     client: usize,
-    open: BTreeMap<Ticket, Submitted>,
+    pending: BTreeMap<Ticket, Submitted>,
     deadlines: BTreeSet<(Instant, Ticket)>,
     /// Session id and seq of each operation that was sent.
-    names: BTreeMap<Ticket, (u64, u64)>,
+    session_seqs: BTreeMap<Ticket, (u64, u64)>,
 }
 
 #[derive(Debug)]
@@ -39,15 +39,15 @@ impl OwnFate {
     pub fn new(client: usize) -> Self {
         Self {
             client,
-            open: BTreeMap::new(),
+            pending: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            names: BTreeMap::new(),
+            session_seqs: BTreeMap::new(),
         }
     }
 
     /// Records an operation that the client has accepted.
-    pub fn submitted(&mut self, ticket: Ticket, class: Class, body: Bytes, deadline: Instant) {
-        self.open.insert(
+    pub fn on_submit(&mut self, ticket: Ticket, class: Class, body: Bytes, deadline: Instant) {
+        self.pending.insert(
             ticket,
             Submitted {
                 class,
@@ -59,25 +59,25 @@ impl OwnFate {
     }
 
     /// Records the completion of an operation.
-    pub fn ended(&mut self, ticket: Ticket) {
-        if let Some(operation) = self.open.remove(&ticket) {
+    pub fn on_completion(&mut self, ticket: Ticket) {
+        if let Some(operation) = self.pending.remove(&ticket) {
             self.deadlines.remove(&(operation.deadline, ticket));
         }
     }
 
     /// Returns whether an operation has been submitted but not completed.
     pub fn is_open(&self, ticket: Ticket) -> bool {
-        self.open.contains_key(&ticket)
+        self.pending.contains_key(&ticket)
     }
 
     /// Returns an operation's session id and seq, if it was sent in a session.
-    pub fn name(&self, ticket: Ticket) -> Option<(u64, u64)> {
-        self.names.get(&ticket).copied()
+    pub fn session_seq(&self, ticket: Ticket) -> Option<(u64, u64)> {
+        self.session_seqs.get(&ticket).copied()
     }
 
     /// Checks that a packet carries only unfinished, unaltered operations of one class. `ticket_of`
     /// maps a header to its operation.
-    pub fn sends(
+    pub fn check_sent(
         &mut self,
         packet: &[u8],
         ticket_of: impl Fn(&Header) -> Option<Ticket>,
@@ -99,10 +99,12 @@ impl OwnFate {
             let session_seq = (session.client, session.seq);
             let ticket = ticket_of(&header);
             let is_current = match ticket {
-                Some(ticket) => *self.names.entry(ticket).or_insert(session_seq) == session_seq,
+                Some(ticket) => {
+                    *self.session_seqs.entry(ticket).or_insert(session_seq) == session_seq
+                }
                 None => false,
             };
-            bound(&mut self.names);
+            trim_history(&mut self.session_seqs);
 
             let fail = |what| {
                 let Session { client, seq, .. } = session;
@@ -111,7 +113,7 @@ impl OwnFate {
             if !is_current {
                 return fail("after it had finished");
             }
-            let Some(operation) = ticket.and_then(|ticket| self.open.get(&ticket)) else {
+            let Some(operation) = ticket.and_then(|ticket| self.pending.get(&ticket)) else {
                 continue;
             };
             if !operation.body.starts_with(payload) || (header.last && operation.body != payload) {
@@ -127,7 +129,7 @@ impl OwnFate {
     }
 
     /// Checks that an idle client, whose next timer fires at `at`, doesn't sleep past a deadline.
-    pub fn waits(&self, at: Instant) -> Result {
+    pub fn check_idle(&self, at: Instant) -> Result {
         if let Some((deadline, ticket)) = self.deadlines.first()
             && *deadline < at
         {

@@ -11,7 +11,7 @@ use super::violation::{Result, Violation};
 
 /// Checks that a node has persisted the vote that it grants, or its own vote when it campaigns.
 /// `to` is `None` for the whole group.
-pub fn voted(
+pub fn check_vote(
     me: MemberId,
     on_disk: HardState,
     term: Term,
@@ -39,7 +39,7 @@ pub fn voted(
 
 /// Checks that a node acknowledges entries only after persisting `term`, so that it can't follow an
 /// earlier leader after a crash. `safe` is the term on disk.
-pub fn acknowledged(node: NodeId, term: Term, matched: LogIndex, safe: Term) -> Result {
+pub fn check_ack(node: NodeId, term: Term, matched: LogIndex, safe: Term) -> Result {
     if matched == 0 || safe >= term {
         Ok(())
     } else {
@@ -49,7 +49,12 @@ pub fn acknowledged(node: NodeId, term: Term, matched: LogIndex, safe: Term) -> 
 
 /// Checks that an entry that a node counts or acknowledges is on disk. `term` is the entry's term
 /// in memory, and `safe` its term on disk.
-pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<Term>) -> Result {
+pub fn check_entry(
+    node: NodeId,
+    index: LogIndex,
+    term: Option<Term>,
+    safe: Option<Term>,
+) -> Result {
     // Entries that have left memory were checked when they were first counted.
     if index == 0 || term.is_none() || term == safe {
         Ok(())
@@ -68,11 +73,15 @@ pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<T
 ///
 /// Otherwise, after a crash that damages the snapshot, the node would vote without entries that it
 /// has acknowledged (see docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
-pub fn installed(node: NodeId, Installed { index, term }: Installed, wal_terms: &Terms) -> Result {
+pub fn check_installed(
+    node: NodeId,
+    Installed { index, term }: Installed,
+    wal_terms: &Terms,
+) -> Result {
     if index < wal_terms.base().0 {
         Ok(())
     } else {
-        counted(node, index, Some(term), wal_terms.term_at(index))
+        check_entry(node, index, Some(term), wal_terms.term_at(index))
     }
 }
 
@@ -111,18 +120,21 @@ mod tests {
             term: 3,
             vote: Some(N2),
         };
-        assert_eq!(voted(N1, safe, 3, Some(N2.node()), &GRANTED), Ok(()));
+        assert_eq!(check_vote(N1, safe, 3, Some(N2.node()), &GRANTED), Ok(()));
         assert_eq!(
-            voted(N1, safe, 2, Some(N1.node()), &GRANTED),
+            check_vote(N1, safe, 2, Some(N1.node()), &GRANTED),
             Ok(()),
             "a vote of an earlier term"
         );
         assert_eq!(
-            voted(N1, safe, 9, None, &request(true)),
+            check_vote(N1, safe, 9, None, &request(true)),
             Ok(()),
             "a pre-vote promises nothing"
         );
-        assert_eq!(voted(N2, safe, 3, Some(N1.node()), &request(false)), Ok(()));
+        assert_eq!(
+            check_vote(N2, safe, 3, Some(N1.node()), &request(false)),
+            Ok(())
+        );
     }
 
     #[test]
@@ -138,11 +150,11 @@ mod tests {
             },
         ] {
             assert!(matches!(
-                voted(N1, safe, 3, Some(N2.node()), &GRANTED),
+                check_vote(N1, safe, 3, Some(N2.node()), &GRANTED),
                 Err(Violation::VoteNotPersisted { .. })
             ));
             assert!(matches!(
-                voted(N2, safe, 3, Some(N1.node()), &request(false)),
+                check_vote(N2, safe, 3, Some(N1.node()), &request(false)),
                 Err(Violation::VoteNotPersisted { .. })
             ));
         }
@@ -151,21 +163,21 @@ mod tests {
             vote: Some(N1),
         };
         assert!(matches!(
-            voted(N1, other, 3, Some(N2.node()), &GRANTED),
+            check_vote(N1, other, 3, Some(N2.node()), &GRANTED),
             Err(Violation::VoteNotPersisted { .. })
         ));
     }
 
     #[test]
     fn an_acknowledgement_in_a_term_that_is_not_persisted_is_found() {
-        assert_eq!(acknowledged(NodeId(1), 3, 7, 3), Ok(()));
+        assert_eq!(check_ack(NodeId(1), 3, 7, 3), Ok(()));
         assert_eq!(
-            acknowledged(NodeId(1), 3, 7, 4),
+            check_ack(NodeId(1), 3, 7, 4),
             Ok(()),
             "an acknowledgement of an earlier term"
         );
         assert_eq!(
-            acknowledged(NodeId(1), 3, 0, 2),
+            check_ack(NodeId(1), 3, 0, 2),
             Ok(()),
             "acknowledging nothing promises nothing"
         );
@@ -174,13 +186,13 @@ mod tests {
             term: 3,
             safe: 2,
         };
-        assert_eq!(acknowledged(NodeId(1), 3, 7, 2), Err(forgotten));
+        assert_eq!(check_ack(NodeId(1), 3, 7, 2), Err(forgotten));
     }
 
     #[test]
     fn an_entry_that_is_not_persisted_is_found() {
-        assert_eq!(counted(NodeId(1), 7, Some(2), Some(2)), Ok(()));
-        assert_eq!(counted(NodeId(1), 0, Some(0), None), Ok(()));
+        assert_eq!(check_entry(NodeId(1), 7, Some(2), Some(2)), Ok(()));
+        assert_eq!(check_entry(NodeId(1), 0, Some(0), None), Ok(()));
         for safe in [None, Some(1)] {
             let lost = Violation::EntryNotPersisted {
                 node: NodeId(1),
@@ -188,7 +200,7 @@ mod tests {
                 term: Some(2),
                 safe,
             };
-            assert_eq!(counted(NodeId(1), 7, Some(2), safe), Err(lost));
+            assert_eq!(check_entry(NodeId(1), 7, Some(2), safe), Err(lost));
         }
     }
 }

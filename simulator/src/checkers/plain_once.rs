@@ -12,7 +12,7 @@ use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::requests::sessionless_dedup::SessionlessDedupLimits;
 use r2p2::{Digest, Instant};
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 
 /// Last execution of every sessionless write.
@@ -20,8 +20,8 @@ use super::violation::{Result, Violation};
 pub struct PlainOnce {
     remembered_for: Duration,
     newer_max: u64,
-    executed: LogIndex,
-    last: BTreeMap<Digest, Executed>,
+    last_checked: LogIndex,
+    last_executions: BTreeMap<Digest, Executed>,
     requests: BTreeMap<IpAddr, u64>,
 }
 
@@ -30,7 +30,7 @@ struct Executed {
     index: LogIndex,
     time: Instant,
     /// Position among the sessionless requests from the same IP address.
-    number: u64,
+    position_in_host: u64,
 }
 
 impl PlainOnce {
@@ -42,19 +42,19 @@ impl PlainOnce {
         Self {
             remembered_for: limits.age_max / 2,
             newer_max: limits.newer_max / 2,
-            executed: 0,
-            last: BTreeMap::new(),
+            last_checked: 0,
+            last_executions: BTreeMap::new(),
             requests: BTreeMap::new(),
         }
     }
 
     /// Checks that a sessionless write wasn't already executed recently enough for the nodes to
     /// remember it.
-    pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
-        if index <= self.executed {
+    pub fn check_applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
+        if index <= self.last_checked {
             return Ok(());
         }
-        self.executed = index;
+        self.last_checked = index;
         if entry.kind != EntryKind::Request || entry.request.session.is_some() {
             return Ok(());
         }
@@ -68,19 +68,19 @@ impl PlainOnce {
         let executed = Executed {
             index,
             time,
-            number,
+            position_in_host: number,
         };
         let previous = if entry.read_only {
             None
         } else {
-            self.last.insert(identity, executed)
+            self.last_executions.insert(identity, executed)
         };
-        bound(&mut self.last);
-        bound(&mut self.requests);
+        trim_history(&mut self.last_executions);
+        trim_history(&mut self.requests);
 
         let is_remembered = |previous: &Executed| {
             time.since(previous.time) < self.remembered_for
-                && number.saturating_sub(previous.number) < self.newer_max
+                && number.saturating_sub(previous.position_in_host) < self.newer_max
         };
         match previous.filter(is_remembered) {
             Some(previous) => Err(Violation::SessionlessExecutedTwice {
@@ -117,13 +117,17 @@ mod tests {
     #[test]
     fn different_and_forgotten_requests_are_accepted() {
         let mut checker = PlainOnce::new(LIMITS);
-        assert_eq!(checker.applied(1, &plain(1, 0)), Ok(()));
-        assert_eq!(checker.applied(2, &plain(2, 0)), Ok(()));
-        assert_eq!(checker.applied(1, &plain(1, 0)), Ok(()), "another node");
-        assert_eq!(checker.applied(3, &plain(1, 10)), Ok(()), "forgotten");
-        assert_eq!(checker.applied(4, &write(1)), Ok(()));
+        assert_eq!(checker.check_applied(1, &plain(1, 0)), Ok(()));
+        assert_eq!(checker.check_applied(2, &plain(2, 0)), Ok(()));
         assert_eq!(
-            checker.applied(5, &write(1)),
+            checker.check_applied(1, &plain(1, 0)),
+            Ok(()),
+            "another node"
+        );
+        assert_eq!(checker.check_applied(3, &plain(1, 10)), Ok(()), "forgotten");
+        assert_eq!(checker.check_applied(4, &write(1)), Ok(()));
+        assert_eq!(
+            checker.check_applied(5, &write(1)),
             Ok(()),
             "requests with a session belong to another checker"
         );
@@ -135,11 +139,11 @@ mod tests {
             let mut checker = PlainOnce::new(LIMITS);
             for number in 0..=newer {
                 assert_eq!(
-                    checker.applied(number + 1, &plain(number.into(), 0)),
+                    checker.check_applied(number + 1, &plain(number.into(), 0)),
                     Ok(())
                 );
             }
-            let again = checker.applied(newer + 2, &plain(0, 0));
+            let again = checker.check_applied(newer + 2, &plain(0, 0));
             assert_eq!(again.is_ok(), newer == 2, "{again:?}");
         }
     }
@@ -147,12 +151,12 @@ mod tests {
     #[test]
     fn a_second_execution_is_found() {
         let mut checker = PlainOnce::new(LIMITS);
-        assert_eq!(checker.applied(1, &plain(1, 0)), Ok(()));
+        assert_eq!(checker.check_applied(1, &plain(1, 0)), Ok(()));
         let twice = Violation::SessionlessExecutedTwice {
             identity: Digest(1),
             first: 1,
             second: 3,
         };
-        assert_eq!(checker.applied(3, &plain(1, 9)), Err(twice));
+        assert_eq!(checker.check_applied(3, &plain(1, 9)), Err(twice));
     }
 }

@@ -17,24 +17,24 @@ const TERMS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub struct PreVote {
     granted: BTreeMap<NodeId, BTreeMap<Term, BTreeSet<MemberId>>>,
-    campaigned: BTreeMap<NodeId, BTreeMap<Term, Vec<Membership>>>,
+    candidacy_memberships: BTreeMap<NodeId, BTreeMap<Term, Vec<Membership>>>,
 }
 
 impl PreVote {
     /// Forgets the pre-votes and candidacies of a restarted node.
-    pub fn started(&mut self, node: NodeId) {
+    pub fn on_start(&mut self, node: NodeId) {
         self.granted.remove(&node);
-        self.campaigned.remove(&node);
+        self.candidacy_memberships.remove(&node);
     }
 
     /// Records that a node becomes a candidate, with the `memberships` it may be acting on.
-    pub fn becomes_candidate<'a>(
+    pub fn record_candidacy<'a>(
         &mut self,
         node: NodeId,
         term: Term,
         memberships: impl Iterator<Item = &'a Membership>,
     ) {
-        let terms = self.campaigned.entry(node).or_default();
+        let terms = self.candidacy_memberships.entry(node).or_default();
         terms
             .entry(term)
             .or_insert_with(|| memberships.cloned().collect());
@@ -53,7 +53,7 @@ impl PreVote {
     }
 
     /// Checks that a node that requests votes is a voter with a majority of pre-votes.
-    pub fn requests_votes<'a>(
+    pub fn check_vote_request<'a>(
         &self,
         node: MemberId,
         term: Term,
@@ -74,7 +74,7 @@ impl PreVote {
         // The request waits for the vote to reach the disk, so the membership may have changed
         // since.
         let mut memberships_at_candidacy = self
-            .campaigned
+            .candidacy_memberships
             .get(&node.node())
             .and_then(|terms| terms.get(&term))
             .into_iter()
@@ -104,7 +104,7 @@ mod tests {
         term: Term,
         membership: &Membership,
     ) -> Result {
-        checker.requests_votes(node, term, slice::from_ref(membership).iter())
+        checker.check_vote_request(node, term, slice::from_ref(membership).iter())
     }
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
         );
         let both = [group(5), group(3)];
         assert_eq!(
-            checker.requests_votes(M1, 4, both.iter()),
+            checker.check_vote_request(M1, 4, both.iter()),
             Ok(()),
             "one of the possible memberships is enough"
         );
@@ -128,8 +128,8 @@ mod tests {
     fn the_membership_may_change_while_the_request_waits_for_the_disk() {
         let mut checker = PreVote::default();
         checker.record_pre_vote(N1, 4, M2);
-        checker.becomes_candidate(N1, 4, [group(3)].iter());
-        checker.becomes_candidate(N1, 4, [group(5)].iter());
+        checker.record_candidacy(N1, 4, [group(3)].iter());
+        checker.record_candidacy(N1, 4, [group(5)].iter());
         assert_eq!(requests_votes(&checker, M1, 4, &group(5)), Ok(()));
         assert!(
             requests_votes(&checker, M1, 5, &group(5)).is_err(),
@@ -154,7 +154,7 @@ mod tests {
         );
 
         checker.record_pre_vote(N1, 4, M2);
-        checker.started(N1);
+        checker.on_start(N1);
         assert_eq!(
             requests_votes(&checker, M1, 4, &group(3)),
             not_asked(vec![M1])

@@ -9,7 +9,7 @@ use hovercraft_core::applier::{Applier, Committed, Effect};
 use super::violation::{Result, Violation};
 
 /// Checks an operation that was ordered while the cluster was over its quota, ignoring all others.
-pub(super) fn applied(
+pub(super) fn check_applied(
     node: &Node,
     operation: &Committed,
     effect: Effect,

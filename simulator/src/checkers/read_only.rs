@@ -17,7 +17,7 @@ pub struct ReadOnly {
 }
 
 /// Checks an entry's read-only flag against the `class` that the service assigns to its body.
-pub fn marked(node: NodeId, index: LogIndex, entry: &Entry, class: Class) -> Result {
+pub fn check_flag(node: NodeId, index: LogIndex, entry: &Entry, class: Class) -> Result {
     let is_read = entry.kind == EntryKind::Request && class == Class::Read;
     if entry.read_only == is_read {
         Ok(())
@@ -29,13 +29,13 @@ pub fn marked(node: NodeId, index: LogIndex, entry: &Entry, class: Class) -> Res
 impl ReadOnly {
     /// Forgets a node's hash after something other than a write, such as a restart, snapshot or
     /// timer, may have changed its state.
-    pub fn started(&mut self, node: NodeId) {
+    pub fn forget_hash(&mut self, node: NodeId) {
         self.hashes.remove(&node);
     }
 
     /// Checks that a read runs only on its replier, and that only a write changes the state. `hash`
     /// is the resulting state hash, if the service provides one.
-    pub fn applied(
+    pub fn check_applied(
         &mut self,
         node: NodeId,
         index: LogIndex,
@@ -83,18 +83,18 @@ mod tests {
 
     #[test]
     fn entries_marked_as_the_service_classifies_them_are_accepted() {
-        assert_eq!(marked(N1, 1, &read(), Class::Read), Ok(()));
-        assert_eq!(marked(N1, 1, &write(1), Class::Write), Ok(()));
+        assert_eq!(check_flag(N1, 1, &read(), Class::Read), Ok(()));
+        assert_eq!(check_flag(N1, 1, &write(1), Class::Write), Ok(()));
         let open = Entry {
             kind: EntryKind::SessionOpen,
             ..write(1)
         };
         assert_eq!(
-            marked(N1, 1, &open, Class::Read),
+            check_flag(N1, 1, &open, Class::Read),
             Ok(()),
             "opening a session is never a read, whatever its body is"
         );
-        assert_eq!(marked(N1, 1, &Entry::term_start(), Class::Read), Ok(()));
+        assert_eq!(check_flag(N1, 1, &Entry::term_start(), Class::Read), Ok(()));
     }
 
     #[test]
@@ -107,18 +107,21 @@ mod tests {
             })
         };
         assert_eq!(
-            marked(N1, 7, &write(1), Class::Read),
+            check_flag(N1, 7, &write(1), Class::Read),
             mismarked(Class::Read)
         );
         assert_eq!(
-            marked(N1, 7, &read(), Class::Write),
+            check_flag(N1, 7, &read(), Class::Write),
             mismarked(Class::Write)
         );
         let open = Entry {
             kind: EntryKind::SessionOpen,
             ..read()
         };
-        assert_eq!(marked(N1, 7, &open, Class::Read), mismarked(Class::Read));
+        assert_eq!(
+            check_flag(N1, 7, &open, Class::Read),
+            mismarked(Class::Read)
+        );
     }
 
     #[test]
@@ -126,27 +129,30 @@ mod tests {
         let mut checker = ReadOnly::default();
         for (node, effect) in [(N1, Effect::Queried), (N2, Effect::ReadElsewhere)] {
             assert_eq!(
-                checker.applied(node, 1, &write(1), Effect::Wrote, Some(10)),
-                Ok(())
-            );
-            assert_eq!(checker.applied(node, 2, &read(), effect, Some(10)), Ok(()));
-            assert_eq!(
-                checker.applied(node, 3, &write(1), Effect::Duplicate, Some(10)),
+                checker.check_applied(node, 1, &write(1), Effect::Wrote, Some(10)),
                 Ok(())
             );
             assert_eq!(
-                checker.applied(node, 4, &write(2), Effect::Wrote, Some(20)),
+                checker.check_applied(node, 2, &read(), effect, Some(10)),
                 Ok(())
             );
             assert_eq!(
-                checker.applied(node, 5, &read(), effect, None),
+                checker.check_applied(node, 3, &write(1), Effect::Duplicate, Some(10)),
+                Ok(())
+            );
+            assert_eq!(
+                checker.check_applied(node, 4, &write(2), Effect::Wrote, Some(20)),
+                Ok(())
+            );
+            assert_eq!(
+                checker.check_applied(node, 5, &read(), effect, None),
                 Ok(()),
                 "a service without a hash"
             );
         }
-        checker.started(N1);
+        checker.forget_hash(N1);
         assert_eq!(
-            checker.applied(N1, 1, &Entry::term_start(), Effect::TermStart, Some(0)),
+            checker.check_applied(N1, 1, &Entry::term_start(), Effect::TermStart, Some(0)),
             Ok(())
         );
     }
@@ -155,7 +161,7 @@ mod tests {
     fn a_read_that_changes_the_state_is_found() {
         let mut checker = ReadOnly::default();
         assert_eq!(
-            checker.applied(N1, 1, &write(1), Effect::Wrote, Some(10)),
+            checker.check_applied(N1, 1, &write(1), Effect::Wrote, Some(10)),
             Ok(())
         );
         let changes = Violation::ReadChangesState {
@@ -166,7 +172,7 @@ mod tests {
             after: 11,
         };
         assert_eq!(
-            checker.applied(N1, 2, &read(), Effect::Queried, Some(11)),
+            checker.check_applied(N1, 2, &read(), Effect::Queried, Some(11)),
             Err(changes)
         );
     }
@@ -175,7 +181,7 @@ mod tests {
     fn a_duplicate_that_changes_the_state_is_found() {
         let mut checker = ReadOnly::default();
         assert_eq!(
-            checker.applied(N1, 1, &write(1), Effect::Wrote, Some(10)),
+            checker.check_applied(N1, 1, &write(1), Effect::Wrote, Some(10)),
             Ok(())
         );
         let changes = Violation::ReadChangesState {
@@ -186,7 +192,7 @@ mod tests {
             after: 20,
         };
         assert_eq!(
-            checker.applied(N1, 2, &write(1), Effect::Duplicate, Some(20)),
+            checker.check_applied(N1, 2, &write(1), Effect::Duplicate, Some(20)),
             Err(changes)
         );
     }
@@ -200,11 +206,11 @@ mod tests {
             replier: N1,
         };
         assert_eq!(
-            checker.applied(N2, 1, &read(), Effect::Queried, None),
+            checker.check_applied(N2, 1, &read(), Effect::Queried, None),
             Err(misplaced)
         );
         assert_eq!(
-            checker.applied(N1, 1, &read(), Effect::ReadElsewhere, None),
+            checker.check_applied(N1, 1, &read(), Effect::ReadElsewhere, None),
             Ok(()),
             "its replier skips it after a restart"
         );

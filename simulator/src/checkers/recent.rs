@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 pub const HISTORY_MAX: usize = 1 << 17;
 
 /// Evicts the smallest keys until at most [`HISTORY_MAX`] remain.
-pub(super) fn bound<K: Ord, V>(map: &mut BTreeMap<K, V>) {
+pub(super) fn trim_history<K: Ord, V>(map: &mut BTreeMap<K, V>) {
     while map.len() > HISTORY_MAX {
         map.pop_first();
     }
@@ -17,14 +17,14 @@ pub(super) fn bound<K: Ord, V>(map: &mut BTreeMap<K, V>) {
 /// A map that evicts keys in insertion order once it holds more than `MAX`.
 #[derive(Debug)]
 pub struct Recent<K, V, const MAX: usize> {
-    known: BTreeMap<K, V>,
+    entries: BTreeMap<K, V>,
     oldest_first: VecDeque<K>,
 }
 
 impl<K, V, const MAX: usize> Default for Recent<K, V, MAX> {
     fn default() -> Self {
         Self {
-            known: BTreeMap::new(),
+            entries: BTreeMap::new(),
             oldest_first: VecDeque::new(),
         }
     }
@@ -33,25 +33,25 @@ impl<K, V, const MAX: usize> Default for Recent<K, V, MAX> {
 impl<K: Ord + Copy, V, const MAX: usize> Recent<K, V, MAX> {
     /// Returns whether `key` is present.
     pub fn contains(&self, key: &K) -> bool {
-        self.known.contains_key(key)
+        self.entries.contains_key(key)
     }
 
     /// Returns the value for `key`.
     pub fn get(&self, key: &K) -> Option<&V> {
-        self.known.get(key)
+        self.entries.get(key)
     }
 
     /// Returns the value for `key`, inserting `value()` if it's absent.
     pub fn get_or_insert_with(&mut self, key: K, value: impl FnOnce() -> V) -> &mut V {
-        if !self.known.contains_key(&key) {
+        if !self.entries.contains_key(&key) {
             self.oldest_first.push_back(key);
             if self.oldest_first.len() > MAX
                 && let Some(oldest) = self.oldest_first.pop_front()
             {
-                self.known.remove(&oldest);
+                self.entries.remove(&oldest);
             }
         }
-        self.known.entry(key).or_insert_with(value)
+        self.entries.entry(key).or_insert_with(value)
     }
 }
 
@@ -76,6 +76,6 @@ mod tests {
             "the oldest key is removed, not the smallest"
         );
         assert!([1, 5, 2].iter().all(|key| recent.contains(key)));
-        assert_eq!(recent.known.len(), 3);
+        assert_eq!(recent.entries.len(), 3);
     }
 }

@@ -14,63 +14,70 @@ use super::violation::{Result, Violation};
 /// Each replier's pending entries, as each leader should see them.
 #[derive(Debug, Default)]
 pub struct ReplierQueue {
-    leaders: BTreeMap<NodeId, Leading>,
+    leaders: BTreeMap<NodeId, LeaderState>,
     /// Highest reported applied index, by (leader, replier).
     reported: BTreeMap<(NodeId, NodeId), LogIndex>,
 }
 
 #[derive(Debug, Default)]
-struct Leading {
+struct LeaderState {
     term: Term,
     scanned: LogIndex,
     /// Index of the first request proposed in this term, or 0.
-    first: LogIndex,
+    first_request: LogIndex,
     /// Each replier's entries. A bundle appears once per operation.
-    owed: BTreeMap<NodeId, VecDeque<LogIndex>>,
+    queues: BTreeMap<NodeId, VecDeque<LogIndex>>,
 }
 
 impl ReplierQueue {
     /// Forgets the leader state of a restarted node.
-    pub fn started(&mut self, node: NodeId) {
+    pub fn on_start(&mut self, node: NodeId) {
         self.leaders.remove(&node);
         self.reported.retain(|(leader, _), _| *leader != node);
     }
 
     /// Records that a node leads a term. A new term starts with empty queues.
-    pub fn leads(&mut self, leader: NodeId, term: Term) {
+    pub fn record_leader(&mut self, leader: NodeId, term: Term) {
         let leading = self.leaders.entry(leader).or_default();
         if leading.term != term {
-            *leading = Leading {
+            *leading = LeaderState {
                 term,
-                ..Leading::default()
+                ..LeaderState::default()
             };
         }
     }
 
     /// Returns the last index scanned in the leader's term, or 0.
-    pub fn scanned(&self, leader: NodeId) -> LogIndex {
+    pub fn last_scanned(&self, leader: NodeId) -> LogIndex {
         self.leaders
             .get(&leader)
             .map_or(0, |leading| leading.scanned)
     }
 
     /// Returns the index of the first request that the leader proposed in its term, or 0.
-    pub fn first(&self, leader: NodeId) -> LogIndex {
-        self.leaders.get(&leader).map_or(0, |leading| leading.first)
+    pub fn first_request(&self, leader: NodeId) -> LogIndex {
+        self.leaders
+            .get(&leader)
+            .map_or(0, |leading| leading.first_request)
     }
 
     /// Records a proposed entry. For a request, `request` is its replier and operation count.
-    pub fn announced(&mut self, leader: NodeId, index: LogIndex, request: Option<(NodeId, u8)>) {
+    pub fn record_proposal(
+        &mut self,
+        leader: NodeId,
+        index: LogIndex,
+        request: Option<(NodeId, u8)>,
+    ) {
         let leading = self.leaders.entry(leader).or_default();
         leading.scanned = index;
         let Some((replier, operations)) = request else {
             return;
         };
 
-        if leading.first == 0 {
-            leading.first = index;
+        if leading.first_request == 0 {
+            leading.first_request = index;
         }
-        let owed = leading.owed.entry(replier).or_default();
+        let owed = leading.queues.entry(replier).or_default();
         owed.extend(std::iter::repeat_n(index, operations.into()));
     }
 
@@ -83,7 +90,7 @@ impl ReplierQueue {
     /// Drops the queues of former repliers, which the leader no longer waits for.
     pub fn retain_repliers(&mut self, leader: NodeId, is_replier: impl Fn(NodeId) -> bool) {
         if let Some(leading) = self.leaders.get_mut(&leader) {
-            leading.owed.retain(|node, _| is_replier(*node));
+            leading.queues.retain(|node, _| is_replier(*node));
         }
     }
 
@@ -94,7 +101,7 @@ impl ReplierQueue {
             return Ok(());
         };
 
-        for (&replier, owed) in &mut leading.owed {
+        for (&replier, owed) in &mut leading.queues {
             let reported = self.reported.get(&(leader, replier)).copied().unwrap_or(0);
             while owed.front().is_some_and(|index| *index <= reported) {
                 owed.pop_front();
@@ -125,19 +132,22 @@ mod tests {
 
     fn two_owed() -> ReplierQueue {
         let mut checker = ReplierQueue::default();
-        checker.leads(N1, 3);
-        checker.announced(N1, 4, None);
-        checker.announced(N1, 5, Some((N2, 1)));
-        checker.announced(N1, 6, Some((N2, 1)));
+        checker.record_leader(N1, 3);
+        checker.record_proposal(N1, 4, None);
+        checker.record_proposal(N1, 5, Some((N2, 1)));
+        checker.record_proposal(N1, 6, Some((N2, 1)));
         checker
     }
 
     #[test]
     fn a_full_queue_is_accepted_and_reported_entries_leave_it() {
         let mut checker = two_owed();
-        assert_eq!((checker.scanned(N1), checker.first(N1)), (6, 5));
+        assert_eq!(
+            (checker.last_scanned(N1), checker.first_request(N1)),
+            (6, 5)
+        );
         assert_eq!(checker.check(N1, 2), Ok(()));
-        checker.announced(N1, 7, Some((N2, 1)));
+        checker.record_proposal(N1, 7, Some((N2, 1)));
         checker.record_applied(N1, N2, 5);
         checker.record_applied(N1, N2, 3);
         assert_eq!(checker.check(N1, 2), Ok(()), "an old report does not count");
@@ -146,8 +156,11 @@ mod tests {
     #[test]
     fn a_new_term_starts_with_empty_queues() {
         let mut checker = two_owed();
-        checker.leads(N1, 4);
-        assert_eq!((checker.scanned(N1), checker.first(N1)), (0, 0));
+        checker.record_leader(N1, 4);
+        assert_eq!(
+            (checker.last_scanned(N1), checker.first_request(N1)),
+            (0, 0)
+        );
         assert_eq!(checker.check(N1, 0), Ok(()));
     }
 
@@ -156,7 +169,7 @@ mod tests {
         let mut checker = two_owed();
         checker.retain_repliers(N1, |node| node == N1);
         checker.retain_repliers(N1, |_| true);
-        checker.announced(N1, 7, Some((N2, 1)));
+        checker.record_proposal(N1, 7, Some((N2, 1)));
         assert_eq!(checker.check(N1, 1), Ok(()));
         checker.retain_repliers(N1, |_| true);
         assert!(
@@ -168,16 +181,16 @@ mod tests {
     #[test]
     fn a_bundle_counts_all_its_operations_once_another_entry_follows() {
         let mut checker = two_owed();
-        checker.announced(N1, 7, Some((N2, 5)));
+        checker.record_proposal(N1, 7, Some((N2, 5)));
         assert_eq!(checker.check(N1, 3), Ok(()));
-        checker.announced(N1, 8, Some((N2, 1)));
+        checker.record_proposal(N1, 8, Some((N2, 1)));
         assert!(checker.check(N1, 8).is_ok() && checker.check(N1, 7).is_err());
     }
 
     #[test]
     fn one_entry_past_the_limit_is_found() {
         let mut checker = two_owed();
-        checker.announced(N1, 7, Some((N2, 1)));
+        checker.record_proposal(N1, 7, Some((N2, 1)));
         let long = Violation::QueueTooLong {
             leader: N1,
             term: 3,

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use hovercraft_core::applier::{Applier, Committed, DirectRead, Effect, Work};
 use hovercraft_core::log::entry::RequestHead;
 use hovercraft_core::log::tick_entry::TickEntry;
-use hovercraft_core::session::{Lookup, REPLY_COST, Remembered};
+use hovercraft_core::session::{Lookup, REPLY_OVERHEAD, Remembered};
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::wire::{Header, MessageType, ReplyStatus, Session};
 use r2p2::{Address, invariant};
@@ -22,15 +22,15 @@ use crate::bundles;
 use crate::probe::{Action, CallResult, RecordedCall};
 
 /// The result of a check, whose error describes the violated rule.
-type Holds = std::result::Result<(), String>;
+type RuleResult = std::result::Result<(), String>;
 
 /// The replies that the applier of one process has yet to send.
 #[derive(Debug)]
 pub struct Replies {
     node: NodeId,
-    owed: VecDeque<Owed>,
+    expected: VecDeque<Owed>,
     /// The last entry whose reply address was overridden, and the override.
-    translated: Option<(LogIndex, Address)>,
+    address_override: Option<(LogIndex, Address)>,
 }
 
 #[derive(Debug)]
@@ -51,7 +51,7 @@ struct Contents {
 }
 
 impl Contents {
-    fn of_status(index: Option<LogIndex>, status: Option<ReplyStatus>) -> Self {
+    fn from_status(index: Option<LogIndex>, status: Option<ReplyStatus>) -> Self {
         Self {
             index,
             status: Some(status),
@@ -61,8 +61,8 @@ impl Contents {
 
     /// Returns the expected reply to a service call. Status and body are unknown if the call wasn't
     /// observed.
-    fn of_call(index: LogIndex, recorded: Option<&RecordedCall>) -> Self {
-        let (status, body) = match recorded.map(|recorded| &recorded.done.answer) {
+    fn from_call(index: LogIndex, recorded: Option<&RecordedCall>) -> Self {
+        let (status, body) = match recorded.map(|recorded| &recorded.output.result) {
             Some(CallResult::Reply(body)) => (Some(None), Some(body)),
             Some(CallResult::Error(body)) => (Some(Some(ReplyStatus::ServiceError)), Some(body)),
             Some(CallResult::Refused(body)) => (Some(Some(ReplyStatus::Refused)), Some(body)),
@@ -78,7 +78,11 @@ impl Contents {
 
     /// Returns the reply that the session table gives to a retransmission, if any. A reply that was
     /// evicted from the cache is reported at index `latest`.
-    fn of_table(request: &RequestHead, latest: LogIndex, applier: &Applier) -> Option<Self> {
+    fn from_session_table(
+        request: &RequestHead,
+        latest: LogIndex,
+        applier: &Applier,
+    ) -> Option<Self> {
         let Session { client, seq, .. } = request.session?;
 
         Some(match applier.sessions().lookup(client, request.key, seq) {
@@ -88,14 +92,14 @@ impl Contents {
                 body: Some(reply.body),
             },
             Lookup::Executed(Remembered::Gone) => {
-                Self::of_status(Some(latest), Some(ReplyStatus::ReplyGone))
+                Self::from_status(Some(latest), Some(ReplyStatus::ReplyGone))
             }
             Lookup::Executed(Remembered::Refused) => {
-                Self::of_status(None, Some(ReplyStatus::Refused))
+                Self::from_status(None, Some(ReplyStatus::Refused))
             }
             // A later entry may still open a session with a greater id.
             Lookup::NoSession if client > 0 && client <= applier.applied() => {
-                Self::of_status(None, Some(ReplyStatus::Expired))
+                Self::from_status(None, Some(ReplyStatus::Expired))
             }
             Lookup::NoSession | Lookup::NotExecuted | Lookup::BelowWindow => return None,
         })
@@ -134,13 +138,13 @@ impl Replies {
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
-            owed: VecDeque::new(),
-            translated: None,
+            expected: VecDeque::new(),
+            address_override: None,
         }
     }
 
     /// Records the replies owed for `work`. `calls` is `None` if the service isn't being observed.
-    pub(crate) fn handled(
+    pub(crate) fn check_work(
         &mut self,
         work: &Work,
         effect: Effect,
@@ -148,33 +152,37 @@ impl Replies {
         applier: &Applier,
     ) -> Result {
         let checked = match work {
-            Work::Apply(operation) => self.applied(operation, effect, calls, applier),
-            Work::Query(read) if effect == Effect::Queried => self.read(read, calls, applier),
+            Work::Apply(operation) => self.check_applied(operation, effect, calls, applier),
+            Work::Query(read) if effect == Effect::Queried => {
+                self.check_direct_read(read, calls, applier)
+            }
             Work::Query(_) if effect == Effect::ReadPostponed => Ok(()),
             Work::Query(DirectRead { request, .. }) | Work::RetransmitReply { request } => {
-                let contents = Contents::of_table(request, applier.last_begun(), applier);
-                self.owe(request, request.client, contents);
+                let contents = Contents::from_session_table(request, applier.last_begun(), applier);
+                self.expect_reply(request, request.client, contents);
                 Ok(())
             }
             Work::ReplyAt(index, address) => {
-                self.translated = Some((*index, *address));
+                self.address_override = Some((*index, *address));
                 Ok(())
             }
             _ => Ok(()),
         };
 
-        self.judge(checked.map_err(|rule| format!("{rule} (after entry {})", applier.applied())))
+        self.to_violation(
+            checked.map_err(|rule| format!("{rule} (after entry {})", applier.applied())),
+        )
     }
 
     /// Checks an executed operation's service call and cached reply, and records the reply to
     /// expect if this node is the replier.
-    fn applied(
+    fn check_applied(
         &mut self,
         operation: &Committed,
         effect: Effect,
         calls: Option<&[RecordedCall]>,
         applier: &Applier,
-    ) -> Holds {
+    ) -> RuleResult {
         let Committed {
             index,
             ref entry,
@@ -194,15 +202,19 @@ impl Replies {
             Effect::Queried => Some(Action::Read(body.clone())),
             _ => None,
         };
-        let recorded = call_of(&request, action, calls, applier)?;
+        let recorded = check_request_call(&request, action, calls, applier)?;
 
         let contents = match effect {
-            Effect::Wrote | Effect::Queried => Some(Contents::of_call(index, recorded)),
-            Effect::Duplicate => Contents::of_table(&request, index, applier),
-            Effect::Refused | Effect::Skipped => {
-                Some(Contents::of_status(Some(index), Some(ReplyStatus::Refused)))
-            }
-            Effect::Expired => Some(Contents::of_status(Some(index), Some(ReplyStatus::Expired))),
+            Effect::Wrote | Effect::Queried => Some(Contents::from_call(index, recorded)),
+            Effect::Duplicate => Contents::from_session_table(&request, index, applier),
+            Effect::Refused | Effect::Skipped => Some(Contents::from_status(
+                Some(index),
+                Some(ReplyStatus::Refused),
+            )),
+            Effect::Expired => Some(Contents::from_status(
+                Some(index),
+                Some(ReplyStatus::Expired),
+            )),
             Effect::SessionOpened => {
                 // The new session's id is the index of this entry.
                 request.session = request.session.map(|nonce| Session {
@@ -211,7 +223,7 @@ impl Replies {
                 });
                 request
                     .session
-                    .map(|_| Contents::of_status(Some(index), None))
+                    .map(|_| Contents::from_status(Some(index), None))
             }
             _ => None,
         };
@@ -225,19 +237,19 @@ impl Replies {
         if !is_replier {
             return Ok(());
         }
-        let to = match self.translated {
+        let to = match self.address_override {
             Some((translated_index, address)) if translated_index == index => address,
             _ => request.client,
         };
-        self.owe(&request, to, contents);
+        self.expect_reply(&request, to, contents);
         if effect == Effect::Tick {
-            self.owe_updates(index, body, applier);
+            self.expect_update_replies(index, body, applier);
         }
         Ok(())
     }
 
     /// Records the replies to the session updates in a tick entry.
-    fn owe_updates(&mut self, index: LogIndex, body: &Bytes, applier: &Applier) {
+    fn expect_update_replies(&mut self, index: LogIndex, body: &Bytes, applier: &Applier) {
         for update in TickEntry::parse(body).unwrap_or_default().updates {
             let owner = applier.sessions().owner(update.client);
             let status = if update.end.is_some() {
@@ -249,7 +261,7 @@ impl Replies {
                 Some(Some(ReplyStatus::Expired))
             };
 
-            self.owed.push_back(Owed {
+            self.expected.push_back(Owed {
                 to: update.address,
                 rid: update.rid,
                 name: Some((update.client, 0)),
@@ -263,12 +275,12 @@ impl Replies {
     }
 
     /// Checks that a direct read was allowed to run, and records the reply to expect.
-    fn read(
+    fn check_direct_read(
         &mut self,
         read: &DirectRead,
         calls: Option<&[RecordedCall]>,
         applier: &Applier,
-    ) -> Holds {
+    ) -> RuleResult {
         let DirectRead {
             request,
             body,
@@ -286,7 +298,8 @@ impl Replies {
             "a direct read needs an open session of its key, with no cached reply"
         );
 
-        let recorded = call_of(request, Some(Action::Read(body.clone())), calls, applier)?;
+        let recorded =
+            check_request_call(request, Some(Action::Read(body.clone())), calls, applier)?;
         if let Some(time) = *leader_time {
             let is_stale = recorded
                 .and_then(|recorded| recorded.expiry)
@@ -307,19 +320,19 @@ impl Replies {
             );
         }
 
-        let mut contents = Contents::of_call(applier.applied(), recorded);
+        let mut contents = Contents::from_call(applier.applied(), recorded);
         // The service may defer the read to an entry, and only an entry can refuse it.
         match contents.status.flatten() {
             Some(ReplyStatus::Refused) => return Ok(()),
             Some(_) => contents.status = None,
             None => {}
         }
-        self.owe(request, request.client, Some(contents));
+        self.expect_reply(request, request.client, Some(contents));
         Ok(())
     }
 
     /// Records that a reply with these `contents`, if any, must be sent to `to`.
-    fn owe(&mut self, request: &RequestHead, to: Address, contents: Option<Contents>) {
+    fn expect_reply(&mut self, request: &RequestHead, to: Address, contents: Option<Contents>) {
         let Some(contents) = contents else {
             return;
         };
@@ -329,7 +342,7 @@ impl Replies {
         if name.is_none() && contents.status.flatten().is_some() {
             return;
         }
-        self.owed.push_back(Owed {
+        self.expected.push_back(Owed {
             to,
             rid: request.rid,
             name,
@@ -339,7 +352,7 @@ impl Replies {
 
     /// Checks that each reply in `packets` is expected, and marks it as sent. Packets that a client
     /// pulled must be left out.
-    pub fn sent(&mut self, packets: &[(Address, Bytes)]) -> Result {
+    pub fn check_sent(&mut self, packets: &[(Address, Bytes)]) -> Result {
         for (to, packet) in packets {
             for (header, payload) in bundles::operations(packet) {
                 if header.kind != MessageType::Response || !header.first {
@@ -347,36 +360,36 @@ impl Replies {
                 }
 
                 let Some(position) = self
-                    .owed
+                    .expected
                     .iter()
                     .position(|owed| owed.matches(*to, &header, payload))
                 else {
-                    let owed = format!("{:?}", self.owed);
-                    return self.judge(Err(format!(
+                    let owed = format!("{:?}", self.expected);
+                    return self.to_violation(Err(format!(
                         "it sent {header:?} to {to}, but owes {owed:.400}"
                     )));
                 };
-                self.owed.remove(position);
+                self.expected.remove(position);
             }
         }
         Ok(())
     }
 
     /// Checks that the applier has sent all expected replies by the end of a flush.
-    pub fn flushed(&mut self) -> Result {
+    pub fn check_flushed(&mut self) -> Result {
         // A reply with an unknown status may legitimately have been withheld.
         let is_certain = |owed: &Owed| {
             owed.contents.status.is_some() || owed.name.is_some_and(|(_, seq)| seq == 0)
         };
-        let Some(missing) = self.owed.drain(..).find(is_certain) else {
+        let Some(missing) = self.expected.drain(..).find(is_certain) else {
             return Ok(());
         };
 
         let missing = format!("{missing:?}");
-        self.judge(Err(format!("it did not send {missing:.400}")))
+        self.to_violation(Err(format!("it did not send {missing:.400}")))
     }
 
-    fn judge(&self, checked: Holds) -> Result {
+    fn to_violation(&self, checked: RuleResult) -> Result {
         checked.map_err(|what| Violation::WrongReplies {
             node: self.node,
             what,
@@ -387,7 +400,7 @@ impl Replies {
 /// Checks that the service was called exactly as `expected` for `request`, with the right context.
 ///
 /// Returns that call, or `None` if there was none or the service isn't being observed.
-fn call_of<'a>(
+fn check_request_call<'a>(
     request: &RequestHead,
     expected: Option<Action>,
     calls: Option<&'a [RecordedCall]>,
@@ -408,7 +421,8 @@ fn call_of<'a>(
     );
 
     if let Some(RecordedCall { call, .. }) = recorded {
-        let is_operator = request.operates || (request.key == 0 && request.session.is_some());
+        let is_operator =
+            request.key_is_operator || (request.key == 0 && request.session.is_some());
         invariant!(
             call.context.is_operator() == is_operator,
             "the service must see the caller's permissions"
@@ -430,7 +444,7 @@ fn call_of<'a>(
 }
 
 /// Checks that the reply to a write or refusal was cached, unless the cache is full.
-fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> Holds {
+fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> RuleResult {
     let Some(session) = request.session else {
         return Ok(());
     };
@@ -441,7 +455,7 @@ fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> H
         .body
         .as_ref()
         .map_or(applier.settings().reply_max, Bytes::len);
-    let is_full = table.cached_bytes() + len + REPLY_COST > table.limits().cache_bytes_max;
+    let is_full = table.cached_bytes() + len + REPLY_OVERHEAD > table.limits().cache_bytes_max;
     let is_refusal = status.map(|status| status == Some(ReplyStatus::Refused));
 
     let is_cached = match table.lookup(session.client, request.key, session.seq) {

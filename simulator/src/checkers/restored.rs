@@ -19,8 +19,8 @@ use super::self_check;
 use super::violation::{Result, Violation};
 use crate::bundles;
 
-const RESTORE_INTERVAL: u32 = 128;
-const FOLLOW_ENTRIES: u64 = 16;
+const MEAN_ENTRIES_BETWEEN_RESTORES: u32 = 128;
+const ENTRIES_BEFORE_COMPARISON: u64 = 16;
 
 /// A copy of an applier that is repeatedly restored from the original's snapshots.
 #[derive(Debug)]
@@ -29,8 +29,8 @@ pub struct Restored {
     copy: Applier,
     rng: SmallRng,
     /// Index of the restored snapshot, while the copy is following the original.
-    since: Option<LogIndex>,
-    is_due: bool,
+    restored_index: Option<LogIndex>,
+    should_restore_at_flush: bool,
 }
 
 impl Restored {
@@ -40,16 +40,16 @@ impl Restored {
             node: config.me,
             copy: Applier::new(service, config),
             rng,
-            since: None,
-            is_due: false,
+            restored_index: None,
+            should_restore_at_flush: false,
         }
     }
 
     /// Suspends the comparison, because the original's state was replaced or no longer results from
     /// the log.
     pub fn stop_following(&mut self) {
-        self.since = None;
-        self.is_due = false;
+        self.restored_index = None;
+        self.should_restore_at_flush = false;
     }
 
     /// Restores the copy from a snapshot of the original, and checks that their states are equal.
@@ -58,33 +58,33 @@ impl Restored {
     /// no unflushed replies.
     pub fn restore(&mut self, original: &Applier) -> Result {
         // The original falls behind when it re-executes its log to skip an entry.
-        if self.since.is_some() || self.copy.applied() > original.applied() {
+        if self.restored_index.is_some() || self.copy.applied() > original.applied() {
             return Ok(());
         }
 
         self.copy.flush(&mut |_, _| ());
         let snapshot = original.snapshot();
-        self.since = Some(original.applied());
+        self.restored_index = Some(original.applied());
         self.copy
             .restore(&mut &snapshot[..])
             .map_err(|error| self.violation(format!("failed to load it: {error}")))?;
         let epoch = Work::Epoch(original.membership_epoch());
         _ = self.copy.handle(epoch, &mut |_, _| ());
 
-        self_check::applier(self.node, &self.copy)?;
+        self_check::check_applier(self.node, &self.copy)?;
         self.compare(original, &snapshot)
     }
 
     /// Executes `work` on the copy, and checks that it produces the original's `effect` and
     /// `packets`. If the copy isn't following the original, this may schedule a restore instead.
-    pub fn follow(
+    pub fn mirror_work(
         &mut self,
         work: &Work,
         effect: Effect,
         packets: &[(Address, Bytes)],
         original: &Applier,
     ) -> Result {
-        self.is_due = false;
+        self.should_restore_at_flush = false;
         // A reply address isn't in any snapshot, and the original still has it when it re-executes
         // an entry after a panic, so the copy must always get it too.
         if matches!(work, Work::ReplyAt(..)) {
@@ -93,9 +93,10 @@ impl Restored {
         }
 
         let is_entry = matches!(work, Work::Apply(_));
-        let Some(restored_index) = self.since else {
-            self.is_due =
-                is_entry && original.is_at_index() && self.rng.random_ratio(1, RESTORE_INTERVAL);
+        let Some(restored_index) = self.restored_index else {
+            self.should_restore_at_flush = is_entry
+                && original.is_at_index()
+                && self.rng.random_ratio(1, MEAN_ENTRIES_BETWEEN_RESTORES);
             return Ok(());
         };
 
@@ -122,9 +123,9 @@ impl Restored {
             )));
         }
 
-        if is_entry && original.applied() >= restored_index + FOLLOW_ENTRIES {
+        if is_entry && original.applied() >= restored_index + ENTRIES_BEFORE_COMPARISON {
             self.compare(original, &original.snapshot())?;
-            self.since = None;
+            self.restored_index = None;
         }
         Ok(())
     }
@@ -138,14 +139,14 @@ impl Restored {
                 sent.push((to, packet));
             }
         });
-        if self.since.is_some() && sent != replies {
+        if self.restored_index.is_some() && sent != replies {
             return Err(self.violation(format!(
                 "sent {sent:?} at index {}, expected {replies:?}",
                 original.applied()
             )));
         }
 
-        if std::mem::take(&mut self.is_due) {
+        if std::mem::take(&mut self.should_restore_at_flush) {
             self.restore(original)?;
         }
         Ok(())
@@ -174,7 +175,7 @@ impl Restored {
     fn violation(&self, what: String) -> Violation {
         Violation::RestoredDiffers {
             node: self.node,
-            index: self.since.unwrap_or_default(),
+            index: self.restored_index.unwrap_or_default(),
             what,
         }
     }

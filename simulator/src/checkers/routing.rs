@@ -24,7 +24,7 @@ use r2p2::{Address, Instant};
 use super::violation::{Result, Violation};
 
 /// Grace period for eviction, because a paused router drains its socket before evicting workers.
-const MARGIN: Duration = Duration::from_secs(1);
+const EVICTION_GRACE: Duration = Duration::from_secs(1);
 
 /// Tracks the workers and forwarded requests of one router process.
 #[derive(Debug)]
@@ -32,17 +32,17 @@ pub struct Routing {
     config: RouterConfig,
     workers: BTreeMap<Address, Worker>,
     /// Address and epoch of superseded worker processes.
-    replaced: BTreeSet<(Address, u64)>,
-    passed: BTreeMap<RpcId, Assignment>,
+    superseded: BTreeSet<(Address, u64)>,
+    unanswered: BTreeMap<RpcId, Assignment>,
     /// All requests that the current worker processes have received.
-    seen: BTreeSet<(Address, RpcId)>,
-    copies: u64,
+    delivered: BTreeSet<(Address, RpcId)>,
+    last_duplicate_count: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Worker {
     epoch: u64,
-    heard: Instant,
+    last_heard_at: Instant,
     is_evicted: bool,
 }
 
@@ -58,10 +58,10 @@ impl Routing {
         Self {
             config: config.clone(),
             workers: BTreeMap::new(),
-            replaced: BTreeSet::new(),
-            passed: BTreeMap::new(),
-            seen: BTreeSet::new(),
-            copies: 0,
+            superseded: BTreeSet::new(),
+            unanswered: BTreeMap::new(),
+            delivered: BTreeSet::new(),
+            last_duplicate_count: 0,
         }
     }
 
@@ -87,7 +87,7 @@ impl Routing {
             self.register(now, from, answered.epoch);
         }
         if let Some(worker) = self.workers.get_mut(&from) {
-            worker.heard = now;
+            worker.last_heard_at = now;
         }
 
         for item in packet.payload().chunks(Feedback::LEN) {
@@ -96,18 +96,18 @@ impl Routing {
             };
             let rpc = RpcId { client, rid };
             if self
-                .passed
+                .unanswered
                 .get(&rpc)
                 .is_some_and(|request| request.worker == from)
             {
-                self.passed.remove(&rpc);
+                self.unanswered.remove(&rpc);
             }
         }
 
         let epoch = self.workers.get(&from).map(|worker| worker.epoch);
         if answered.is_some_and(|answered| answered.leaves && Some(answered.epoch) == epoch) {
             self.workers.remove(&from);
-            self.forget(from);
+            self.forget_requests(from);
         }
     }
 
@@ -122,7 +122,7 @@ impl Routing {
     fn is_superseded(&self, address: Address, epoch: u64) -> bool {
         self.current_epoch(address)
             .is_some_and(|current| current != epoch)
-            && self.replaced.contains(&(address, epoch))
+            && self.superseded.contains(&(address, epoch))
     }
 
     /// Registers a worker. If it's a new process, the requests sent to its predecessor are
@@ -131,7 +131,7 @@ impl Routing {
         let predecessor = self.current_epoch(address);
         let worker = Worker {
             epoch,
-            heard: now,
+            last_heard_at: now,
             is_evicted: false,
         };
         let previous = self.workers.insert(address, worker);
@@ -140,9 +140,9 @@ impl Routing {
         }
 
         if let Some(predecessor) = predecessor {
-            self.replaced.insert((address, predecessor));
+            self.superseded.insert((address, predecessor));
         }
-        self.forget(address);
+        self.forget_requests(address);
     }
 
     /// Checks that the packets the router `sent` in its last step follow the [module's
@@ -150,7 +150,7 @@ impl Routing {
     pub fn check(&mut self, now: Instant, router: &Router, sent: &[(To, Bytes)]) -> Result {
         let deadline = self.config.credit_deadline;
         // An evicted worker's requests may be reassigned.
-        self.passed.retain(|_, request| {
+        self.unanswered.retain(|_, request| {
             now < request.forwarded_at + deadline && has_worker(router, request.worker)
         });
         for (address, worker) in &mut self.workers {
@@ -158,7 +158,7 @@ impl Routing {
         }
 
         let copies = router.counters().packets_of_known_requests;
-        let is_duplicate = std::mem::replace(&mut self.copies, copies) != copies;
+        let is_duplicate = std::mem::replace(&mut self.last_duplicate_count, copies) != copies;
         for (to, packet) in sent {
             let To::One(to) = *to else { continue };
             let Ok(header) =
@@ -178,7 +178,7 @@ impl Routing {
                 }
                 (MessageType::Drop, _) => {
                     let rpc = RpcId { client: to, rid };
-                    if let Some(&Assignment { worker, .. }) = self.passed.get(&rpc) {
+                    if let Some(&Assignment { worker, .. }) = self.unanswered.get(&rpc) {
                         return Err(Violation::ForwardedRequestRefused { rpc, worker });
                     }
                 }
@@ -211,7 +211,7 @@ impl Routing {
     pub fn check_workers(&mut self, now: Instant, router: &Router) -> Result {
         let config = &self.config;
         for (&address, worker) in &self.workers {
-            let is_live = now < worker.heard + config.silence;
+            let is_live = now < worker.last_heard_at + config.silence;
             let is_permitted = config
                 .permitted
                 .as_ref()
@@ -236,14 +236,13 @@ impl Routing {
         rpc: RpcId,
         is_duplicate: bool,
     ) -> Result {
-        let is_live = self
-            .workers
-            .get(&to)
-            .is_some_and(|worker| now < worker.heard + self.config.silence + MARGIN);
+        let is_live = self.workers.get(&to).is_some_and(|worker| {
+            now < worker.last_heard_at + self.config.silence + EVICTION_GRACE
+        });
         if !is_live {
             return Err(Violation::RoutedToUnavailableWorker { rpc, worker: to });
         }
-        if let Some(&Assignment { worker: first, .. }) = self.passed.get(&rpc) {
+        if let Some(&Assignment { worker: first, .. }) = self.unanswered.get(&rpc) {
             return if first == to {
                 Ok(())
             } else {
@@ -255,12 +254,12 @@ impl Routing {
             };
         }
 
-        let was_seen = !self.seen.insert((to, rpc));
+        let was_seen = !self.delivered.insert((to, rpc));
         if was_seen && is_duplicate {
             return Ok(());
         }
 
-        self.passed.insert(
+        self.unanswered.insert(
             rpc,
             Assignment {
                 worker: to,
@@ -268,7 +267,7 @@ impl Routing {
             },
         );
         let unanswered = self
-            .passed
+            .unanswered
             .values()
             .filter(|request| request.worker == to)
             .count();
@@ -282,9 +281,10 @@ impl Routing {
         Ok(())
     }
 
-    fn forget(&mut self, worker: Address) {
-        self.passed.retain(|_, request| request.worker != worker);
-        self.seen.retain(|(address, _)| *address != worker);
+    fn forget_requests(&mut self, worker: Address) {
+        self.unanswered
+            .retain(|_, request| request.worker != worker);
+        self.delivered.retain(|(address, _)| *address != worker);
     }
 }
 

@@ -8,30 +8,30 @@ use hovercraft_core::applier::Part;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId};
 
-use super::bundled::Place;
-use super::recent::bound;
+use super::bundled::OperationIndex;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 
 /// Executed entries that all nodes must agree on.
 #[derive(Debug, Default)]
 pub struct SameLog {
-    entries: BTreeMap<Place, Entry>,
-    next: BTreeMap<NodeId, Place>,
+    entries: BTreeMap<OperationIndex, Entry>,
+    next_expected: BTreeMap<NodeId, OperationIndex>,
 }
 
 impl SameLog {
     /// Records a restart, after which the node must start at index 1 or install a snapshot.
-    pub fn started(&mut self, node: NodeId) {
-        self.next.remove(&node);
+    pub fn on_start(&mut self, node: NodeId) {
+        self.next_expected.remove(&node);
     }
 
     /// Records that a node has installed a snapshot at `index`.
-    pub fn installed(&mut self, node: NodeId, index: LogIndex) {
-        self.next.insert(node, (index + 1, 0));
+    pub fn on_install(&mut self, node: NodeId, index: LogIndex) {
+        self.next_expected.insert(node, (index + 1, 0));
     }
 
     /// Checks that a node executes operations in log order, and the same ones as every other node.
-    pub fn applied(
+    pub fn check_applied(
         &mut self,
         node: NodeId,
         (index, part): (LogIndex, Part),
@@ -43,7 +43,7 @@ impl SameLog {
         } else {
             (index, part.position + 1)
         };
-        let expected = self.next.insert(node, next).unwrap_or((1, 0));
+        let expected = self.next_expected.insert(node, next).unwrap_or((1, 0));
         if operation_id != expected {
             let (next_index, next_position) = expected;
             let previous = if next_position == 0 {
@@ -59,7 +59,7 @@ impl SameLog {
         }
 
         let known = *self.entries.entry(operation_id).or_insert(*entry);
-        bound(&mut self.entries);
+        trim_history(&mut self.entries);
         if known == *entry {
             return Ok(());
         }
@@ -94,19 +94,28 @@ mod tests {
     fn equal_entries_on_all_nodes_are_accepted() {
         let mut checker = SameLog::default();
         for node in [N1, N2, N1] {
-            checker.started(node);
-            assert_eq!(checker.applied(node, (1, Part::WHOLE), &write(1)), Ok(()));
-            assert_eq!(checker.applied(node, (2, Part::WHOLE), &write(2)), Ok(()));
+            checker.on_start(node);
+            assert_eq!(
+                checker.check_applied(node, (1, Part::WHOLE), &write(1)),
+                Ok(())
+            );
+            assert_eq!(
+                checker.check_applied(node, (2, Part::WHOLE), &write(2)),
+                Ok(())
+            );
         }
     }
 
     #[test]
     fn execution_continues_after_an_installed_snapshot() {
         let mut checker = SameLog::default();
-        checker.installed(N1, 7);
-        assert_eq!(checker.applied(N1, (8, Part::WHOLE), &write(8)), Ok(()));
+        checker.on_install(N1, 7);
+        assert_eq!(
+            checker.check_applied(N1, (8, Part::WHOLE), &write(8)),
+            Ok(())
+        );
         assert!(matches!(
-            checker.applied(N1, (8, Part::WHOLE), &write(8)),
+            checker.check_applied(N1, (8, Part::WHOLE), &write(8)),
             Err(Violation::OutOfOrder { index: 8, .. })
         ));
     }
@@ -114,9 +123,12 @@ mod tests {
     #[test]
     fn a_different_entry_is_found() {
         let mut checker = SameLog::default();
-        assert_eq!(checker.applied(N1, (1, Part::WHOLE), &write(1)), Ok(()));
+        assert_eq!(
+            checker.check_applied(N1, (1, Part::WHOLE), &write(1)),
+            Ok(())
+        );
         assert!(matches!(
-            checker.applied(N2, (1, Part::WHOLE), &write(2)),
+            checker.check_applied(N2, (1, Part::WHOLE), &write(2)),
             Err(Violation::EntriesDiffer { index: 1, .. })
         ));
     }
@@ -124,7 +136,10 @@ mod tests {
     #[test]
     fn a_different_replier_is_found() {
         let mut checker = SameLog::default();
-        assert_eq!(checker.applied(N1, (1, Part::WHOLE), &write(1)), Ok(()));
+        assert_eq!(
+            checker.check_applied(N1, (1, Part::WHOLE), &write(1)),
+            Ok(())
+        );
         let differ = Violation::RepliersDiffer {
             node: N2,
             index: 1,
@@ -132,7 +147,7 @@ mod tests {
             known: N1,
         };
         assert_eq!(
-            checker.applied(
+            checker.check_applied(
                 N2,
                 (1, Part::WHOLE),
                 &Entry {
@@ -148,14 +163,17 @@ mod tests {
     fn skipped_and_repeated_entries_are_found() {
         for index in [1, 3] {
             let mut checker = SameLog::default();
-            assert_eq!(checker.applied(N1, (1, Part::WHOLE), &write(1)), Ok(()));
+            assert_eq!(
+                checker.check_applied(N1, (1, Part::WHOLE), &write(1)),
+                Ok(())
+            );
             let wrong = Violation::OutOfOrder {
                 node: N1,
                 index,
                 previous: 1,
             };
             assert_eq!(
-                checker.applied(N1, (index, Part::WHOLE), &write(index)),
+                checker.check_applied(N1, (index, Part::WHOLE), &write(index)),
                 Err(wrong)
             );
         }

@@ -29,12 +29,12 @@ pub struct SameReply {
     replies: Recent<ReplyKey, Reply, HISTORY_MAX>,
     reads: Recent<(u64, u64), (), HISTORY_MAX>,
     /// Reads in the middle of a bundle, with their second reply once it has been seen.
-    inner_reads: Recent<ReplyKey, Option<Vec<u8>>, HISTORY_MAX>,
+    mid_bundle_reads: Recent<ReplyKey, Option<Vec<u8>>, HISTORY_MAX>,
 }
 
 #[derive(Debug)]
 struct Reply {
-    by: NodeId,
+    sender: NodeId,
     index: Option<LogIndex>,
     body: Vec<u8>,
     is_refusal: bool,
@@ -42,7 +42,7 @@ struct Reply {
 
 impl SameReply {
     /// Records an executed entry if it's a read, so that its replies are compared per index.
-    pub fn ordered(&mut self, entry: &Entry) {
+    pub fn record_ordered(&mut self, entry: &Entry) {
         if entry.read_only
             && let Some(session) = entry.request.session
         {
@@ -53,17 +53,17 @@ impl SameReply {
 
     /// Records that an operation isn't the last in the bundle at `index`, so a read may have two
     /// replies.
-    pub fn precedes_others(&mut self, index: LogIndex, entry: &Entry) {
+    pub fn record_mid_bundle(&mut self, index: LogIndex, entry: &Entry) {
         if entry.read_only
             && let Some(session) = entry.request.session
         {
-            self.inner_reads
+            self.mid_bundle_reads
                 .get_or_insert_with((session.client, session.seq, Some(index)), || None);
         }
     }
 
     /// Checks that no reply in a packet to a client contradicts an earlier one.
-    pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
+    pub fn check_packet(&mut self, node: NodeId, packet: &Bytes) -> Result {
         for (header, payload) in bundles::operations(packet) {
             self.check_reply(node, &header, payload)?;
         }
@@ -97,7 +97,7 @@ impl SameReply {
         let key = (client, seq, if is_read { index } else { None });
         let is_refusal = header.extensions.status == Some(ReplyStatus::Refused);
         let first = self.replies.get_or_insert_with(key, || Reply {
-            by: node,
+            sender: node,
             index,
             body: body.to_vec(),
             is_refusal,
@@ -111,8 +111,8 @@ impl SameReply {
         }
 
         // A read in the middle of a bundle may have one other reply.
-        if self.inner_reads.contains(&key) {
-            let second = self.inner_reads.get_or_insert_with(key, || None);
+        if self.mid_bundle_reads.contains(&key) {
+            let second = self.mid_bundle_reads.get_or_insert_with(key, || None);
             if second.get_or_insert_with(|| body.to_vec()) == body {
                 return Ok(());
             }
@@ -121,7 +121,7 @@ impl SameReply {
         Err(Violation::RepliesDiffer {
             client,
             seq,
-            first: first.by,
+            first: first.sender,
             first_index: first.index.unwrap_or(0),
             known: first.body.clone(),
             second: node,
@@ -175,14 +175,14 @@ mod tests {
     fn equal_replies_are_accepted() {
         let mut checker = SameReply::default();
         for node in [N1, N2] {
-            assert_eq!(checker.answered(node, &answer(1, None, b"x")), Ok(()));
-            assert_eq!(checker.answered(node, &answer(2, None, b"y")), Ok(()));
+            assert_eq!(checker.check_packet(node, &answer(1, None, b"x")), Ok(()));
+            assert_eq!(checker.check_packet(node, &answer(2, None, b"y")), Ok(()));
             assert_eq!(
-                checker.answered(node, &answer(1, Some(ReplyStatus::ReplyGone), b"")),
+                checker.check_packet(node, &answer(1, Some(ReplyStatus::ReplyGone), b"")),
                 Ok(())
             );
             assert_eq!(
-                checker.answered(node, &Bytes::from_static(b"garbage")),
+                checker.check_packet(node, &Bytes::from_static(b"garbage")),
                 Ok(())
             );
         }
@@ -191,24 +191,36 @@ mod tests {
     #[test]
     fn answers_to_a_read_may_differ_at_different_entries() {
         let mut checker = SameReply::default();
-        checker.ordered(&Entry {
+        checker.record_ordered(&Entry {
             read_only: true,
             ..write(1)
         });
-        assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
-        assert_eq!(checker.answered(N2, &answer_at(12, 1, None, b"y")), Ok(()));
-        assert_eq!(checker.answered(N2, &answer_at(11, 1, None, b"x")), Ok(()));
+        assert_eq!(
+            checker.check_packet(N1, &answer_at(11, 1, None, b"x")),
+            Ok(())
+        );
+        assert_eq!(
+            checker.check_packet(N2, &answer_at(12, 1, None, b"y")),
+            Ok(())
+        );
+        assert_eq!(
+            checker.check_packet(N2, &answer_at(11, 1, None, b"x")),
+            Ok(())
+        );
     }
 
     #[test]
     fn different_answers_to_a_read_at_one_entry_are_found() {
         let mut checker = SameReply::default();
-        checker.ordered(&Entry {
+        checker.record_ordered(&Entry {
             read_only: true,
             ..write(1)
         });
-        assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
-        let differ = checker.answered(N2, &answer_at(11, 1, None, b"y"));
+        assert_eq!(
+            checker.check_packet(N1, &answer_at(11, 1, None, b"x")),
+            Ok(())
+        );
+        let differ = checker.check_packet(N2, &answer_at(11, 1, None, b"y"));
         assert!(matches!(
             differ,
             Err(Violation::RepliesDiffer {
@@ -227,19 +239,25 @@ mod tests {
             read_only: true,
             ..write(1)
         };
-        checker.ordered(&read);
-        checker.precedes_others(11, &read);
-        let accepted = [b"x", b"y", b"x", b"y", b"z"]
-            .map(|body| checker.answered(N1, &answer_at(11, 1, None, body)).is_ok());
+        checker.record_ordered(&read);
+        checker.record_mid_bundle(11, &read);
+        let accepted = [b"x", b"y", b"x", b"y", b"z"].map(|body| {
+            checker
+                .check_packet(N1, &answer_at(11, 1, None, body))
+                .is_ok()
+        });
         assert_eq!(accepted, [true, true, true, true, false]);
     }
 
     #[test]
     fn a_reply_to_a_write_that_names_another_entry_is_found() {
         let mut checker = SameReply::default();
-        checker.ordered(&write(1));
-        assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
-        let differ = checker.answered(N2, &answer_at(12, 1, None, b"x"));
+        checker.record_ordered(&write(1));
+        assert_eq!(
+            checker.check_packet(N1, &answer_at(11, 1, None, b"x")),
+            Ok(())
+        );
+        let differ = checker.check_packet(N2, &answer_at(12, 1, None, b"x"));
         assert!(matches!(
             differ,
             Err(Violation::RepliesDiffer {
@@ -253,9 +271,9 @@ mod tests {
     #[test]
     fn a_different_answer_to_a_write_is_found() {
         let mut checker = SameReply::default();
-        checker.ordered(&write(1));
-        assert_eq!(checker.answered(N1, &answer(1, None, b"x")), Ok(()));
-        let differ = checker.answered(N2, &answer(1, None, b"y"));
+        checker.record_ordered(&write(1));
+        assert_eq!(checker.check_packet(N1, &answer(1, None, b"x")), Ok(()));
+        let differ = checker.check_packet(N2, &answer(1, None, b"y"));
         assert!(matches!(
             differ,
             Err(Violation::RepliesDiffer {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hovercraft_core::applier::Applier;
 use hovercraft_core::{LogIndex, NodeId};
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 
 /// The state hash at each index, per build version.
@@ -20,12 +20,12 @@ pub struct SameState {
     damaged: BTreeSet<NodeId>,
     /// Nodes that an operator told to adopt the leader's state after a hash mismatch.
     pub(super) adopting: BTreeSet<NodeId>,
-    quarantined: BTreeSet<NodeId>,
+    diverged_when_idle: BTreeSet<NodeId>,
 }
 
 impl SameState {
     /// Checks that all builds of this `version` have the same state hash at `index`.
-    pub fn applied(
+    pub fn check_hash(
         &mut self,
         (node, version): (NodeId, u32),
         index: LogIndex,
@@ -35,7 +35,7 @@ impl SameState {
             return Ok(());
         }
         let known = *self.hashes.entry((index, version)).or_insert(hash);
-        bound(&mut self.hashes);
+        trim_history(&mut self.hashes);
         if known == hash {
             Ok(())
         } else {
@@ -54,18 +54,18 @@ impl SameState {
     }
 
     /// Records whether an idle node knows that it has diverged.
-    pub fn settled(&mut self, node: NodeId, is_diverged: bool) {
+    pub fn set_diverged(&mut self, node: NodeId, is_diverged: bool) {
         if is_diverged {
-            self.quarantined.insert(node);
+            self.diverged_when_idle.insert(node);
         } else {
-            self.quarantined.remove(&node);
+            self.diverged_when_idle.remove(&node);
         }
     }
 
     /// Checks that a diverged node dispatches only work that it scheduled before it knew of the
     /// divergence.
     pub fn check_diverged_work(&self, node: NodeId) -> Result {
-        if self.quarantined.contains(&node) {
+        if self.diverged_when_idle.contains(&node) {
             Err(Violation::DivergedWorks { node })
         } else {
             Ok(())
@@ -76,7 +76,7 @@ impl SameState {
     ///
     /// A healthy node may also do so if two others are corrupted, or if it was told to adopt a
     /// corrupted state.
-    pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
+    pub fn check_distrust(&self, node: NodeId, index: LogIndex) -> Result {
         let may_differ = !self.exempt.is_empty()
             || self.damaged.contains(&node)
             || self.damaged.len() > 1
@@ -105,7 +105,7 @@ mod tests {
     fn equal_states_are_accepted() {
         let mut checker = SameState::default();
         for (node, index, hash) in [(N1, 1, 10), (N1, 2, 20), (N2, 1, 10), (N2, 2, 20)] {
-            assert_eq!(checker.applied((node, 1), index, hash), Ok(()));
+            assert_eq!(checker.check_hash((node, 1), index, hash), Ok(()));
         }
     }
 
@@ -113,26 +113,26 @@ mod tests {
     fn a_node_may_distrust_its_state_only_if_a_scenario_has_damaged_one() {
         let mut checker = SameState::default();
         assert_eq!(
-            checker.distrusts(N1, 5),
+            checker.check_distrust(N1, 5),
             Err(Violation::StateDistrusted { node: N1, index: 5 })
         );
         checker.exempt.insert(N2);
-        assert_eq!(checker.distrusts(N1, 5), Ok(()));
+        assert_eq!(checker.check_distrust(N1, 5), Ok(()));
     }
 
     #[test]
     fn a_different_state_is_found() {
         let mut checker = SameState::default();
-        assert_eq!(checker.applied((N1, 1), 1, 10), Ok(()));
+        assert_eq!(checker.check_hash((N1, 1), 1, 10), Ok(()));
         let differ = Violation::StatesDiffer {
             node: N2,
             index: 1,
             found: 11,
             known: 10,
         };
-        assert_eq!(checker.applied((N2, 1), 1, 11), Err(differ));
+        assert_eq!(checker.check_hash((N2, 1), 1, 11), Err(differ));
         assert_eq!(
-            checker.applied((N2, 2), 1, 11),
+            checker.check_hash((N2, 2), 1, 11),
             Ok(()),
             "a build of another version"
         );

@@ -22,7 +22,7 @@ const fn first(id: u16) -> MemberId {
 
 /// Returns a membership with the voters 1 to `voters`.
 pub(super) fn group(voters: u16) -> Membership {
-    Membership::of_voters((1..=voters).map(|id| (first(id), addresses(id))))
+    Membership::from_voters((1..=voters).map(|id| (first(id), addresses(id))))
 }
 
 /// Returns a membership with the voters 1 to `voters`, and one learner.

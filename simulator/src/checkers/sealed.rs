@@ -38,7 +38,7 @@ const PURPOSE_OFFSET: usize = 5;
 /// Offset of the flags in a seal.
 const FLAGS_OFFSET: usize = 7;
 /// Offset of the address token in a seal.
-const TOKEN_AT: usize = 36;
+const TOKEN_OFFSET: usize = 36;
 
 /// Identifies a packet protector (a process's encryption layer) within a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,13 +60,13 @@ type Token = [u8; 8];
 struct ProtectorRecord {
     party: Party,
     /// Start time on the protector's clock.
-    started: WallTime,
+    started_at: WallTime,
     /// Total number of packets sealed before this protector started.
     packets_before: usize,
     /// Latest time at which it sealed a packet, which bounds the timestamps in its salts.
-    latest: WallTime,
+    last_sealed_at: WallTime,
     /// Key rotation steps applied to its key file.
-    steps: u32,
+    rotation_steps: u32,
 }
 
 #[derive(Debug)]
@@ -81,7 +81,7 @@ struct PacketRecord {
     /// The sender's cluster secret, counted from 0. A reply may be sealed under an earlier one.
     secret: u32,
     wire: Bytes,
-    passed_by: Vec<ProtectorId>,
+    accepted_by: Vec<ProtectorId>,
 }
 
 /// A packet's key name, salt and number: the start of its seal, with the flags cleared.
@@ -95,7 +95,7 @@ impl PacketName {
         Some(Self(name))
     }
 
-    fn has(self, purposes: &[Purpose]) -> bool {
+    fn has_any_purpose(self, purposes: &[Purpose]) -> bool {
         purposes
             .iter()
             .any(|purpose| *purpose as u8 == self.0[PURPOSE_OFFSET])
@@ -104,26 +104,30 @@ impl PacketName {
 
 impl SealedPackets {
     /// Records that a protector starts at `now` on its own clock.
-    pub fn started(&mut self, party: Party, now: WallTime) -> ProtectorId {
+    pub fn add_protector(&mut self, party: Party, now: WallTime) -> ProtectorId {
         self.protectors.push(ProtectorRecord {
             party,
-            started: now,
+            started_at: now,
             packets_before: self.packets.len(),
-            latest: 0,
-            steps: 0,
+            last_sealed_at: 0,
+            rotation_steps: 0,
         });
         ProtectorId(self.protectors.len() - 1)
     }
 
     /// Records how many rotation steps a protector's key file has had.
     pub fn set_rotation_steps(&mut self, protector: ProtectorId, steps: u32) {
-        self.protectors[protector.0].steps = steps;
+        self.protectors[protector.0].rotation_steps = steps;
     }
 
     /// Checks that a protector wasn't required to have the key of a packet that it couldn't open,
     /// as when a rotation drops a key too early. Assumes that packets are never misdelivered.
     pub fn check_unknown_key(&self, id: ProtectorId, wire: &[u8]) -> Result {
-        let ProtectorRecord { party, steps, .. } = self.protectors[id.0];
+        let ProtectorRecord {
+            party,
+            rotation_steps: steps,
+            ..
+        } = self.protectors[id.0];
         let Some(name) = PacketName::of(wire) else {
             return Ok(());
         };
@@ -133,8 +137,10 @@ impl SealedPackets {
 
         // Clients have only one key, as does a node that asks to join.
         let needs_key = match party {
-            Party::Aggregator(_) => name.has(&[Purpose::Aggregation]),
-            Party::Node(_) | Party::Gateway => !name.has(&[Purpose::Reply, Purpose::Refusal]),
+            Party::Aggregator(_) => name.has_any_purpose(&[Purpose::Aggregation]),
+            Party::Node(_) | Party::Gateway => {
+                !name.has_any_purpose(&[Purpose::Reply, Purpose::Refusal])
+            }
             Party::Client(_) | Party::Raw => false,
         };
         let required_secrets = steps / STEPS_PER_SECRET..=steps.div_ceil(STEPS_PER_SECRET);
@@ -153,7 +159,7 @@ impl SealedPackets {
     ///
     /// `plain` is the packet before sealing, or `None` if the protector generated it. `receiver` is
     /// set if there is only one.
-    pub fn sealed(
+    pub fn check_sealed(
         &mut self,
         protector: ProtectorId,
         now: WallTime,
@@ -162,9 +168,9 @@ impl SealedPackets {
         wire: &Bytes,
     ) -> Result {
         let protector = &mut self.protectors[protector.0];
-        protector.latest = protector.latest.max(now);
+        protector.last_sealed_at = protector.last_sealed_at.max(now);
         let sender = protector.party;
-        let salt_time_max = protector.latest;
+        let salt_time_max = protector.last_sealed_at;
         let position = self.packets.len();
         let broken = |what: &str| {
             Err(Violation::SealBroken {
@@ -185,7 +191,7 @@ impl SealedPackets {
         }
 
         // A protector starts sealing under the next secret at the second step of a rotation.
-        let secret = (protector.steps + 1) / STEPS_PER_SECRET;
+        let secret = (protector.rotation_steps + 1) / STEPS_PER_SECRET;
         let record = PacketRecord {
             sender,
             receiver,
@@ -193,7 +199,7 @@ impl SealedPackets {
             salt_time_max,
             secret,
             wire: wire.clone(),
-            passed_by: Vec::new(),
+            accepted_by: Vec::new(),
         };
         match self.packets.insert(name, record) {
             Some(_) => broken("sealed two packets with the same key, salt and number"),
@@ -203,9 +209,9 @@ impl SealedPackets {
 
     /// Records a sealed packet's destination. A reply or challenge issues its address token to
     /// `to`.
-    pub fn addressed(&mut self, wire: &[u8], to: Address) {
+    pub fn record_destination(&mut self, wire: &[u8], to: Address) {
         if let Some(name) = PacketName::of(wire)
-            && name.has(&[Purpose::Reply])
+            && name.has_any_purpose(&[Purpose::Reply])
             && let Some(token) = token_of(wire)
         {
             self.tokens.insert((token, to.ip()));
@@ -214,7 +220,7 @@ impl SealedPackets {
 
     /// Checks that a protector was right to accept the packet `wire`, according to the [module's
     /// rules](self).
-    pub fn passed(&mut self, id: ProtectorId, from: Address, wire: &[u8]) -> Result {
+    pub fn check_accepted(&mut self, id: ProtectorId, from: Address, wire: &[u8]) -> Result {
         let protector = &self.protectors[id.0];
         let broken = |what| {
             Err(Violation::SealBroken {
@@ -231,28 +237,29 @@ impl SealedPackets {
         let sender = packet.sender;
 
         // A gateway or router can't decrypt requests, so it checks only their seals.
-        let is_unopened = protector.party == Party::Gateway && name.has(&[Purpose::Request]);
-        if !is_unopened && protected(wire) != protected(&packet.wire) {
+        let is_unopened =
+            protector.party == Party::Gateway && name.has_any_purpose(&[Purpose::Request]);
+        if !is_unopened && immutable_parts(wire) != immutable_parts(&packet.wire) {
             return broken(format!("accepted an altered packet from {sender}"));
         }
-        if packet.secret < protector.steps / STEPS_PER_SECRET {
+        if packet.secret < protector.rotation_steps / STEPS_PER_SECRET {
             return broken(format!(
                 "accepted a packet from {sender} under a retired key"
             ));
         }
 
         // The cores themselves recognize replayed replies and FEEDBACK (rules 9 and 15 in keys.md).
-        if name.has(&[Purpose::Reply, Purpose::Refusal, Purpose::Feedback]) {
+        if name.has_any_purpose(&[Purpose::Reply, Purpose::Refusal, Purpose::Feedback]) {
             return Ok(());
         }
-        if packet.passed_by.contains(&id) {
+        if packet.accepted_by.contains(&id) {
             return broken(format!("accepted a packet from {sender} twice"));
         }
-        packet.passed_by.push(id);
+        packet.accepted_by.push(id);
 
         // A packet from a clock that is far ahead can be replayed once its time has come.
         if packet.position < protector.packets_before
-            && packet.salt_time_max <= protector.started + CLOCK_TOLERANCE
+            && packet.salt_time_max <= protector.started_at + CLOCK_TOLERANCE
         {
             return broken(format!(
                 "accepted a packet that {sender} sealed before this protector started"
@@ -297,7 +304,7 @@ fn seal_of(wire: &[u8]) -> Option<&[u8; SEALED_KEY_LEN]> {
 }
 
 fn token_of(wire: &[u8]) -> Option<Token> {
-    seal_of(wire)?[TOKEN_AT..].first_chunk().copied()
+    seal_of(wire)?[TOKEN_OFFSET..].first_chunk().copied()
 }
 
 /// Returns a request's reply address, or `None` for session and admin requests, which need no
@@ -334,7 +341,7 @@ pub(crate) fn forwarded_range(wire: &[u8]) -> std::ops::Range<usize> {
 
 /// Returns the parts of a sealed packet that forwarding doesn't change: all but the header length
 /// and the *forwarded* extension.
-fn protected(wire: &[u8]) -> [Option<&[u8]>; 3] {
+fn immutable_parts(wire: &[u8]) -> [Option<&[u8]>; 3] {
     [
         wire.get(..1),
         wire.get(2..HEADER_LEN),
@@ -367,25 +374,38 @@ mod tests {
     #[test]
     fn copies_altered_packets_and_repeated_numbers_are_found() {
         let mut checker = SealedPackets::default();
-        let [one, two, three] = [N1, N2, Party::Node(3)].map(|party| checker.started(party, NOW));
+        let [one, two, three] =
+            [N1, N2, Party::Node(3)].map(|party| checker.add_protector(party, NOW));
         let packet = wire(Purpose::Members, 1);
         assert!(
-            checker.passed(two, client_address(0), &packet).is_err(),
+            checker
+                .check_accepted(two, client_address(0), &packet)
+                .is_err(),
             "no protector has sealed it"
         );
 
-        assert_eq!(checker.sealed(one, NOW, Some(N2), None, &packet), Ok(()));
+        assert_eq!(
+            checker.check_sealed(one, NOW, Some(N2), None, &packet),
+            Ok(())
+        );
         assert!(
             checker
-                .passed(two, client_address(0), &packet[..packet.len() - 1])
+                .check_accepted(two, client_address(0), &packet[..packet.len() - 1])
                 .is_err()
         );
-        assert_eq!(checker.passed(two, client_address(0), &packet), Ok(()));
-        assert!(
-            checker.passed(two, client_address(0), &packet).is_err()
-                && checker.passed(three, client_address(0), &packet).is_err()
+        assert_eq!(
+            checker.check_accepted(two, client_address(0), &packet),
+            Ok(())
         );
-        assert!(checker.sealed(one, NOW, None, None, &packet).is_err());
+        assert!(
+            checker
+                .check_accepted(two, client_address(0), &packet)
+                .is_err()
+                && checker
+                    .check_accepted(three, client_address(0), &packet)
+                    .is_err()
+        );
+        assert!(checker.check_sealed(one, NOW, None, None, &packet).is_err());
     }
 
     #[test]
@@ -401,16 +421,19 @@ mod tests {
             // The request has a single packet.
             request[3] = 0xc0;
             request[7] = 1;
-            let [client, node] = [Party::Client(1), N1].map(|party| checker.started(party, NOW));
+            let [client, node] =
+                [Party::Client(1), N1].map(|party| checker.add_protector(party, NOW));
             for host in hosts {
-                checker.addressed(&wire(Purpose::Reply, 1), client_address(*host));
+                checker.record_destination(&wire(Purpose::Reply, 1), client_address(*host));
             }
             assert_eq!(
-                checker.sealed(client, NOW, None, None, &request.clone().into()),
+                checker.check_sealed(client, NOW, None, None, &request.clone().into()),
                 Ok(())
             );
             assert_eq!(
-                checker.passed(node, client_address(0), &request).is_ok(),
+                checker
+                    .check_accepted(node, client_address(0), &request)
+                    .is_ok(),
                 is_exempt,
                 "{hosts:?}"
             );
@@ -426,14 +449,16 @@ mod tests {
         ] {
             let mut checker = SealedPackets::default();
             let packet = wire(purpose, 1);
-            let sender = checker.started(N1, NOW);
+            let sender = checker.add_protector(N1, NOW);
             assert_eq!(
-                checker.sealed(sender, NOW + lead, None, None, &packet),
+                checker.check_sealed(sender, NOW + lead, None, None, &packet),
                 Ok(())
             );
-            let receiver = checker.started(N2, NOW);
+            let receiver = checker.add_protector(N2, NOW);
             assert_eq!(
-                checker.passed(receiver, client_address(0), &packet).is_ok(),
+                checker
+                    .check_accepted(receiver, client_address(0), &packet)
+                    .is_ok(),
                 is_exempt,
                 "{purpose:?}, {lead}"
             );

@@ -8,17 +8,17 @@ use crate::flight::Party;
 
 /// Steps (or entries, for an applier) between checks. Each one reads the whole state, so checking
 /// at every step would be too slow.
-pub const EVERY: u64 = 32;
+pub const CHECK_INTERVAL: u64 = 32;
 
 /// Checks the internal invariants of a node's applier.
-pub fn applier(node: NodeId, applier: &Applier) -> Result {
+pub fn check_applier(node: NodeId, applier: &Applier) -> Result {
     let explain = |invariant| {
         format!(
             "{invariant} (violated in the applier after entry {})",
             applier.applied()
         )
     };
-    judge(Party::Node(node.0), || applier.check().map_err(explain))
+    run_check(Party::Node(node.0), || applier.check().map_err(explain))
 }
 
 /// Periodically checks the invariants of a node, client or network role.
@@ -34,18 +34,18 @@ impl SelfCheck {
         Self { party, steps: 0 }
     }
 
-    /// Counts a step, calling `check` once per [`EVERY`] steps.
+    /// Counts a step, calling `check` once per [`CHECK_INTERVAL`] steps.
     pub fn run(&mut self, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
-        self.steps = (self.steps + 1) % EVERY;
+        self.steps = (self.steps + 1) % CHECK_INTERVAL;
         if self.steps != 0 {
             return Ok(());
         }
-        judge(self.party, check)
+        run_check(self.party, check)
     }
 }
 
 /// Runs `check`, attributing any failure to `party`.
-pub fn judge(party: Party, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
+pub fn run_check(party: Party, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
     // A mutant must be caught by its effects, not by the core noticing it.
     #[cfg(feature = "mutations")]
     if hovercraft_core::mutation::active().is_some() {
@@ -61,8 +61,8 @@ mod tests {
     #[test]
     fn broken_state_is_found_within_the_interval() {
         let mut checker = SelfCheck::new(Party::Client(0));
-        assert!((0..2 * EVERY).all(|_| checker.run(|| Ok(())).is_ok()));
-        let found: Vec<Violation> = (0..EVERY)
+        assert!((0..2 * CHECK_INTERVAL).all(|_| checker.run(|| Ok(())).is_ok()));
+        let found: Vec<Violation> = (0..CHECK_INTERVAL)
             .filter_map(|_| checker.run(|| Err("a leak".into())).err())
             .collect();
         assert_eq!(

@@ -16,12 +16,12 @@ use hovercraft_core::{ClientId, LogIndex, SessionEnd, Settings};
 use r2p2::wire::{self, SessionTerms};
 use r2p2::{Address, Instant};
 
-use super::bundled::Place;
+use super::bundled::OperationIndex;
 use super::violation::{Result, Violation};
 use crate::probe::Action;
 
 /// The shortest expiry that a client can choose.
-const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
+const CLIENT_EXPIRY_MIN: Duration = Duration::from_millis(100);
 
 /// A reply cache that has always had this many free bytes can't have evicted anything.
 const FREE_BYTES_MIN: usize = 16 << 20;
@@ -29,7 +29,7 @@ const FREE_BYTES_MIN: usize = 16 << 20;
 /// The expected sessions, as of the last entry that any node has executed.
 #[derive(Debug, Default)]
 pub struct SessionModel {
-    executed: Place,
+    last_applied: OperationIndex,
     time: Instant,
     /// The cluster's session expiry, or `None` before the first entry.
     expiry: Option<Duration>,
@@ -40,8 +40,8 @@ pub struct SessionModel {
     /// The callbacks that the last entry must cause. The first `expired` of them precede its
     /// timers.
     callbacks: Vec<Action>,
-    expired: usize,
-    was_full: bool,
+    expired_count: usize,
+    may_have_evicted: bool,
 }
 
 #[derive(Debug)]
@@ -93,9 +93,9 @@ impl SessionModel {
     /// Creates a model for a cluster that inherits the entries up to `last`.
     ///
     /// It predicts nothing until an entry starts a new timeline, which ends all sessions.
-    pub fn after(last: LogIndex) -> Self {
+    pub fn inheriting(last: LogIndex) -> Self {
         Self {
-            executed: (last, u8::MAX),
+            last_applied: (last, u8::MAX),
             is_inherited: true,
             ..Self::default()
         }
@@ -103,7 +103,7 @@ impl SessionModel {
 
     /// Initializes the service descriptor from a node's settings, unless an entry has set a
     /// version, which never happens in `unreplicated` mode.
-    pub fn start_with(&mut self, service: &Arc<Descriptor>) {
+    pub fn init_service(&mut self, service: &Arc<Descriptor>) {
         if self.service.version() == 0 && service.version() == 0 {
             self.service = Arc::clone(service);
         }
@@ -147,17 +147,17 @@ impl SessionModel {
     ///
     /// Only the first execution is checked, because [`super::at_most_once`] covers the other
     /// replicas.
-    pub fn applied(
+    pub fn check_applied(
         &mut self,
         limits: &SessionLimits,
-        operation_id @ (index, _): Place,
+        operation_id @ (index, _): OperationIndex,
         (entry, body): (&Entry, &[u8]),
         effect: Effect,
     ) -> Result {
-        if operation_id <= self.executed {
+        if operation_id <= self.last_applied {
             return Ok(());
         }
-        self.executed = operation_id;
+        self.last_applied = operation_id;
 
         if self.is_inherited {
             let starts_timeline = entry.kind == EntryKind::Settings
@@ -218,10 +218,10 @@ impl SessionModel {
             .replace(limits.session_expiry)
             .unwrap_or(Duration::MAX);
         self.callbacks.clear();
-        self.end_all(SessionEnd::Expired, |_, session| {
+        self.end_sessions_if(SessionEnd::Expired, |_, session| {
             now.since(session.last_used_time) >= session.expiry.min(expiry)
         });
-        self.expired = self.callbacks.len();
+        self.expired_count = self.callbacks.len();
     }
 
     /// Opens the session with id `index`, evicting others if the table is full.
@@ -235,7 +235,7 @@ impl SessionModel {
         let expiry = if terms.expiry.is_zero() {
             Duration::MAX
         } else {
-            terms.expiry.max(OWN_EXPIRY_MIN)
+            terms.expiry.max(CLIENT_EXPIRY_MIN)
         };
         let client = ClientHello::parse(body);
         let fit = match &client {
@@ -297,7 +297,7 @@ impl SessionModel {
         }
 
         session.written.insert(seq);
-        if !entry.request.only_reads && !entry.request.is_refused {
+        if !entry.request.key_is_read_only && !entry.request.is_refused {
             Effect::Wrote
         } else if entry.request.is_over_quota && actual == Effect::Duplicate {
             // The model doesn't track idempotency keys.
@@ -312,16 +312,16 @@ impl SessionModel {
     fn apply_settings(&mut self, limits: &SessionLimits, index: LogIndex, body: &[u8]) {
         while self.sessions.len() > limits.sessions_max {
             let oldest = self.least_recently_used(|_| true);
-            self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
+            self.end_sessions_if(SessionEnd::Evicted, |id, _| Some(id) == oldest);
         }
 
         let now = self.time;
-        self.end_all(SessionEnd::Expired, |_, session| {
+        self.end_sessions_if(SessionEnd::Expired, |_, session| {
             now.since(session.last_used_time) >= limits.session_expiry
         });
 
         let settings = Settings::parse(body).unwrap_or_default();
-        self.end_all(SessionEnd::Evicted, |_, session| {
+        self.end_sessions_if(SessionEnd::Evicted, |_, session| {
             settings.revoked.contains(&session.owner) || settings.timeline.begins_at(index)
         });
         self.change_version(settings.service);
@@ -337,7 +337,7 @@ impl SessionModel {
 
             session.touch(index, self.time, update.address);
             if let Some(reason) = update.end {
-                self.end_all(reason, |id, _| id == update.client);
+                self.end_sessions_if(reason, |id, _| id == update.client);
             }
         }
     }
@@ -346,11 +346,11 @@ impl SessionModel {
     /// model.
     pub fn compare(
         &mut self,
-        operation_id @ (index, _): Place,
+        operation_id @ (index, _): OperationIndex,
         entry: &Entry,
         table: &SessionTable,
     ) -> Result {
-        if !self.is_after(operation_id) {
+        if !self.is_at(operation_id) {
             return Ok(());
         }
 
@@ -401,14 +401,15 @@ impl SessionModel {
             }
         }
 
-        self.was_full |= table.cached_bytes() + FREE_BYTES_MIN > table.limits().cache_bytes_max;
+        self.may_have_evicted |=
+            table.cached_bytes() + FREE_BYTES_MIN > table.limits().cache_bytes_max;
         let found = table.cached_replies();
         let expected = self
             .sessions
             .values()
             .map(|session| session.written.len())
             .sum::<usize>();
-        if found > expected || (found < expected && !self.was_full) {
+        if found > expected || (found < expected && !self.may_have_evicted) {
             return wrong(format!(
                 "{found} replies are cached for {expected} unacknowledged writes"
             ));
@@ -442,7 +443,7 @@ impl SessionModel {
         };
 
         let oldest = self.least_recently_used(|session| is_victim_key(session.owner));
-        self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
+        self.end_sessions_if(SessionEnd::Evicted, |id, _| Some(id) == oldest);
     }
 
     fn least_recently_used(&self, is_candidate: impl Fn(&Session) -> bool) -> Option<u64> {
@@ -453,7 +454,7 @@ impl SessionModel {
             .map(|(id, _)| *id)
     }
 
-    fn end_all(&mut self, reason: SessionEnd, should_end: impl Fn(u64, &Session) -> bool) {
+    fn end_sessions_if(&mut self, reason: SessionEnd, should_end: impl Fn(u64, &Session) -> bool) {
         self.sessions.retain(|id, session| {
             if !should_end(*id, session) {
                 return true;
@@ -464,8 +465,8 @@ impl SessionModel {
     }
 
     /// Returns whether the model is valid and this is the last operation that it processed.
-    pub(super) fn is_after(&self, operation_id: Place) -> bool {
-        operation_id == self.executed && !self.is_inherited
+    pub(super) fn is_at(&self, operation_id: OperationIndex) -> bool {
+        operation_id == self.last_applied && !self.is_inherited
     }
 
     pub(super) fn time(&self) -> Instant {
@@ -474,7 +475,7 @@ impl SessionModel {
 
     /// Returns the last entry's callbacks, split into those before and after its timers.
     pub(super) fn callbacks(&self) -> (&[Action], &[Action]) {
-        self.callbacks.split_at(self.expired)
+        self.callbacks.split_at(self.expired_count)
     }
 
     pub(super) fn owner(&self, id: u64) -> Option<u32> {
@@ -528,7 +529,7 @@ mod tests {
             first_unacked,
         });
         entry.time = Instant::from_nanos(time);
-        match model.applied(&LIMITS, (index, 0), (&entry, &[]), Effect::Skipped) {
+        match model.check_applied(&LIMITS, (index, 0), (&entry, &[]), Effect::Skipped) {
             Err(Violation::WrongEffect { expected, .. }) => expected,
             other => panic!("{other:?}"),
         }
@@ -541,7 +542,7 @@ mod tests {
         };
         entry.request.session = None;
         assert_eq!(
-            model.applied(&LIMITS, (index, 0), (&entry, &[]), Effect::SessionOpened),
+            model.check_applied(&LIMITS, (index, 0), (&entry, &[]), Effect::SessionOpened),
             Ok(())
         );
     }

@@ -34,10 +34,10 @@ pub struct SessionUse {
     current: Option<u64>,
     /// Header and send time of the latest session request's first copy.
     opening: Option<(Header, Instant)>,
-    update: Option<Update>,
+    last_update: Option<Update>,
     /// Whether a session has opened since the last `SessionEnded` event, so that another is due
     /// when it ends.
-    owes_end: bool,
+    is_end_event_due: bool,
 }
 
 /// The first copy of a session update.
@@ -50,26 +50,26 @@ struct Update {
 
 #[derive(Debug, Default)]
 struct Session {
-    open: BTreeSet<u64>,
-    highest: u64,
-    idle_highest: u64,
-    idle_first_unacked: u64,
-    stated: u64,
+    seqs_in_flight: BTreeSet<u64>,
+    highest_seq: u64,
+    highest_seq_when_idle: u64,
+    first_unacked_when_idle: u64,
+    highest_first_unacked_sent: u64,
     /// Highest first unacknowledged seq known to be in the log.
     fenced: u64,
     /// Highest seq abandoned with an unknown outcome.
     abandoned: Option<u64>,
     /// `abandoned` as of the latest direct read.
-    read_after: Option<u64>,
+    abandoned_at_last_read: Option<u64>,
     /// When the latest request known to have been ordered was first sent.
-    used: Option<Instant>,
+    lease_start: Option<Instant>,
     has_expired: bool,
     /// Number of events that the application has consumed or missed in this session.
-    taken: u64,
+    events_consumed: u64,
     /// Whether `taken` may include events from earlier sessions.
     has_older_events: bool,
     /// Number of the last event acknowledged by an update that got a reply.
-    confirmed: u64,
+    events_confirmed: u64,
 }
 
 impl SessionUse {
@@ -80,14 +80,14 @@ impl SessionUse {
             sessions: BTreeMap::new(),
             current: None,
             opening: None,
-            update: None,
-            owes_end: false,
+            last_update: None,
+            is_end_event_due: false,
         }
     }
 
     /// Checks the seqs and event acknowledgement in the first packet of a request. `is_new` is
     /// false for retransmissions.
-    pub fn sends(
+    pub fn check_sent(
         &mut self,
         now: Instant,
         header: &Header,
@@ -119,32 +119,35 @@ impl SessionUse {
             let is_update = body.len() < Sack::LEN_MIN;
             let is_new_update = is_update
                 && self
-                    .update
+                    .last_update
                     .is_none_or(|earlier| !is_copy_of(&earlier.header));
             if is_new_update {
-                self.update = Some(Update {
+                self.last_update = Some(Update {
                     header: *header,
                     sent_at: now,
                     acknowledged,
                 });
             }
 
-            let is_consumed = acknowledged <= session.taken;
+            let is_consumed = acknowledged <= session.events_consumed;
             return self.require(is_consumed, id, "acknowledged an unconsumed event");
         }
 
-        session.stated = session.stated.max(request.first_unacked);
-        session.highest = session.highest.max(request.seq);
-        if is_new && is_direct(header, config) {
-            session.read_after = session.abandoned;
+        session.highest_first_unacked_sent = session
+            .highest_first_unacked_sent
+            .max(request.first_unacked);
+        session.highest_seq = session.highest_seq.max(request.seq);
+        if is_new && is_direct_read(header, config) {
+            session.abandoned_at_last_read = session.abandoned;
         }
 
         let mut is_unused = true;
         if is_new {
-            is_unused = request.seq > session.idle_highest && session.open.insert(request.seq);
+            is_unused = request.seq > session.highest_seq_when_idle
+                && session.seqs_in_flight.insert(request.seq);
         }
         let is_in_window = request.seq < request.first_unacked.saturating_add(config.seq_window);
-        let has_advanced = request.first_unacked >= session.idle_first_unacked;
+        let has_advanced = request.first_unacked >= session.first_unacked_when_idle;
         self.require(is_unused, id, "reused a seq for a second operation")?;
         self.require(is_in_window, id, "sent a seq above the window")?;
         self.require(has_advanced, id, "left a finished operation unacknowledged")
@@ -152,19 +155,19 @@ impl SessionUse {
 
     /// Records a reply to a session request or update that the client `core` has just handled, and
     /// checks that a session opens only with such a reply.
-    pub fn received(&mut self, packet: &[u8], core: &Client) -> Result {
+    pub fn check_received(&mut self, packet: &[u8], core: &Client) -> Result {
         let header = Packet::new_checked(packet)
             .and_then(|packet| Header::parse(&packet))
             .ok();
         let answer_to = |request: &Header| Answer::parse(header.as_ref()?, request);
 
-        if let Some(update) = &self.update
+        if let Some(update) = &self.last_update
             && let Some(answer) = answer_to(&update.header)
             && let Some(session) = self.sessions.get_mut(&answer.session)
             && answer.status != Some(ReplyStatus::Expired)
         {
-            session.used = session.used.max(Some(update.sent_at));
-            session.confirmed = session.confirmed.max(update.acknowledged);
+            session.lease_start = session.lease_start.max(Some(update.sent_at));
+            session.events_confirmed = session.events_confirmed.max(update.acknowledged);
         }
 
         let Some(id) = core.session().filter(|id| self.current != Some(*id)) else {
@@ -180,18 +183,18 @@ impl SessionUse {
         };
 
         let session = Session {
-            used,
+            lease_start: used,
             has_older_events: core.has_event(),
             ..Session::default()
         };
         self.sessions.insert(id, session);
         self.current = Some(id);
-        self.owes_end = true;
+        self.is_end_event_due = true;
         self.require(used.is_some(), id, "opened a session without a reply")
     }
 
     /// Records the outcome of an operation, given its first packet and when that was sent.
-    pub fn ended(
+    pub fn on_completion(
         &mut self,
         (header, sent_at): &(Header, Instant),
         outcome: &Outcome,
@@ -204,17 +207,17 @@ impl SessionUse {
             return;
         };
 
-        session.open.remove(&request.seq);
+        session.seqs_in_flight.remove(&request.seq);
         match outcome {
             Outcome::Unknown | Outcome::ClusterReplaced => {
                 session.abandoned = session.abandoned.max(Some(request.seq))
             }
             Outcome::Expired => session.has_expired = true,
             Outcome::TooLarge { .. } => {}
-            _ if is_direct(header, config) => {}
+            _ if is_direct_read(header, config) => {}
             // It's unknown which copy was ordered. The first gives the weakest lease and fence.
             _ => {
-                session.used = session.used.max(Some(*sent_at));
+                session.lease_start = session.lease_start.max(Some(*sent_at));
                 session.fenced = session.fenced.max(request.first_unacked);
             }
         }
@@ -227,26 +230,28 @@ impl SessionUse {
             Event::Missed { count } => *count,
             _ => 0,
         };
-        self.owes_end &= *event != Event::SessionEnded;
+        self.is_end_event_due &= *event != Event::SessionEnded;
         if let Some(session) = session.and_then(|id| self.sessions.get_mut(&id)) {
-            session.taken = session.taken.saturating_add(count);
+            session.events_consumed = session.events_consumed.saturating_add(count);
         }
     }
 
     /// Checks the sessions of an idle client that sleeps from `now` until `wakes_at`.
-    pub fn waits(&mut self, now: Instant, wakes_at: Instant, core: &Client) -> Result {
+    pub fn check_idle(&mut self, now: Instant, wakes_at: Instant, core: &Client) -> Result {
         for (&id, session) in &self.sessions {
             let is_unacknowledged = session
-                .open
+                .seqs_in_flight
                 .first()
-                .is_none_or(|first| session.stated <= *first);
+                .is_none_or(|first| session.highest_first_unacked_sent <= *first);
             self.require(
                 is_unacknowledged,
                 id,
                 "acknowledged an operation still in flight",
             )?;
 
-            let is_fenced = session.read_after.is_none_or(|seq| seq < session.fenced);
+            let is_fenced = session
+                .abandoned_at_last_read
+                .is_none_or(|seq| seq < session.fenced);
             self.require(
                 is_fenced,
                 id,
@@ -257,10 +262,13 @@ impl SessionUse {
         let current = core.session();
         self.current = current;
         self.sessions.retain(|id, session| {
-            session.idle_highest = session.highest;
-            session.idle_first_unacked =
-                session.open.first().copied().unwrap_or(session.highest + 1);
-            current == Some(*id) || !session.open.is_empty()
+            session.highest_seq_when_idle = session.highest_seq;
+            session.first_unacked_when_idle = session
+                .seqs_in_flight
+                .first()
+                .copied()
+                .unwrap_or(session.highest_seq + 1);
+            current == Some(*id) || !session.seqs_in_flight.is_empty()
         });
 
         if let Some(id) = current
@@ -269,7 +277,7 @@ impl SessionUse {
             return self.check_current(now, wakes_at, core, id, session);
         }
 
-        let needs_event = self.owes_end && core.config().session_expiry.is_some();
+        let needs_event = self.is_end_event_due && core.config().session_expiry.is_some();
         let is_reported = !needs_event || core.is_updating() || core.has_event();
         self.require(is_reported, 0, "did not report the end of its session")
     }
@@ -285,18 +293,19 @@ impl SessionUse {
     ) -> Result {
         self.require(!session.has_expired, id, "kept its session after EXPIRED")?;
 
-        let is_confirmed = core.session_used() <= session.used;
+        let is_confirmed = core.session_used() <= session.lease_start;
         self.require(
             is_confirmed,
             id,
             "renewed its lease without an ordered request",
         )?;
 
-        let is_acknowledged =
-            session.confirmed >= session.taken || session.has_older_events || core.is_updating();
+        let is_acknowledged = session.events_confirmed >= session.events_consumed
+            || session.has_older_events
+            || core.is_updating();
         self.require(is_acknowledged, id, "did not acknowledge a consumed event")?;
 
-        let Some((used, expiry)) = session.used.zip(core.config().session_expiry) else {
+        let Some((used, expiry)) = session.lease_start.zip(core.config().session_expiry) else {
             return Ok(());
         };
 
@@ -362,7 +371,7 @@ impl Answer {
 
 /// Returns whether a request is a direct read. Always false if the client uses this policy for
 /// everything.
-fn is_direct(request: &Header, config: &ClientConfig) -> bool {
+fn is_direct_read(request: &Header, config: &ClientConfig) -> bool {
     matches!(request.policy, Policy::Fixed | Policy::LoadBalanced)
         && config.policy != Some(request.policy)
 }

@@ -13,11 +13,11 @@ use hovercraft_core::log::Log;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::requests::sessionless_dedup::SessionlessDedupLimits;
-use hovercraft_core::snapshot::SnapshotWanted;
+use hovercraft_core::snapshot::SnapshotRequest;
 use hovercraft_core::{LogIndex, Membership, Node, NodeId, Settings};
 use r2p2::{Digest, Instant};
 
-use super::recent::bound;
+use super::recent::trim_history;
 use super::self_check;
 use super::violation::{Result, Violation};
 
@@ -26,7 +26,7 @@ use super::violation::{Result, Violation};
 pub struct Snapshots {
     limits: SessionlessDedupLimits,
     now: Instant,
-    first: Option<LogIndex>,
+    first_executed_index: Option<LogIndex>,
     memberships: BTreeMap<LogIndex, Membership>,
     writes: BTreeMap<Digest, SessionlessWrite>,
     /// Ids of the last two distinct snapshots read for a transfer, newest first.
@@ -37,7 +37,7 @@ pub struct Snapshots {
 #[derive(Debug)]
 struct SessionlessWrite {
     appended_at: Instant,
-    executed: Option<LogIndex>,
+    first_executed_index: Option<LogIndex>,
 }
 
 impl Snapshots {
@@ -47,7 +47,7 @@ impl Snapshots {
         Self {
             limits,
             now: Instant::ZERO,
-            first: None,
+            first_executed_index: None,
             memberships: BTreeMap::new(),
             writes: BTreeMap::new(),
             transferred: [None; 2],
@@ -66,20 +66,20 @@ impl Snapshots {
     }
 
     /// Records when a sessionless write first appears in any node's log.
-    pub fn holds(&mut self, entry: &Entry) {
+    pub fn record_appended(&mut self, entry: &Entry) {
         if is_sessionless_write(entry) {
             self.writes
                 .entry(entry.request.identity)
                 .or_insert(SessionlessWrite {
                     appended_at: self.now,
-                    executed: None,
+                    first_executed_index: None,
                 });
-            bound(&mut self.writes);
+            trim_history(&mut self.writes);
         }
     }
 
     /// Records that a node reads a chunk of the snapshot `id` for a transfer.
-    pub fn chunk_read(&mut self, id: u64) {
+    pub fn record_chunk_read(&mut self, id: u64) {
         let [last, before] = self.transferred;
         if last == Some(id) {
             return;
@@ -98,7 +98,7 @@ impl Snapshots {
 
     /// Records the entry that `applier` has just executed, and checks that the applier has adopted
     /// its settings and agrees with the node's log.
-    pub fn applied(
+    pub fn check_applied(
         &mut self,
         node: &Node,
         (entry, body): (&Entry, &[u8]),
@@ -106,7 +106,7 @@ impl Snapshots {
     ) -> Result {
         let id = node.me().node();
         let index = applier.applied();
-        self.first.get_or_insert(index);
+        self.first_executed_index.get_or_insert(index);
 
         match entry.kind {
             EntryKind::Membership => {
@@ -115,7 +115,7 @@ impl Snapshots {
                 }
             }
             EntryKind::Settings => {
-                let site = Place {
+                let site = CheckSite {
                     node: id,
                     index,
                     holder: "applier",
@@ -135,9 +135,9 @@ impl Snapshots {
                 if is_sessionless_write(entry)
                     && let Some(write) = self.writes.get_mut(&entry.request.identity)
                 {
-                    write.executed.get_or_insert(index);
+                    write.first_executed_index.get_or_insert(index);
                 }
-                if !index.is_multiple_of(self_check::EVERY) {
+                if !index.is_multiple_of(self_check::CHECK_INTERVAL) {
                     return Ok(());
                 }
             }
@@ -153,7 +153,7 @@ impl Snapshots {
             return Ok(());
         }
 
-        let site = Place {
+        let site = CheckSite {
             node,
             index,
             holder: "log",
@@ -164,10 +164,10 @@ impl Snapshots {
     }
 
     /// Checks the metadata of a snapshot just taken of the applier's state.
-    pub fn taken(&self, node: &Node, wanted: &SnapshotWanted, applier: &Applier) -> Result {
+    pub fn check_taken(&self, node: &Node, wanted: &SnapshotRequest, applier: &Applier) -> Result {
         let index = applier.applied();
         let log = node.consensus().log();
-        let site = Place {
+        let site = CheckSite {
             node: node.me().node(),
             index,
             holder: "snapshot",
@@ -193,7 +193,7 @@ impl Snapshots {
 
     /// Checks that a snapshot remembers only executed sessionless writes, including all the recent
     /// ones.
-    fn check_sessionless(&self, site: Place, meta: &SnapshotMeta, log: &Log) -> Result {
+    fn check_sessionless(&self, site: CheckSite, meta: &SnapshotMeta, log: &Log) -> Result {
         let index = site.index;
         let mut remembered: Vec<Digest> = meta
             .sessionless
@@ -201,9 +201,9 @@ impl Snapshots {
             .map(|(_, identity, _)| *identity)
             .collect();
         let is_executed = |identity: &Digest| match self.writes.get(identity) {
-            Some(write) => write.executed.is_some_and(|at| at <= index),
+            Some(write) => write.first_executed_index.is_some_and(|at| at <= index),
             // The write may come from the snapshot that the group started with.
-            None => self.first != Some(1),
+            None => self.first_executed_index != Some(1),
         };
         if let Some(identity) = remembered.iter().find(|identity| !is_executed(identity)) {
             return Err(site.violation(format!(
@@ -213,7 +213,7 @@ impl Snapshots {
 
         remembered.sort_unstable();
         for (identity, write) in &self.writes {
-            let Some(at) = write.executed.filter(|at| *at <= index) else {
+            let Some(at) = write.first_executed_index.filter(|at| *at <= index) else {
                 continue;
             };
             let is_recent = self.now.since(write.appended_at) < self.limits.age_max / 2
@@ -231,7 +231,7 @@ impl Snapshots {
     /// entries.
     fn compare(
         &self,
-        site: Place,
+        site: CheckSite,
         membership: &Membership,
         settings: &Settings,
         time: Instant,
@@ -268,13 +268,13 @@ fn is_sessionless_write(entry: &Entry) -> bool {
 
 /// Context for a violation. `holder` is "applier", "log" or "snapshot".
 #[derive(Clone, Copy)]
-struct Place {
+struct CheckSite {
     node: NodeId,
     index: LogIndex,
     holder: &'static str,
 }
 
-impl Place {
+impl CheckSite {
     fn compare<T: PartialEq + Debug>(self, name: &str, found: &T, expected: &T) -> Result {
         if found == expected {
             return Ok(());

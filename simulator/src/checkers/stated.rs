@@ -20,7 +20,7 @@ use crate::bundles;
 /// What clients have sent for each operation in a session.
 #[derive(Debug, Default)]
 pub struct Stated {
-    operations: Recent<(u64, u64), Statement, HISTORY_MAX>,
+    operations: Recent<(u64, u64), SentRequest, HISTORY_MAX>,
     /// Additional source addresses of a request, as behind NAT. Keyed by session and rid rather
     /// than seq, because encryption hides all but the first operation of a bundle.
     translated: Recent<(u64, u16, Address), (), HISTORY_MAX>,
@@ -33,13 +33,13 @@ pub struct Stated {
 
 /// Summarizes all copies of one operation's request.
 #[derive(Clone, Debug)]
-struct Statement {
+struct SentRequest {
     from: Address,
     rid: u16,
     first_unacked_min: u64,
     first_unacked_max: u64,
     /// Highest index that any node had executed before the first copy.
-    after: LogIndex,
+    executed_before: LogIndex,
     /// Term and index of the newest entry in any log before the first copy.
     newest: (Term, LogIndex),
 }
@@ -55,12 +55,12 @@ impl Stated {
     }
 
     /// Returns the highest index that any node has executed.
-    pub fn executed(&self) -> LogIndex {
+    pub fn highest_executed(&self) -> LogIndex {
         self.applied
     }
 
     /// Records a packet that a client sends.
-    pub fn sends(&mut self, from: Address, packet: &Bytes) {
+    pub fn record_sent(&mut self, from: Address, packet: &Bytes) {
         for (header, _) in bundles::operations(packet) {
             self.record(from, &header);
         }
@@ -80,12 +80,12 @@ impl Stated {
         }
 
         let key = (session.client, session.seq);
-        let stated = self.operations.get_or_insert_with(key, || Statement {
+        let stated = self.operations.get_or_insert_with(key, || SentRequest {
             from,
             rid: header.rid,
             first_unacked_min: session.first_unacked,
             first_unacked_max: session.first_unacked,
-            after: self.applied,
+            executed_before: self.applied,
             newest: self.newest,
         });
         stated.first_unacked_min = stated.first_unacked_min.min(session.first_unacked);
@@ -101,7 +101,7 @@ impl Stated {
     ///
     /// Nodes can't distinguish this from NAT if the attacker has relayed that address's token to
     /// the client, which [`super::sealed`] checks.
-    pub fn replayed(&mut self, from: Address, packet: &Bytes) {
+    pub fn record_replayed(&mut self, from: Address, packet: &Bytes) {
         let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet))
         else {
             return;
@@ -111,18 +111,18 @@ impl Stated {
             && let Some(session) = header.extensions.session
             && self.operations.contains(&(session.client, session.seq))
         {
-            self.sends(from, packet);
+            self.record_sent(from, packet);
         }
     }
 
     /// Records an entry in any node's log.
-    pub fn holds(&mut self, term: Term, index: LogIndex) {
+    pub fn record_appended(&mut self, term: Term, index: LogIndex) {
         self.newest = self.newest.max((term, index));
     }
 
     /// Checks that a direct read, executed after the entry with this `term` (if known) and `index`,
     /// didn't miss an entry that existed when it was sent.
-    pub fn reads(
+    pub fn check_direct_read(
         &self,
         node: NodeId,
         (term, index): (Option<Term>, LogIndex),
@@ -131,7 +131,12 @@ impl Stated {
         let stated = request
             .session
             .and_then(|session| self.operations.get(&(session.client, session.seq)));
-        let Some(&Statement { after, newest, .. }) = stated else {
+        let Some(&SentRequest {
+            executed_before: after,
+            newest,
+            ..
+        }) = stated
+        else {
             return Ok(());
         };
 
@@ -239,8 +244,8 @@ mod tests {
     #[test]
     fn an_entry_may_repeat_any_copy_of_its_request() {
         let mut checker = Stated::default();
-        checker.sends(CLIENT, &request(9, 4));
-        checker.sends(CLIENT, &request(9, 6));
+        checker.record_sent(CLIENT, &request(9, 4));
+        checker.record_sent(CLIENT, &request(9, 6));
         for first_unacked in [4, 5, 6] {
             assert_eq!(checker.check_applied(1, &entry(9, first_unacked)), Ok(()));
         }
@@ -255,7 +260,7 @@ mod tests {
     #[test]
     fn anything_else_is_found() {
         let mut checker = Stated::default();
-        checker.sends(CLIENT, &request(9, 4));
+        checker.record_sent(CLIENT, &request(9, 4));
         let mut moved = entry(9, 4);
         moved.request.rid = 8;
         for wrong in [entry(9, 3), entry(9, 0), entry(9, 5), moved] {

@@ -15,44 +15,49 @@ use std::collections::{BTreeMap, BTreeSet};
 use hovercraft_core::{LogIndex, MemberId, Membership, NodeId, Term};
 
 use super::changes::is_quorum;
-use super::recent::bound;
+use super::recent::trim_history;
 use super::violation::{Result, Violation};
 
 /// Committed entries, and the nodes that hold uncommitted ones.
 #[derive(Debug, Default)]
 pub struct Verified {
-    holders: BTreeMap<(LogIndex, Term), BTreeSet<MemberId>>,
+    persisted_by: BTreeMap<(LogIndex, Term), BTreeSet<MemberId>>,
     /// Terms of recent committed entries, up to `last`.
     committed: BTreeMap<LogIndex, Term>,
-    last: LogIndex,
+    last_committed: LogIndex,
 }
 
 impl Verified {
     /// Creates a checker for a cluster that inherits the committed entries up to `last`.
-    pub fn after(last: LogIndex) -> Self {
+    pub fn inheriting(last: LogIndex) -> Self {
         Self {
-            last,
+            last_committed: last,
             ..Self::default()
         }
     }
 
     /// Records that a node has persisted an entry.
-    pub fn persisted(&mut self, node: MemberId, index: LogIndex, term: Term) {
-        if index <= self.last {
+    pub fn record_persisted(&mut self, node: MemberId, index: LogIndex, term: Term) {
+        if index <= self.last_committed {
             return;
         }
-        self.holders.entry((index, term)).or_default().insert(node);
+        self.persisted_by
+            .entry((index, term))
+            .or_default()
+            .insert(node);
     }
 
     /// Checks that `follower` has persisted an uncommitted entry that its leader counts it for.
-    pub fn counts(
+    pub fn check_counted(
         &self,
         leader: NodeId,
         follower: MemberId,
         (index, term): (LogIndex, Term),
     ) -> Result {
-        let holders = self.holders.get(&(index, term));
-        if index <= self.last || holders.is_some_and(|holders| holders.contains(&follower)) {
+        let holders = self.persisted_by.get(&(index, term));
+        if index <= self.last_committed
+            || holders.is_some_and(|holders| holders.contains(&follower))
+        {
             return Ok(());
         }
         let rule = "a leader must count only what a follower has persisted \
@@ -70,7 +75,7 @@ impl Verified {
     ///
     /// `memberships` are those in the node's log from `index` on. A majority of any of them is
     /// enough.
-    pub fn commits<'a>(
+    pub fn check_commit<'a>(
         &mut self,
         node: NodeId,
         current: Term,
@@ -81,7 +86,7 @@ impl Verified {
         let Some(term) = term_at(index) else {
             return Ok(());
         };
-        if index <= self.last {
+        if index <= self.last_committed {
             return match self.committed.get(&index) {
                 Some(&known) if known != term => Err(Violation::CommitsDifferentEntry {
                     node,
@@ -95,7 +100,7 @@ impl Verified {
         }
 
         let persisted_by = self
-            .holders
+            .persisted_by
             .get(&(index, term))
             .cloned()
             .unwrap_or_default();
@@ -106,7 +111,7 @@ impl Verified {
                 .any(|membership| is_quorum(membership, |id| members.contains(&id)))
         };
         let mut current_term_entries = self
-            .holders
+            .persisted_by
             .range((index, 0)..)
             .filter(|((_, term), _)| *term == current);
         if !has_quorum(&persisted_by)
@@ -127,14 +132,14 @@ impl Verified {
             });
         }
 
-        for index in self.last + 1..=index {
+        for index in self.last_committed + 1..=index {
             if let Some(term) = term_at(index) {
                 self.committed.insert(index, term);
             }
         }
-        self.last = index;
-        self.holders = self.holders.split_off(&(index + 1, 0));
-        bound(&mut self.committed);
+        self.last_committed = index;
+        self.persisted_by = self.persisted_by.split_off(&(index + 1, 0));
+        trim_history(&mut self.committed);
         Ok(())
     }
 }
@@ -152,29 +157,29 @@ mod tests {
     /// entry 1.
     fn two_persisted() -> Verified {
         let mut checker = Verified::default();
-        checker.persisted(M1, 1, 1);
-        checker.persisted(M1, 2, 1);
-        checker.persisted(M2, 1, 1);
-        checker.persisted(M2, 1, 1);
+        checker.record_persisted(M1, 1, 1);
+        checker.record_persisted(M1, 2, 1);
+        checker.record_persisted(M2, 1, 1);
+        checker.record_persisted(M2, 1, 1);
         checker
     }
 
     #[test]
     fn an_entry_of_an_earlier_term_is_committed_with_one_of_the_current_term() {
         let mut checker = two_persisted();
-        checker.persisted(M2, 2, 1);
+        checker.record_persisted(M2, 2, 1);
         assert!(matches!(
             commits(&mut checker, N3, 2, 2, 1),
             Err(Violation::CommitsWithoutMajority { .. })
         ));
 
-        checker.persisted(M1, 3, 2);
+        checker.record_persisted(M1, 3, 2);
         assert!(matches!(
             commits(&mut checker, N3, 2, 2, 1),
             Err(Violation::CommitsWithoutMajority { .. })
         ));
 
-        checker.persisted(M2, 3, 2);
+        checker.record_persisted(M2, 3, 2);
         assert_eq!(
             commits(&mut checker, N3, 2, 2, 1),
             Ok(()),
@@ -201,7 +206,7 @@ mod tests {
         term: Term,
         by: &[Membership],
     ) -> Result {
-        checker.commits(node, current, index, by.iter(), |_| Some(term))
+        checker.check_commit(node, current, index, by.iter(), |_| Some(term))
     }
 
     fn too_early(
@@ -233,7 +238,7 @@ mod tests {
             Ok(()),
             "also in a later term"
         );
-        checker.persisted(M3, 2, 1);
+        checker.record_persisted(M3, 2, 1);
         assert_eq!(commits(&mut checker, N3, 1, 2, 1), Ok(()));
     }
 
@@ -246,7 +251,7 @@ mod tests {
             too_early(1, 2, 1, &[M1], &three)
         );
         // An entry of another term at the same index is a different entry.
-        checker.persisted(M2, 2, 2);
+        checker.record_persisted(M2, 2, 2);
         assert_eq!(
             commits(&mut checker, N1, 2, 2, 2),
             too_early(2, 2, 2, &[M2], &three)
@@ -261,7 +266,7 @@ mod tests {
             commits_by(&mut checker, N1, 1, 1, 1, &four),
             too_early(1, 1, 1, &[M1, M2], &[M1, M2, M3, M4])
         );
-        checker.persisted(M3, 1, 1);
+        checker.record_persisted(M3, 1, 1);
         assert_eq!(commits_by(&mut checker, N1, 1, 1, 1, &four), Ok(()));
     }
 
@@ -292,7 +297,7 @@ mod tests {
     fn learners_and_other_incarnations_do_not_count() {
         let mut checker = Verified::default();
         for member in [M1, M2_AGAIN, M4] {
-            checker.persisted(member, 1, 1);
+            checker.record_persisted(member, 1, 1);
         }
         assert!(
             commits_by(&mut checker, N1, 1, 1, 1, &[group(3)]).is_err(),
@@ -308,8 +313,8 @@ mod tests {
     fn a_joint_membership_needs_both_majorities() {
         let joint = [with_joining(2, 3)];
         let mut checker = Verified::default();
-        checker.persisted(M1, 1, 1);
-        checker.persisted(M3, 1, 1);
+        checker.record_persisted(M1, 1, 1);
+        checker.record_persisted(M3, 1, 1);
         assert!(
             commits_by(&mut checker, N1, 1, 1, 1, &joint).is_err(),
             "one of the two voters before the change"

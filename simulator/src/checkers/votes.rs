@@ -30,12 +30,12 @@ struct Promised {
 
 impl Votes {
     /// Records that `node` starts without storage.
-    pub fn started(&mut self, node: MemberId) {
+    pub fn on_fresh_start(&mut self, node: MemberId) {
         self.nodes.remove(&node);
     }
 
     /// Records that `node` restarts with its storage.
-    pub fn restarted(&mut self, node: MemberId) {
+    pub fn on_restart(&mut self, node: MemberId) {
         let promised = self.nodes.entry(node).or_default();
         // The node may forget a term in which it didn't vote.
         promised.term = promised
@@ -45,7 +45,7 @@ impl Votes {
     }
 
     /// Records a node's current term, and fails if it has been in a later one.
-    pub fn enters_term(&mut self, node: MemberId, term: Term) -> Result {
+    pub fn check_term(&mut self, node: MemberId, term: Term) -> Result {
         let promised = self.nodes.entry(node).or_default();
         if term < promised.term {
             return Err(Violation::TermDecreases {
@@ -60,7 +60,7 @@ impl Votes {
 
     /// Records a node's vote for `candidate`, and fails if it already voted for another in that
     /// term.
-    pub fn votes(&mut self, node: MemberId, term: Term, candidate: NodeId) -> Result {
+    pub fn check_vote(&mut self, node: MemberId, term: Term, candidate: NodeId) -> Result {
         let granted = &mut self.nodes.entry(node).or_default().granted;
         let first = *granted.entry(term).or_insert(candidate);
         if granted.len() > TERMS_MAX {
@@ -92,19 +92,19 @@ mod tests {
     #[test]
     fn a_repeated_vote_for_the_same_candidate_is_accepted() {
         let mut checker = Votes::default();
-        assert_eq!(checker.votes(N1, 1, C2), Ok(()));
-        assert_eq!(checker.votes(N1, 1, C2), Ok(()));
-        assert_eq!(checker.votes(N1, 2, C3), Ok(()));
-        assert_eq!(checker.votes(N2, 2, C2), Ok(()), "a vote for itself");
-        checker.restarted(N1);
+        assert_eq!(checker.check_vote(N1, 1, C2), Ok(()));
+        assert_eq!(checker.check_vote(N1, 1, C2), Ok(()));
+        assert_eq!(checker.check_vote(N1, 2, C3), Ok(()));
+        assert_eq!(checker.check_vote(N2, 2, C2), Ok(()), "a vote for itself");
+        checker.on_restart(N1);
         assert_eq!(
-            checker.votes(N1, 2, C3),
+            checker.check_vote(N1, 2, C3),
             Ok(()),
             "after a restart with storage"
         );
-        checker.started(N1);
+        checker.on_fresh_start(N1);
         assert_eq!(
-            checker.votes(N1, 2, C2),
+            checker.check_vote(N1, 2, C2),
             Ok(()),
             "a new process without storage"
         );
@@ -114,9 +114,9 @@ mod tests {
     fn two_votes_in_one_term_are_found_also_across_a_restart() {
         for restarts in [false, true] {
             let mut checker = Votes::default();
-            assert_eq!(checker.votes(N1, 1, C2), Ok(()));
+            assert_eq!(checker.check_vote(N1, 1, C2), Ok(()));
             if restarts {
-                checker.restarted(N1);
+                checker.on_restart(N1);
             }
             let twice = Violation::VotesTwice {
                 node: N1,
@@ -124,30 +124,30 @@ mod tests {
                 first: C2,
                 second: C3,
             };
-            assert_eq!(checker.votes(N1, 1, C3), Err(twice));
+            assert_eq!(checker.check_vote(N1, 1, C3), Err(twice));
         }
     }
 
     #[test]
     fn a_candidate_that_votes_for_another_node_is_found() {
         let mut checker = Votes::default();
-        assert_eq!(checker.votes(N1, 1, C1), Ok(()));
+        assert_eq!(checker.check_vote(N1, 1, C1), Ok(()));
         let twice = Violation::VotesTwice {
             node: N1,
             term: 1,
             first: C1,
             second: C2,
         };
-        assert_eq!(checker.votes(N1, 1, C2), Err(twice));
+        assert_eq!(checker.check_vote(N1, 1, C2), Err(twice));
     }
 
     #[test]
     fn a_decreasing_term_is_found() {
         let mut checker = Votes::default();
-        assert_eq!(checker.enters_term(N1, 3), Ok(()));
-        assert_eq!(checker.enters_term(N1, 3), Ok(()));
+        assert_eq!(checker.check_term(N1, 3), Ok(()));
+        assert_eq!(checker.check_term(N1, 3), Ok(()));
         assert_eq!(
-            checker.enters_term(N1, 2),
+            checker.check_term(N1, 2),
             Err(Violation::TermDecreases {
                 node: N1,
                 found: 2,
@@ -159,13 +159,13 @@ mod tests {
     #[test]
     fn a_restart_may_lose_only_terms_without_a_vote() {
         let mut checker = Votes::default();
-        assert_eq!(checker.votes(N1, 2, C2), Ok(()));
-        assert_eq!(checker.enters_term(N1, 3), Ok(()));
-        checker.restarted(N1);
-        assert_eq!(checker.enters_term(N1, 2), Ok(()));
-        checker.restarted(N1);
+        assert_eq!(checker.check_vote(N1, 2, C2), Ok(()));
+        assert_eq!(checker.check_term(N1, 3), Ok(()));
+        checker.on_restart(N1);
+        assert_eq!(checker.check_term(N1, 2), Ok(()));
+        checker.on_restart(N1);
         assert_eq!(
-            checker.enters_term(N1, 1),
+            checker.check_term(N1, 1),
             Err(Violation::TermDecreases {
                 node: N1,
                 found: 1,

@@ -55,8 +55,12 @@ impl Latency {
                 0 => min,
                 span => min + Duration::from_nanos(rng.random_range(0..span)),
             },
-            Self::LogNormal { median, sigma, max } => scaled(median, exp(sigma * normal(rng)), max),
-            Self::HeavyTail { min, max } => scaled(min, 1.0 / (1.0 - rng.random::<f64>()), max),
+            Self::LogNormal { median, sigma, max } => {
+                scale_capped(median, exp(sigma * sample_standard_normal(rng)), max)
+            }
+            Self::HeavyTail { min, max } => {
+                scale_capped(min, 1.0 / (1.0 - rng.random::<f64>()), max)
+            }
         }
     }
 }
@@ -77,7 +81,7 @@ impl fmt::Display for Latency {
     }
 }
 
-fn scaled(duration: Duration, factor: f64, max: Duration) -> Duration {
+fn scale_capped(duration: Duration, factor: f64, max: Duration) -> Duration {
     let nanos = duration.as_nanos() as f64 * factor;
     if nanos >= max.as_nanos() as f64 {
         max
@@ -87,7 +91,7 @@ fn scaled(duration: Duration, factor: f64, max: Duration) -> Duration {
 }
 
 /// Approximates a standard normal sample by summing twelve uniform 16-bit numbers.
-fn normal(rng: &mut SmallRng) -> f64 {
+fn sample_standard_normal(rng: &mut SmallRng) -> f64 {
     let mut sum = 0;
     for _ in 0..3 {
         // Each random word supplies four of the numbers.
@@ -205,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_seeds_draw_equal_latencies() {
+    fn equal_seeds_generate_equal_latencies() {
         let latency = Latency::LogNormal {
             median: 20 * US,
             sigma: 0.7,

@@ -34,8 +34,8 @@ use crate::streams::stream;
 pub struct Network {
     config: NetworkConfig,
     randomness: Randomness,
-    up: Vec<Link>,
-    down: Vec<Link>,
+    uplinks: Vec<Link>,
+    downlinks: Vec<Link>,
     /// Extra one-way delay between each host and the switch.
     distances: Vec<Duration>,
     /// Latest in-order arrival time for each (sender, receiver) pair.
@@ -75,8 +75,8 @@ impl Network {
                 spikes: stream(seed, "spikes", 0),
                 order: stream(seed, "order", 0),
             },
-            up: vec![Link::default(); hosts],
-            down: vec![Link::default(); hosts],
+            uplinks: vec![Link::default(); hosts],
+            downlinks: vec![Link::default(); hosts],
             distances: vec![Duration::ZERO; hosts],
             last_arrival: BTreeMap::new(),
         }
@@ -84,7 +84,7 @@ impl Network {
 
     /// The number of hosts.
     pub fn hosts(&self) -> usize {
-        self.up.len()
+        self.uplinks.len()
     }
 
     /// The current configuration.
@@ -109,7 +109,7 @@ impl Network {
         let Some(bandwidth) = self.config.bandwidth else {
             return Some(now);
         };
-        self.up[from].enqueue(now, len, bandwidth, self.config.queue_max)
+        self.uplinks[from].enqueue(now, len, bandwidth, self.config.queue_max)
     }
 
     /// Decides whether and when a datagram sent at `departed` reaches one receiver. A host of
@@ -117,8 +117,8 @@ impl Network {
     ///
     /// The random values depend only on the configuration and the number of earlier calls.
     pub fn cross(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Crossing {
-        let lost = happens(&mut self.randomness.loss, self.config.loss);
-        let is_duplicated = happens(&mut self.randomness.copies, self.config.duplicate);
+        let lost = sample_bool(&mut self.randomness.loss, self.config.loss);
+        let is_duplicated = sample_bool(&mut self.randomness.copies, self.config.duplicate);
 
         let distance = |host: Option<usize>| match host {
             Some(host) if from != to => self.distances[host],
@@ -126,7 +126,7 @@ impl Network {
         };
         let departed = departed + distance(from) + distance(to);
 
-        let at = self.arrival(departed, from, to);
+        let at = self.sample_arrival(departed, from, to);
         let copy_at = if is_duplicated {
             Some(departed + self.config.latency.sample(&mut self.randomness.copies))
         } else {
@@ -148,13 +148,18 @@ impl Network {
         let Some(bandwidth) = self.config.bandwidth else {
             return Some(now);
         };
-        self.down[to].enqueue(now, len, bandwidth, self.config.queue_max)
+        self.downlinks[to].enqueue(now, len, bandwidth, self.config.queue_max)
     }
 
     /// Samples a datagram's arrival time, keeping it behind earlier ones on its route if so
     /// configured.
-    fn arrival(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Instant {
-        let mut at = departed + self.delay();
+    fn sample_arrival(
+        &mut self,
+        departed: Instant,
+        from: Option<usize>,
+        to: Option<usize>,
+    ) -> Instant {
+        let mut at = departed + self.sample_delay();
         if self.config.in_order
             && let Some(route) = from.zip(to)
         {
@@ -163,16 +168,16 @@ impl Network {
             *last = at;
         }
 
-        if happens(&mut self.randomness.order, self.config.reorder) {
+        if sample_bool(&mut self.randomness.order, self.config.reorder) {
             let fraction = self.randomness.order.random();
             at += self.config.reorder_by.mul_f64(fraction);
         }
         at
     }
 
-    fn delay(&mut self) -> Duration {
+    fn sample_delay(&mut self) -> Duration {
         let delay = self.config.latency.sample(&mut self.randomness.latency);
-        if happens(&mut self.randomness.spikes, self.config.spikes) {
+        if sample_bool(&mut self.randomness.spikes, self.config.spikes) {
             delay + self.config.spike
         } else {
             delay
@@ -180,7 +185,7 @@ impl Network {
     }
 }
 
-fn happens(rng: &mut SmallRng, probability: f64) -> bool {
+fn sample_bool(rng: &mut SmallRng, probability: f64) -> bool {
     probability > 0.0 && rng.random_bool(probability)
 }
 

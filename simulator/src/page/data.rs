@@ -29,7 +29,7 @@ const FATES: [&str; 6] = [
 ];
 
 /// Builds the JSON document that the page's script renders.
-pub(super) fn of(recording: &Recording, about: &About) -> Value {
+pub(super) fn to_json(recording: &Recording, about: &About) -> Value {
     let parties = parties(recording);
     let columns: BTreeMap<Party, usize> = parties
         .iter()
@@ -39,12 +39,12 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
 
     let mut moments: Vec<Value> = recording
         .moments()
-        .map(|moment| moment_value(moment, &columns))
+        .map(|moment| moment_json(moment, &columns))
         .collect();
     // A failed run that recorded no violation shows its verdict as a final event.
     let mut violation = recording
         .moments()
-        .position(|moment| moment.what == EventKind::Violated);
+        .position(|moment| moment.kind == EventKind::Violated);
     let is_clean = about.verdict == "clean";
     if violation.is_none() && !is_clean {
         let at = recording.end.as_nanos();
@@ -66,7 +66,7 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
     let evicted = recording.evicted();
     let last_event_at = recording
         .datagrams()
-        .map(|datagram| datagram.fate.at().unwrap_or(datagram.sent))
+        .map(|datagram| datagram.fate.at().unwrap_or(datagram.sent_at))
         .chain(recording.moments().map(|moment| moment.at))
         .max()
         .unwrap_or(recording.end);
@@ -89,12 +89,12 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
         "nodes": recording.nodes,
         "processes": parties.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "fates": FATES,
-        "operations": operations(recording, &columns),
+        "operations": operations_json(recording, &columns),
         "moments": moments,
         // The bulky fields go last, so that the rest is easy to read in an editor.
-        "kinds": kinds(recording).keys().collect::<Vec<_>>(),
-        "datagrams": datagrams(recording, &columns),
-        "texts": summaries(recording).distinct,
+        "kinds": kind_numbers(recording).keys().collect::<Vec<_>>(),
+        "datagrams": datagrams_json(recording, &columns),
+        "texts": intern_summaries(recording).distinct,
     })
 }
 
@@ -127,7 +127,7 @@ fn parties(recording: &Recording) -> Vec<Party> {
 }
 
 /// Numbers the datagram kinds that occur, in alphabetical order.
-fn kinds(recording: &Recording) -> BTreeMap<&'static str, usize> {
+fn kind_numbers(recording: &Recording) -> BTreeMap<&'static str, usize> {
     let mut kinds: BTreeMap<&'static str, usize> = recording
         .datagrams()
         .map(|datagram| (datagram.kind, 0))
@@ -144,7 +144,7 @@ struct Summaries {
     indices: Vec<usize>,
 }
 
-fn summaries(recording: &Recording) -> Summaries {
+fn intern_summaries(recording: &Recording) -> Summaries {
     let mut index_by_text: BTreeMap<String, usize> = BTreeMap::new();
     let mut distinct = Vec::new();
     let mut indices = Vec::new();
@@ -160,15 +160,15 @@ fn summaries(recording: &Recording) -> Summaries {
     Summaries { distinct, indices }
 }
 
-fn datagrams(recording: &Recording, party_columns: &BTreeMap<Party, usize>) -> Value {
-    let kinds = kinds(recording);
+fn datagrams_json(recording: &Recording, party_columns: &BTreeMap<Party, usize>) -> Value {
+    let kinds = kind_numbers(recording);
     let column =
         |field: &dyn Fn(&Datagram) -> Value| recording.datagrams().map(field).collect::<Vec<_>>();
     let fate = |datagram: &Datagram| FATES.iter().position(|name| *name == datagram.fate.name());
 
     json!({
         "id": column(&|datagram| json!(datagram.id)),
-        "sent": column(&|datagram| json!(datagram.sent.as_nanos())),
+        "sent": column(&|datagram| json!(datagram.sent_at.as_nanos())),
         // -1 for datagrams in flight.
         "at": column(&|datagram| datagram.fate.at().map_or(json!(-1), |at| json!(at.as_nanos()))),
         "from": column(&|datagram| json!(party_columns[&datagram.from])),
@@ -179,18 +179,18 @@ fn datagrams(recording: &Recording, party_columns: &BTreeMap<Party, usize>) -> V
         "group": column(&|datagram| json!(u8::from(datagram.via == Via::Group))),
         "corrupted": column(&|datagram| json!(u8::from(datagram.corrupted))),
         "copyOf": column(&|datagram| json!(datagram.copy_of.unwrap_or(0))),
-        "text": summaries(recording).indices,
+        "text": intern_summaries(recording).indices,
     })
 }
 
-fn moment_value(moment: &Moment, columns: &BTreeMap<Party, usize>) -> Value {
+fn moment_json(moment: &Moment, columns: &BTreeMap<Party, usize>) -> Value {
     let mut value = json!({
         "at": moment.at.as_nanos(),
-        "what": moment.what.to_string(),
+        "what": moment.kind.to_string(),
         "text": moment.to_string(),
         "detail": moment.detail,
     });
-    let (kind, node) = match moment.what {
+    let (kind, node) = match moment.kind {
         EventKind::Started(id) => ("started", Some(id)),
         EventKind::Killed(id) => ("killed", Some(id)),
         EventKind::Stopped(id) => ("stopped", Some(id)),
@@ -220,8 +220,8 @@ fn moment_value(moment: &Moment, columns: &BTreeMap<Party, usize>) -> Value {
     value
 }
 
-fn operations(recording: &Recording, columns: &BTreeMap<Party, usize>) -> Vec<Value> {
-    let keys = keys(recording);
+fn operations_json(recording: &Recording, columns: &BTreeMap<Party, usize>) -> Vec<Value> {
+    let keys = session_labels(recording);
     recording
         .operations()
         .enumerate()
@@ -230,13 +230,13 @@ fn operations(recording: &Recording, columns: &BTreeMap<Party, usize>) -> Vec<Va
                 client,
                 ticket,
                 class,
-                call,
+                invoked_at: call,
                 end,
                 ..
             } = operation;
             let completion = end.as_ref().map(|(_, completion)| completion);
             let outcome = completion.map_or("open", |completion| outcome_name(&completion.outcome));
-            let description = completion.map(|completion| recording.outcome(completion));
+            let description = completion.map(|completion| recording.describe_outcome(completion));
 
             json!({
                 "number": number,
@@ -245,7 +245,7 @@ fn operations(recording: &Recording, columns: &BTreeMap<Party, usize>) -> Vec<Va
                 "kind": if *class == Class::Read { "read" } else { "write" },
                 "call": call.as_nanos(),
                 "end": end.as_ref().map(|(at, _)| at.as_nanos()),
-                "asks": recording.request(operation),
+                "asks": recording.describe_request(operation),
                 "outcome": outcome,
                 "says": description.unwrap_or_default(),
                 "index": completion.and_then(|completion| completion.entry_index),
@@ -257,7 +257,7 @@ fn operations(recording: &Recording, columns: &BTreeMap<Party, usize>) -> Vec<Va
 }
 
 struct SentRequest<'a> {
-    at: Instant,
+    sent_at: Instant,
     body: &'a [u8],
     session: u64,
     seq: u64,
@@ -265,7 +265,7 @@ struct SentRequest<'a> {
 
 /// Finds the session and seq of each operation, by matching it to the client's first unclaimed
 /// request with the same body. Returns a label for each, which is empty if nothing matches.
-fn keys(recording: &Recording) -> Vec<String> {
+fn session_labels(recording: &Recording) -> Vec<String> {
     let mut unclaimed = requests_by_client(recording);
     recording
         .operations()
@@ -274,7 +274,7 @@ fn keys(recording: &Recording) -> Vec<String> {
                 return String::new();
             };
             let carries_operation = |request: &SentRequest<'_>| {
-                request.at >= operation.call && operation.body.starts_with(request.body)
+                request.sent_at >= operation.invoked_at && operation.body.starts_with(request.body)
             };
             let Some(position) = requests.iter().position(carries_operation) else {
                 return String::new();
@@ -315,7 +315,7 @@ fn requests_by_client(recording: &Recording) -> BTreeMap<usize, Vec<SentRequest<
                 .any(|request| request.session == session.client && request.seq == session.seq);
             if !is_retransmission {
                 requests.push(SentRequest {
-                    at: datagram.sent,
+                    sent_at: datagram.sent_at,
                     body,
                     session: session.client,
                     seq: session.seq,

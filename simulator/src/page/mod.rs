@@ -27,19 +27,22 @@ const SCRIPT: &str = concat!(
 
 /// Renders the page.
 pub fn page(recording: &Recording, about: &About) -> String {
-    fill(
+    fill_template(
         include_str!("page.html"),
         &[
             ("title", &escape_html(&about.title)),
             ("style", include_str!("page.css").trim_end()),
-            ("recording", &escape_script(&data::of(recording, about))),
+            (
+                "recording",
+                &escape_script(&data::to_json(recording, about)),
+            ),
             ("script", SCRIPT),
         ],
     )
 }
 
 /// Substitutes each `{{name}}` in `template`, without expanding the inserted values.
-fn fill(template: &str, values: &[(&str, &str)]) -> String {
+fn fill_template(template: &str, values: &[(&str, &str)]) -> String {
     let values_len: usize = values.iter().map(|(_, value)| value.len()).sum();
     let mut page = String::with_capacity(template.len() + values_len);
 
@@ -77,7 +80,7 @@ mod tests {
     #[test]
     fn inserted_values_are_not_expanded() {
         assert_eq!(
-            fill("a {{x}} b {{y}} c", &[("x", "{{y}}"), ("y", "}}")]),
+            fill_template("a {{x}} b {{y}} c", &[("x", "{{y}}"), ("y", "}}")]),
             "a {{y}} b }} c"
         );
     }

@@ -11,7 +11,7 @@ pub struct Datagram {
     /// Sequence number within the run, starting at 1 and including duplicates.
     pub id: u64,
     /// When it was sent.
-    pub sent: Instant,
+    pub sent_at: Instant,
     /// Sender.
     pub from: Party,
     /// Intended receiver.

@@ -42,8 +42,8 @@ impl Default for RecordingConfig {
         Self {
             datagrams_max: 50_000,
             moments_max: 10_000,
-            request: hexadecimal,
-            reply: hexadecimal,
+            request: hex_prefix,
+            reply: hex_prefix,
         }
     }
 }
@@ -62,7 +62,7 @@ pub struct Recording {
     moments: VecDeque<Moment>,
     operations: VecDeque<Operation>,
     /// Maps a pending operation's client and ticket to its position in the whole run.
-    open: BTreeMap<(usize, Ticket), u64>,
+    pending_operations: BTreeMap<(usize, Ticket), u64>,
     evicted: Evicted,
 }
 
@@ -83,7 +83,7 @@ pub struct Moment {
     /// When it happened.
     pub at: Instant,
     /// What happened.
-    pub what: EventKind,
+    pub kind: EventKind,
     /// Further details; may be empty.
     pub detail: String,
 }
@@ -125,17 +125,23 @@ impl Recording {
     }
 
     /// Describes an operation's request.
-    pub fn request(&self, operation: &Operation) -> String {
+    pub fn describe_request(&self, operation: &Operation) -> String {
         (self.config.request)(&operation.body)
     }
 
     /// Describes an operation's outcome.
-    pub fn outcome(&self, completion: &Completion) -> String {
-        operation::outcome(&completion.outcome, self.config.reply)
+    pub fn describe_outcome(&self, completion: &Completion) -> String {
+        operation::describe_outcome(&completion.outcome, self.config.reply)
     }
 
     /// Records a datagram sent to one receiver. Ids must be consecutive.
-    pub fn sent(&mut self, id: u64, flight: &Flight<'_>, addresses: [Address; 2], effects: Sent) {
+    pub fn record_datagram(
+        &mut self,
+        id: u64,
+        flight: &Flight<'_>,
+        addresses: [Address; 2],
+        effects: SendEffects,
+    ) {
         debug_assert!(
             self.datagrams.back().is_none_or(|last| last.id + 1 == id),
             "datagram ids must be consecutive, because they serve as indices"
@@ -147,7 +153,7 @@ impl Recording {
         let [source, destination] = addresses;
         self.datagrams.push_back(Datagram {
             id,
-            sent: flight.at,
+            sent_at: flight.at,
             from: flight.from,
             to: flight.to,
             source,
@@ -162,8 +168,8 @@ impl Recording {
     }
 
     /// Records an event, or updates a datagram's fate.
-    pub fn happened(&mut self, event: Event, detail: impl FnOnce() -> String) {
-        let Event { at, what } = event;
+    pub fn record_event(&mut self, event: Event, detail: impl FnOnce() -> String) {
+        let Event { at, kind: what } = event;
         self.end = self.end.max(at);
 
         match what {
@@ -180,7 +186,7 @@ impl Recording {
                 }
                 self.moments.push_back(Moment {
                     at,
-                    what,
+                    kind: what,
                     detail: detail(),
                 });
             }
@@ -205,7 +211,7 @@ impl Recording {
             from: first_from,
             to: first_to,
             more,
-        } = &mut last.what
+        } = &mut last.kind
         else {
             return false;
         };
@@ -223,7 +229,7 @@ impl Recording {
     }
 
     /// Records the invocation of an operation.
-    pub fn invoked(
+    pub fn record_invocation(
         &mut self,
         at: Instant,
         client: usize,
@@ -236,20 +242,20 @@ impl Recording {
         }
 
         let number = self.evicted.operations + self.operations.len() as u64;
-        self.open.insert((client, ticket), number);
+        self.pending_operations.insert((client, ticket), number);
         self.operations.push_back(Operation {
             client,
             ticket,
             class,
             body,
-            call: at,
+            invoked_at: at,
             end: None,
         });
     }
 
     /// Records the completion of an operation.
-    pub fn ended(&mut self, at: Instant, client: usize, completion: &Completion) {
-        if let Some(number) = self.open.remove(&(client, completion.ticket))
+    pub fn record_completion(&mut self, at: Instant, client: usize, completion: &Completion) {
+        if let Some(number) = self.pending_operations.remove(&(client, completion.ticket))
             && let Some(index) = number.checked_sub(self.evicted.operations)
             && let Ok(index) = usize::try_from(index)
             && let Some(operation) = self.operations.get_mut(index)
@@ -261,7 +267,7 @@ impl Recording {
 
 /// What the network did to a datagram as it was sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Sent {
+pub struct SendEffects {
     /// Whether a bit was flipped.
     pub corrupted: bool,
     /// The original's id, if this is a duplicate.
@@ -270,7 +276,7 @@ pub struct Sent {
 
 impl fmt::Display for Moment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.what)?;
+        write!(f, "{}", self.kind)?;
         if !self.detail.is_empty() {
             write!(f, ": {}", self.detail)?;
         }
@@ -286,7 +292,7 @@ fn evict_if_full<T>(records: &mut VecDeque<T>, max: usize) -> bool {
     records.pop_front().is_some()
 }
 
-fn hexadecimal(bytes: &[u8]) -> String {
+fn hex_prefix(bytes: &[u8]) -> String {
     const BYTES_SHOWN: usize = 16;
     let mut text: String = bytes
         .iter()

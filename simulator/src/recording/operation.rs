@@ -14,7 +14,7 @@ pub struct Operation {
     /// Request body.
     pub body: Bytes,
     /// When it was invoked.
-    pub call: Instant,
+    pub invoked_at: Instant,
     /// When and how it completed, unless it was still pending.
     pub end: Option<(Instant, Completion)>,
 }
@@ -33,7 +33,7 @@ pub fn outcome_name(outcome: &Outcome) -> &'static str {
     }
 }
 
-pub(super) fn outcome(outcome: &Outcome, reply: fn(&[u8]) -> String) -> String {
+pub(super) fn describe_outcome(outcome: &Outcome, reply: fn(&[u8]) -> String) -> String {
     match outcome {
         Outcome::Ok(body) => reply(body),
         Outcome::NotExecuted(NotExecuted::Overloaded) => "not executed: overloaded".to_owned(),

@@ -1,7 +1,7 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
-use hovercraft_core::message::{AppendAck, Envelope, Holding, Message, Refusal};
+use hovercraft_core::message::{AppendAck, Envelope, Message, Refusal, RepairOffer};
 use r2p2::Digest;
 use r2p2::wire::{Feedback, Header, Items, MessageType, Nodes, Packet, ReplyStatus, Sack};
 
@@ -28,11 +28,11 @@ pub fn summary(
             let singles = bundles::packets(datagram.clone());
             let summaries = singles.iter().map(|packet| summary(packet, request, reply));
             let count = header.extensions.bundle.unwrap_or_default();
-            format!("bundle of {count}: {}", list(summaries))
+            format!("bundle of {count}: {}", short_list(summaries))
         }
         MessageType::RaftMessage if header.first && header.last => {
             match flight::message(datagram) {
-                Some((envelope, message)) => internal(&envelope, &message),
+                Some((envelope, message)) => internal_summary(&envelope, &message),
                 None => "malformed internal message".to_owned(),
             }
         }
@@ -113,7 +113,7 @@ fn header_fields(header: &Header) -> String {
     text
 }
 
-fn internal(envelope: &Envelope, message: &Message) -> String {
+fn internal_summary(envelope: &Envelope, message: &Message) -> String {
     let term = envelope.term;
     match message {
         Message::Append(append) => {
@@ -129,7 +129,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             let commit = append.commit;
             format!("term {term}: {entries} after {prev} of term {prev_term}, commit {commit}{arm}")
         }
-        Message::AppendAck(ack) => acknowledgement(term, ack),
+        Message::AppendAck(ack) => ack_summary(term, ack),
         Message::Heartbeat(heartbeat) => format!(
             "term {term}: last {}, commit {}",
             heartbeat.last, heartbeat.commit
@@ -186,24 +186,34 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         Message::TimeoutNow => format!("term {term}: start an election now"),
         Message::Fetch(fetch) => {
             let wanted = fetch.items.iter().map(|item| match item.index {
-                0 => identity(item.identity),
-                index => format!("{} at {index}", identity(item.identity)),
+                0 => short_identity(item.identity),
+                index => format!("{} at {index}", short_identity(item.identity)),
             });
-            format!("asks for {}", list(wanted))
+            format!("asks for {}", short_list(wanted))
         }
         Message::Bodies(bodies) => {
-            let found = bodies.found.iter().map(|body| identity(body.head.identity));
-            let missing = bodies.missing.iter().map(|missing| identity(*missing));
+            let found = bodies
+                .found
+                .iter()
+                .map(|body| short_identity(body.head.identity));
+            let missing = bodies
+                .missing
+                .iter()
+                .map(|missing| short_identity(*missing));
             match (bodies.found.len(), bodies.missing.len()) {
-                (_, 0) => format!("delivers {}", list(found)),
-                (0, _) => format!("does not have {}", list(missing)),
-                _ => format!("delivers {}; does not have {}", list(found), list(missing)),
+                (_, 0) => format!("delivers {}", short_list(found)),
+                (0, _) => format!("does not have {}", short_list(missing)),
+                _ => format!(
+                    "delivers {}; does not have {}",
+                    short_list(found),
+                    short_list(missing)
+                ),
             }
         }
         Message::ForwardIds(forward_ids) => {
             format!(
                 "not ordered yet: {}",
-                list(forward_ids.identities.iter().copied().map(identity))
+                short_list(forward_ids.identities.iter().copied().map(short_identity))
             )
         }
         Message::Refused(refused) => match refused.reason {
@@ -239,7 +249,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
                 message.info.index, message.info.term
             )
         }
-        Message::SnapshotMissing(missing) if missing.soon => {
+        Message::SnapshotMissing(missing) if missing.is_in_progress => {
             "taking a snapshot, ask again".to_owned()
         }
         Message::SnapshotMissing(_) => "does not have this snapshot".to_owned(),
@@ -253,8 +263,8 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         Message::RepairFetch(fetch) => {
             format!("asks for entry {} of term {}", fetch.index, fetch.term)
         }
-        Message::RepairReply(reply) => match &reply.holding {
-            Holding::Records(bytes) => {
+        Message::RepairReply(reply) => match &reply.offer {
+            RepairOffer::Records(bytes) => {
                 format!("{} bytes from entry {} on", bytes.len(), reply.fetch.index)
             }
             holding => format!("entry {}: {holding:?}", reply.fetch.index),
@@ -297,13 +307,13 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             format!(
                 "epoch {}: {}",
                 membership.epoch,
-                list(membership.members.keys().map(|id| format!("{id:?}")))
+                short_list(membership.members.keys().map(|id| format!("{id:?}")))
             )
         }
     }
 }
 
-fn acknowledgement(term: u64, ack: &AppendAck) -> String {
+fn ack_summary(term: u64, ack: &AppendAck) -> String {
     let AppendAck {
         matched,
         applied,
@@ -333,11 +343,11 @@ fn arm_suffix(arm: u64) -> String {
 }
 
 /// Abbreviates an identity to 32 bits, which is enough to tell requests apart.
-fn identity(identity: Digest) -> String {
+fn short_identity(identity: Digest) -> String {
     format!("{:08x}", identity.0 >> 96)
 }
 
-fn list(items: impl Iterator<Item = String>) -> String {
+fn short_list(items: impl Iterator<Item = String>) -> String {
     const ITEMS_SHOWN: usize = 4;
     let items: Vec<String> = items.collect();
     match items.len().checked_sub(ITEMS_SHOWN) {

@@ -31,14 +31,14 @@ fn send(recording: &mut Recording, id: u64) {
         packet: &packet,
         wire: &packet,
     };
-    recording.sent(id, &flight, [address; 2], Sent::default());
+    recording.record_datagram(id, &flight, [address; 2], SendEffects::default());
 }
 
 fn happen(recording: &mut Recording, nanos: u64, what: EventKind) {
-    recording.happened(
+    recording.record_event(
         Event {
             at: at(nanos),
-            what,
+            kind: what,
         },
         || "why".to_owned(),
     );
@@ -86,7 +86,7 @@ fn the_oldest_records_are_dropped_first_and_counted() {
     for id in 1..=5 {
         send(&mut recording, id);
         happen(&mut recording, id, EventKind::Killed(id as u16));
-        recording.invoked(at(id), 0, Ticket(id), Class::Write, Bytes::new());
+        recording.record_invocation(at(id), 0, Ticket(id), Class::Write, Bytes::new());
     }
 
     // Late events for evicted records must not touch the remaining ones.
@@ -109,7 +109,7 @@ fn the_oldest_records_are_dropped_first_and_counted() {
     assert_eq!(
         recording
             .moments()
-            .map(|moment| moment.what)
+            .map(|moment| moment.kind)
             .collect::<Vec<_>>(),
         [EventKind::Killed(4), EventKind::Killed(5)]
     );
@@ -130,8 +130,8 @@ fn the_oldest_records_are_dropped_first_and_counted() {
         attempts: 1,
         submitted: at(ticket),
     };
-    recording.ended(at(10), 0, &completion(1));
-    recording.ended(at(11), 0, &completion(5));
+    recording.record_completion(at(10), 0, &completion(1));
+    recording.record_completion(at(11), 0, &completion(5));
     let ends: Vec<_> = recording
         .operations()
         .map(|operation| operation.end.as_ref().map(|(at, _)| *at))
@@ -148,10 +148,10 @@ fn a_partition_is_one_event() {
         more: 0,
     };
     for (nanos, from, to) in [(1, 1, 2), (1, 2, 1), (1, 1, 3), (2, 1, 2)] {
-        recording.happened(
+        recording.record_event(
             Event {
                 at: at(nanos),
-                what: blocked(from, to),
+                kind: blocked(from, to),
             },
             String::new,
         );
@@ -177,6 +177,6 @@ fn an_event_shows_its_details() {
 
 #[test]
 fn bytes_without_a_description_are_shown_in_hexadecimal() {
-    assert_eq!(hexadecimal(&[1, 0xab]), "01ab");
-    assert_eq!(hexadecimal(&[0; 17]), format!("{}…", "0".repeat(32)));
+    assert_eq!(hex_prefix(&[1, 0xab]), "01ab");
+    assert_eq!(hex_prefix(&[0; 17]), format!("{}…", "0".repeat(32)));
 }

@@ -23,24 +23,24 @@ use crate::swarm::{Case, Report, Verdict};
 
 /// The environment variable that makes [`Check::runs`](crate::check::Check::runs) replay a single
 /// run.
-const REPLAY: &str = "HOVERCRAFT_REPLAY";
+const REPLAY_VAR: &str = "HOVERCRAFT_REPLAY";
 
-const SHRINK_TIME: Duration = Duration::from_secs(60);
+const SHRINK_TIME_MAX: Duration = Duration::from_secs(60);
 
-const SHRINK_RUNS: u64 = 2_000;
+const SHRINK_RUNS_MAX: u64 = 2_000;
 
 /// As many datagrams as a browser can still render smoothly.
 const DATAGRAMS_MAX: usize = 50_000;
 
 const EVENTS_SHOWN: usize = 30;
 
-/// Executes `count` runs, or the one in [`REPLAY`], and panics on failure.
+/// Executes `count` runs, or the one in [`REPLAY_VAR`], and panics on failure.
 #[track_caller]
 pub(crate) fn assert_clean(simulation: &Simulation, swarm_seed: u64, count: u64) {
-    if let Ok(text) = std::env::var(REPLAY) {
+    if let Ok(text) = std::env::var(REPLAY_VAR) {
         let case = simulation
             .parse(&text)
-            .unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
+            .unwrap_or_else(|error| panic!("{REPLAY_VAR}: {error}"));
         if let Some(failure) = replay(simulation, case) {
             panic!("{failure}");
         }
@@ -56,26 +56,26 @@ pub(crate) fn find(simulation: &Simulation, swarm_seed: u64, count: u64) -> Opti
         let exercised = exercised
             .into_inner()
             .unwrap_or_else(PoisonError::into_inner);
-        summarize(count, &exercised);
+        print_coverage(count, &exercised);
         return None;
     };
 
     let case = Case::of(report.seed);
     let start = Instant::now();
     let shrunk = shrink_simulation(simulation, &case, &report, |progress| {
-        progress.tried < SHRINK_RUNS && start.elapsed() < SHRINK_TIME
+        progress.tried < SHRINK_RUNS_MAX && start.elapsed() < SHRINK_TIME_MAX
     });
     let page = write_page(simulation, &shrunk.case, &shrunk.report);
     Some(Failure {
         runs: number + 1,
         first: report,
-        command: replay_command(simulation, &shrunk.case),
+        replay_command: replay_command(simulation, &shrunk.case),
         shrunk,
         page,
     })
 }
 
-fn summarize(count: u64, exercised: &Exercised) {
+fn print_coverage(count: u64, exercised: &Exercised) {
     let test = test_name()
         .map(|name| format!(" of {name}"))
         .unwrap_or_default();
@@ -103,7 +103,7 @@ pub struct Failure {
     pub shrunk: Shrunk,
     /// The HTML diagram of the shrunk run, if it could be written.
     pub page: Option<PathBuf>,
-    command: String,
+    replay_command: String,
 }
 
 impl std::error::Error for Failure {}
@@ -117,7 +117,12 @@ impl fmt::Display for Failure {
             ..
         } = &self.shrunk;
         let options = case.options();
-        writeln!(f, "run {} fails: {}", self.runs, reason(&report.verdict))?;
+        writeln!(
+            f,
+            "run {} fails: {}",
+            self.runs,
+            failure_reason(&report.verdict)
+        )?;
 
         let counted =
             |count: usize, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
@@ -132,7 +137,7 @@ impl fmt::Display for Failure {
         )?;
         write_log(f, report)?;
 
-        writeln!(f, "\nrepeat it: {}", self.command)?;
+        writeln!(f, "\nrepeat it: {}", self.replay_command)?;
         match &self.page {
             Some(page) => write!(f, "diagram:   {}", page.display()),
             None => write!(f, "diagram:   the page could not be written"),
@@ -142,7 +147,7 @@ impl fmt::Display for Failure {
 
 /// Describes a verdict without the category of a safety violation, which a service's author doesn't
 /// need.
-fn reason(verdict: &Verdict) -> String {
+fn failure_reason(verdict: &Verdict) -> String {
     match verdict {
         Verdict::Safety(violation) => violation.to_string(),
         other => other.to_string(),
@@ -218,7 +223,7 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
     if let Some(recording) = recording {
         let command = replay_command(simulation, &case);
         let about = About::of(simulation, &case, &report, command);
-        if let Some(path) = save(&page(&recording, &about)) {
+        if let Some(path) = save_page(&page(&recording, &about)) {
             println!("diagram: {}", path.display());
         }
     }
@@ -244,10 +249,10 @@ fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<P
     let recording = recording?;
 
     let about = About::of(simulation, case, &report, replay_command(simulation, case));
-    save(&page(&recording, &about))
+    save_page(&page(&recording, &about))
 }
 
-fn save(html: &str) -> Option<PathBuf> {
+fn save_page(html: &str) -> Option<PathBuf> {
     // Test binaries are in `<target>/<profile>/deps`.
     let binary = std::env::current_exe().ok();
     let target = binary.as_deref().and_then(|binary| {
@@ -287,5 +292,7 @@ fn replay_command(simulation: &Simulation, case: &Case) -> String {
         .map(|name| format!(" {name}"))
         .unwrap_or_default();
     let case = simulation.arguments(case);
-    format!("{REPLAY}='{case}' cargo test{package}{test} -- --exact --include-ignored --nocapture")
+    format!(
+        "{REPLAY_VAR}='{case}' cargo test{package}{test} -- --exact --include-ignored --nocapture"
+    )
 }

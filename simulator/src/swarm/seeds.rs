@@ -8,11 +8,11 @@ use rand::Rng;
 
 use crate::streams::{scramble, stream};
 
-pub(super) const PARENT: u64 = (1 << 40) - 1;
-const MARK: u64 = 0xfff << 52;
+pub(super) const PARENT_MASK: u64 = (1 << 40) - 1;
+const VARIATION_MARKER: u64 = 0xfff << 52;
 pub(super) const VARIATIONS: u64 = 1 << 12;
 /// Fraction of options that a variation doesn't inherit.
-const RESAMPLED: f64 = 0.1;
+const RESAMPLED_SHARE: f64 = 0.1;
 
 /// Returns the seed of run `number` in the swarm with seed `swarm`.
 pub fn seed_of(swarm: u64, number: u64) -> u64 {
@@ -21,10 +21,15 @@ pub fn seed_of(swarm: u64, number: u64) -> u64 {
 
 /// Returns the seed of variation `number` of `parent`. `number` must be below [`VARIATIONS`].
 pub(super) fn variation(parent: u64, number: u64) -> u64 {
-    MARK | number << 40 | parent
+    VARIATION_MARKER | number << 40 | parent
 }
 
 pub(super) fn seed_for(seed: u64, name: &str) -> u64 {
-    let is_inherited = seed & MARK == MARK && !stream(seed, name, u64::MAX).random_bool(RESAMPLED);
-    if is_inherited { seed & PARENT } else { seed }
+    let is_inherited = seed & VARIATION_MARKER == VARIATION_MARKER
+        && !stream(seed, name, u64::MAX).random_bool(RESAMPLED_SHARE);
+    if is_inherited {
+        seed & PARENT_MASK
+    } else {
+        seed
+    }
 }

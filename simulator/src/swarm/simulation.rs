@@ -6,7 +6,7 @@ use super::case::overrides::feature_names;
 use super::options::Options;
 use super::phases::{FurtherPhases, run_plan};
 use super::report::Report;
-use super::service::plan::{Plan, Texts};
+use super::service::plan::{Formatters, Plan};
 use crate::recording::{Recording, RecordingConfig};
 
 /// A type-erased [`Check`](crate::Check), so that the `sim` commands work with any service.
@@ -64,7 +64,7 @@ impl Simulation {
     /// recording if the run panics before its cluster exists.
     pub fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
         let options = case.options();
-        let Texts { request, reply, .. } = self.plan.of_run(&options).new.texts;
+        let Formatters { request, reply, .. } = self.plan.for_run(&options).new.formatters;
         let recording = RecordingConfig {
             datagrams_max,
             request,

@@ -20,14 +20,14 @@ use crate::World;
 
 /// How much faster a command's clock runs. Its pauses are made for humans, while most runs' faults
 /// last under half a second.
-const SPEED: u32 = 5;
+const CLOCK_SPEEDUP: u32 = 5;
 
 /// Timeout for a command that must succeed. No run reaches it, so a hang counts as a failure to
 /// recover.
 pub const UNLIMITED: Duration = Duration::from_secs(3600);
 
 /// Timeout for a command that may fail, on the command's clock.
-pub(super) const BRIEFLY: Duration = Duration::from_millis(500);
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Identifies a terminal. Different terminals run commands concurrently.
 #[derive(Clone, Copy, Debug)]
@@ -48,11 +48,11 @@ pub(super) const TERMINALS: usize = Purpose::Archiver as usize;
 pub(super) const TERMINALS_WITH_ARCHIVER: usize = Purpose::Bases as usize + 1;
 
 pub(super) fn command_time(world: Instant) -> Instant {
-    Instant::ZERO + world.since(Instant::ZERO) * SPEED
+    Instant::ZERO + world.since(Instant::ZERO) * CLOCK_SPEEDUP
 }
 
 pub(super) fn world_time(command: Instant) -> Instant {
-    Instant::ZERO + command.since(Instant::ZERO) / SPEED
+    Instant::ZERO + command.since(Instant::ZERO) / CLOCK_SPEEDUP
 }
 
 type Command<R> = Pin<Box<dyn Future<Output = R>>>;
@@ -100,7 +100,7 @@ impl<R: 'static> Terminal<R> {
         node: Option<u16>,
         command: impl AsyncFnOnce(&mut Operator<Link>) -> R + 'static,
     ) {
-        let client = world.clients().of_operator(self.purpose as usize);
+        let client = world.clients().operator_client(self.purpose as usize);
         let endpoint = world.client_mut(client).begin_command(name, node);
         let shared = Shared {
             endpoint,
@@ -118,7 +118,7 @@ impl<R: 'static> Terminal<R> {
     /// it finishes.
     pub fn poll(&mut self, world: &mut World) -> Option<R> {
         let (Link(shared), command) = self.running.as_mut()?;
-        let client = world.clients().of_operator(self.purpose as usize);
+        let client = world.clients().operator_client(self.purpose as usize);
         let now = command_time(world.now());
         if now < shared.borrow().until && !world.clients().has_completions_of(client) {
             return None;
@@ -132,7 +132,7 @@ impl<R: 'static> Terminal<R> {
             .extend(completions.into_iter().map(|(_, ended)| ended));
 
         let mut polled = Poll::Pending;
-        world.client_mut(client).call(|endpoint, local| {
+        world.client_mut(client).with_endpoint(|endpoint, local| {
             shared.borrow_mut().local = local;
             mem::swap(endpoint, &mut shared.borrow_mut().endpoint);
             polled = command
@@ -151,7 +151,7 @@ impl<R: 'static> Terminal<R> {
     /// Kills the running command, if any. Its datagrams may still arrive.
     pub(super) fn interrupt(&mut self, world: &mut World) {
         if self.running.take().is_some() {
-            let client = world.clients().of_operator(self.purpose as usize);
+            let client = world.clients().operator_client(self.purpose as usize);
             world.client_mut(client).end_command();
         }
     }

@@ -9,7 +9,7 @@ use super::node::hosts::Nodes;
 use super::role::forwarder::Forwarder;
 use super::role::host::RoleHost;
 use super::time::clock::Clock;
-use super::time::timer::{Fired, Timer};
+use super::time::timer::{Timer, WakeUpOutcome};
 use crate::event::EventKind;
 use crate::flight::Party;
 
@@ -41,14 +41,14 @@ impl<'a> ClocksMut<'a> {
 
     /// Sets a clock's drift until its process restarts. A clock never runs below half speed.
     pub fn set_drift(&mut self, party: Party, ppm: i64) {
-        self.change(party, |clock, now| clock.set_drift(now, ppm));
+        self.change_clock(party, |clock, now| clock.set_drift(now, ppm));
     }
 
     /// Makes a clock jump ahead.
     pub fn jump(&mut self, party: Party, by: Duration) {
         self.cx.observer.faults_mut().clock_jumps += 1;
         self.cx.record(EventKind::ClockJumped { party, by });
-        self.change(party, |clock, now| clock.jump(now, by));
+        self.change_clock(party, |clock, now| clock.jump(now, by));
     }
 
     /// Skips time by moving all clocks, including the time of day, ahead together.
@@ -58,7 +58,7 @@ impl<'a> ClocksMut<'a> {
     pub fn leap(&mut self, by: Duration) {
         self.cx.observer.faults_mut().leaps += 1;
         self.cx.record(EventKind::Leap { by });
-        self.cx.leaped += by;
+        self.cx.skipped_time += by;
         for host in self.nodes.iter_mut() {
             host.leap(by);
         }
@@ -67,7 +67,7 @@ impl<'a> ClocksMut<'a> {
             .map(Party::Aggregator)
             .chain([Party::Gateway]);
         for party in self.cx.nodes_and_clients().chain(roles) {
-            self.change(party, |clock, now| clock.jump(now, by));
+            self.change_clock(party, |clock, now| clock.jump(now, by));
         }
     }
 
@@ -76,41 +76,41 @@ impl<'a> ClocksMut<'a> {
     pub fn set_back(&mut self, party: Party, by: Duration) {
         self.cx.observer.faults_mut().clock_stalls += 1;
         self.cx.record(EventKind::ClockStalled { party, by });
-        self.change(party, |clock, now| clock.set_back(now, by));
+        self.change_clock(party, |clock, now| clock.set_back(now, by));
     }
 
     /// Resumes stalled node and client clocks from their current readings.
     pub fn resume_stalled(&mut self) {
         for party in self.cx.nodes_and_clients() {
-            self.change(party, Clock::resume);
+            self.change_clock(party, Clock::resume);
         }
     }
 
     /// Handles wake-up `number` of a party's timer, and returns whether its deadline has passed.
-    pub(super) fn ring(&mut self, party: Party, number: u64) -> bool {
+    pub(super) fn handle_wake_up(&mut self, party: Party, number: u64) -> bool {
         let now = self.cx.now();
-        let Some(timer) = self.timer(party) else {
+        let Some(timer) = self.timer_mut(party) else {
             return false;
         };
 
-        match timer.fired(number, now) {
-            Fired::Due => true,
-            Fired::NotDue(wake_up) => {
+        match timer.handle_wake_up(number, now) {
+            WakeUpOutcome::Due => true,
+            WakeUpOutcome::NotDue(wake_up) => {
                 self.cx.event_queue.schedule_wake_up(party, wake_up);
                 false
             }
         }
     }
 
-    fn change(&mut self, party: Party, change: impl FnOnce(&mut Clock, Instant)) {
+    fn change_clock(&mut self, party: Party, change: impl FnOnce(&mut Clock, Instant)) {
         let now = self.cx.now();
         let wake_up = self
-            .timer(party)
+            .timer_mut(party)
             .and_then(|timer| timer.change_clock(now, change));
         self.cx.event_queue.schedule_wake_up(party, wake_up);
     }
 
-    fn timer(&mut self, party: Party) -> Option<&mut Timer> {
+    fn timer_mut(&mut self, party: Party) -> Option<&mut Timer> {
         match party {
             Party::Node(id) => Some(self.nodes[id].timer_mut()),
             Party::Client(number) => Some(self.clients.host_mut(number).timer_mut()),

@@ -50,7 +50,7 @@ impl<'a> ClusterMut<'a> {
     ) -> Result<T, CommandError> {
         let result = self.nodes.leader().and_then(|leader| {
             self.nodes[leader].process_mut()?.mark_command();
-            self.node(leader).call(command)
+            self.node_mut(leader).with_node(command)
         });
         result.unwrap_or(Err(CommandError::NotLeader { leader: None }))
     }
@@ -66,7 +66,7 @@ impl<'a> ClusterMut<'a> {
         let announced = Applicant::announced(NodeId(id), host.addresses(), !promote);
         let applicant = Applicant {
             boot_id: host.next_boot_id(&self.cx.config),
-            after: last_incarnation,
+            last_incarnation,
             ..announced
         };
         let Some(me) = self.command(|node, now| node.admit(now, &applicant))? else {
@@ -91,7 +91,7 @@ impl<'a> ClusterMut<'a> {
         };
 
         self.nodes[id].join(identity.clone(), &self.cx.config);
-        self.node(id).run(Startup {
+        self.node_mut(id).run(Startup {
             identity,
             is_stored: false,
             stale_store: None,
@@ -112,7 +112,7 @@ impl<'a> ClusterMut<'a> {
     /// Permits one new cluster to be founded; see
     /// [`checkers::clusters`](crate::checkers::clusters).
     pub fn permit_founding(&mut self) {
-        self.cx.lineage.permit();
+        self.cx.lineage.permit_founding();
     }
 
     /// Loads a backup of node `from` into the newest build, like `cluster restore`, and checks it
@@ -123,12 +123,14 @@ impl<'a> ClusterMut<'a> {
         let mut applier = newest.offline_applier(NodeId(from));
 
         let verdict = match applier.restore(&mut backup.state) {
-            Ok(()) => self.cx.checkers[0].loaded_backup(NodeId(from), backup.info.index, &applier),
+            Ok(()) => {
+                self.cx.checkers[0].check_loaded_backup(NodeId(from), backup.info.index, &applier)
+            }
             Err(error) => Err(Violation::RecipeFails {
                 what: format!("the backup of n{from} cannot be loaded: {error}"),
             }),
         };
-        self.cx.judge(verdict);
+        self.cx.record_verdict(verdict);
         applier
     }
 
@@ -180,7 +182,10 @@ impl<'a> ClusterMut<'a> {
 
     /// The last index executed by any node of the replaced cluster.
     pub fn executed_by_replaced_cluster(&self) -> LogIndex {
-        self.cx.checkers.get(1).map_or(0, Checkers::executed)
+        self.cx
+            .checkers
+            .get(1)
+            .map_or(0, Checkers::highest_executed)
     }
 
     /// Copies a machine's part of the current key file to it; see
@@ -205,7 +210,9 @@ impl<'a> ClusterMut<'a> {
                 seals.begin_key_change(number);
                 ClientMut::new(number, self.clients, self.fabric, self.cx).drive();
             }
-            Party::Aggregator(_) | Party::Gateway => seals.start(party, None, self.cx.date()),
+            Party::Aggregator(_) | Party::Gateway => {
+                seals.start_protectors(party, None, self.cx.wall_time())
+            }
             Party::Node(_) | Party::Raw => {}
         }
     }
@@ -217,7 +224,7 @@ impl<'a> ClusterMut<'a> {
         let hosts = self.cx.config.hosts();
         for node in 1..=hosts {
             for peer in 1..=hosts {
-                self.node(node).announce_address(peer);
+                self.node_mut(node).announce_address(peer);
             }
         }
 
@@ -232,7 +239,7 @@ impl<'a> ClusterMut<'a> {
                 .endpoint_mut()
                 .set_seeds(seeds.clone());
         }
-        for starter in self.nodes.iter_mut().filter_map(Host::starter_mut) {
+        for starter in self.nodes.iter_mut().filter_map(Host::startup_process_mut) {
             starter.set_seeds(&seeds);
         }
     }
@@ -260,11 +267,11 @@ impl<'a> ClusterMut<'a> {
 
     /// Completes all pending disk and service work now. Work is scheduled when it starts, so it
     /// would otherwise keep hanging after the disk is repaired.
-    pub fn end_hangs(&mut self) {
-        self.cx.event_queue.end_hangs();
+    pub fn complete_pending_work(&mut self) {
+        self.cx.event_queue.complete_pending_work();
     }
 
-    pub(crate) fn slow_applications(&mut self, are_slow: bool) {
+    pub(crate) fn set_slow_applications(&mut self, are_slow: bool) {
         for client in 0..self.clients.count() {
             ClientMut::new(client, self.clients, self.fabric, self.cx).set_slow(are_slow);
         }
@@ -277,10 +284,10 @@ impl<'a> ClusterMut<'a> {
             .iter_mut()
             .filter_map(Host::process_mut)
             .try_for_each(Process::finish_workers);
-        self.cx.judge(verdict);
+        self.cx.record_verdict(verdict);
     }
 
-    fn node(&mut self, id: u16) -> NodeMut<'_> {
+    fn node_mut(&mut self, id: u16) -> NodeMut<'_> {
         NodeMut::new(id, self.nodes, self.fabric, self.cx)
     }
 }

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::NodeId;
-use hovercraft_core::admin::cluster_of;
+use hovercraft_core::admin::provisional_cluster_id;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::storage::Identity;
 use hovercraft_core::{GroupId, Membership, NodeConfig};
@@ -19,7 +19,8 @@ use super::storage::disk::DiskConfig;
 use super::storage::drive::StorageConfig;
 use super::time::clock::ClockConfig;
 use crate::addresses::{
-    PEER_GROUP, aggregator_address, first_membership, gateway_address, member, peer_address,
+    PEER_GROUP, aggregator_address, first_incarnation, first_membership, gateway_address,
+    peer_address,
 };
 use crate::network::NetworkConfig;
 use crate::recording::RecordingConfig;
@@ -89,7 +90,7 @@ pub struct WorldConfig {
     /// exempt, because they would mistake a late reply for a new request's.
     pub rid_count: Option<usize>,
     /// Overrides
-    /// [`ApplierConfig::rounds_after`](hovercraft_core::applier::ApplierConfig::rounds_after).
+    /// [`ApplierConfig::initial_round`](hovercraft_core::applier::ApplierConfig::initial_round).
     pub rounds_after: Option<u64>,
     /// Whether a node receives its own multicasts.
     pub loopback: bool,
@@ -147,7 +148,7 @@ impl WorldConfig {
             storage: StorageConfig::default(),
             clocks: ClockConfig::default(),
             exit_detection: ExitDetectionConfig::default(),
-            node: NodeConfig::new(member(1), Membership::default()),
+            node: NodeConfig::new(first_incarnation(1), Membership::default()),
             sessions: SessionLimits::default(),
             client,
             client_hellos: Vec::new(),
@@ -174,19 +175,19 @@ impl WorldConfig {
         self.nodes + self.spares
     }
 
-    pub(crate) fn first_identity(&self, id: u16) -> Identity {
+    pub(crate) fn initial_identity(&self, id: u16) -> Identity {
         let boot_id = |id: u16| stream(self.seed, "boot id", id.into()).random_range(1..=u64::MAX);
         let boot_ids = (1..=self.nodes)
             .map(|id| (NodeId(id), boot_id(id)))
             .collect();
         let membership = first_membership(self.nodes)
-            .of_processes(&boot_ids)
+            .with_boot_ids(&boot_ids)
             .expect("every initial node has a boot id");
         Identity {
             group: self.node.group,
-            member: member(id),
+            member: first_incarnation(id),
             boot_id: boot_id(id),
-            cluster: cluster_of(&boot_ids),
+            cluster: provisional_cluster_id(&boot_ids),
             membership,
         }
     }
@@ -226,7 +227,7 @@ impl WorldConfig {
     }
 
     /// Fills in the derived settings. Afterwards, `clients` includes the operators' hosts.
-    pub(super) fn completed(mut self) -> Self {
+    pub(super) fn with_derived_settings(mut self) -> Self {
         self.clients += self.operators;
 
         self.node.aggregator = match self.aggregators {
@@ -248,7 +249,7 @@ impl WorldConfig {
         self
     }
 
-    pub(super) fn aggregator(&self, seed: u64) -> AggregatorConfig {
+    pub(super) fn aggregator_config(&self, seed: u64) -> AggregatorConfig {
         let group = GroupConfig {
             group: GroupId(self.node.group.0),
             nodes: (1..=self.hosts()).map(peer_address).collect(),

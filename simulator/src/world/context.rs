@@ -24,7 +24,7 @@ pub(crate) struct Context {
     pub(super) config: WorldConfig,
     pub(super) programs: Vec<Program>,
     pub(super) event_queue: EventQueue,
-    pub(super) leaped: Duration,
+    pub(super) skipped_time: Duration,
     /// Indexed by [`WorldConfig::group_of`].
     pub(super) checkers: Vec<Checkers>,
     pub(super) exchanges: Exchanges,
@@ -42,7 +42,7 @@ impl Context {
         };
         let mut cx = Self {
             event_queue: EventQueue::default(),
-            leaped: Duration::ZERO,
+            skipped_time: Duration::ZERO,
             checkers: Vec::new(),
             exchanges: Exchanges::new(config.packets_max()),
             lineage: Lineage::new(),
@@ -60,21 +60,21 @@ impl Context {
     }
 
     pub(super) fn true_time_of_day(&self) -> UnixTime {
-        true_time_of_day(self.now() + self.leaped)
+        true_time_of_day(self.now() + self.skipped_time)
     }
 
     /// The time of day everywhere except on nodes, whose clocks may be wrong.
-    pub(super) fn date(&self) -> WallTime {
+    pub(super) fn wall_time(&self) -> WallTime {
         wall_time(self.true_time_of_day())
     }
 
-    pub(super) fn set_alarm(&mut self, party: Party, timer: &mut Timer, deadline: Instant) {
-        let wake_up = timer.set(deadline, self.now());
+    pub(super) fn set_timer(&mut self, party: Party, timer: &mut Timer, deadline: Instant) {
+        let wake_up = timer.set_deadline(deadline, self.now());
         self.event_queue.schedule_wake_up(party, wake_up);
     }
 
-    pub(super) fn party(&self, address: Address) -> Party {
-        addresses::party(address, self.config.hosts(), self.config.clients)
+    pub(super) fn party_at(&self, address: Address) -> Party {
+        addresses::party_at(address, self.config.hosts(), self.config.clients)
     }
 
     pub(super) fn nodes_and_clients(&self) -> impl Iterator<Item = Party> + use<> {
@@ -91,7 +91,7 @@ impl Context {
             .collect();
         Checkers::new(
             &self.config.node,
-            &self.config.first_identity(1).membership,
+            &self.config.initial_identity(1).membership,
             classifiers,
         )
         .with_enabled(self.config.checks)
@@ -105,8 +105,8 @@ impl Context {
     }
 
     #[inline]
-    pub(super) fn judge(&mut self, verdict: checkers::Result) {
-        self.observer.judge(self.now(), verdict);
+    pub(super) fn record_verdict(&mut self, verdict: checkers::Result) {
+        self.observer.record_verdict(self.now(), verdict);
     }
 
     pub(super) fn record(&mut self, what: EventKind) {

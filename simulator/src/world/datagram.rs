@@ -9,15 +9,15 @@ pub(crate) struct Datagram {
     /// Sequence number within the run, or 0 before crossing the network.
     pub(super) id: u64,
     pub(super) to: Party,
-    pub(super) address: Address,
+    pub(super) destination: Address,
     pub(super) via: Via,
-    pub(super) from: Address,
-    pub(super) what: &'static str,
+    pub(super) source: Address,
+    pub(super) kind: &'static str,
     pub(super) packet: Bytes,
     /// The ciphertext, boxed to keep unencrypted datagrams small.
     pub(super) sealed: Option<Box<Bytes>>,
     /// Position in its causal [exchange](crate::checkers::exchanges), or 0 before being sent.
-    pub(super) position: u32,
+    pub(super) exchange_position: u32,
     pub(super) is_corrupt: bool,
 }
 
@@ -33,13 +33,13 @@ impl Datagram {
         Self {
             id: 0,
             to: receiver,
-            address: destination,
+            destination,
             via,
-            from: source,
-            what,
+            source,
+            kind: what,
             packet,
             sealed: None,
-            position: 0,
+            exchange_position: 0,
             is_corrupt: false,
         }
     }
@@ -47,7 +47,7 @@ impl Datagram {
     pub(super) fn copy_for(&self, to: Party, address: Address) -> Self {
         Self {
             to,
-            address,
+            destination: address,
             packet: self.packet.clone(),
             sealed: self.sealed.clone(),
             ..*self
@@ -64,7 +64,7 @@ impl Datagram {
             from: sender,
             to: self.to,
             via: self.via,
-            what: self.what,
+            what: self.kind,
             packet: &self.packet,
             wire: self.wire(),
         }
@@ -72,6 +72,6 @@ impl Datagram {
 
     /// Whether the datagram has yet to be fanned out.
     pub(super) fn is_multicast(&self) -> bool {
-        self.via == Via::Group && self.address.ip().is_multicast()
+        self.via == Via::Group && self.destination.ip().is_multicast()
     }
 }

@@ -24,28 +24,28 @@ impl Lineage {
         }
     }
 
-    pub(super) fn has_ended(&self, cluster: ClusterId) -> bool {
+    pub(super) fn is_replaced(&self, cluster: ClusterId) -> bool {
         !self.founded.agrees_with(cluster) && !self.committed.agrees_with(cluster)
     }
 
-    pub(super) fn permit(&mut self) {
-        self.checker.command();
+    pub(super) fn permit_founding(&mut self) {
+        self.checker.on_command();
     }
 
     /// Records a restore or recovery. The new id is unknown until a node commits it.
     pub(super) fn abandon(&mut self) {
-        self.permit();
+        self.permit_founding();
         self.founded = ClusterId::UNKNOWN;
     }
 
     /// Checks the start of a founding member of `cluster`. For the first such member, makes
     /// `cluster` current and returns the id that it replaces.
-    pub(super) fn found(
+    pub(super) fn check_founding(
         &mut self,
         node: NodeId,
         cluster: ClusterId,
     ) -> Result<Option<ClusterId>, Violation> {
-        if !self.checker.founds(node, cluster)? {
+        if !self.checker.check_founder(node, cluster)? {
             return Ok(None);
         }
         self.founded = cluster;
@@ -53,7 +53,11 @@ impl Lineage {
     }
 
     /// Checks a node's committed cluster id, which becomes current unless the node was left behind.
-    pub(super) fn follow(&mut self, node: &Node, is_left_behind: bool) -> checkers::Result {
+    pub(super) fn check_committed_id(
+        &mut self,
+        node: &Node,
+        is_left_behind: bool,
+    ) -> checkers::Result {
         let cluster = node.consensus().committed_settings().cluster;
         if !cluster.is_complete() || cluster != node.cluster() || cluster == self.committed {
             return Ok(());
@@ -62,6 +66,6 @@ impl Lineage {
         if !is_left_behind {
             self.committed = cluster;
         }
-        self.checker.commits(node.me().node(), cluster)
+        self.checker.check_committed(node.me().node(), cluster)
     }
 }

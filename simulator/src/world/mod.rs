@@ -121,7 +121,7 @@ impl World {
             r2p2::verify::switch_on();
         }
 
-        let mut config = config.completed();
+        let mut config = config.with_derived_settings();
         let fabric = Fabric::new(&config);
         if let Some(seals) = fabric.seals() {
             config.node.digest_key = seals.secrets().digest_key();
@@ -155,14 +155,14 @@ impl World {
         self.gateway_mut().start();
         for number in 0..clients {
             self.fabric
-                .start_protectors(Party::Client(number), None, self.cx.date());
+                .start_protectors(Party::Client(number), None, self.cx.wall_time());
         }
 
         if !waits_for_init {
-            self.cx.lineage.permit();
+            self.cx.lineage.permit_founding();
             for id in 1..=nodes {
-                let identity = self.cx.config.first_identity(id);
-                self.nodes[id].write(Write::Store(identity), &self.cx.config);
+                let identity = self.cx.config.initial_identity(id);
+                self.nodes[id].apply_startup_write(Write::Store(identity), &self.cx.config);
             }
         }
 
@@ -211,7 +211,7 @@ impl World {
             let Some(leader) = world.nodes.leading_node() else {
                 return false;
             };
-            if !leader.consensus().commit_is_current() || !leader.cluster().is_complete() {
+            if !leader.consensus().has_committed_in_term() || !leader.cluster().is_complete() {
                 return false;
             }
 
@@ -232,7 +232,7 @@ impl World {
     ///
     /// # Panics
     /// If that would take more than 2 s.
-    pub fn await_pause(&mut self, client: usize) {
+    pub fn wait_for_backoff(&mut self, client: usize) {
         let paused_until = self.client(client).core().paused_until();
         let remaining = paused_until.since(self.local_now(Party::Client(client)));
         assert!(
@@ -271,12 +271,12 @@ impl World {
             } => {
                 self.node_mut(to).handle_exit(process, member, boot_id);
             }
-            ScheduledEvent::Stored {
+            ScheduledEvent::StorageDone {
                 id,
                 process,
                 notice,
             } => self.node_mut(id).end_storage_work(process, notice),
-            ScheduledEvent::Start { id } => self.node_mut(id).wake_starter(),
+            ScheduledEvent::Start { id } => self.node_mut(id).wake_startup(),
             ScheduledEvent::Applied { id } => self.node_mut(id).report_applied(),
         }
 
@@ -300,8 +300,8 @@ impl World {
             Party::Aggregator(number) => self.aggregator_mut(number).receive(datagram),
             Party::Gateway => self.gateway_mut().receive(datagram),
             Party::Raw => self.fabric.outside_mut().receive(
-                datagram.from,
-                datagram.address,
+                datagram.source,
+                datagram.destination,
                 datagram.wire().clone(),
             ),
         }
@@ -310,13 +310,15 @@ impl World {
     /// Handles a timer wake-up, running the party's timeout handler only if its deadline has
     /// passed.
     fn wake_if_due(&mut self, party: Party, wake_up_number: u64) {
-        if !self.clocks_mut().ring(party, wake_up_number) {
+        if !self.clocks_mut().handle_wake_up(party, wake_up_number) {
             return;
         }
 
         match party {
             Party::Node(id) => self.node_mut(id).wake(),
-            Party::Client(number) => self.client_mut(number).call(Endpoint::handle_timeout),
+            Party::Client(number) => self
+                .client_mut(number)
+                .with_endpoint(Endpoint::handle_timeout),
             Party::Aggregator(number) => self.aggregator_mut(number).wake(),
             Party::Gateway => self.gateway_mut().wake(),
             Party::Raw => {}
@@ -514,7 +516,7 @@ impl World {
 
     /// Fails the run with a violation found by an external checker.
     pub fn report(&mut self, violation: Violation) {
-        self.cx.judge(Err(violation));
+        self.cx.record_verdict(Err(violation));
     }
 
     /// Stops recording and returns the recording, if any.

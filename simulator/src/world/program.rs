@@ -34,7 +34,7 @@ impl Program {
         let versions = sample
             .versions(SERVICE_NAME)
             .unwrap_or_else(|error| panic!("{error}"));
-        Self::erased(
+        Self::from_parts(
             Box::new(move |id| make(id).into()),
             Arc::new(versions),
             sample.classifier(),
@@ -42,7 +42,7 @@ impl Program {
         )
     }
 
-    pub(crate) fn erased(
+    pub(crate) fn from_parts(
         make: Box<dyn Fn(u16) -> Box<dyn Machine>>,
         versions: Arc<Versions>,
         classify: fn(u32, &[u8]) -> Class,

@@ -46,7 +46,7 @@ pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
 
     let may_submit = |progress: Progress| {
         let allowed = (progress.elapsed.as_secs_f64() + 0.5) * OPERATIONS_PER_SECOND_MAX;
-        progress.all as f64 <= allowed
+        progress.submitted_total as f64 <= allowed
     };
 
     Clients::start(Plan {

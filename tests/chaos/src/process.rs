@@ -63,7 +63,9 @@ impl Process {
 
     /// Whether the process is alive, even if paused.
     pub fn is_running(&self) -> bool {
-        self.current.as_ref().is_some_and(processes::Process::alive)
+        self.current
+            .as_ref()
+            .is_some_and(processes::Process::is_alive)
     }
 
     /// PID of the most recently started process, unless it was killed.
@@ -76,7 +78,7 @@ impl Process {
     /// # Errors
     /// Fails if the log can't be opened or the process can't be spawned.
     pub fn start(&mut self, program: &Path, config: &Path, options: &[&str]) -> io::Result<()> {
-        let mut command = processes::wrapped(&Namespaces::enter(self.host), program);
+        let mut command = processes::wrapped_command(&Namespaces::enter(self.host), program);
         command.args(self.role.arguments(config)).args(options);
 
         // Fail here if the log isn't writable; otherwise the log checks would pass vacuously.
@@ -116,7 +118,7 @@ impl Process {
 
     /// Returns the exit status if the process exited on its own since the last call.
     pub fn poll_exit(&mut self) -> Option<ExitStatus> {
-        let status = self.current.as_mut()?.just_ended()?;
+        let status = self.current.as_mut()?.poll_new_exit()?;
         self.paused = false;
         Some(status)
     }

@@ -173,7 +173,7 @@ impl Report {
             .findings
             .violations
             .iter()
-            .map(|finding| finding.what.clone());
+            .map(|finding| finding.description.clone());
         self.violations.iter().cloned().chain(keys).collect()
     }
 

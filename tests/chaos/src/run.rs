@@ -148,10 +148,10 @@ impl Chaos {
     /// Waits for the clients to get replies and the replicas to converge, and returns the round's
     /// record.
     fn wait_until_stable(&mut self) -> io::Result<Record> {
-        let before = self.load.answered();
+        let before = self.load.answered_per_client();
         let healed = self.testbed.clock.now();
         let served = self.until("some clients still get no replies", |chaos| {
-            let now = chaos.load.answered();
+            let now = chaos.load.answered_per_client();
             Ok(now
                 .iter()
                 .zip(&before)
@@ -224,7 +224,8 @@ impl Chaos {
 
     fn check_round(&mut self, round: u64, mut record: Record) -> io::Result<()> {
         let mut history = self.decode(&mut record);
-        self.load.read(&checked::reads_of(checked::keys(&history)));
+        self.load
+            .read(&checked::read_requests(checked::keys(&history)));
         // Skip the check if the run has already failed: without the final reads, writes would
         // wrongly look lost.
         if self.has_enough_violations()
@@ -270,19 +271,26 @@ impl Chaos {
         };
 
         let shown = findings.violations.iter().take(SHOWN_MAX);
-        for (number, Finding { what, history }) in shown.enumerate() {
+        for (
+            number,
+            Finding {
+                description: what,
+                history,
+            },
+        ) in shown.enumerate()
+        {
             self.testbed
                 .log(&format!("VIOLATION in round {round}: {what}"));
             let name = format!("violation-{round}-{number}.txt");
             let path = self.testbed.plan.directory.join(name);
             _ = fs::write(path, format!("{what}\n\n{history}"));
         }
-        self.testbed.report.findings.add(findings);
+        self.testbed.report.findings.merge(findings);
     }
 
     /// Checks that the keys of earlier rounds still have their final values.
     fn reread_keys(&mut self) -> io::Result<()> {
-        let settled = checked::reads_of(self.testbed.report.findings.settled.keys());
+        let settled = checked::read_requests(self.testbed.report.findings.settled.keys());
         self.testbed.report.read_again = settled.len() as u64;
         self.load.read(&settled);
         let mut record = Record::default();

@@ -383,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn given_values_do_not_change_the_drawn_ones() {
+    fn given_values_do_not_change_the_generated_ones() {
         let drawn = Setup::draw(7, Overrides::default());
         assert_eq!(drawn, Setup::draw(7, Overrides::default()));
         let changed = Setup::draw(
@@ -414,14 +414,14 @@ mod tests {
     }
 
     #[test]
-    fn all_drawn_configurations_are_valid_and_cover_all_options() {
+    fn all_generated_configurations_are_valid_and_cover_all_options() {
         let runs: Vec<_> = (0..60)
             .map(|seed| Setup::draw(seed, Overrides::default()))
             .collect();
         for run in &runs {
             let config = run.config("/tmp/x".as_ref());
             assert_eq!(
-                config.first_membership().voters().count(),
+                config.initial_membership().voters().count(),
                 usize::from(run.nodes)
             );
         }

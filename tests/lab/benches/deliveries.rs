@@ -162,7 +162,7 @@ impl Run for Raw {
         while self.world.network().delivered() < end {
             self.world.step(Instant::FAR_FUTURE);
             for (at, to) in [(RAW[0], RAW[1]), (RAW[1], RAW[0])] {
-                for datagram in self.world.network_mut().mailbox(at) {
+                for datagram in self.world.network_mut().take_received(at) {
                     self.world.network_mut().send_raw(at, to, datagram);
                 }
             }

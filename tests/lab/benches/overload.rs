@@ -22,7 +22,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hovercraft_core::client::AROUND_GATEWAY_AFTER;
+use hovercraft_core::client::GATEWAY_BYPASS_TIMEOUTS;
 use hovercraft_multicast::gateway::GatewayConfig;
 use lab::overload::{Measurement, Setup, Trial};
 use r2p2::client::Class;
@@ -143,7 +143,7 @@ fn rows() -> Vec<Row> {
             ..GatewayConfig::default()
         });
         world.plain_clients = world.clients;
-        world.client.unicast_after = AROUND_GATEWAY_AFTER;
+        world.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
         world.client.congestion_control = false;
         world.client.packet_max -= r2p2::FORWARDED_LEN;
     });

@@ -1,6 +1,6 @@
 //! Opens the page for a recorded run in a headless browser.
 //!
-//! The browser is `$HOVERCRAFT_CHROMIUM`, or a Chromium on the `PATH`. Without one, these tests
+//! The browser is `$HOVERCRAFT_CHROMIUM`, or a Chromium on the `PATH_ARG`. Without one, these tests
 //! print a message and are skipped.
 
 use std::fs;
@@ -49,7 +49,7 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
     // The page shows exactly the datagrams that were in flight during the visible period.
     let visible = |datagram: &&Datagram| {
         let end = datagram.fate.at().unwrap_or(recording.end).as_nanos();
-        datagram.from != datagram.to && datagram.sent.as_nanos() <= to && end >= from
+        datagram.from != datagram.to && datagram.sent_at.as_nanos() <= to && end >= from
     };
     let count = |wanted: &dyn Fn(&Datagram) -> bool| {
         recording
@@ -108,7 +108,7 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
 
     let operations = recording
         .operations()
-        .filter(|operation| operation.call.as_nanos() <= to)
+        .filter(|operation| operation.invoked_at.as_nanos() <= to)
         .filter(|operation| {
             let end = operation.end.as_ref().map_or(recording.end, |(at, _)| *at);
             end.as_nanos() >= from
@@ -382,7 +382,7 @@ fn scene() -> Scene {
 
     // The page estimates the length of a lost datagram's arrow, so an earlier loss could reach into
     // the view. We can't predict that estimate, so make sure nothing was lost earlier.
-    let is_early = |datagram: &Datagram| datagram.sent < Instant::from_nanos(from);
+    let is_early = |datagram: &Datagram| datagram.sent_at < Instant::from_nanos(from);
     assert!(
         recording
             .datagrams()

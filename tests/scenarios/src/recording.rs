@@ -62,7 +62,7 @@ fn recording_does_not_change_a_run() {
 
         let kills = recording
             .moments()
-            .filter(|moment| matches!(moment.what, EventKind::Killed(_)))
+            .filter(|moment| matches!(moment.kind, EventKind::Killed(_)))
             .count();
         assert_eq!(kills as u64, report.faults.kills);
         let answered = recording
@@ -129,7 +129,7 @@ fn a_capture_contains_exactly_the_datagrams_sent() {
         .datagrams()
         .map(|datagram| {
             (
-                datagram.sent.as_nanos(),
+                datagram.sent_at.as_nanos(),
                 datagram.source,
                 datagram.packet.to_vec(),
             )

@@ -46,7 +46,7 @@ fn every_situation_has_a_counter() {
 }
 
 #[test]
-fn a_logged_error_fails_the_run_at_once() {
+fn a_logged_error_fails_the_run_immediately() {
     let case = Case::of(seed_of(1, 1));
     let report = Simulation::from(swarm::check_of(Complaining::default)).run(&case);
 

@@ -414,7 +414,7 @@ impl Up {
     pub fn with_stable_leader(fan_out: FanOut) -> Self {
         let mut config = local_config(3);
         config.fan_out = fan_out;
-        if config.fan_out_works().is_err() {
+        if config.probe_multicast().is_err() {
             config.fan_out = FanOut::Unicast;
         }
         config.timing.tolerate_stalls();

@@ -62,9 +62,13 @@ impl Load {
             clients,
             in_flight,
             options: Box::new(move |_| Ok(options.clone())),
-            may_submit: Box::new(move |Progress { elapsed, own, .. }| {
-                own as f64 <= elapsed.as_secs_f64() * rate_max
-            }),
+            may_submit: Box::new(
+                move |Progress {
+                          elapsed,
+                          submitted_by_client: own,
+                          ..
+                      }| { own as f64 <= elapsed.as_secs_f64() * rate_max },
+            ),
             crashes: None,
             reads_with_new_client: false,
         });
@@ -75,10 +79,10 @@ impl Load {
     /// Waits until every client has received another `more` replies.
     #[track_caller]
     pub fn answered(&self, more: u64) {
-        let before = self.clients.answered();
+        let before = self.clients.answered_per_client();
         until("all clients get replies", || {
             self.clients
-                .answered()
+                .answered_per_client()
                 .iter()
                 .zip(&before)
                 .all(|(now, before)| *now >= before + more)
@@ -87,7 +91,7 @@ impl Load {
 
     /// Returns the number of operations answered so far.
     pub fn total(&self) -> u64 {
-        self.clients.total()
+        self.clients.total_answered()
     }
 
     /// Stops the clients, reads back all keys and checks the history. Returns the number of

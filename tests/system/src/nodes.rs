@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use hovercraft_commands::processes::{Process, Role, wrapped};
+use hovercraft_commands::processes::{Process, Role, wrapped_command};
 use hovercraft_config::ClusterConfig;
 use hovercraft_config::keys::create_cluster;
 use hovercraft_core::NodeId;
@@ -307,7 +307,7 @@ impl Nodes {
 }
 
 fn node_command(id: u16, wrapper: &[OsString], config: &Path) -> Command {
-    let mut command = wrapped(wrapper, program());
+    let mut command = wrapped_command(wrapper, program());
     command
         .args(Role::Node(id).arguments(config))
         .env("RUST_LOG", "info");

@@ -101,7 +101,7 @@ fn unicast_fan_out_survives_the_death_of_the_leader() {
 }
 
 #[test]
-fn a_killed_gateway_is_replaced_at_once() {
+fn a_killed_gateway_is_replaced_immediately() {
     let up = Up::start(&["--gateway"]);
     up.set("a", "1");
     let gateway = up.ready["gateway"]

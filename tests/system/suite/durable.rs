@@ -18,7 +18,7 @@ fn count(up: &Up, expected: u64) {
 
 #[test]
 #[ignore = "second tier"]
-fn killing_all_nodes_at_once_loses_nothing() {
+fn killing_all_nodes_simultaneously_loses_nothing() {
     for durability in ["sync", "os"] {
         let scratch = Scratch::new();
         let mut visits = 0;

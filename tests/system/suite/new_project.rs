@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use system_tests::{Scratch, Up, book, root, run, run_book};
 
 #[test]
-fn another_program_runs_the_nodes_and_its_requests_are_json() {
+fn another_binary_runs_the_nodes_and_its_requests_are_json() {
     let scratch = Scratch::new();
     let temporary = PathBuf::from(scratch.path(""));
     let up = Up::start(&["--exec", book().to_str().expect("the path is valid UTF-8")]);
@@ -196,7 +196,7 @@ fn a_new_project_never_replaces_files() {
 }
 
 #[test]
-fn every_program_has_completions_and_manual_pages_under_its_own_name() {
+fn every_binary_has_completions_and_manual_pages_under_its_own_name() {
     let scratch = Scratch::new();
     let directory = PathBuf::from(scratch.path("man1"));
     assert!(

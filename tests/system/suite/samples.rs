@@ -206,7 +206,7 @@ fn describe(layer: &str, bytes: &Bytes, scratch: &Scratch) -> String {
         "sealed" => {
             let address: Address = "127.0.0.1:7400".parse().unwrap();
             let config = keys(scratch, "cluster.key")
-                .node(
+                .node_protector_config(
                     vec![SocketRole {
                         address,
                         answers: 0,
@@ -265,7 +265,11 @@ fn the_datagrams_of_every_release_keep_their_meaning() {
             );
         }
 
-        assert!(keys(&scratch, "gateway.key").role_status().is_ok());
+        assert!(
+            keys(&scratch, "gateway.key")
+                .status_protector_config()
+                .is_ok()
+        );
         assert!(
             keys(&scratch, "aggregator.key")
                 .aggregator(Vec::new())

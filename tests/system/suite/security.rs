@@ -79,7 +79,7 @@ fn terms(up: &Up) -> Vec<u64> {
 /// A process without the key sends everything that would affect an insecure cluster: messages that
 /// remove nodes or request votes, operator commands, and requests that claim a key.
 #[test]
-fn a_stranger_changes_nothing_and_gets_no_reply() {
+fn an_unauthenticated_peer_changes_nothing_and_gets_no_reply() {
     let up = Up::with_stable_leader(FanOut::Unicast);
     up.set("balance", "100");
     let config = up.config();
@@ -95,7 +95,7 @@ fn a_stranger_changes_nothing_and_gets_no_reply() {
     };
     let mine = Membership {
         epoch: 1 << 40,
-        ..Membership::of_voters([(me, addresses)])
+        ..Membership::from_voters([(me, addresses)])
     };
     let term = before.iter().max().copied().unwrap_or(0) + 5;
     let mut operator = Operator::connect(&config.client_options()).unwrap();
@@ -265,7 +265,7 @@ fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
 /// Without the cluster's key file, another user's `hovercraft` creates its own key, which grants
 /// nothing.
 #[test]
-fn the_program_of_another_user_has_no_access() {
+fn a_process_of_another_user_has_no_access() {
     let up = Up::start(&["--fan-out", "unicast"]);
     up.set("secret", "s3cr3t");
     let scratch = Scratch::new();
@@ -362,7 +362,7 @@ fn other_users_can_read_no_file_of_a_cluster() {
 }
 
 #[test]
-fn a_key_gives_only_its_rights() {
+fn a_key_gives_only_its_permissions() {
     let up = Up::start(&["--fan-out", "unicast"]);
     up.set("a", "1");
     let scratch = Scratch::new();

@@ -32,12 +32,12 @@ fn another_process_reproduces_a_run_from_its_seed() {
 fn the_replay_command_contains_all_overrides() {
     let mut overrides = Overrides::default();
     overrides
-        .leave_out(&registers().features(), "loss")
+        .disable(&registers().features(), "loss")
         .expect("`loss` is a feature");
     overrides
-        .set("operations=5")
+        .set_quantity("operations=5")
         .expect("`operations` is a quantity");
-    overrides.keep_none();
+    overrides.skip_all_faults();
     let case = Case { seed: 7, overrides };
     let output = json(&format!("sim run {case}"));
     assert_eq!(

@@ -71,7 +71,7 @@ fn add_fields(stored: Stored) {
 }
 
 #[test]
-fn a_migration_runs_once_and_the_next_program_can_drop_it() {
+fn a_migration_runs_once_and_the_next_build_can_drop_it() {
     migrate(Stored::InSnapshots);
 }
 
@@ -244,7 +244,7 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
 
 #[test]
 #[ignore = "second tier"]
-fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
+fn incompatible_builds_change_no_file_and_their_clients_no_state() {
     let mut cluster = Cluster::new(Durability::Os);
     let incompatibilities = [
         ("inserted", MOVED),
@@ -305,7 +305,7 @@ fn a_type_that_the_encoding_cannot_carry_stops_the_first_start() {
 }
 
 #[test]
-fn in_memory_a_program_that_does_not_fit_stops_and_one_that_fits_joins() {
+fn in_memory_an_incompatible_build_stops_and_a_compatible_one_joins() {
     let mut cluster = Cluster::new(Durability::Memory);
     cluster.nodes.stop(1);
     let log = cluster.failed_start(1, "inserted-raised");
@@ -455,7 +455,7 @@ fn an_operator_holds_the_change_and_releases_it_without_a_dead_member() {
 }
 
 #[test]
-fn the_recorded_first_version_tells_the_same_programs_apart() {
+fn the_recorded_first_version_tells_the_same_builds_apart() {
     let scratch = Scratch::new();
     let record = |program: &str| {
         let mut command = command(program);

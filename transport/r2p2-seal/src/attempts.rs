@@ -8,15 +8,15 @@ use std::hash::Hash;
 
 use ahash::RandomState;
 
-use crate::packet::{SaltId, Sealed, Traffic};
+use crate::packet::{SaltId, Sealed, TrafficKey};
 use crate::salt::{SECOND, WallTime};
 
 /// Maximum challenges per second and client host for forwarded packets.
-const FORWARDED_PER_S: u32 = 256;
+const MAX_FORWARDED_CHALLENGES_PER_S: u32 = 256;
 
 #[derive(Debug)]
 pub(crate) struct Attempts {
-    hash: RandomState,
+    hasher: RandomState,
     /// Direct-mapped: a collision overwrites the old entry.
     slots: Box<[Slot]>,
 }
@@ -25,11 +25,11 @@ pub(crate) struct Attempts {
 pub(crate) struct Slot {
     /// Hash of the sender, receiver and arrival context that the slot currently tracks.
     stream: u64,
-    highest: u32,
+    highest_number: u32,
     /// Bit i stands for packet number `highest - i`.
     seen: u64,
-    received: usize,
-    key: Option<(SaltId, Traffic)>,
+    bytes_since_challenge: usize,
+    key: Option<(SaltId, TrafficKey)>,
     /// Challenges for forwarded packets during `forwarded_second`.
     forwarded_count: u32,
     forwarded_second: u64,
@@ -38,19 +38,19 @@ pub(crate) struct Slot {
 impl Attempts {
     pub(crate) fn new(hash: RandomState, slots: usize) -> Self {
         Self {
-            hash,
+            hasher: hash,
             slots: std::iter::repeat_with(Slot::default).take(slots).collect(),
         }
     }
 
     fn slot(&mut self, item: impl Hash) -> (u64, &mut Slot) {
-        let hash = self.hash.hash_one(item);
+        let hash = self.hasher.hash_one(item);
         (hash, &mut self.slots[hash as usize % self.slots.len()])
     }
 
     /// Returns the cache entry for the key of a salt that hasn't passed the replay check yet. It
     /// may hold another salt's key.
-    pub(crate) fn key(&mut self, salt: SaltId) -> &mut Option<(SaltId, Traffic)> {
+    pub(crate) fn cached_key_mut(&mut self, salt: SaltId) -> &mut Option<(SaltId, TrafficKey)> {
         &mut self.slot(salt).1.key
     }
 
@@ -66,25 +66,25 @@ impl Attempts {
     ) -> Option<&mut Slot> {
         // Key by receiver too, because group packets use another socket and may overtake many
         // others.
-        let (stream, slot) = self.slot((seal.salt_id(), seal.receiver(), context));
+        let (stream, slot) = self.slot((seal.salt_id(), seal.receiver_hash(), context));
         let number = seal.number();
 
         if slot.stream != stream {
             slot.stream = stream;
-            slot.highest = number;
+            slot.highest_number = number;
             slot.seen = 0;
-        } else if number > slot.highest {
-            slot.seen = slot.seen.unbounded_shl(number - slot.highest);
-            slot.highest = number;
+        } else if number > slot.highest_number {
+            slot.seen = slot.seen.unbounded_shl(number - slot.highest_number);
+            slot.highest_number = number;
         }
 
         // A packet that is too old for the bitmap overflows the shift.
-        let bit = 1_u64.checked_shl(slot.highest - number)?;
+        let bit = 1_u64.checked_shl(slot.highest_number - number)?;
         if slot.seen & bit != 0 {
             return None;
         }
         slot.seen |= bit;
-        slot.received = slot.received.saturating_add(*len);
+        slot.bytes_since_challenge = slot.bytes_since_challenge.saturating_add(*len);
         Some(slot)
     }
 
@@ -99,17 +99,17 @@ impl Attempts {
         }
 
         slot.forwarded_count = slot.forwarded_count.saturating_add(1);
-        slot.forwarded_count <= FORWARDED_PER_S
+        slot.forwarded_count <= MAX_FORWARDED_CHALLENGES_PER_S
     }
 }
 
 impl Slot {
     /// Returns whether at least `price` bytes have arrived since the last challenge, and if so
     /// resets the count.
-    pub(crate) const fn affords(&mut self, price: usize) -> bool {
-        let is_due = self.received >= price;
+    pub(crate) const fn try_pay_for_challenge(&mut self, price: usize) -> bool {
+        let is_due = self.bytes_since_challenge >= price;
         if is_due {
-            self.received = 0;
+            self.bytes_since_challenge = 0;
         }
         is_due
     }

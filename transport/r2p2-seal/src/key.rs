@@ -155,7 +155,7 @@ impl Purpose {
     ///
     /// Replies, refusals and FEEDBACK are exempt because their sending thread may never receive,
     /// and so couldn't answer. Their receivers detect replays by sequence number.
-    pub(crate) const fn demands_proof(self, kind: u8) -> bool {
+    pub(crate) const fn requires_proof(self, kind: u8) -> bool {
         match self {
             Self::Members | Self::Aggregation | Self::Request | Self::Announcement => true,
             Self::Roles => kind == MessageType::Request as u8,

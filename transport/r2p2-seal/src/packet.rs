@@ -52,7 +52,7 @@ pub(crate) struct Options {
     /// times the request's size, and this leaves room for a member list.
     pub(crate) pad: bool,
     /// Offset of an existing *key* extension, which is always last and is replaced by the seal.
-    pub(crate) key_at: Option<usize>,
+    pub(crate) key_offset: Option<usize>,
 }
 
 impl Seal {
@@ -91,7 +91,7 @@ impl Seal {
         )
     }
 
-    pub(crate) const fn has(&self, flag: u8) -> bool {
+    pub(crate) const fn has_flag(&self, flag: u8) -> bool {
         self.0[FLAGS] & flag != 0
     }
 
@@ -107,7 +107,7 @@ impl Seal {
         u64::from_be_bytes(self.field(TOKEN))
     }
 
-    pub(crate) fn receiver(&self) -> u32 {
+    pub(crate) fn receiver_hash(&self) -> u32 {
         u32::from_be_bytes(self.field(RECEIVER))
     }
 
@@ -127,7 +127,7 @@ impl Seal {
 
     /// Builds the AEAD associated data in `buf`. Every 16 bytes cost time, so fields already
     /// covered by the key or nonce are omitted.
-    fn associated<'a>(
+    fn associated_data<'a>(
         &self,
         fixed_header: &[u8],
         extensions: &[u8],
@@ -159,9 +159,9 @@ pub(crate) fn receiver(address: Address) -> u32 {
 
 /// The AES-128-GCM key for one salt.
 #[derive(Debug)]
-pub(crate) struct Traffic(Box<LessSafeKey>);
+pub(crate) struct TrafficKey(Box<LessSafeKey>);
 
-impl Traffic {
+impl TrafficKey {
     pub(crate) fn new(root: &Secret, salt: Salt) -> Self {
         let key: [u8; 16] = root.expand(&[b"traffic", &salt.0]);
         let key = UnboundKey::new(&AES_128_GCM, &key).expect("AES-128 keys are 16 bytes");
@@ -170,7 +170,7 @@ impl Traffic {
 }
 
 /// Returns the original client's address, if the first extension is *forwarded*.
-pub(crate) fn forwarded(header: &[u8]) -> Option<Address> {
+pub(crate) fn forwarded_client(header: &[u8]) -> Option<Address> {
     let [kind, len, client @ .., _hop] =
         *header.get(HEADER_LEN..)?.first_chunk::<FORWARDED_LEN>()?;
     if kind != FORWARDED || usize::from(len) != FORWARDED_LEN - PREFIX_LEN {
@@ -180,7 +180,7 @@ pub(crate) fn forwarded(header: &[u8]) -> Option<Address> {
 }
 
 /// Returns the offset of the *key* extension and the length of its value.
-pub(crate) fn find_key(packet: &[u8]) -> Option<(usize, usize)> {
+pub(crate) fn find_key_extension(packet: &[u8]) -> Option<(usize, usize)> {
     let header_len = usize::from(*packet.get(1)?);
     let header = packet.get(..header_len)?;
 
@@ -205,8 +205,12 @@ pub(crate) fn find_key(packet: &[u8]) -> Option<(usize, usize)> {
 pub(crate) fn seal(
     packet: &[u8],
     mut seal: Seal,
-    (gate, traffic): (GateKey, &Traffic),
-    Options { pad, key_at, .. }: Options,
+    (gate, traffic): (GateKey, &TrafficKey),
+    Options {
+        pad,
+        key_offset: key_at,
+        ..
+    }: Options,
     out: &mut BytesMut,
 ) -> Option<()> {
     let (header, body) = packet.split_at_checked(usize::from(*packet.get(1)?))?;
@@ -234,7 +238,7 @@ pub(crate) fn seal(
 
     let (new_header, new_body) = out.split_at_mut(header_len);
     let scratch = &mut [0; HEADER_LEN_MAX];
-    let associated = seal.associated(header, &new_header[HEADER_LEN..seal_offset], scratch);
+    let associated = seal.associated_data(header, &new_header[HEADER_LEN..seal_offset], scratch);
     let tag = traffic
         .0
         .seal_in_place_separate_tag(seal.nonce(), associated, new_body)
@@ -259,7 +263,7 @@ pub(crate) struct Sealed {
 pub(crate) struct Malformed;
 
 #[inline]
-pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
+pub(crate) fn parse_seal(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
     let [r2p2::wire::MAGIC, header_len, kind, ..] = *packet else {
         return Err(Malformed);
     };
@@ -268,7 +272,7 @@ pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
         return Err(Malformed);
     }
 
-    let Some((key_at, value_len)) = find_key(packet) else {
+    let Some((key_at, value_len)) = find_key_extension(packet) else {
         return Ok(None);
     };
     let seal = Seal(
@@ -278,8 +282,8 @@ pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
     );
     let name = KeyName::parse(&seal.field(0)).ok_or(Malformed)?;
 
-    let forwarded = forwarded(&packet[..key_at]);
-    let is_wrongly_forwarded = forwarded.is_some() && !seal.has(FORWARDABLE);
+    let forwarded = forwarded_client(&packet[..key_at]);
+    let is_wrongly_forwarded = forwarded.is_some() && !seal.has_flag(FORWARDABLE);
     if value_len != SEALED_KEY_LEN
         || packet.len() < header_len + SEAL_TAG_LEN
         || is_wrongly_forwarded
@@ -302,20 +306,20 @@ pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
 impl Sealed {
     /// Checks the gate tag, which shows that a key holder wrote the seal but says nothing about the
     /// rest.
-    pub(crate) fn passes(&self, gate: GateKey) -> bool {
+    pub(crate) fn has_valid_gate_tag(&self, gate: GateKey) -> bool {
         self.seal.gate_tag(gate, self.len) == self.seal.field(GATE)
     }
 
     /// Authenticates and decrypts `packet` in place, and returns the range of the plaintext packet.
     /// The body stays put while the header shrinks toward it.
-    pub(crate) fn open(&self, traffic: &Traffic, packet: &mut [u8]) -> Option<Range<usize>> {
+    pub(crate) fn open(&self, traffic: &TrafficKey, packet: &mut [u8]) -> Option<Range<usize>> {
         let key_at = self.header_len - PREFIX_LEN - SEALED_KEY_LEN;
         let (header, rest) = packet.split_at_mut_checked(self.header_len)?;
         let extensions_start = HEADER_LEN + self.forwarded.map_or(0, |_| FORWARDED_LEN);
         let extensions = &header[extensions_start..key_at];
 
         let scratch = &mut [0; HEADER_LEN_MAX];
-        let associated = self.seal.associated(header, extensions, scratch);
+        let associated = self.seal.associated_data(header, extensions, scratch);
         let body_len = traffic
             .0
             .open_in_place(self.seal.nonce(), associated, rest)

@@ -6,10 +6,11 @@ pub(crate) const SECOND: WallTime = 1_000_000;
 pub(crate) const CLOCK_TOLERANCE: WallTime = SECOND;
 pub(crate) const RENEW_AFTER: WallTime = 30 * SECOND;
 /// Maximum age of a salt that's accepted without a challenge.
-const YOUNG_FOR: WallTime = 35 * SECOND;
+const MAX_UNCHALLENGED_AGE: WallTime = 35 * SECOND;
 pub(crate) const FORGET_AFTER: WallTime = 40 * SECOND;
 const _: () = assert!(
-    RENEW_AFTER + CLOCK_TOLERANCE < YOUNG_FOR && YOUNG_FOR + CLOCK_TOLERANCE < FORGET_AFTER
+    RENEW_AFTER + CLOCK_TOLERANCE < MAX_UNCHALLENGED_AGE
+        && MAX_UNCHALLENGED_AGE + CLOCK_TOLERANCE < FORGET_AFTER
 );
 
 /// Identifies a sequence of packets and determines its keys: a 48-bit timestamp in milliseconds,
@@ -38,7 +39,7 @@ impl Salt {
     }
 
     /// Whether a sender with a correct clock could still be using this salt.
-    pub(crate) fn is_young(self, now: WallTime) -> bool {
-        !self.is_from_the_future(now) && now.saturating_sub(self.time()) <= YOUNG_FOR
+    pub(crate) fn is_recent(self, now: WallTime) -> bool {
+        !self.is_from_the_future(now) && now.saturating_sub(self.time()) <= MAX_UNCHALLENGED_AGE
     }
 }

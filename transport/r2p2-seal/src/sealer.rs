@@ -6,12 +6,12 @@ use bytes::{Bytes, BytesMut};
 use r2p2::wire::{ClientKey, HEADER_LEN_MAX, SEAL_LEN};
 
 use crate::key::{Key, KeyName, Purpose, Source};
-use crate::packet::{Options, Seal, Traffic, seal};
+use crate::packet::{Options, Seal, TrafficKey, seal};
 use crate::salt::{RENEW_AFTER, Salt, WallTime};
 
 /// Packets are sliced from chunks of this many bytes, to amortize allocation.
-const CHUNK: usize = 64 << 10;
-const CLIENTS_MAX: usize = 65_536;
+const CHUNK_LEN: usize = 64 << 10;
+const CACHED_CLIENTS_MAX: usize = 65_536;
 /// Packets per salt: the AES-GCM limit from RFC 9001 §6.6.
 pub(crate) const PACKETS_MAX: u32 = 1 << 23;
 
@@ -31,9 +31,9 @@ struct Sequence {
     salt: Salt,
     /// A randomly seeded counter mixed into each salt, so that salts don't repeat even if the clock
     /// does.
-    count: u64,
-    since: WallTime,
-    next: u32,
+    salt_counter: u64,
+    salt_created_at: WallTime,
+    next_number: u32,
     packets_max: u32,
     /// Cleared once our clock is found to be ahead of a receiver's. Salts then have timestamp 0,
     /// which makes every receiver challenge us.
@@ -45,9 +45,9 @@ impl Sequence {
     fn new(count: u64, packets_max: u32) -> Self {
         Self {
             salt: Salt::default(),
-            count,
-            since: 0,
-            next: PACKETS_MAX,
+            salt_counter: count,
+            salt_created_at: 0,
+            next_number: PACKETS_MAX,
             packets_max: packets_max.min(PACKETS_MAX),
             trusts_clock: true,
             buffer: BytesMut::new(),
@@ -55,16 +55,20 @@ impl Sequence {
     }
 
     /// Starts a new salt if the current one is too old or exhausted, and returns whether it did.
-    fn renew(&mut self, Batch { now, random }: Batch) -> bool {
+    fn renew_salt_if_due(&mut self, Batch { now, random }: Batch) -> bool {
         // The clock may have been set back.
-        if now.abs_diff(self.since) <= RENEW_AFTER && self.next < self.packets_max {
+        if now.abs_diff(self.salt_created_at) <= RENEW_AFTER && self.next_number < self.packets_max
+        {
             return false;
         }
 
-        self.count = self.count.wrapping_add(1);
-        self.salt = Salt::new(if self.trusts_clock { now } else { 0 }, self.count ^ random);
-        self.since = now;
-        self.next = 0;
+        self.salt_counter = self.salt_counter.wrapping_add(1);
+        self.salt = Salt::new(
+            if self.trusts_clock { now } else { 0 },
+            self.salt_counter ^ random,
+        );
+        self.salt_created_at = now;
+        self.next_number = 0;
         true
     }
 
@@ -73,17 +77,22 @@ impl Sequence {
         &mut self,
         batch: Batch,
         key: &Key,
-        traffic: &Traffic,
+        traffic: &TrafficKey,
         packet: &[u8],
         options: Options,
     ) -> Option<Bytes> {
-        let packet_seal = Seal::new(key.name, self.salt, (self.next, batch.random), options);
-        self.next += 1;
+        let packet_seal = Seal::new(
+            key.name,
+            self.salt,
+            (self.next_number, batch.random),
+            options,
+        );
+        self.next_number += 1;
 
         // Reuse the chunk if all packets sliced from it have been dropped.
         let needed = packet.len() + SEAL_LEN + HEADER_LEN_MAX;
         if self.buffer.capacity() < needed && !self.buffer.try_reclaim(needed) {
-            self.buffer = BytesMut::with_capacity(CHUNK.max(needed));
+            self.buffer = BytesMut::with_capacity(CHUNK_LEN.max(needed));
         }
 
         let keys = (key.gate, traffic);
@@ -96,7 +105,7 @@ impl Sequence {
 pub(crate) struct Sealer {
     key: Key,
     sequence: Sequence,
-    traffic: Option<Traffic>,
+    traffic: Option<TrafficKey>,
 }
 
 impl Sealer {
@@ -108,12 +117,15 @@ impl Sealer {
         }
     }
 
-    pub(crate) const fn last(&self) -> (Salt, u32) {
-        (self.sequence.salt, self.sequence.next.saturating_sub(1))
+    pub(crate) const fn last_sealed(&self) -> (Salt, u32) {
+        (
+            self.sequence.salt,
+            self.sequence.next_number.saturating_sub(1),
+        )
     }
 
     pub(crate) const fn retire_salt(&mut self) {
-        self.sequence.next = PACKETS_MAX;
+        self.sequence.next_number = PACKETS_MAX;
     }
 
     /// Stops timestamping salts if our clock is ahead of a receiver's.
@@ -125,8 +137,8 @@ impl Sealer {
     }
 
     pub(crate) fn seal(&mut self, batch: Batch, packet: &[u8], options: Options) -> Option<Bytes> {
-        if self.sequence.renew(batch) {
-            self.traffic = Some(Traffic::new(&self.key.root, self.sequence.salt));
+        if self.sequence.renew_salt_if_due(batch) {
+            self.traffic = Some(TrafficKey::new(&self.key.root, self.sequence.salt));
         }
         self.sequence
             .seal(batch, &self.key, self.traffic.as_ref()?, packet, options)
@@ -140,7 +152,7 @@ pub(crate) struct ClientSealer {
     sources: Vec<(u8, Source)>,
     sequence: Sequence,
     /// Keys for the current salt, by key number.
-    clients: HashMap<u32, (Key, Traffic), RandomState>,
+    clients: HashMap<u32, (Key, TrafficKey), RandomState>,
 }
 
 impl ClientSealer {
@@ -168,7 +180,7 @@ impl ClientSealer {
         packet: &[u8],
         options: Options,
     ) -> Option<Bytes> {
-        if self.sequence.renew(batch) || self.clients.len() >= CLIENTS_MAX {
+        if self.sequence.renew_salt_if_due(batch) || self.clients.len() >= CACHED_CLIENTS_MAX {
             self.clients.clear();
         }
 
@@ -180,7 +192,7 @@ impl ClientSealer {
                     .iter()
                     .find(|(epoch, _)| ClientKey::epoch(client) == *epoch)?;
                 let key = source.key(KeyName::to_client(self.purpose, *epoch, client));
-                let traffic = Traffic::new(&key.root, self.sequence.salt);
+                let traffic = TrafficKey::new(&key.root, self.sequence.salt);
                 entry.insert((key, traffic))
             }
         };

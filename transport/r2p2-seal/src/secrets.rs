@@ -149,10 +149,10 @@ impl ClusterSecrets {
     /// Derives the keys of gateways and routers.
     pub fn gateway(&self) -> GatewayKeys {
         GatewayKeys {
-            roles: derive(&self.members, ROLES),
-            feedback: derive(&self.members, FEEDBACK),
-            refusals: derive(&self.clients, REFUSALS),
-            gates: sources(&self.clients)
+            roles: derive_all(&self.members, ROLES),
+            feedback: derive_all(&self.members, FEEDBACK),
+            refusals: derive_all(&self.clients, REFUSALS),
+            gates: to_sources(&self.clients)
                 .into_iter()
                 .map(|(epoch, source)| (epoch, source.gates()))
                 .collect(),
@@ -162,8 +162,8 @@ impl ClusterSecrets {
     /// Derives the keys of aggregators.
     pub fn aggregator(&self) -> AggregatorKeys {
         AggregatorKeys {
-            roles: derive(&self.members, ROLES),
-            aggregation: derive(&self.members, AGGREGATION),
+            roles: derive_all(&self.members, ROLES),
+            aggregation: derive_all(&self.members, AGGREGATION),
         }
     }
 
@@ -174,8 +174,8 @@ impl ClusterSecrets {
         sockets: Vec<SocketRole>,
         messages: AggregatedMessages,
     ) -> ProtectorConfig {
-        let feedback = derive(&self.members, FEEDBACK);
-        let aggregation = derive(&self.members, AGGREGATION);
+        let feedback = derive_all(&self.members, FEEDBACK);
+        let aggregation = derive_all(&self.members, AGGREGATION);
         let accepted = [
             accept_rules(Purpose::Members, &self.members),
             accept_rules(Purpose::Request, &self.clients),
@@ -198,7 +198,7 @@ impl ClusterSecrets {
             messages: sending_key(Purpose::Members, &self.members),
             feedback: sending_key(Purpose::Feedback, &feedback),
             announcements: sending_key(Purpose::Announcement, &feedback),
-            clients: Some((Purpose::Reply, sources(&self.clients))),
+            clients: Some((Purpose::Reply, to_sources(&self.clients))),
             // One token must be valid at all nodes, even during a rolling key rotation.
             addresses: Some(self.archive.derive("addresses")),
             ..blank
@@ -267,7 +267,7 @@ impl GatewayKeys {
                 answers: 0,
             }],
             announcements: sending_key(Purpose::Announcement, &self.feedback),
-            clients: Some((Purpose::Refusal, sources(&self.refusals))),
+            clients: Some((Purpose::Refusal, to_sources(&self.refusals))),
             ..config
         }
     }
@@ -333,14 +333,14 @@ fn role_config(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfi
     }
 }
 
-fn derive(secrets: &[(u8, Secret)], label: &str) -> Epochs {
+fn derive_all(secrets: &[(u8, Secret)], label: &str) -> Epochs {
     secrets
         .iter()
         .map(|(epoch, secret)| (*epoch, secret.derive(label)))
         .collect()
 }
 
-fn sources(secrets: &[(u8, Secret)]) -> Epochs<Source> {
+fn to_sources(secrets: &[(u8, Secret)]) -> Epochs<Source> {
     secrets
         .iter()
         .map(|(epoch, secret)| (*epoch, Source::new(secret)))
@@ -348,7 +348,7 @@ fn sources(secrets: &[(u8, Secret)]) -> Epochs<Source> {
 }
 
 fn accept_rules(purpose: Purpose, secrets: &[(u8, Secret)]) -> Vec<Accepted> {
-    sources(secrets)
+    to_sources(secrets)
         .into_iter()
         .map(|(epoch, source)| Accepted::Of(purpose, epoch, source))
         .collect()

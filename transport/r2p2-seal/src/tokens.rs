@@ -7,7 +7,7 @@ use crate::salt::{SECOND, WallTime};
 
 /// Tokens are also valid in the adjacent periods, because nodes don't roll over at the same
 /// instant.
-const PERIOD: WallTime = 86_400 * SECOND;
+const TOKEN_PERIOD: WallTime = 86_400 * SECOND;
 
 /// The cache has `1 << CACHE_BITS` slots of 40 bytes.
 const CACHE_BITS: u32 = 10;
@@ -70,7 +70,7 @@ impl Tokens {
             Address::new(address.ip(), 0)
         };
 
-        let period = now / PERIOD;
+        let period = now / TOKEN_PERIOD;
         let subject = Subject {
             client,
             address,
@@ -81,12 +81,12 @@ impl Tokens {
         if cached.subject == subject && cached.token != 0 {
             cached.token
         } else {
-            self.compute(subject)
+            self.compute_and_cache(subject)
         }
     }
 
     #[cold]
-    fn compute(&mut self, subject: Subject) -> u64 {
+    fn compute_and_cache(&mut self, subject: Subject) -> u64 {
         let Subject {
             client,
             address,
@@ -112,8 +112,8 @@ impl Tokens {
         let mut is_issued_at = |time| self.issue(time, client, address) == token;
         token != 0
             && (is_issued_at(now)
-                || is_issued_at(now.saturating_sub(PERIOD))
-                || is_issued_at(now + PERIOD))
+                || is_issued_at(now.saturating_sub(TOKEN_PERIOD))
+                || is_issued_at(now + TOKEN_PERIOD))
     }
 }
 
@@ -134,7 +134,7 @@ mod tests {
                 issued.push(tokens.issue(0, n.into(), Address::v4(Ipv4Addr::LOCALHOST, 1)));
                 issued.push(tokens.issue(0, 1, Address::v4(Ipv4Addr::LOCALHOST, n)));
                 issued.push(tokens.issue(
-                    u64::from(n) * PERIOD,
+                    u64::from(n) * TOKEN_PERIOD,
                     1,
                     Address::v4(Ipv4Addr::LOCALHOST, 1),
                 ));

@@ -4,7 +4,7 @@ use ahash::RandomState;
 use r2p2::{Address, mutated, verify};
 
 use crate::key::{GateKey, Purpose};
-use crate::packet::{SaltId, Sealed, Traffic};
+use crate::packet::{SaltId, Sealed, TrafficKey};
 use crate::salt::{CLOCK_TOLERANCE, FORGET_AFTER, Salt, WallTime};
 use crate::window::Window;
 
@@ -22,13 +22,13 @@ const CLIENT_WINDOW: u64 = 4096;
 pub(crate) const NODE_WINDOW: u64 = 65_536;
 
 #[derive(Debug)]
-pub(crate) struct Known {
+pub(crate) struct SaltState {
     pub(crate) gate: GateKey,
     /// `None` at gateways and routers for client requests, which they can't decrypt.
-    pub(crate) traffic: Option<Traffic>,
+    pub(crate) traffic: Option<TrafficKey>,
     pub(crate) window: Window,
     /// Packet number of the proof, or 0 if none was needed.
-    pub(crate) proved_at: u32,
+    pub(crate) proof_number: u32,
     /// A member's declared source address, once confirmed. Multicast packets from elsewhere are
     /// then refused as copies.
     pub(crate) source: Option<Address>,
@@ -44,7 +44,7 @@ enum Quota {
 
 #[derive(Debug)]
 struct Admission {
-    since: WallTime,
+    admitted_at: WallTime,
     id: SaltId,
     salt: Salt,
     quota: Quota,
@@ -53,40 +53,40 @@ struct Admission {
 /// All salts that a receiver has accepted.
 #[derive(Debug)]
 pub(crate) struct Windows {
-    known: HashMap<SaltId, Known, RandomState>,
+    salts: HashMap<SaltId, SaltState, RandomState>,
     by_age: VecDeque<Admission>,
     counts: HashMap<Quota, usize, RandomState>,
     /// Salts up to this time may have been accepted and forgotten, possibly before a restart. Never
     /// decreases, so that setting the clock back can't make a replay look fresh.
     horizon: WallTime,
-    wrong_clock_at: Option<WallTime>,
+    skew_seen_at: Option<WallTime>,
     window_max: u64,
 }
 
 impl Windows {
     pub(crate) fn new(hasher: RandomState, started: WallTime, window_max: u64) -> Self {
         Self {
-            known: HashMap::with_hasher(hasher.clone()),
+            salts: HashMap::with_hasher(hasher.clone()),
             by_age: VecDeque::new(),
             counts: HashMap::with_hasher(hasher),
             horizon: started + CLOCK_TOLERANCE,
-            wrong_clock_at: None,
+            skew_seen_at: None,
             window_max: window_max.clamp(64, NODE_WINDOW).next_power_of_two(),
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.known.len()
+        self.salts.len()
     }
 
     #[inline]
-    pub(crate) fn get_mut(&mut self, id: &SaltId) -> Option<&mut Known> {
-        self.known.get_mut(id)
+    pub(crate) fn get_mut(&mut self, id: &SaltId) -> Option<&mut SaltState> {
+        self.salts.get_mut(id)
     }
 
     /// Whether an unknown salt is safe to accept without a challenge.
     pub(crate) fn is_fresh(&self, now: WallTime, salt: Salt) -> bool {
-        salt.time() > self.horizon && salt.is_young(now)
+        salt.time() > self.horizon && salt.is_recent(now)
     }
 
     /// Whether a FEEDBACK's salt could come from a running node. Its timestamp is ignored if an
@@ -94,7 +94,7 @@ impl Windows {
     pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
         now.abs_diff(salt.time()) <= FORGET_AFTER
             || self
-                .wrong_clock_at
+                .skew_seen_at
                 .is_some_and(|skew_seen_at| now.abs_diff(skew_seen_at) <= FORGET_AFTER)
     }
 
@@ -104,19 +104,19 @@ impl Windows {
         &mut self,
         now: WallTime,
         sealed: &Sealed,
-        take_keys: impl FnOnce() -> (GateKey, Option<Traffic>),
+        take_keys: impl FnOnce() -> (GateKey, Option<TrafficKey>),
         reject_earlier: bool,
     ) -> bool {
         let Sealed { seal, name, .. } = sealed;
-        if name.purpose == Purpose::Announcement && !seal.salt().is_young(now) {
-            self.wrong_clock_at = Some(now);
+        if name.purpose == Purpose::Announcement && !seal.salt().is_recent(now) {
+            self.skew_seen_at = Some(now);
         }
 
         let is_client = name.purpose == Purpose::Request;
         let (quota, limit) = if is_client {
             let free = CLIENT_SALTS_MAX.saturating_sub(self.len());
             (Quota::Client(name.number()), free)
-        } else if reject_earlier || seal.salt().is_young(now) {
+        } else if reject_earlier || seal.salt().is_recent(now) {
             (Quota::Purpose(name.purpose), OTHER_SALTS_MAX)
         } else {
             (Quota::Old, OLD_SALTS_MAX)
@@ -139,19 +139,19 @@ impl Windows {
         }
 
         let (gate, traffic) = take_keys();
-        let proved_at = if reject_earlier { seal.number() } else { 0 };
-        self.known.insert(
+        let proof_number = if reject_earlier { seal.number() } else { 0 };
+        self.salts.insert(
             seal.salt_id(),
-            Known {
+            SaltState {
                 gate,
                 traffic,
                 window,
-                proved_at,
+                proof_number,
                 source: None,
             },
         );
         self.by_age.push_back(Admission {
-            since: now,
+            admitted_at: now,
             id: seal.salt_id(),
             salt: seal.salt(),
             quota,
@@ -169,16 +169,16 @@ impl Windows {
         reason = "a sum does not depend on the order"
     )]
     fn is_consistent(&self) -> bool {
-        [self.by_age.len(), self.counts.values().sum()] == [self.known.len(); 2]
+        [self.by_age.len(), self.counts.values().sum()] == [self.salts.len(); 2]
     }
 
     /// Drops salts that their senders must have replaced by now.
     #[inline]
-    pub(crate) fn forget(&mut self, now: WallTime) {
+    pub(crate) fn forget_expired(&mut self, now: WallTime) {
         while self
             .by_age
             .front()
-            .is_some_and(|oldest| now.abs_diff(oldest.since) > FORGET_AFTER)
+            .is_some_and(|oldest| now.abs_diff(oldest.admitted_at) > FORGET_AFTER)
         {
             self.forget_oldest();
         }
@@ -187,7 +187,7 @@ impl Windows {
     #[cold]
     fn forget_oldest(&mut self) {
         let Some(Admission {
-            since,
+            admitted_at: since,
             id,
             salt,
             quota,
@@ -196,7 +196,7 @@ impl Windows {
             return;
         };
 
-        self.known.remove(&id);
+        self.salts.remove(&id);
         // Capping the horizon is safe, because salts from the future are only accepted for packets
         // that need no proof.
         self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));

@@ -8,14 +8,14 @@ use r2p2::Instant;
 /// Create one per process and copy it to every thread, so that their instants are comparable.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    zero: u64,
+    start_nanos: u64,
 }
 
 impl Clock {
     /// Starts a new clock.
     pub fn new() -> Self {
         Self {
-            zero: monotonic_nanos(),
+            start_nanos: monotonic_nanos(),
         }
     }
 
@@ -29,7 +29,7 @@ impl Clock {
     /// [`Instant::ZERO`].
     #[inline]
     pub fn at(&self, monotonic_nanos: u64) -> Instant {
-        Instant::from_nanos(monotonic_nanos.saturating_sub(self.zero))
+        Instant::from_nanos(monotonic_nanos.saturating_sub(self.start_nanos))
     }
 }
 

@@ -69,10 +69,10 @@ r2p2::counters! {
 pub struct Faulty<D> {
     inner: D,
     rng: SmallRng,
-    default: Faults,
+    default_faults: Faults,
     sockets: Vec<PerSocket>,
-    arrived: ReceiveBatch,
-    sent: TransmitBatch,
+    receive_scratch: ReceiveBatch,
+    transmit_scratch: TransmitBatch,
 }
 
 #[derive(Clone, Debug)]
@@ -88,17 +88,17 @@ impl<D> Faulty<D> {
         Self {
             inner,
             rng: SmallRng::seed_from_u64(seed),
-            default: faults,
+            default_faults: faults,
             sockets: Vec::new(),
-            arrived: ReceiveBatch::new(),
-            sent: TransmitBatch::new(),
+            receive_scratch: ReceiveBatch::new(),
+            transmit_scratch: TransmitBatch::new(),
         }
     }
 
     /// Overrides the faults for `socket`. Panics if a probability is out of range.
     pub fn set(&mut self, socket: SocketId, faults: Faults) {
         faults.assert_valid();
-        self.socket(socket).faults = faults;
+        self.socket_mut(socket).faults = faults;
     }
 
     /// Returns the faults injected on `socket` so far.
@@ -120,12 +120,12 @@ impl<D> Faulty<D> {
     }
 
     /// Returns the state of `socket`, creating it with the default faults on first use.
-    fn socket(&mut self, socket: SocketId) -> &mut PerSocket {
+    fn socket_mut(&mut self, socket: SocketId) -> &mut PerSocket {
         if self.sockets.len() <= socket.0 {
             self.sockets.resize(
                 socket.0 + 1,
                 PerSocket {
-                    faults: self.default,
+                    faults: self.default_faults,
                     counters: FaultCounters::default(),
                 },
             );
@@ -133,7 +133,7 @@ impl<D> Faulty<D> {
         &mut self.sockets[socket.0]
     }
 
-    fn copies(&mut self, loss: f64, duplication: f64) -> Copies {
+    fn choose_copies(&mut self, loss: f64, duplication: f64) -> Copies {
         if chance(&mut self.rng, loss) {
             Copies::None
         } else if chance(&mut self.rng, duplication) {
@@ -155,44 +155,46 @@ impl<D: Queues> Queues for Faulty<D> {
             receive_loss,
             receive_duplication,
             ..
-        } = self.socket(socket).faults;
+        } = self.socket_mut(socket).faults;
         if receive_loss == 0.0 && receive_duplication == 0.0 {
             return self.inner.receive(socket, budget, batch);
         }
 
-        let mut arrived = std::mem::take(&mut self.arrived);
+        let mut arrived = std::mem::take(&mut self.receive_scratch);
         let result = self.inner.receive(socket, budget, &mut arrived);
         for received in arrived.iter() {
-            match self.copies(receive_loss, receive_duplication) {
-                Copies::None => self.socket(socket).counters.received_datagrams_lost += 1,
+            match self.choose_copies(receive_loss, receive_duplication) {
+                Copies::None => self.socket_mut(socket).counters.received_datagrams_lost += 1,
                 Copies::One => batch.push_received(received),
                 Copies::Two => {
                     batch.push_received(received);
                     batch.push_received(received);
-                    self.socket(socket).counters.received_datagrams_duplicated += 1;
+                    self.socket_mut(socket)
+                        .counters
+                        .received_datagrams_duplicated += 1;
                 }
             }
         }
 
         arrived.clear();
-        self.arrived = arrived;
+        self.receive_scratch = arrived;
         result
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        let mut outgoing = std::mem::take(&mut self.sent);
+        let mut outgoing = std::mem::take(&mut self.transmit_scratch);
         for Outgoing { socket, to, packet } in batch.datagrams() {
             let Faults {
                 transmit_loss,
                 transmit_duplication,
                 ..
-            } = self.socket(*socket).faults;
-            match self.copies(transmit_loss, transmit_duplication) {
-                Copies::None => self.socket(*socket).counters.transmitted_datagrams_lost += 1,
+            } = self.socket_mut(*socket).faults;
+            match self.choose_copies(transmit_loss, transmit_duplication) {
+                Copies::None => self.socket_mut(*socket).counters.transmitted_datagrams_lost += 1,
                 Copies::One => outgoing.push(*socket, *to, packet.clone()),
                 Copies::Two => {
                     outgoing.push_many(*socket, &[*to, *to], packet.clone());
-                    self.socket(*socket)
+                    self.socket_mut(*socket)
                         .counters
                         .transmitted_datagrams_duplicated += 1;
                 }
@@ -202,7 +204,7 @@ impl<D: Queues> Queues for Faulty<D> {
 
         let result = self.inner.transmit(&mut outgoing);
         outgoing.clear();
-        self.sent = outgoing;
+        self.transmit_scratch = outgoing;
         result
     }
 }

@@ -8,11 +8,11 @@ use r2p2::{Instant, Recurring};
 use crate::SocketCounters;
 use crate::socket::Socket;
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Losses {
-    next: Instant,
+    next_check_at: Instant,
     sockets: Vec<SocketLosses>,
 }
 
@@ -25,16 +25,16 @@ struct SocketLosses {
 
 impl Losses {
     /// Warns about recurring losses. This is cheap, because it only checks the counters once per
-    /// [`INTERVAL`].
+    /// [`MULTICAST_PROBE_INTERVAL`].
     pub(super) fn report<'a>(
         &mut self,
         now: Instant,
         sockets: impl ExactSizeIterator<Item = (&'a Socket, SocketCounters)>,
     ) {
-        if now < self.next {
+        if now < self.next_check_at {
             return;
         }
-        self.next = now + INTERVAL;
+        self.next_check_at = now + CHECK_INTERVAL;
         self.sockets.resize(sockets.len(), SocketLosses::default());
 
         for (losses, (socket, counters)) in self.sockets.iter_mut().zip(sockets) {

@@ -161,7 +161,7 @@ impl Datapath for Portable {
             // The kernel truncates silently, so one extra byte detects oversized datagrams.
             match socket
                 .udp()
-                .recv_from(&mut batch.spare(datagram_max + 1)[..=datagram_max])
+                .recv_from(&mut batch.spare_mut(datagram_max + 1)[..=datagram_max])
             {
                 Ok((len, _)) if len > datagram_max => {
                     consumed += 1;
@@ -170,7 +170,7 @@ impl Datapath for Portable {
                 Ok((len, from)) => {
                     consumed += 1;
                     let offset = batch.keep(start, len);
-                    batch.record(id, from.into(), None, offset..offset + len);
+                    batch.push_from_arena(id, from.into(), None, offset..offset + len);
                     counters.received_datagrams.add(1);
                     counters.received_buffers.add(1);
                     counters.received_bytes.add(len);

@@ -78,7 +78,7 @@ impl Provider {
     /// registered.
     pub fn is_bypassing(name: &str) -> bool {
         name == Self::XDP
-            || registered()
+            || lock_registry()
                 .iter()
                 .any(|provider| provider.name == name && provider.bypasses_kernel())
     }
@@ -110,7 +110,7 @@ impl Provider {
             self.name
         );
 
-        let mut providers = registered();
+        let mut providers = lock_registry();
         providers.retain(|other| other.name != self.name);
         providers.push(self);
     }
@@ -128,7 +128,7 @@ impl Provider {
             .into_iter()
             .chain([Self::portable()])
             .collect();
-        providers.extend(registered().iter().cloned());
+        providers.extend(lock_registry().iter().cloned());
         if let Some(provider) = providers.iter().find(|provider| provider.name == name) {
             return Ok(provider.clone());
         }
@@ -198,7 +198,7 @@ impl fmt::Debug for Provider {
     }
 }
 
-fn registered() -> MutexGuard<'static, Vec<Provider>> {
+fn lock_registry() -> MutexGuard<'static, Vec<Provider>> {
     REGISTERED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -32,7 +32,7 @@ pub fn write_datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> B
     packet.put_u16(0); // Checksum
     packet.put_slice(&from.ip().octets());
     packet.put_slice(&to.ip().octets());
-    let checksum = !fold(sum(&packet));
+    let checksum = !fold_carries(sum_words(&packet));
     packet[IP_CHECKSUM].copy_from_slice(&checksum.to_be_bytes());
 
     packet.put_u16(from.port());
@@ -42,8 +42,8 @@ pub fn write_datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> B
     packet.put_slice(payload);
 
     // The checksum includes a pseudo-header. 0 means "no checksum", so it's sent as all ones.
-    let pseudo_header = sum(&packet[IP_ADDRESSES]) + u32::from(PROTOCOL_UDP) + udp_len as u32;
-    let checksum = match !fold(pseudo_header + sum(&packet[IPV4_HEADER_LEN..])) {
+    let pseudo_header = sum_words(&packet[IP_ADDRESSES]) + u32::from(PROTOCOL_UDP) + udp_len as u32;
+    let checksum = match !fold_carries(pseudo_header + sum_words(&packet[IPV4_HEADER_LEN..])) {
         0 => u16::MAX,
         checksum => checksum,
     };
@@ -52,7 +52,7 @@ pub fn write_datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> B
 }
 
 /// Sums 16-bit words, zero-padding an odd byte. Can't overflow for up to 2^16 words.
-fn sum(bytes: &[u8]) -> u32 {
+fn sum_words(bytes: &[u8]) -> u32 {
     let (words, rest) = bytes.as_chunks::<2>();
     let words: u32 = words
         .iter()
@@ -61,7 +61,7 @@ fn sum(bytes: &[u8]) -> u32 {
     words + rest.first().map_or(0, |last| u32::from(*last) << 8)
 }
 
-fn fold(sum: u32) -> u16 {
+fn fold_carries(sum: u32) -> u16 {
     let once = (sum & 0xffff) + (sum >> 16);
     ((once & 0xffff) + (once >> 16)) as u16
 }
@@ -91,9 +91,14 @@ mod tests {
                     (packet.len() as u16).to_be_bytes().into()
                 )
             );
-            assert_eq!(fold(sum(&packet[..20])), 0xffff);
+            assert_eq!(fold_carries(sum_words(&packet[..20])), 0xffff);
             assert_eq!(
-                fold(sum(&packet[12..20]) + 17 + (packet.len() - 20) as u32 + sum(&packet[20..])),
+                fold_carries(
+                    sum_words(&packet[12..20])
+                        + 17
+                        + (packet.len() - 20) as u32
+                        + sum_words(&packet[20..])
+                ),
                 0xffff
             );
             assert_eq!(&packet[28..], payload);

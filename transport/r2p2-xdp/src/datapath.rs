@@ -30,7 +30,7 @@ pub(crate) struct Xdp {
     sender: Arc<XdpSender>,
     clock: Clock,
     polled_at: Instant,
-    report_at: Instant,
+    next_report_at: Instant,
     advice: Option<String>,
 }
 
@@ -38,7 +38,7 @@ impl Xdp {
     /// Opens the `linux` datapath on the sockets, and claims rings for those that can use them.
     pub(crate) fn open(device: &Arc<Device>, setup: Setup) -> Result<Self, SetupError> {
         device
-            .start_thread()
+            .start_monitor()
             .map_err(SetupError::system("start a thread"))?;
 
         let clock = setup.clock();
@@ -86,13 +86,13 @@ impl Xdp {
             sender,
             clock,
             polled_at: Instant::ZERO,
-            report_at: Instant::ZERO,
+            next_report_at: Instant::ZERO,
             advice,
         })
     }
 
     fn report_overflows(&mut self, now: Instant) {
-        self.report_at = now + REPORT_INTERVAL;
+        self.next_report_at = now + REPORT_INTERVAL;
         for input in self.inputs.iter_mut().flatten() {
             let dropped = input.rings.dropped();
             if input.overflows.observe(now, dropped) {
@@ -120,18 +120,18 @@ impl Datapath for Xdp {
 
         if !input.has_frames() {
             let consumed = self.linux.receive(socket, budget, batch)?;
-            input.socket = SocketState::after_read(consumed, budget);
+            input.socket_state = SocketState::after_read(consumed, budget);
             return Ok(consumed);
         }
-        if input.socket == SocketState::Empty {
-            input.socket = SocketState::Unknown;
+        if input.socket_state == SocketState::Empty {
+            input.socket_state = SocketState::Unknown;
             return Ok(input.receive(self.clock, socket, budget, batch));
         }
 
         // Either may be flooded, so each gets half the budget plus whatever the other leaves.
         let mut consumed = input.receive(self.clock, socket, budget / 2, batch);
         consumed += self.linux.receive(socket, budget - consumed, batch)?;
-        input.socket = SocketState::after_read(consumed, budget);
+        input.socket_state = SocketState::after_read(consumed, budget);
         Ok(consumed + input.receive(self.clock, socket, budget.saturating_sub(consumed), batch))
     }
 
@@ -170,17 +170,17 @@ impl Datapath for Xdp {
         for (index, input) in self.inputs.iter_mut().enumerate() {
             let Some(input) = input else { continue };
             let is_readable = match last_peek {
-                Peek::Ready => input.socket == SocketState::Readable,
+                Peek::Ready => input.socket_state == SocketState::Readable,
                 Peek::Idle | Peek::Poll => self.linux.readable(SocketId(index)),
             };
-            input.socket = if is_readable {
+            input.socket_state = if is_readable {
                 SocketState::Readable
             } else {
                 SocketState::Empty
             };
         }
 
-        if last_peek_at >= self.report_at {
+        if last_peek_at >= self.next_report_at {
             self.report_overflows(last_peek_at);
         }
         Ok(wake)
@@ -210,7 +210,7 @@ impl Datapath for Xdp {
 
     fn readable(&self, socket: SocketId) -> bool {
         match &self.inputs[socket.0] {
-            Some(input) => input.socket != SocketState::Empty || input.has_frames(),
+            Some(input) => input.socket_state != SocketState::Empty || input.has_frames(),
             None => self.linux.readable(socket),
         }
     }
@@ -250,7 +250,7 @@ struct Input {
     watched: Vec<Watched>,
     port: u16,
     datagram_max: usize,
-    socket: SocketState,
+    socket_state: SocketState,
     is_deferred: bool,
     /// Rotates so that a flood on one queue can't starve the others.
     first_ring: usize,
@@ -292,7 +292,7 @@ impl Input {
             rings,
             port,
             datagram_max,
-            socket: SocketState::Unknown,
+            socket_state: SocketState::Unknown,
             is_deferred: false,
             first_ring: 0,
             drained_at: Instant::ZERO,

@@ -68,7 +68,7 @@ impl Output {
 #[derive(Debug)]
 struct Control {
     monitor: Monitor,
-    slots: u32,
+    slots_created: u32,
     free_slots: Vec<Slot>,
     /// Socket addresses by slot.
     sockets: BTreeMap<u32, SocketAddrV4>,
@@ -130,7 +130,7 @@ impl Device {
 
         let program = Program::load(queue_count, SLOTS_MAX)
             .map_err(AttachError::system("load an XDP program"))?;
-        let link = retry(clock, libc::EBUSY, || {
+        let link = retry_on_errno(clock, libc::EBUSY, || {
             bpf::attach_xdp_program(program.as_fd(), monitor.index())
         })
         .map_err(|error| match error.raw_os_error() {
@@ -154,7 +154,7 @@ impl Device {
             }),
             control: Mutex::new(Control {
                 monitor,
-                slots: 0,
+                slots_created: 0,
                 free_slots: Vec::new(),
                 sockets: BTreeMap::new(),
                 redirects: BTreeMap::new(),
@@ -183,7 +183,7 @@ impl Device {
     }
 
     fn create_slot(&self, control: &mut Control) -> io::Result<Slot> {
-        let number = control.slots;
+        let number = control.slots_created;
         if number == SLOTS_MAX {
             return Err(io::Error::other(format!(
                 "{SLOTS_MAX} sockets already have rings"
@@ -198,7 +198,7 @@ impl Device {
         for (queue, ring) in (0..).zip(&rings) {
             self.program.set_ring(number, queue, ring.as_fd())?;
         }
-        control.slots += 1;
+        control.slots_created += 1;
         Ok(Slot { number, rings })
     }
 
@@ -228,17 +228,21 @@ fn open_queue(
     queue_count: u32,
 ) -> Result<(Arc<Queue>, Transmitter), AttachError> {
     // A killed process's memory counts against the limit until the kernel frees its queues.
-    let (queue, transmitter) = retry(clock, libc::ENOBUFS, || Queue::new(interface, number))
-        .map_err(|error| match error.raw_os_error() {
-            Some(libc::ENOBUFS) => AttachError::LockedMemory {
-                mebibytes: (queue_count as usize * UMEM_SIZE).div_ceil(1 << 20),
+    let (queue, transmitter) =
+        retry_on_errno(clock, libc::ENOBUFS, || Queue::new(interface, number)).map_err(
+            |error| match error.raw_os_error() {
+                Some(libc::ENOBUFS) => AttachError::LockedMemory {
+                    mebibytes: (queue_count as usize * UMEM_SIZE).div_ceil(1 << 20),
+                },
+                _ => AttachError::system("open an AF_XDP socket")(error),
             },
-            _ => AttachError::system("open an AF_XDP socket")(error),
-        })?;
+        )?;
 
-    retry(clock, libc::EBUSY, || queue.bind()).map_err(|error| match error.raw_os_error() {
-        Some(libc::EBUSY) => AttachError::Busy,
-        _ => AttachError::system("bind an AF_XDP socket")(error),
+    retry_on_errno(clock, libc::EBUSY, || queue.bind()).map_err(|error| {
+        match error.raw_os_error() {
+            Some(libc::EBUSY) => AttachError::Busy,
+            _ => AttachError::system("bind an AF_XDP socket")(error),
+        }
     })?;
     Ok((queue, transmitter))
 }
@@ -248,7 +252,11 @@ fn open_queue(
     clippy::disallowed_methods,
     reason = "the kernel does not announce that it has freed a queue"
 )]
-fn retry<T>(clock: Clock, code: i32, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+fn retry_on_errno<T>(
+    clock: Clock,
+    code: i32,
+    mut attempt: impl FnMut() -> io::Result<T>,
+) -> io::Result<T> {
     loop {
         match attempt() {
             Err(error)
@@ -285,7 +293,7 @@ impl Device {
     fn release(&self, mut slot: Slot) {
         let mut control = lock(&self.control);
         control.sockets.remove(&slot.number);
-        self.steer(&mut control);
+        self.update_redirects(&mut control);
 
         slot.discard_frames();
         control.free_slots.push(slot);
@@ -295,16 +303,16 @@ impl Device {
         if control.monitor.refresh() {
             self.output().next_hops.clear();
         }
-        self.steer(control);
+        self.update_redirects(control);
     }
 
     /// Updates the program's map to match the sockets and local addresses. Failures are retried on
     /// the next refresh.
-    fn steer(&self, control: &mut Control) {
+    fn update_redirects(&self, control: &mut Control) {
         let wanted = redirects(&control.sockets, control.monitor.addresses());
         // Keep tracking a redirect that couldn't be removed.
         control.redirects.retain(|address, _| {
-            wanted.contains_key(address) || self.program.pass(*address).is_err()
+            wanted.contains_key(address) || self.program.remove_redirect(*address).is_err()
         });
 
         for (address, slot) in wanted {
@@ -347,7 +355,7 @@ impl Device {
 
     /// Starts the monitor thread, unless it's running. It isn't started while attaching, because it
     /// would inherit our capabilities.
-    pub(crate) fn start_thread(self: &Arc<Self>) -> io::Result<()> {
+    pub(crate) fn start_monitor(self: &Arc<Self>) -> io::Result<()> {
         let _guard = lock(&self.control);
         if self.pending_routes.get().is_some() {
             return Ok(());
@@ -357,7 +365,7 @@ impl Device {
         let device = Arc::clone(self);
         thread::Builder::new()
             .name("xdp-monitor".to_owned())
-            .spawn(move || device.run(&receiver))?;
+            .spawn(move || device.run_monitor(&receiver))?;
         self.pending_routes.get_or_init(|| sender);
         Ok(())
     }
@@ -368,7 +376,7 @@ impl Device {
         clippy::disallowed_methods,
         reason = "the pause limits the rate of queries"
     )]
-    fn run(&self, pending_routes: &mpsc::Receiver<Route>) -> ! {
+    fn run_monitor(&self, pending_routes: &mpsc::Receiver<Route>) -> ! {
         let mut refresh_at = self.clock.now() + REFRESH_INTERVAL;
         let mut queue_check_at = refresh_at + QUEUE_CHECK_INTERVAL;
         loop {
@@ -420,7 +428,7 @@ impl Device {
         let resolution = control.monitor.resolve(route);
         self.output()
             .next_hops
-            .resolved(self.clock.now(), route, resolution);
+            .store_resolution(self.clock.now(), route, resolution);
     }
 }
 

@@ -17,7 +17,7 @@ const REFRESH_AFTER: Duration = Duration::from_secs(1);
 /// Replaces [`REFRESH_AFTER`] while the neighbour is unknown.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 /// Longer than [`REFRESH_AFTER`], so that the rings stay in use during a refresh.
-const LIFETIME: Duration = Duration::from_secs(2);
+const ROUTE_LIFETIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Route {
@@ -101,13 +101,13 @@ impl NextHops {
             Cached {
                 next_hop: None,
                 refresh_at: now + REFRESH_AFTER,
-                expires_at: now + LIFETIME,
+                expires_at: now + ROUTE_LIFETIME,
             },
         );
         Lookup::Resolve
     }
 
-    pub(crate) fn resolved(&mut self, now: Instant, route: Route, resolution: Resolution) {
+    pub(crate) fn store_resolution(&mut self, now: Instant, route: Route, resolution: Resolution) {
         let Some(cached) = self.routes.get_mut(&route) else {
             return;
         };
@@ -120,7 +120,7 @@ impl NextHops {
         *cached = Cached {
             next_hop,
             refresh_at: now + refresh_after,
-            expires_at: now + LIFETIME,
+            expires_at: now + ROUTE_LIFETIME,
         };
     }
 
@@ -165,7 +165,7 @@ mod tests {
             cache.expire(at(millis));
             let lookup = cache.lookup(at(millis), ROUTE);
             if lookup == Lookup::Resolve {
-                cache.resolved(at(millis), ROUTE, kernel(millis));
+                cache.store_resolution(at(millis), ROUTE, kernel(millis));
             }
             lookup
         };
@@ -205,7 +205,7 @@ mod tests {
         let mut cache = NextHops::new();
         assert_eq!(cache.lookup(at(0), ROUTE), Lookup::Resolve);
         assert_eq!(cache.lookup(at(0), ROUTE), Lookup::Socket);
-        cache.resolved(at(0), ROUTE, Resolution::Ring(HOP));
+        cache.store_resolution(at(0), ROUTE, Resolution::Ring(HOP));
 
         assert_eq!(cache.lookup(at(1500), ROUTE), Lookup::Resolve);
         assert_eq!(cache.lookup(at(1999), ROUTE), Lookup::Ring(HOP));
@@ -216,7 +216,7 @@ mod tests {
     fn many_destinations_neither_grow_the_cache_nor_evict_a_route_in_use() {
         let mut cache = NextHops::new();
         cache.lookup(at(0), ROUTE);
-        cache.resolved(at(0), ROUTE, Resolution::Ring(HOP));
+        cache.store_resolution(at(0), ROUTE, Resolution::Ring(HOP));
 
         let lookups: Vec<_> = (1..10_000)
             .map(|number| cache.lookup(at(1), route(number)))

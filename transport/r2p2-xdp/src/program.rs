@@ -49,11 +49,11 @@ impl Program {
     }
 
     pub(crate) fn redirect(&self, address: SocketAddrV4, slot: u32) -> io::Result<()> {
-        self.addresses.insert(key(address), slot * self.queues)
+        self.addresses.insert(map_key(address), slot * self.queues)
     }
 
-    pub(crate) fn pass(&self, address: SocketAddrV4) -> io::Result<()> {
-        self.addresses.remove(key(address))
+    pub(crate) fn remove_redirect(&self, address: SocketAddrV4) -> io::Result<()> {
+        self.addresses.remove(map_key(address))
     }
 }
 
@@ -63,7 +63,7 @@ impl AsFd for Program {
     }
 }
 
-fn key(address: SocketAddrV4) -> [u8; 8] {
+fn map_key(address: SocketAddrV4) -> [u8; 8] {
     let [a, b, c, d] = address.ip().octets();
     let [high, low] = address.port().to_be_bytes();
     [a, b, c, d, high, low, 0, 0]
@@ -217,16 +217,16 @@ impl Assembler {
     const SOURCE_IS_REGISTER: u8 = 0x08;
 
     fn set(&mut self, target: Register, value: impl Into<Operand>) {
-        self.operate(Self::MOVE, target, value.into());
+        self.emit_operation(Self::MOVE, target, value.into());
     }
 
     fn add(&mut self, target: Register, value: impl Into<Operand>) {
-        self.operate(Self::ADD, target, value.into());
+        self.emit_operation(Self::ADD, target, value.into());
     }
 
     fn pass_if(&mut self, left: Register, test: Test, right: impl Into<Operand>) {
         self.jumps.push(self.code.len());
-        self.operate(test as u8, left, right.into());
+        self.emit_operation(test as u8, left, right.into());
     }
 
     fn load(&mut self, size: Size, target: Register, base: Register, offset: i16) {
@@ -273,7 +273,7 @@ impl Assembler {
         self.code.push(Instruction::new(Self::EXIT, 0, 0, 0, 0));
     }
 
-    fn operate(&mut self, opcode: u8, target: Register, operand: Operand) {
+    fn emit_operation(&mut self, opcode: u8, target: Register, operand: Operand) {
         self.code.push(match operand {
             Operand::Register(source) => Instruction::new(
                 opcode | Self::SOURCE_IS_REGISTER,

@@ -22,7 +22,7 @@ use crate::frame::{Headers, IP_HEADERS_LEN};
 use crate::next_hops::Route;
 
 /// Runs this long are cheaper as one GSO buffer through the socket.
-const RUN_MIN: usize = 3;
+const GSO_RUN_MIN: usize = 3;
 /// We have to reload socket options, because the owner may change them through another descriptor.
 const OPTIONS_LIFETIME: Duration = Duration::from_millis(100);
 
@@ -223,7 +223,7 @@ impl Port {
             .address
             .filter(|address| !address.ip().is_multicast())?;
         let destination = SocketAddrV4::new(to.ipv4()?, to.port());
-        if to.port() == 0 || (self.uses_gso && flow.longest_run >= RUN_MIN) {
+        if to.port() == 0 || (self.uses_gso && flow.longest_run >= GSO_RUN_MIN) {
             return None;
         }
 
@@ -243,7 +243,7 @@ impl Port {
         let next_hop = device.next_hop(output, now, route)?;
 
         let needs_local_copy = next_hop.has_local_members && options.multicast_loop;
-        if needs_local_copy || IP_HEADERS_LEN + flow.largest > next_hop.mtu {
+        if needs_local_copy || IP_HEADERS_LEN + flow.largest_len > next_hop.mtu {
             return None;
         }
 
@@ -264,7 +264,7 @@ impl Port {
 
     fn options(&mut self, now: Instant) -> Option<IpOptions> {
         if now >= self.options_expire_at {
-            self.options = IpOptions::of(&self.socket).ok();
+            self.options = IpOptions::read(&self.socket).ok();
             self.options_expire_at = now + OPTIONS_LIFETIME;
         }
         self.options
@@ -292,7 +292,7 @@ struct IpOptions {
 }
 
 impl IpOptions {
-    fn of(socket: &UdpSocket) -> io::Result<Self> {
+    fn read(socket: &UdpSocket) -> io::Result<Self> {
         let nonzero = |ttl: u32| u8::try_from(ttl).ok().filter(|ttl| *ttl > 0);
         Ok(Self {
             ttl: nonzero(socket.ttl()?),
@@ -309,10 +309,10 @@ fn specified(ip: Ipv4Addr) -> Option<Ipv4Addr> {
 
 #[derive(Debug, Default)]
 struct Flow {
-    largest: usize,
+    largest_len: usize,
     /// The current run's datagram size, or `None` once a smaller one has ended it.
     segment: Option<usize>,
-    run: usize,
+    run_len: usize,
     longest_run: usize,
     path: Path,
 }
@@ -322,18 +322,18 @@ impl Flow {
     fn add(&mut self, len: usize) {
         match self.segment {
             Some(segment) if (1..=segment).contains(&len) => {
-                self.run += 1;
+                self.run_len += 1;
                 if len < segment {
                     self.segment = None;
                 }
             }
             _ => {
-                self.run = 1;
+                self.run_len = 1;
                 self.segment = Some(len);
             }
         }
-        self.longest_run = self.longest_run.max(self.run);
-        self.largest = self.largest.max(len);
+        self.longest_run = self.longest_run.max(self.run_len);
+        self.largest_len = self.largest_len.max(len);
     }
 }
 

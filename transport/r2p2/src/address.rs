@@ -21,7 +21,7 @@ pub struct Address {
 
 const _: () = assert!(size_of::<Address>() == Address::LEN);
 
-const MAPPED: u64 = 0xffff;
+const IPV4_MAPPED_PREFIX: u64 = 0xffff;
 
 impl Address {
     /// Length of an encoded address in bytes.
@@ -42,7 +42,7 @@ impl Address {
     pub const fn v4(ip: Ipv4Addr, port: u16) -> Self {
         Self {
             high: 0,
-            low: MAPPED << 32 | ip.to_bits() as u64,
+            low: IPV4_MAPPED_PREFIX << 32 | ip.to_bits() as u64,
             port,
         }
     }
@@ -69,7 +69,7 @@ impl Address {
     /// Returns the IP address if it is IPv4.
     #[inline]
     pub const fn ipv4(&self) -> Option<Ipv4Addr> {
-        if self.high == 0 && self.low >> 32 == MAPPED {
+        if self.high == 0 && self.low >> 32 == IPV4_MAPPED_PREFIX {
             Some(Ipv4Addr::from_bits(self.low as u32))
         } else {
             None
@@ -115,7 +115,7 @@ impl Address {
     pub const fn word(&self) -> u64 {
         const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
-        let low_without_prefix = self.low ^ MAPPED << 32;
+        let low_without_prefix = self.low ^ IPV4_MAPPED_PREFIX << 32;
         self.high.wrapping_mul(GOLDEN_RATIO) ^ low_without_prefix.rotate_left(16) ^ self.port as u64
     }
 

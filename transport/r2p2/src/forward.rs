@@ -7,7 +7,7 @@ use crate::wire::{
     Extensions, Forwarded, HEADER_LEN, HEADER_LEN_MAX, Header, MessageType, Packet, Policy,
 };
 
-const CHUNK: usize = 64 << 10;
+const CHUNK_LEN: usize = 64 << 10;
 
 /// Bytes that forwarding adds to a packet.
 pub const FORWARDED_LEN: usize = Extensions::FORWARDED_LEN;
@@ -80,7 +80,7 @@ impl Forwarder {
 
     fn reserve(&mut self, len: usize) -> &mut BytesMut {
         if self.buffer.capacity() < len {
-            self.buffer = BytesMut::with_capacity(CHUNK.max(len));
+            self.buffer = BytesMut::with_capacity(CHUNK_LEN.max(len));
         }
         &mut self.buffer
     }

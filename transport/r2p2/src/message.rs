@@ -85,11 +85,11 @@ impl MessageHead {
         let mut header = [0; Extensions::HEADER_LEN_MAX];
         layout.first_header().emit(&mut header);
 
-        let len = layout.header_len + body.len();
+        let len = layout.first_header_len + body.len();
         if chunk.capacity() < len && !chunk.try_reclaim(len) {
             *chunk = BytesMut::with_capacity(CHUNK_LEN.max(len));
         }
-        chunk.extend_from_slice(&header[..layout.header_len]);
+        chunk.extend_from_slice(&header[..layout.first_header_len]);
         chunk.extend_from_slice(body);
         Some(chunk.split().freeze())
     }
@@ -208,9 +208,9 @@ pub fn write_later_packets(
 
 struct Layout<'a> {
     head: &'a MessageHead,
-    header_len: usize,
-    first: &'a [u8],
-    later: &'a [u8],
+    first_header_len: usize,
+    first_body: &'a [u8],
+    later_body: &'a [u8],
     /// Body bytes in each later packet except the last.
     later_len: usize,
     packets: u16,
@@ -248,9 +248,9 @@ impl<'a> Layout<'a> {
         if len <= first_max {
             return Ok(Self {
                 head,
-                header_len,
-                first: body,
-                later: &[],
+                first_header_len: header_len,
+                first_body: body,
+                later_body: &[],
                 later_len: 0,
                 packets: 1,
             });
@@ -280,9 +280,9 @@ impl<'a> Layout<'a> {
         let packets = 1 + later.len().div_ceil(later_len) as u16;
         Ok(Self {
             head,
-            header_len,
-            first,
-            later,
+            first_header_len: header_len,
+            first_body: first,
+            later_body: later,
             later_len,
             packets,
         })
@@ -304,10 +304,10 @@ impl<'a> Layout<'a> {
     #[inline(always)]
     fn first_packet(&self) -> Bytes {
         // Avoid `vec![0; len]`, because glibc's `calloc` bypasses the thread cache.
-        let mut packet = Vec::with_capacity(self.header_len + self.first.len());
-        packet.resize(self.header_len, 0);
+        let mut packet = Vec::with_capacity(self.first_header_len + self.first_body.len());
+        packet.resize(self.first_header_len, 0);
         self.first_header().emit(&mut packet);
-        packet.extend_from_slice(self.first);
+        packet.extend_from_slice(self.first_body);
         packet.into()
     }
 
@@ -326,11 +326,11 @@ impl<'a> Layout<'a> {
 
         // All packets share one allocation.
         let count = orders.clone().count();
-        let body_len_max = self.later.len().min(count * self.later_len);
+        let body_len_max = self.later_body.len().min(count * self.later_len);
         let mut buffer = BytesMut::with_capacity(body_len_max + count * header_len);
 
         for order in orders {
-            let rest = &self.later[usize::from(order - 1) * self.later_len..];
+            let rest = &self.later_body[usize::from(order - 1) * self.later_len..];
             let body = &rest[..rest.len().min(self.later_len)];
             header.order = order;
             header.last = order == self.packets - 1;

@@ -5,7 +5,7 @@
 #[derive(Clone, Debug)]
 pub struct OrderedSlab<T> {
     slots: Vec<Slot<T>>,
-    free: u32,
+    free_list_head: u32,
     front: u32,
     back: u32,
     len: usize,
@@ -37,7 +37,7 @@ impl<T> Default for OrderedSlab<T> {
     fn default() -> Self {
         Self {
             slots: Vec::new(),
-            free: NONE,
+            free_list_head: NONE,
             front: NONE,
             back: NONE,
             len: 0,
@@ -86,8 +86,8 @@ impl<T> OrderedSlab<T> {
     /// Takes a slot from the free list, growing the slab if necessary.
     #[inline]
     fn allocate(&mut self) -> u32 {
-        if self.free == NONE {
-            self.free = u32::try_from(self.slots.len())
+        if self.free_list_head == NONE {
+            self.free_list_head = u32::try_from(self.slots.len())
                 .ok()
                 .filter(|&index| index != NONE)
                 .expect("the list holds fewer than 2^32 values");
@@ -98,8 +98,8 @@ impl<T> OrderedSlab<T> {
             });
         }
 
-        let index = self.free;
-        self.free = self.slots[index as usize].next;
+        let index = self.free_list_head;
+        self.free_list_head = self.slots[index as usize].next;
         self.len += 1;
         index
     }
@@ -109,8 +109,8 @@ impl<T> OrderedSlab<T> {
     pub fn remove(&mut self, handle: Handle) -> T {
         self.unlink(handle.0);
         let slot = &mut self.slots[handle.0 as usize];
-        slot.next = self.free;
-        self.free = handle.0;
+        slot.next = self.free_list_head;
+        self.free_list_head = handle.0;
         self.len -= 1;
         slot.value.take().expect(DANGLING)
     }

@@ -2,9 +2,9 @@ use std::time::Duration;
 
 use crate::Instant;
 
-const APART: Duration = Duration::from_millis(500);
-const TIMES_MIN: u32 = 4;
-const OVER_AFTER: Duration = Duration::from_secs(30);
+const OCCURRENCE_GAP_MIN: Duration = Duration::from_millis(500);
+const REPORT_THRESHOLD: u32 = 4;
+const RESET_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Decides when to report a failure that only matters if it persists.
 ///
@@ -21,46 +21,46 @@ const OVER_AFTER: Duration = Duration::from_secs(30);
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Recurring {
-    count: u64,
+    last_observed_count: u64,
     last: Option<LastSeen>,
-    times: u32,
+    distinct_occurrences: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct LastSeen {
-    any: Instant,
-    counted: Instant,
+    seen_at: Instant,
+    counted_at: Instant,
 }
 
 impl Recurring {
     /// Records an occurrence, and returns whether to report the failure now.
     pub fn occurs(&mut self, now: Instant) -> bool {
         let last = match &mut self.last {
-            Some(last) if now.since(last.any) < OVER_AFTER => last,
+            Some(last) if now.since(last.seen_at) < RESET_TIMEOUT => last,
             _ => {
-                self.times = 1;
+                self.distinct_occurrences = 1;
                 self.last = Some(LastSeen {
-                    any: now,
-                    counted: now,
+                    seen_at: now,
+                    counted_at: now,
                 });
                 return false;
             }
         };
 
-        last.any = now;
-        if now.since(last.counted) < APART {
+        last.seen_at = now;
+        if now.since(last.counted_at) < OCCURRENCE_GAP_MIN {
             return false;
         }
 
-        last.counted = now;
-        self.times = self.times.saturating_add(1);
-        self.times == TIMES_MIN
+        last.counted_at = now;
+        self.distinct_occurrences = self.distinct_occurrences.saturating_add(1);
+        self.distinct_occurrences == REPORT_THRESHOLD
     }
 
     /// Calls [`occurs`](Self::occurs) if `count` has increased. Call this regularly.
     pub fn observe(&mut self, now: Instant, count: u64) -> bool {
-        let is_new = count > self.count;
-        self.count = count;
+        let is_new = count > self.last_observed_count;
+        self.last_observed_count = count;
         is_new && self.occurs(now)
     }
 }

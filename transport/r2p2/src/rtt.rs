@@ -22,8 +22,8 @@ const NANOS_MAX: u128 = 1 << 60;
 
 #[derive(Clone, Copy, Debug)]
 struct Measured {
-    smoothed: u64,
-    variation: u64,
+    smoothed_nanos: u64,
+    variation_nanos: u64,
 }
 
 impl RttEstimator {
@@ -46,27 +46,27 @@ impl RttEstimator {
         let rtt = rtt.as_nanos().min(NANOS_MAX) as u64;
         let measured = match self.measured {
             None => Measured {
-                smoothed: rtt,
-                variation: rtt / 2,
+                smoothed_nanos: rtt,
+                variation_nanos: rtt / 2,
             },
             Some(Measured {
-                smoothed,
-                variation,
+                smoothed_nanos: smoothed,
+                variation_nanos: variation,
             }) => Measured {
-                variation: variation * 3 / 4 + smoothed.abs_diff(rtt) / 4,
-                smoothed: smoothed * 7 / 8 + rtt / 8,
+                variation_nanos: variation * 3 / 4 + smoothed.abs_diff(rtt) / 4,
+                smoothed_nanos: smoothed * 7 / 8 + rtt / 8,
             },
         };
 
-        let margin = (measured.variation * 4).max(measured.smoothed / 4);
+        let margin = (measured.variation_nanos * 4).max(measured.smoothed_nanos / 4);
         self.measured = Some(measured);
-        self.estimate = Duration::from_nanos(measured.smoothed + margin);
+        self.estimate = Duration::from_nanos(measured.smoothed_nanos + margin);
     }
 
     /// Returns the smoothed RTT, or `None` before the first sample.
     pub fn smoothed(&self) -> Option<Duration> {
         self.measured
-            .map(|measured| Duration::from_nanos(measured.smoothed))
+            .map(|measured| Duration::from_nanos(measured.smoothed_nanos))
     }
 
     /// Records that no reply arrived within `waited`.

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_leaves_room_once_another_has_asked() {
+    fn a_key_leaves_capacity_once_another_has_asked() {
         let mut shares = Shares::default();
         assert_eq!((fill(&mut shares, 1), fill(&mut shares, 2)), (800, 0));
         shares.remove(1, 800);

@@ -26,7 +26,9 @@ pub(crate) fn simulation() -> Simulation {
     check(Kv::default)
         .requests(|rng, client| random_request(rng, client).encode())
         .describe(describe_request, describe_response)
-        .model_by_part::<KeyModel, Bytes>(to_model_op, |response| checked::reply(&response).ok())
+        .model_by_part::<KeyModel, Bytes>(to_model_op, |response| {
+            checked::decode_reply(&response).ok()
+        })
         .into()
 }
 
@@ -90,7 +92,7 @@ fn last_seen_value(client: &SimulatedClient) -> Option<Bytes> {
 }
 
 fn to_model_op(request: Bytes) -> Option<(Bytes, KeyOp)> {
-    match checked::operation(&request).ok()? {
+    match checked::decode_operation(&request).ok()? {
         Op::Key { key, op } if !key.starts_with(EXPIRING.as_bytes()) => Some((key, op)),
         _ => None,
     }

@@ -200,7 +200,7 @@ impl Requests for KvRequests {
             then: None,
         };
 
-        match self.operations.draw() {
+        match self.operations.next_operation() {
             Operation::Read(record) => single(Class::Read, self.encode_get(record)),
             Operation::Write(record) => single(Class::Write, self.encode_set(record)),
             Operation::Scan(record, limit) => {

@@ -137,8 +137,8 @@ impl Load {
 }
 
 impl RequestProtocol for Load {
-    fn request(&mut self, out: &mut Vec<u8>) {
-        match self.operations.draw() {
+    fn write_request(&mut self, out: &mut Vec<u8>) {
+        match self.operations.next_operation() {
             Operation::Read(record) => encode_command(&format!("HGET user{record} field"), out),
             Operation::Scan(first, count) => {
                 let scan = match self.workload {
@@ -158,7 +158,7 @@ impl RequestProtocol for Load {
 
     /// Returns whether `bytes` is a complete RESP reply. Counting lines is enough, because no
     /// record contains a line break.
-    fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
+    fn is_complete_reply(&self, bytes: &[u8]) -> Result<bool, String> {
         let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
         let Some((first, _)) = text.split_once('\r') else {
             return Ok(false);

@@ -28,7 +28,7 @@ impl Workload for SyntheticLoad {
         let min = synthetic::REQUEST_LEN;
         if options.request_size < min {
             return Err(format!(
-                "--request-size is too small: a synthetic request has at min {min} bytes"
+                "--request-size is too small: a synthetic request has at least {min} bytes"
             )
             .into());
         }
@@ -69,7 +69,7 @@ struct SyntheticRequests {
 impl Requests for SyntheticRequests {
     fn draw(&mut self) -> Request {
         let write = self.rng.random::<f64>() >= self.options.reads;
-        let service_time_us = self.options.service_time.draw(&mut self.rng);
+        let service_time_us = self.options.service_time.sample_us(&mut self.rng);
         self.label = self.options.service_time.class_of(service_time_us);
         let cpu_ns = (service_time_us * 1e3).round() as u32;
         let partition = self.rng.random_range(0..64);

@@ -137,7 +137,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
 
     let name = match args.name {
         Some(name) if !args.list => name,
-        _ => return list(&options),
+        _ => return list_locks(&options),
     };
 
     let options = ClientOptions {
@@ -147,12 +147,12 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
         ..options
     };
     let may_wait = args.wait != Some(Duration::ZERO);
-    let claim = Claim::new(name, owner(), args.lease, may_wait);
+    let claim = Claim::new(name, owner_label(), args.lease, may_wait);
     let mut holder = Holder::connect(&options, claim)?;
 
     let started = holder.client.now();
     let limits = WaitLimits {
-        silence: config.client_options().timeout,
+        max_silence: config.client_options().timeout,
         deadline: max_wait.map_or(Instant::FAR_FUTURE, |wait| {
             started + wait.saturating_sub(lookup_time)
         }),
@@ -178,7 +178,7 @@ fn exit_code(status: ExitStatus) -> ExitCode {
     (128 + signal as u8).into()
 }
 
-fn owner() -> String {
+fn owner_label() -> String {
     const HOST_CHARS_MAX: usize = 60;
 
     let full_host = hovercraft_platform::machine::names().host;
@@ -188,7 +188,7 @@ fn owner() -> String {
 
 struct WaitLimits {
     /// How long to keep waiting while the cluster is silent.
-    silence: Duration,
+    max_silence: Duration,
     deadline: Instant,
 }
 
@@ -216,7 +216,7 @@ struct Holder {
     client: PipelinedClient<Locks>,
     claim: Claim,
     signals: Receiver<c_int>,
-    has_reply: bool,
+    has_received_reply: bool,
     /// When the cluster stopped answering, or `None` if it seems healthy.
     silent_since: Option<Instant>,
     last_request_failed: bool,
@@ -232,7 +232,7 @@ impl Holder {
             client,
             claim,
             signals,
-            has_reply: false,
+            has_received_reply: false,
             last_request_failed: false,
         })
     }
@@ -267,7 +267,7 @@ impl Holder {
         loop {
             match self.claim.state() {
                 State::Held { token, .. } => return Ok(WaitOutcome::Acquired { token }),
-                State::Busy => return Err(self.busy()),
+                State::Busy => return Err(self.busy_error()),
                 State::Refused(reason) => return Err(Failure::new(reason).into()),
                 State::Waiting => {}
                 State::Lost => unreachable!("only a lock that was held can be lost"),
@@ -291,7 +291,7 @@ impl Holder {
             }
 
             let deadline = match self.silent_since {
-                Some(since) => limits.deadline.min(since + limits.silence),
+                Some(since) => limits.deadline.min(since + limits.max_silence),
                 None => limits.deadline,
             };
             if now < deadline {
@@ -300,7 +300,7 @@ impl Holder {
                 let failure = no_reply_failure(self.client.last_error());
                 return Err(failure.means("The command was not started.").into());
             } else {
-                return Err(self.busy());
+                return Err(self.busy_error());
             }
         }
     }
@@ -313,14 +313,14 @@ impl Holder {
 
     /// Whether the service has replied and the session is known to be alive.
     fn is_confirmed(&self) -> bool {
-        if !self.has_reply {
+        if !self.has_received_reply {
             return false;
         }
         let session_end = self.client.session_until();
         session_end.is_some_and(|end| self.client.now() < end)
     }
 
-    fn busy(&self) -> Abort {
+    fn busy_error(&self) -> Abort {
         let failure = match self.claim.delay(self.client.now()) {
             Some(left) => Failure::new(format!(
                 "the lock is not free for another {:.1} s: {WHY_DELAYED}",
@@ -366,7 +366,7 @@ impl Holder {
                 if !must_wait_for_children {
                     // A command that handles SIGTERM may report success for unfinished work.
                     return if sent_sigterm {
-                        Err(self.lost("stopped"))
+                        Err(self.lock_lost_failure("stopped"))
                     } else {
                         Ok(status)
                     };
@@ -388,7 +388,7 @@ impl Holder {
             let kill_at = expiry - lease / SIGKILL_LEASE_DIVISOR;
             let now = self.client.now();
             if now >= kill_at {
-                return Err(self.lost("killed"));
+                return Err(self.lock_lost_failure("killed"));
             }
             if now >= terminate_at && !sent_sigterm {
                 tell("the lock's lease was not renewed: sending SIGTERM to the command");
@@ -400,7 +400,7 @@ impl Holder {
         }
     }
 
-    fn lost(&self, outcome: &str) -> Failure {
+    fn lock_lost_failure(&self, outcome: &str) -> Failure {
         Failure::new(format!("the lock is lost, and the command was {outcome}"))
             .means("The cluster did not renew the lease in time, and will pass the lock on.")
             .todo(format!(
@@ -451,7 +451,7 @@ impl Holder {
             self.last_request_failed = reply.is_none();
             if reply.is_some() {
                 self.silent_since = None;
-                self.has_reply = true;
+                self.has_received_reply = true;
             } else {
                 self.silent_since.get_or_insert(completion.submitted);
             }
@@ -470,7 +470,7 @@ impl Holder {
             _ => WITHDRAWAL_TIMEOUT,
         };
         let deadline = self.client.now() + timeout;
-        if !self.has_reply || self.client.submit(&request).is_err() {
+        if !self.has_received_reply || self.client.submit(&request).is_err() {
             return;
         }
 
@@ -540,7 +540,7 @@ fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
 }
 
 /// Prints a table of all held locks, which are fetched page by page.
-fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
+fn list_locks(options: &ClientOptions) -> Result<ExitCode, Failure> {
     let mut client = Client::<Locks>::connect(options)?;
     let mut table = Table::new(&["lock", "owner", "token", "waiting"]);
     let mut after = None;

@@ -84,8 +84,8 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
          |\n|---|---|---|---|---|---|",
     );
 
-    let baseline = System::redis(0, directory)?.measure("Redis", args)?;
-    System::redis(2, directory)?.measure("Redis, WAIT 1", args)?;
+    let baseline = System::start_redis(0, directory)?.measure("Redis", args)?;
+    System::start_redis(2, directory)?.measure("Redis, WAIT 1", args)?;
 
     let new_line = |name: &str| Line {
         name: name.to_owned(),
@@ -100,7 +100,8 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
     }
 
     for &nodes in &args.nodes {
-        let scans = System::cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
+        let scans =
+            System::start_cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
         throughput
             .points
             .push((nodes.into(), scans.ops_per_second / baseline.ops_per_second));
@@ -144,7 +145,7 @@ struct Child {
 
 struct Reading {
     answered: u64,
-    /// Indexed like [`System::groups`].
+    /// Indexed like [`System::pid_groups`].
     cpu_times: Vec<Duration>,
 }
 
@@ -155,16 +156,16 @@ struct System {
     port: u16,
     /// Pids whose CPU time is added up: first the front end (empty for plain Redis), then each
     /// node.
-    groups: Vec<Vec<u32>>,
+    pid_groups: Vec<Vec<u32>>,
     /// Taken at the start and end of a measurement.
     readings: Vec<Reading>,
 }
 
 impl System {
     /// Starts a plain Redis server and its replicas.
-    fn redis(replicas: usize, directory: &Path) -> Result<Self> {
+    fn start_redis(replicas: usize, directory: &Path) -> Result<Self> {
         let mut system = Self::default();
-        system.groups.push(Vec::new());
+        system.pid_groups.push(Vec::new());
 
         for number in 0..=replicas {
             let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
@@ -192,14 +193,14 @@ impl System {
                 )?;
             }
             system
-                .groups
+                .pid_groups
                 .push(vec![system.children[number].process.pid()]);
         }
         Ok(system)
     }
 
     /// Starts a cluster with `hovercraft up`.
-    fn cluster(nodes: u8, directory: &Path) -> Result<Self> {
+    fn start_cluster(nodes: u8, directory: &Path) -> Result<Self> {
         let mut system = Self::default();
         let mut up = Command::new(std::env::current_exe()?);
         up.args([
@@ -221,7 +222,7 @@ impl System {
         let nodes = ready["nodes"].as_array().into_iter().flatten();
         for process in [front_end].into_iter().chain(nodes) {
             let pid = serde_json::from_value(process["pid"].clone())?;
-            system.groups.push([vec![pid], children(pid)].concat());
+            system.pid_groups.push([vec![pid], children(pid)].concat());
         }
         Ok(system)
     }
@@ -311,7 +312,7 @@ impl System {
 impl Observer for System {
     fn measurement_started(&mut self, answered: u64) {
         let cpu_time = |group: &Vec<u32>| group.iter().filter_map(|pid| cpu_time(*pid).ok()).sum();
-        let cpu_times = self.groups.iter().map(cpu_time).collect();
+        let cpu_times = self.pid_groups.iter().map(cpu_time).collect();
         self.readings.push(Reading {
             answered,
             cpu_times,

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "bench")]
 mod bench;
-mod moving;
+mod migrate;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -77,8 +77,8 @@ pub(super) struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Command {
-    Import(moving::ImportArgs),
-    Export(moving::ExportArgs),
+    Import(migrate::ImportArgs),
+    Export(migrate::ExportArgs),
     /// Print the AUTH password derived from a key file.
     Password {
         /// The user's key file.
@@ -90,8 +90,8 @@ enum Command {
 
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     match &args.command {
-        Some(Command::Import(import)) => moving::import(import, &args.cluster)?,
-        Some(Command::Export(export)) => moving::export(export, &args.cluster)?,
+        Some(Command::Import(import)) => migrate::import(import, &args.cluster)?,
+        Some(Command::Export(export)) => migrate::export(export, &args.cluster)?,
         Some(Command::Password { file }) => say(password(file).map_err(Failure::usage)?),
         #[cfg(feature = "bench")]
         Some(Command::Bench(args)) => bench::run(args).map_err(Failure::new)?,

@@ -48,7 +48,7 @@ pub struct Findings {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
     /// The key and its problem.
-    pub what: String,
+    pub description: String,
     /// Every operation on the key, one per line.
     pub history: String,
 }
@@ -77,7 +77,7 @@ pub fn judge(history: &KvHistory) -> Findings {
 
 impl Findings {
     /// Merges in the findings for a disjoint set of keys.
-    pub fn add(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.operations += other.operations;
         self.acknowledged_writes += other.acknowledged_writes;
         self.unknown += other.unknown;
@@ -184,7 +184,7 @@ impl From<Findings> for Judgement {
             counted: "increment",
             parts: findings.keys as usize,
             parts_name: "keys",
-            reason: first_finding.map(|finding| finding.what),
+            reason: first_finding.map(|finding| finding.description),
         }
     }
 }
@@ -221,7 +221,7 @@ fn make_finding(key: &Bytes, what: &str, key_history: &KvHistory) -> Finding {
     }
 
     Finding {
-        what: format!("key {}: {what}", key.escape_ascii()),
+        description: format!("key {}: {what}", key.escape_ascii()),
         history,
     }
 }
@@ -309,7 +309,9 @@ mod tests {
         let findings = judge(&history("2", "two"));
         assert_eq!(findings.violations.len(), 1);
         assert!(
-            findings.violations[0].what.contains("no order explains"),
+            findings.violations[0]
+                .description
+                .contains("no order explains"),
             "{findings:?}"
         );
     }
@@ -357,7 +359,7 @@ mod tests {
         let findings = judge(&history);
         assert_eq!(findings.violations.len(), 1);
         assert!(
-            findings.violations[0].what.contains("final read"),
+            findings.violations[0].description.contains("final read"),
             "{findings:?}"
         );
     }
@@ -365,7 +367,7 @@ mod tests {
     #[test]
     fn results_of_several_histories_add_up() {
         let mut sum = judge(&history("2", "one"));
-        sum.add(judge(&history("1", "two")));
+        sum.merge(judge(&history("1", "two")));
         assert_eq!(
             (sum.operations, sum.keys, sum.lost, sum.violations.len()),
             (12, 4, 1, 2)

@@ -11,7 +11,7 @@ use hovercraft_runtime::client::Class;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::draw::{KeyKind, Seen, Shares};
+use super::generate::{KeyKind, LastSeenValues, Shares};
 use super::judge::{KvHistory, judge};
 use super::wire;
 
@@ -57,7 +57,7 @@ struct Client<'a> {
     load: &'a Load,
     id: u64,
     rng: SmallRng,
-    seen: Seen,
+    seen: LastSeenValues,
 }
 
 impl From<Mix> for Load {
@@ -113,7 +113,7 @@ impl CheckedLoad for Load {
 
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_> {
         // Only the current keys matter, so the cache can be small.
-        let seen = Seen::new(4 * self.register_uses.len());
+        let seen = LastSeenValues::new(4 * self.register_uses.len());
         Box::new(Client {
             load: self,
             id,
@@ -130,7 +130,7 @@ impl CheckedLoad for Load {
         let (mut decoded, mut errors) = decode(&history);
         drop(history);
 
-        match read(reads_of(keys(&decoded))) {
+        match read(read_requests(keys(&decoded))) {
             Ok(final_reads) => {
                 let (final_reads, final_errors) = decode(&final_reads);
                 decoded.append(final_reads);
@@ -148,7 +148,7 @@ impl CheckedLoad for Load {
 }
 
 impl CheckedClient for Client<'_> {
-    fn draw(&mut self) -> (Class, Bytes) {
+    fn next_request(&mut self) -> (Class, Bytes) {
         let load = self.load;
         let id = self.id;
         let unique_value = |rng: &mut SmallRng| {
@@ -161,7 +161,7 @@ impl CheckedClient for Client<'_> {
             Bytes::from(format!("{id}.{:016x}{padding}", rng.random::<u64>()))
         };
 
-        let op = load.mix.shares.draw(
+        let op = load.mix.shares.random_op(
             &mut self.rng,
             &self.seen,
             |rng, kind| load.pick_key(rng, kind),
@@ -170,10 +170,10 @@ impl CheckedClient for Client<'_> {
         (wire::class(&op), wire::encode(&op))
     }
 
-    fn answered(&mut self, request: &Bytes, reply: &Bytes) {
+    fn on_reply(&mut self, request: &Bytes, reply: &Bytes) {
         // Undecodable replies are reported later, when the whole history is checked.
-        if let Ok(op) = wire::operation(request)
-            && let Ok(ret) = wire::decode(&op, reply)
+        if let Ok(op) = wire::decode_operation(request)
+            && let Ok(ret) = wire::decode_reply_to(&op, reply)
         {
             self.seen.remember(&op, &ret);
         }
@@ -181,14 +181,14 @@ impl CheckedClient for Client<'_> {
 }
 
 /// Decodes a raw history, and also returns an error for each malformed or unexpected reply. Panics
-/// if a request didn't come from a [`Load`] or [`reads_of`].
+/// if a request didn't come from a [`Load`] or [`read_requests`].
 pub fn decode(history: &ClientHistory) -> (KvHistory, Vec<String>) {
     let mut errors = Vec::new();
     let operations = history.operations().map(|operation| {
         let (_, request) = &operation.input;
-        let op = wire::operation(request).expect("the clients sent valid requests");
+        let op = wire::decode_operation(request).expect("the clients sent valid requests");
         let reply = operation.output.as_ref();
-        let output = match reply.map(|reply| wire::decode(&op, reply)) {
+        let output = match reply.map(|reply| wire::decode_reply_to(&op, reply)) {
             Some(Ok(ret)) => Some(ret),
             Some(Err(error)) => {
                 errors.push(format!("unexpected reply to {op:?}: {error}"));
@@ -222,7 +222,7 @@ pub fn keys(history: &KvHistory) -> BTreeSet<&Bytes> {
 }
 
 /// Returns one encoded `Get` request for each key.
-pub fn reads_of<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
+pub fn read_requests<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
     keys.into_iter()
         .map(|key| wire::encode(&Op::get(key.clone())))
         .collect()

@@ -3,12 +3,12 @@
 //! It uses two kinds of keys: *counters*, which are incremented, and *registers*, which are
 //! overwritten.
 
-mod draw;
+mod generate;
 mod judge;
 mod load;
 mod wire;
 
-pub use draw::Shares;
+pub use generate::Shares;
 pub use judge::{Finding, Findings, KvHistory, judge};
-pub use load::{Load, Mix, decode, keys, reads_of};
-pub use wire::{ReplyError, operation, reply};
+pub use load::{Load, Mix, decode, keys, read_requests};
+pub use wire::{ReplyError, decode_operation, decode_reply};

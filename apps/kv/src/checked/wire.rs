@@ -32,7 +32,7 @@ pub(super) fn encode(op: &Op) -> Bytes {
 }
 
 /// Decodes a request into a checker operation. Fails if the checker can't model it.
-pub fn operation(request: &Bytes) -> Result<Op, CodecError> {
+pub fn decode_operation(request: &Bytes) -> Result<Op, CodecError> {
     Ok(match Request::decode(request)? {
         Request::Get { key } => Op::get(key),
         Request::Set { key, value } => Op::set(key, value),
@@ -47,8 +47,8 @@ pub fn operation(request: &Bytes) -> Result<Op, CodecError> {
     })
 }
 
-/// Like [`reply`], but also handles `Exists`, which is sent as a `Get`.
-pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, ReplyError> {
+/// Like [`decode_reply`], but also handles `Exists`, which is sent as a `Get`.
+pub(super) fn decode_reply_to(op: &Op, body: &Bytes) -> Result<Ret, ReplyError> {
     let is_exists = matches!(
         op,
         Op::Key {
@@ -56,14 +56,14 @@ pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, ReplyError> {
             ..
         }
     );
-    match reply(body)? {
+    match decode_reply(body)? {
         Ret::Value(value) if is_exists => Ok(Ret::Exists(value.is_some())),
         ret => Ok(ret),
     }
 }
 
 /// Decodes a response into a checker result. Fails if the checker has no equivalent.
-pub fn reply(body: &Bytes) -> Result<Ret, ReplyError> {
+pub fn decode_reply(body: &Bytes) -> Result<Ret, ReplyError> {
     Ok(match Response::decode(body)? {
         Response::Value(value) => Ret::Value(value),
         Response::Stored => Ret::Stored,
@@ -75,7 +75,7 @@ pub fn reply(body: &Bytes) -> Result<Ret, ReplyError> {
     })
 }
 
-/// An error from [`reply`].
+/// An error from [`decode_reply`].
 #[derive(Debug, thiserror::Error)]
 pub enum ReplyError {
     /// The response couldn't be decoded.

@@ -214,7 +214,7 @@ impl Request {
     /// Peeks at a request's key, or returns `None` if it spans many keys. The result is arbitrary
     /// for a malformed request.
     #[inline]
-    pub(super) fn key_in(bytes: &[u8]) -> Option<&[u8]> {
+    pub(super) fn peek_key(bytes: &[u8]) -> Option<&[u8]> {
         match *bytes {
             [SCAN | WATCH | GET_QUOTA | SET_QUOTA, ..] => None,
             [_tag, len0, len1, len2, len3, ref rest @ ..] => {
@@ -227,7 +227,7 @@ impl Request {
 
     /// Peeks at a scan's row limit. Returns 0 for other requests.
     #[inline]
-    pub(super) fn limit_in(bytes: &[u8]) -> u64 {
+    pub(super) fn peek_scan_limit(bytes: &[u8]) -> u64 {
         match bytes.last_chunk() {
             Some(limit) if bytes[0] == SCAN => u64::from_be_bytes(*limit).min(PAGE_MAX),
             _ => 0,
@@ -236,7 +236,7 @@ impl Request {
 
     /// Encodes the request.
     pub fn encode(&self) -> Bytes {
-        collect(|out| self.write(out))
+        collect_bytes(|out| self.write(out))
     }
 
     /// Decodes a request without copying its keys or values, and checks their size limits.
@@ -277,7 +277,7 @@ impl<B> Request<B> {
     #[inline(always)]
     pub(super) fn read(mut buf: B) -> Result<Self, CodecError>
     where
-        B: Field,
+        B: SplitBuf,
     {
         let request = match buf.try_get_u8()? {
             GET => Self::Get {
@@ -327,7 +327,7 @@ impl<B> Request<B> {
 impl Response {
     /// Encodes the response.
     pub fn encode(&self) -> Bytes {
-        collect(|out| self.write(out))
+        collect_bytes(|out| self.write(out))
     }
 
     pub(super) fn write_value(value: Option<&[u8]>, out: impl FnMut(&[u8])) {
@@ -388,7 +388,7 @@ impl Response {
 impl Change {
     /// Encodes the change.
     pub fn encode(&self) -> Bytes {
-        collect(|out| {
+        collect_bytes(|out| {
             let out = Encoder(out);
             match self {
                 Self::Set { key, value } => out.u8(CHANGE_SET).bytes(key).bytes(value),
@@ -445,7 +445,7 @@ impl Page {
 }
 
 /// Collects the output of `write`, calling it twice in order to allocate exactly once.
-pub(super) fn collect(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
+pub(super) fn collect_bytes(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
     let mut len = 0;
     write(&mut |piece| len += piece.len());
 
@@ -492,17 +492,17 @@ impl From<TryGetError> for CodecError {
     }
 }
 
-pub(super) trait Field: Buf + Sized {
+pub(super) trait SplitBuf: Buf + Sized {
     fn split_front(&mut self, len: usize) -> Self;
 }
 
-impl Field for Bytes {
+impl SplitBuf for Bytes {
     fn split_front(&mut self, len: usize) -> Self {
         self.split_to(len)
     }
 }
 
-impl Field for &[u8] {
+impl SplitBuf for &[u8] {
     fn split_front(&mut self, len: usize) -> Self {
         let (front, rest) = self.split_at(len);
         *self = rest;
@@ -519,7 +519,7 @@ fn read_flag(buf: &mut impl Buf) -> Result<bool, CodecError> {
 }
 
 #[inline]
-fn read_bytes<B: Field>(buf: &mut B) -> Result<B, CodecError> {
+fn read_bytes<B: SplitBuf>(buf: &mut B) -> Result<B, CodecError> {
     let len = buf.try_get_u32()? as usize;
     if len > buf.remaining() {
         return Err(CodecError::Truncated);
@@ -527,7 +527,7 @@ fn read_bytes<B: Field>(buf: &mut B) -> Result<B, CodecError> {
     Ok(buf.split_front(len))
 }
 
-fn read_option<B: Field>(buf: &mut B) -> Result<Option<B>, CodecError> {
+fn read_option<B: SplitBuf>(buf: &mut B) -> Result<Option<B>, CodecError> {
     if read_flag(buf)? {
         read_bytes(buf).map(Some)
     } else {
@@ -536,7 +536,7 @@ fn read_option<B: Field>(buf: &mut B) -> Result<Option<B>, CodecError> {
 }
 
 #[inline]
-fn read_key<B: Field>(buf: &mut B) -> Result<B, CodecError> {
+fn read_key<B: SplitBuf>(buf: &mut B) -> Result<B, CodecError> {
     let key = read_bytes(buf)?;
     if key.remaining() > KEY_MAX {
         return Err(CodecError::KeyTooLong(key.remaining()));
@@ -545,7 +545,7 @@ fn read_key<B: Field>(buf: &mut B) -> Result<B, CodecError> {
 }
 
 #[inline]
-fn read_value<B: Field>(buf: &mut B) -> Result<B, CodecError> {
+fn read_value<B: SplitBuf>(buf: &mut B) -> Result<B, CodecError> {
     let value = read_bytes(buf)?;
     if value.remaining() > VALUE_MAX {
         return Err(CodecError::ValueTooLong(value.remaining()));

@@ -13,9 +13,9 @@ use mio::event::Event;
 use super::listening::SentinelSubscriptions;
 use super::probe::Probe;
 use super::scripts::Scripts;
-use super::sentinel::{self, Changes, Cluster, SWITCH, Sentinel, Usage};
+use super::sentinel::{self, Changes, Cluster, SWITCH_MASTER, Sentinel, Usage};
 use super::stream::{Stream, Transferred};
-use super::tally::{Answered, Tally};
+use super::tally::{CommandOutcome, Tally};
 use super::transaction::Transaction;
 use super::users::Users;
 use crate::listing::Host;
@@ -52,7 +52,7 @@ pub(super) struct Context<'a> {
 impl Context<'_> {
     fn cluster(&self) -> Cluster {
         Cluster {
-            is_serving: self.probe.refusal().is_none(),
+            is_serving: self.probe.unreachable_error().is_none(),
             nodes: self.nodes,
         }
     }
@@ -67,13 +67,14 @@ pub(super) enum ServeOutcome {
     Stalled,
     /// Send this part over the given user's link.
     Send(usize, Part),
-    /// The caller must [`answer`](Connection::answer) this `CLIENT INFO`, `LIST` or `KILL`.
+    /// The caller must [`answer`](Connection::unsent_response) this `CLIENT INFO`, `LIST` or
+    /// `KILL`.
     ClientCommand(Command),
     /// Answer `SYNC` with an RDB file, exported as the given user.
     Export(usize),
 }
 
-enum Step {
+enum Action {
     Reply(Vec<u8>),
     Send(Job),
     ClientCommand,
@@ -81,13 +82,13 @@ enum Step {
     Nothing,
 }
 
-impl Step {
+impl Action {
     fn ok() -> Self {
         Self::Reply(write::OK.into())
     }
 }
 
-type DispatchResult = Result<Step, String>;
+type DispatchResult = Result<Action, String>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
@@ -140,7 +141,7 @@ pub(super) struct Connection {
     parser: Parser,
     queue: VecDeque<Input>,
     /// Since `queue` was last empty.
-    queued: usize,
+    queued_bytes: usize,
     window: usize,
     /// Set once the user turns out to be read-only.
     separates_writes: bool,
@@ -158,15 +159,15 @@ pub(super) struct Connection {
     has_queried_master: bool,
     /// Whether the client has done anything that a Sentinel client wouldn't.
     uses_data: bool,
-    listening: SentinelSubscriptions,
-    answered: Vec<Answered>,
+    sentinel_subscriptions: SentinelSubscriptions,
+    unrecorded_commands: Vec<CommandOutcome>,
     mode: Mode,
     reply_mode: ReplyMode,
     transaction: Transaction,
     /// Number of subscriptions, by topic.
     subscriptions: [usize; 3],
     labels: Labels,
-    opened: Instant,
+    opened_at: Instant,
     last_command: &'static str,
     last_command_at: Instant,
 }
@@ -189,7 +190,7 @@ impl Connection {
             stall: None,
             parser: Parser::default(),
             queue: VecDeque::new(),
-            queued: 0,
+            queued_bytes: 0,
             window: WINDOW_START,
             separates_writes: false,
             output_len: 0,
@@ -201,14 +202,14 @@ impl Connection {
             is_sentinel_client: false,
             has_queried_master: false,
             uses_data: false,
-            listening: SentinelSubscriptions::default(),
-            answered: Vec::new(),
+            sentinel_subscriptions: SentinelSubscriptions::default(),
+            unrecorded_commands: Vec::new(),
             mode: Mode::default(),
             reply_mode: ReplyMode::On,
             transaction: Transaction::default(),
             subscriptions: [0; 3],
             labels: Labels::default(),
-            opened: now,
+            opened_at: now,
             last_command: "NULL",
             last_command_at: now,
         }
@@ -250,7 +251,7 @@ impl Connection {
         Usage {
             host: self.host,
             is_user: self.uses_data,
-            is_listener: self.has_queried_master && !self.listening.is_empty(),
+            is_listener: self.has_queried_master && !self.sentinel_subscriptions.is_empty(),
         }
     }
 
@@ -261,7 +262,7 @@ impl Connection {
 
     fn as_client(&self) -> sentinel::Client {
         sentinel::Client {
-            at: self.stream.local_address(),
+            connected_to: self.stream.local_address(),
             host: self.host,
             resp3: self.mode.resp3,
             has_queried_master: self.has_queried_master,
@@ -270,7 +271,7 @@ impl Connection {
 
     /// Whether RESP2 only allows subscription commands, `PING`, `QUIT` and `RESET`.
     fn is_in_subscriber_mode(&self) -> bool {
-        (self.is_subscribed() || !self.listening.is_empty()) && !self.mode.resp3
+        (self.is_subscribed() || !self.sentinel_subscriptions.is_empty()) && !self.mode.resp3
     }
 
     pub(super) fn needs_commands(&self) -> bool {
@@ -293,17 +294,17 @@ impl Connection {
             || (self.is_blocked() && self.stream.has_hung_up())
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_usage(&self) -> usize {
         let Labels {
             name,
             lib_name,
             lib_version,
         } = &self.labels;
         let labels = name.len() + lib_name.len() + lib_version.len();
-        let items = self.queue.len() + self.transaction.items();
+        let items = self.queue.len() + self.transaction.item_count();
         self.stream.memory()
             + labels
-            + self.queued
+            + self.queued_bytes
             + self.transaction.len()
             + items * size_of::<Input>()
     }
@@ -312,8 +313,8 @@ impl Connection {
         self.stream.on_event(event);
     }
 
-    pub(super) fn transferred(&mut self, transferred: Transferred<'_>) {
-        self.stream.transferred(transferred);
+    pub(super) fn on_transfer(&mut self, transferred: Transferred<'_>) {
+        self.stream.on_transfer(transferred);
     }
 
     pub(super) fn flush(&mut self) {
@@ -333,7 +334,7 @@ impl Connection {
 
         let mut has_read = false;
         while self.phase == Phase::Idle && !self.is_closing {
-            if self.answered.len() > 2 * WINDOW_MAX {
+            if self.unrecorded_commands.len() > 2 * WINDOW_MAX {
                 return ServeOutcome::Yielded;
             }
             if self.stream.output().len() >= OUTPUT_MAX
@@ -342,21 +343,21 @@ impl Connection {
                 return served;
             }
 
-            self.parse(context.len_max);
+            self.parse_input(context.len_max);
             match self.queue.front().cloned() {
                 Some(Input::Command(command)) => match self.dispatch(&command, context) {
-                    Ok(Step::Send(job)) => return self.send(job, context),
-                    Ok(Step::ClientCommand) => return ServeOutcome::ClientCommand(command),
-                    Ok(Step::Export(user)) => return ServeOutcome::Export(user),
-                    Ok(Step::Reply(reply)) => self.answer(1, &reply),
-                    Ok(Step::Nothing) => {}
+                    Ok(Action::Send(job)) => return self.send(job, context),
+                    Ok(Action::ClientCommand) => return ServeOutcome::ClientCommand(command),
+                    Ok(Action::Export(user)) => return ServeOutcome::Export(user),
+                    Ok(Action::Reply(reply)) => self.answer(1, &reply),
+                    Ok(Action::Nothing) => {}
                     Err(error) => self.reject(&error),
                 },
                 Some(Input::Invalid(error)) => {
                     self.transaction.fail();
                     self.reject(&error);
                 }
-                Some(Input::Fatal(error)) => self.fail(&error),
+                Some(Input::Fatal(error)) => self.close_with_error(&error),
                 None if has_read || !self.stream.is_readable() => {
                     return yield_if(self.stream.is_readable());
                 }
@@ -391,7 +392,7 @@ impl Connection {
             return Some(ServeOutcome::Yielded);
         }
 
-        let progress = self.stream.progress();
+        let progress = self.stream.write_progress();
         let mut stall = match self.stall {
             Some(stall) if stall.progress == progress => stall,
             _ => Stall {
@@ -423,7 +424,7 @@ impl Connection {
         self.stream.is_readable() && self.stream.fill(scratch) && self.stream.input().len() > len
     }
 
-    fn parse(&mut self, len_max: usize) {
+    fn parse_input(&mut self, len_max: usize) {
         let (queue_len_max, len_max) = if self.user.is_some() {
             (self.window, len_max)
         } else {
@@ -435,7 +436,7 @@ impl Connection {
         while self.queue.len() < queue_len_max
             && !matches!(self.queue.back(), Some(Input::Fatal(_)))
         {
-            let parsed = match self.parser.next(input, len_max) {
+            let parsed = match self.parser.next_command(input, len_max) {
                 Ok(None) => break,
                 Ok(Some(bytes)) => Command::new(bytes).map_or_else(Input::Invalid, Input::Command),
                 Err(error) => Input::Fatal(format!("ERR Protocol error: {error}")),
@@ -444,10 +445,10 @@ impl Connection {
         }
 
         let consumed = len_before - input.len();
-        self.queued = if self.queue.is_empty() {
+        self.queued_bytes = if self.queue.is_empty() {
             0
         } else {
-            self.queued + consumed
+            self.queued_bytes + consumed
         };
 
         // Don't let a small remainder pin a large command's buffer.
@@ -462,7 +463,7 @@ impl Connection {
         self.last_command = command.name;
         self.last_command_at = context.now;
 
-        if let Some(refusal) = self.refusal(command, context) {
+        if let Some(refusal) = self.unreachable_error(command, context) {
             // Closing makes client libraries query the sentinels again.
             self.is_closing = true;
             return Err(refusal.into());
@@ -472,7 +473,7 @@ impl Connection {
             return Ok(step);
         }
 
-        if let Err(error) = self.permit(command, context) {
+        if let Err(error) = self.check_allowed(command, context) {
             // Close on HTTP, in whose body a web page can smuggle commands, and on `MONITOR`, whose
             // client would wait forever.
             self.is_closing = matches!(command.name, "post" | "host:" | "monitor");
@@ -488,41 +489,46 @@ impl Connection {
 
         match command.name {
             "multi" | "exec" | "discard" | "watch" => {
-                let job = self.transaction.control(command, context.len_max)?;
-                Ok(job.map_or_else(Step::ok, Step::Send))
+                let job = self.transaction.execute_control(command, context.len_max)?;
+                Ok(job.map_or_else(Action::ok, Action::Send))
             }
-            "quit" | "reset" => self.execute(command, context),
+            "quit" | "reset" => self.execute_locally(command, context),
             _ if self.transaction.is_open() => {
                 self.transaction.enqueue(command, context.len_max)?;
-                Ok(Step::Reply(b"+QUEUED\r\n".into()))
+                Ok(Action::Reply(b"+QUEUED\r\n".into()))
             }
             "ping" if self.is_in_subscriber_mode() => {
-                Ok(Step::Reply(write::array(&[b"pong", command.argument(1)])))
+                Ok(Action::Reply(write::array(&[b"pong", command.argument(1)])))
             }
-            // A client polling for `BUSY` mustn't queue behind the script.
+            // A client polling for `BUSY_DEPTH` mustn't queue behind the script.
             "ping" if command.len() == 1 && context.scripts.may_become_busy() => {
-                Ok(Step::Reply(b"+PONG\r\n".into()))
+                Ok(Action::Reply(b"+PONG\r\n".into()))
             }
             // Without tracking, the client's cache would stay stale forever.
-            "subscribe" if command.has(1, "__redis__:invalidate") => {
+            "subscribe" if command.has_keyword(1, "__redis__:invalidate") => {
                 Err("ERR this channel needs CLIENT TRACKING, which is not supported".into())
             }
             _ if self.is_for_sentinel(command) && command.kind == Kind::Subscription => {
                 self.is_sentinel_client = true;
-                Ok(Step::Reply(
-                    self.listening.execute(command, self.mode.resp3),
+                Ok(Action::Reply(
+                    self.sentinel_subscriptions
+                        .execute(command, self.mode.resp3),
                 ))
             }
-            _ if command.kind == Kind::Subscription && !self.listening.is_empty() => Err(
-                "ERR this connection listens to the sentinel; subscribe to other channels on \
+            _ if command.kind == Kind::Subscription && !self.sentinel_subscriptions.is_empty() => {
+                Err(
+                    "ERR this connection listens to the sentinel; subscribe to other channels on \
                  another one"
-                    .into(),
-            ),
-            "ping" | "info" | "role" if self.is_for_sentinel(command) => {
-                Ok(Step::Reply(self.reply_as_sentinel(command, context)))
+                        .into(),
+                )
             }
-            _ if command.kind == Kind::Connection => self.execute(command, context),
-            _ => Ok(Step::Send(Job::Commands(self.gather(command, context)))),
+            "ping" | "info" | "role" if self.is_for_sentinel(command) => {
+                Ok(Action::Reply(self.reply_as_sentinel(command, context)))
+            }
+            _ if command.kind == Kind::Connection => self.execute_locally(command, context),
+            _ => Ok(Action::Send(Job::Commands(
+                self.collect_pipeline(command, context),
+            ))),
         }
     }
 
@@ -542,7 +548,7 @@ impl Connection {
 
     /// Handles the `REPLCONF` and `SYNC` that `redis-cli --rdb` sends. Returns `None` for any other
     /// command, including those of a real replica.
-    fn negotiate_export(&mut self, command: &Command) -> Option<Step> {
+    fn negotiate_export(&mut self, command: &Command) -> Option<Action> {
         let user = self.user?;
         if self.transaction.is_open() || self.is_subscribed() {
             return None;
@@ -555,11 +561,11 @@ impl Connection {
             }
             "sync" if self.wants_only_rdb => {
                 self.phase = Phase::InFlight;
-                return Some(Step::Export(user));
+                return Some(Action::Export(user));
             }
             _ => return None,
         }
-        Some(Step::ok())
+        Some(Action::ok())
     }
 
     /// Returns false if the client is going away.
@@ -622,7 +628,8 @@ impl Connection {
                     name == "psubscribe" && command.len() == 2 && command.argument(1) == b"*";
                 let is_sentinel_only =
                     self.user.is_none() && (self.is_sentinel_client || is_lettuce);
-                self.listening.handles(command, is_sentinel_only)
+                self.sentinel_subscriptions
+                    .can_handle(command, is_sentinel_only)
             }
         }
     }
@@ -632,8 +639,8 @@ impl Connection {
     }
 
     /// Returns an error reply if `command` needs the cluster while it's unreachable.
-    fn refusal<'a>(&self, command: &Command, context: &Context<'a>) -> Option<&'a str> {
-        let refusal = context.probe.refusal()?;
+    fn unreachable_error<'a>(&self, command: &Command, context: &Context<'a>) -> Option<&'a str> {
+        let refusal = context.probe.unreachable_error()?;
         let is_local =
             command.kind == Kind::Connection && !matches!(command.name, "exec" | "role" | "watch");
         if self.user.is_none() || is_local || self.is_for_sentinel(command) {
@@ -643,7 +650,7 @@ impl Connection {
     }
 
     /// Checks that `command` is allowed in the current state, or returns the error reply.
-    fn permit(&self, command: &Command, context: &Context<'_>) -> Result<(), String> {
+    fn check_allowed(&self, command: &Command, context: &Context<'_>) -> Result<(), String> {
         let &Command { name, kind, .. } = command;
         if self.user.is_none()
             && !matches!(name, "auth" | "hello" | "quit" | "reset")
@@ -680,11 +687,11 @@ impl Connection {
             return Err("OOM command not allowed when used memory > 'maxmemory'.".into());
         }
 
-        context.scripts.permit(name, kind, context.now)
+        context.scripts.check_busy(name, kind, context.now)
     }
 
     /// Returns `first` and the queued commands after it that can be sent in the same part.
-    fn gather(&self, first: &Command, context: &Context<'_>) -> Pipeline {
+    fn collect_pipeline(&self, first: &Command, context: &Context<'_>) -> Pipeline {
         let needs_own_part = |command: &Command| {
             must_run_alone(command) || command.kind == Kind::Connection || command.needs_patching()
         };
@@ -713,7 +720,7 @@ impl Connection {
                 let conflicts = (has_write && needs_read_request)
                     || (self.separates_writes && command.writes() != first.writes());
                 let fits = !needs_own_part(command) && len <= context.len_max && !conflicts;
-                if !fits || self.permit(command, context).is_err() {
+                if !fits || self.check_allowed(command, context).is_err() {
                     break;
                 }
             }
@@ -723,11 +730,11 @@ impl Connection {
     }
 
     /// Executes a command that doesn't touch data, such as `AUTH` or `SELECT`.
-    fn execute(&mut self, command: &Command, context: &mut Context<'_>) -> DispatchResult {
+    fn execute_locally(&mut self, command: &Command, context: &mut Context<'_>) -> DispatchResult {
         let name_words = if command.name.contains('|') { 2 } else { 1 };
         let arguments: Vec<_> = command.arguments().skip(name_words).collect();
         match (command.name, &arguments[..]) {
-            ("select", [db]) => self.mode.db = database(db)?,
+            ("select", [db]) => self.mode.db = parse_database(db)?,
             ("unwatch", _) => self.transaction = Transaction::default(),
             ("quit", _) => self.is_closing = true,
             ("auth", [password])
@@ -741,12 +748,12 @@ impl Connection {
             }
             ("auth", [password]) => self.authenticate(b"default", password, context.users)?,
             ("auth", [user, password]) => self.authenticate(user, password, context.users)?,
-            ("client|setname", [name]) => self.labels.name = label(name)?,
+            ("client|setname", [name]) => self.labels.name = parse_label(name)?,
             ("client|setinfo", [what, name]) if is_keyword(what, "lib-name") => {
-                self.labels.lib_name = label(name)?
+                self.labels.lib_name = parse_label(name)?
             }
             ("client|setinfo", [what, name]) if is_keyword(what, "lib-ver") => {
-                self.labels.lib_version = label(name)?
+                self.labels.lib_version = parse_label(name)?
             }
             ("client|reply", [how]) if is_keyword(how, "on") => self.reply_mode = ReplyMode::On,
             ("client|reply", [how]) if is_keyword(how, "off") => self.reply_mode = ReplyMode::Off,
@@ -755,23 +762,23 @@ impl Connection {
                 if self.reply_mode == ReplyMode::On {
                     self.reply_mode = ReplyMode::SkipOne;
                 }
-                return Ok(Step::Nothing);
+                return Ok(Action::Nothing);
             }
             ("script|kill" | "function|kill", _) => {
                 context.scripts.add_killer(self.id)?;
                 self.phase = Phase::InFlight;
-                return Ok(Step::Nothing);
+                return Ok(Action::Nothing);
             }
-            ("reset", _) if self.is_subscribed() => return Ok(Step::Send(Job::Leave)),
-            ("client|unblock", _) => return unblock(&arguments),
-            ("client|info" | "client|list" | "client|kill", _) => return Ok(Step::ClientCommand),
+            ("reset", _) if self.is_subscribed() => return Ok(Action::Send(Job::Leave)),
+            ("client|unblock", _) => return parse_unblock(&arguments),
+            ("client|info" | "client|list" | "client|kill", _) => return Ok(Action::ClientCommand),
             (name, _) => {
                 return self
                     .execute_with_reply(name, &arguments, context)
-                    .map(Step::Reply);
+                    .map(Action::Reply);
             }
         }
-        Ok(Step::ok())
+        Ok(Action::ok())
     }
 
     /// Executes the connection commands whose reply is more than `OK`.
@@ -787,7 +794,7 @@ impl Connection {
                 self.reset();
                 b"+RESET\r\n".into()
             }
-            "hello" => self.hello(arguments, context)?,
+            "hello" => self.execute_hello(arguments, context)?,
             "sentinel" => {
                 let client = self.as_client();
                 self.is_sentinel_client = true;
@@ -825,7 +832,7 @@ impl Connection {
         self.is_sentinel_client = false;
         self.has_queried_master = false;
         self.uses_data = false;
-        self.listening = SentinelSubscriptions::default();
+        self.sentinel_subscriptions = SentinelSubscriptions::default();
     }
 
     /// Logs in as the user `name`, or as a Sentinel client if `password` is Sentinel's.
@@ -851,7 +858,11 @@ impl Connection {
     }
 
     /// Executes `HELLO [version [AUTH user password] [SETNAME name]]`.
-    fn hello(&mut self, arguments: &[&[u8]], context: &Context<'_>) -> Result<Vec<u8>, String> {
+    fn execute_hello(
+        &mut self,
+        arguments: &[&[u8]],
+        context: &Context<'_>,
+    ) -> Result<Vec<u8>, String> {
         let resp3 = match arguments.first().map(|version| read::number(version)) {
             None => self.mode.resp3,
             Some(Some(version @ 2..=3)) => version == 3,
@@ -869,7 +880,7 @@ impl Connection {
                     rest
                 }
                 [name, rest @ ..] if is_keyword(option, "setname") => {
-                    self.labels.name = label(name)?;
+                    self.labels.name = parse_label(name)?;
                     rest
                 }
                 _ => {
@@ -927,7 +938,7 @@ impl Connection {
                 Input::Command(command) => command.name,
                 _ => "",
             };
-            self.answered.push(Answered {
+            self.unrecorded_commands.push(CommandOutcome {
                 name,
                 error,
                 is_rejected: false,
@@ -951,26 +962,29 @@ impl Connection {
     /// Answers the oldest command with an error, and counts it as rejected.
     fn reject(&mut self, error: &str) {
         self.answer(1, &write::error(error));
-        if let Some(last) = self.answered.last_mut() {
+        if let Some(last) = self.unrecorded_commands.last_mut() {
             last.is_rejected = true;
         }
     }
 
     pub(super) fn record_stats(&mut self, tally: &mut Tally) {
-        for answered in self.answered.drain(..) {
+        for answered in self.unrecorded_commands.drain(..) {
             tally.add_command(answered);
         }
         tally.add_traffic(self.stream.take_traffic());
     }
 
-    pub(super) fn announce(&mut self, sentinel: &Sentinel, changes: &Changes) {
-        if self.listening.is_empty() {
+    pub(super) fn publish_sentinel_events(&mut self, sentinel: &Sentinel, changes: &Changes) {
+        if self.sentinel_subscriptions.is_empty() {
             return;
         }
 
-        let by_pattern = self.listening.has_pattern_for(SWITCH);
-        for (channel, message) in sentinel.events(changes, self.as_client(), by_pattern) {
-            for encoded in self.listening.messages(channel, &message) {
+        let by_pattern = self.sentinel_subscriptions.has_pattern_for(SWITCH_MASTER);
+        for (channel, message) in sentinel.events_for(changes, self.as_client(), by_pattern) {
+            for encoded in self
+                .sentinel_subscriptions
+                .encode_messages(channel, &message)
+            {
                 self.publish(&encoded);
             }
         }
@@ -1009,7 +1023,7 @@ impl Connection {
                     .iter()
                     .rev()
                     .filter(|command| command.name == "select")
-                    .find_map(|command| database(command.argument(1)).ok());
+                    .find_map(|command| parse_database(command.argument(1)).ok());
                 if was_executed && let Some(db) = selected {
                     self.mode.db = db;
                 }
@@ -1041,7 +1055,7 @@ impl Connection {
     }
 
     /// Records the log index of a `WATCH`, and which of its keys exist.
-    pub(super) fn watch(&mut self, index: u64, key_exists: Vec<bool>) {
+    pub(super) fn record_watch(&mut self, index: u64, key_exists: Vec<bool>) {
         let Some(Input::Command(command)) = self.queue.front() else {
             return;
         };
@@ -1088,7 +1102,7 @@ impl Connection {
         self.is_closing = true;
     }
 
-    pub(super) fn fail(&mut self, error: &str) {
+    pub(super) fn close_with_error(&mut self, error: &str) {
         if !self.is_closing {
             self.is_closing = true;
             self.stream.write(&write::error(error));
@@ -1112,7 +1126,7 @@ impl Connection {
         } = &self.labels;
         let [sub, psub, ssub] = self.subscriptions;
         let command = self.last_command;
-        let age = context.now.since(self.opened).as_secs();
+        let age = context.now.since(self.opened_at).as_secs();
         let idle = context.now.since(self.last_command_at).as_secs();
         let multi = if transaction.is_open() {
             transaction.commands().len() as i64
@@ -1137,20 +1151,20 @@ impl Connection {
             local,
             stream.descriptor(),
             mode.db,
-            self.queued + stream.input().len(),
+            self.queued_bytes + stream.input().len(),
             transaction.len(),
             stream.output().len(),
-            self.memory(),
+            self.memory_usage(),
             context.users.name(self.user),
             if mode.resp3 { 3 } else { 2 },
         )
     }
 
-    pub(super) fn check(&self) {
+    pub(super) fn check_invariants(&self) {
         assert!(!self.is_waiting() || (self.user.is_some() && self.first_command().is_some()));
         assert!((1..=WINDOW_MAX).contains(&self.window) && self.queue.len() <= WINDOW_MAX);
         assert!(self.mode.db < DATABASES);
-        self.transaction.check();
+        self.transaction.check_invariants();
     }
 }
 
@@ -1165,20 +1179,20 @@ fn error_kind(reply: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(&kind[..kind.len().min(KIND_LEN_MAX)]).into_owned())
 }
 
-fn unblock(arguments: &[&[u8]]) -> DispatchResult {
+fn parse_unblock(arguments: &[&[u8]]) -> DispatchResult {
     let with_error = match arguments[1..] {
         [] => false,
         [reason] if is_keyword(reason, "timeout") => false,
         [reason] if is_keyword(reason, "error") => true,
         _ => return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into()),
     };
-    Ok(Step::Send(Job::Unblock {
+    Ok(Action::Send(Job::Unblock {
         connection: read::number(arguments[0]).ok_or(NOT_AN_INTEGER)? as u64,
         with_error,
     }))
 }
 
-fn database(number: &[u8]) -> Result<u8, &'static str> {
+fn parse_database(number: &[u8]) -> Result<u8, &'static str> {
     let number = read::number(number).ok_or(NOT_AN_INTEGER)?;
     u8::try_from(number)
         .ok()
@@ -1186,7 +1200,7 @@ fn database(number: &[u8]) -> Result<u8, &'static str> {
         .ok_or("ERR DB index is out of range")
 }
 
-fn label(name: &[u8]) -> Result<String, &'static str> {
+fn parse_label(name: &[u8]) -> Result<String, &'static str> {
     if !name.iter().all(u8::is_ascii_graphic) {
         return Err("ERR Client names cannot contain spaces, newlines or special characters.");
     }
@@ -1236,7 +1250,7 @@ pub(super) mod tests {
                 Stream::new(socket, None),
                 peer,
                 0,
-                users.initial(),
+                users.initial_user(),
                 Instant::ZERO,
             );
             Self {
@@ -1249,12 +1263,12 @@ pub(super) mod tests {
         }
 
         fn open() -> Self {
-            Self::new(Users::read(&[], &[], None).unwrap())
+            Self::new(Users::load(&[], &[], None).unwrap())
         }
 
         /// Feeds in `input`, and returns the part that the connection sends.
         fn send(&mut self, input: &str) -> Option<Part> {
-            self.connection.transferred(Transferred::Read {
+            self.connection.on_transfer(Transferred::Read {
                 bytes: input.as_bytes(),
                 is_short: true,
             });
@@ -1265,7 +1279,7 @@ pub(super) mod tests {
             let served = self
                 .connection
                 .serve(&mut context(users, sentinel, probe, scripts), &mut []);
-            self.connection.check();
+            self.connection.check_invariants();
             if let ServeOutcome::Send(_, part) = served {
                 Some(part)
             } else {
@@ -1360,7 +1374,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_stranger_may_ask_the_sentinel_and_nothing_else() {
+    fn an_unauthenticated_client_may_ask_the_sentinel_and_nothing_else() {
         let mut client = Client::new(users(&["shop"]));
         let input = "PING\nINFO\nSUBSCRIBE news\nSENTINEL get-master-addr-by-name \
                      main\nPING\nROLE\nGET a\nEXEC\nSUBSCRIBE +switch-master\nSSUBSCRIBE \
@@ -1395,7 +1409,7 @@ pub(super) mod tests {
         let [first, second] = [1, 2].map(|count| Instant::ZERO + count * STALL_TIMEOUT);
         assert!(waits_at(Instant::ZERO, &mut client));
 
-        client.connection.transferred(Transferred::Written(1));
+        client.connection.on_transfer(Transferred::Written(1));
         assert!(waits_at(first, &mut client));
         // The kernel may still accept output while it grows its buffers.
         assert!((0..1000).any(|count| !waits_at(second + count * STALL_TIMEOUT, &mut client)));

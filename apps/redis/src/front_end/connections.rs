@@ -59,7 +59,7 @@ pub(super) struct Connections {
     address: SocketAddr,
     scratch: Vec<u8>,
     transfers: Option<Transfers>,
-    accepted: u64,
+    last_id: u64,
     tally: Tally,
     certificate: Option<Certificate>,
 }
@@ -83,7 +83,7 @@ impl Connections {
             address,
             scratch: vec![0; 64 << 10],
             transfers: Transfers::new(),
-            accepted: 0,
+            last_id: 0,
             tally: Tally::default(),
             certificate,
         }
@@ -111,7 +111,7 @@ impl Connections {
             }
         }
 
-        let id = self.accepted + 1;
+        let id = self.last_id + 1;
         let interest = Interest::READABLE | Interest::WRITABLE;
         if refusal.is_none()
             && self.by_id.len() < self.count_max
@@ -124,7 +124,7 @@ impl Connections {
                 .map(Certificate::accept)
                 .transpose()
         {
-            self.accepted = id;
+            self.last_id = id;
             self.tally.add("total_connections_received", 1);
             let connection = Connection::new(id, Stream::new(socket, tls), peer, host, user, now);
             let entry = Entry {
@@ -141,7 +141,7 @@ impl Connections {
     }
 
     /// Modifies a connection, if it exists, and queues it for [`serve_next`](Self::serve_next).
-    pub(super) fn change<T>(
+    pub(super) fn modify<T>(
         &mut self,
         id: u64,
         change: impl FnOnce(&mut Connection) -> T,
@@ -164,7 +164,7 @@ impl Connections {
         }
 
         entry.connection.record_stats(&mut self.tally);
-        let memory = entry.connection.memory();
+        let memory = entry.connection.memory_usage();
         self.memory = self.memory + memory - entry.memory;
         entry.memory = memory;
 
@@ -201,7 +201,7 @@ impl Connections {
     pub(super) fn modify_all(&mut self, mut change: impl FnMut(&mut Connection)) {
         let ids: Vec<_> = self.by_id.keys().copied().collect();
         for id in ids {
-            self.change(id, &mut change);
+            self.modify(id, &mut change);
         }
     }
 
@@ -212,11 +212,11 @@ impl Connections {
 
         self.stalled_until = now + STALL_TIMEOUT;
         for id in std::mem::take(&mut self.stalled) {
-            self.change(id, |_| {});
+            self.modify(id, |_| {});
         }
     }
 
-    pub(super) fn due(&self) -> Instant {
+    pub(super) fn next_deadline(&self) -> Instant {
         if self.stalled.is_empty() {
             Instant::FAR_FUTURE
         } else {
@@ -242,7 +242,7 @@ impl Connections {
     }
 
     /// Batches the socket I/O of the next ready connections into one system call.
-    pub(super) fn transfer(&mut self) {
+    pub(super) fn batch_io(&mut self) {
         let Some(transfers) = &mut self.transfers else {
             return;
         };
@@ -262,7 +262,7 @@ impl Connections {
                 .get_mut(&id)
                 .expect("no connection was closed meanwhile")
                 .connection
-                .transferred(transferred);
+                .on_transfer(transferred);
         }
     }
 
@@ -273,7 +273,7 @@ impl Connections {
             let usage_before = entry.connection.usage();
             let served = entry.connection.serve(context, scratch);
             let usage = entry.connection.usage();
-            let is_unlisted = usage != usage_before && !context.sentinel.covers(usage);
+            let is_unlisted = usage != usage_before && !context.sentinel.is_listed(usage);
             entry.connection.flush();
             entry.is_ready = false;
             let has_work = matches!(served, ServeOutcome::Yielded);
@@ -283,7 +283,9 @@ impl Connections {
 
         match served {
             ServeOutcome::Send(user, part) => return Some(Outgoing { user, part }),
-            ServeOutcome::ClientCommand(command) => self.execute(id, &command, context),
+            ServeOutcome::ClientCommand(command) => {
+                self.execute_client_command(id, &command, context)
+            }
             ServeOutcome::Export(user) => self.exports.push(ExportRequest {
                 connection: id,
                 user,
@@ -300,7 +302,7 @@ impl Connections {
 
     /// Delivers a message to a subscriber, or evicts it if it has fallen too far behind.
     pub(super) fn publish(&mut self, id: u64, message: &[u8]) {
-        if self.change(id, |connection| connection.publish(message)) == Some(false) {
+        if self.modify(id, |connection| connection.publish(message)) == Some(false) {
             self.tally.add("evicted_clients", 1);
         }
     }
@@ -337,7 +339,7 @@ impl Connections {
     }
 
     /// Answers `CLIENT INFO`, `LIST` or `KILL`.
-    fn execute(&mut self, id: u64, command: &Command, context: &Context<'_>) {
+    fn execute_client_command(&mut self, id: u64, command: &Command, context: &Context<'_>) {
         let Some(caller) = self.by_id.get(&id).map(|entry| &entry.connection) else {
             return;
         };
@@ -346,9 +348,9 @@ impl Connections {
         let text = |text: String| (write::verbatim(&text, caller.is_resp3()), Vec::new());
         let result = match (command.name, &arguments[..]) {
             ("client|info", _) => Ok(text(caller.describe(self.address, context))),
-            ("client|list", _) => self.list(caller, &arguments, context).map(text),
+            ("client|list", _) => self.client_list(caller, &arguments, context).map(text),
             (_, [address]) => self
-                .victims(caller, &[b"addr", address, b"skipme", b"no"], context)
+                .find_kill_targets(caller, &[b"addr", address, b"skipme", b"no"], context)
                 .and_then(|victims| {
                     if victims.is_empty() {
                         Err("ERR No such client".into())
@@ -357,7 +359,7 @@ impl Connections {
                     }
                 }),
             _ => self
-                .victims(caller, &arguments, context)
+                .find_kill_targets(caller, &arguments, context)
                 .map(|victims| (write::integer(victims.len()), victims)),
         };
         let (reply, victims) = result.unwrap_or_else(|error| (write::error(error), Vec::new()));
@@ -367,7 +369,7 @@ impl Connections {
                 self.close(victim);
             }
         }
-        self.change(id, |caller| {
+        self.modify(id, |caller| {
             caller.answer(1, &reply);
             if victims.contains(&id) {
                 caller.close();
@@ -375,19 +377,19 @@ impl Connections {
         });
     }
 
-    fn visible(&self, caller: &Connection) -> Vec<&Connection> {
+    fn visible_to(&self, caller: &Connection) -> Vec<&Connection> {
         self.iter()
             .filter(|other| other.user() == caller.user())
             .collect()
     }
 
-    fn list(
+    fn client_list(
         &self,
         caller: &Connection,
         arguments: &[&[u8]],
         context: &Context<'_>,
     ) -> Result<String, String> {
-        let mut matching = self.visible(caller);
+        let mut matching = self.visible_to(caller);
         match arguments {
             [] => {}
             [option, name] if is_keyword(option, "type") => retain_type(&mut matching, name)?,
@@ -409,13 +411,13 @@ impl Connections {
     }
 
     /// Returns the connections that match the filters of `CLIENT KILL`.
-    fn victims(
+    fn find_kill_targets(
         &self,
         caller: &Connection,
         arguments: &[&[u8]],
         context: &Context<'_>,
     ) -> Result<Vec<u64>, String> {
-        let mut matching = self.visible(caller);
+        let mut matching = self.visible_to(caller);
         let mut skips_caller = true;
 
         for filter in arguments.chunks(2) {
@@ -457,7 +459,7 @@ impl Connections {
 
     /// Patches the front end's own values into a reply to `INFO` or `CONFIG GET`, even inside a
     /// transaction. Returns `None` if there's nothing to patch.
-    pub(super) fn amend(&self, id: u64, reply: &[u8], probe: &Probe) -> Option<Vec<u8>> {
+    pub(super) fn patch_reply(&self, id: u64, reply: &[u8], probe: &Probe) -> Option<Vec<u8>> {
         let client = &self.by_id.get(&id)?.connection;
         let first = client.first_command()?;
         if first.name != "exec" {
@@ -526,15 +528,15 @@ impl Connections {
                 "mem_clients_normal" => self.memory as u64,
                 "number_of_cached_scripts" => probe.status().scripts,
                 "tcp_port" => self.address.port().into(),
-                "instantaneous_ops_per_sec" => probe.rate(),
+                "instantaneous_ops_per_sec" => probe.command_rate(),
                 _ => return None,
             })
         };
-        let amended = info::amend(text, probe.totals(), local_value);
+        let amended = info::patch_fields(text, probe.totals(), local_value);
         Some(write::verbatim(&amended, client.is_resp3()))
     }
 
-    pub(super) fn check(&self) {
+    pub(super) fn check_invariants(&self) {
         assert!(self.by_id.len() <= self.count_max && self.memory <= MEMORY_MAX);
         assert_eq!(
             self.memory,
@@ -546,7 +548,7 @@ impl Connections {
         for (id, entry) in &self.by_id {
             assert_eq!(entry.is_ready, ready.contains(id));
             assert!(entry.is_ready || !entry.connection.has_ended());
-            entry.connection.check();
+            entry.connection.check_invariants();
         }
     }
 }
@@ -595,8 +597,8 @@ mod tests {
     }
 
     fn receive(connections: &mut Connections, id: u64, bytes: &[u8]) {
-        connections.change(id, |connection| {
-            connection.transferred(Transferred::Read {
+        connections.modify(id, |connection| {
+            connection.on_transfer(Transferred::Read {
                 bytes,
                 is_short: true,
             })
@@ -610,15 +612,15 @@ mod tests {
         let sentinel = &sentinel();
         let mut context = context(users, sentinel, probe, scripts);
         while connections.ready_count() > 0 {
-            connections.transfer();
+            connections.batch_io();
             connections.serve_next(&mut context);
-            connections.check();
+            connections.check_invariants();
         }
     }
 
     /// Drops the closed connections, and returns their ids.
     fn closed(connections: &mut Connections) -> Vec<u64> {
-        connections.check();
+        connections.check_invariants();
         std::iter::from_fn(|| connections.take_closed())
             .map(|connection| connection.id())
             .collect()
@@ -631,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_limit_a_stranger_makes_room_and_otherwise_the_new_client_is_refused() {
+    fn at_the_limit_an_unauthenticated_client_is_evicted_or_else_the_new_one_is_refused() {
         let (mut connections, clients) = admit(2, &[Some(0), None, Some(0), Some(0)]);
         assert_eq!(closed(&mut connections), [2]);
         assert_eq!(
@@ -652,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_memory_limit_strangers_are_closed_first_and_then_the_largest_connection() {
+    fn over_the_memory_limit_unauthenticated_connections_close_first_and_then_the_largest() {
         let (mut connections, _clients) = admit(9, &[Some(0), Some(0), None]);
         let input = vec![0; MEMORY_MAX - 200];
         for (id, len) in [(1, input.len()), (2, 100), (3, 100)] {
@@ -681,7 +683,9 @@ mod tests {
     fn each_of_many_connections_gets_its_own_output_once() {
         let (mut connections, clients) = admit(99, &[Some(0); 70]);
         for id in 1..=70 {
-            connections.change(id, |connection| connection.fail(&id.to_string()));
+            connections.modify(id, |connection| {
+                connection.close_with_error(&id.to_string())
+            });
         }
         serve_all(&mut connections);
         assert_eq!(closed(&mut connections).len(), 70);
@@ -700,7 +704,7 @@ mod tests {
         receive(&mut connections, 2, b"GET a\n");
         serve_all(&mut connections);
         let [info, value] = [1, 2].map(|id| {
-            connections.amend(
+            connections.patch_reply(
                 id,
                 &write::bulk(b"x:1\r\nconnected_clients:1\r\n"),
                 &Probe::new(None),

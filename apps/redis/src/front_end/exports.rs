@@ -32,7 +32,7 @@ pub(super) struct ExportRequest {
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningExport {
     connection: u64,
     user: usize,
     /// `None` once the connection needs no more data.
@@ -43,7 +43,7 @@ struct Running {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Exports(Vec<Running>);
+pub(super) struct Exports(Vec<RunningExport>);
 
 impl Exports {
     pub(super) fn start(
@@ -54,7 +54,8 @@ impl Exports {
         token: Token,
     ) -> io::Result<()> {
         let ExportRequest { connection, user } = request;
-        let is_running = |export: &&Running| export.user == user && !export.thread.is_finished();
+        let is_running =
+            |export: &&RunningExport| export.user == user && !export.thread.is_finished();
         if self.0.iter().filter(is_running).count() >= EXPORTS_MAX {
             return Err(io::Error::other(format!(
                 "{EXPORTS_MAX} exports of this user are running; try later"
@@ -71,8 +72,8 @@ impl Exports {
         let path = directory.path().to_owned();
         let thread = thread::Builder::new()
             .name("export".to_owned())
-            .spawn(move || answer(&options, &path, writer))?;
-        self.0.push(Running {
+            .spawn(move || export_to_pipe(&options, &path, writer))?;
+        self.0.push(RunningExport {
             connection,
             user,
             pipe: Some(pipe),
@@ -99,7 +100,7 @@ impl Exports {
                 }
                 has_more
             };
-            if connections.change(export.connection, forward_or_close) != Some(true) {
+            if connections.modify(export.connection, forward_or_close) != Some(true) {
                 export.pipe = None;
             }
         }
@@ -137,7 +138,7 @@ fn forward_pipe(
 }
 
 /// Exports the data through `directory`, and writes it to `pipe` as the reply to `SYNC`.
-fn answer(options: &ClientOptions, directory: &Path, mut pipe: io::PipeWriter) {
+fn export_to_pipe(options: &ClientOptions, directory: &Path, mut pipe: io::PipeWriter) {
     let export = Export::take(options, directory, &mut |_, _| {});
     // Unlink the open file now, so that it isn't left behind if we're killed.
     _ = std::fs::remove_dir_all(directory);

@@ -86,7 +86,7 @@ pub(super) struct GroupCommit {
     in_flight: Load,
     last_sent: Option<Instant>,
     /// Connections that were just answered, and should send again soon.
-    expected: usize,
+    expected_parts: usize,
     /// `None` until the replies to the `expected` connections have been written.
     deadline: Option<Deadline>,
     has_queued: bool,
@@ -96,14 +96,14 @@ pub(super) struct GroupCommit {
 }
 
 impl GroupCommit {
-    pub(super) fn queued(&mut self, load: Load) {
+    pub(super) fn on_queued(&mut self, load: Load) {
         self.waiting += load;
         self.has_queued = true;
         self.sample.parts += load.parts;
-        self.expected = self.expected.saturating_sub(load.parts);
+        self.expected_parts = self.expected_parts.saturating_sub(load.parts);
     }
 
-    pub(super) fn withdrawn(&mut self, load: Load) {
+    pub(super) fn on_withdrawn(&mut self, load: Load) {
         self.waiting -= load;
     }
 
@@ -115,13 +115,13 @@ impl GroupCommit {
         self.in_flight
     }
 
-    pub(super) fn sent(&mut self, load: Load, now: Instant) {
+    pub(super) fn on_sent(&mut self, load: Load, now: Instant) {
         self.waiting -= load;
         self.in_flight += load;
         self.last_sent = Some(now);
     }
 
-    pub(super) fn answered(&mut self, load: Load, now: Instant) {
+    pub(super) fn on_answered(&mut self, load: Load, now: Instant) {
         self.in_flight -= load;
         self.last_input = now;
 
@@ -133,24 +133,24 @@ impl GroupCommit {
             self.sample.round_trip = Some(shortest.min(elapsed));
         }
 
-        self.expected += load.parts;
+        self.expected_parts += load.parts;
         self.deadline = None;
     }
 
     /// Decides whether to hold the waiting parts back, so that more can share their request.
     /// Returns `None` to send them now. Call this at the end of every loop iteration.
-    pub(super) fn hold(&mut self, now: Instant) -> Option<Hold> {
+    pub(super) fn poll_hold(&mut self, now: Instant) -> Option<Hold> {
         let Self {
             waiting,
             in_flight,
-            expected,
+            expected_parts: expected,
             ..
         } = *self;
         let expected_until = self.update_deadline(now);
 
         let active = waiting.parts + in_flight.parts + expected;
         if std::mem::take(&mut self.has_queued) {
-            self.measure(now, active);
+            self.update_grouping(now, active);
         }
 
         let group_percent = if self.has_two_groups && waiting.reads == 0 {
@@ -180,7 +180,7 @@ impl GroupCommit {
             }
         };
         if active <= FEW_PARTS || is_worth_an_entry || now >= hold.until {
-            self.expected = 0;
+            self.expected_parts = 0;
             return None;
         }
         Some(hold)
@@ -190,8 +190,8 @@ impl GroupCommit {
     /// arriving.
     fn update_deadline(&mut self, now: Instant) -> Instant {
         let deadline = self.deadline.get_or_insert_with(|| Deadline {
-            at: now + wait_for(self.expected, TURNAROUND),
-            limit: now + wait_for(self.expected, 2 * TURNAROUND),
+            at: now + wait_for(self.expected_parts, TURNAROUND),
+            limit: now + wait_for(self.expected_parts, 2 * TURNAROUND),
         });
         if self.has_queued {
             deadline.at = (now + ARRIVAL_GAP_MAX).clamp(deadline.at, deadline.limit);
@@ -200,7 +200,7 @@ impl GroupCommit {
     }
 
     /// Samples how fast clients send, and picks one group or two once the sample is complete.
-    fn measure(&mut self, now: Instant, active: usize) {
+    fn update_grouping(&mut self, now: Instant, active: usize) {
         self.sample.turnaround += now.since(self.last_input).min(INTERVAL_MAX);
         self.last_input = now;
         if self.sample.parts < SAMPLE_PARTS {
@@ -246,7 +246,7 @@ mod tests {
             (hold.until, hold.pause),
             (START + 73 * INTERVAL_PER_PART, None)
         );
-        assert!(group.hold(hold.until).is_none());
+        assert!(group.poll_hold(hold.until).is_none());
         assert!(arrive(&mut group, 1, START).is_none());
         assert_eq!(
             arrive(&mut sent(5000), 1, START).unwrap().until,
@@ -254,18 +254,18 @@ mod tests {
         );
 
         let mut group = sent(10);
-        group.queued(Load {
+        group.on_queued(Load {
             bytes: ENOUGH_BYTES,
             ..parts(1)
         });
-        assert!(group.hold(START).is_none());
+        assert!(group.poll_hold(START).is_none());
     }
 
     #[test]
     fn two_small_groups_become_one() {
         let mut group = sent(30);
         assert!(arrive(&mut group, 20, START).is_some());
-        group.answered(parts(30), START);
+        group.on_answered(parts(30), START);
         assert_eq!(
             arrive(&mut group, 29, START).unwrap().pause,
             Some(PAUSE_MIN)
@@ -277,11 +277,11 @@ mod tests {
     fn the_wait_for_clients_is_prolonged_only_while_they_send_and_only_to_a_limit() {
         let end = START + 49 * TURNAROUND;
         let [mut silent, mut group] = [sent(50), sent(50)].map(|mut group| {
-            group.answered(parts(50), START);
+            group.on_answered(parts(50), START);
             assert_eq!(arrive(&mut group, 1, START).unwrap().until, end);
             group
         });
-        assert!(silent.hold(end).is_none());
+        assert!(silent.poll_hold(end).is_none());
         assert_eq!(
             arrive(&mut group, 1, end).unwrap().until,
             end + ARRIVAL_GAP_MAX
@@ -301,19 +301,19 @@ mod tests {
                 now += Duration::from_micros(15);
                 if unserved > 0 {
                     unserved -= 1;
-                    group.queued(Load { reads, ..parts(1) });
+                    group.on_queued(Load { reads, ..parts(1) });
                 }
-                group.hold(now);
+                group.poll_hold(now);
                 let is_due = group
                     .last_sent
                     .is_some_and(|sent| now >= sent + Duration::from_micros(round_trip_us));
                 if is_due && group.in_flight.parts > 0 {
                     unserved += group.in_flight.parts;
-                    group.answered(group.in_flight, now);
+                    group.on_answered(group.in_flight, now);
                 }
-                if group.hold(now).is_none() && group.waiting.parts > 0 {
+                if group.poll_hold(now).is_none() && group.waiting.parts > 0 {
                     last = group.waiting.parts;
-                    group.sent(group.waiting, now);
+                    group.on_sent(group.waiting, now);
                 }
             }
             last
@@ -341,13 +341,13 @@ mod tests {
 
     fn sent(count: usize) -> GroupCommit {
         let mut group = GroupCommit::default();
-        group.queued(parts(count));
-        group.sent(parts(count), START);
+        group.on_queued(parts(count));
+        group.on_sent(parts(count), START);
         group
     }
 
     fn arrive(group: &mut GroupCommit, count: usize, now: Instant) -> Option<Hold> {
-        group.queued(parts(count));
-        group.hold(now)
+        group.on_queued(parts(count));
+        group.poll_hold(now)
     }
 }

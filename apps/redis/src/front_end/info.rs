@@ -38,7 +38,7 @@ fn is_time(name: &str) -> bool {
     name.starts_with("used_cpu")
 }
 
-pub(super) fn readings(info: &[u8]) -> Counts {
+pub(super) fn parse_readings(info: &[u8]) -> Counts {
     let mut readings = Counts::default();
     for name in READINGS {
         let value = read::field(info, name)
@@ -50,7 +50,7 @@ pub(super) fn readings(info: &[u8]) -> Counts {
     readings
 }
 
-pub(super) fn commands(totals: &Counts) -> u64 {
+pub(super) fn total_calls(totals: &Counts) -> u64 {
     totals
         .with_prefix(CALLS)
         .fold(0, |sum, (_, calls)| sum.saturating_add(calls))
@@ -58,7 +58,7 @@ pub(super) fn commands(totals: &Counts) -> u64 {
 
 /// Replaces the fields in an `INFO` reply with the front end's values or the service's `totals`.
 /// Other statistics are dropped, because they could decrease when a different server answers.
-pub(super) fn amend(
+pub(super) fn patch_fields(
     text: &str,
     totals: &Counts,
     local_value: impl Fn(&str) -> Option<u64>,
@@ -70,7 +70,11 @@ pub(super) fn amend(
         let total = totals.get(name);
         _ = if let Some(title) = line.strip_prefix("# ") {
             section = title;
-            write!(amended, "{line}\r\n{}", rows(section, totals))
+            write!(
+                amended,
+                "{line}\r\n{}",
+                format_stats_section(section, totals)
+            )
         } else if let Some(value) = local_value(name) {
             write!(amended, "{name}:{value}\r\n")
         } else if READINGS.contains(&name) && is_time(name) {
@@ -83,7 +87,7 @@ pub(super) fn amend(
         } else if READINGS.contains(&name) || TOTALS.contains(&name) {
             write!(amended, "{name}:{total}\r\n")
         } else if name == "total_commands_processed" {
-            write!(amended, "{name}:{}\r\n", commands(totals))
+            write!(amended, "{name}:{}\r\n", total_calls(totals))
         } else if name == "uptime_in_days" {
             write!(
                 amended,
@@ -102,7 +106,7 @@ pub(super) fn amend(
 }
 
 /// Empty unless `section` is `Commandstats` or `Errorstats`.
-fn rows(section: &str, totals: &Counts) -> String {
+fn format_stats_section(section: &str, totals: &Counts) -> String {
     let command = |name| {
         let [calls, rejected, failed] =
             [CALLS, REJECTED, FAILED].map(|prefix| totals.get(&format!("{prefix}{name}")));
@@ -135,7 +139,7 @@ mod tests {
 
     #[test]
     fn no_counter_of_the_server_remains() {
-        let mut totals = readings(b"used_cpu_sys:1.500000\r\n");
+        let mut totals = parse_readings(b"used_cpu_sys:1.500000\r\n");
         totals.add("keyspace_hits", 7);
         totals.add("calls:get", 9);
         let text = "# Memory\r\nused_memory:5\r\nmaxmemory:0\r\n\r\n\
@@ -146,8 +150,8 @@ mod tests {
         let expected = "# Memory used_memory:5 maxmemory:8  # Stats keyspace_hits:7 \
                         total_commands_processed:9 # CPU used_cpu_sys:1.500000 # Commandstats \
                         cmdstat_get:calls=9,";
-        let amended =
-            amend(text, &totals, |name| (name == "maxmemory").then_some(8)).replace("\r\n", " ");
+        let amended = patch_fields(text, &totals, |name| (name == "maxmemory").then_some(8))
+            .replace("\r\n", " ");
         assert!(
             amended.starts_with(expected) && !amended.contains("hc.enter"),
             "{amended}"

@@ -28,8 +28,8 @@ use crate::resp::write;
 /// Silence after which the cluster ends our session, cancelling its waits and subscriptions.
 const SESSION_EXPIRY: Duration = Duration::from_secs(4);
 /// How long commands wait while no leader is reachable or our key is rejected.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// Passed to [`Link::leave`] in place of a connection id, to queue a [`Job::Collect`].
+const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(3);
+/// Passed to [`Link::queue_leave`] in place of a connection id, to queue a [`Job::Collect`].
 pub(super) const COLLECT: u64 = u64::MAX;
 /// When a request's outcome becomes unknown. A server can legitimately be silent this long.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -40,8 +40,8 @@ const SHARED_LEN_MAX: usize = 32 << 10;
 /// Reads are split into requests of at least this many parts, to spread them over the nodes.
 const READ_PARTS_MIN: usize = 16;
 
-pub(super) const UNKNOWN: &str = "ERR the outcome is unknown: a reply of the cluster is missing; \
-                                  read the state before you repeat a write";
+pub(super) const OUTCOME_UNKNOWN: &str = "ERR the outcome is unknown: a reply of the cluster is \
+    missing; read the state before you repeat a write";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PartInfo {
@@ -65,7 +65,7 @@ pub(super) enum LinkEvent {
         reply: Vec<u8>,
     },
     Retry(Parts),
-    /// The service may have missed the [`Link::leave`] calls for these connections.
+    /// The service may have missed the [`Link::queue_leave`] calls for these connections.
     LeavesLost(Vec<u64>),
     /// The commands may or may not have been executed. Close their connections with `error`.
     Unknown {
@@ -128,11 +128,11 @@ pub(super) struct Link {
     in_flight: BTreeMap<Ticket, SentRequest>,
     /// Since when commands have been pending without any request completing.
     stalled_since: Option<Instant>,
-    group: GroupCommit,
+    group_commit: GroupCommit,
     hold: Option<Hold>,
     /// Reassembles one log entry's messages. If the first is lost, this stays `None` to discard the
     /// rest.
-    pieces: Option<Vec<u8>>,
+    partial_notices: Option<Vec<u8>>,
 }
 
 impl Link {
@@ -163,9 +163,9 @@ impl Link {
             waiting: VecDeque::new(),
             in_flight: BTreeMap::new(),
             stalled_since: None,
-            group: GroupCommit::default(),
+            group_commit: GroupCommit::default(),
             hold: None,
-            pieces: None,
+            partial_notices: None,
         })
     }
 
@@ -183,7 +183,7 @@ impl Link {
         &self.options
     }
 
-    pub(super) fn nodes(&self) -> usize {
+    pub(super) fn node_count(&self) -> usize {
         self.client.nodes().len()
     }
 
@@ -230,8 +230,8 @@ impl Link {
         self.client.last_error() != LastError::NoReply
     }
 
-    /// Abandons pending commands once we've been cut off for [`TIMEOUT`]. Returns the refusal for
-    /// the unsent ones; [`receive`](Self::receive) reports on those in flight. If we aren't cut
+    /// Abandons pending commands once we've been cut off for [`POLL_TIMEOUT`]. Returns the refusal
+    /// for the unsent ones; [`receive`](Self::receive) reports on those in flight. If we aren't cut
     /// off, the server is merely busy, and commands wait for [`CALL_TIMEOUT`].
     pub(super) fn abandon_if_cut_off(&mut self, now: Instant) -> Option<LinkEvent> {
         let has_client = |part: &Part| !part.job.is_housekeeping();
@@ -241,7 +241,7 @@ impl Link {
         }
 
         let stalled_since = *self.stalled_since.get_or_insert(now);
-        if now.since(stalled_since) < TIMEOUT || !self.is_cut_off() {
+        if now.since(stalled_since) < CUT_OFF_TIMEOUT || !self.is_cut_off() {
             return None;
         }
         self.stalled_since = None;
@@ -255,8 +255,8 @@ impl Link {
 
         let mut parts = Parts::new();
         for part in self.waiting.iter().filter(|part| has_client(part)) {
-            let load = load(part);
-            self.group.withdrawn(load);
+            let load = load_of(part);
+            self.group_commit.on_withdrawn(load);
             parts.push(PartInfo {
                 connection: part.connection,
                 commands: load.commands,
@@ -271,13 +271,13 @@ impl Link {
     }
 
     pub(super) fn queue(&mut self, part: Part) {
-        self.group.queued(load(&part));
+        self.group_commit.on_queued(load_of(&part));
         self.waiting.push_back(part);
     }
 
     /// Queues a [`Job::Leave`] for a closed connection ahead of all waiting parts or, for
     /// [`COLLECT`], a [`Job::Collect`] behind them.
-    pub(super) fn leave(&mut self, connection: u64) {
+    pub(super) fn queue_leave(&mut self, connection: u64) {
         let job = if connection == COLLECT {
             Job::Collect
         } else {
@@ -312,7 +312,7 @@ impl Link {
         let Some(part) = index.and_then(|index| self.waiting.remove(index)) else {
             return false;
         };
-        self.group.withdrawn(load(&part));
+        self.group_commit.on_withdrawn(load_of(&part));
         true
     }
 
@@ -333,7 +333,7 @@ impl Link {
     /// Packs waiting parts into requests, oldest first, until the client applies backpressure. The
     /// rest wait here rather than in the client, so they can still be batched or withdrawn.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
-        self.hold = self.group.hold(now);
+        self.hold = self.group_commit.poll_hold(now);
         let must_wait =
             || self.client.is_held_back() || self.is_session_in_doubt() || self.is_leaving();
         if self.hold.is_some() || self.waiting.is_empty() || must_wait() {
@@ -348,7 +348,7 @@ impl Link {
         while self.has_capacity(&drafts)
             && let Some(part) = self.waiting.pop_front()
         {
-            let load = load(&part);
+            let load = load_of(&part);
             let [writes, reads] = &mut drafts;
             let (draft, parts_max) = match load.reads {
                 0 => (writes, PARTS_MAX),
@@ -372,7 +372,7 @@ impl Link {
                 draft.sent.parts.reserve_exact(count);
             }
             draft.push(part, load);
-            self.group.sent(load, now);
+            self.group_commit.on_sent(load, now);
         }
 
         for draft in drafts {
@@ -383,7 +383,7 @@ impl Link {
 
     /// Returns how many parts to put in each read request, so that every node gets an equal share.
     fn read_parts_max(&self) -> usize {
-        let nodes = self.nodes().max(1);
+        let nodes = self.node_count().max(1);
         let reads = self
             .waiting
             .iter()
@@ -400,8 +400,8 @@ impl Link {
             .filter(|draft| !draft.parts.is_empty())
             .count();
         !self.client.is_held_back()
-            && self.group.in_flight().commands < COMMANDS_MAX
-            && self.group.in_flight().bytes < BYTES_MAX
+            && self.group_commit.in_flight().commands < COMMANDS_MAX
+            && self.group_commit.in_flight().bytes < BYTES_MAX
             && self.in_flight.len() + unsent_requests < self.options.outstanding_max
     }
 
@@ -480,7 +480,7 @@ impl Link {
             if !sent.leaves.is_empty() && completion.result.as_ref().is_err_and(is_transient) {
                 events.push(LinkEvent::LeavesLost(std::mem::take(&mut sent.leaves)));
             }
-            events.push(self.outcome(sent, completion.result));
+            events.push(self.event_for_result(sent, completion.result));
         }
 
         while let Some(event) = self.client.poll_event() {
@@ -493,7 +493,7 @@ impl Link {
     fn on_session_event(&mut self, event: Event) -> Option<LinkEvent> {
         let error = match (event, self.client.last_error()) {
             (Event::Message { body, .. }, _) => {
-                let notices = self.assemble(&body)?;
+                let notices = self.reassemble(&body)?;
                 return Some(LinkEvent::Notices(notices.into()));
             }
             // Busy servers publish nothing, and the session survives their silence.
@@ -506,20 +506,20 @@ impl Link {
                     user = self.user,
                     "this front end has lost the cluster: {last_error}"
                 );
-                format!("{UNKNOWN} ({last_error})")
+                format!("{OUTCOME_UNKNOWN} ({last_error})")
             }
-            _ => UNKNOWN.to_owned(),
+            _ => OUTCOME_UNKNOWN.to_owned(),
         };
 
         tracing::warn!(
             "messages from the cluster were lost; closing the connections that expect any"
         );
-        self.pieces = None;
+        self.partial_notices = None;
         Some(LinkEvent::MessagesLost { error })
     }
 
     /// Maps a request's result to what its connections should see.
-    fn outcome(&self, sent: SentRequest, result: Result<Bytes, CallError>) -> LinkEvent {
+    fn event_for_result(&self, sent: SentRequest, result: Result<Bytes, CallError>) -> LinkEvent {
         let SentRequest {
             is_write, parts, ..
         } = sent;
@@ -559,8 +559,8 @@ impl Link {
             CallErrorKind::SessionExpired if !is_write => return LinkEvent::Retry(parts),
             _ if is_write && error.executed() != Executed::No => {
                 let error = match self.client.last_error() {
-                    LastError::NoReply => UNKNOWN.to_owned(),
-                    last_error => format!("{UNKNOWN} ({last_error})"),
+                    LastError::NoReply => OUTCOME_UNKNOWN.to_owned(),
+                    last_error => format!("{OUTCOME_UNKNOWN} ({last_error})"),
                 };
                 return LinkEvent::Unknown { parts, error };
             }
@@ -589,24 +589,24 @@ impl Link {
             self.transmit(upload.request, upload.offset, sent)?;
             return Ok(None);
         }
-        self.group.answered(sent.load, now);
+        self.group_commit.on_answered(sent.load, now);
         Ok(Some(sent))
     }
 
     /// Returns the log entry's notices once all its messages have arrived.
-    fn assemble(&mut self, message: &[u8]) -> Option<Vec<u8>> {
+    fn reassemble(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (flags, piece) = message.split_first()?;
         if flags & FIRST != 0 {
-            self.pieces = Some(Vec::new());
+            self.partial_notices = Some(Vec::new());
         }
-        self.pieces.as_mut()?.extend_from_slice(piece);
+        self.partial_notices.as_mut()?.extend_from_slice(piece);
         if flags & LAST == 0 {
             return None;
         }
-        self.pieces.take()
+        self.partial_notices.take()
     }
 
-    pub(super) fn check(&self) {
+    pub(super) fn check_invariants(&self) {
         let mut connections = BTreeSet::new();
         assert!(
             self.waiting
@@ -616,7 +616,7 @@ impl Link {
 
         let mut waiting = Load::default();
         for part in &self.waiting {
-            waiting += load(part);
+            waiting += load_of(part);
         }
         let mut in_flight = Load::default();
         for sent in self.in_flight.values() {
@@ -624,7 +624,7 @@ impl Link {
         }
         assert_eq!(
             (waiting, in_flight),
-            (self.group.waiting(), self.group.in_flight())
+            (self.group_commit.waiting(), self.group_commit.in_flight())
         );
     }
 }
@@ -639,7 +639,7 @@ fn is_transient(error: &CallError) -> bool {
     }
 }
 
-fn load(part: &Part) -> Load {
+fn load_of(part: &Part) -> Load {
     let commands = match &part.job {
         Job::Commands(commands) => commands.len(),
         _ => 1,
@@ -648,7 +648,7 @@ fn load(part: &Part) -> Load {
         parts: 1,
         reads: usize::from(!part.writes()),
         commands,
-        bytes: part.job.len(),
+        bytes: part.job.max_encoded_len(),
     }
 }
 
@@ -680,7 +680,10 @@ mod tests {
     }
 
     fn part(connection: u64, name: &str) -> Part {
-        let job = Job::Commands(Pipeline::One(Command::of(&[name.as_bytes(), b"key"])));
+        let job = Job::Commands(Pipeline::One(Command::from_arguments(&[
+            name.as_bytes(),
+            b"key",
+        ])));
         Part {
             connection,
             mode: Mode::default(),
@@ -705,7 +708,7 @@ mod tests {
         assert!(link.withdraw(4));
         link.flush(START).unwrap();
         link.queue(part(5, "incr"));
-        link.check();
+        link.check_invariants();
 
         let requests: Vec<_> = link
             .in_flight
@@ -744,7 +747,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_stay_in_the_link_while_the_client_is_held_back_and_follow_when_it_has_room() {
+    fn parts_stay_in_the_link_while_the_client_is_held_back_and_follow_when_it_can_read() {
         let mut config = ClusterConfig::local(1, &LocalPorts::free(1).unwrap());
         config.insecure = true;
         config.fan_out = FanOut::Unicast;
@@ -792,7 +795,7 @@ mod tests {
             (sent, 500 - sent)
         );
         assert!(link.withdraw(500));
-        link.check();
+        link.check_invariants();
         finish(&mut link);
     }
 
@@ -800,14 +803,14 @@ mod tests {
     fn without_a_cluster_unsent_commands_are_refused_but_the_end_of_a_connection_is_kept() {
         let (mut link, _node) = link();
         link.queue(part(1, "incr"));
-        link.leave(2);
+        link.queue_leave(2);
         assert_eq!(link.abandon_if_cut_off(START), None);
-        let event = link.abandon_if_cut_off(START + TIMEOUT);
+        let event = link.abandon_if_cut_off(START + CUT_OFF_TIMEOUT);
         assert!(
             matches!(&event, Some(LinkEvent::Refused { parts, .. }) if parts == &[single(1)]),
             "{event:?}"
         );
-        link.check();
+        link.check_invariants();
         assert_eq!(link.connections_without_writes(), [2].into());
     }
 
@@ -815,7 +818,7 @@ mod tests {
     fn the_end_of_a_connection_that_the_client_has_not_sent_is_reported() {
         let (mut link, _node) = link();
         link.queue(part(1, "incr"));
-        link.leave(2);
+        link.queue_leave(2);
         link.flush(START).unwrap();
         link.client.cancel(*link.in_flight.keys().next().unwrap());
         let events = link.receive(START).unwrap();
@@ -831,12 +834,12 @@ mod tests {
     #[test]
     fn no_request_overtakes_the_end_of_a_connection() {
         let (mut link, _node) = link();
-        link.leave(COLLECT);
-        link.leave(1);
+        link.queue_leave(COLLECT);
+        link.queue_leave(1);
         link.flush(START).unwrap();
-        link.leave(COLLECT);
+        link.queue_leave(COLLECT);
         link.queue(part(2, "incr"));
-        link.flush(START + TIMEOUT).unwrap();
+        link.flush(START + CUT_OFF_TIMEOUT).unwrap();
         let requests: Vec<_> = link
             .in_flight
             .values()
@@ -849,7 +852,7 @@ mod tests {
     fn an_expired_session_repeats_reads_and_leaves_writes_unknown() {
         let (link, _node) = link();
         let outcome = |is_write, result| {
-            link.outcome(
+            link.event_for_result(
                 SentRequest {
                     is_write,
                     ..SentRequest::default()
@@ -879,7 +882,7 @@ mod tests {
     fn notices_whose_first_message_is_missing_are_dropped() {
         let (mut link, _node) = link();
         let notices =
-            [[LAST, 1], [FIRST, 2], [0, 3], [LAST, 4]].map(|message| link.assemble(&message));
+            [[LAST, 1], [FIRST, 2], [0, 3], [LAST, 4]].map(|message| link.reassemble(&message));
         assert_eq!(notices, [None, None, None, Some(vec![2, 3, 4])]);
     }
 }

@@ -139,7 +139,11 @@ impl Listener {
     }
 
     /// Returns the error reply if a private listener must turn this client away.
-    pub(super) fn refusal(&mut self, socket: &TcpStream, peer: SocketAddr) -> Option<&'static str> {
+    pub(super) fn check_peer(
+        &mut self,
+        socket: &TcpStream,
+        peer: SocketAddr,
+    ) -> Option<&'static str> {
         if !self.is_private
             || socket
                 .local_addr()
@@ -195,9 +199,9 @@ pub(super) mod tests {
         let (socket, _client, own) = socket_pair();
         let other = ([192, 0, 2, 1], 1000).into();
         assert_eq!(
-            [own, other].map(|peer| bind(true).refusal(&socket, peer)),
+            [own, other].map(|peer| bind(true).check_peer(&socket, peer)),
             [None, Some(DENIED)]
         );
-        assert_eq!(bind(false).refusal(&socket, other), None);
+        assert_eq!(bind(false).check_peer(&socket, other), None);
     }
 }

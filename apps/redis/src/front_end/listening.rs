@@ -30,7 +30,7 @@ pub(super) struct SentinelSubscriptions(Vec<Subscription>);
 impl SentinelSubscriptions {
     /// Whether `command` only names Sentinel channels, and stays within our limits. With
     /// `is_sentinel_only`, every channel counts as Sentinel's.
-    pub(super) fn handles(&self, command: &Command, is_sentinel_only: bool) -> bool {
+    pub(super) fn can_handle(&self, command: &Command, is_sentinel_only: bool) -> bool {
         fn without_sign(name: &[u8]) -> Option<&[u8]> {
             ["+", "-", "[-+]", "[+-]"]
                 .iter()
@@ -105,16 +105,16 @@ impl SentinelSubscriptions {
     pub(super) fn has_pattern_for(&self, channel: &str) -> bool {
         self.0
             .iter()
-            .any(|existing| existing.is_pattern && matches(&existing.name, channel.as_bytes()))
+            .any(|existing| existing.is_pattern && glob_matches(&existing.name, channel.as_bytes()))
     }
 
-    pub(super) fn messages(&self, channel: &str, message: &str) -> Vec<Vec<u8>> {
+    pub(super) fn encode_messages(&self, channel: &str, message: &str) -> Vec<Vec<u8>> {
         let channel = channel.as_bytes();
         let message = message.as_bytes();
 
         let mut encoded = Vec::new();
         for Subscription { is_pattern, name } in &self.0 {
-            if *is_pattern && matches(name, channel) {
+            if *is_pattern && glob_matches(name, channel) {
                 encoded.push(write::array(&[b"pmessage", name, channel, message]));
             } else if !is_pattern && **name == *channel {
                 encoded.push(write::array(&[b"message", channel, message]));
@@ -125,7 +125,7 @@ impl SentinelSubscriptions {
 }
 
 /// Matches a glob with `*`, `?` and classes like `[-+]`. `text` must be under 64 bytes.
-fn matches(mut pattern: &[u8], text: &[u8]) -> bool {
+fn glob_matches(mut pattern: &[u8], text: &[u8]) -> bool {
     // Backtracking takes exponential time, so we track all candidates at once: bit n is set if the
     // pattern so far matches the first n bytes of `text`.
     let mut matched_lens = 1_u64;
@@ -159,10 +159,10 @@ mod tests {
     #[test]
     fn patterns_match_as_in_redis() {
         for pattern in ["*", "+sentinel", "[-+]s*l", "?sentinel*", "**n*n**"] {
-            assert!(matches(pattern.as_bytes(), b"+sentinel"), "{pattern}");
+            assert!(glob_matches(pattern.as_bytes(), b"+sentinel"), "{pattern}");
         }
         for pattern in ["", "sentinel", "[-]*", "*n", "+sentinel?", "[+", "x*"] {
-            assert!(!matches(pattern.as_bytes(), b"+sentinel"), "{pattern}");
+            assert!(!glob_matches(pattern.as_bytes(), b"+sentinel"), "{pattern}");
         }
     }
 }

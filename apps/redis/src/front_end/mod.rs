@@ -41,7 +41,7 @@ use crate::request::{OVERHEAD_MAX, PROBE_CONNECTION};
 use connection::{Connection, Context};
 use connections::{CONNECTIONS_MAX, Connections, Outgoing};
 use exports::Exports;
-use link::{COLLECT, Link, LinkEvent, UNKNOWN};
+use link::{COLLECT, Link, LinkEvent, OUTCOME_UNKNOWN};
 use listener::Listener;
 use probe::Probe;
 use scripts::Scripts;
@@ -141,7 +141,7 @@ impl FrontEnd {
     /// too small for a command.
     pub fn bind(options: Options) -> io::Result<Self> {
         options.validate()?;
-        let users = Users::read(
+        let users = Users::load(
             &options.users,
             &options.passwords,
             options.sentinel_password.as_deref(),
@@ -247,13 +247,13 @@ impl FrontEnd {
                     LISTENER => self.listener.set_readable(),
                     LINKS => links_ready = true,
                     Token(id) => {
-                        _ = self.change(id as u64, |connection| connection.on_event(event))
+                        _ = self.modify(id as u64, |connection| connection.on_event(event))
                     }
                 }
             }
-            self.turn(links_ready)?;
+            self.run_once(links_ready)?;
             if cfg!(debug_assertions) {
-                self.check();
+                self.check_invariants();
             }
         }
     }
@@ -264,7 +264,10 @@ impl FrontEnd {
             return Duration::ZERO;
         }
 
-        let mut deadline = self.probe.due().min(self.connections.due());
+        let mut deadline = self
+            .probe
+            .next_round_at()
+            .min(self.connections.next_deadline());
         for held_until in self.links.iter().filter_map(Link::held_until) {
             deadline = deadline.min(held_until);
         }
@@ -272,7 +275,7 @@ impl FrontEnd {
     }
 
     /// Delivers the cluster's replies, accepts and serves connections, and sends their commands.
-    fn turn(&mut self, links_ready: bool) -> io::Result<()> {
+    fn run_once(&mut self, links_ready: bool) -> io::Result<()> {
         self.users.reload_files(self.now);
         for link in 0..self.links.len() {
             if links_ready {
@@ -296,7 +299,7 @@ impl FrontEnd {
         self.release_closed();
         for served in 0..self.connections.ready_count() {
             if served % SOCKETS_MAX == 0 {
-                self.connections.transfer();
+                self.connections.batch_io();
             }
             self.serve_next();
         }
@@ -313,7 +316,8 @@ impl FrontEnd {
         if self.probe.is_ready_to_report() {
             let probe_link = &self.links[self.links.len() - 1];
             let reach = self.listener.reach(probe_link.node_addresses());
-            self.sentinel.refresh(reach, self.connections.take_usage());
+            self.sentinel
+                .rebuild_listing(reach, self.connections.take_usage());
         } else if self.connections.is_listing_stale() {
             self.probe.expedite();
         }
@@ -340,13 +344,13 @@ impl FrontEnd {
             return;
         };
 
-        let refusal = self.listener.refusal(&socket, peer);
-        let peer = (peer, self.sentinel.host(peer.ip()));
+        let refusal = self.listener.check_peer(&socket, peer);
+        let peer = (peer, self.sentinel.host_of(peer.ip()));
         self.connections.admit(
             socket,
             peer,
             refusal,
-            self.users.initial(),
+            self.users.initial_user(),
             self.poll.registry(),
             self.now,
         );
@@ -358,7 +362,7 @@ impl FrontEnd {
         let mut context = Context {
             now: self.now,
             len_max: self.len_max,
-            nodes: self.probe_link().nodes(),
+            nodes: self.probe_link().node_count(),
             allows_debugging: self.allows_debugging,
             sentinel: &self.sentinel,
             users: &self.users,
@@ -401,12 +405,16 @@ impl FrontEnd {
             }
             LinkEvent::Refused { parts, reply } => {
                 for part in parts {
-                    self.complete(part.connection, part.commands, &reply.repeat(part.commands));
+                    self.deliver_replies(
+                        part.connection,
+                        part.commands,
+                        &reply.repeat(part.commands),
+                    );
                 }
             }
             LinkEvent::ReadOnly { parts, reply } => {
                 for part in parts {
-                    let must_resend = self.connections.change(part.connection, |connection| {
+                    let must_resend = self.connections.modify(part.connection, |connection| {
                         connection.separate_writes(part.commands)
                     });
                     let rejected = if must_resend == Some(true) {
@@ -414,21 +422,21 @@ impl FrontEnd {
                     } else {
                         part.commands
                     };
-                    self.complete(part.connection, rejected, &reply.repeat(rejected));
+                    self.deliver_replies(part.connection, rejected, &reply.repeat(rejected));
                 }
             }
             LinkEvent::Retry(parts) => {
                 for part in parts {
-                    self.complete(part.connection, 0, b"");
+                    self.deliver_replies(part.connection, 0, b"");
                 }
             }
             // Only resend the leaves of closed connections. An open one sent `RESET`, and gets an
             // error instead.
             LinkEvent::LeavesLost(ids) => {
                 for id in ids {
-                    let is_open = self.change(id, |_| {});
+                    let is_open = self.modify(id, |_| {});
                     if !is_open {
-                        self.links[link].leave(id);
+                        self.links[link].queue_leave(id);
                     }
                 }
             }
@@ -449,7 +457,7 @@ impl FrontEnd {
         }
 
         // A lost message may have been a wake-up, which the service won't repeat.
-        self.links[link].leave(COLLECT);
+        self.links[link].queue_leave(COLLECT);
     }
 
     /// Applies a notice from the service to the connection or component that it concerns.
@@ -458,10 +466,10 @@ impl FrontEnd {
             Notice::Done {
                 connection,
                 answered,
-            } => self.complete(connection, answered, payload),
+            } => self.deliver_replies(connection, answered, payload),
             Notice::Digest => {}
-            Notice::WakeUp => self.links[link].leave(COLLECT),
-            Notice::Replaced => self.on_messages_lost(link, UNKNOWN),
+            Notice::WakeUp => self.links[link].queue_leave(COLLECT),
+            Notice::Replaced => self.on_messages_lost(link, OUTCOME_UNKNOWN),
             Notice::Status(status) => {
                 let is_probe_link = link + 1 == self.links.len();
                 self.probe.set_status(status, is_probe_link);
@@ -470,8 +478,9 @@ impl FrontEnd {
             Notice::Peers(peers, changed_at) => {
                 let changes = self.sentinel.set_peers(peers, changed_at);
                 if !changes.is_empty() {
-                    self.connections
-                        .modify_all(|connection| connection.announce(&self.sentinel, &changes));
+                    self.connections.modify_all(|connection| {
+                        connection.publish_sentinel_events(&self.sentinel, &changes)
+                    });
                 }
                 self.release_closed();
             }
@@ -492,7 +501,7 @@ impl FrontEnd {
                 self.release_closed();
             }
             Notice::Watching(id, index, exist) => {
-                self.change(id, |connection| connection.watch(index, exist));
+                self.modify(id, |connection| connection.record_watch(index, exist));
             }
             Notice::Long(id) => self.modify_or_leave(link, id, Connection::expect_long_reply),
             Notice::Blocked(id) => self.modify_or_leave(link, id, Connection::block),
@@ -505,22 +514,22 @@ impl FrontEnd {
     /// Updates a connection. If it has closed, tells the service again, because the first leave may
     /// have overtaken its last command.
     fn modify_or_leave(&mut self, link: usize, id: u64, change: impl FnOnce(&mut Connection)) {
-        if !self.change(id, change) {
-            self.links[link].leave(id);
+        if !self.modify(id, change) {
+            self.links[link].queue_leave(id);
         }
     }
 
     /// Delivers the replies to the first `answered` commands in flight.
-    fn complete(&mut self, id: u64, answered: usize, output: &[u8]) {
+    fn deliver_replies(&mut self, id: u64, answered: usize, output: &[u8]) {
         if id == PROBE_CONNECTION {
             self.on_probe_reply(output);
             return;
         }
 
         self.end_script(id, output);
-        let amended = self.connections.amend(id, output, &self.probe);
+        let amended = self.connections.patch_reply(id, output, &self.probe);
         let output = amended.as_deref().unwrap_or(output);
-        self.change(id, |connection| {
+        self.modify(id, |connection| {
             connection.complete(answered, output);
             // Freeing a large buffer now lets the next connection reuse it while it's still cached.
             if output.len() > BUFFER_REUSE_MAX {
@@ -538,11 +547,14 @@ impl FrontEnd {
             return;
         }
 
-        let refusal = self.probe.refusal().unwrap_or_default();
-        let error = format!("{UNKNOWN} ({})", refusal.trim_start_matches("LOADING "));
+        let refusal = self.probe.unreachable_error().unwrap_or_default();
+        let error = format!(
+            "{OUTCOME_UNKNOWN} ({})",
+            refusal.trim_start_matches("LOADING ")
+        );
         self.connections.modify_all(|connection| {
             if connection.is_waiting() || connection.is_subscribed() {
-                connection.fail(&error);
+                connection.close_with_error(&error);
             } else {
                 connection.close();
             }
@@ -557,7 +569,7 @@ impl FrontEnd {
             return;
         }
         self.end_script(id, b"");
-        self.change(id, |connection| connection.fail(error));
+        self.modify(id, |connection| connection.close_with_error(error));
     }
 
     fn end_script(&mut self, id: u64, output: &[u8]) {
@@ -565,13 +577,13 @@ impl FrontEnd {
             return;
         };
         for killer in killers.connections {
-            self.complete(killer, 1, &killers.reply);
+            self.deliver_replies(killer, 1, &killers.reply);
         }
     }
 
     /// Returns false if the connection is gone.
-    fn change(&mut self, id: u64, change: impl FnOnce(&mut Connection)) -> bool {
-        let exists = self.connections.change(id, change).is_some();
+    fn modify(&mut self, id: u64, change: impl FnOnce(&mut Connection)) -> bool {
+        let exists = self.connections.modify(id, change).is_some();
         self.release_closed();
         exists
     }
@@ -584,18 +596,18 @@ impl FrontEnd {
                 self.end_script(closed.id(), b"");
             }
             if closed.is_waiting() || closed.is_subscribed() {
-                self.links[link].leave(closed.id());
+                self.links[link].queue_leave(closed.id());
             }
         }
     }
 
-    fn check(&self) {
-        self.connections.check();
-        self.users.check();
+    fn check_invariants(&self) {
+        self.connections.check_invariants();
+        self.users.check_invariants();
         for link in &self.links {
-            link.check();
+            link.check_invariants();
         }
-        self.scripts.check();
-        self.probe.check();
+        self.scripts.check_invariants();
+        self.probe.check_invariants();
     }
 }

@@ -62,19 +62,19 @@ pub(super) struct Probe {
     /// The operator's memory limit in bytes. Clients can only lower it.
     memory_max: Option<u64>,
     phase: Phase,
-    due: Instant,
-    ended: Instant,
-    reported: Option<Instant>,
-    held: Held,
+    next_round_at: Instant,
+    round_ended_at: Instant,
+    last_report_at: Option<Instant>,
+    held_infos: Held,
     has_completed_round: bool,
     version: Option<String>,
-    refusal: Option<String>,
+    unreachable_error: Option<String>,
     used_memory: u64,
     status: Status,
     /// The node that answered this round's `INFO`.
     node: u64,
     totals: Counts,
-    rate: Rate,
+    command_rate: Rate,
 }
 
 impl Probe {
@@ -85,16 +85,16 @@ impl Probe {
         }
     }
 
-    pub(super) fn due(&self) -> Instant {
+    pub(super) fn next_round_at(&self) -> Instant {
         match self.phase {
             Phase::Reading | Phase::Reporting => Instant::FAR_FUTURE,
-            Phase::Idle if self.held.is_empty() => self.due,
+            Phase::Idle if self.held_infos.is_empty() => self.next_round_at,
             Phase::Idle | Phase::Read(_) => Instant::ZERO,
         }
     }
 
     pub(super) fn expedite(&mut self) {
-        self.due = self.due.min(self.ended + INTERVAL_MIN);
+        self.next_round_at = self.next_round_at.min(self.round_ended_at + INTERVAL_MIN);
     }
 
     pub(super) fn is_ready_to_report(&self) -> bool {
@@ -102,11 +102,11 @@ impl Probe {
     }
 
     pub(super) fn hold(&mut self, info: Outgoing) {
-        self.held.next.push(info);
+        self.held_infos.next.push(info);
     }
 
     pub(super) fn take_released(&mut self) -> Vec<Outgoing> {
-        std::mem::take(&mut self.held.released)
+        std::mem::take(&mut self.held_infos.released)
     }
 
     /// Returns the next `INFO` or report, if it's due. Only one is in flight at a time.
@@ -117,7 +117,9 @@ impl Probe {
         sentinel: &Sentinel,
     ) -> Option<Part> {
         let job = match std::mem::take(&mut self.phase) {
-            Phase::Idle if now >= self.due || !self.held.next.is_empty() => self.start_round(),
+            Phase::Idle if now >= self.next_round_at || !self.held_infos.next.is_empty() => {
+                self.start_round()
+            }
             Phase::Read(report) => self.report_or_end_round(report, now, tally, sentinel)?,
             phase => {
                 self.phase = phase;
@@ -134,9 +136,9 @@ impl Probe {
     }
 
     fn start_round(&mut self) -> Job {
-        std::mem::swap(&mut self.held.next, &mut self.held.current);
+        std::mem::swap(&mut self.held_infos.next, &mut self.held_infos.current);
         self.phase = Phase::Reading;
-        let info = Command::of(&[b"info", b"server", b"memory", b"stats", b"cpu"]);
+        let info = Command::from_arguments(&[b"info", b"server", b"memory", b"stats", b"cpu"]);
         Job::Commands(Pipeline::One(info))
     }
 
@@ -147,9 +149,13 @@ impl Probe {
         tally: &mut Tally,
         sentinel: &Sentinel,
     ) -> Option<Job> {
-        let is_urgent =
-            !sentinel.is_current(self.status.listings_changed_at) || !self.held.current.is_empty();
-        if is_urgent || self.reported.is_some_and(|at| now >= at + REPORT_INTERVAL) {
+        let is_urgent = !sentinel.is_current(self.status.listings_changed_at)
+            || !self.held_infos.current.is_empty();
+        if is_urgent
+            || self
+                .last_report_at
+                .is_some_and(|at| now >= at + REPORT_INTERVAL)
+        {
             report.counts = tally.take();
         }
         if !is_urgent && report.counts.is_empty() {
@@ -158,7 +164,7 @@ impl Probe {
         }
 
         self.phase = Phase::Reporting;
-        self.reported = Some(now);
+        self.last_report_at = Some(now);
         Some(Job::Report(report, sentinel.listing().clone().into()))
     }
 
@@ -173,7 +179,7 @@ impl Probe {
 
         let why = String::from_utf8_lossy(reply.trim_ascii()).replace("-ERR not executed: ", "");
         let is_unreachable = reply != write::OK && (is_cut_off || self.version.is_none());
-        let became_unreachable = is_unreachable && self.refusal.is_none();
+        let became_unreachable = is_unreachable && self.unreachable_error.is_none();
         if became_unreachable {
             tracing::warn!(
                 "this front end does not reach its cluster, and refuses commands: {why}"
@@ -186,7 +192,7 @@ impl Probe {
         }
 
         if is_unreachable {
-            self.refusal = Some(format!(
+            self.unreachable_error = Some(format!(
                 "LOADING this front end does not reach its cluster: {why}"
             ));
         }
@@ -195,7 +201,7 @@ impl Probe {
     }
 
     fn on_info(&mut self, reply: &[u8], version: &str) {
-        if self.refusal.take().is_some() {
+        if self.unreachable_error.take().is_some() {
             tracing::info!("this front end reaches its cluster");
         }
 
@@ -209,24 +215,26 @@ impl Probe {
         self.phase = Phase::Read(Box::new(Report {
             server: self.node.wrapping_add(number("process_id")),
             index: self.status.index,
-            readings: info::readings(reply),
+            readings: info::parse_readings(reply),
             counts: Counts::default(),
         }));
     }
 
     fn end_round(&mut self, now: Instant) {
-        self.held.released.append(&mut self.held.current);
+        self.held_infos
+            .released
+            .append(&mut self.held_infos.current);
         self.phase = Phase::Idle;
         self.has_completed_round = true;
-        self.ended = now;
+        self.round_ended_at = now;
 
-        let watches_memory = self.memory_max().is_some() && self.refusal.is_none();
+        let watches_memory = self.memory_max().is_some() && self.unreachable_error.is_none();
         let interval = if watches_memory {
             INTERVAL_MIN
         } else {
             INTERVAL
         };
-        self.due = now + interval;
+        self.next_round_at = now + interval;
     }
 
     /// Stores `status`, unless it's older than the one we have.
@@ -246,16 +254,16 @@ impl Probe {
     }
 
     pub(super) fn set_totals(&mut self, totals: Counts, now: Instant) {
-        let commands = info::commands(&totals);
-        if now >= self.rate.at + REPORT_INTERVAL {
+        let commands = info::total_calls(&totals);
+        if now >= self.command_rate.at + REPORT_INTERVAL {
             // The first sample has nothing to compare with.
-            let per_second = if self.rate.commands > 0 {
-                let executed = commands.saturating_sub(self.rate.commands);
-                (executed as f64 / now.since(self.rate.at).as_secs_f64()) as u64
+            let per_second = if self.command_rate.commands > 0 {
+                let executed = commands.saturating_sub(self.command_rate.commands);
+                (executed as f64 / now.since(self.command_rate.at).as_secs_f64()) as u64
             } else {
                 0
             };
-            self.rate = Rate {
+            self.command_rate = Rate {
                 at: now,
                 commands,
                 per_second,
@@ -272,8 +280,8 @@ impl Probe {
         self.version.as_deref()
     }
 
-    pub(super) fn refusal(&self) -> Option<&str> {
-        self.refusal.as_deref()
+    pub(super) fn unreachable_error(&self) -> Option<&str> {
+        self.unreachable_error.as_deref()
     }
 
     pub(super) fn status(&self) -> Status {
@@ -284,8 +292,8 @@ impl Probe {
         &self.totals
     }
 
-    pub(super) fn rate(&self) -> u64 {
-        self.rate.per_second
+    pub(super) fn command_rate(&self) -> u64 {
+        self.command_rate.per_second
     }
 
     pub(super) fn memory_max(&self) -> Option<u64> {
@@ -300,8 +308,8 @@ impl Probe {
             .is_some_and(|limit| self.used_memory > limit)
     }
 
-    pub(super) fn check(&self) {
-        assert!(!matches!(self.phase, Phase::Idle) || self.held.current.is_empty());
+    pub(super) fn check_invariants(&self) {
+        assert!(!matches!(self.phase, Phase::Idle) || self.held_infos.current.is_empty());
     }
 }
 
@@ -317,7 +325,7 @@ pub(super) mod tests {
     pub(in crate::front_end) fn round(probe: &mut Probe, now: Instant, used: u64) -> bool {
         let tally = &mut Tally::default();
         let mut sentinel = sentinel();
-        if probe.reported.is_some() {
+        if probe.last_report_at.is_some() {
             sentinel.set_peers(Vec::new(), 0);
         }
 
@@ -330,7 +338,7 @@ pub(super) mod tests {
         if has_report {
             probe.on_reply(write::OK, false, now);
         }
-        probe.check();
+        probe.check_invariants();
         has_report
     }
 
@@ -346,17 +354,19 @@ pub(super) mod tests {
         let mut probe = Probe::new(None);
         assert!(!probe.has_completed_round() && fail(&mut probe, START, false));
         assert_eq!(
-            probe.refusal(),
+            probe.unreachable_error(),
             Some("LOADING this front end does not reach its cluster: no node answers")
         );
 
         round(&mut probe, START + INTERVAL, 5);
-        assert!(!fail(&mut probe, START + 2 * INTERVAL, false) && probe.refusal().is_none());
+        assert!(
+            !fail(&mut probe, START + 2 * INTERVAL, false) && probe.unreachable_error().is_none()
+        );
         assert!(
             fail(&mut probe, START + 3 * INTERVAL, true)
                 && !fail(&mut probe, START + 4 * INTERVAL, true)
         );
-        assert!(probe.refusal().is_some());
+        assert!(probe.unreachable_error().is_some());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Tracks scripts in flight, for `BUSY` and `SCRIPT KILL`.
+//! Tracks scripts in flight, for `BUSY_DEPTH` and `SCRIPT KILL`.
 //!
 //! Clients can't stop a script, because replicas would stop at different points. Replicas kill it
 //! after a fixed amount of work instead, and `SCRIPT KILL` just waits to report the outcome.
@@ -17,15 +17,15 @@ const KILLED: &[u8] = b"Script killed by user";
 
 #[derive(Debug, Default)]
 pub(super) struct Scripts {
-    /// How long a script runs before other commands get `BUSY`. By default they just wait.
-    threshold: Option<Duration>,
+    /// How long a script runs before other commands get `BUSY_DEPTH`. By default they just wait.
+    busy_threshold: Option<Duration>,
     by_connection: BTreeMap<u64, Script>,
 }
 
 #[derive(Debug)]
 struct Script {
-    started: Instant,
-    kill: &'static str,
+    started_at: Instant,
+    kill_command: &'static str,
     killers: Vec<u64>,
 }
 
@@ -36,9 +36,9 @@ pub(super) struct Killers {
 }
 
 impl Scripts {
-    /// 0 disables `BUSY`.
+    /// 0 disables `BUSY_DEPTH`.
     pub(super) fn set_threshold(&mut self, millis: u64) {
-        self.threshold = match millis {
+        self.busy_threshold = match millis {
             0 => None,
             _ => Some(Duration::from_millis(millis)),
         };
@@ -52,17 +52,17 @@ impl Scripts {
         };
         if let Some(kill) = job.commands().iter().find_map(kill_command) {
             let script = Script {
-                started,
-                kill,
+                started_at: started,
+                kill_command: kill,
                 killers: Vec::new(),
             };
             self.by_connection.insert(connection, script);
         }
     }
 
-    /// Returns `BUSY` if the command would wait behind a script that's over the threshold.
-    pub(super) fn permit(&self, name: &str, kind: Kind, now: Instant) -> Result<(), String> {
-        let Some(threshold) = self.threshold else {
+    /// Returns `BUSY_DEPTH` if the command would wait behind a script that's over the threshold.
+    pub(super) fn check_busy(&self, name: &str, kind: Kind, now: Instant) -> Result<(), String> {
+        let Some(threshold) = self.busy_threshold else {
             return Ok(());
         };
 
@@ -75,19 +75,19 @@ impl Scripts {
         let busy = self
             .by_connection
             .values()
-            .find(|script| now.since(script.started) >= threshold);
-        let Some(script) = busy.filter(|script| script.kill != name) else {
+            .find(|script| now.since(script.started_at) >= threshold);
+        let Some(script) = busy.filter(|script| script.kill_command != name) else {
             return Ok(());
         };
 
-        let kill = script.kill.replace('|', " ").to_uppercase();
+        let kill = script.kill_command.replace('|', " ").to_uppercase();
         Err(format!(
             "BUSY Redis is busy running a script. You can only call {kill}."
         ))
     }
 
     pub(super) fn may_become_busy(&self) -> bool {
-        self.threshold.is_some() && !self.by_connection.is_empty()
+        self.busy_threshold.is_some() && !self.by_connection.is_empty()
     }
 
     /// Makes connection `killer` wait for the oldest script to end.
@@ -95,7 +95,7 @@ impl Scripts {
         let oldest = self
             .by_connection
             .values_mut()
-            .min_by_key(|script| script.started)
+            .min_by_key(|script| script.started_at)
             .ok_or(NOT_BUSY)?;
         oldest.killers.push(killer);
         Ok(())
@@ -118,7 +118,7 @@ impl Scripts {
         Some(Killers { connections, reply })
     }
 
-    pub(super) fn check(&self) {
+    pub(super) fn check_invariants(&self) {
         let mut waiting: BTreeSet<_> = self.by_connection.keys().collect();
         assert!(
             self.by_connection
@@ -138,7 +138,11 @@ mod tests {
     const MILLI: Duration = Duration::from_millis(1);
 
     fn job(name: &str) -> Job {
-        Job::Commands(Pipeline::One(Command::of(&[name.as_bytes(), b"x", b"0"])))
+        Job::Commands(Pipeline::One(Command::from_arguments(&[
+            name.as_bytes(),
+            b"x",
+            b"0",
+        ])))
     }
 
     #[test]
@@ -147,15 +151,19 @@ mod tests {
         scripts.begin(1, &job("eval"), START);
         assert!(
             scripts
-                .permit("get", Kind::Read, START + 1000 * MILLI)
+                .check_busy("get", Kind::Read, START + 1000 * MILLI)
                 .is_ok()
         );
 
         scripts.set_threshold(10);
-        assert!(scripts.permit("get", Kind::Read, START + 9 * MILLI).is_ok());
+        assert!(
+            scripts
+                .check_busy("get", Kind::Read, START + 9 * MILLI)
+                .is_ok()
+        );
         let permit = |name| {
             scripts
-                .permit(name, Kind::Connection, START + 10 * MILLI)
+                .check_busy(name, Kind::Connection, START + 10 * MILLI)
                 .is_ok()
         };
         assert_eq!(
@@ -173,7 +181,7 @@ mod tests {
         scripts.begin(3, &job("eval"), START);
         scripts.begin(2, &job("fcall"), START + MILLI);
         scripts.add_killer(8).unwrap();
-        scripts.check();
+        scripts.check_invariants();
         assert_eq!(
             scripts.end(3, b"-ERR Script killed by user\r\n"),
             Some(Killers {

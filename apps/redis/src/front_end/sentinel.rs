@@ -19,7 +19,7 @@ use r2p2::{DigestKey, digest_of};
 use crate::listing::{HOSTS_MAX, Host, Listing, Reach};
 use crate::resp::{Command, write};
 
-pub(super) const SWITCH: &str = "+switch-master";
+pub(super) const SWITCH_MASTER: &str = "+switch-master";
 const NEW_SENTINEL: &str = "+sentinel";
 
 /// A host and port.
@@ -27,9 +27,9 @@ type Address = [String; 2];
 
 #[derive(Debug)]
 pub(super) struct Sentinel {
-    own: Listing,
+    listing: Listing,
     /// Overrides the address that clients connected to.
-    announced: Option<(String, u16)>,
+    announced_address: Option<(String, u16)>,
     peers: Vec<Listing>,
     /// Log index of the last change reflected in `peers`, or `None` if we aren't listed yet.
     listed_at: Option<u64>,
@@ -38,7 +38,7 @@ pub(super) struct Sentinel {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Client {
     /// The local address that the client connected to.
-    pub(super) at: SocketAddr,
+    pub(super) connected_to: SocketAddr,
     pub(super) host: Host,
     pub(super) resp3: bool,
     pub(super) has_queried_master: bool,
@@ -86,8 +86,8 @@ impl Sentinel {
             ..Listing::default()
         };
         Self {
-            own,
-            announced,
+            listing: own,
+            announced_address: announced,
             peers: Vec::new(),
             listed_at: None,
         }
@@ -95,25 +95,29 @@ impl Sentinel {
 
     /// Identifies a client's host by a hash of its address. Loopback addresses are the same
     /// everywhere, so for those we hash our machine id.
-    pub(super) fn host(&self, ip: IpAddr) -> Host {
+    pub(super) fn host_of(&self, ip: IpAddr) -> Host {
         let name = if ip.to_canonical().is_loopback() {
-            self.own.machine.to_string()
+            self.listing.machine.to_string()
         } else {
             ip.to_canonical().to_string()
         };
         digest_of(&DigestKey::default(), [0; 3], name.as_bytes()).0 as Host
     }
 
-    pub(super) fn refresh(&mut self, reach: Reach, connections: impl Iterator<Item = Usage>) {
+    pub(super) fn rebuild_listing(
+        &mut self,
+        reach: Reach,
+        connections: impl Iterator<Item = Usage>,
+    ) {
         let reach = self
-            .announced
+            .announced_address
             .as_ref()
             .map_or(reach, |(host, _)| Reach::Everywhere(host.clone()));
         let mut listing = Listing {
             reach,
             users: BTreeSet::new(),
             listeners: BTreeSet::new(),
-            ..self.own.clone()
+            ..self.listing.clone()
         };
 
         for usage in connections {
@@ -125,19 +129,19 @@ impl Sentinel {
             }
         }
 
-        if listing != self.own {
-            self.own = listing;
+        if listing != self.listing {
+            self.listing = listing;
             self.listed_at = None;
         }
     }
 
     pub(super) fn listing(&self) -> &Listing {
-        &self.own
+        &self.listing
     }
 
-    pub(super) fn covers(&self, usage: Usage) -> bool {
-        (!usage.is_user || may_contain(&self.own.users, usage.host))
-            && (!usage.is_listener || may_contain(&self.own.listeners, usage.host))
+    pub(super) fn is_listed(&self, usage: Usage) -> bool {
+        (!usage.is_user || may_contain(&self.listing.users, usage.host))
+            && (!usage.is_listener || may_contain(&self.listing.listeners, usage.host))
     }
 
     /// Whether the service has our current listing, and our peers are up to date as of
@@ -171,21 +175,21 @@ impl Sentinel {
     }
 
     /// Returns the (channel, message) events that `changes` cause for a subscriber. `by_pattern`
-    /// says whether it subscribed to [`SWITCH`] with a pattern.
+    /// says whether it subscribed to [`SWITCH_MASTER`] with a pattern.
     ///
     /// Libraries use separate connections for events and data, so we match them up by host.
-    pub(super) fn events(
+    pub(super) fn events_for(
         &self,
         changes: &Changes,
         client: Client,
         by_pattern: bool,
     ) -> Vec<(&'static str, String)> {
-        let name = &self.own.master;
+        let name = &self.listing.master;
         let master = self.preferred_master(client).join(" ");
         let uses_live_front_end = self
             .peers
             .iter()
-            .chain([&self.own])
+            .chain([&self.listing])
             .any(|listing| listing.users.contains(&client.host));
 
         let needs_switch = |gone: &&Listing| {
@@ -202,14 +206,18 @@ impl Sentinel {
         let switch_event = |gone| {
             let old = self
                 .address_of(gone, client)
-                .unwrap_or_else(|| self.address(client))
+                .unwrap_or_else(|| self.own_address(client))
                 .join(" ");
-            (SWITCH, format!("{name} {old} {master}"))
+            (SWITCH_MASTER, format!("{name} {old} {master}"))
         };
         let new_sentinel_event = |new: Address| {
             (
                 NEW_SENTINEL,
-                format!("sentinel {} {} @ {name} {master}", id(&new), new.join(" ")),
+                format!(
+                    "sentinel {} {} @ {name} {master}",
+                    run_id(&new),
+                    new.join(" ")
+                ),
             )
         };
 
@@ -225,9 +233,14 @@ impl Sentinel {
         switches.chain(added.map(new_sentinel_event)).collect()
     }
 
-    fn address(&self, Client { at, .. }: Client) -> Address {
+    fn own_address(
+        &self,
+        Client {
+            connected_to: at, ..
+        }: Client,
+    ) -> Address {
         let (host, port) = self
-            .announced
+            .announced_address
             .clone()
             .unwrap_or_else(|| (at.ip().to_canonical().to_string(), at.port()));
         [host, port.to_string()]
@@ -235,7 +248,7 @@ impl Sentinel {
 
     /// Returns `None` if the client can't reach `peer`.
     fn address_of(&self, peer: &Listing, client: Client) -> Option<Address> {
-        let at = client.at.ip().to_canonical();
+        let at = client.connected_to.ip().to_canonical();
         let host = match &peer.reach {
             Reach::Everywhere(host) => host.clone(),
             Reach::Loopback(host) if at.is_loopback() => host.clone(),
@@ -245,9 +258,9 @@ impl Sentinel {
         Some([host, peer.port.to_string()])
     }
 
-    fn others(&self, client: Client) -> Vec<Address> {
+    fn peer_addresses(&self, client: Client) -> Vec<Address> {
         // Our own address comes first, so that peers that share it are skipped.
-        let mut others = vec![self.address(client)];
+        let mut others = vec![self.own_address(client)];
         for peer in &self.peers {
             if let Some(address) = self.address_of(peer, client)
                 && !others.contains(&address)
@@ -262,14 +275,14 @@ impl Sentinel {
     /// one.
     fn preferred_master(&self, client: Client) -> Address {
         let is_used = |peer: &&Listing| {
-            peer.users.contains(&client.host) && !self.own.users.contains(&client.host)
+            peer.users.contains(&client.host) && !self.listing.users.contains(&client.host)
         };
         let used = self
             .peers
             .iter()
             .filter(is_used)
             .find_map(|peer| self.address_of(peer, client));
-        used.unwrap_or_else(|| self.address(client))
+        used.unwrap_or_else(|| self.own_address(client))
     }
 
     pub(super) fn execute(
@@ -279,7 +292,7 @@ impl Sentinel {
         cluster: Cluster,
     ) -> Result<Vec<u8>, String> {
         let name = String::from_utf8_lossy(arguments[0]).to_lowercase();
-        let is_our_master = arguments.get(1) == Some(&self.own.master.as_bytes());
+        let is_our_master = arguments.get(1) == Some(&self.listing.master.as_bytes());
 
         Ok(match (&*name, arguments.len()) {
             (_, 2) if is_address_query(arguments[0]) && !(is_our_master && cluster.is_serving) => {
@@ -289,26 +302,26 @@ impl Sentinel {
                 let master = if client.has_queried_master {
                     self.preferred_master(client)
                 } else {
-                    self.address(client)
+                    self.own_address(client)
                 };
                 write::array(&master.each_ref().map(String::as_bytes))
             }
             ("masters" | "primaries", 1) => {
-                [b"*1\r\n", &self.describe(client, cluster)[..]].concat()
+                [b"*1\r\n", &self.describe_master(client, cluster)[..]].concat()
             }
-            ("myid", 1) => write::bulk(id(&self.address(client)).as_bytes()),
+            ("myid", 1) => write::bulk(run_id(&self.own_address(client)).as_bytes()),
             ("master" | "primary" | "replicas" | "slaves" | "sentinels" | "ckquorum", 2)
                 if !is_our_master =>
             {
                 return Err("ERR No such master with that name".into());
             }
-            ("master" | "primary", 2) => self.describe(client, cluster),
+            ("master" | "primary", 2) => self.describe_master(client, cluster),
             ("replicas" | "slaves", 2) => write::array(&[]),
             ("sentinels", 2) => {
-                let others = self.others(client);
-                let entries = others
-                    .iter()
-                    .flat_map(|other| entry(&id(other), other, "sentinel", &[], client.resp3));
+                let others = self.peer_addresses(client);
+                let entries = others.iter().flat_map(|other| {
+                    encode_entry(&run_id(other), other, "sentinel", &[], client.resp3)
+                });
                 format!("*{}\r\n", others.len())
                     .bytes()
                     .chain(entries)
@@ -332,12 +345,12 @@ impl Sentinel {
     /// Returns `num-other-sentinels`. Real sentinels also count dead peers, which clients may rely
     /// on, so we report at least one for every other node.
     fn other_sentinel_count(&self, client: Client, cluster: Cluster) -> usize {
-        self.others(client)
+        self.peer_addresses(client)
             .len()
             .max(cluster.nodes.saturating_sub(1))
     }
 
-    fn describe(&self, client: Client, cluster: Cluster) -> Vec<u8> {
+    fn describe_master(&self, client: Client, cluster: Cluster) -> Vec<u8> {
         let fields = [
             ("role-reported", "master"),
             ("config-epoch", "0"),
@@ -353,9 +366,9 @@ impl Sentinel {
         } else {
             "s_down,o_down,master"
         };
-        entry(
-            &self.own.master,
-            &self.address(client),
+        encode_entry(
+            &self.listing.master,
+            &self.own_address(client),
             flags,
             &fields,
             client.resp3,
@@ -369,10 +382,10 @@ impl Sentinel {
         client: Client,
         cluster: Cluster,
     ) -> Vec<u8> {
-        let address = self.address(client);
+        let address = self.own_address(client);
         let count = self.other_sentinel_count(client, cluster) + 1;
-        let id = id(&address);
-        let name = &self.own.master;
+        let id = run_id(&address);
+        let name = &self.listing.master;
         let [host, port] = address;
         let status = if cluster.is_serving { "ok" } else { "odown" };
 
@@ -397,7 +410,7 @@ impl Sentinel {
             command.len() == 1
                 || [title, "all", "default", "everything"]
                     .iter()
-                    .any(|section| command.has(1, section))
+                    .any(|section| command.has_keyword(1, section))
         };
         let wanted: Vec<_> = sections
             .iter()
@@ -411,7 +424,7 @@ impl Sentinel {
     pub(super) fn role(&self) -> Vec<u8> {
         [
             b"*2\r\n$8\r\nsentinel\r\n",
-            &write::array(&[self.own.master.as_bytes()])[..],
+            &write::array(&[self.listing.master.as_bytes()])[..],
         ]
         .concat()
     }
@@ -428,13 +441,13 @@ fn may_contain(hosts: &BTreeSet<Host>, host: Host) -> bool {
     hosts.len() == HOSTS_MAX || hosts.contains(&host)
 }
 
-fn id(address: &Address) -> String {
+fn run_id(address: &Address) -> String {
     let id = digest_of(&DigestKey::default(), [0; 3], address.join(":").as_bytes()).0;
     format!("{id:040x}")
 }
 
 /// Encodes a master or sentinel as an entry of a `SENTINEL` reply.
-fn entry(
+fn encode_entry(
     name: &str,
     address: &Address,
     flags: &str,
@@ -445,7 +458,7 @@ fn entry(
         ("name", name),
         ("ip", &address[0]),
         ("port", &address[1]),
-        ("runid", &id(address)),
+        ("runid", &run_id(address)),
         ("flags", flags),
     ];
     let fields = fields
@@ -467,7 +480,7 @@ pub(super) mod tests {
 
     fn client(ip: [u8; 4], has_queried_master: bool) -> Client {
         Client {
-            at: (ip, 1).into(),
+            connected_to: (ip, 1).into(),
             host: HOST,
             resp3: false,
             has_queried_master,
@@ -503,7 +516,12 @@ pub(super) mod tests {
                 .into(),
             1,
         );
-        let others = |ip| sentinel.others(client(ip, false)).concat().join(" ");
+        let others = |ip| {
+            sentinel
+                .peer_addresses(client(ip, false))
+                .concat()
+                .join(" ")
+        };
         assert_eq!(
             [others([127, 0, 0, 1]), others([10, 0, 0, 1])],
             ["::1 7 127.0.0.1 7", "10.0.0.1 7"]
@@ -519,7 +537,7 @@ pub(super) mod tests {
             let changes = sentinel.set_peers(vec![stays], 2);
             [(true, false), (false, true), (false, false)].map(
                 |(has_queried_master, by_pattern)| {
-                    let mut events = sentinel.events(
+                    let mut events = sentinel.events_for(
                         &changes,
                         client([10, 0, 0, 1], has_queried_master),
                         by_pattern,

@@ -33,7 +33,7 @@ pub(super) struct Stream {
     /// Already encrypted, with TLS.
     output: BytesMut,
     traffic: Traffic,
-    sent: u64,
+    bytes_sent: u64,
     /// Whether `input` has exceeded [`BUFFER_REUSE_MAX`]. We can't tell from its capacity, which
     /// excludes consumed bytes.
     is_input_large: bool,
@@ -51,7 +51,7 @@ impl Stream {
             tls,
             has_tls_ended: false,
             traffic: Traffic::default(),
-            sent: 0,
+            bytes_sent: 0,
             input: BytesMut::new(),
             output: BytesMut::new(),
             is_input_large: false,
@@ -73,7 +73,7 @@ impl Stream {
         }
 
         match self.socket.read(scratch) {
-            Ok(len @ 1..) => self.transferred(Transferred::Read {
+            Ok(len @ 1..) => self.on_transfer(Transferred::Read {
                 bytes: &scratch[..len],
                 is_short: len < scratch.len(),
             }),
@@ -84,7 +84,7 @@ impl Stream {
         true
     }
 
-    pub(super) fn transferred(&mut self, transferred: Transferred<'_>) {
+    pub(super) fn on_transfer(&mut self, transferred: Transferred<'_>) {
         match transferred {
             Transferred::Read { bytes, is_short } => {
                 self.traffic.input += bytes.len();
@@ -102,7 +102,7 @@ impl Stream {
                 self.is_readable = !is_short || self.has_hung_up;
             }
             Transferred::Written(len) => {
-                self.sent += len as u64;
+                self.bytes_sent += len as u64;
                 self.output.advance(len);
             }
         }
@@ -133,8 +133,8 @@ impl Stream {
     }
 
     /// Counts the bytes of partial writes, which shows whether a slow client is still reading.
-    pub(super) fn progress(&self) -> u64 {
-        self.sent
+    pub(super) fn write_progress(&self) -> u64 {
+        self.bytes_sent
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) {
@@ -178,7 +178,7 @@ impl Stream {
         while !self.output.is_empty() {
             match self.socket.write(&self.output) {
                 Ok(len) if len == self.output.len() => break,
-                Ok(len) => self.transferred(Transferred::Written(len)),
+                Ok(len) => self.on_transfer(Transferred::Written(len)),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 // The client is gone, but we still execute the commands that it sent.
@@ -214,7 +214,7 @@ mod tests {
         for (len, is_kept) in [(BUFFER_REUSE_MAX, true), (BUFFER_REUSE_MAX + 1, false)] {
             let (socket, _client, _) = socket_pair();
             let mut stream = Stream::new(socket, None);
-            stream.transferred(Transferred::Read {
+            stream.on_transfer(Transferred::Read {
                 bytes: &vec![0; len],
                 is_short: true,
             });

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::counters::{CALLS, Counts, ERRORS, FAILED, REJECTED};
 
 #[derive(Debug)]
-pub(super) struct Answered {
+pub(super) struct CommandOutcome {
     /// Empty for an unknown command or a wrong argument count.
     pub(super) name: &'static str,
     /// The first word of an error reply.
@@ -38,8 +38,8 @@ impl Tally {
         self.traffic.output += traffic.output;
     }
 
-    pub(super) fn add_command(&mut self, answered: Answered) {
-        let Answered {
+    pub(super) fn add_command(&mut self, answered: CommandOutcome) {
+        let CommandOutcome {
             name,
             error,
             is_rejected,

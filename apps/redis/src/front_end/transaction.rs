@@ -20,9 +20,9 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD`. Returns the job to send, or `None` to reply
-    /// `OK` right away.
-    pub(super) fn control(
+    /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD_PREFIX`. Returns the job to send, or `None` to
+    /// reply `OK` right away.
+    pub(super) fn execute_control(
         &mut self,
         command: &Command,
         len_max: usize,
@@ -108,7 +108,7 @@ impl Transaction {
         self.commands.as_deref().unwrap_or_default()
     }
 
-    pub(super) fn items(&self) -> usize {
+    pub(super) fn item_count(&self) -> usize {
         self.commands().len() + self.watched.len()
     }
 
@@ -116,7 +116,7 @@ impl Transaction {
         self.len
     }
 
-    pub(super) fn check(&self) {
+    pub(super) fn check_invariants(&self) {
         assert!(self.is_open() || !self.has_failed);
         let queued: usize = self
             .commands()
@@ -134,15 +134,24 @@ mod tests {
     #[test]
     fn a_transaction_fills_its_limit_and_a_further_command_aborts_it() {
         let [multi, exec, ping] =
-            ["multi", "exec", "ping"].map(|name| Command::of(&[name.as_bytes()]));
+            ["multi", "exec", "ping"].map(|name| Command::from_arguments(&[name.as_bytes()]));
         let len_max = 2 * (ping.bytes.len() + 4);
         let mut transaction = Transaction::default();
-        assert!(transaction.control(&multi, len_max).unwrap().is_none());
+        assert!(
+            transaction
+                .execute_control(&multi, len_max)
+                .unwrap()
+                .is_none()
+        );
         for _ in 0..2 {
             transaction.enqueue(&ping, len_max).unwrap();
         }
         assert_eq!(
-            transaction.control(&exec, len_max).unwrap().unwrap().len(),
+            transaction
+                .execute_control(&exec, len_max)
+                .unwrap()
+                .unwrap()
+                .max_encoded_len(),
             len_max
         );
 
@@ -152,15 +161,15 @@ mod tests {
                 .unwrap_err()
                 .contains("longer than")
         );
-        transaction.check();
+        transaction.check_invariants();
         assert!(
             transaction
-                .control(&exec, len_max)
+                .execute_control(&exec, len_max)
                 .unwrap_err()
                 .starts_with("EXECABORT")
         );
         assert_eq!(
-            transaction.control(&exec, len_max).unwrap_err(),
+            transaction.execute_control(&exec, len_max).unwrap_err(),
             "ERR EXEC without MULTI"
         );
     }

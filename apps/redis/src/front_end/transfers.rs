@@ -22,7 +22,7 @@ const WRITE: u16 = 1;
 struct Operation {
     slot: u64,
     key_and_flags: u64,
-    code: u16,
+    opcode: u16,
     priority: i16,
     socket: i32,
     buffer: u64,
@@ -113,7 +113,7 @@ impl Transfers {
             };
             let operation = Operation {
                 slot: slot as u64,
-                code,
+                opcode: code,
                 socket: stream.descriptor(),
                 buffer,
                 len: len as u64,
@@ -135,7 +135,7 @@ impl Transfers {
             .filter_map(|&Completion { slot, result, .. }| {
                 let (id, operation) = &self.operations[slot as usize];
                 let len = usize::try_from(result).ok().filter(|len| *len > 0)?;
-                let transferred = match operation.code {
+                let transferred = match operation.opcode {
                     READ => Transferred::Read {
                         bytes: &self.slots[slot as usize * SLOT_LEN..][..len],
                         is_short: len < SLOT_LEN,

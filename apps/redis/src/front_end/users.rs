@@ -39,7 +39,7 @@ struct Password {
 #[derive(Debug)]
 enum Source {
     Key(PathBuf, Option<KeyWatch>),
-    Chosen(FileWatch),
+    File(FileWatch),
 }
 
 impl Password {
@@ -54,8 +54,8 @@ impl Password {
         })
     }
 
-    fn chosen(file: &Path) -> io::Result<Self> {
-        let source = Source::Chosen(FileWatch::new(file));
+    fn from_password_file(file: &Path) -> io::Result<Self> {
+        let source = Source::File(FileWatch::new(file));
         Ok(Self {
             text: read_password(file)?,
             source,
@@ -63,7 +63,7 @@ impl Password {
         })
     }
 
-    fn reload(&mut self, now: Instant) {
+    fn reload_if_changed(&mut self, now: Instant) {
         if now < self.next_check {
             return;
         }
@@ -77,7 +77,7 @@ impl Password {
                 password(file)
             }
             Source::Key(_, None) => return,
-            Source::Chosen(watch) => {
+            Source::File(watch) => {
                 if !watch.has_changed() {
                     return;
                 }
@@ -124,13 +124,13 @@ struct User {
 #[derive(Debug)]
 pub(super) struct Users {
     users: Vec<User>,
-    sentinel: Option<Password>,
+    sentinel_password: Option<Password>,
 }
 
 impl Users {
     /// Loads a user for each key file, or just `default` if there are none. A user without an entry
     /// in `passwords` gets a password derived from its key.
-    pub(super) fn read(
+    pub(super) fn load(
         keys: &[(String, PathBuf)],
         passwords: &[(String, PathBuf)],
         sentinel: Option<&Path>,
@@ -149,7 +149,7 @@ impl Users {
             }
 
             let password = password_file
-                .map(Password::chosen)
+                .map(Password::from_password_file)
                 .or_else(|| key_file.map(Password::from_key_file))
                 .transpose()?;
             if users.iter().all(|user| user.name != *name) {
@@ -170,7 +170,7 @@ impl Users {
         }
         Ok(Self {
             users,
-            sentinel: sentinel.map(Password::chosen).transpose()?,
+            sentinel_password: sentinel.map(Password::from_password_file).transpose()?,
         })
     }
 
@@ -181,7 +181,7 @@ impl Users {
     }
 
     /// Returns the user that new connections start as, or `None` if they need `AUTH`.
-    pub(super) fn initial(&self) -> Option<usize> {
+    pub(super) fn initial_user(&self) -> Option<usize> {
         match self.users[0].password {
             Some(_) => None,
             None => Some(0),
@@ -204,11 +204,11 @@ impl Users {
     }
 
     pub(super) fn is_sentinel_open(&self) -> bool {
-        self.sentinel.is_none()
+        self.sentinel_password.is_none()
     }
 
     pub(super) fn is_sentinel_password(&self, password: &[u8]) -> bool {
-        self.sentinel
+        self.sentinel_password
             .as_ref()
             .is_some_and(|expected| expected.matches(password))
     }
@@ -218,13 +218,13 @@ impl Users {
             .users
             .iter_mut()
             .map(|user| &mut user.password)
-            .chain([&mut self.sentinel]);
+            .chain([&mut self.sentinel_password]);
         for password in passwords.flatten() {
-            password.reload(now);
+            password.reload_if_changed(now);
         }
     }
 
-    pub(super) fn check(&self) {
+    pub(super) fn check_invariants(&self) {
         assert!(self.users.len() == 1 || self.users.iter().all(|user| user.password.is_some()));
     }
 }
@@ -249,15 +249,15 @@ pub(super) mod tests {
         };
         Users {
             users: names.iter().map(user).collect(),
-            sentinel: None,
+            sentinel_password: None,
         }
     }
 
     #[test]
     fn without_key_files_the_default_user_needs_no_password() {
-        let users = Users::read(&[], &[], None).unwrap();
-        users.check();
-        assert_eq!(users.name(users.initial()), "default");
+        let users = Users::load(&[], &[], None).unwrap();
+        users.check_invariants();
+        assert_eq!(users.name(users.initial_user()), "default");
         assert_eq!(
             [&b"default"[..], b"other"].map(|name| users.authenticate(name, b"any")),
             [Some(0), None]
@@ -267,8 +267,8 @@ pub(super) mod tests {
     #[test]
     fn a_password_admits_only_its_own_user() {
         let users = users(&["shop", "reports"]);
-        users.check();
-        assert_eq!(users.initial(), None);
+        users.check_invariants();
+        assert_eq!(users.initial_user(), None);
         assert_eq!(users.authenticate(b"reports", b"REPORTS"), Some(1));
         assert_eq!(users.authenticate(b"shop", b"REPORTS"), None);
         assert_eq!(users.authenticate(b"default", b""), None);

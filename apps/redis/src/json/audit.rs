@@ -13,7 +13,7 @@ use crate::resp::Command;
 
 const REDACTED: &str = "(redacted)";
 
-pub(super) fn request(request: &Bytes) -> Option<Value> {
+pub(super) fn format_request(request: &Bytes) -> Option<Value> {
     match &request[..] {
         [PIECE, piece @ ..] => {
             let Piece {
@@ -21,7 +21,9 @@ pub(super) fn request(request: &Bytes) -> Option<Value> {
                 offset,
                 bytes,
             } = decode(piece).ok()?;
-            Some(json!({ "connection": connection, "offset": offset, "piece": fragment(&bytes) }))
+            Some(
+                json!({ "connection": connection, "offset": offset, "piece": format_fragment(&bytes) }),
+            )
         }
         [STEP, ..] => {
             let (_, _token, step) = decode::<(u8, u64, Step)>(request).ok()?;
@@ -30,12 +32,12 @@ pub(super) fn request(request: &Bytes) -> Option<Value> {
         _ => {
             // Parse as an operator to show the commands as sent. The reply shows any denials.
             let request = Request::parse(request, true)?;
-            Some(request.parts.iter().map(part).collect())
+            Some(request.parts.iter().map(format_part).collect())
         }
     }
 }
 
-pub(super) fn reply(reply: &[u8]) -> Option<Value> {
+pub(super) fn format_reply(reply: &[u8]) -> Option<Value> {
     // Only the last piece of a large write has a reply.
     if reply.is_empty() {
         return Some(Value::Null);
@@ -44,7 +46,7 @@ pub(super) fn reply(reply: &[u8]) -> Option<Value> {
     let mut answers = Vec::new();
     for (notice, output) in Notice::parse_all(reply.strip_prefix(MAGIC)?) {
         if let Notice::Done { connection, .. } = notice {
-            let replies = value::replies(output).map_or_else(|| hex(output), Value::from);
+            let replies = value::parse_replies(output).map_or_else(|| hex(output), Value::from);
             answers.push(json!({ "connection": connection, "replies": replies }));
         }
     }
@@ -52,14 +54,14 @@ pub(super) fn reply(reply: &[u8]) -> Option<Value> {
 }
 
 /// Formats one connection's share of a request.
-fn part(part: &Part) -> Value {
-    let commands: Value = part.job.commands().iter().map(command).collect();
+fn format_part(part: &Part) -> Value {
+    let commands: Value = part.job.commands().iter().map(format_command).collect();
     let mut object = match &part.job {
         Job::Commands(_) => json!({ "db": part.mode.db, "commands": commands }),
         Job::Transaction(_, watched) => {
             let watched: Value = watched
                 .iter()
-                .map(|watched| value::string(&watched.key))
+                .map(|watched| value::from_bytes(&watched.key))
                 .collect();
             json!({
                 "db": part.mode.db,
@@ -80,8 +82,8 @@ fn part(part: &Part) -> Value {
     object
 }
 
-fn command(command: &Command) -> Value {
-    let mut words: Vec<Value> = command.arguments().map(value::string).collect();
+fn format_command(command: &Command) -> Value {
+    let mut words: Vec<Value> = command.arguments().map(value::from_bytes).collect();
     // `CONFIG SET` is the only way for a password to reach the log, because `AUTH`, `HELLO`, `ACL`
     // and `MIGRATE` never leave the front end.
     if command.name == "config|set" {
@@ -100,17 +102,19 @@ fn import_step(step: &Step) -> Value {
         Step::Begin { .. } => json!({ "import": "begin" }),
         Step::Resume => json!({ "import": "resume" }),
         Step::Upload { offset, bytes } => {
-            json!({ "import": "upload", "offset": offset, "piece": fragment(bytes) })
+            json!({ "import": "upload", "offset": offset, "piece": format_fragment(bytes) })
         }
         Step::Load(_) => json!({ "import": "load" }),
-        Step::Stream { bytes, .. } => json!({ "import": "stream", "piece": fragment(bytes) }),
+        Step::Stream { bytes, .. } => {
+            json!({ "import": "stream", "piece": format_fragment(bytes) })
+        }
         Step::Finish => json!({ "import": "finish" }),
         Step::Abort => json!({ "import": "abort" }),
     }
 }
 
 /// Formats a partial command. Unlike hex, escapes keep command and key names searchable.
-fn fragment(bytes: &[u8]) -> String {
+fn format_fragment(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
 }
 
@@ -132,7 +136,7 @@ mod tests {
             job,
             output_len: 0,
         };
-        request(&encode(&Request {
+        format_request(&encode(&Request {
             is_write: true,
             parts: vec![part],
             origin: None,
@@ -143,8 +147,8 @@ mod tests {
     #[test]
     fn commands_are_shown_as_words() {
         let commands = vec![
-            Command::of(&[b"SET", b"k", b"\xff"]),
-            Command::of(&[b"FLUSHALL"]),
+            Command::from_arguments(&[b"SET", b"k", b"\xff"]),
+            Command::from_arguments(&[b"FLUSHALL"]),
         ];
         let words = json!([["SET", "k", { "hex": "ff" }], ["FLUSHALL"]]);
         let pipeline = Job::Commands(Pipeline::Many(commands.clone()));
@@ -173,7 +177,7 @@ mod tests {
 
     #[test]
     fn passwords_are_not_shown() {
-        let set = Command::of(&[
+        let set = Command::from_arguments(&[
             b"config",
             b"set",
             b"RequirePass",
@@ -210,14 +214,14 @@ mod tests {
             },
         ));
         assert_eq!(
-            request(&piece),
+            format_request(&piece),
             Some(json!({ "connection": 5, "offset": 7, "piece": r"\xff$8\r\nFLUSHALL\r\n" }))
         );
         assert_eq!(
-            request(&encode(&(STEP, 9_u64, Step::Abort))),
+            format_request(&encode(&(STEP, 9_u64, Step::Abort))),
             Some(json!({ "import": "abort" }))
         );
-        assert_eq!(request(&Bytes::from_static(b"\x01\xff")), None);
+        assert_eq!(format_request(&Bytes::from_static(b"\x01\xff")), None);
     }
 
     #[test]
@@ -230,7 +234,7 @@ mod tests {
         }
         .emit(b"+OK\r\n-ERR no\r\n", |part| bytes.extend_from_slice(part));
         assert_eq!(
-            reply(&bytes),
+            format_reply(&bytes),
             Some(json!([{ "connection": 5, "replies": ["OK", { "error": "ERR no" }] }]))
         );
     }

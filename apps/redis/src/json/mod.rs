@@ -80,7 +80,7 @@ impl JsonForm for Json {
         let (_, output) = Notice::parse_all(notices)
             .find(|(notice, _)| matches!(notice, Notice::Done { answered: 1, .. }))
             .ok_or("it is too long; send this command through `hovercraft redis`")?;
-        value::replies(output)
+        value::parse_replies(output)
             .and_then(|mut replies| replies.pop())
             .ok_or_else(|| "it is nested too deeply".to_owned())
     }
@@ -90,11 +90,11 @@ impl JsonForm for Json {
     }
 
     fn audit_request(request: &Bytes) -> Option<impl Serialize> {
-        audit::request(request)
+        audit::format_request(request)
     }
 
     fn audit_reply(reply: &Bytes) -> Option<impl Serialize> {
-        audit::reply(reply)
+        audit::format_reply(reply)
     }
 }
 
@@ -104,7 +104,7 @@ fn parse_command(command: &Value) -> Result<Command, String> {
         Value::String(line) => inline::split(line.as_bytes()).ok_or("its quotes are unbalanced")?,
         Value::Array(words) => words
             .iter()
-            .map(value::argument)
+            .map(value::to_bytes)
             .collect::<Result<_, _>>()?,
         _ => Vec::new(),
     };

@@ -9,11 +9,11 @@ use crate::resp::read;
 /// Scripts can nest a reply deeply enough to overflow the stack.
 const DEPTH_MAX: usize = 100;
 
-pub(super) fn string(bytes: &[u8]) -> Value {
+pub(super) fn from_bytes(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| hex(bytes), Value::from)
 }
 
-pub(super) fn argument(value: &Value) -> Result<Vec<u8>, String> {
+pub(super) fn to_bytes(value: &Value) -> Result<Vec<u8>, String> {
     let bytes = match value {
         Value::String(text) => Some(text.clone().into_bytes()),
         Value::Number(number) => Some(number.to_string().into_bytes()),
@@ -28,7 +28,7 @@ pub(super) fn argument(value: &Value) -> Result<Vec<u8>, String> {
 }
 
 /// Converts consecutive RESP2 or RESP3 replies. Returns `None` if one is malformed or too deep.
-pub(super) fn replies(mut output: &[u8]) -> Option<Vec<Value>> {
+pub(super) fn parse_replies(mut output: &[u8]) -> Option<Vec<Value>> {
     let mut replies = Vec::new();
     while !output.is_empty() {
         replies.push(parse_reply(&mut output, 0)?);
@@ -51,11 +51,11 @@ fn parse_reply(rest: &mut &[u8], depth: usize) -> Option<Value> {
     let count = || usize::try_from(read::number(text)?).ok();
     Some(match tag {
         // As in RESP2, floats and big numbers stay strings so that no digits are lost.
-        b'+' | b',' | b'(' => string(text),
-        b'-' => json!({ "error": string(text) }),
+        b'+' | b',' | b'(' => from_bytes(text),
+        b'-' => json!({ "error": from_bytes(text) }),
         b':' => read::number(text)?.into(),
         b'#' => (text == b"t").into(),
-        b'$' | b'=' => string(rest.split_off(..count()? + 2)?.strip_suffix(b"\r\n")?),
+        b'$' | b'=' => from_bytes(rest.split_off(..count()? + 2)?.strip_suffix(b"\r\n")?),
         b'*' | b'~' | b'>' => (0..count()?)
             .map(|_| parse_reply(rest, depth + 1))
             .collect::<Option<_>>()?,
@@ -86,7 +86,7 @@ mod tests {
             true,
             null,
         ]);
-        assert_eq!(Value::from(replies(output).unwrap()), expected);
+        assert_eq!(Value::from(parse_replies(output).unwrap()), expected);
     }
 
     #[test]
@@ -100,7 +100,7 @@ mod tests {
             b"\n",
             &deep,
         ] {
-            assert_eq!(replies(output), None);
+            assert_eq!(parse_replies(output), None);
         }
     }
 }

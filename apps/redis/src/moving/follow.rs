@@ -15,7 +15,7 @@ use hovercraft::Instant;
 
 use super::progress::{Error, Observer, Progress};
 use super::session::Session;
-use super::source::{Connection, Source, TICK};
+use super::source::{Connection, READ_TIMEOUT, Source};
 use super::step::{Position, Step};
 use crate::resp::{Blob, write};
 
@@ -64,7 +64,7 @@ impl<'a> Follower<'a> {
         loop {
             let result = self
                 .synchronize()
-                .and_then(|(link, position)| self.stream(link, position));
+                .and_then(|(link, position)| self.forward_stream(link, position));
             match result {
                 Err(Error::Unavailable(why)) if self.has_connected && !self.is_finishing => {
                     self.observer.report(Progress::Retrying(why));
@@ -74,7 +74,7 @@ impl<'a> Follower<'a> {
 
             let until = self.session.now() + RETRY_AFTER;
             while self.session.now() < until {
-                self.session.pause(TICK)?;
+                self.session.pause(READ_TIMEOUT)?;
                 self.check_interrupt()?;
             }
         }
@@ -94,13 +94,13 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    fn idle(&mut self) -> Result<(), Error> {
+    fn on_idle(&mut self) -> Result<(), Error> {
         self.session.pause(Duration::ZERO)?;
         self.check_interrupt()
     }
 
     fn sample(&mut self, connection: &mut Connection) -> Result<Position, Error> {
-        let sample = connection.sample(&mut || self.idle())?;
+        let sample = connection.sample(&mut || self.on_idle())?;
         let new_replicas: Vec<_> = connection
             .replicas()
             .difference(&self.replicas)
@@ -121,8 +121,9 @@ impl<'a> Follower<'a> {
                 address,
                 ..self.source.clone()
             };
-            let connection = Connection::open(&former, &mut || self.idle());
-            match connection.and_then(|mut connection| connection.is_master(&mut || self.idle())) {
+            let connection = Connection::open(&former, &mut || self.on_idle());
+            match connection.and_then(|mut connection| connection.is_master(&mut || self.on_idle()))
+            {
                 Ok(false) | Err(Error::Unavailable(_)) => {}
                 Ok(true) => {
                     let old = &self.source.address;
@@ -141,11 +142,11 @@ impl<'a> Follower<'a> {
     /// Performs the `PSYNC` handshake, importing an RDB file if needed. Returns the replication
     /// connection and the cluster's position in its stream.
     fn synchronize(&mut self) -> Result<(Connection, Position), Error> {
-        let mut link = Connection::open(self.source, &mut || self.idle())?;
+        let mut link = Connection::open(self.source, &mut || self.on_idle())?;
         let initial = self.sample(&mut link)?;
-        link.ask(
+        link.call(
             &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"],
-            &mut || self.idle(),
+            &mut || self.on_idle(),
         )?;
 
         let is_retry = self.has_connected;
@@ -165,9 +166,9 @@ impl<'a> Follower<'a> {
             ),
             None => ("?", "-1".to_owned()),
         };
-        let reply = link.ask(
+        let reply = link.call(
             &[b"PSYNC", history.as_bytes(), next_offset.as_bytes()],
-            &mut || self.idle(),
+            &mut || self.on_idle(),
         )?;
 
         let words: Vec<_> = reply.split(' ').collect();
@@ -186,7 +187,7 @@ impl<'a> Follower<'a> {
                 )));
             }
             (&["+FULLRESYNC", history, offset], _) => {
-                let offset = offset.parse().map_err(|_| link.unexpected(&reply))?;
+                let offset = offset.parse().map_err(|_| link.unexpected_reply(&reply))?;
                 // If the source reuses a file that it started earlier for another replica, our
                 // sample's time is too late.
                 let micros = if initial.offset <= offset {
@@ -200,20 +201,20 @@ impl<'a> Follower<'a> {
                     micros,
                 };
 
-                self.upload(&mut link)?;
+                self.upload_rdb(&mut link)?;
                 // Empty lines keep the source from dropping us while the cluster loads.
                 let mut keep_alive = || _ = link.send(b"\n");
                 self.session
                     .load(Some(position.clone()), self.observer, &mut keep_alive)?;
                 position
             }
-            _ => return Err(link.unexpected(&reply)),
+            _ => return Err(link.unexpected_reply(&reply)),
         };
         Ok((link, position))
     }
 
-    fn upload(&mut self, link: &mut Connection) -> Result<(), Error> {
-        let header = link.line(&mut || self.idle())?;
+    fn upload_rdb(&mut self, link: &mut Connection) -> Result<(), Error> {
+        let header = link.read_line(&mut || self.on_idle())?;
         let piece_len = self.session.piece_len();
         let mut sent = 0;
 
@@ -225,7 +226,7 @@ impl<'a> Follower<'a> {
             let is_enough =
                 |input: &[u8]| input.len() >= piece_len + MARK_LEN || input.ends_with(mark);
             loop {
-                let len = link.await_input(is_enough, &mut || self.idle())?.len() - MARK_LEN;
+                let len = link.await_input(is_enough, &mut || self.on_idle())?.len() - MARK_LEN;
                 if len == 0 {
                     break;
                 }
@@ -239,10 +240,10 @@ impl<'a> Follower<'a> {
         let len: u64 = header
             .strip_prefix('$')
             .and_then(|len| len.parse().ok())
-            .ok_or_else(|| link.unexpected(&header))?;
+            .ok_or_else(|| link.unexpected_reply(&header))?;
         while sent < len {
             let wanted = (len - sent).min(piece_len as u64) as usize;
-            link.await_input(|input| input.len() >= wanted, &mut || self.idle())?;
+            link.await_input(|input| input.len() >= wanted, &mut || self.on_idle())?;
             self.session
                 .upload(&mut sent, Some(len), link.take(wanted), self.observer)?;
         }
@@ -250,8 +251,12 @@ impl<'a> Follower<'a> {
     }
 
     /// After an interrupt, returns once the cluster has caught up.
-    fn stream(&mut self, mut link: Connection, mut position: Position) -> Result<(), Error> {
-        let mut probe = Connection::open(self.source, &mut || self.idle())?;
+    fn forward_stream(
+        &mut self,
+        mut link: Connection,
+        mut position: Position,
+    ) -> Result<(), Error> {
+        let mut probe = Connection::open(self.source, &mut || self.on_idle())?;
         let mut pending_samples = VecDeque::<Sample>::new();
         let mut next_sample_at = Instant::ZERO;
         let mut final_offset = None;
@@ -272,12 +277,12 @@ impl<'a> Follower<'a> {
             if needs_final_offset || self.session.now() >= next_sample_at {
                 let sample = self.sample(&mut probe)?;
                 if sample.history != position.history {
-                    return Err(link.lost("its replication id has changed"));
+                    return Err(link.lost_error("its replication id has changed"));
                 }
                 if needs_final_offset {
                     final_offset = Some(sample.offset);
                 }
-                next_sample_at = self.session.now() + TICK;
+                next_sample_at = self.session.now() + READ_TIMEOUT;
                 pending_samples.truncate(SAMPLES_MAX - 1);
                 pending_samples.push_back(Sample {
                     taken_at: self.session.now(),

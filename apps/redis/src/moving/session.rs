@@ -107,7 +107,7 @@ impl Session {
     ) -> Result<u64, Error> {
         observer.report(Progress::Checking);
         let reply = self.call(Class::Read, &encode(&(CHECK, self.token)), on_wait)?;
-        let keys = decode(&reply).map_err(|_| unreadable())?;
+        let keys = decode(&reply).map_err(|_| decode_error())?;
         if observer.take_interrupt() {
             return Err(Error::Interrupted);
         }
@@ -128,12 +128,12 @@ impl Session {
         on_wait: &mut dyn FnMut(),
     ) -> Result<Option<Position>, Error> {
         let reply = self.call(Class::Write, &encode(&(STEP, self.token, step)), on_wait)?;
-        let mut notices = Notice::parse_all(reply.strip_prefix(MAGIC).ok_or_else(unreadable)?);
+        let mut notices = Notice::parse_all(reply.strip_prefix(MAGIC).ok_or_else(decode_error)?);
         let (_, payload) = notices
             .find(|(notice, _)| matches!(notice, Notice::Done { .. }))
-            .ok_or_else(unreadable)?;
+            .ok_or_else(decode_error)?;
 
-        let position: Option<Position> = decode(payload).map_err(|_| unreadable())?;
+        let position: Option<Position> = decode(payload).map_err(|_| decode_error())?;
         self.has_copy = position.is_some();
         Ok(position)
     }
@@ -206,6 +206,6 @@ fn socket_failed(error: io::Error) -> Error {
     Error::Failed(format!("the socket to the cluster has failed: {error}"))
 }
 
-fn unreadable() -> Error {
+fn decode_error() -> Error {
     Error::Failed("cannot decode the cluster's reply; use the same build as the nodes".to_owned())
 }

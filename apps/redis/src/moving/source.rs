@@ -13,10 +13,10 @@ use super::step::Position;
 use crate::request::PIECE_LEN;
 use crate::resp::{read, write};
 
-pub(super) const TICK: Duration = Duration::from_millis(100);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the source may be silent while we expect data, like `repl-timeout`.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-const TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_MAX: usize = 1 << 20;
 
 /// A running Redis or Valkey.
@@ -61,8 +61,8 @@ impl Connection {
 
         if let Some(password) = &source.password {
             match &source.user {
-                Some(user) => connection.ask(&[b"AUTH", user.as_bytes(), password], idle)?,
-                None => connection.ask(&[b"AUTH", password], idle)?,
+                Some(user) => connection.call(&[b"AUTH", user.as_bytes(), password], idle)?,
+                None => connection.call(&[b"AUTH", password], idle)?,
             };
         }
         Ok(connection)
@@ -71,14 +71,14 @@ impl Connection {
     pub(super) fn send(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.socket
             .write_all(bytes)
-            .map_err(|error| self.lost(error))
+            .map_err(|error| self.lost_error(error))
     }
 
     /// Sends a command and returns the first line of its reply.
-    pub(super) fn ask(&mut self, command: &[&[u8]], idle: Idle<'_>) -> Result<String, Error> {
+    pub(super) fn call(&mut self, command: &[&[u8]], idle: Idle<'_>) -> Result<String, Error> {
         self.send(&write::array(command))?;
         self.reset_silence();
-        let line = self.line(idle)?;
+        let line = self.read_line(idle)?;
         let Some(error) = line.strip_prefix('-') else {
             return Ok(line);
         };
@@ -102,20 +102,21 @@ impl Connection {
 
     pub(super) fn sample(&mut self, idle: Idle<'_>) -> Result<Position, Error> {
         // Read the time first, so that it's a lower bound for every command after the offset.
-        self.ask(&[b"TIME"], idle)?;
+        self.call(&[b"TIME"], idle)?;
         let mut read_number = || {
-            self.line(idle)?;
-            let line = self.line(idle)?;
-            line.parse::<u64>().map_err(|_| self.unexpected(&line))
+            self.read_line(idle)?;
+            let line = self.read_line(idle)?;
+            line.parse::<u64>()
+                .map_err(|_| self.unexpected_reply(&line))
         };
         let micros = read_number()?
             .saturating_mul(1_000_000)
             .saturating_add(read_number()?);
 
-        let info = self.info(idle)?;
+        let info = self.replication_info(idle)?;
         self.replicas = String::from_utf8_lossy(&info)
             .lines()
-            .filter_map(replica)
+            .filter_map(parse_replica_address)
             .collect();
 
         let field = |name| read::field(&info, name);
@@ -134,7 +135,7 @@ impl Connection {
                 offset,
                 micros,
             }),
-            _ => Err(self.unexpected(&String::from_utf8_lossy(&info))),
+            _ => Err(self.unexpected_reply(&String::from_utf8_lossy(&info))),
         }
     }
 
@@ -143,29 +144,30 @@ impl Connection {
     }
 
     pub(super) fn is_master(&mut self, idle: Idle<'_>) -> Result<bool, Error> {
-        Ok(read::field(&self.info(idle)?, "role") == Some("master"))
+        Ok(read::field(&self.replication_info(idle)?, "role") == Some("master"))
     }
 
-    fn info(&mut self, idle: Idle<'_>) -> Result<Vec<u8>, Error> {
-        let line = self.ask(&[b"INFO", b"replication"], idle)?;
+    fn replication_info(&mut self, idle: Idle<'_>) -> Result<Vec<u8>, Error> {
+        let line = self.call(&[b"INFO", b"replication"], idle)?;
         let len = line
             .strip_prefix('$')
             .and_then(|len| len.parse::<usize>().ok())
             .filter(|len| *len <= REPLY_MAX);
-        let len = len.ok_or_else(|| self.unexpected(&line))? + 2;
+        let len = len.ok_or_else(|| self.unexpected_reply(&line))? + 2;
         self.await_input(|input| input.len() >= len, idle)?;
         Ok(self.take(len))
     }
 
     /// Skips the empty lines that a busy master sends as keep-alives.
-    pub(super) fn line(&mut self, idle: Idle<'_>) -> Result<String, Error> {
+    pub(super) fn read_line(&mut self, idle: Idle<'_>) -> Result<String, Error> {
         loop {
             self.await_input(
                 |input| input.contains(&b'\n') || input.len() > REPLY_MAX,
                 idle,
             )?;
             let end = self.input.iter().position(|byte| *byte == b'\n');
-            let end = end.ok_or_else(|| self.unexpected(&String::from_utf8_lossy(&self.input)))?;
+            let end =
+                end.ok_or_else(|| self.unexpected_reply(&String::from_utf8_lossy(&self.input)))?;
             if let line @ [_, ..] = self.take(end + 1).trim_ascii() {
                 return Ok(String::from_utf8_lossy(line).into_owned());
             }
@@ -185,7 +187,7 @@ impl Connection {
         Ok(&self.input)
     }
 
-    /// Waits at most [`TICK`] if no bytes are buffered.
+    /// Waits at most [`READ_TIMEOUT`] if no bytes are buffered.
     pub(super) fn next_bytes(&mut self, len: usize) -> Result<Vec<u8>, Error> {
         if self.input.is_empty() {
             self.fill()?;
@@ -211,7 +213,7 @@ impl Connection {
             .truncate(before + read.as_ref().map_or(0, |len| *len));
 
         match read {
-            Ok(0) => Err(self.lost("it has closed the connection")),
+            Ok(0) => Err(self.lost_error("it has closed the connection")),
             Ok(_) => {
                 self.last_heard_at = self.clock.now();
                 Ok(true)
@@ -219,20 +221,20 @@ impl Connection {
             Err(error)
                 if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
             {
-                Err(self.lost(error))
+                Err(self.lost_error(error))
             }
             Err(_) if self.clock.now().since(self.last_heard_at) >= SILENCE_MAX => {
-                Err(self.lost(format_args!("it has sent nothing for {SILENCE_MAX:?}")))
+                Err(self.lost_error(format_args!("it has sent nothing for {SILENCE_MAX:?}")))
             }
             Err(_) => Ok(false),
         }
     }
 
-    pub(super) fn lost(&self, why: impl std::fmt::Display) -> Error {
+    pub(super) fn lost_error(&self, why: impl std::fmt::Display) -> Error {
         Error::Unavailable(format!("lost the source {}: {why}", self.address))
     }
 
-    pub(super) fn unexpected(&self, reply: &str) -> Error {
+    pub(super) fn unexpected_reply(&self, reply: &str) -> Error {
         let address = &self.address;
         let reply = reply.escape_default().take(100).collect::<String>();
         Error::Failed(format!(
@@ -243,7 +245,7 @@ impl Connection {
 
 /// Parses an `INFO` line like `slave0:ip=10.0.0.6,port=6379,…`. Skips importers, which report
 /// port 0.
-fn replica(line: &str) -> Option<String> {
+fn parse_replica_address(line: &str) -> Option<String> {
     let (_, rest) = line.strip_prefix("slave")?.split_once(":ip=")?;
     let (host, rest) = rest.split_once(",port=")?;
     let port: u16 = rest.split(',').next()?.parse().ok()?;
@@ -260,12 +262,12 @@ fn replica(line: &str) -> Option<String> {
 fn connect(address: &str) -> io::Result<TcpStream> {
     let mut socket = Err(io::Error::other("the name has no address"));
     for address in address.to_socket_addrs()? {
-        socket = socket.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
+        socket = socket.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_WRITE_TIMEOUT));
     }
 
     let socket = socket?;
-    socket.set_read_timeout(Some(TICK))?;
-    socket.set_write_timeout(Some(TIMEOUT))?;
+    socket.set_read_timeout(Some(READ_TIMEOUT))?;
+    socket.set_write_timeout(Some(CONNECT_WRITE_TIMEOUT))?;
     socket.set_nodelay(true)?;
     Ok(socket)
 }

@@ -60,10 +60,12 @@ impl Command {
                     name.to_uppercase()
                 ));
             }
-            (_, "sort") if !command.has(2, "store") => Kind::Unordered,
-            (_, "xread") if !command.has(1, "block") => Kind::Read,
-            (_, "xreadgroup") if !command.has(1, "block") => Kind::Write,
-            (_, "debug|protocol") if command.has(2, "push") => Kind::Refused("it has two replies"),
+            (_, "sort") if !command.has_keyword(2, "store") => Kind::Unordered,
+            (_, "xread") if !command.has_keyword(1, "block") => Kind::Read,
+            (_, "xreadgroup") if !command.has_keyword(1, "block") => Kind::Write,
+            (_, "debug|protocol") if command.has_keyword(2, "push") => {
+                Kind::Refused("it has two replies")
+            }
             (_, "debug|sleep") if !is_fraction(command.argument(2)) => {
                 Kind::Refused("a second or more would stop a replica")
             }
@@ -82,7 +84,7 @@ impl Command {
 
     /// Like [`new`](Self::new), for bytes that no [`Parser`] has validated.
     pub(crate) fn parse(bytes: Bytes) -> Option<Self> {
-        if Parser::default().array(&bytes, usize::MAX) != Ok(Some(bytes.len())) {
+        if Parser::default().array_len(&bytes, usize::MAX) != Ok(Some(bytes.len())) {
             return None;
         }
         Self::new(bytes).ok()
@@ -97,7 +99,7 @@ impl Command {
     }
 
     /// Panics if the table rejects the command.
-    pub(crate) fn of(arguments: &[&[u8]]) -> Self {
+    pub(crate) fn from_arguments(arguments: &[&[u8]]) -> Self {
         Self::new(write::array(arguments).into()).expect("the command is in the table")
     }
 
@@ -115,7 +117,7 @@ impl Command {
     }
 
     /// Searches the arguments at and after `from`.
-    pub(crate) fn has(&self, from: usize, keyword: &str) -> bool {
+    pub(crate) fn has_keyword(&self, from: usize, keyword: &str) -> bool {
         self.arguments()
             .skip(from)
             .any(|argument| is_keyword(argument, keyword))

@@ -25,7 +25,7 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
             .position(|byte| byte.is_ascii_whitespace() || b"\"'".contains(byte));
         let mut word = rest.split_off(..end.unwrap_or(rest.len()))?.to_vec();
         if let [quote @ (b'"' | b'\''), text @ ..] = rest {
-            rest = quoted(*quote, text, &mut word)
+            rest = unescape_quoted(*quote, text, &mut word)
                 .filter(|rest| rest.first().is_none_or(u8::is_ascii_whitespace))?;
         }
         words.push(word);
@@ -35,7 +35,7 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
 }
 
 /// Unescapes up to the closing quote into `word`, and returns what follows it.
-fn quoted<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+fn unescape_quoted<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex_digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
     loop {
         let (byte, len) = match (quote, text) {

@@ -20,19 +20,19 @@ pub(crate) struct Parser {
 
 impl Parser {
     /// Removes the next complete command from `input`, as a non-empty array of strings.
-    pub(crate) fn next(
+    pub(crate) fn next_command(
         &mut self,
         input: &mut BytesMut,
         len_max: usize,
     ) -> Result<Option<Bytes>, String> {
         while let Some(&first) = input.first() {
             let command = if first == b'*' {
-                let Some(len) = self.array(input, len_max)? else {
+                let Some(len) = self.array_len(input, len_max)? else {
                     break;
                 };
                 input.split_to(len).freeze()
             } else {
-                let Some(end) = find(input, b'\n', "inline request", len_max)? else {
+                let Some(end) = find_delimiter(input, b'\n', "inline request", len_max)? else {
                     break;
                 };
                 let line = input.split_to(end + 1);
@@ -51,9 +51,13 @@ impl Parser {
     }
 
     /// Returns the length of the array at the start of `input`, if it's complete.
-    pub(super) fn array(&mut self, input: &[u8], len_max: usize) -> Result<Option<usize>, String> {
+    pub(super) fn array_len(
+        &mut self,
+        input: &[u8],
+        len_max: usize,
+    ) -> Result<Option<usize>, String> {
         if self.examined == 0 {
-            let Some(end) = line(input, "mbulk count string")? else {
+            let Some(end) = line_len(input, "mbulk count string")? else {
                 return Ok(None);
             };
             let (count, _) = read::header(input)
@@ -65,7 +69,7 @@ impl Parser {
 
         while self.arguments_missing > 0 {
             let rest = &input[self.examined..];
-            let Some(start) = line(rest, "bulk count string")? else {
+            let Some(start) = line_len(rest, "bulk count string")? else {
                 return Ok(None);
             };
             if rest[0] != b'$' {
@@ -93,7 +97,7 @@ impl Parser {
 
 /// Returns the length of the first line, if it's complete.
 #[inline]
-fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
+fn line_len(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     match input {
         [b'$' | b'*', b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some(4)),
         [b'$' | b'*', b'0'..=b'9', b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some(5)),
@@ -102,7 +106,7 @@ fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
 }
 
 fn line_len_slow(input: &[u8], name: &str) -> Result<Option<usize>, String> {
-    let Some(end) = find(input, b'\r', name, LINE_MAX)? else {
+    let Some(end) = find_delimiter(input, b'\r', name, LINE_MAX)? else {
         return Ok(None);
     };
     match input.get(end + 1) {
@@ -113,7 +117,12 @@ fn line_len_slow(input: &[u8], name: &str) -> Result<Option<usize>, String> {
 }
 
 /// Returns the offset of the first `delimiter`, or fails if it isn't within the limit on lines.
-fn find(input: &[u8], delimiter: u8, name: &str, len_max: usize) -> Result<Option<usize>, String> {
+fn find_delimiter(
+    input: &[u8],
+    delimiter: u8,
+    name: &str,
+    len_max: usize,
+) -> Result<Option<usize>, String> {
     let len_max = len_max.min(LINE_MAX);
     match input
         .iter()
@@ -148,7 +157,7 @@ mod tests {
             input.extend_from_slice(piece);
             let capacity = input.capacity();
             loop {
-                match parser.next(&mut input, len_max) {
+                match parser.next_command(&mut input, len_max) {
                     Ok(Some(command)) => commands.push(command),
                     Ok(None) => break,
                     Err(error) => return (commands, Some(error)),
@@ -227,7 +236,7 @@ mod tests {
         ) {
             for bytes in parse(&stream, &[usize::MAX], 1 << 20).0 {
                 // Nodes run this check on every command, and would reject the whole request.
-                prop_assert_eq!(Parser::default().array(&bytes, usize::MAX), Ok(Some(bytes.len())));
+                prop_assert_eq!(Parser::default().array_len(&bytes, usize::MAX), Ok(Some(bytes.len())));
                 prop_assert_eq!(&write::array(&Vec::from_iter(read::strings(&bytes))), &bytes);
                 if let Ok(command) = Command::new(bytes) {
                     prop_assert_eq!(command.arguments().count(), command.len());

@@ -38,7 +38,7 @@ pub(crate) struct Batch {
     /// Number of commands, and so the *position* of the next one.
     pub(crate) len: usize,
     /// The first command deferred to a later log entry, or `usize::MAX`.
-    cut: usize,
+    deferred_from: usize,
     segments: Vec<Segment>,
     /// The selected database, or `None` if a transaction may have changed it.
     db: Option<u8>,
@@ -60,7 +60,7 @@ impl Batch {
             is_write,
             micros,
             len: 1,
-            cut: usize::MAX,
+            deferred_from: usize::MAX,
             segments: Vec::new(),
             db: Some(0),
             resp3: false,
@@ -80,7 +80,7 @@ impl Batch {
     }
 
     /// Ends one connection's commands, so their replies can't be mistaken for later ones.
-    pub(crate) fn mark(&mut self) {
+    pub(crate) fn push_mark(&mut self) {
         self.end_segment(self.len, false);
     }
 
@@ -122,15 +122,15 @@ impl Batch {
         self.push(&[b"ping"]);
     }
 
-    fn enter(&mut self, mode: Mode) {
+    fn set_mode(&mut self, mode: Mode) {
         self.select(mode.db);
         self.set_protocol(mode.resp3);
         self.limit_memory(mode.is_out_of_memory);
     }
 
     /// Adds one client's commands, and returns their positions.
-    pub(crate) fn commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
-        self.enter(mode);
+    pub(crate) fn push_commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
+        self.set_mode(mode);
 
         // A script gets its own segment, so that a crash doesn't take other commands with it.
         let segments =
@@ -145,9 +145,9 @@ impl Batch {
     }
 
     /// Adds a transaction, in which no command blocks, and returns the position of `EXEC`.
-    pub(crate) fn transaction(&mut self, mode: Mode, commands: &[Command]) -> usize {
+    pub(crate) fn push_transaction(&mut self, mode: Mode, commands: &[Command]) -> usize {
         let has_inner_marks = commands.iter().any(Command::may_split_error);
-        self.enter(mode);
+        self.set_mode(mode);
 
         let start = self.push(&[b"multi"]);
         for command in commands {
@@ -165,7 +165,7 @@ impl Batch {
 
     /// Appends the closing commands. They follow the last mark, and contain no client data.
     pub(super) fn finish(mut self) -> Self {
-        self.mark();
+        self.push_mark();
         self.set_protocol(false);
         self.limit_memory(false);
         self.push_encoded(b"*1\r\n$8\r\nhc.leave\r\n");
@@ -176,7 +176,7 @@ impl Batch {
     fn split(&self) -> Vec<Bytes> {
         let mut input = BytesMut::from(&self.bytes[..]);
         let mut parser = Parser::default();
-        let all = std::iter::from_fn(|| parser.next(&mut input, usize::MAX).ok()?);
+        let all = std::iter::from_fn(|| parser.next_command(&mut input, usize::MAX).ok()?);
         all.filter(|command| command != OUTER.command()).collect()
     }
 
@@ -210,11 +210,11 @@ impl Batch {
         else {
             return false;
         };
-        if client_start >= end || end >= self.cut {
+        if client_start >= end || end >= self.deferred_from {
             return false;
         }
         self.reject_from(client_start, self.split(), b"hc.crashed");
-        self.cut = end;
+        self.deferred_from = end;
         true
     }
 
@@ -260,7 +260,7 @@ impl Batch {
             return false;
         };
 
-        self.cut = if replies.join(0..unanswered.start).len() > DEFER_THRESHOLD {
+        self.deferred_from = if replies.concatenated(0..unanswered.start).len() > DEFER_THRESHOLD {
             unanswered.start
         } else {
             unanswered.end
@@ -280,7 +280,7 @@ impl Batch {
             bytes: Vec::with_capacity(capacity),
             starts: Vec::with_capacity(self.len),
             dropped: Vec::new(),
-            cut: self.cut,
+            deferred_from: self.deferred_from,
             budget,
         };
         for segment in &self.segments {
@@ -308,7 +308,7 @@ pub(crate) struct Replies {
     starts: Vec<usize>,
     /// Positions of the replies that didn't fit, in ascending order.
     dropped: Vec<usize>,
-    cut: usize,
+    deferred_from: usize,
     /// Bytes left for further replies.
     budget: usize,
 }
@@ -377,19 +377,19 @@ impl Replies {
 
     /// Whether an oversized reply or a crash deferred commands to a later entry.
     pub(crate) fn is_cut(&self) -> bool {
-        self.cut != usize::MAX
+        self.deferred_from != usize::MAX
     }
 
     /// Returns `positions` without the deferred commands.
     pub(crate) fn answered(&self, positions: Range<usize>) -> Range<usize> {
-        positions.start..self.cut.clamp(positions.start, positions.end)
+        positions.start..self.deferred_from.clamp(positions.start, positions.end)
     }
 
     pub(crate) fn get(&self, position: usize) -> &[u8] {
-        self.join(position..position + 1)
+        self.concatenated(position..position + 1)
     }
 
-    pub(crate) fn join(&self, positions: Range<usize>) -> &[u8] {
+    pub(crate) fn concatenated(&self, positions: Range<usize>) -> &[u8] {
         &self.bytes[self.starts[positions.start]..self.starts[positions.end]]
     }
 
@@ -436,7 +436,7 @@ mod tests {
         let mut batch = Batch::new(0, 0, true);
         let positions = fill(&mut batch);
         let victim = batch
-            .commands(Mode::default(), &[Command::of(&[b"get", b"a"])])
+            .push_commands(Mode::default(), &[Command::from_arguments(&[b"get", b"a"])])
             .start;
 
         let selected = write::OK.repeat(victim - positions.end);
@@ -452,7 +452,7 @@ mod tests {
                 read::reply(&mut reply, &mut Vec::new(), usize::MAX).unwrap() && reply.is_empty()
             );
         }
-        String::from_utf8_lossy(replies.join(positions))
+        String::from_utf8_lossy(replies.concatenated(positions))
             .replace(MALFORMED_REPLY, "STEP")
             .replace("\r\n", ";")
     }
@@ -460,20 +460,20 @@ mod tests {
     fn commands(names: &str) -> Vec<Command> {
         let command = |name| {
             if name == "get" {
-                Command::of(&[b"get", b"a"])
+                Command::from_arguments(&[b"get", b"a"])
             } else {
-                Command::of(&[b"eval", b"", b"0"])
+                Command::from_arguments(&[b"eval", b"", b"0"])
             }
         };
         names.split(' ').map(command).collect()
     }
 
     fn pipeline(names: &str) -> impl Fn(&mut Batch) -> Range<usize> {
-        move |batch| batch.commands(Mode::default(), &commands(names))
+        move |batch| batch.push_commands(Mode::default(), &commands(names))
     }
 
     fn transaction(names: &str) -> impl Fn(&mut Batch) -> Range<usize> {
-        move |batch| batch.transaction(Mode::default(), &commands(names))..batch.len
+        move |batch| batch.push_transaction(Mode::default(), &commands(names))..batch.len
     }
 
     #[test]

@@ -116,7 +116,7 @@ impl Installation {
 
     /// Checks that a new process has the same version as the first, since a package manager can
     /// replace the binary.
-    pub(super) fn admit(&self, engine: &str) -> io::Result<()> {
+    pub(super) fn check_engine(&self, engine: &str) -> io::Result<()> {
         let first = self.engine.get_or_init(|| engine.to_owned());
         if first == engine {
             return Ok(());
@@ -131,7 +131,7 @@ impl Installation {
 
     /// Creates a working directory with a new process's configuration and data. It must be out of
     /// reach of earlier servers, because the server reads its configuration before it's sandboxed.
-    fn prepare(&self, data: Option<&Dump>) -> io::Result<Directory> {
+    fn prepare_directory(&self, data: Option<&Dump>) -> io::Result<Directory> {
         let directory = Directory::new(self.directory())?;
         let module = files::path_of(&self.module);
         let write_files = || {
@@ -142,7 +142,7 @@ impl Installation {
             )?;
             fs::write(directory.entry(FILTER_FILE), &self.filter)?;
             match data {
-                Some(data) => data.copy(&mut File::create_new(directory.entry(dump::NAME))?),
+                Some(data) => data.copy_to(&mut File::create_new(directory.entry(dump::NAME))?),
                 None => Ok(()),
             }
         };
@@ -223,8 +223,9 @@ impl Child {
         installation: &Installation,
         data: Option<&Dump>,
     ) -> io::Result<(Self, UnixStream)> {
-        let mut child = Self::spawn(installation, installation.prepare(data)?)?;
-        let load_time = Duration::from_secs(data.map_or(Ok(0), Dump::len)? / LOAD_BYTES_PER_SECOND);
+        let mut child = Self::spawn(installation, installation.prepare_directory(data)?)?;
+        let load_time =
+            Duration::from_secs(data.map_or(Ok(0), Dump::wait_for_len)? / LOAD_BYTES_PER_SECOND);
         child
             .lifeline
             .set_read_timeout(Some(SILENCE_MAX + load_time))?;
@@ -239,7 +240,7 @@ impl Child {
     }
 
     fn startup_error(&mut self, installation: &Installation, error: &io::Error) -> io::Error {
-        let ending = self.ending(error);
+        let ending = self.diagnose(error);
         let kind = if ending.is_local() {
             io::ErrorKind::Other
         } else {
@@ -313,23 +314,23 @@ impl Child {
         clippy::disallowed_methods,
         reason = "std cannot wait for a child with a timeout"
     )]
-    pub(super) fn ending(&mut self, error: &io::Error) -> Ending {
+    pub(super) fn diagnose(&mut self, error: &io::Error) -> StopReason {
         const STEP: Duration = Duration::from_millis(2);
 
         if matches!(
             error.kind(),
             io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock
         ) {
-            return Ending::Silent;
+            return StopReason::Silent;
         }
 
         for _ in 0..EXIT_TIMEOUT.as_millis() / STEP.as_millis() {
             match self.process.try_wait() {
-                Ok(Some(status)) => return Ending::Ended(status),
+                Ok(Some(status)) => return StopReason::Exited(status),
                 _ => std::thread::sleep(STEP),
             }
         }
-        Ending::Disconnected(error.to_string())
+        StopReason::Disconnected(error.to_string())
     }
 }
 
@@ -344,13 +345,13 @@ impl Drop for Child {
 
 /// How a server stopped serving. Displays as the rest of a sentence starting with "the server".
 #[derive(Debug)]
-pub(super) enum Ending {
-    Ended(ExitStatus),
+pub(super) enum StopReason {
+    Exited(ExitStatus),
     Silent,
     Disconnected(String),
 }
 
-impl Ending {
+impl StopReason {
     /// Whether the cause lies with this machine, so the same command would succeed elsewhere.
     ///
     /// A command can make a server fault, abort, exit with 1, hang or disconnect. It can't cause a
@@ -365,7 +366,7 @@ impl Ending {
             libc::SIGTRAP,
         ];
 
-        let Self::Ended(status) = self else {
+        let Self::Exited(status) = self else {
             return false;
         };
 
@@ -376,13 +377,13 @@ impl Ending {
     }
 }
 
-impl fmt::Display for Ending {
+impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Ended(status) if status.code() == Some(OUT_OF_MEMORY) => {
+            Self::Exited(status) if status.code() == Some(OUT_OF_MEMORY) => {
                 f.write_str("could not allocate memory")
             }
-            Self::Ended(status) => write!(f, "ended with {status}"),
+            Self::Exited(status) => write!(f, "ended with {status}"),
             Self::Silent => write!(f, "was silent for {} s", SILENCE_MAX.as_secs()),
             Self::Disconnected(error) => write!(f, "lost its connection ({error})"),
         }
@@ -395,7 +396,7 @@ mod tests {
 
     #[test]
     fn only_an_end_that_no_command_causes_is_local() {
-        let is_local = |status| Ending::Ended(ExitStatus::from_raw(status)).is_local();
+        let is_local = |status| StopReason::Exited(ExitStatus::from_raw(status)).is_local();
         let code = |code: i32| code << 8;
         assert!(
             [

@@ -31,7 +31,7 @@ impl Dump {
         &self.directory
     }
 
-    pub(super) fn fill(&self, reader: &mut dyn Read) -> io::Result<()> {
+    pub(super) fn write_from(&self, reader: &mut dyn Read) -> io::Result<()> {
         let directory = files::open_directory(&self.directory)?;
         let mut file = File::create_new(files::path_of(&directory).join(NAME))?;
         io::copy(reader, &mut file)?;
@@ -45,11 +45,11 @@ impl Dump {
             .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    pub(super) fn len(&self) -> io::Result<u64> {
+    pub(super) fn wait_for_len(&self) -> io::Result<u64> {
         self.wait().map(|(_, len)| *len)
     }
 
-    pub(crate) fn copy(&self, writer: &mut dyn Write) -> io::Result<()> {
+    pub(crate) fn copy_to(&self, writer: &mut dyn Write) -> io::Result<()> {
         const STEP: usize = 64 << 10;
 
         let (file, len) = self.wait()?;

@@ -61,7 +61,7 @@ impl Directory {
 
     /// Creates an unlinked, append-only file, which stays usable after the directory is removed.
     pub(crate) fn unnamed_file(&self) -> io::Result<File> {
-        unnamed(&self.path)
+        create_unlinked(&self.path)
     }
 
     /// Returns a path to `name` that's short enough for a Unix socket address.
@@ -121,7 +121,7 @@ pub(super) fn private_directory(parent: &Path) -> io::Result<PathBuf> {
 }
 
 /// Creates an append-only file and unlinks it, so that a crash won't leave it behind.
-pub(super) fn unnamed(directory: &Path) -> io::Result<File> {
+pub(super) fn create_unlinked(directory: &Path) -> io::Result<File> {
     let path = directory.join(new_id());
     let file = File::options()
         .read(true)
@@ -193,7 +193,10 @@ mod tests {
         std::os::unix::fs::symlink(parent.path(), &linked).unwrap();
 
         for dump in [with_link, linked].map(Dump::new) {
-            assert!(dump.fill(&mut &b"data"[..]).is_err() && dump.copy(&mut Vec::new()).is_err());
+            assert!(
+                dump.write_from(&mut &b"data"[..]).is_err()
+                    && dump.copy_to(&mut Vec::new()).is_err()
+            );
         }
         assert_eq!(fs::read(secret).unwrap(), b"key");
     }

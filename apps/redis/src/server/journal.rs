@@ -15,7 +15,7 @@ const BUFFER_LEN: usize = 256 << 10;
 pub(super) struct Journal {
     directory: PathBuf,
     /// Oldest first, with an error in place of a file that couldn't be written.
-    parts: Vec<io::Result<File>>,
+    files: Vec<io::Result<File>>,
     is_open: bool,
     buffer: Vec<u8>,
 }
@@ -24,7 +24,7 @@ impl Journal {
     pub(super) fn new(directory: PathBuf) -> Self {
         Self {
             directory,
-            parts: Vec::new(),
+            files: Vec::new(),
             is_open: false,
             buffer: Vec::with_capacity(BUFFER_LEN),
         }
@@ -34,19 +34,19 @@ impl Journal {
         if self.buffer.len() + commands.len() <= BUFFER_LEN {
             self.buffer.extend_from_slice(commands);
         } else {
-            self.store(commands);
+            self.flush_with(commands);
         }
     }
 
     /// Writes the buffer and then `extra`, starting a new file if needed.
-    fn store(&mut self, extra: &[u8]) {
+    fn flush_with(&mut self, extra: &[u8]) {
         let is_new_file = !self.is_open;
         if is_new_file {
             self.is_open = true;
-            self.parts.push(files::unnamed(&self.directory));
+            self.files.push(files::create_unlinked(&self.directory));
         }
 
-        if let Some(part) = self.parts.last_mut()
+        if let Some(part) = self.files.last_mut()
             && (is_new_file || part.is_ok())
         {
             if let Ok(file) = part
@@ -70,23 +70,23 @@ impl Journal {
 
     /// Closes the current file, and returns a position for
     /// [`truncate_before`](Self::truncate_before).
-    pub(super) fn mark(&mut self) -> usize {
-        self.store(&[]);
+    pub(super) fn rotate(&mut self) -> usize {
+        self.flush_with(&[]);
         self.is_open = false;
-        self.parts.len()
+        self.files.len()
     }
 
     /// Drops the writes before `mark`, which must be the latest one.
     pub(super) fn truncate_before(&mut self, mark: usize) {
-        self.parts.drain(..mark);
+        self.files.drain(..mark);
     }
 
     pub(super) fn clear(&mut self) {
         *self = Self::new(std::mem::take(&mut self.directory));
     }
 
-    pub(super) fn check(&self) -> io::Result<()> {
-        let Some(error) = self.parts.iter().find_map(|part| part.as_ref().err()) else {
+    pub(super) fn check_complete(&self) -> io::Result<()> {
+        let Some(error) = self.files.iter().find_map(|part| part.as_ref().err()) else {
             return Ok(());
         };
         Err(io::Error::other(format!(
@@ -95,9 +95,9 @@ impl Journal {
         )))
     }
 
-    pub(super) fn copy(&self, writer: &mut dyn Write) -> io::Result<()> {
-        self.check()?;
-        for mut file in self.parts.iter().flatten() {
+    pub(super) fn copy_to(&self, writer: &mut dyn Write) -> io::Result<()> {
+        self.check_complete()?;
+        for mut file in self.files.iter().flatten() {
             file.rewind()?;
             io::copy(&mut file, writer)?;
         }
@@ -111,7 +111,7 @@ mod tests {
 
     fn contents(journal: &Journal) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        journal.copy(&mut bytes).map(|()| bytes)
+        journal.copy_to(&mut bytes).map(|()| bytes)
     }
 
     #[test]
@@ -119,12 +119,12 @@ mod tests {
         let mut journal = Journal::new(std::env::temp_dir());
         let mut expected = Vec::new();
         journal.append(b"forgotten");
-        let mark = journal.mark();
+        let mark = journal.rotate();
 
         for (byte, len) in (0..).zip([BUFFER_LEN, 1, 7, 3 * BUFFER_LEN, 5]) {
             journal.append(&vec![byte; len]);
             expected.extend(vec![byte; len]);
-            assert!(journal.copy(&mut &mut [0; 20][..]).is_err());
+            assert!(journal.copy_to(&mut &mut [0; 20][..]).is_err());
             assert_eq!(journal.buffer.capacity(), BUFFER_LEN);
         }
 
@@ -136,10 +136,10 @@ mod tests {
     #[test]
     fn a_lost_part_fails_each_copy_until_a_checkpoint_contains_it() {
         let mut journal = Journal::new(std::env::temp_dir());
-        journal.parts = vec![File::options().write(true).open("/dev/full")];
+        journal.files = vec![File::options().write(true).open("/dev/full")];
         journal.is_open = true;
         journal.append(&vec![0; BUFFER_LEN + 1]);
-        let mark = journal.mark();
+        let mark = journal.rotate();
         journal.append(b"kept");
         assert!(
             contents(&journal)

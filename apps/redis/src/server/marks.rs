@@ -156,7 +156,7 @@ impl<R: Read> Reader<R> {
 
     /// Advances `searched` to the next mark, reading more if necessary.
     #[inline(never)]
-    fn search(&mut self) -> io::Result<()> {
+    fn find_mark(&mut self) -> io::Result<()> {
         // The last few bytes could be the start of a mark.
         let held_back = if self.is_in_segment {
             OUTER.len() - 1
@@ -197,7 +197,7 @@ impl<R: Read> Read for Reader<R> {
 impl<R: Read> BufRead for Reader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.start == self.searched && !self.is_at_mark {
-            self.search()?;
+            self.find_mark()?;
         }
         Ok(&self.buffer[self.start..self.searched])
     }

@@ -34,7 +34,7 @@ use hovercraft_control::log_output;
 use hovercraft_core::service::stop_node;
 
 pub(crate) use batch::{Batch, Replies};
-use child::{Ending, Installation};
+use child::{Installation, StopReason};
 pub(crate) use dump::Dump;
 pub use files::Directory;
 use journal::Journal;
@@ -52,7 +52,7 @@ enum Failure {
     /// A new process couldn't be restored to the state before the batch.
     Recovery(io::Error),
     /// The process failed during the batch.
-    Batch(Ending),
+    Batch(StopReason),
 }
 
 #[derive(Debug)]
@@ -61,12 +61,12 @@ pub(crate) struct Server {
     process: Option<Process>,
     /// The latest complete dump. Without one, a new process starts empty.
     checkpoint: Option<Checkpoint>,
-    pending: Option<PendingCheckpoint>,
+    pending_checkpoint: Option<PendingCheckpoint>,
     journal: Journal,
-    written: u64,
+    bytes_since_checkpoint: u64,
     in_flight: VecDeque<Batch>,
     /// How many of `in_flight` the process has been sent.
-    sent: usize,
+    sent_count: usize,
     installation: Installation,
 }
 
@@ -97,11 +97,11 @@ impl Server {
         Ok(Self {
             process: Some(process),
             checkpoint: None,
-            pending: None,
+            pending_checkpoint: None,
             journal: Journal::new(installation.directory().to_owned()),
-            written: 0,
+            bytes_since_checkpoint: 0,
             in_flight: VecDeque::new(),
-            sent: 0,
+            sent_count: 0,
             installation,
         })
     }
@@ -123,7 +123,7 @@ impl Server {
     /// in one of the service's own commands.
     pub(crate) fn receive(&mut self, budget: usize) -> io::Result<Replies> {
         let replies = loop {
-            let replies = self.supervise(budget);
+            let replies = self.receive_with_restarts(budget);
             let must_undo = match &replies {
                 Ok(replies) => self.in_flight[0].reject_oversized_write(replies),
                 Err(_) => false,
@@ -137,21 +137,21 @@ impl Server {
                 "the reply to a write is too long; undoing the write from the checkpoint"
             );
             self.process = None;
-            self.sent = 0;
+            self.sent_count = 0;
         };
 
-        self.sent = self.sent.saturating_sub(1);
+        self.sent_count = self.sent_count.saturating_sub(1);
         if let Some(batch) = self.in_flight.pop_front()
             && batch.is_write
             && replies.is_ok()
         {
-            self.written += batch.bytes.len() as u64;
+            self.bytes_since_checkpoint += batch.bytes.len() as u64;
             self.journal.append(&batch.bytes);
         }
         replies
     }
 
-    fn supervise(&mut self, budget: usize) -> io::Result<Replies> {
+    fn receive_with_restarts(&mut self, budget: usize) -> io::Result<Replies> {
         let is_write = self.in_flight[0].is_write;
         let mut batch_count = self.in_flight.len();
         let mut backoff = BACKOFF_MS.iter();
@@ -194,7 +194,9 @@ impl Server {
         };
 
         // We can't reject a command that hangs, because replicas wouldn't agree on whether it does.
-        if matches!(ending, Ending::Silent) || !self.in_flight[0].reject_crashing_segment(segment) {
+        if matches!(ending, StopReason::Silent)
+            || !self.in_flight[0].reject_crashing_segment(segment)
+        {
             return Err(io::Error::other(format!("it {ending}")));
         }
         tracing::warn!(
@@ -206,7 +208,7 @@ impl Server {
 
     /// Sends the oldest `count` batches if needed, and receives the first one's replies.
     fn exchange(&mut self, count: usize, budget: usize) -> Result<Replies, Failure> {
-        let sent = std::mem::take(&mut self.sent);
+        let sent = std::mem::take(&mut self.sent_count);
         let mut process = match self.process.take() {
             Some(process) => process,
             None => self.recover().map_err(Failure::Recovery)?,
@@ -214,16 +216,16 @@ impl Server {
         let replies = process
             .send(self.in_flight.range(sent..count).map(|batch| &batch.bytes))
             .and_then(|()| process.receive(&self.in_flight[0], budget))
-            .map_err(|error| Failure::Batch(process.ending(&error)))?;
+            .map_err(|error| Failure::Batch(process.diagnose(&error)))?;
 
         self.process = Some(process);
-        self.sent = count;
+        self.sent_count = count;
         Ok(replies)
     }
 
     /// Starts a new process from the checkpoint, and replays the journal.
     fn recover(&self) -> io::Result<Process> {
-        self.journal.check()?;
+        self.journal.check_complete()?;
 
         let dump = self.checkpoint.as_ref().map(|checkpoint| &*checkpoint.dump);
         let setup = self.checkpoint.as_ref().map(|checkpoint| &checkpoint.setup);
@@ -231,7 +233,7 @@ impl Server {
         process.replay(setup, &self.journal).map_err(|error| {
             io::Error::other(format!(
                 "the new server {} while replaying the recent writes",
-                process.ending(&error)
+                process.diagnose(&error)
             ))
         })?;
         Ok(process)
@@ -253,16 +255,16 @@ impl Server {
 
     /// Trims the journal once a checkpoint completes, and starts the next one when it's due.
     /// `setup` builds its [`Checkpoint::setup`].
-    pub(crate) fn maintain(&mut self, setup: impl FnOnce() -> Batch) {
+    pub(crate) fn checkpoint_if_due(&mut self, setup: impl FnOnce() -> Batch) {
         let warn = |error| {
             tracing::warn!(%error, "cannot checkpoint the Redis server; its journal keeps growing");
         };
 
         if let Some(pending) = self
-            .pending
+            .pending_checkpoint
             .take_if(|pending| pending.checkpoint.dump.has_ended())
         {
-            match pending.checkpoint.dump.len() {
+            match pending.checkpoint.dump.wait_for_len() {
                 Ok(_) => {
                     self.journal.truncate_before(pending.journal_mark);
                     self.checkpoint = Some(pending.checkpoint);
@@ -274,19 +276,20 @@ impl Server {
         let checkpoint_len = self
             .checkpoint
             .as_ref()
-            .and_then(|checkpoint| checkpoint.dump.len().ok());
-        let is_due = self.written > checkpoint_len.unwrap_or(0).max(CHECKPOINT_THRESHOLD);
-        if !is_due || self.pending.is_some() || !self.in_flight.is_empty() {
+            .and_then(|checkpoint| checkpoint.dump.wait_for_len().ok());
+        let is_due =
+            self.bytes_since_checkpoint > checkpoint_len.unwrap_or(0).max(CHECKPOINT_THRESHOLD);
+        if !is_due || self.pending_checkpoint.is_some() || !self.in_flight.is_empty() {
             return;
         }
 
-        self.written = 0;
+        self.bytes_since_checkpoint = 0;
         let setup = setup().finish();
         match self.save(Batch::new(setup.micros, 0, false)) {
             Ok(dump) => {
-                self.pending = Some(PendingCheckpoint {
+                self.pending_checkpoint = Some(PendingCheckpoint {
                     checkpoint: Checkpoint { dump, setup },
-                    journal_mark: self.journal.mark(),
+                    journal_mark: self.journal.rotate(),
                 });
             }
             Err(error) => warn(error),
@@ -296,14 +299,14 @@ impl Server {
     /// Replaces the process with one that loads `rdb`, dropping any batches in flight.
     pub(crate) fn restore(&mut self, rdb: &mut dyn Read, setup: Batch) -> io::Result<()> {
         self.process = None;
-        self.pending = None;
-        self.written = 0;
+        self.pending_checkpoint = None;
+        self.bytes_since_checkpoint = 0;
         self.in_flight = VecDeque::new();
-        self.sent = 0;
+        self.sent_count = 0;
         self.journal.clear();
 
         let dump = Dump::new(self.installation.new_directory()?);
-        dump.fill(rdb)?;
+        dump.write_from(rdb)?;
         self.checkpoint = Some(Checkpoint {
             dump: Arc::new(dump),
             setup: setup.finish(),

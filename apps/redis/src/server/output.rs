@@ -56,7 +56,7 @@ impl Output {
         let run = move || {
             let clock = Clock::new();
             let log = |line: &str| tracing::warn!(target: "redis_server", "{line}");
-            _ = sender.send(forward(BufReader::new(reader), || clock.now(), log));
+            _ = sender.send(forward_lines(BufReader::new(reader), || clock.now(), log));
         };
         thread::Builder::new()
             .name("redis-log".to_owned())
@@ -72,7 +72,7 @@ impl Output {
     }
 }
 
-fn forward(
+fn forward_lines(
     mut reader: impl BufRead,
     mut now: impl FnMut() -> Instant,
     mut log: impl FnMut(&str),
@@ -150,7 +150,7 @@ mod tests {
             time += interval;
             time
         };
-        let last = forward(input.as_bytes(), now, |line| lines.push(line.to_owned()));
+        let last = forward_lines(input.as_bytes(), now, |line| lines.push(line.to_owned()));
         assert!(last.len() <= LAST_LINES);
         lines
     }

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use super::batch::{Batch, Replies};
-use super::child::{Child, Ending, Installation, SILENCE_MAX};
+use super::child::{Child, Installation, SILENCE_MAX, StopReason};
 use super::dump::Dump;
 use super::journal::Journal;
 use super::marks::{OUTER, Reader};
@@ -45,8 +45,8 @@ impl Process {
         let replies = process
             .send([&check.bytes])
             .and_then(|()| process.receive(&check, usize::MAX));
-        let replies =
-            replies.map_err(|error| unfit(&format!("{} at its start", process.ending(&error))))?;
+        let replies = replies
+            .map_err(|error| unfit(&format!("{} at its start", process.diagnose(&error))))?;
 
         // `TIME` returns seconds and microseconds.
         if replies.get(time) != write::array(&[b"1", b"7"]) {
@@ -61,8 +61,8 @@ impl Process {
         }
 
         let (flavour, version) =
-            identify(replies.get(info)).ok_or_else(|| unfit("reports no version"))?;
-        installation.admit(&engine(flavour, version))?;
+            parse_version(replies.get(info)).ok_or_else(|| unfit("reports no version"))?;
+        installation.check_engine(&engine_name(flavour, version))?;
         tracing::info!(
             pid = process.child.id(),
             flavour,
@@ -72,8 +72,8 @@ impl Process {
         Ok(process)
     }
 
-    pub(super) fn ending(&mut self, error: &io::Error) -> Ending {
-        self.child.ending(error)
+    pub(super) fn diagnose(&mut self, error: &io::Error) -> StopReason {
+        self.child.diagnose(error)
     }
 
     /// Writes all `batches`. This can't deadlock, because the server keeps reading even while we
@@ -94,7 +94,7 @@ impl Process {
         self.set_timeout(None)?;
         self.writer.write_all(b"CLIENT REPLY OFF\r\n")?;
         self.send(setup.map(|batch| &batch.bytes))?;
-        journal.copy(&mut self.writer)?;
+        journal.copy_to(&mut self.writer)?;
         self.send([&b"CLIENT REPLY ON\r\n".to_vec()])?;
         read::reply(&mut self.reader, &mut Vec::new(), 0)?;
         self.set_timeout(Some(SILENCE_MAX))
@@ -122,10 +122,10 @@ impl Process {
     }
 
     /// Runs `batch` one segment at a time, and returns the one that crashes the server.
-    pub(super) fn find_crash(mut self, batch: &Batch) -> Option<(usize, Ending)> {
+    pub(super) fn find_crash(mut self, batch: &Batch) -> Option<(usize, StopReason)> {
         for (index, segment) in OUTER.split(&batch.bytes).enumerate() {
             if let Err(error) = self.run_segment(segment) {
-                return Some((index, self.ending(&error)));
+                return Some((index, self.diagnose(&error)));
             }
         }
         None
@@ -149,7 +149,7 @@ impl Process {
 }
 
 /// Valkey also claims to be Redis 7.2, so we check for it first.
-fn identify(info: &[u8]) -> Option<(&'static str, &str)> {
+fn parse_version(info: &[u8]) -> Option<(&'static str, &str)> {
     match read::field(info, "valkey_version") {
         Some(version) => Some(("Valkey", version)),
         None => Some(("Redis", read::field(info, "redis_version")?)),
@@ -157,7 +157,7 @@ fn identify(info: &[u8]) -> Option<(&'static str, &str)> {
 }
 
 /// Formats a name like `Redis 7.0`, omitting the patch level to allow rolling patch upgrades.
-fn engine(flavour: &str, version: &str) -> String {
+fn engine_name(flavour: &str, version: &str) -> String {
     format!(
         "{flavour} {}",
         Vec::from_iter(version.split('.').take(2)).join(".")
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn the_engine_is_the_flavour_with_the_major_and_minor_version() {
         let of = |info: &str| {
-            identify(info.as_bytes()).map(|(flavour, version)| engine(flavour, version))
+            parse_version(info.as_bytes()).map(|(flavour, version)| engine_name(flavour, version))
         };
         assert_eq!(of("redis_version:7.0.15\r\n").unwrap(), "Redis 7.0");
         assert_eq!(

@@ -177,7 +177,7 @@ pub(super) fn filter() -> io::Result<Vec<u8>> {
         return Ok(Vec::new());
     }
 
-    let program = compile()
+    let program = compile_filter()
         .map_err(|error| io::Error::other(format!("cannot compile the seccomp filter: {error}")))?;
     let encode = |instruction: &seccompiler::sock_filter| {
         [
@@ -191,7 +191,10 @@ pub(super) fn filter() -> io::Result<Vec<u8>> {
 }
 
 /// Allows a call if `argument` matches one of the (mask, value) `choices`.
-fn masked(argument: u8, choices: &[(c_int, c_int)]) -> Result<Vec<SeccompRule>, BackendError> {
+fn allow_masked(
+    argument: u8,
+    choices: &[(c_int, c_int)],
+) -> Result<Vec<SeccompRule>, BackendError> {
     let rule = |&(mask, value): &(c_int, c_int)| {
         let compare = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
         let value = value.cast_unsigned().into();
@@ -203,11 +206,11 @@ fn masked(argument: u8, choices: &[(c_int, c_int)]) -> Result<Vec<SeccompRule>, 
 
 fn one_of(argument: u8, values: &[c_int]) -> Result<Vec<SeccompRule>, BackendError> {
     let choices: Vec<_> = values.iter().map(|value| (!0, *value)).collect();
-    masked(argument, &choices)
+    allow_masked(argument, &choices)
 }
 
 /// Compiles the seccomp filter: the [`PERMITTED`] calls, plus a few with restricted arguments.
-fn compile() -> Result<BpfProgram, BackendError> {
+fn compile_filter() -> Result<BpfProgram, BackendError> {
     let mut rules = BTreeMap::new();
     for call in PERMITTED.iter().chain(LEGACY) {
         rules.insert(*call, Vec::new());
@@ -237,10 +240,13 @@ fn compile() -> Result<BpfProgram, BackendError> {
         libc::F_DUPFD_CLOEXEC,
     ];
     rules.extend([
-        (libc::SYS_openat, masked(2, &open_modes)?),
+        (libc::SYS_openat, allow_masked(2, &open_modes)?),
         #[cfg(target_arch = "x86_64")]
-        (libc::SYS_open, masked(1, &open_modes)?),
-        (libc::SYS_clone, masked(0, &[(forbidden_clone_flags, 0)])?),
+        (libc::SYS_open, allow_masked(1, &open_modes)?),
+        (
+            libc::SYS_clone,
+            allow_masked(0, &[(forbidden_clone_flags, 0)])?,
+        ),
         (libc::SYS_fcntl, one_of(1, &fcntl_commands)?),
         (libc::SYS_kill, one_of(0, &[own_pid])?),
         (libc::SYS_tgkill, one_of(0, &[own_pid])?),

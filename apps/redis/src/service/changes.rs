@@ -21,47 +21,47 @@ struct Change {
 pub(super) struct Changes {
     recent: VecDeque<Change>,
     /// Log index of the newest change dropped from `recent`.
-    forgotten: u64,
+    forgotten_index: u64,
     /// Log index of each database's last `SWAPDB`.
-    swapped: [u64; DATABASES as usize],
+    swapped_at: [u64; DATABASES as usize],
 }
 
 impl Changes {
     pub(super) fn record(&mut self, index: u64, db: u8, key: &[u8]) {
         if self.recent.len() == CHANGES_MAX {
-            self.forgotten = self.recent.pop_front().map_or(0, |change| change.index);
+            self.forgotten_index = self.recent.pop_front().map_or(0, |change| change.index);
         }
         self.recent.push_back(Change {
             index,
-            key_hash: hash(db, key),
+            key_hash: hash_key(db, key),
         });
     }
 
-    pub(super) fn forget(&mut self, index: u64) {
+    pub(super) fn invalidate_all(&mut self, index: u64) {
         self.recent = VecDeque::new();
-        self.forgotten = index;
+        self.forgotten_index = index;
     }
 
     pub(super) fn record_swap(&mut self, index: u64, db: u8) {
-        self.swapped[usize::from(db)] = index;
+        self.swapped_at[usize::from(db)] = index;
     }
 
     /// Whether any of the `watched` keys may have changed. The caller must check for expired and
     /// flushed keys.
-    pub(super) fn affect(&self, watched: &[Watched]) -> bool {
+    pub(super) fn may_affect(&self, watched: &[Watched]) -> bool {
         // If a key was watched twice, the first `WATCH` counts.
         let watched_at: BTreeMap<_, _> = watched
             .iter()
             .rev()
-            .map(|watch| (hash(watch.db, &watch.key), watch.index))
+            .map(|watch| (hash_key(watch.db, &watch.key), watch.index))
             .collect();
         let Some(&oldest) = watched_at.values().min() else {
             return false;
         };
 
         let was_swapped =
-            |watch: &Watched| watch.existed && self.swapped[usize::from(watch.db)] > watch.index;
-        if oldest < self.forgotten || watched.iter().any(was_swapped) {
+            |watch: &Watched| watch.existed && self.swapped_at[usize::from(watch.db)] > watch.index;
+        if oldest < self.forgotten_index || watched.iter().any(was_swapped) {
             return true;
         }
 
@@ -77,6 +77,6 @@ impl Changes {
     }
 }
 
-fn hash(db: u8, key: &[u8]) -> u64 {
+fn hash_key(db: u8, key: &[u8]) -> u64 {
     digest_of(&DigestKey::default(), [db.into(), 0, 0], key).0 as u64
 }

@@ -32,12 +32,12 @@ impl Expiries {
         }
     }
 
-    pub(super) fn next(&self) -> Option<u64> {
+    pub(super) fn earliest(&self) -> Option<u64> {
         self.by_time.first().map(|(at, _)| *at)
     }
 
     pub(super) fn take_due(&mut self, now: u64) -> Option<Key> {
-        if self.next()? > now {
+        if self.earliest()? > now {
             return None;
         }
         let (_, key) = self.by_time.pop_first()?;

@@ -72,7 +72,12 @@ impl FrontEnds {
     }
 
     /// Returns the peers that the session's clients can fail over to.
-    pub(super) fn list(&mut self, client: ClientId, listing: &Listing, index: u64) -> Vec<Listing> {
+    pub(super) fn update_listing(
+        &mut self,
+        client: ClientId,
+        listing: &Listing,
+        index: u64,
+    ) -> Vec<Listing> {
         let Some(current) = self.by_session.get_mut(&client) else {
             return Vec::new();
         };
@@ -124,7 +129,7 @@ mod tests {
 
         let mut start = |id, place, key| {
             let ended = front_ends.register(ClientId(id), Origin { place, started: id }, Some(key));
-            let peers = front_ends.list(
+            let peers = front_ends.update_listing(
                 ClientId(id),
                 &Listing {
                     port: id as u16,

@@ -15,8 +15,8 @@ const DECAY_PERIOD: usize = 1024;
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Lengths {
     /// The estimate in bytes: a power of two, or 0.
-    longest: usize,
-    recent: usize,
+    estimate: usize,
+    period_max: usize,
     commands: usize,
 }
 
@@ -24,19 +24,19 @@ impl Lengths {
     /// Whether the replies may not fit together, assuming at most one value per command.
     pub(super) fn may_overflow(&self, parts: &[Part]) -> bool {
         let commands = parts.iter().flat_map(|part| part.job.commands());
-        commands.filter(|command| returns_values(command)).count() * self.longest > LEN_MAX
+        commands.filter(|command| returns_values(command)).count() * self.estimate > LEN_MAX
     }
 
     pub(super) fn is_exceeded_by(&self, command: &Command) -> bool {
-        command.bytes.len() > self.longest
+        command.bytes.len() > self.estimate
             && command
                 .arguments()
-                .any(|argument| argument.len() > self.longest)
+                .any(|argument| argument.len() > self.estimate)
     }
 
     pub(super) fn observe(&mut self, len: usize) {
-        self.recent = self.recent.max(len.next_power_of_two());
-        self.longest = self.longest.max(self.recent);
+        self.period_max = self.period_max.max(len.next_power_of_two());
+        self.estimate = self.estimate.max(self.period_max);
     }
 
     pub(super) fn observe_unbatched(&mut self, reply_len: usize) {
@@ -44,7 +44,7 @@ impl Lengths {
         self.commands += 1;
         if self.commands == DECAY_PERIOD {
             *self = Self {
-                longest: self.recent,
+                estimate: self.period_max,
                 ..Self::default()
             };
         }
@@ -74,7 +74,10 @@ mod tests {
     fn a_long_value_is_forgotten_only_after_a_whole_period_without_one() {
         let twenty = |name: &str| {
             let job = Job::Commands(Pipeline::Many(vec![
-                Command::of(&[name.as_bytes(), b"key"]);
+                Command::from_arguments(&[
+                    name.as_bytes(),
+                    b"key"
+                ]);
                 20
             ]));
             [Part {

@@ -66,7 +66,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Starts `redis-server` or `valkey-server` from `PATH`.
+    /// Starts `redis-server` or `valkey-server` from `PATH_ARG`.
     ///
     /// # Errors
     /// Fails if the key can't be loaded or no suitable server starts. The message says what to do.
@@ -97,7 +97,10 @@ impl Redis {
     }
 
     fn send(&self, context: &QueryContext, request: &Request) -> Plan {
-        let micros = self.state.import.clock(turn::micros(context));
+        let micros = self
+            .state
+            .import
+            .server_time(turn::wall_clock_micros(context));
         let mut batch = Batch::new(micros, context.seed(), request.is_write);
         let plan = Plan::new(&request.parts, &self.state.scripts, &mut batch);
         self.server().borrow_mut().send(batch);
@@ -116,7 +119,7 @@ impl Redis {
         }
     }
 
-    fn turn<'a>(&'a mut self, context: &'a mut Context<'_>) -> Turn<'a> {
+    fn start_turn<'a>(&'a mut self, context: &'a mut Context<'_>) -> Turn<'a> {
         Turn::new(
             self.server.as_mut().expect(NOT_STARTED).get_mut(),
             &mut self.state,
@@ -167,7 +170,7 @@ impl StateMachine for Redis {
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if request.first() == Some(&STEP) {
-            self.turn(context).import(request, reply);
+            self.start_turn(context).import(request, reply);
             return;
         }
         if let [PIECE, piece @ ..] = &request[..] {
@@ -181,7 +184,7 @@ impl StateMachine for Redis {
         let plan = self.in_flight.get_mut().pop_front();
 
         let is_operator = context.is_operator();
-        let mut turn = self.turn(context);
+        let mut turn = self.start_turn(context);
         turn.reply_budget = reply
             .remaining()
             .saturating_sub(OVERHEAD_MAX)
@@ -201,7 +204,7 @@ impl StateMachine for Redis {
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         if request.first() == Some(&CHECK) {
-            self.state.import.check(context, request, reply);
+            self.state.import.answer_check(context, request, reply);
             return;
         }
 
@@ -231,9 +234,9 @@ impl StateMachine for Redis {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        let mut turn = self.turn(context);
+        let mut turn = self.start_turn(context);
         if id == expiries::TIMER {
-            turn.expire();
+            turn.notify_expired();
         } else {
             turn.on_timer(id);
         }
@@ -241,7 +244,7 @@ impl StateMachine for Redis {
     }
 
     fn session_closed(&mut self, client: ClientId, _: SessionEnd, context: &mut Context<'_>) {
-        let mut turn = self.turn(context);
+        let mut turn = self.start_turn(context);
         turn.end_session(client);
         turn.finish();
     }
@@ -283,7 +286,7 @@ impl StateMachine for Redis {
         self.in_flight.get_mut().clear();
         self.server()
             .borrow_mut()
-            .restore(reader, self.state.setup())?;
+            .restore(reader, self.state.setup_batch())?;
         Ok(())
     }
 }
@@ -338,6 +341,6 @@ impl SnapshotView for View {
         writer.write_all(header.as_flattened())?;
         writer.write_all(&state)?;
         io::copy(&mut staged.reader(), writer)?;
-        self.dump?.copy(writer)
+        self.dump?.copy_to(writer)
     }
 }

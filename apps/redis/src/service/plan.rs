@@ -32,16 +32,16 @@ impl Plan {
         let add_part = |part: &Part| {
             let commands = &scripts.hide_evicted(part.job.commands());
             let replies = match &part.job {
-                Job::Transaction(..) => batch.transaction(part.mode, commands)..batch.len,
+                Job::Transaction(..) => batch.push_transaction(part.mode, commands)..batch.len,
                 Job::Watch(keys) => {
                     batch.select(part.mode.db);
                     for key in keys {
                         batch.push(&[b"exists", key]);
                     }
-                    batch.mark();
+                    batch.push_mark();
                     batch.len - keys.len()..batch.len
                 }
-                _ => batch.commands(part.mode, commands),
+                _ => batch.push_commands(part.mode, commands),
             };
 
             // Rerouting runs a read as a write, where these would be rejected or return all keys.
@@ -132,7 +132,7 @@ impl Plan {
                 }
                 // The reply was dropped. That's only an error if earlier replies didn't crowd it
                 // out.
-                None if replies.join(0..first).len() <= OVERHEAD_MAX && reserve(budget) => {
+                None if replies.concatenated(0..first).len() <= OVERHEAD_MAX && reserve(budget) => {
                     let error = format!(
                         "ERR the reply is longer than {budget} bytes; request less at a time"
                     );
@@ -142,7 +142,10 @@ impl Plan {
                     let answered = positions
                         .take_while(|position| replies.len_of(*position).is_some_and(&mut reserve))
                         .count();
-                    emit(done(answered), replies.join(first..first + answered));
+                    emit(
+                        done(answered),
+                        replies.concatenated(first..first + answered),
+                    );
                 }
             }
         }

@@ -8,9 +8,11 @@ pub(super) fn probes(command: &Command) -> Vec<Command> {
     let positive_argument =
         |index| read::number(command.argument(index)).filter(|number| *number > 0);
     let (keys, count, from_end) = match command.name {
-        "getdel" | "getset" | "getex" => return vec![Command::of(&[b"get", command.argument(1)])],
-        "set" if command.len() > 3 && command.has(3, "get") => {
-            return vec![Command::of(&[b"get", command.argument(1)])];
+        "getdel" | "getset" | "getex" => {
+            return vec![Command::from_arguments(&[b"get", command.argument(1)])];
+        }
+        "set" if command.len() > 3 && command.has_keyword(3, "get") => {
+            return vec![Command::from_arguments(&[b"get", command.argument(1)])];
         }
         "lpop" | "zpopmin" | "spop" => (1..2, positive_argument(2), false),
         "rpop" | "zpopmax" => (1..2, positive_argument(2), true),
@@ -21,7 +23,7 @@ pub(super) fn probes(command: &Command) -> Vec<Command> {
             (
                 first..end,
                 positive_argument(end + 2),
-                command.has(end, "right") || command.has(end, "max"),
+                command.has_keyword(end, "right") || command.has_keyword(end, "max"),
             )
         }
         _ => return Vec::new(),
@@ -38,9 +40,11 @@ pub(super) fn probes(command: &Command) -> Vec<Command> {
     let [start, stop] = range.map(|index| index.to_string().into_bytes());
     let probe = |key| match command.name {
         // The same seed picks the same members.
-        "spop" => Command::of(&[b"srandmember", key, command.argument(2)]),
-        name if name.contains('z') => Command::of(&[b"zrange", key, &start, &stop, b"withscores"]),
-        _ => Command::of(&[b"lrange", key, &start, &stop]),
+        "spop" => Command::from_arguments(&[b"srandmember", key, command.argument(2)]),
+        name if name.contains('z') => {
+            Command::from_arguments(&[b"zrange", key, &start, &stop, b"withscores"])
+        }
+        _ => Command::from_arguments(&[b"lrange", key, &start, &stop]),
     };
     command
         .arguments()

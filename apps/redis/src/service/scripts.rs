@@ -28,7 +28,7 @@ pub(super) struct Scripts {
     loaded: BTreeSet<Sha>,
     /// Scripts from `EVAL`, with the use count at their last use.
     recent: BTreeMap<Sha, u64>,
-    uses: u64,
+    use_count: u64,
 }
 
 /// Treats every script as coming from `SCRIPT LOAD`.
@@ -51,18 +51,18 @@ impl Scripts {
         self.loaded.len() + self.recent.len()
     }
 
-    fn has(&self, sha: &Sha) -> bool {
+    fn is_callable(&self, sha: &Sha) -> bool {
         self.loaded.contains(sha) || self.recent.contains_key(sha)
     }
 
     /// Returns the command's script, if it still has to be [added](Self::add).
-    pub(super) fn missing<'a>(&self, command: &'a Command) -> Option<&'a [u8]> {
+    pub(super) fn uncached_script<'a>(&self, command: &'a Command) -> Option<&'a [u8]> {
         let text = text_of(command)?;
         let is_cached = |sha| {
             if command.name == "script|load" {
                 self.loaded.contains(sha)
             } else {
-                self.has(sha)
+                self.is_callable(sha)
             }
         };
         if self.shas.get(text).is_some_and(is_cached) {
@@ -80,8 +80,8 @@ impl Scripts {
             return;
         }
 
-        self.uses += 1;
-        self.recent.insert(sha, self.uses);
+        self.use_count += 1;
+        self.recent.insert(sha, self.use_count);
         if self.recent.len() > RECENT_MAX {
             let oldest = self.recent.values().min().copied();
             self.recent.retain(|_, used| Some(*used) != oldest);
@@ -97,8 +97,8 @@ impl Scripts {
         };
 
         if let Some(used) = sha.and_then(|sha| self.recent.get_mut(&sha)) {
-            self.uses += 1;
-            *used = self.uses;
+            self.use_count += 1;
+            *used = self.use_count;
         }
     }
 
@@ -117,7 +117,7 @@ impl Scripts {
             };
             let is_hidden = |position, argument| {
                 sha_positions.contains(&position)
-                    && !parse_sha(argument).is_some_and(|sha| self.has(&sha))
+                    && !parse_sha(argument).is_some_and(|sha| self.is_callable(&sha))
             };
 
             let arguments = || command.arguments().enumerate();
@@ -130,7 +130,7 @@ impl Scripts {
                     }
                 };
                 let arguments: Vec<_> = arguments().map(hide).collect();
-                visible.to_mut()[index] = Command::of(&arguments);
+                visible.to_mut()[index] = Command::from_arguments(&arguments);
             }
         }
         visible
@@ -138,20 +138,20 @@ impl Scripts {
 
     /// Forgets the evicted scripts if they're the majority. If this returns true, the caller must
     /// flush the server's cache and [`restore`](Self::restore) it.
-    pub(super) fn purge(&mut self) -> bool {
+    pub(super) fn purge_evicted(&mut self) -> bool {
         if self.shas.len() <= 2 * self.len() {
             return false;
         }
 
         self.shas = std::mem::take(&mut self.shas)
             .into_iter()
-            .filter(|(_, sha)| self.has(sha))
+            .filter(|(_, sha)| self.is_callable(sha))
             .collect();
         true
     }
 
     pub(super) fn restore(&self, batch: &mut Batch) {
-        for (text, _) in self.shas.iter().filter(|(_, sha)| self.has(sha)) {
+        for (text, _) in self.shas.iter().filter(|(_, sha)| self.is_callable(sha)) {
             batch.push(&[b"script", b"load", text]);
         }
     }

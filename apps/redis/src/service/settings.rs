@@ -34,7 +34,7 @@ pub(super) struct Settings(BTreeMap<String, Blob>);
 
 impl Settings {
     /// Parses the changes in a command. The error is a reply for the client.
-    pub(super) fn requested(command: &Command) -> Result<Self, String> {
+    pub(super) fn parse_changes(command: &Command) -> Result<Self, String> {
         if command.name != "config|set" {
             return Ok(Self(
                 [(command.name.to_owned(), command.argument(2).into())].into(),
@@ -51,7 +51,7 @@ impl Settings {
             let name = name
                 .replace("ziplist", "listpack")
                 .replace("lua-time-limit", LIMITS[1]);
-            if LIMITS.contains(&&*name) && amount(value).is_none() {
+            if LIMITS.contains(&&*name) && parse_amount(value).is_none() {
                 return Err(format!(
                     "ERR CONFIG SET failed (possibly related to argument '{name}') - argument \
                      must be a number"
@@ -110,7 +110,7 @@ impl Settings {
         LIMITS.map(|name| {
             self.0
                 .get(name)
-                .and_then(|value| amount(value))
+                .and_then(|value| parse_amount(value))
                 .unwrap_or(0)
         })
     }
@@ -123,7 +123,7 @@ impl Settings {
 }
 
 /// Parses a number with an optional unit, such as `2gb`.
-fn amount(text: &[u8]) -> Option<u64> {
+fn parse_amount(text: &[u8]) -> Option<u64> {
     let text = str::from_utf8(text).ok()?.to_ascii_lowercase();
     let unit_start = text.find(|char: char| !char.is_ascii_digit());
     let (digits, unit) = text.split_at(unit_start.unwrap_or(text.len()));

@@ -41,7 +41,7 @@ pub(super) struct State<S = Scripts, F = FrontEnds> {
     pub(super) front_ends: F,
     pub(super) totals: Totals,
     /// Time of the first report from any front end, for `uptime_in_seconds`.
-    pub(super) began: Option<u64>,
+    pub(super) first_report_at: Option<u64>,
 }
 
 /// The state in `redis/2` backups, which don't distinguish `EVAL` from `SCRIPT LOAD` scripts.
@@ -63,14 +63,14 @@ impl From<StateV2> for State {
             wake_ups: old.wake_ups,
             front_ends: FrontEnds::default(),
             totals: old.totals,
-            began: old.began,
+            first_report_at: old.first_report_at,
         }
     }
 }
 
 impl State {
     /// Returns the commands that restore what an RDB file doesn't cover.
-    pub(super) fn setup(&self) -> Batch {
+    pub(super) fn setup_batch(&self) -> Batch {
         let mut batch = Batch::new(self.micros, 0, true);
         self.settings.restore(&mut batch);
         self.subscriptions.restore(&mut batch);
@@ -120,7 +120,7 @@ impl State {
 
     pub(super) fn is_plain_command(&self, command: &Command) -> bool {
         let changes_scripts =
-            command.name == "script|flush" || self.scripts.missing(command).is_some();
+            command.name == "script|flush" || self.scripts.uncached_script(command).is_some();
         !must_run_alone(command)
             && !changes_scripts
             && !self.lengths.is_exceeded_by(command)
@@ -141,7 +141,7 @@ impl State {
             )
             || command
                 .arguments()
-                .any(|argument| self.waiters.awaits(argument))
+                .any(|argument| self.waiters.is_awaited(argument))
     }
 
     pub(super) fn touch_scripts(&mut self, parts: &[Part]) {

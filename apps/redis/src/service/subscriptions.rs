@@ -69,7 +69,7 @@ impl Subscriptions {
         }
 
         let apply = |name: &Blob| {
-            self.set(owner, topic, name, subscribes, batch);
+            self.set_subscribed(owner, topic, name, subscribes, batch);
             confirm(self.counts(owner), write::bulk(name))
         };
         names.iter().flat_map(apply).collect()
@@ -84,13 +84,20 @@ impl Subscriptions {
         for (owner, names_by_topic) in removed {
             for (topic, names) in (0..).zip(names_by_topic) {
                 for name in &names {
-                    self.set(owner, topic, name, false, batch);
+                    self.set_subscribed(owner, topic, name, false, batch);
                 }
             }
         }
     }
 
-    fn set(&mut self, owner: Owner, topic: u8, name: &Blob, subscribes: bool, batch: &mut Batch) {
+    fn set_subscribed(
+        &mut self,
+        owner: Owner,
+        topic: u8,
+        name: &Blob,
+        subscribes: bool,
+        batch: &mut Batch,
+    ) {
         let slot = usize::from(topic);
         let names_by_topic = self.by_owner.entry(owner).or_default();
         let owners = self.by_name[slot].entry(name.clone()).or_default();
@@ -103,7 +110,7 @@ impl Subscriptions {
             self.bytes -= name.len() + OVERHEAD;
         }
 
-        announce(topic, name, owners.len(), batch);
+        push_subscriber_count(topic, name, owners.len(), batch);
         if owners.is_empty() {
             self.by_name[slot].remove(name);
         }
@@ -119,7 +126,7 @@ impl Subscriptions {
     }
 
     /// Counts the names that have subscribers, by topic.
-    pub(super) fn names(&self) -> [usize; 3] {
+    pub(super) fn name_counts(&self) -> [usize; 3] {
         self.by_name.each_ref().map(BTreeMap::len)
     }
 
@@ -135,13 +142,13 @@ impl Subscriptions {
     pub(super) fn restore(&self, batch: &mut Batch) {
         for (topic, names) in (0..).zip(&self.by_name) {
             for (name, owners) in names {
-                announce(topic, name, owners.len(), batch);
+                push_subscriber_count(topic, name, owners.len(), batch);
             }
         }
     }
 }
 
-fn announce(topic: u8, name: &[u8], count: usize, batch: &mut Batch) {
+fn push_subscriber_count(topic: u8, name: &[u8], count: usize, batch: &mut Batch) {
     batch.push(&[
         b"hc.listeners",
         &[topic],

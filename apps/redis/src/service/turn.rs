@@ -31,7 +31,7 @@ use crate::table::Kind;
 const MESSAGE_LEN_MAX: usize = 60 << 10;
 
 /// Returns the replicas' agreed wall-clock time, in microseconds since 1970.
-pub(super) fn micros(context: &QueryContext) -> u64 {
+pub(super) fn wall_clock_micros(context: &QueryContext) -> u64 {
     context.wall_clock().as_nanos() / 1000
 }
 
@@ -48,23 +48,23 @@ pub(super) struct Turn<'a> {
     response: Vec<u8>,
     messages: BTreeMap<ClientId, Vec<u8>>,
     /// Pub/Sub bytes only.
-    published: BTreeMap<ClientId, usize>,
+    published_bytes: BTreeMap<ClientId, usize>,
     missed: BTreeSet<Owner>,
     /// Bytes left in the reply. Further output is sent as messages.
     pub(super) reply_budget: usize,
-    budget: usize,
+    output_budget: usize,
     /// Batches sent so far, added to the seed so that each gets a different one.
-    batches: u64,
+    batch_count: u64,
     /// Changed keys that clients are blocked on.
-    ready: VecDeque<Key>,
+    ready_keys: VecDeque<Key>,
     /// Whether the ready keys are being rechecked after a wake-up, rather than having changed.
     is_retrying: bool,
-    expiring: BTreeSet<Key>,
+    stale_expiries: BTreeSet<Key>,
 }
 
 impl<'a> Turn<'a> {
     pub(super) fn new(server: &'a mut Server, state: &'a mut State, context: Context<'a>) -> Self {
-        state.micros = state.import.clock(micros(&context));
+        state.micros = state.import.server_time(wall_clock_micros(&context));
         let mut response = Vec::with_capacity(1000);
         response.extend_from_slice(MAGIC);
 
@@ -74,14 +74,14 @@ impl<'a> Turn<'a> {
             context,
             response,
             messages: BTreeMap::new(),
-            published: BTreeMap::new(),
+            published_bytes: BTreeMap::new(),
             missed: BTreeSet::new(),
             reply_budget: 0,
-            budget: 2 * LEN_MAX,
-            batches: 0,
-            ready: VecDeque::new(),
+            output_budget: 2 * LEN_MAX,
+            batch_count: 0,
+            ready_keys: VecDeque::new(),
             is_retrying: false,
-            expiring: BTreeSet::new(),
+            stale_expiries: BTreeSet::new(),
         }
     }
 
@@ -90,13 +90,13 @@ impl<'a> Turn<'a> {
         self.record_counters(&replies);
         for span in &plan.0 {
             let positions = replies.answered(span.replies.clone());
-            let output = replies.join(positions.clone());
-            self.spend(output);
-            self.done(span.connection, positions.len(), output);
+            let output = replies.concatenated(positions.clone());
+            self.charge_output(output);
+            self.send_output(span.connection, positions.len(), output);
         }
     }
 
-    pub(super) fn expire(&mut self) {
+    pub(super) fn notify_expired(&mut self) {
         let due: Vec<_> =
             std::iter::from_fn(|| self.state.expiries.take_due(self.state.micros)).collect();
         self.call_each(b"hc.expired", due.iter().map(|(db, key)| (*db, &**key)));
@@ -119,20 +119,20 @@ impl<'a> Turn<'a> {
             }
         }
 
-        self.server.maintain(|| self.state.setup());
+        self.server.checkpoint_if_due(|| self.state.setup_batch());
         self.response
     }
 
     /// Looks up the expiry times that may have changed, and sets the timer for the next one.
     fn track_expiries(&mut self) {
-        let keys = std::mem::take(&mut self.expiring);
+        let keys = std::mem::take(&mut self.stale_expiries);
         let times = self.call_each(b"pexpiretime", keys.iter().map(|(db, key)| (*db, &**key)));
         for (key, millis) in keys.into_iter().zip(times) {
             self.state.expiries.set(key, expiry_micros(millis));
         }
 
         // A copy's clock only advances with its importer's steps.
-        if let Some(next) = self.state.expiries.next()
+        if let Some(next) = self.state.expiries.earliest()
             && self.state.import.position().is_none()
         {
             // Cap the wait, because the cluster may correct its wall clock meanwhile.
@@ -153,28 +153,28 @@ impl<'a> Turn<'a> {
         self.context.client().unwrap_or(ClientId(0))
     }
 
-    fn batch(&self) -> Batch {
+    fn new_batch(&self) -> Batch {
         Batch::new(
             self.state.micros,
-            self.context.seed().wrapping_add(self.batches),
+            self.context.seed().wrapping_add(self.batch_count),
             true,
         )
     }
 
     fn send(&mut self, batch: Batch) {
-        self.batches += 1;
+        self.batch_count += 1;
         self.server.send(batch);
     }
 
     /// Receives the replies to the oldest batch, and handles its events.
     fn receive(&mut self) -> Replies {
-        let replies = self.server.receive(self.budget);
+        let replies = self.server.receive(self.output_budget);
         let replies = replies.unwrap_or_else(|error| {
             panic!("the Redis server ended twice during this entry: {error}")
         });
         if replies.is_cut() {
             // Allow only one undo per entry.
-            self.budget = 0;
+            self.output_budget = 0;
         }
 
         for event in replies.events() {
@@ -185,13 +185,13 @@ impl<'a> Turn<'a> {
 
     /// Executes the batch that `fill` builds, and returns `fill`'s result along with the replies.
     fn run<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
-        let mut batch = self.batch();
+        let mut batch = self.new_batch();
         let positions = fill(&mut batch);
         self.send(batch);
         (positions, self.receive())
     }
 
-    fn ask(&mut self, db: u8, arguments: &[&[u8]]) -> Vec<u8> {
+    fn call(&mut self, db: u8, arguments: &[&[u8]]) -> Vec<u8> {
         let (position, replies) = self.run(|batch| {
             batch.select(db);
             batch.push(arguments)
@@ -230,32 +230,32 @@ impl<'a> Turn<'a> {
             Event::Changed { db, key } => {
                 state.changes.record(index, db, key);
                 let is_repeat = || {
-                    self.ready
+                    self.ready_keys
                         .back()
                         .is_some_and(|(last_db, last_key)| *last_db == db && **last_key == *key)
                 };
-                if state.waiters.awaits(key) && !is_repeat() {
-                    self.ready.push_back((db, key.into()));
+                if state.waiters.is_awaited(key) && !is_repeat() {
+                    self.ready_keys.push_back((db, key.into()));
                 }
                 if state.settings.notifies_expiry() {
-                    self.expiring.insert((db, key.into()));
+                    self.stale_expiries.insert((db, key.into()));
                 }
             }
             Event::Flushed => {
-                self.ready.extend(state.waiters.keys());
-                self.expiring.extend(state.expiries.keys().cloned());
+                self.ready_keys.extend(state.waiters.keys());
+                self.stale_expiries.extend(state.expiries.keys().cloned());
             }
             Event::Swapped(one, other) => {
-                self.ready.extend(state.waiters.keys());
+                self.ready_keys.extend(state.waiters.keys());
                 let keys: Vec<_> = state
                     .expiries
                     .keys()
-                    .chain(&self.expiring)
+                    .chain(&self.stale_expiries)
                     .map(|(_, key)| key.clone())
                     .collect();
                 for db in [one, other] {
                     state.changes.record_swap(index, db);
-                    self.expiring
+                    self.stale_expiries
                         .extend(keys.iter().map(|key| (db, key.clone())));
                 }
             }
@@ -270,7 +270,7 @@ impl<'a> Turn<'a> {
                 }
             }
             Event::ScriptWrote | Event::Counted(..) => {}
-            Event::Digest(digest) => self.respond(&Notice::Digest, digest),
+            Event::Digest(digest) => self.add_to_reply(&Notice::Digest, digest),
         }
     }
 
@@ -286,28 +286,28 @@ impl<'a> Turn<'a> {
     /// they've missed it.
     fn publish(&mut self, owners: &[Owner], message: &[u8]) {
         let client = owners[0].client;
-        let published = self.published.entry(client).or_default();
+        let published = self.published_bytes.entry(client).or_default();
         let len = message.len() + 4 * owners.len();
         if !message.is_empty() && *published + len <= PUBLISHED_MAX {
             *published += len;
             let connections = owners.iter().map(|owner| owner.connection).collect();
-            self.post(client, &Notice::Published(connections), message);
+            self.push_message(client, &Notice::Published(connections), message);
             return;
         }
 
         for &owner in owners {
             if self.missed.insert(owner) {
-                self.post(client, &Notice::Missed(owner.connection), b"");
+                self.push_message(client, &Notice::Missed(owner.connection), b"");
             }
         }
     }
 
-    fn spend(&mut self, output: &[u8]) {
-        self.budget = self.budget.saturating_sub(output.len());
+    fn charge_output(&mut self, output: &[u8]) {
+        self.output_budget = self.output_budget.saturating_sub(output.len());
     }
 
     /// Sends a connection's output in the reply if it fits, and as a message otherwise.
-    fn done(&mut self, connection: u64, answered: usize, output: &[u8]) {
+    fn send_output(&mut self, connection: u64, answered: usize, output: &[u8]) {
         let Some(left) = self.reply_budget.checked_sub(output.len()) else {
             let owner = Owner {
                 client: self.client(),
@@ -322,10 +322,10 @@ impl<'a> Turn<'a> {
             connection,
             answered,
         };
-        self.respond(&notice, output);
+        self.add_to_reply(&notice, output);
     }
 
-    fn respond(&mut self, notice: &Notice, payload: &[u8]) {
+    fn add_to_reply(&mut self, notice: &Notice, payload: &[u8]) {
         notice.emit(payload, |bytes| self.response.extend_from_slice(bytes));
     }
 
@@ -334,10 +334,10 @@ impl<'a> Turn<'a> {
             connection: owner.connection,
             answered,
         };
-        self.post(owner.client, &notice, output);
+        self.push_message(owner.client, &notice, output);
     }
 
-    fn post(&mut self, client: ClientId, notice: &Notice, payload: &[u8]) {
+    fn push_message(&mut self, client: ClientId, notice: &Notice, payload: &[u8]) {
         let notices = self.messages.entry(client).or_default();
         notice.emit(payload, |bytes| notices.extend_from_slice(bytes));
     }
@@ -369,7 +369,7 @@ impl Turn<'_> {
 
         while let Some(first) = parts.first() {
             if self.is_full() && !first.job.commands().is_empty() {
-                self.done(first.connection, 0, b"");
+                self.send_output(first.connection, 0, b"");
                 parts = &parts[1..];
                 continue;
             }
@@ -381,13 +381,13 @@ impl Turn<'_> {
                 .count();
             if plain_count == 0 {
                 self.execute_part(first, batch_max);
-                self.wake();
+                self.serve_waiters();
                 parts = &parts[1..];
                 continue;
             }
 
             let (plain, rest) = parts.split_at(plain_count);
-            let mut batch = self.batch();
+            let mut batch = self.new_batch();
             let plan = Plan::new(plain, &self.state.scripts, &mut batch);
             self.state.touch_scripts(plain);
             self.send(batch);
@@ -398,7 +398,7 @@ impl Turn<'_> {
 
     /// Whether another command's reply might not fit. The front end resends what we skip.
     fn is_full(&self) -> bool {
-        self.budget < LEN_MAX + LEN_MAX / 2
+        self.output_budget < LEN_MAX + LEN_MAX / 2
     }
 
     /// Executes one connection's job, with up to `batch_max` commands per batch. 0 disables
@@ -413,7 +413,9 @@ impl Turn<'_> {
         };
 
         let output = match (&part.job, part.job.commands()) {
-            (Job::Transaction(commands, watched), _) => self.transact(mode, commands, watched),
+            (Job::Transaction(commands, watched), _) => {
+                self.execute_transaction(mode, commands, watched)
+            }
             (
                 &Job::Unblock {
                     connection,
@@ -434,11 +436,11 @@ impl Turn<'_> {
             }
             (Job::Collect, _) => {
                 let keys = self.state.wake_ups.remove(owner.client);
-                self.revisit(keys);
+                self.retry_waiters(keys);
                 Vec::new()
             }
             (Job::Report(report, listing), _) => {
-                self.report(connection, report, listing);
+                self.merge_report(connection, report, listing);
                 return;
             }
             (_, [command]) if command.kind == Kind::Subscription => {
@@ -447,7 +449,7 @@ impl Turn<'_> {
             }
             (_, [command]) if command.kind == Kind::Setting => self.configure(command),
             (_, [command]) if command.kind == Kind::Blocking => {
-                match self.block(owner, mode, command) {
+                match self.execute_blocking(owner, mode, command) {
                     Some(reply) => reply,
                     None => return,
                 }
@@ -457,8 +459,8 @@ impl Turn<'_> {
                 return;
             }
         };
-        self.spend(&output);
-        self.done(connection, 1, &output);
+        self.charge_output(&output);
+        self.send_output(connection, 1, &output);
     }
 
     /// Executes a connection's commands until the output budget is spent, batching consecutive
@@ -483,13 +485,13 @@ impl Turn<'_> {
                 output.extend(refusal);
             } else {
                 let visible = self.state.scripts.hide_evicted(chunk);
-                let (positions, replies) = self.run(|batch| batch.commands(mode, &visible));
+                let (positions, replies) = self.run(|batch| batch.push_commands(mode, &visible));
                 let positions = replies.answered(positions);
                 chunk = &chunk[..positions.len()];
 
-                let chunk_output = replies.join(positions);
+                let chunk_output = replies.concatenated(positions);
                 self.record_counters(&replies);
-                self.spend(chunk_output);
+                self.charge_output(chunk_output);
                 if batch_max == 0 {
                     self.state.lengths.observe_unbatched(chunk_output.len());
                 }
@@ -497,10 +499,10 @@ impl Turn<'_> {
             }
 
             self.track_scripts(chunk);
-            self.wake();
+            self.serve_waiters();
             commands = &commands[chunk.len()..];
         }
-        self.done(connection, all.len() - commands.len(), &output);
+        self.send_output(connection, all.len() - commands.len(), &output);
     }
 
     /// Returns an error reply if `command` would remove data that doesn't fit in its reply.
@@ -510,9 +512,9 @@ impl Turn<'_> {
             return None;
         }
 
-        let (positions, replies) = self.run(|batch| batch.commands(mode, &probes));
+        let (positions, replies) = self.run(|batch| batch.push_commands(mode, &probes));
         // Run the command with the same seed as its probes.
-        self.batches -= 1;
+        self.batch_count -= 1;
 
         let fits = positions
             .into_iter()
@@ -527,7 +529,12 @@ impl Turn<'_> {
     }
 
     /// Executes a transaction unless a watched key has changed, and returns the reply to `EXEC`.
-    fn transact(&mut self, mode: Mode, commands: &[Command], watched: &[Watched]) -> Vec<u8> {
+    fn execute_transaction(
+        &mut self,
+        mode: Mode,
+        commands: &[Command],
+        watched: &[Watched],
+    ) -> Vec<u8> {
         let exists_replies = self.call_each(
             b"exists",
             watched.iter().map(|watched| (watched.db, &*watched.key)),
@@ -536,7 +543,7 @@ impl Turn<'_> {
             .iter()
             .zip(exists_replies)
             .any(|(watched, count)| watched.existed != (count == 1));
-        if existence_changed || self.state.changes.affect(watched) {
+        if existence_changed || self.state.changes.may_affect(watched) {
             return write::null_array(mode.resp3);
         }
 
@@ -551,7 +558,7 @@ impl Turn<'_> {
         }
 
         let visible = self.state.scripts.hide_evicted(commands);
-        let (exec, replies) = self.run(|batch| batch.transaction(mode, &visible));
+        let (exec, replies) = self.run(|batch| batch.push_transaction(mode, &visible));
         self.record_counters(&replies);
         if replies.get(exec).starts_with(b"*") {
             self.track_scripts(commands);
@@ -562,8 +569,8 @@ impl Turn<'_> {
     /// Adds any new scripts to the [cache](super::scripts). If one crashes the server, stops and
     /// returns its error, because every crash costs a recovery.
     fn load_scripts(&mut self, commands: &[Command]) -> Option<Vec<u8>> {
-        if self.state.scripts.purge() {
-            let mut batch = self.batch();
+        if self.state.scripts.purge_evicted() {
+            let mut batch = self.new_batch();
             batch.push(&[b"script", b"flush"]);
             self.state.scripts.restore(&mut batch);
             self.send(batch);
@@ -572,11 +579,11 @@ impl Turn<'_> {
 
         for command in commands {
             self.state.scripts.touch(command);
-            if let Some(script) = self.state.scripts.missing(command) {
+            if let Some(script) = self.state.scripts.uncached_script(command) {
                 // The script comes from a client, and can crash the compiler.
-                let load = [Command::of(&[b"script", b"load", script])];
+                let load = [Command::from_arguments(&[b"script", b"load", script])];
                 let (position, replies) =
-                    self.run(|batch| batch.commands(Mode::default(), &load).start);
+                    self.run(|batch| batch.push_commands(Mode::default(), &load).start);
                 match replies.get(position) {
                     [b'$', ..] => self.state.scripts.add(command),
                     error if replies.is_cut() => return Some(error.to_vec()),
@@ -591,7 +598,7 @@ impl Turn<'_> {
     /// reloads the scripts that came after it.
     fn track_scripts(&mut self, commands: &[Command]) {
         for (index, command) in commands.iter().enumerate().rev() {
-            if command.name == "script|flush" && self.repeat(command) == write::OK {
+            if command.name == "script|flush" && self.run_command(command) == write::OK {
                 self.state.scripts = Scripts::default();
                 self.load_scripts(&commands[index..]);
                 return;
@@ -599,18 +606,18 @@ impl Turn<'_> {
         }
     }
 
-    fn repeat(&mut self, command: &Command) -> Vec<u8> {
-        self.ask(0, &command.arguments().collect::<Vec<_>>())
+    fn run_command(&mut self, command: &Command) -> Vec<u8> {
+        self.call(0, &command.arguments().collect::<Vec<_>>())
     }
 
     /// Executes a command that changes a replicated setting, and returns its reply.
     fn configure(&mut self, command: &Command) -> Vec<u8> {
         if command.name == "config|resetstat" {
             self.state.totals.reset(self.context.index());
-            return self.repeat(command);
+            return self.run_command(command);
         }
 
-        let changes = match Settings::requested(command) {
+        let changes = match Settings::parse_changes(command) {
             Ok(changes) => changes,
             Err(error) => return write::error(error),
         };
@@ -624,12 +631,12 @@ impl Turn<'_> {
         if reply == write::OK {
             self.state.settings.merge(changes);
             let status = self.state.status(self.context.index());
-            self.respond(&Notice::Status(status), b"");
+            self.add_to_reply(&Notice::Status(status), b"");
         }
 
         if !self.state.settings.notifies_expiry() {
             self.state.expiries = Expiries::default();
-            self.expiring.clear();
+            self.stale_expiries.clear();
         } else if !was_notifying {
             for db in 0..DATABASES {
                 self.find_expiries(db);
@@ -638,34 +645,34 @@ impl Turn<'_> {
         reply
     }
 
-    fn report(&mut self, connection: u64, report: &Report, listing: &Listing) {
-        let peers = self
-            .state
-            .front_ends
-            .list(self.client(), listing, self.context.index());
+    fn merge_report(&mut self, connection: u64, report: &Report, listing: &Listing) {
+        let peers =
+            self.state
+                .front_ends
+                .update_listing(self.client(), listing, self.context.index());
         let changed_at = self.state.front_ends.changed_at();
-        self.respond(&Notice::Peers(peers, changed_at), b"");
+        self.add_to_reply(&Notice::Peers(peers, changed_at), b"");
 
         self.state.totals.merge(report);
         let mut totals = self.state.totals.counts().clone();
         // Not `state.micros`, which follows the source during an import.
-        let now = micros(&self.context);
-        let started_at = *self.state.began.get_or_insert(now);
+        let now = wall_clock_micros(&self.context);
+        let started_at = *self.state.first_report_at.get_or_insert(now);
         totals.add(
             "uptime_in_seconds",
             now.saturating_sub(started_at) / 1_000_000,
         );
         let names = ["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"];
-        for (name, count) in names.iter().zip(self.state.subscriptions.names()) {
+        for (name, count) in names.iter().zip(self.state.subscriptions.name_counts()) {
             totals.add(name, count as u64);
         }
-        self.respond(&Notice::Totals(totals), b"");
+        self.add_to_reply(&Notice::Totals(totals), b"");
 
         let done = Notice::Done {
             connection,
             answered: 1,
         };
-        self.respond(&done, write::OK);
+        self.add_to_reply(&done, write::OK);
     }
 
     /// Records which front end sent this request, and ends the sessions of its predecessors.
@@ -677,7 +684,7 @@ impl Turn<'_> {
         let key = self.context.client_key();
         for predecessor in self.state.front_ends.register(client, origin, key) {
             // If that process is still running, its clients need to find out.
-            self.post(predecessor, &Notice::Replaced, b"");
+            self.push_message(predecessor, &Notice::Replaced, b"");
             self.end_session(predecessor);
         }
     }
@@ -696,13 +703,13 @@ impl Turn<'_> {
         self.leave(first..=last);
 
         let keys = self.state.wake_ups.remove(client);
-        self.revisit(keys);
+        self.retry_waiters(keys);
     }
 
     /// Executes a subscription command. The confirmation is sent as a message, to keep it in order
     /// with published ones.
     fn subscribe(&mut self, owner: Owner, mode: Mode, command: &Command) {
-        let mut batch = self.batch();
+        let mut batch = self.new_batch();
         let output = self
             .state
             .subscriptions
@@ -711,7 +718,7 @@ impl Turn<'_> {
         self.receive();
 
         let counts = self.state.subscriptions.counts(owner);
-        self.post(
+        self.push_message(
             owner.client,
             &Notice::Subscribed(owner.connection, counts),
             b"",
@@ -721,11 +728,11 @@ impl Turn<'_> {
 
     fn leave(&mut self, owners: RangeInclusive<Owner>) {
         self.state.uploads.remove(&owners);
-        for id in self.state.waiters.of(owners.clone()) {
-            self.release(id, None);
+        for id in self.state.waiters.ids_of(owners.clone()) {
+            self.release_waiter(id, None);
         }
 
-        let mut batch = self.batch();
+        let mut batch = self.new_batch();
         self.state.subscriptions.remove(owners, &mut batch);
         self.send(batch);
         self.receive();
@@ -745,8 +752,8 @@ const WAKE_UP_TIMER: u64 = u64::MAX - 1;
 impl Turn<'_> {
     /// Executes a blocking command. Returns its reply, or queues it and returns `None` if it has to
     /// wait.
-    fn block(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
-        let reply = self.attempt(mode, command);
+    fn execute_blocking(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
+        let reply = self.try_without_blocking(mode, command);
         if !read::is_null(&reply) {
             return Some(reply);
         }
@@ -766,17 +773,17 @@ impl Turn<'_> {
         if !timeout.is_zero() {
             self.set_timer(id, timeout);
         }
-        self.post(owner.client, &Notice::Blocked(owner.connection), b"");
+        self.push_message(owner.client, &Notice::Blocked(owner.connection), b"");
         None
     }
 
-    fn attempt(&mut self, mode: Mode, command: &Command) -> Vec<u8> {
+    fn try_without_blocking(&mut self, mode: Mode, command: &Command) -> Vec<u8> {
         if let Some(refusal) = self.refuse_long_reply(mode, command) {
             return refusal;
         }
 
         let (exec, replies) =
-            self.run(|batch| batch.transaction(mode, std::slice::from_ref(command)));
+            self.run(|batch| batch.push_transaction(mode, std::slice::from_ref(command)));
         let reply = replies.get(exec);
         reply.strip_prefix(b"*1\r\n").unwrap_or(reply).to_vec()
     }
@@ -789,7 +796,7 @@ impl Turn<'_> {
             .zip(&mut arguments[waiter.keys.end..])
             .filter(|(_, id)| *id == b"$")
         {
-            let info = self.ask(waiter.mode.db, &[b"xinfo", b"stream", key]);
+            let info = self.call(waiter.mode.db, &[b"xinfo", b"stream", key]);
             let lines = info.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
             // The id follows the field's name and its own length line.
             *id = lines
@@ -798,14 +805,14 @@ impl Turn<'_> {
                 .unwrap_or(b"0-0")
                 .to_vec();
         }
-        Command::of(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
+        Command::from_arguments(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
     }
 
     /// Serves the connections blocked on changed keys, oldest first. That may change further keys.
-    fn wake(&mut self) {
-        while let Some((db, key)) = self.ready.pop_front() {
+    fn serve_waiters(&mut self) {
+        while let Some((db, key)) = self.ready_keys.pop_front() {
             if self.serve_waiters_on(db, &key).is_break() {
-                self.ready.clear();
+                self.ready_keys.clear();
                 self.set_timer(RESUME_TIMER, RESUME_AFTER);
                 return;
             }
@@ -816,7 +823,7 @@ impl Turn<'_> {
     fn serve_waiters_on(&mut self, db: u8, key: &Blob) -> ControlFlow<()> {
         let mut last_id = 0;
         let mut cached_type = None;
-        while let Some((id, waiter)) = self.state.waiters.next(db, key, last_id) {
+        while let Some((id, waiter)) = self.state.waiters.next_after(db, key, last_id) {
             if self.is_full() {
                 return ControlFlow::Break(());
             }
@@ -828,11 +835,11 @@ impl Turn<'_> {
             let waiter = waiter.clone();
             let name = waiter.command.name;
             let is_group_read = name == "xreadgroup";
-            let key_type = cached_type.get_or_insert_with(|| self.ask(db, &[b"type", key]));
+            let key_type = cached_type.get_or_insert_with(|| self.call(db, &[b"type", key]));
             if key_type != waiter.wanted_type() {
                 if is_group_read {
                     let error = write::error("UNBLOCKED the stream key no longer exists");
-                    self.release(id, Some(error));
+                    self.release_waiter(id, Some(error));
                 }
                 continue;
             }
@@ -851,10 +858,10 @@ impl Turn<'_> {
                 continue;
             }
 
-            let reply = self.attempt(waiter.mode, &waiter.for_key(key));
+            let reply = self.try_without_blocking(waiter.mode, &waiter.for_key(key));
             if !read::is_null(&reply) {
                 cached_type = None;
-                self.release(id, Some(reply));
+                self.release_waiter(id, Some(reply));
             }
         }
         ControlFlow::Continue(())
@@ -863,7 +870,7 @@ impl Turn<'_> {
     /// Tells `front_end` that `key` has elements for it. Returns whether it still has priority.
     fn send_wake_up(&mut self, front_end: ClientId, key: Key) -> bool {
         if self.state.wake_ups.add(front_end, key, self.context.now()) {
-            self.post(front_end, &Notice::WakeUp, b"");
+            self.push_message(front_end, &Notice::WakeUp, b"");
             self.schedule_wake_up_timeout();
         }
         self.state
@@ -873,10 +880,10 @@ impl Turn<'_> {
 
     /// Retries the commands blocked on `keys`, after their wake-up was answered, expired or lost
     /// its session.
-    fn revisit(&mut self, keys: BTreeSet<Key>) {
-        self.ready.extend(keys);
+    fn retry_waiters(&mut self, keys: BTreeSet<Key>) {
+        self.ready_keys.extend(keys);
         self.is_retrying = true;
-        self.wake();
+        self.serve_waiters();
         self.is_retrying = false;
         self.schedule_wake_up_timeout();
     }
@@ -897,18 +904,18 @@ impl Turn<'_> {
                     .overdue(self.context.now())
                     .cloned()
                     .collect();
-                self.revisit(keys);
+                self.retry_waiters(keys);
             }
             RESUME_TIMER => {
-                self.ready.extend(self.state.waiters.keys());
-                self.wake();
+                self.ready_keys.extend(self.state.waiters.keys());
+                self.serve_waiters();
             }
-            _ => self.release(id, None),
+            _ => self.release_waiter(id, None),
         }
     }
 
     fn unblock(&mut self, owner: Owner, with_error: bool) -> Vec<u8> {
-        let ids = self.state.waiters.of(owner..=owner);
+        let ids = self.state.waiters.ids_of(owner..=owner);
         for id in &ids {
             let reply = if with_error {
                 Some(write::error(
@@ -917,17 +924,17 @@ impl Turn<'_> {
             } else {
                 None
             };
-            self.release(*id, reply);
+            self.release_waiter(*id, reply);
         }
         write::integer(ids.len())
     }
 
     /// Unblocks command `id` with `reply`, or with a timeout's null reply.
-    fn release(&mut self, id: u64, reply: Option<Vec<u8>>) {
+    fn release_waiter(&mut self, id: u64, reply: Option<Vec<u8>>) {
         self.context.cancel_timer(id);
         if let Some(waiter) = self.state.waiters.remove(id) {
             let reply = reply.unwrap_or_else(|| write::null_array(waiter.mode.resp3));
-            self.spend(&reply);
+            self.charge_output(&reply);
             self.push_output_message(waiter.owner, 1, &reply);
         }
     }
@@ -941,7 +948,7 @@ const HAS_COPY: &str =
     "the cluster has the data of an unfinished `import --follow`; `import --abort` discards it";
 const OUT_OF_ORDER: &str = "a part of the import is missing; run it again";
 
-enum Stop {
+enum StepError {
     /// The step had no effect.
     Refused(&'static str),
     /// The copy has diverged from the source.
@@ -959,14 +966,14 @@ impl Turn<'_> {
             reply.refuse(MALFORMED);
             return;
         };
-        match self.step(token, step) {
+        match self.execute_step(token, step) {
             Ok(()) => {
                 self.reply_budget = BURST_MAX;
-                self.done(0, 1, &encode(&self.state.import.position()));
+                self.send_output(0, 1, &encode(&self.state.import.position()));
                 reply.write(&self.finish());
             }
-            Err(Stop::Refused(reason)) => reply.refuse(reason),
-            Err(Stop::Broken(why)) => {
+            Err(StepError::Refused(reason)) => reply.refuse(reason),
+            Err(StepError::Broken(why)) => {
                 self.discard_import();
                 self.finish();
                 reply.fail(&format!("{why}; the cluster has discarded its copy"));
@@ -975,25 +982,29 @@ impl Turn<'_> {
     }
 
     /// Validates an importer's step against the state of the import, and executes it.
-    fn step(&mut self, token: u64, step: Step) -> Result<(), Stop> {
+    fn execute_step(&mut self, token: u64, step: Step) -> Result<(), StepError> {
         let client = self.context.client();
         let import = &mut self.state.import;
         if matches!(
             step,
             Step::Upload { .. } | Step::Load(_) | Step::Stream { .. }
         ) {
-            import.admit(token, client).map_err(Stop::Refused)?;
+            import
+                .check_token(token, client)
+                .map_err(StepError::Refused)?;
         }
 
         match step {
-            Step::Resume if !import.has_begun_with(token) => return Err(Stop::Refused(REPLACED)),
+            Step::Resume if !import.has_begun_with(token) => {
+                return Err(StepError::Refused(REPLACED));
+            }
             Step::Begin { .. } | Step::Resume => {
                 let has_copy = import.position().is_some();
                 if has_copy && matches!(step, Step::Begin { follows: false }) {
-                    return Err(Stop::Refused(HAS_COPY));
+                    return Err(StepError::Refused(HAS_COPY));
                 }
                 if !has_copy && self.has_data() {
-                    return Err(Stop::Refused(HAS_DATA));
+                    return Err(StepError::Refused(HAS_DATA));
                 }
                 self.state.import.begin(token, client);
             }
@@ -1004,37 +1015,37 @@ impl Turn<'_> {
             Step::Upload { offset, bytes } if offset == import.staged().len() => {
                 import.staged_mut().append(&bytes)
             }
-            Step::Load(position) if import.staged().len() > 0 => self.load(position),
+            Step::Load(position) if import.staged().len() > 0 => self.load_upload(position),
             Step::Stream { bytes, end } if import.is_next(bytes.len(), &end) => {
                 let commands = import
-                    .feed(&bytes, &end, micros(&self.context))
-                    .map_err(Stop::Broken)?;
-                self.replicate(&commands).map_err(Stop::Broken)?;
+                    .feed(&bytes, &end, wall_clock_micros(&self.context))
+                    .map_err(StepError::Broken)?;
+                self.replicate(&commands).map_err(StepError::Broken)?;
                 self.advance_clock(end.micros);
-                self.expire();
-                self.wake();
+                self.notify_expired();
+                self.serve_waiters();
             }
             Step::Upload { .. } | Step::Load(_) | Step::Stream { .. } => {
-                return Err(Stop::Refused(OUT_OF_ORDER));
+                return Err(StepError::Refused(OUT_OF_ORDER));
             }
             Step::Finish if import.position().is_some() => {
                 import.end();
                 self.serve_all_waiters();
             }
             Step::Finish => {
-                return Err(Stop::Refused(
+                return Err(StepError::Refused(
                     "the cluster has no data of an unfinished `import --follow`",
                 ));
             }
             Step::Abort if import.is_running() => self.discard_import(),
-            Step::Abort => return Err(Stop::Refused("the cluster has no unfinished import")),
+            Step::Abort => return Err(StepError::Refused("the cluster has no unfinished import")),
         }
         Ok(())
     }
 
     /// Like [`run`](Self::run), but as a read, to avoid the module's deterministic commands, which
     /// visit all keys. The caller may only use results that are the same on all replicas.
-    fn inspect<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
+    fn run_as_read<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
         let mut batch = Batch::new(self.state.micros, 0, false);
         let positions = fill(&mut batch);
         // Bypass `send`: replicas run different numbers of these, so they mustn't affect later
@@ -1044,7 +1055,7 @@ impl Turn<'_> {
     }
 
     fn has_data(&mut self) -> bool {
-        let ((functions, keys), replies) = self.inspect(|batch| {
+        let ((functions, keys), replies) = self.run_as_read(|batch| {
             let functions = batch.push(&[b"function", b"list"]);
             // `DBSIZE` would count expired keys that this server hasn't evicted yet.
             let any_key = |db| {
@@ -1060,16 +1071,19 @@ impl Turn<'_> {
     }
 
     /// Replaces the server's data with the uploaded file.
-    fn load(&mut self, position: Option<Position>) {
+    fn load_upload(&mut self, position: Option<Position>) {
         let file = self.state.import.load(position);
         self.advance_clock(0);
-        if let Err(error) = self.server.restore(&mut file.reader(), self.state.setup()) {
+        if let Err(error) = self
+            .server
+            .restore(&mut file.reader(), self.state.setup_batch())
+        {
             stop_node(&format!(
                 "it cannot load the imported file, which passed its test load: {error}"
             ));
         }
 
-        self.state.changes.forget(self.context.index());
+        self.state.changes.invalidate_all(self.context.index());
         self.state.expiries = Expiries::default();
         if self.state.settings.notifies_expiry() {
             for db in 0..DATABASES {
@@ -1081,10 +1095,10 @@ impl Turn<'_> {
 
     fn find_expiries(&mut self, db: u8) {
         // Lift the budget, or replicas could drop different pages with large keys.
-        let budget = std::mem::replace(&mut self.budget, usize::MAX);
+        let budget = std::mem::replace(&mut self.output_budget, usize::MAX);
         let mut cursor = b"0".to_vec();
         loop {
-            let (position, page) = self.inspect(|batch| {
+            let (position, page) = self.run_as_read(|batch| {
                 batch.select(db);
                 batch.push(&[b"scan", &cursor, b"count", b"1000"])
             });
@@ -1093,7 +1107,7 @@ impl Turn<'_> {
                 .unzip();
             let keys: Vec<_> = read::strings(keys.unwrap_or_default()).collect();
 
-            let (positions, times) = self.inspect(|batch| {
+            let (positions, times) = self.run_as_read(|batch| {
                 batch.select(db);
                 keys.iter()
                     .map(|key| batch.push(&[b"pexpiretime", key]))
@@ -1110,16 +1124,16 @@ impl Turn<'_> {
                 Some(next) => cursor = next.to_vec(),
             }
         }
-        self.budget = budget;
+        self.output_budget = budget;
     }
 
     /// Executes writes from the replication stream. The error names the first that failed.
     fn replicate(&mut self, commands: &[Replicated]) -> Result<(), String> {
         // The source has already executed these, so lift the budget: we can't undo one because of
         // its reply's size.
-        let budget = std::mem::replace(&mut self.budget, usize::MAX);
+        let budget = std::mem::replace(&mut self.output_budget, usize::MAX);
         let result = self.replicate_batches(commands);
-        self.budget = budget;
+        self.output_budget = budget;
         result
     }
 
@@ -1155,14 +1169,17 @@ impl Turn<'_> {
     }
 
     fn advance_clock(&mut self, source_micros: u64) {
-        self.state.import.advance(source_micros);
-        self.state.micros = self.state.import.clock(micros(&self.context));
+        self.state.import.advance_clock(source_micros);
+        self.state.micros = self
+            .state
+            .import
+            .server_time(wall_clock_micros(&self.context));
     }
 
     fn serve_all_waiters(&mut self) {
         self.advance_clock(0);
-        self.ready.extend(self.state.waiters.keys());
-        self.wake();
+        self.ready_keys.extend(self.state.waiters.keys());
+        self.serve_waiters();
     }
 
     fn discard_import(&mut self) {
@@ -1189,14 +1206,14 @@ impl Turn<'_> {
                 let error = write::error(format!(
                     "EXECABORT Transaction discarded because of: {READ_ONLY}"
                 ));
-                self.done(part.connection, 1, &error);
+                self.send_output(part.connection, 1, &error);
                 false
             } else if first_write == 0 {
                 let count = commands
                     .iter()
                     .take_while(|command| import.forbids(command))
                     .count();
-                self.done(
+                self.send_output(
                     part.connection,
                     count,
                     &write::error(READ_ONLY).repeat(count),

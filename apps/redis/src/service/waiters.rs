@@ -93,10 +93,10 @@ impl Waiter {
             // `numkeys`
             arguments[2] = b"1";
         }
-        Command::of(&arguments)
+        Command::from_arguments(&arguments)
     }
 
-    fn cost(&self) -> usize {
+    fn memory_cost(&self) -> usize {
         self.command.bytes.len() + self.keys.len() * OVERHEAD
     }
 }
@@ -139,11 +139,13 @@ pub(super) struct Waiters {
 impl Waiters {
     /// Returns the new id, or `None` if we're at the memory limit or the connection is blocked.
     pub(super) fn insert(&mut self, waiter: Waiter) -> Option<u64> {
-        if self.bytes + waiter.cost() > BYTES_MAX || self.by_owner.contains_key(&waiter.owner) {
+        if self.bytes + waiter.memory_cost() > BYTES_MAX
+            || self.by_owner.contains_key(&waiter.owner)
+        {
             return None;
         }
 
-        self.bytes += waiter.cost();
+        self.bytes += waiter.memory_cost();
         self.last_id += 1;
         for key in waiter.keys() {
             self.by_key
@@ -158,7 +160,7 @@ impl Waiters {
 
     pub(super) fn remove(&mut self, id: u64) -> Option<Waiter> {
         let waiter = self.by_id.remove(&id)?;
-        self.bytes -= waiter.cost();
+        self.bytes -= waiter.memory_cost();
         self.by_owner.remove(&waiter.owner);
 
         for key in waiter.keys() {
@@ -177,11 +179,11 @@ impl Waiters {
     }
 
     /// Whether anything is blocked on `key`, in any database.
-    pub(super) fn awaits(&self, key: &[u8]) -> bool {
+    pub(super) fn is_awaited(&self, key: &[u8]) -> bool {
         self.by_key.contains_key(key)
     }
 
-    pub(super) fn next(&self, db: u8, key: &[u8], after: u64) -> Option<(u64, &Waiter)> {
+    pub(super) fn next_after(&self, db: u8, key: &[u8], after: u64) -> Option<(u64, &Waiter)> {
         let &(_, id) = self
             .by_key
             .get(key)?
@@ -190,7 +192,7 @@ impl Waiters {
         Some((id, &self.by_id[&id]))
     }
 
-    pub(super) fn of(&self, owners: RangeInclusive<Owner>) -> Vec<u64> {
+    pub(super) fn ids_of(&self, owners: RangeInclusive<Owner>) -> Vec<u64> {
         self.by_owner.range(owners).map(|(_, id)| *id).collect()
     }
 

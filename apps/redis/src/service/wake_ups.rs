@@ -4,8 +4,8 @@
 //! clients are given elements. Any other gets a *wake-up*, and collects them with a request of its
 //! own.
 //!
-//! To keep blocked clients in order, a woken front end has priority for [`TIMEOUT`]. After that,
-//! later clients overtake it until it answers.
+//! To keep blocked clients in order, a woken front end has priority for [`POLL_TIMEOUT`]. After
+//! that, later clients overtake it until it answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::expiries::Key;
 
-const TIMEOUT: Duration = Duration::from_millis(50);
+const PRIORITY_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 struct WakeUp {
@@ -31,7 +31,7 @@ impl WakeUps {
     /// Records that `key` has elements for `client`. Returns whether to send it a wake-up.
     pub(super) fn add(&mut self, client: ClientId, key: Key, now: Instant) -> bool {
         let wake_up = self.0.entry(client).or_insert(WakeUp {
-            priority_until: (now + TIMEOUT).as_nanos(),
+            priority_until: (now + PRIORITY_TIMEOUT).as_nanos(),
             keys: BTreeSet::new(),
         });
         wake_up.keys.insert(key) && wake_up.keys.len() == 1

@@ -170,7 +170,8 @@ impl Group {
             requests: requests_at(node),
             group_requests: None,
         };
-        let membership = Membership::of_voters((1..=nodes).map(|node| (id(node), addresses(node))));
+        let membership =
+            Membership::from_voters((1..=nodes).map(|node| (id(node), addresses(node))));
 
         let start = |node| {
             let config = NodeConfig {

@@ -115,7 +115,7 @@ pub(super) fn snapshot(active_version: u32) -> Box<dyn FnMut()> {
     };
     let mut service = Jobs::<Job, 2>((0..100).map(job).collect()).into_state_machine();
     if active_version == 1 {
-        service.follow(
+        service.set_active_version(
             Typed::<Jobs<OldJob, 1>>::versions("jobs")
                 .expect("postcard carries the types")
                 .own(),

@@ -1,12 +1,12 @@
 //! The result tables of a comparison, with one row per system.
 
-use hovercraft_commands::output::{Table, grouped};
+use hovercraft_commands::output::{Table, group_digits};
 use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
 use crate::spread::Spread;
 use crate::system::Traffic;
-use crate::trial::{Trial, UNCERTAIN_FOOTNOTE, class_table, marked, shown};
+use crate::trial::{Trial, UNCERTAIN_FOOTNOTE, class_table, format_latency, select_reported};
 
 /// One system's results across all rounds.
 #[derive(Clone, Debug, Serialize)]
@@ -51,7 +51,7 @@ pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Tab
     ));
     tables.extend([cpu_table(rows, baselines), traffic_table(rows)]);
 
-    let has_unreplicated = unreplicated(rows, |row| row.busiest_us).is_some();
+    let has_unreplicated = unreplicated_median(rows, |row| row.busiest_us).is_some();
     if rows.len() > 1 && has_unreplicated {
         tables.push(capacity_table(rows));
     }
@@ -61,7 +61,7 @@ pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Tab
     tables
 }
 
-pub(super) fn doubts(rows: &[Row]) -> Option<String> {
+pub(super) fn uncertainty_note(rows: &[Row]) -> Option<String> {
     let mut lines = String::new();
     for row in rows {
         if row.uncertain
@@ -91,16 +91,17 @@ fn client_table(rows: &[Row]) -> Table {
     ]);
 
     for row in rows {
-        let latency_cell =
-            |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| marked(us, 1, row.uncertain));
+        let latency_cell = |us: Option<f64>| {
+            us.map_or_else(|| "-".to_owned(), |us| format_latency(us, 1, row.uncertain))
+        };
         let range = format!(
             "{} to {}",
-            grouped(row.rate.least as u64),
-            grouped(row.rate.most as u64)
+            group_digits(row.rate.least as u64),
+            group_digits(row.rate.most as u64)
         );
         table.row([
             row.name.clone(),
-            grouped(row.rate.median as u64),
+            group_digits(row.rate.median as u64),
             range,
             latency_cell(row.p50_us),
             latency_cell(row.p99_us),
@@ -129,18 +130,21 @@ fn cpu_table(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
     header.extend(baseline_headers.iter().map(String::as_str));
     let mut table = Table::new(&header);
 
-    let unreplicated_us = unreplicated(rows, |row| row.busiest_us);
+    let unreplicated_us = unreplicated_median(rows, |row| row.busiest_us);
     for row in rows {
         let cells = [
             row.name.clone(),
-            spread(row.leader_us),
-            spread(row.busiest_us),
-            spread(row.all_us),
-            times(row.busiest_us, unreplicated_us),
+            format_spread(row.leader_us),
+            format_spread(row.busiest_us),
+            format_spread(row.all_us),
+            format_ratio(row.busiest_us, unreplicated_us),
         ];
-        let baseline_cells = baselines
-            .iter()
-            .flat_map(|&(_, us)| [times(row.busiest_us, us), times(row.all_us, us)]);
+        let baseline_cells = baselines.iter().flat_map(|&(_, us)| {
+            [
+                format_ratio(row.busiest_us, us),
+                format_ratio(row.all_us, us),
+            ]
+        });
         table.row(cells.into_iter().chain(baseline_cells));
     }
     table
@@ -165,9 +169,9 @@ fn traffic_table(rows: &[Row]) -> Table {
         let mut cells = vec![row.name.clone()];
         for traffic in [row.leader, row.all] {
             let values = traffic.map_or([None; 4], |values| values.map(Some));
-            cells.extend(values.map(number));
+            cells.extend(values.map(format_number));
         }
-        cells.extend([number(row.batch), number(row.appends)]);
+        cells.extend([format_number(row.batch), format_number(row.appends)]);
         table.row(cells);
     }
     table
@@ -176,10 +180,10 @@ fn traffic_table(rows: &[Row]) -> Table {
 /// Estimates capacity with a machine per node, where the busiest node is the bottleneck.
 fn capacity_table(rows: &[Row]) -> Table {
     let mut table = Table::new(&["capacity, x unreplicated", "by CPU", "by link"]);
-    let baseline_cpu = unreplicated(rows, |row| row.busiest_us);
-    let baseline_link = unreplicated(rows, |row| row.busiest_link);
+    let baseline_cpu = unreplicated_median(rows, |row| row.busiest_us);
+    let baseline_link = unreplicated_median(rows, |row| row.busiest_link);
     let ratio = |baseline: Option<f64>, cost: Option<Spread>| {
-        number(
+        format_number(
             baseline
                 .zip(cost)
                 .map(|(baseline, cost)| baseline / cost.median),
@@ -204,23 +208,23 @@ fn single_core_table(rows: &[Row]) -> Table {
         "x unreplicated",
     ]);
 
-    let baseline = unreplicated(rows, |row| row.single_core_us);
+    let baseline = unreplicated_median(rows, |row| row.single_core_us);
     for row in rows {
         table.row([
             row.name.clone(),
-            spread(row.single_core_us),
-            spread(row.single_core_all_us),
-            times(row.single_core_us, baseline),
+            format_spread(row.single_core_us),
+            format_spread(row.single_core_all_us),
+            format_ratio(row.single_core_us, baseline),
         ]);
     }
     table
 }
 
-fn number(number: Option<f64>) -> String {
+fn format_number(number: Option<f64>) -> String {
     number.map_or_else(|| "-".to_owned(), |number| format!("{number:.2}"))
 }
 
-fn spread(spread: Option<Spread>) -> String {
+fn format_spread(spread: Option<Spread>) -> String {
     match spread {
         Some(Spread {
             median,
@@ -231,15 +235,15 @@ fn spread(spread: Option<Spread>) -> String {
     }
 }
 
-fn unreplicated(rows: &[Row], value: fn(&Row) -> Option<Spread>) -> Option<f64> {
+fn unreplicated_median(rows: &[Row], value: fn(&Row) -> Option<Spread>) -> Option<f64> {
     let row = rows
         .iter()
         .find(|row| row.name.starts_with("unreplicated"))?;
     Some(value(row)?.median)
 }
 
-fn times(value: Option<Spread>, baseline: Option<f64>) -> String {
-    number(
+fn format_ratio(value: Option<Spread>, baseline: Option<f64>) -> String {
+    format_number(
         value
             .zip(baseline)
             .map(|(value, baseline)| value.median / baseline),
@@ -297,7 +301,7 @@ impl Row {
             Spread::of(&trials.iter().filter_map(value).collect::<Vec<_>>())
         };
         let across_rounds = |value| spread_over(&trials, value);
-        let shown = shown(&trials);
+        let shown = select_reported(&trials);
         let uncertain = shown.is_uncertain;
         let median_latency = |value: fn(&Trial) -> f64| {
             let values: Vec<_> = shown.trials.iter().copied().map(value).collect();
@@ -374,7 +378,7 @@ mod tests {
             assert_eq!(table.to_string().matches("~80.0").count(), 3, "{table}");
         }
         assert_eq!(
-            doubts(&rows),
+            uncertainty_note(&rows),
             Some(format!(
                 "{UNCERTAIN_FOOTNOTE}\n  raft, last round: interval: too wide"
             ))
@@ -391,7 +395,7 @@ mod tests {
         for table in &tables(&rows, &[])[..2] {
             assert_eq!(table.to_string().matches(" 70.0").count(), 3, "{table}");
         }
-        assert_eq!(doubts(&rows), None);
+        assert_eq!(uncertainty_note(&rows), None);
     }
 
     #[test]

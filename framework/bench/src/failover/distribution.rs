@@ -16,7 +16,7 @@ pub(super) struct Distribution {
 }
 
 impl Distribution {
-    pub(super) fn of(times: impl Iterator<Item = Duration>) -> Self {
+    pub(super) fn from_durations(times: impl Iterator<Item = Duration>) -> Self {
         let mut latencies = Latencies::default();
         for time in times {
             latencies.record(time);
@@ -50,7 +50,7 @@ impl Distribution {
     }
 
     /// Plots the time in ms against the cumulative percentage of repetitions.
-    pub(super) fn line(&self, name: String) -> Line {
+    pub(super) fn cumulative_line(&self, name: String) -> Line {
         let mut cumulative = 0;
         let mut points = Vec::new();
         for &(us, count) in &self.buckets {
@@ -71,13 +71,14 @@ mod tests {
 
     #[test]
     fn a_line_covers_0_to_100_percent() {
-        let times = Distribution::of([3, 1, 1, 2].into_iter().map(Duration::from_millis));
-        let line = times.line("crash".to_owned());
+        let times =
+            Distribution::from_durations([3, 1, 1, 2].into_iter().map(Duration::from_millis));
+        let line = times.cumulative_line("crash".to_owned());
         let shares: Vec<f64> = line.points.iter().map(|(share, _)| *share).collect();
         assert_eq!(shares, [0.0, 50.0, 50.0, 75.0, 75.0, 100.0]);
         assert!((line.points[5].1 - 3.0).abs() < 0.01);
         assert_eq!(
-            Distribution::of(std::iter::empty()).cells(),
+            Distribution::from_durations(std::iter::empty()).cells(),
             ["-", "-", "-"]
         );
     }

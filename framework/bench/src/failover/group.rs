@@ -16,9 +16,9 @@ use hovercraft_measure::outage::{Fault, Outage};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::kind::Kind;
+use super::kind::FaultKind;
 use super::phases::FailoverPhases;
-use crate::datapaths::{Datagrams, Datapaths, RingShare, expect_rings};
+use crate::datapaths::{DatagramCounts, Datapaths, RingShare, check_ring_share};
 use crate::hosted;
 use crate::network::Network;
 use crate::placement::PlacementArgs;
@@ -42,7 +42,7 @@ pub(super) struct Group<'a> {
     clock: Clock,
     operator: Operator,
     /// Elections won as of the last query, by node id and incarnation.
-    won: BTreeMap<(u32, u32), u64>,
+    elections_won: BTreeMap<(u32, u32), u64>,
 }
 
 struct Hosts<'a> {
@@ -62,7 +62,7 @@ impl<'a> Group<'a> {
     ) -> Result<Self, Failure> {
         let hosts = match datapaths {
             Some(datapaths) => Some(Hosts {
-                network: hosted::network(group, datapaths, None)?,
+                network: hosted::create_network(group, datapaths, None)?,
                 datapaths,
             }),
             None => None,
@@ -72,7 +72,9 @@ impl<'a> Group<'a> {
                 let mut cluster = hosted::start(network, group, datapaths, service, placement)?;
                 cluster.wait_ready(events)?.map(|_| cluster)
             }
-            None => system::start_cluster(group, NodeCommand::Own(service), placement, events)?,
+            None => {
+                system::start_cluster(group, NodeCommand::ThisBinary(service), placement, events)?
+            }
         };
         let cluster = started.ok_or_else(interrupted)?;
 
@@ -94,12 +96,12 @@ impl<'a> Group<'a> {
             events,
             clock,
             operator,
-            won: BTreeMap::new(),
+            elections_won: BTreeMap::new(),
         })
     }
 
     pub(super) fn name(&self) -> String {
-        let mut name = system::name(&self.cluster.config);
+        let mut name = system::cluster_name(&self.cluster.config);
         if let Some(hosts) = &self.hosts {
             name += &hosts.datapaths.name_suffix();
         }
@@ -108,7 +110,7 @@ impl<'a> Group<'a> {
 
     pub(super) fn load_options(&self) -> ClientOptions {
         match &self.hosts {
-            Some(hosts) => hosts.datapaths.for_load(self.options.clone()),
+            Some(hosts) => hosts.datapaths.apply_to_client(self.options.clone()),
             None => self.options.clone(),
         }
     }
@@ -127,8 +129,10 @@ impl<'a> Group<'a> {
             return Ok(None);
         }
 
-        let share = Datagrams::of(reports.iter().flat_map(|report| &report.counters)).ring_share();
-        expect_rings("the nodes", share.received)?;
+        let share =
+            DatagramCounts::from_counters(reports.iter().flat_map(|report| &report.counters))
+                .ring_share();
+        check_ring_share("the nodes", share.received)?;
         Ok(Some(share))
     }
 
@@ -142,13 +146,15 @@ impl<'a> Group<'a> {
         loop {
             // Reap the processes that have exited, so that they're restarted below.
             for (_, process) in self.cluster.processes() {
-                process.just_ended();
+                process.poll_new_exit();
             }
 
             let cluster = &mut self.cluster;
             let mut restart = || {
                 self.placement.on_node_cores(|| {
-                    cluster.start_missing().and_then(|()| cluster.start_roles())
+                    cluster
+                        .start_missing_nodes()
+                        .and_then(|()| cluster.start_roles())
                 })?
             };
             match &self.hosts {
@@ -218,13 +224,13 @@ impl<'a> Group<'a> {
     /// `until` to the end of the load.
     pub(super) fn inject(
         &mut self,
-        kind: Kind,
+        kind: FaultKind,
         leader: u16,
         pause: Duration,
     ) -> Result<Fault, Failure> {
         let clock = self.clock;
         let victim = match kind {
-            Kind::Aggregator => self.cluster.aggregator.as_ref(),
+            FaultKind::Aggregator => self.cluster.aggregator.as_ref(),
             _ => self.cluster.nodes.get(&leader),
         };
         let victim =
@@ -233,13 +239,13 @@ impl<'a> Group<'a> {
         let began = clock.now();
         match kind {
             // SIGKILL stops all threads, so don't wait for the exit, which takes longer.
-            Kind::Crash | Kind::Aggregator => _ = victim.signal(libc::SIGKILL),
-            Kind::Silence | Kind::Pause => victim.pause(),
-            Kind::Stop => _ = victim.signal(libc::SIGTERM),
+            FaultKind::Crash | FaultKind::Aggregator => _ = victim.signal(libc::SIGKILL),
+            FaultKind::Silence | FaultKind::Pause => victim.pause(),
+            FaultKind::Stop => _ = victim.signal(libc::SIGTERM),
         }
         let done = clock.now();
 
-        if kind == Kind::Pause {
+        if kind == FaultKind::Pause {
             let wait_result = self.wait(pause);
             if let Some(victim) = self.cluster.nodes.get(&leader) {
                 victim.signal(libc::SIGCONT);
@@ -255,11 +261,13 @@ impl<'a> Group<'a> {
     }
 
     /// Returns how many elections the reachable nodes have won since the last call.
-    pub(super) fn elections(&mut self) -> u64 {
+    pub(super) fn take_new_elections(&mut self) -> u64 {
         let mut elections = 0;
         for report in self.cluster.reports() {
             let total = counter(&report, "node.elections_won");
-            let previous_total = self.won.insert((report.node, report.incarnation), total);
+            let previous_total = self
+                .elections_won
+                .insert((report.node, report.incarnation), total);
             elections += total.saturating_sub(previous_total.unwrap_or(0));
         }
         elections
@@ -267,7 +275,11 @@ impl<'a> Group<'a> {
 
     /// Asks the new leader for the phases of the failover. `None` if the leader was elected before
     /// the fault `began`.
-    pub(super) fn phases(&mut self, began: Instant, outage: &Outage) -> Option<FailoverPhases> {
+    pub(super) fn query_phases(
+        &mut self,
+        began: Instant,
+        outage: &Outage,
+    ) -> Option<FailoverPhases> {
         let leader = self.cluster.leader()?;
         let address = self.cluster.config.entry(NodeId(leader))?.requests;
 

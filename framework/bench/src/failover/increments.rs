@@ -5,7 +5,7 @@ use history::linearizability::increments::Totals;
 use hovercraft_commands::any_app::{AnyApp, CounterRequests};
 use hovercraft_commands::catalog::catalog;
 use hovercraft_commands::output::Failure;
-use hovercraft_commands::requests::missing_requests;
+use hovercraft_commands::requests::missing_generator_failure;
 use hovercraft_measure::journal::{Entries, Source};
 use hovercraft_runtime::client::{Class, Client};
 
@@ -29,7 +29,7 @@ impl Load {
 
         match workloads().iter().next() {
             Some((app, workload)) => Ok(Self::Requests(app, workload)),
-            None => Err(missing_requests("bench failover")),
+            None => Err(missing_generator_failure("bench failover")),
         }
     }
 
@@ -38,12 +38,12 @@ impl Load {
         &app.name
     }
 
-    pub(super) fn counts(self) -> bool {
+    pub(super) fn has_counter(self) -> bool {
         matches!(self, Self::Increments(..))
     }
 
     /// Returns the requests for one repetition, which gets its own counter or seed.
-    pub(super) fn source(self, repetition: u64) -> Source {
+    pub(super) fn request_source(self, repetition: u64) -> Source {
         match self {
             Self::Increments(_, counter) => {
                 let CounterRequests {
@@ -65,13 +65,13 @@ impl Load {
 
     /// Reads the repetition's counter and compares it with the recorded increments. Without a
     /// counter, the totals are zero.
-    pub(super) fn check(
+    pub(super) fn check_counter(
         self,
         repetition: u64,
         entries: Entries,
         client: &mut Client,
     ) -> Result<Totals, Failure> {
-        if let Some(error) = entries.wrong {
+        if let Some(error) = entries.first_error {
             return Err(Failure::new(error));
         }
         let Self::Increments(_, counter) = self else {

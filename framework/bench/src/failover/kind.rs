@@ -6,7 +6,7 @@ use serde::Serialize;
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Kind {
+pub(super) enum FaultKind {
     /// Kill the leader with kill -9.
     Crash,
     /// Freeze the leader with SIGSTOP for the whole repetition, as if its machine had failed.
@@ -19,20 +19,20 @@ pub(super) enum Kind {
     Aggregator,
 }
 
-impl Kind {
+impl FaultKind {
     pub(super) fn all(mode: ModeArg) -> impl Iterator<Item = Self> {
         Self::value_variants()
             .iter()
             .copied()
-            .filter(move |kind| kind.happens_in(mode))
+            .filter(move |kind| kind.is_possible_in(mode))
     }
 
-    pub(super) fn happens_in(self, mode: ModeArg) -> bool {
+    pub(super) fn is_possible_in(self, mode: ModeArg) -> bool {
         self != Self::Aggregator || mode == ModeArg::HovercraftPlusPlus
     }
 
     /// How many elections this fault should cause. Any more are false alarms.
-    pub(super) fn elections(self) -> u64 {
+    pub(super) fn expected_elections(self) -> u64 {
         match self {
             Self::Crash | Self::Silence | Self::Stop => 1,
             Self::Pause | Self::Aggregator => 0,

@@ -21,7 +21,7 @@ use serde_json::json;
 use self::group::Group;
 pub use self::group::wait;
 use self::increments::Load;
-use self::kind::Kind;
+use self::kind::FaultKind;
 use self::repetition::{Plan, Repetition};
 use self::report::Row;
 use super::datapaths::{Datapaths, RingShare};
@@ -60,7 +60,7 @@ use super::{hosted, progress};
 pub struct Args {
     /// Faults to inject, separated by commas [default: all that apply to the mode].
     #[arg(long, value_enum, value_delimiter = ',')]
-    kinds: Vec<Kind>,
+    kinds: Vec<FaultKind>,
     /// Number of repetitions of each fault, 1 to 100000.
     #[arg(
         long,
@@ -102,9 +102,9 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     let kinds = args.kinds()?;
     if args.datapath.is_some() {
-        check_namespaces()?;
+        check_namespace_support()?;
     }
-    let machine = Machine::this();
+    let machine = Machine::current();
     let events = Events::listen()?;
     let clock = Clock::new();
     let load = Load::select()?;
@@ -133,14 +133,14 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut elections_while_healing = 0;
     group.heal()?;
     // Discard the elections from startup.
-    group.elections();
+    group.take_new_elections();
 
     // Interleave the faults, so that noise on the machine affects them all alike.
     for number in 0..total_repetitions {
         let kind = kinds[(number % kinds.len() as u64) as usize];
         bar.set_message(kind.name());
         let outcome = group.heal().and_then(|leader| {
-            elections_while_healing += group.elections();
+            elections_while_healing += group.take_new_elections();
             plan.run(&mut group, leader, kind, number)
         });
         match outcome {
@@ -176,7 +176,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 impl Args {
     /// The faults to inject, checked against the cluster's size and mode.
-    fn kinds(&self) -> Result<Vec<Kind>, Failure> {
+    fn kinds(&self) -> Result<Vec<FaultKind>, Failure> {
         let mode = self.group.mode;
         if self.group.nodes() < 3 {
             return Err(
@@ -185,9 +185,9 @@ impl Args {
             );
         }
         if self.kinds.is_empty() {
-            return Ok(Kind::all(mode).collect());
+            return Ok(FaultKind::all(mode).collect());
         }
-        if self.kinds.iter().any(|kind| !kind.happens_in(mode)) {
+        if self.kinds.iter().any(|kind| !kind.is_possible_in(mode)) {
             return Err(Failure::usage("only mode hovercraft++ has an aggregator")
                 .todo("Add --mode hovercraft++, or remove `aggregator` from --kinds."));
         }
@@ -226,11 +226,11 @@ impl Results {
             "false_alarms_while_healing": self.elections_while_healing,
             "repetitions": self.repetitions,
         });
-        let document = super::document(machine, results);
+        let document = super::json_report(machine, results);
 
         if let Some(directory) = &args.out {
             let title = format!("{}, {:.0} operations/s", self.name, args.rate);
-            super::save(
+            super::save_report(
                 directory,
                 "failover",
                 &document,
@@ -276,7 +276,7 @@ impl Results {
                 rings.transmitted * 100.0
             ));
         }
-        if self.load.counts() {
+        if self.load.has_counter() {
             say(report::increments_summary(&self.repetitions));
         }
     }
@@ -286,7 +286,7 @@ impl Results {
     }
 }
 
-fn check_namespaces() -> Result<(), Failure> {
+fn check_namespace_support() -> Result<(), Failure> {
     hovercraft_platform::require_linux("--datapath").map_err(Failure::usage)?;
     if hovercraft_platform::process::own_uid() != 0 {
         return Err(Failure::new("--datapath needs root")

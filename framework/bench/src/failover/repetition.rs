@@ -7,7 +7,7 @@ use hovercraft_commands::output::Failure;
 use hovercraft_config::ClientOptions;
 use hovercraft_measure::arrivals::Process;
 use hovercraft_measure::generator::{self, Observer, Options, Target};
-use hovercraft_measure::journal::{Journal, Recorded};
+use hovercraft_measure::journal::{Journal, RecordingRequests};
 use hovercraft_measure::load::Pace;
 use hovercraft_measure::outage::{Fault, Outage};
 use hovercraft_runtime::client::Client;
@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::group::Group;
 use super::increments::Load;
-use super::kind::Kind;
+use super::kind::FaultKind;
 use super::phases::FailoverPhases;
 use crate::placement::PlacementArgs;
 use crate::trial;
@@ -24,7 +24,7 @@ use crate::trial;
 /// Gives the clients time to open their sessions.
 const WARM_UP: Duration = Duration::from_millis(100);
 /// The load is measured for this long on each side of the fault.
-const MARGIN: Duration = Duration::from_millis(300);
+const FAULT_MARGIN: Duration = Duration::from_millis(300);
 /// At the default rate, enough clients to keep a second's worth of operations in flight.
 const CLIENTS: usize = 16;
 
@@ -39,7 +39,7 @@ pub(super) struct Plan<'a> {
 
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Repetition {
-    pub(super) kind: Kind,
+    pub(super) kind: FaultKind,
     /// `None` if no operation sent after the fault was answered.
     #[serde(flatten)]
     pub(super) outage: Option<Outage>,
@@ -62,7 +62,7 @@ impl Plan<'_> {
         &self,
         group: &mut Group<'_>,
         leader: u16,
-        kind: Kind,
+        kind: FaultKind,
         number: u64,
     ) -> Result<Repetition, Failure> {
         let journal = Journal::default();
@@ -76,12 +76,15 @@ impl Plan<'_> {
             let load_thread = scope.spawn(move || {
                 let options = self.generator_options(client_options, number);
                 let requests = |_| -> Box<dyn generator::Requests> {
-                    Box::new(Recorded::new(self.load.source(number), journal))
+                    Box::new(RecordingRequests::new(
+                        self.load.request_source(number),
+                        journal,
+                    ))
                 };
                 generator::run(&options, &requests, &mut StopFlag(stop))
             });
             let fault = group
-                .wait(WARM_UP + MARGIN)
+                .wait(WARM_UP + FAULT_MARGIN)
                 .and_then(|()| group.inject(kind, leader, self.pause));
             stop.store(fault.is_err(), Ordering::Relaxed);
 
@@ -92,21 +95,25 @@ impl Plan<'_> {
         });
 
         let fault = Fault {
-            until: start + WARM_UP + 2 * MARGIN,
+            until: start + WARM_UP + 2 * FAULT_MARGIN,
             ..fault?
         };
-        load_result.map_err(trial::failure)?;
+        load_result.map_err(trial::generator_failure)?;
 
-        let false_alarms = group.elections().saturating_sub(kind.elections());
+        let false_alarms = group
+            .take_new_elections()
+            .saturating_sub(kind.expected_elections());
         let mut entries = journal.take();
-        entries.answered.retain(|reply| reply.at >= start + WARM_UP);
+        entries
+            .answered
+            .retain(|reply| reply.answered_at >= start + WARM_UP);
         let outage = Outage::new(&entries.answered, fault);
         let phases = outage
             .as_ref()
-            .and_then(|outage| group.phases(fault.began, outage));
+            .and_then(|outage| group.query_phases(fault.began, outage));
 
         let mut client = Client::connect(&group.options)?;
-        let totals = self.load.check(number, entries, &mut client)?;
+        let totals = self.load.check_counter(number, entries, &mut client)?;
         let to_count = |total: i128| u64::try_from(total).unwrap_or(0);
         Ok(Repetition {
             kind,
@@ -127,12 +134,12 @@ impl Plan<'_> {
             rate: self.rate,
         };
         let target = Target::Cluster(Box::new(client));
-        let options = Options::new(target, pace, CLIENTS, 2 * MARGIN);
+        let options = Options::new(target, pace, CLIENTS, 2 * FAULT_MARGIN);
         Options {
             clock: self.clock,
             warm_up: WARM_UP,
             seed,
-            ..self.placement.place(options)
+            ..self.placement.apply_to_generator(options)
         }
     }
 }

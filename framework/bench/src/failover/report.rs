@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hovercraft_commands::output::{Table, grouped};
+use hovercraft_commands::output::{Table, group_digits};
 use hovercraft_measure::outage::Outage;
 use serde::Serialize;
 
 use super::distribution::Distribution;
-use super::kind::Kind;
+use super::kind::FaultKind;
 use super::phases::FailoverPhases;
 use super::repetition::Repetition;
 use crate::chart::{self, ChartError, Labels};
 
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Row {
-    pub(super) kind: Kind,
+    pub(super) kind: FaultKind,
     pub(super) repetitions: usize,
     /// Repetitions after which the cluster never answered again.
     pub(super) never_answered: usize,
@@ -36,22 +36,23 @@ pub(super) struct Row {
 }
 
 impl Row {
-    pub(super) fn new(kind: Kind, repetitions: &[Repetition]) -> Self {
+    pub(super) fn new(kind: FaultKind, repetitions: &[Repetition]) -> Self {
         let of_kind = || {
             repetitions
                 .iter()
                 .filter(move |repetition| repetition.kind == kind)
         };
         let outage_times = |time: fn(&Outage) -> Duration| {
-            Distribution::of(
+            Distribution::from_durations(
                 of_kind()
                     .filter_map(|repetition| repetition.outage.as_ref())
                     .map(time),
             )
         };
         let all_phases = || of_kind().filter_map(|repetition| repetition.phases.as_ref());
-        let phase_times =
-            |time: fn(&FailoverPhases) -> Duration| Distribution::of(all_phases().map(time));
+        let phase_times = |time: fn(&FailoverPhases) -> Duration| {
+            Distribution::from_durations(all_phases().map(time))
+        };
         let mut because = BTreeMap::<String, usize>::new();
         for phases in all_phases() {
             *because.entry(phases.because.clone()).or_default() += 1;
@@ -155,7 +156,7 @@ pub(super) fn phase_table(rows: &[Row]) -> Option<Table> {
 }
 
 pub(super) fn increments_summary(repetitions: &[Repetition]) -> String {
-    let sum = |field: fn(&Repetition) -> u64| grouped(repetitions.iter().map(field).sum());
+    let sum = |field: fn(&Repetition) -> u64| group_digits(repetitions.iter().map(field).sum());
     format!(
         "{} increments acknowledged, {} of them lost, {} executed twice, {} of unknown outcome",
         sum(|repetition| repetition.acknowledged),
@@ -168,7 +169,7 @@ pub(super) fn increments_summary(repetitions: &[Repetition]) -> String {
 pub(super) fn chart(title: &str, rows: &[Row]) -> Result<String, ChartError> {
     let lines = rows
         .iter()
-        .map(|row| row.silence.line(row.kind.name().to_owned()));
+        .map(|row| row.silence.cumulative_line(row.kind.name().to_owned()));
     let labels = Labels {
         title,
         x: "% of the repetitions",

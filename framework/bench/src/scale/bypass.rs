@@ -9,14 +9,14 @@ use hovercraft_control::admin::role_status;
 use hovercraft_platform::process;
 use serde::Serialize;
 
-use crate::datapaths::{Datagrams, RingShare};
+use crate::datapaths::{DatagramCounts, RingShare};
 
 /// This is generous, because a throttled node may still have a backlog after the load.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shares of a run's datagrams that used rings, or `None` where the datapath has none.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
-pub(super) struct Rings {
+pub(super) struct RingShares {
     pub(super) nodes: Option<RingShare>,
     pub(super) aggregator: Option<RingShare>,
     pub(super) clients_received: Option<f64>,
@@ -24,10 +24,10 @@ pub(super) struct Rings {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Counters {
-    pub(super) nodes: Datagrams,
+    pub(super) nodes: DatagramCounts,
     /// Both aggregator fields are zero if there is no aggregator.
-    pub(super) aggregator: Datagrams,
-    aggregator_time: Duration,
+    pub(super) aggregator: DatagramCounts,
+    aggregator_cpu_time: Duration,
 }
 
 impl Counters {
@@ -42,7 +42,7 @@ impl Counters {
         };
 
         let ids: Vec<u16> = cluster.nodes.keys().copied().collect();
-        let reports = local::ask_all(&options, &ids)
+        let reports = local::query_statuses(&options, &ids)
             .into_iter()
             .collect::<Result<Vec<_>, _>>()
             .map_err(to_failure)?;
@@ -56,9 +56,13 @@ impl Counters {
             .and_then(|aggregator| process::cpu_time(aggregator.pid()).ok());
 
         Ok(Self {
-            nodes: Datagrams::of(reports.iter().flat_map(|report| &report.counters)),
-            aggregator: Datagrams::of(aggregator.iter().flat_map(|status| &status.counters)),
-            aggregator_time: aggregator_time.unwrap_or_default(),
+            nodes: DatagramCounts::from_counters(
+                reports.iter().flat_map(|report| &report.counters),
+            ),
+            aggregator: DatagramCounts::from_counters(
+                aggregator.iter().flat_map(|status| &status.counters),
+            ),
+            aggregator_cpu_time: aggregator_time.unwrap_or_default(),
         })
     }
 
@@ -66,14 +70,16 @@ impl Counters {
         Self {
             nodes: self.nodes.since(before.nodes),
             aggregator: self.aggregator.since(before.aggregator),
-            aggregator_time: self.aggregator_time.saturating_sub(before.aggregator_time),
+            aggregator_cpu_time: self
+                .aggregator_cpu_time
+                .saturating_sub(before.aggregator_cpu_time),
         }
     }
 
     pub(super) fn aggregator_packet_us(self) -> Option<f64> {
         match self.aggregator.received() {
             0 => None,
-            packets => Some(self.aggregator_time.as_secs_f64() * 1e6 / packets as f64),
+            packets => Some(self.aggregator_cpu_time.as_secs_f64() * 1e6 / packets as f64),
         }
     }
 }

@@ -3,7 +3,7 @@
 use hovercraft_commands::output::Table;
 use serde::Serialize;
 
-use super::bypass::Rings;
+use super::bypass::RingShares;
 use crate::spread::Spread;
 
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
@@ -15,17 +15,17 @@ pub(super) struct Sample {
     /// The same, including the aggregator and load generator.
     pub(super) total_us: Option<f64>,
     pub(super) aggregator_packet_us: Option<f64>,
-    pub(super) rings: Rings,
+    pub(super) rings: RingShares,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
-struct Figure {
+struct Metric {
     value: Option<Spread>,
     /// Relative to the same cluster on the first datapath in the same round.
     ratio: Option<Spread>,
 }
 
-impl Figure {
+impl Metric {
     /// Summarizes one `figure` of the samples, and its ratio to `reference` round by round.
     fn new(samples: &[Sample], reference: &[Sample], figure: fn(&Sample) -> Option<f64>) -> Self {
         let ratio = |(sample, reference)| {
@@ -35,7 +35,7 @@ impl Figure {
         };
         let ratios: Vec<f64> = samples.iter().zip(reference).filter_map(ratio).collect();
         Self {
-            value: spread(samples, figure),
+            value: spread_of(samples, figure),
             ratio: Spread::of(&ratios),
         }
     }
@@ -56,10 +56,10 @@ impl Figure {
 
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(super) struct Comparison {
-    rate: Figure,
-    nodes_us: Figure,
-    total_us: Figure,
-    aggregator_packet_us: Figure,
+    rate: Metric,
+    nodes_us: Metric,
+    total_us: Metric,
+    aggregator_packet_us: Metric,
     ring_received: Option<Spread>,
     ring_transmitted: Option<Spread>,
     clients_ring_received: Option<Spread>,
@@ -70,13 +70,13 @@ impl Comparison {
     /// are in round order.
     pub(super) fn new(samples: &[Sample], reference: &[Sample]) -> Self {
         Self {
-            rate: Figure::new(samples, reference, |run| Some(run.rate)),
-            nodes_us: Figure::new(samples, reference, |run| run.nodes_us),
-            total_us: Figure::new(samples, reference, |run| run.total_us),
-            aggregator_packet_us: Figure::new(samples, reference, |run| run.aggregator_packet_us),
-            ring_received: spread(samples, |run| Some(run.rings.nodes?.received)),
-            ring_transmitted: spread(samples, |run| Some(run.rings.nodes?.transmitted)),
-            clients_ring_received: spread(samples, |run| run.rings.clients_received),
+            rate: Metric::new(samples, reference, |run| Some(run.rate)),
+            nodes_us: Metric::new(samples, reference, |run| run.nodes_us),
+            total_us: Metric::new(samples, reference, |run| run.total_us),
+            aggregator_packet_us: Metric::new(samples, reference, |run| run.aggregator_packet_us),
+            ring_received: spread_of(samples, |run| Some(run.rings.nodes?.received)),
+            ring_transmitted: spread_of(samples, |run| Some(run.rings.nodes?.transmitted)),
+            clients_ring_received: spread_of(samples, |run| run.rings.clients_received),
         }
     }
 }
@@ -127,7 +127,7 @@ pub(super) fn table(baseline: &str, rows: &[(&str, Comparison)]) -> Table {
     table
 }
 
-fn spread(samples: &[Sample], figure: fn(&Sample) -> Option<f64>) -> Option<Spread> {
+fn spread_of(samples: &[Sample], figure: fn(&Sample) -> Option<f64>) -> Option<Spread> {
     Spread::of(&samples.iter().filter_map(figure).collect::<Vec<_>>())
 }
 

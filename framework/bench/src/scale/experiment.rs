@@ -1,10 +1,10 @@
 //! Runs the same load on an unreplicated server and several clusters.
 
 use hovercraft_commands::args::{DurabilityArg, ModeArg};
-use hovercraft_commands::output::{Failure, counted, grouped, tell};
+use hovercraft_commands::output::{Failure, group_digits, pluralize, tell};
 use hovercraft_commands::processes::Events;
 use hovercraft_measure::load::Pace;
-use hovercraft_measure::verdict::Demands;
+use hovercraft_measure::verdict::Requirements;
 use serde_json::{Value, json};
 
 use super::gains::{Gains, Measurement, Rounds};
@@ -36,7 +36,7 @@ pub struct Experiment {
     pub rounds: u32,
 }
 
-struct Subject<'a> {
+struct SystemUnderTest<'a> {
     group: GroupArgs,
     datapaths: &'a Datapaths,
     measurements: Vec<Measurement>,
@@ -86,8 +86,8 @@ impl Experiment {
     }
 
     /// Lists the unreplicated server first, then each cluster on each datapath.
-    fn subjects(&self) -> Vec<Subject<'_>> {
-        let subject = |group, datapaths| Subject {
+    fn systems_under_test(&self) -> Vec<SystemUnderTest<'_>> {
+        let subject = |group, datapaths| SystemUnderTest {
             group,
             datapaths,
             measurements: Vec::new(),
@@ -111,9 +111,9 @@ impl Experiment {
             load: &self.load,
             placement: &self.placement,
             events,
-            demands: Demands::default(),
+            demands: Requirements::default(),
         };
-        let mut systems = self.subjects();
+        let mut systems = self.systems_under_test();
         let mut run_number = 0;
         let total_runs = systems.len() * self.rounds as usize;
 
@@ -123,7 +123,7 @@ impl Experiment {
             if round % 2 == 1 {
                 order.reverse();
             }
-            for Subject {
+            for SystemUnderTest {
                 group,
                 datapaths,
                 measurements,
@@ -139,7 +139,7 @@ impl Experiment {
 
                 let measurement = result?;
                 let system = &measurement.trial.system;
-                let rate = grouped(measurement.trial.rate as u64);
+                let rate = group_digits(measurement.trial.rate as u64);
                 tell(format_args!("{name}: {system}: {rate} replies/s"));
                 measurements.push(measurement);
             }
@@ -154,7 +154,7 @@ impl Experiment {
             .todo("Raise --duration, --cpu or --link, or lower the load."));
         }
 
-        let into_rounds = |system: Subject<'_>| {
+        let into_rounds = |system: SystemUnderTest<'_>| {
             Rounds::new(system.group, system.datapaths.clone(), system.measurements)
         };
         Ok(Gains::new(systems.into_iter().map(into_rounds).collect()))
@@ -187,7 +187,7 @@ impl Experiment {
             self.pace,
             self.resources,
             self.placement.describe(),
-            counted(self.rounds.into(), "round"),
+            pluralize(self.rounds.into(), "round"),
             self.load.duration.as_secs_f64()
         )
     }

@@ -1,12 +1,12 @@
 //! An experiment's results, with one row per system.
 
-use hovercraft_commands::output::{Table, grouped};
+use hovercraft_commands::output::{Table, group_digits};
 use hovercraft_core::config::Mode;
 use serde::Serialize;
 
 use super::comparison::{self, Comparison, Sample};
 use super::cost::Cost;
-use super::limit::{Doubt, Limit, Utilization};
+use super::limit::{Bottleneck, Utilization, Warning};
 use crate::chart::{self, ChartError, Labels};
 use crate::datapaths::Datapaths;
 use crate::spread::Spread;
@@ -56,7 +56,7 @@ pub struct Row {
     /// The rate relative to the unreplicated server in the same round. `None` if that server never
     /// answered.
     gain: Option<Spread>,
-    limit: Limit,
+    limit: Bottleneck,
     comparison: Comparison,
     #[serde(flatten)]
     rounds: Rounds,
@@ -159,7 +159,7 @@ impl Gains {
             rows.push(Row {
                 rate: Spread::of(&rounds.rates),
                 gain: Spread::of(&gains),
-                limit: rounds.utilization.limit(),
+                limit: rounds.utilization.bottleneck(),
                 comparison: Comparison::new(&rounds.samples(), &reference),
                 rounds,
             });
@@ -180,7 +180,7 @@ impl Gains {
     /// Whether `row`'s gain is unreliable because the nodes may not have been the bottleneck,
     /// either in its system or in the baseline.
     pub fn is_doubtful(&self, row: &Row) -> bool {
-        let has_doubt = |row: &Row| row.limit.doubt().is_some();
+        let has_doubt = |row: &Row| row.limit.warning().is_some();
         self.0.first().is_some_and(has_doubt) || has_doubt(row)
     }
 
@@ -205,7 +205,7 @@ impl Gains {
             let utilization = row.rounds.utilization;
             table.row([
                 row.rounds.name.clone(),
-                or_dash(row.rate.map(|rate| grouped(rate.median as u64))),
+                or_dash(row.rate.map(|rate| group_digits(rate.median as u64))),
                 or_dash(row.gain.map(|gain| format!("{:.2}", gain.median))),
                 or_dash(
                     row.gain
@@ -216,7 +216,7 @@ impl Gains {
                 percent(utilization.link),
                 percent(Some(utilization.generator)),
                 percent(Some(utilization.machine)),
-                grouped(row.rounds.unanswered),
+                group_digits(row.rounds.unanswered),
             ]);
         }
         table
@@ -238,7 +238,7 @@ impl Gains {
     /// Returns a warning for each system that may have run below its nodes' capacity.
     pub fn warnings(&self) -> Vec<String> {
         let warning = |(index, row): (usize, &Row)| {
-            let Doubt { cause, remedy } = row.limit.doubt()?;
+            let Warning { cause, remedy } = row.limit.warning()?;
             let is_baseline = index == 0;
             let effect = if is_baseline {
                 "all gains may be too high"
@@ -313,7 +313,7 @@ pub const fn nodes_axis(has_doubt_marks: bool) -> &'static str {
 
 /// Synthetic results for tests here and in `hovercraft-lab`.
 #[doc(hidden)]
-pub mod invented {
+pub mod synthetic {
     use super::{Datapaths, Rounds, Utilization};
 
     pub const SATURATED: Utilization = Utilization {
@@ -342,13 +342,13 @@ pub mod invented {
 mod tests {
     use hovercraft_commands::args::{DurabilityArg, ModeArg};
 
-    use super::invented::{SATURATED, rounds};
+    use super::synthetic::{SATURATED, rounds};
     use super::*;
     use crate::datapaths::{RingShare, register_fake_xdp};
-    use crate::scale::bypass::Rings;
+    use crate::scale::bypass::RingShares;
 
     /// A single run that costs `nodes_us` per operation.
-    fn on_datapath(nodes: u16, datapaths: &str, nodes_us: f64, rings: Rings) -> Rounds {
+    fn on_datapath(nodes: u16, datapaths: &str, nodes_us: f64, rings: RingShares) -> Rounds {
         let trial = Trial {
             system: format!("N = {nodes}, {datapaths}"),
             ..Trial::with_latency(Some(1.0), true)
@@ -375,19 +375,19 @@ mod tests {
     #[test]
     fn each_cluster_is_compared_with_itself_on_the_first_datapath() {
         register_fake_xdp();
-        let rings = Rings {
+        let rings = RingShares {
             nodes: Some(RingShare {
                 received: 1.0,
                 transmitted: 0.25,
             }),
-            ..Rings::default()
+            ..RingShares::default()
         };
         let gains = Gains::new(vec![
             rounds(1, &[500.0], SATURATED),
-            on_datapath(3, "portable", 10.0, Rings::default()),
+            on_datapath(3, "portable", 10.0, RingShares::default()),
             on_datapath(3, "xdp", 5.0, rings),
             on_datapath(3, "xdp:portable", 7.5, rings),
-            on_datapath(5, "portable", 40.0, Rings::default()),
+            on_datapath(5, "portable", 40.0, RingShares::default()),
             on_datapath(5, "xdp", 10.0, rings),
         ]);
 

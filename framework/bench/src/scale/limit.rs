@@ -26,7 +26,7 @@ pub struct Utilization {
 /// A system's bottleneck.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Limit {
+pub enum Bottleneck {
     /// A node's CPU quota.
     Processor,
     /// A node's link.
@@ -39,7 +39,7 @@ pub enum Limit {
     Unknown,
 }
 
-pub(super) struct Doubt {
+pub(super) struct Warning {
     pub(super) cause: &'static str,
     pub(super) remedy: &'static str,
 }
@@ -60,24 +60,24 @@ impl Utilization {
 
     /// Identifies the bottleneck. A saturated generator or machine takes precedence, because an
     /// underloaded node works in smaller batches and so can look saturated too.
-    pub(super) fn limit(&self) -> Limit {
+    pub(super) fn bottleneck(&self) -> Bottleneck {
         let processor = self.processor.unwrap_or(0.0);
         let link = self.link.unwrap_or(0.0);
         if self.machine >= TESTBED_SATURATED {
-            Limit::Machine
+            Bottleneck::Machine
         } else if self.generator >= TESTBED_SATURATED {
-            Limit::Generator
+            Bottleneck::Generator
         } else if processor.max(link) < NODE_SATURATED {
-            Limit::Unknown
+            Bottleneck::Unknown
         } else if processor >= link {
-            Limit::Processor
+            Bottleneck::Processor
         } else {
-            Limit::Link
+            Bottleneck::Link
         }
     }
 }
 
-impl Limit {
+impl Bottleneck {
     /// The name shown in tables.
     pub const fn name(self) -> &'static str {
         match self {
@@ -91,18 +91,18 @@ impl Limit {
 
     /// Explains why the result is unreliable, or returns `None` if a node was the bottleneck, as
     /// intended.
-    pub(super) const fn doubt(self) -> Option<Doubt> {
+    pub(super) const fn warning(self) -> Option<Warning> {
         match self {
             Self::Processor | Self::Link => None,
-            Self::Generator => Some(Doubt {
+            Self::Generator => Some(Warning {
                 cause: "the load generator was the limit",
                 remedy: "Raise --load-threads, or lower --cpu or --link.",
             }),
-            Self::Machine => Some(Doubt {
+            Self::Machine => Some(Warning {
                 cause: "this machine was the limit",
                 remedy: "Stop other processes, or lower --cpu, --link or --nodes.",
             }),
-            Self::Unknown => Some(Doubt {
+            Self::Unknown => Some(Warning {
                 cause: "no node saturated its CPU quota or its link",
                 remedy: "Raise --clients or --window.",
             }),
@@ -128,8 +128,8 @@ mod tests {
                 processor: Some(NODE_SATURATED),
                 ..IDLE
             }
-            .limit(),
-            Limit::Processor
+            .bottleneck(),
+            Bottleneck::Processor
         );
         assert_eq!(
             Utilization {
@@ -137,8 +137,8 @@ mod tests {
                 link: Some(NODE_SATURATED),
                 ..IDLE
             }
-            .limit(),
-            Limit::Link
+            .bottleneck(),
+            Bottleneck::Link
         );
         assert_eq!(
             Utilization {
@@ -146,8 +146,8 @@ mod tests {
                 link: Some(0.99),
                 ..IDLE
             }
-            .limit(),
-            Limit::Link
+            .bottleneck(),
+            Bottleneck::Link
         );
         assert_eq!(
             Utilization {
@@ -155,8 +155,8 @@ mod tests {
                 link: Some(0.84),
                 ..IDLE
             }
-            .limit(),
-            Limit::Unknown
+            .bottleneck(),
+            Bottleneck::Unknown
         );
     }
 
@@ -172,16 +172,16 @@ mod tests {
                 machine: 0.89,
                 ..node
             }
-            .limit(),
-            Limit::Processor
+            .bottleneck(),
+            Bottleneck::Processor
         );
         assert_eq!(
             Utilization {
                 generator: TESTBED_SATURATED,
                 ..node
             }
-            .limit(),
-            Limit::Generator
+            .bottleneck(),
+            Bottleneck::Generator
         );
         assert_eq!(
             Utilization {
@@ -189,8 +189,8 @@ mod tests {
                 machine: TESTBED_SATURATED,
                 ..node
             }
-            .limit(),
-            Limit::Machine
+            .bottleneck(),
+            Bottleneck::Machine
         );
     }
 

@@ -34,7 +34,7 @@ struct Capacity {
 
 #[derive(Debug)]
 pub(super) struct Reading {
-    at: Instant,
+    taken_at: Instant,
     /// CPU time per node.
     nodes: Vec<Duration>,
     /// CPU time per node thread, by thread id.
@@ -52,7 +52,7 @@ pub(super) struct Reading {
 struct Ticks {
     /// Includes time stolen by a hypervisor.
     busy: u64,
-    all: u64,
+    total: u64,
 }
 
 impl<'a> Meter<'a> {
@@ -71,13 +71,13 @@ impl<'a> Meter<'a> {
         };
         let capacity = Capacity {
             node,
-            cores: Machine::this().cores.max(1),
+            cores: Machine::current().cores.max(1),
         };
         Self {
             capacity,
             pids,
             network,
-            cores: [placement.nodes(), placement.load()].map(all_if_unpinned),
+            cores: [placement.node_cores(), placement.load_cores()].map(all_if_unpinned),
             clock: Clock::new(),
         }
     }
@@ -85,7 +85,7 @@ impl<'a> Meter<'a> {
     pub(super) fn read(&self) -> Reading {
         let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
         Reading {
-            at: self.clock.now(),
+            taken_at: self.clock.now(),
             nodes: self
                 .pids
                 .iter()
@@ -96,15 +96,18 @@ impl<'a> Meter<'a> {
                 .iter()
                 .flat_map(|pid| thread_times(*pid))
                 .collect(),
-            links: self.network.carried(),
+            links: self.network.link_bytes(),
             load_socket_datagrams: self.network.received_by_load_sockets(),
-            cores: self.cores.each_ref().map(|cores| Ticks::of(&stat, cores)),
+            cores: self
+                .cores
+                .each_ref()
+                .map(|cores| Ticks::from_proc_stat(&stat, cores)),
         }
     }
 
     /// Computes the utilization between two readings, in which the generator's `threads` kept
     /// `generator_cores` cores busy.
-    pub(super) fn between(
+    pub(super) fn utilization_between(
         &self,
         before: &Reading,
         after: &Reading,
@@ -120,7 +123,7 @@ impl Reading {
     /// Computes the cost per operation at `rate` operations per second. `None` if nothing was
     /// answered or the kernel doesn't report thread times.
     pub(super) fn cost_since(&self, before: &Self, rate: f64) -> Option<Cost> {
-        let operations = rate * self.at.since(before.at).as_secs_f64();
+        let operations = rate * self.taken_at.since(before.taken_at).as_secs_f64();
         let thread_time = |(id, now): (&u32, &Duration)| {
             now.saturating_sub(before.threads.get(id).copied().unwrap_or_default())
         };
@@ -185,7 +188,11 @@ impl Capacity {
         generator_cores: f64,
         threads: u64,
     ) -> Utilization {
-        let seconds = after.at.since(before.at).as_secs_f64().max(f64::EPSILON);
+        let seconds = after
+            .taken_at
+            .since(before.taken_at)
+            .as_secs_f64()
+            .max(f64::EPSILON);
         let node_times = after
             .nodes
             .iter()
@@ -221,7 +228,7 @@ impl Capacity {
 }
 
 impl Ticks {
-    fn of(stat: &str, cores: &[usize]) -> Self {
+    fn from_proc_stat(stat: &str, cores: &[usize]) -> Self {
         let mut sum = Self::default();
         for line in stat.lines() {
             let mut words = line.split_ascii_whitespace();
@@ -235,7 +242,7 @@ impl Ticks {
             if core.is_some_and(|core| cores.contains(&core)) {
                 let busy = user + nice + system + irq + softirq + steal;
                 sum.busy += busy;
-                sum.all += busy + idle + iowait;
+                sum.total += busy + idle + iowait;
             }
         }
         sum
@@ -243,7 +250,7 @@ impl Ticks {
 
     fn busy_share_since(self, before: Self) -> f64 {
         let busy = self.busy.saturating_sub(before.busy);
-        let all = self.all.saturating_sub(before.all).max(1);
+        let all = self.total.saturating_sub(before.total).max(1);
         busy as f64 / all as f64
     }
 }
@@ -310,21 +317,33 @@ mod tests {
     fn only_the_chosen_cores_are_summed() {
         let stat = "cpu  9 9 9 9 9 9 9 9 0 0\ncpu0 1 2 3 40 50 6 7 8 0 0\ncpu1 5 0 0 5 0 0 0 0 0 \
                     0\nctxt 7\n";
-        assert_eq!(Ticks::of(stat, &[0]), Ticks { busy: 27, all: 117 });
-        assert_eq!(Ticks::of(stat, &[0, 1]), Ticks { busy: 32, all: 127 });
+        assert_eq!(
+            Ticks::from_proc_stat(stat, &[0]),
+            Ticks {
+                busy: 27,
+                total: 117
+            }
+        );
+        assert_eq!(
+            Ticks::from_proc_stat(stat, &[0, 1]),
+            Ticks {
+                busy: 32,
+                total: 127
+            }
+        );
     }
 
     /// Each set of cores has 100 ticks per second.
     fn reading(second: u64, nodes_ms: [u64; 2], links: [u64; 2], busy: [u64; 2]) -> Reading {
         Reading {
-            at: Instant::ZERO + Duration::from_secs(second),
+            taken_at: Instant::ZERO + Duration::from_secs(second),
             nodes: nodes_ms.map(Duration::from_millis).into(),
             threads: (0..).zip(nodes_ms.map(Duration::from_millis)).collect(),
             links: links.into(),
             load_socket_datagrams: None,
             cores: busy.map(|busy| Ticks {
                 busy,
-                all: second * 100,
+                total: second * 100,
             }),
         }
     }

@@ -134,10 +134,10 @@ pub type Measure<'a> = dyn Fn(&Experiment, &Events) -> Result<Report, Failure> +
 pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
     hovercraft_platform::require_linux("`bench scale`").map_err(Failure::usage)?;
     let experiment = args.experiment();
-    let machine = Machine::this();
+    let machine = Machine::current();
     let events = Events::listen()?;
     if let Some(directory) = &args.out {
-        super::prepare(directory)?;
+        super::create_output_dir(directory)?;
     }
 
     let Report {
@@ -146,7 +146,7 @@ pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
         json,
         chart,
     } = measure(&experiment, &events)?;
-    let document = super::document(&machine, json);
+    let document = super::json_report(&machine, json);
 
     // The result took minutes, so print it before anything can fail.
     if args.json {
@@ -155,7 +155,7 @@ pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
         say(format_args!("{machine}\n{text}"));
     }
     if let Some(directory) = &args.out {
-        super::save(directory, name, &document, chart)?;
+        super::save_report(directory, name, &document, chart)?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -183,7 +183,7 @@ impl Args {
         }
 
         Experiment {
-            clusters: clusters(&self.modes, &self.nodes),
+            clusters: cluster_combinations(&self.modes, &self.nodes),
             datapaths,
             resources: self.resources,
             load: self.load.clone(),
@@ -195,7 +195,7 @@ impl Args {
 }
 
 /// Every combination of replicated mode and size, smallest first within a mode.
-fn clusters(modes: &[ModeArg], sizes: &[u16]) -> Vec<GroupArgs> {
+fn cluster_combinations(modes: &[ModeArg], sizes: &[u16]) -> Vec<GroupArgs> {
     let mut sizes = sizes.to_vec();
     sizes.sort_unstable();
 
@@ -223,7 +223,7 @@ mod tests {
             ModeArg::Hovercraft,
             ModeArg::Raft,
         ];
-        let found: Vec<_> = clusters(&modes, &[5, 3, 5])
+        let found: Vec<_> = cluster_combinations(&modes, &[5, 3, 5])
             .iter()
             .map(|it| (it.mode, it.nodes()))
             .collect();

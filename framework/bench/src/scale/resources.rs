@@ -43,18 +43,22 @@ impl fmt::Display for Resources {
 }
 
 fn parse_cpu(text: &str) -> Result<Allowance, String> {
-    parse(text, &[("%", 1)], &CPU_PERCENT)
+    parse_limit(text, &[("%", 1)], &CPU_PERCENT)
         .ok_or_else(|| "expected 10% to 1600%, such as 15%, or none".to_owned())
 }
 
 fn parse_link(text: &str) -> Result<Allowance, String> {
-    parse(text, &[("mbit", 1), ("gbit", 1000)], &LINK_MBIT)
+    parse_limit(text, &[("mbit", 1), ("gbit", 1000)], &LINK_MBIT)
         .ok_or_else(|| "expected 1mbit to 10gbit, such as 100mbit, or none".to_owned())
 }
 
 /// Parses an integer with one of `units` (suffix and multiplier), or `none` for no limit. The outer
 /// `None` means invalid.
-fn parse(text: &str, units: &[(&str, u32)], range: &RangeInclusive<u32>) -> Option<Allowance> {
+fn parse_limit(
+    text: &str,
+    units: &[(&str, u32)],
+    range: &RangeInclusive<u32>,
+) -> Option<Allowance> {
     let text = text.to_ascii_lowercase();
     if text == "none" {
         return Some(None);

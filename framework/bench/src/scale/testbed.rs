@@ -4,13 +4,13 @@ use hovercraft_commands::output::Failure;
 use hovercraft_measure::generator::GeneratorError;
 use hovercraft_measure::load::Pace;
 
-use super::bypass::{Counters, Rings};
+use super::bypass::{Counters, RingShares};
 use super::comparison::Sample;
 use super::gains::Measurement;
 use super::meter::Meter;
 use super::resources::Resources;
 use crate::cgroups::{Cgroup, Controller, Resource};
-use crate::datapaths::{Datapaths, expect_rings};
+use crate::datapaths::{Datapaths, check_ring_share};
 use crate::hosted;
 use crate::network::Network;
 use crate::progress::ProgressBar;
@@ -54,16 +54,16 @@ impl Testbed {
         bench: &Bench<'_>,
         bar: &ProgressBar,
     ) -> Result<Self, Failure> {
-        let network = hosted::network(group, datapaths, resources.link_mbit)?;
+        let network = hosted::create_network(group, datapaths, resources.link_mbit)?;
         let (app, _) = bench.load.workload()?;
         let mut cluster = hosted::start(&network, group, datapaths, &app.name, bench.placement)?;
         cluster
             .wait_ready(bench.events)?
-            .ok_or_else(|| trial::failure(GeneratorError::Interrupted))?;
+            .ok_or_else(|| trial::generator_failure(GeneratorError::Interrupted))?;
 
         let pids = cluster.nodes.values().map(|node| node.pid()).collect();
-        let system =
-            System::own(cluster, bench.placement, bench.load)?.with_client_datapath(datapaths);
+        let system = System::from_local_cluster(cluster, bench.placement, bench.load)?
+            .with_client_datapath(datapaths);
         let mut testbed = Self {
             system,
             cgroups: Vec::new(),
@@ -73,7 +73,7 @@ impl Testbed {
             pids,
         };
 
-        bench.fill(&testbed.system, bar)?;
+        bench.preload(&testbed.system, bar)?;
         if let Some(percent) = resources.cpu_percent {
             let controller = Controller::find(Resource::Cpu)?;
             controller.remove_orphans();
@@ -91,11 +91,11 @@ impl Testbed {
         pace: Pace,
         bar: &ProgressBar,
     ) -> Result<Measurement, Failure> {
-        let counters_before = self.counters()?;
+        let counters_before = self.read_counters()?;
         let meter = Meter::new(self.resources, &self.pids, &self.network, bench.placement);
         let mut readings = Vec::new();
         let attempt = 1;
-        let trial = bench.once(&self.system, pace, bar, attempt, &mut || {
+        let trial = bench.run_once(&self.system, pace, bar, attempt, &mut || {
             readings.push(meter.read())
         });
         // A crashed node explains a failed run, so report it first.
@@ -109,12 +109,13 @@ impl Testbed {
             );
         };
         let generator_cores = trial.load_us * trial.rate / 1e6;
-        let utilization = meter.between(before, after, generator_cores, bench.load.load_threads);
+        let utilization =
+            meter.utilization_between(before, after, generator_cores, bench.load.load_threads);
 
-        let counters = self.counters()?.since(counters_before);
+        let counters = self.read_counters()?.since(counters_before);
         let load_ring_share = after.load_ring_share_since(before, trial.client.packets_received);
         let rings = self.verify_rings(counters, load_ring_share)?;
-        let sample = sample(&trial, counters, rings);
+        let sample = datapath_sample(&trial, counters, rings);
         Ok(Measurement {
             utilization,
             cost: after.cost_since(before, trial.rate),
@@ -123,7 +124,7 @@ impl Testbed {
         })
     }
 
-    fn counters(&mut self) -> Result<Counters, Failure> {
+    fn read_counters(&mut self) -> Result<Counters, Failure> {
         let cluster = self
             .system
             .cluster_mut()
@@ -135,16 +136,16 @@ impl Testbed {
         &self,
         counters: Counters,
         load_ring_share: Option<f64>,
-    ) -> Result<Rings, Failure> {
-        let mut rings = Rings::default();
+    ) -> Result<RingShares, Failure> {
+        let mut rings = RingShares::default();
         if self.datapaths.servers().bypasses_kernel() {
             let share = counters.nodes.ring_share();
-            expect_rings("the nodes", share.received)?;
+            check_ring_share("the nodes", share.received)?;
             rings.nodes = Some(share);
 
             if counters.aggregator.received() > 0 {
                 let share = counters.aggregator.ring_share();
-                expect_rings("the aggregator", share.received)?;
+                check_ring_share("the aggregator", share.received)?;
                 rings.aggregator = Some(share);
             }
         }
@@ -152,14 +153,14 @@ impl Testbed {
         if self.datapaths.clients().bypasses_kernel()
             && let Some(share) = load_ring_share
         {
-            expect_rings("the load generator", share)?;
+            check_ring_share("the load generator", share)?;
             rings.clients_received = Some(share);
         }
         Ok(rings)
     }
 }
 
-fn sample(trial: &Trial, counters: Counters, rings: Rings) -> Sample {
+fn datapath_sample(trial: &Trial, counters: Counters, rings: RingShares) -> Sample {
     let costs = trial.costs.as_ref();
     Sample {
         rate: trial.rate,

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::caller::KeyFile;
 use crate::limits::Slots;
-use crate::sse::event;
+use crate::sse::encode_event;
 use crate::sync::lock;
 
 /// How many bytes of sent events a session keeps, so that a broken stream can resume. A successful
@@ -34,7 +34,7 @@ pub(crate) struct Backlogs {
 struct Table {
     by_key: BTreeMap<KeyFile, BTreeMap<u64, Queue>>,
     newest_id: u64,
-    dropped: u64,
+    dropped_events: u64,
 }
 
 #[derive(Debug, Default)]
@@ -86,13 +86,13 @@ impl Backlogs {
 
     pub(crate) fn report(&self) -> Value {
         let mut report = self.memory.report();
-        report["dropped"] = lock(&self.table).dropped.into();
+        report["dropped"] = lock(&self.table).dropped_events.into();
         report
     }
 }
 
 impl Table {
-    fn queue(&mut self, backlog: &Backlog) -> &mut Queue {
+    fn queue_mut(&mut self, backlog: &Backlog) -> &mut Queue {
         self.by_key
             .get_mut(&backlog.key)
             .and_then(|queues| queues.get_mut(&backlog.id))
@@ -122,7 +122,7 @@ impl Table {
         let bytes_to_keep = largest.bytes / 8 * 7;
         while largest.bytes > bytes_to_keep {
             largest.drop_oldest();
-            self.dropped += 1;
+            self.dropped_events += 1;
         }
         true
     }
@@ -162,7 +162,7 @@ impl Backlog {
     pub(crate) fn push(&self, number: u64, event: Vec<u8>, last_delivered: Option<u64>) {
         let cost = event.len() + MESSAGE_OVERHEAD;
         let mut table = lock(&self.backlogs.table);
-        let queue = table.queue(self);
+        let queue = table.queue_mut(self);
         queue.newest = number;
         queue.trim(last_delivered);
 
@@ -172,12 +172,12 @@ impl Backlog {
                 break slot;
             }
             if !table.evict(memory, &self.key) {
-                table.dropped += 1;
+                table.dropped_events += 1;
                 return;
             }
         };
 
-        let queue = table.queue(self);
+        let queue = table.queue_mut(self);
         queue.bytes += cost;
         queue.messages.push_back(Message {
             number,
@@ -185,21 +185,21 @@ impl Backlog {
         });
     }
 
-    pub(crate) fn miss(&self, count: u64) {
+    pub(crate) fn record_missed(&self, count: u64) {
         let mut table = lock(&self.backlogs.table);
-        let queue = table.queue(self);
+        let queue = table.queue_mut(self);
         queue.newest = queue.newest.saturating_add(count);
     }
 
-    pub(crate) fn newest(&self) -> u64 {
-        lock(&self.backlogs.table).queue(self).newest
+    pub(crate) fn newest_number(&self) -> u64 {
+        lock(&self.backlogs.table).queue_mut(self).newest
     }
 
     /// Returns the id and encoding of the event after `last`. A gap is reported as a `missed`
     /// event, whose id is that of the last event in the gap.
-    pub(crate) fn after(&self, last: u64) -> Option<(u64, Bytes)> {
+    pub(crate) fn next_after(&self, last: u64) -> Option<(u64, Bytes)> {
         let mut table = lock(&self.backlogs.table);
-        let queue = table.queue(self);
+        let queue = table.queue_mut(self);
         let position = queue
             .messages
             .partition_point(|message| message.number <= last);
@@ -215,7 +215,7 @@ impl Backlog {
         }
 
         let count = (missed_until - last).to_string();
-        let missed = event("missed", Some(missed_until), count.as_bytes());
+        let missed = encode_event("missed", Some(missed_until), count.as_bytes());
         Some((missed_until, missed.into()))
     }
 }
@@ -243,27 +243,27 @@ mod tests {
     const COST: usize = 1 << 16;
 
     #[test]
-    fn a_reader_gets_each_message_or_learns_that_it_is_missed() {
+    fn a_reader_gets_each_event_or_learns_that_it_is_missed() {
         let backlog = Backlogs::new(usize::MAX / 4).open(&None);
         for number in 1..=1024 {
             backlog.push(number, b"a".into(), None);
         }
-        assert_eq!(backlog.after(0), Some((1, "a".into())));
-        assert_eq!(backlog.after(1024), None);
+        assert_eq!(backlog.next_after(0), Some((1, "a".into())));
+        assert_eq!(backlog.next_after(1024), None);
 
-        backlog.miss(2);
+        backlog.record_missed(2);
         assert_eq!(
-            (backlog.after(1024), backlog.after(1026)),
+            (backlog.next_after(1024), backlog.next_after(1026)),
             (missed(1026, 2), None)
         );
         backlog.push(1027, b"b".into(), None);
-        assert_eq!(backlog.after(1025), missed(1026, 1));
+        assert_eq!(backlog.next_after(1025), missed(1026, 1));
 
         backlog.push(1028, vec![b'c'; RESUME_BYTES], None);
-        assert_eq!(backlog.after(0), Some((1, "a".into())));
+        assert_eq!(backlog.next_after(0), Some((1, "a".into())));
         backlog.push(1029, b"d".into(), None);
         assert_eq!(
-            (backlog.after(7), backlog.after(1028)),
+            (backlog.next_after(7), backlog.next_after(1028)),
             (missed(1028, 1021), Some((1029, "d".into())))
         );
     }
@@ -274,13 +274,13 @@ mod tests {
         (0..=LAG_BYTES_MAX / COST).for_each(|_| push(&backlog, Some(0)));
         assert!(has(&backlog, 1));
         push(&backlog, Some(0));
-        assert_eq!(backlog.after(0), missed(1, 1));
-        push(&backlog, Some(backlog.newest()));
+        assert_eq!(backlog.next_after(0), missed(1, 1));
+        push(&backlog, Some(backlog.newest_number()));
         assert_eq!(backlog.backlogs.report()["used"], RESUME_BYTES + COST);
     }
 
     #[test]
-    fn the_largest_backlog_of_the_largest_key_makes_room() {
+    fn the_largest_backlog_of_the_largest_key_is_trimmed_first() {
         let all = Backlogs::new(64 * COST);
         let [stalled, prompt, other] =
             ["a", "a", "b"].map(|name| all.open(&Some(Path::new(name).into())));
@@ -292,7 +292,7 @@ mod tests {
 
         push(&prompt, Some(0));
         assert_eq!(
-            (stalled.after(0), &all.report()["dropped"]),
+            (stalled.next_after(0), &all.report()["dropped"]),
             (missed(4, 4), &4.into())
         );
 
@@ -305,13 +305,13 @@ mod tests {
     }
 
     #[test]
-    fn messages_in_stalled_connections_count_for_their_own_key() {
+    fn events_in_stalled_connections_count_for_their_own_key() {
         let all = Backlogs::new(9 * COST);
         let [stalled, other] = ["a", "b"].map(|name| all.open(&Some(Path::new(name).into())));
         push(&other, None);
         let write = |last| {
             push(&stalled, None);
-            stalled.after(last)
+            stalled.next_after(last)
         };
         let written: Vec<_> = (0..5).map(write).collect();
         assert_eq!(
@@ -323,7 +323,7 @@ mod tests {
 
     fn push(backlog: &Backlog, delivered: Option<u64>) {
         backlog.push(
-            backlog.newest() + 1,
+            backlog.newest_number() + 1,
             vec![0; COST - MESSAGE_OVERHEAD],
             delivered,
         );
@@ -331,14 +331,14 @@ mod tests {
 
     fn has(backlog: &Backlog, number: u64) -> bool {
         backlog
-            .after(number - 1)
+            .next_after(number - 1)
             .is_some_and(|(_, event)| event[0] == 0)
     }
 
     fn missed(id: u64, count: u64) -> Option<(u64, Bytes)> {
         Some((
             id,
-            event("missed", Some(id), count.to_string().as_bytes()).into(),
+            encode_event("missed", Some(id), count.to_string().as_bytes()).into(),
         ))
     }
 }

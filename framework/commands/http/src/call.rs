@@ -12,7 +12,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::{HeaderMap, StatusCode};
 
 use crate::caller::KeyFile;
-use crate::inspect::inspect;
+use crate::inspect::validate_request;
 use crate::limits::Slot;
 use crate::problem::Problem;
 use crate::state::State;
@@ -49,7 +49,7 @@ impl<'a> Budget<'a> {
 
     /// Charges `body` to the budget until the returned bytes are dropped, which a slow reader can
     /// delay.
-    pub(crate) fn hold(self, body: Vec<u8>) -> Result<Bytes, Problem> {
+    pub(crate) fn charge(self, body: Vec<u8>) -> Result<Bytes, Problem> {
         Ok(match self.reserve(body.len())? {
             Some(slot) => slot.attach(body),
             None => body.into(),
@@ -57,7 +57,7 @@ impl<'a> Budget<'a> {
     }
 
     /// Reads a request body within the size, memory and time limits.
-    pub(crate) async fn read(self, mut body: Incoming) -> Result<Bytes, Problem> {
+    pub(crate) async fn read_body(self, mut body: Incoming) -> Result<Bytes, Problem> {
         match tokio::time::timeout(BODY_TIMEOUT, self.collect(&mut body)).await {
             Ok(Ok(bytes)) => Ok(bytes),
             Ok(Err(problem)) => {
@@ -111,7 +111,7 @@ impl<'a> Budget<'a> {
         }
 
         drop(slot);
-        self.hold(buffer)
+        self.charge(buffer)
     }
 }
 
@@ -133,7 +133,7 @@ impl Call {
         let codec = app.codec_for(&text);
 
         if let Some([schema, ..]) = &*codec.schemas {
-            inspect(&text, schema, request_max)?;
+            validate_request(&text, schema, request_max)?;
         }
         let mut request = (codec.parse)(&text)
             .map_err(|why| Problem::invalid(format!("not a valid {} request: {why}", app.name)))?;
@@ -154,7 +154,7 @@ impl Call {
         }
         Ok(Self {
             codec,
-            request: budget.hold(request.into())?,
+            request: budget.charge(request.into())?,
             class,
         })
     }
@@ -181,7 +181,7 @@ impl Call {
                 "this server cannot decode the reply",
                 detail,
             )
-            .executed(Executed::Yes)
+            .with_executed(Executed::Yes)
         })
     }
 }

@@ -149,7 +149,7 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let app = args.service.app()?;
     let mut options = args.client.options()?;
-    app.introduce(&mut options)?;
+    app.add_service_identity(&mut options)?;
     let signals = StopSignals::listen()?;
     let server = Server::new(app, options, access)
         .map_err(|error| Failure::new(format!("cannot start the server: {error}")))?;

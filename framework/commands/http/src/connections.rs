@@ -28,8 +28,8 @@ pub(crate) struct Connections {
 struct Idle {
     /// The close signal of each connection, by owner and number.
     by_owner: BTreeMap<Owner, BTreeMap<u64, Arc<Notify>>>,
-    newest: u64,
-    displaced: u64,
+    last_number: u64,
+    displaced_count: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -62,7 +62,7 @@ enum Kind {
 
 /// Protects a connection from being displaced until dropped.
 #[derive(Debug)]
-pub(crate) struct Busy<'a> {
+pub(crate) struct BusyGuard<'a> {
     connection: &'a Connection,
     key: KeyFile,
 }
@@ -123,13 +123,13 @@ impl Connections {
         let owner = owner.clone();
         if let Some(displaced) = idle.remove(&owner, number) {
             displaced.notify_one();
-            idle.displaced += 1;
+            idle.displaced_count += 1;
         }
     }
 
     pub(crate) fn report(&self) -> Value {
         let used = self.max - self.permits.available_permits();
-        json!({ "used": used, "max": self.max, "displaced": lock(&self.idle).displaced })
+        json!({ "used": used, "max": self.max, "displaced": lock(&self.idle).displaced_count })
     }
 }
 
@@ -157,9 +157,9 @@ impl Connection {
     }
 
     /// Marks the connection as busy while a fully received request is handled.
-    pub(crate) fn busy(&self, key: &KeyFile) -> Busy<'_> {
+    pub(crate) fn mark_busy(&self, key: &KeyFile) -> BusyGuard<'_> {
         self.set_idle(None);
-        Busy {
+        BusyGuard {
             connection: self,
             key: key.clone(),
         }
@@ -183,9 +183,9 @@ impl Connection {
             return;
         };
 
-        idle.newest += 1;
+        idle.last_number += 1;
         *owner = new_owner.clone();
-        *number = idle.newest;
+        *number = idle.last_number;
         idle.by_owner
             .entry(new_owner)
             .or_default()
@@ -199,7 +199,7 @@ impl Drop for Connection {
     }
 }
 
-impl Drop for Busy<'_> {
+impl Drop for BusyGuard<'_> {
     fn drop(&mut self) {
         self.connection.attribute_to(&self.key);
     }
@@ -214,9 +214,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn strangers_are_displaced_first_and_calls_in_flight_never() {
+    async fn unauthenticated_clients_are_displaced_first_and_calls_in_flight_never() {
         let all = full().await;
-        let _call = all[0].busy(&None);
+        let _call = all[0].mark_busy(&None);
         all[1].attribute_to(&None);
         assert_eq!(
             [(); 4].map(|()| displace(&all)),

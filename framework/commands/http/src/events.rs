@@ -13,7 +13,7 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 
 use crate::caller::Caller;
 use crate::response::Body;
-use crate::session::{End, Reader, SessionGuard};
+use crate::session::{EndReason, Reader, SessionGuard};
 use crate::sse::COMMENT;
 use crate::state::State;
 
@@ -64,9 +64,9 @@ struct Step {
 }
 
 impl Step {
-    fn last(end: End) -> Self {
+    fn last(end: EndReason) -> Self {
         Self {
-            event: end.event(),
+            event: end.to_event(),
             rest: None,
         }
     }
@@ -83,8 +83,8 @@ impl Source {
         let next = tokio::time::timeout(COMMENT_INTERVAL, self.reader.next())
             .await
             .unwrap_or(Ok(COMMENT));
-        if !self.state.admits(&self.caller) {
-            return Step::last(End::Unauthorized);
+        if !self.state.is_token_valid(&self.caller) {
+            return Step::last(EndReason::Unauthorized);
         }
 
         match next {

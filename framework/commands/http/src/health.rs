@@ -46,7 +46,7 @@ enum CheckError {
 
 impl Readiness {
     /// Answers a health probe, or returns `None` for any other path.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle_probe(
         &self,
         state: &Arc<State>,
         head: &Parts,
@@ -82,7 +82,7 @@ impl Readiness {
 
 fn start_checks(state: Arc<State>) -> watch::Receiver<Option<Instant>> {
     let (sender, receiver) = watch::channel(None);
-    let mut stopping = state.stopping();
+    let mut stopping = state.subscribe_to_shutdown();
     tokio::spawn(async move {
         tokio::select! {
             () = check_forever(&state, &sender) => {}

@@ -14,7 +14,11 @@ use crate::problem::Problem;
 
 /// Rejects malformed JSON, unknown fields, and requests whose encoding is certain to exceed
 /// `request_max` bytes. Other errors are left to the decoder.
-pub(crate) fn inspect(text: &[u8], schema: &Schema, request_max: usize) -> Result<(), Problem> {
+pub(crate) fn validate_request(
+    text: &[u8],
+    schema: &Schema,
+    request_max: usize,
+) -> Result<(), Problem> {
     // Only arrays and objects need checking. A scalar may be unquoted, and so not valid JSON.
     if !matches!(text.trim_ascii_start(), [b'[' | b'{', ..]) {
         return Ok(());
@@ -49,14 +53,14 @@ struct ValueChecker<'a> {
 
 impl ValueChecker<'_> {
     /// Descends into a nested value of the shape `id`, or of any shape if `None`.
-    fn inner(self, id: Option<usize>) -> Self {
+    fn descend(self, id: Option<usize>) -> Self {
         Self {
             shape: id.map_or(&Shape::Unknown, |id| self.schema.shape(id)),
             ..self
         }
     }
 
-    fn count<E: Error>(self, values: usize) -> Result<(), E> {
+    fn count_values<E: Error>(self, values: usize) -> Result<(), E> {
         self.value_count.set(self.value_count.get() + values);
         if self.value_count.get() > self.values_max {
             return Err(E::custom("too many values"));
@@ -69,7 +73,7 @@ impl ValueChecker<'_> {
         let Shape::Struct(_, fields) = self.shape else {
             return Ok(());
         };
-        self.count(fields.len().saturating_sub(fields_given))
+        self.count_values(fields.len().saturating_sub(fields_given))
     }
 }
 
@@ -78,13 +82,15 @@ impl<'de> DeserializeSeed<'de> for ValueChecker<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         match self.shape {
-            Shape::Newtype(_, inner) => return self.inner(Some(*inner)).deserialize(deserializer),
+            Shape::Newtype(_, inner) => {
+                return self.descend(Some(*inner)).deserialize(deserializer);
+            }
             Shape::Option(_) => {
-                self.count(1)?;
+                self.count_values(1)?;
                 return deserializer.deserialize_option(self);
             }
             Shape::Struct(..) | Shape::Tuple(_) | Shape::Primitive(Primitive::Unit) => {}
-            _ => self.count(1)?,
+            _ => self.count_values(1)?,
         }
         deserializer.deserialize_any(self)
     }
@@ -121,7 +127,7 @@ impl<'de> Visitor<'de> for ValueChecker<'_> {
             Shape::Option(item) => Some(*item),
             _ => None,
         };
-        self.inner(item).deserialize(deserializer)
+        self.descend(item).deserialize(deserializer)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
@@ -134,7 +140,7 @@ impl<'de> Visitor<'de> for ValueChecker<'_> {
 
         let mut len = 0;
         while items
-            .next_element_seed(self.inner(shape_at(len)))?
+            .next_element_seed(self.descend(shape_at(len)))?
             .is_some()
         {
             len += 1;
@@ -148,7 +154,7 @@ impl<'de> Visitor<'de> for ValueChecker<'_> {
             let has_name = |names: &Names| names.iter().any(|alias| alias == name);
             let member_shape = match self.shape {
                 Shape::Map(_, value) => {
-                    self.count(1)?;
+                    self.count_values(1)?;
                     Some(*value)
                 }
                 Shape::Enum(_, variants) => variants
@@ -165,7 +171,7 @@ impl<'de> Visitor<'de> for ValueChecker<'_> {
                 _ => None,
             };
 
-            members.next_value_seed(self.inner(member_shape))?;
+            members.next_value_seed(self.descend(member_shape))?;
             len += 1;
         }
         self.count_defaults(len)
@@ -207,8 +213,11 @@ mod tests {
     }
 
     fn status(text: &str, request_max: usize) -> u16 {
-        let result = inspect(text.as_bytes(), &Schema::of_text::<Request>(), request_max);
-        result.map_or_else(|problem| problem.response().status().as_u16(), |()| 200)
+        let result = validate_request(text.as_bytes(), &Schema::of_text::<Request>(), request_max);
+        result.map_or_else(
+            |problem| problem.into_response().status().as_u16(),
+            |()| 200,
+        )
     }
 
     #[test]

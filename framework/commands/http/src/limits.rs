@@ -46,7 +46,7 @@ pub(crate) struct TooFewFiles(usize);
 impl Limits {
     /// Divides a limit of `files` open file descriptors: a quarter for connections, up to an eighth
     /// for the keys' clients, and the rest for streams and sessions.
-    pub(crate) fn within(files: usize, has_tokens: bool) -> Result<Self, TooFewFiles> {
+    pub(crate) fn from_file_limit(files: usize, has_tokens: bool) -> Result<Self, TooFewFiles> {
         if files < FILES_MIN {
             return Err(TooFewFiles(files));
         }
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn all_limits_together_fit_the_open_files() {
-        assert!(Limits::within(FILES_MIN - 1, false).is_err());
+        assert!(Limits::from_file_limit(FILES_MIN - 1, false).is_err());
         for (files, has_tokens) in [FILES_MIN, 1024, 16_384, usize::MAX]
             .into_iter()
             .flat_map(|n| [(n, false), (n, true)])
@@ -216,7 +216,7 @@ mod tests {
                 streams,
                 sessions,
                 keys,
-            } = Limits::within(files, has_tokens).unwrap();
+            } = Limits::from_file_limit(files, has_tokens).unwrap();
             assert!(
                 FILES_RESERVED
                     + connections

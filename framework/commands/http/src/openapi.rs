@@ -245,12 +245,12 @@ fn schemas(app: &AnyApp) -> Map<String, Value> {
 
     let server_schemas = [
         ("End", object(&["reason", "detail"], end)),
-        ("EndReason", one_of(&end_reasons)),
+        ("EndReason", string_enum(&end_reasons)),
         (
             "Problem",
             object(&["title", "status", "detail", "executed"], problem),
         ),
-        ("ProblemExecuted", one_of(&["yes", "no", "perhaps"])),
+        ("ProblemExecuted", string_enum(&["yes", "no", "perhaps"])),
         (
             "HttpSessionOptions",
             object(&[], json!({ "expiry": expiry })),
@@ -262,7 +262,7 @@ fn schemas(app: &AnyApp) -> Map<String, Value> {
 
     let mut all = Map::from_iter(server_schemas.map(|(name, schema)| (name.to_owned(), schema)));
     match &*app.codec().schemas {
-        Some(schemas) => components::add(&mut all, schemas),
+        Some(schemas) => components::add_service_types(&mut all, schemas),
         None => {
             for name in ROOTS {
                 all.insert(
@@ -275,7 +275,7 @@ fn schemas(app: &AnyApp) -> Map<String, Value> {
     all
 }
 
-fn one_of(words: &[&str]) -> Value {
+fn string_enum(words: &[&str]) -> Value {
     json!({ "type": "string", "enum": words })
 }
 

@@ -18,7 +18,7 @@ pub(crate) struct Problem {
     status: StatusCode,
     title: &'static str,
     detail: String,
-    executed: Executed,
+    with_executed: Executed,
     allow: Option<&'static str>,
 }
 
@@ -36,19 +36,22 @@ impl Problem {
             status,
             title,
             detail,
-            executed: Executed::No,
+            with_executed: Executed::No,
             allow: None,
         }
     }
 
-    pub(crate) fn executed(self, executed: Executed) -> Self {
-        Self { executed, ..self }
+    pub(crate) fn with_executed(self, executed: Executed) -> Self {
+        Self {
+            with_executed: executed,
+            ..self
+        }
     }
 
     /// Marks the request as sent but unanswered. A read has no effects, so it counts as not
     /// executed.
     pub(crate) fn unanswered(self, class: Class) -> Self {
-        self.executed(match class {
+        self.with_executed(match class {
             Class::Read => Executed::No,
             Class::Write => Executed::Maybe,
         })
@@ -72,7 +75,7 @@ impl Problem {
 
     /// Adapts an out-of-memory error to a reply that couldn't be buffered. A write has already been
     /// executed by then, so the caller must not blindly retry it.
-    pub(crate) fn for_reply(self, class: Class) -> Self {
+    pub(crate) fn for_lost_reply(self, class: Class) -> Self {
         if class == Class::Read {
             return self;
         }
@@ -81,7 +84,7 @@ impl Problem {
             "the request was executed; retry it only with its Idempotency-Key: {}",
             self.detail
         );
-        Self::new(StatusCode::BAD_GATEWAY, "the reply is lost", detail).executed(Executed::Yes)
+        Self::new(StatusCode::BAD_GATEWAY, "the reply is lost", detail).with_executed(Executed::Yes)
     }
 
     pub(crate) fn forbidden(title: &'static str, detail: impl Into<String>) -> Self {
@@ -99,7 +102,7 @@ impl Problem {
         }
     }
 
-    pub(crate) fn no_client(error: &ConnectError) -> Self {
+    pub(crate) fn from_connect_error(error: &ConnectError) -> Self {
         match error.kind() {
             ConnectErrorKind::Key => {
                 Self::forbidden("the client key cannot be used", error.to_string())
@@ -168,7 +171,7 @@ impl Problem {
         };
 
         if error.executed() != Executed::Maybe {
-            return Self::new(status, title, error.reason()).executed(error.executed());
+            return Self::new(status, title, error.reason()).with_executed(error.executed());
         }
 
         let cause = error.diagnosis().map_or_else(
@@ -185,12 +188,12 @@ impl Problem {
         Self::new(status, title, format!("{cause}. {remedy}")).unanswered(class)
     }
 
-    pub(crate) fn response(self) -> Response<Body> {
+    pub(crate) fn into_response(self) -> Response<Body> {
         let Self {
             status,
             title,
             detail,
-            executed,
+            with_executed: executed,
             allow,
         } = self;
 
@@ -242,13 +245,13 @@ mod tests {
             Class::Write,
         );
         assert_eq!(
-            (problem.title, problem.executed),
+            (problem.title, problem.with_executed),
             (
                 "the cluster did not admit the request in time",
                 Executed::No
             )
         );
-        let response = problem.response();
+        let response = problem.into_response();
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(response.headers()[RETRY_AFTER], "1");
     }
@@ -301,7 +304,7 @@ mod tests {
         ] {
             let problem = Problem::from_call(&CallError::new(kind, call_executed, "reason"), class);
             assert_eq!(
-                (problem.status.as_u16(), problem.executed),
+                (problem.status.as_u16(), problem.with_executed),
                 (status, executed),
                 "{kind:?}"
             );
@@ -309,11 +312,11 @@ mod tests {
     }
 
     #[test]
-    fn a_write_whose_reply_has_no_room_counts_as_executed() {
+    fn a_write_whose_reply_exceeds_the_capacity_counts_as_executed() {
         let lost = [Class::Read, Class::Write]
-            .map(|class| Problem::unavailable("full", "").for_reply(class));
+            .map(|class| Problem::unavailable("full", "").for_lost_reply(class));
         assert_eq!(
-            lost.map(|problem| (problem.status.as_u16(), problem.executed)),
+            lost.map(|problem| (problem.status.as_u16(), problem.with_executed)),
             [(503, Executed::No), (502, Executed::Yes)]
         );
     }

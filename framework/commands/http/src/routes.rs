@@ -26,7 +26,7 @@ use crate::problem::Problem;
 use crate::response::{Body, no_content, response};
 use crate::session::{Lifetime, Session};
 use crate::sessions::Sessions;
-use crate::sse::{COMMENT, event};
+use crate::sse::{COMMENT, encode_event};
 use crate::state::State;
 
 /// Session expiry if the caller doesn't choose one, and for the sessions behind `/events`.
@@ -61,15 +61,15 @@ impl Routes {
     }
 
     /// Handles one HTTP request, and adds the headers that every response carries.
-    pub(crate) async fn answer(&self, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
+    pub(crate) async fn handle(&self, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
         let (head, body) = request.into_parts();
         // Health probes skip all access checks.
-        let (reply, origin) = match self.readiness.answer(&self.state, &head).await {
+        let (reply, origin) = match self.readiness.handle_probe(&self.state, &head).await {
             Some(reply) => (reply, None),
             None => self.check_site_and_route(peer, head, body).await,
         };
 
-        let mut response = reply.unwrap_or_else(Problem::response);
+        let mut response = reply.unwrap_or_else(Problem::into_response);
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         // Replies can contain data from any client, which a browser must not treat as a page or
@@ -94,14 +94,21 @@ impl Routes {
     ) -> (RouteResult, Option<HeaderValue>) {
         let sites = self.state.sites();
         match sites.check(&head, peer.local_ip, peer.tls.as_deref()) {
-            Ok(Some(origin)) if head.method == Method::OPTIONS => (Ok(preflight()), Some(origin)),
-            Ok(origin) => (self.admit(peer, head, body).await, origin),
+            Ok(Some(origin)) if head.method == Method::OPTIONS => {
+                (Ok(preflight_response()), Some(origin))
+            }
+            Ok(origin) => (self.authenticate_and_route(peer, head, body).await, origin),
             Err(problem) => (Err(problem), None),
         }
     }
 
     /// Authenticates the caller, and only then reads the body and routes the request.
-    async fn admit(&self, peer: &Peer, head: Parts, body: Incoming) -> RouteResult {
+    async fn authenticate_and_route(
+        &self,
+        peer: &Peer,
+        head: Parts,
+        body: Incoming,
+    ) -> RouteResult {
         if peer.is_other_user {
             let detail = "this server acts with its owner's key; to serve other users too, start \
                           it with --tokens or --any-user";
@@ -110,16 +117,18 @@ impl Routes {
 
         let caller = self.state.authenticate(&head.headers)?;
         peer.connection.attribute_to(caller.key());
-        let body = Budget::new(&self.state, caller.key()).read(body).await?;
+        let body = Budget::new(&self.state, caller.key())
+            .read_body(body)
+            .await?;
 
         // Keep-alives aren't limited, so they must not protect a connection from displacement.
         let _busy = if head.uri.path().ends_with("/keep-alive") {
             None
         } else {
-            Some(peer.connection.busy(caller.key()))
+            Some(peer.connection.mark_busy(caller.key()))
         };
 
-        let exchange = Exchange {
+        let exchange = AuthenticatedRequest {
             state: &self.state,
             sessions: &self.sessions,
             connection: &peer.connection,
@@ -131,7 +140,7 @@ impl Routes {
 }
 
 /// Answers a CORS preflight, which browsers send without the token.
-fn preflight() -> Response<Body> {
+fn preflight_response() -> Response<Body> {
     let mut response = no_content();
     for (name, value) in [
         ("access-control-allow-methods", "GET, POST, DELETE"),
@@ -150,7 +159,7 @@ fn preflight() -> Response<Body> {
     response
 }
 
-struct Exchange<'a> {
+struct AuthenticatedRequest<'a> {
     state: &'a Arc<State>,
     sessions: &'a Sessions,
     connection: &'a Connection,
@@ -158,7 +167,7 @@ struct Exchange<'a> {
     head: Parts,
 }
 
-impl Exchange<'_> {
+impl AuthenticatedRequest<'_> {
     fn budget(&self) -> Budget<'_> {
         Budget::new(self.state, self.caller.key())
     }
@@ -175,7 +184,7 @@ impl Exchange<'_> {
         let path: Vec<&str> = self.head.uri.path().split('/').skip(1).collect();
         match (&self.head.method, &path[..]) {
             (&Method::POST, ["call"]) => self.call(body, None).await,
-            (&Method::POST, ["sessions"]) => self.open_session(expiry(&body)?).await,
+            (&Method::POST, ["sessions"]) => self.open_session(parse_session_expiry(&body)?).await,
             (&Method::POST, ["sessions", secret, "call"]) => {
                 self.call(body, Some(find_session(secret)?)).await
             }
@@ -199,11 +208,13 @@ impl Exchange<'_> {
                 })?;
                 self.open_stream(text.into()).await
             }
-            (&Method::GET, ["limits"]) => Ok(json_response(StatusCode::OK, &self.state.report())),
+            (&Method::GET, ["limits"]) => {
+                Ok(json_response(StatusCode::OK, &self.state.limits_report()))
+            }
             (&Method::GET, ["openapi.json"]) => Ok(response(
                 StatusCode::OK,
                 "application/json",
-                self.state.description(),
+                self.state.openapi_json(),
             )),
             (_, ["call" | "sessions"] | ["sessions", _, "call" | "keep-alive"]) => {
                 allow_only("POST")
@@ -239,15 +250,15 @@ impl Exchange<'_> {
                 let client = self
                     .state
                     .shared_client(&self.caller)
-                    .map_err(|error| Problem::no_client(&error))?;
+                    .map_err(|error| Problem::from_connect_error(&error))?;
                 call.send(&client).await?
             }
         };
 
         let reply = self
             .budget()
-            .hold(reply.into())
-            .map_err(|problem| problem.for_reply(call.class()))?;
+            .charge(reply.into())
+            .map_err(|problem| problem.for_lost_reply(call.class()))?;
         Ok(response(StatusCode::OK, call.codec().media_type, reply))
     }
 
@@ -320,7 +331,7 @@ impl Exchange<'_> {
         let mut response = self
             .call_and_stream(&call, slot)
             .await
-            .unwrap_or_else(Problem::response);
+            .unwrap_or_else(Problem::into_response);
         response
             .headers_mut()
             .insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -337,11 +348,11 @@ impl Exchange<'_> {
         )
         .await?;
 
-        let reply_event = event("reply", None, &guard.session().call(call).await?);
+        let reply_event = encode_event("reply", None, &guard.session().call(call).await?);
         let reply_event = self
             .budget()
-            .hold(reply_event)
-            .map_err(|problem| problem.for_reply(call.class()))?;
+            .charge(reply_event)
+            .map_err(|problem| problem.for_lost_reply(call.class()))?;
 
         let reader = guard.session().read_after(0)?;
         Ok(events::stream(
@@ -366,7 +377,7 @@ impl Exchange<'_> {
     }
 }
 
-fn expiry(body: &[u8]) -> Result<Duration, Problem> {
+fn parse_session_expiry(body: &[u8]) -> Result<Duration, Problem> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Options {
@@ -404,7 +415,7 @@ mod tests {
     #[test]
     fn an_expiry_time_is_optional_and_bounded() {
         let seconds = |body: &str| {
-            expiry(body.as_bytes())
+            parse_session_expiry(body.as_bytes())
                 .ok()
                 .map(|expiry| expiry.as_secs_f64())
         };

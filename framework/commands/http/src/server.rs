@@ -104,7 +104,7 @@ impl Server {
             return Err(StartError::TokensWithoutKeys);
         }
 
-        let limits = Limits::within(raise_open_files(), access.tokens.is_some())?;
+        let limits = Limits::from_file_limit(raise_open_files(), access.tokens.is_some())?;
         let tokens = access
             .tokens
             .map(|path| Tokens::load(&path, limits.keys))
@@ -176,7 +176,7 @@ impl Server {
                     Arc::clone(&routes),
                     peer,
                     stream,
-                    state.stopping(),
+                    state.subscribe_to_shutdown(),
                 ));
             }
 
@@ -227,7 +227,7 @@ async fn serve(
     };
 
     let service =
-        service_fn(|request| async { Ok::<_, Infallible>(routes.answer(peer, request).await) });
+        service_fn(|request| async { Ok::<_, Infallible>(routes.handle(peer, request).await) });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)

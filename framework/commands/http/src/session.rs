@@ -22,7 +22,7 @@ use crate::call::Call;
 use crate::caller::Caller;
 use crate::limits::Slot;
 use crate::problem::Problem;
-use crate::sse::event;
+use crate::sse::encode_event;
 use crate::state::State;
 use crate::sync::lock;
 
@@ -41,11 +41,11 @@ pub(crate) enum Lifetime {
 
 /// Why a session or stream ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum End {
+pub(crate) enum EndReason {
     Closed,
     /// The caller sent no request in time, or disconnected.
-    Silent,
-    ByCluster,
+    CallerGone,
+    ExpiredByCluster,
     /// The cluster didn't confirm the session for a whole expiry time, or rejected its key.
     Lost(LastError),
     Stopping,
@@ -55,11 +55,11 @@ pub(crate) enum End {
     Unauthorized,
 }
 
-impl End {
+impl EndReason {
     fn reason(self) -> &'static str {
         match self {
             Self::Closed => "closed",
-            Self::Silent | Self::ByCluster => "expired",
+            Self::CallerGone | Self::ExpiredByCluster => "expired",
             Self::Lost(LastError::Key(_)) | Self::Unauthorized => "refused",
             Self::Lost(_) => "lost",
             Self::Stopping => "stopping",
@@ -70,8 +70,8 @@ impl End {
     fn detail(self) -> String {
         match self {
             Self::Closed => "the caller has closed the session".to_owned(),
-            Self::Silent => "the caller has not kept the session alive".to_owned(),
-            Self::ByCluster => "the cluster no longer knows the session".to_owned(),
+            Self::CallerGone => "the caller has not kept the session alive".to_owned(),
+            Self::ExpiredByCluster => "the cluster no longer knows the session".to_owned(),
             Self::Lost(LastError::Key(refusal)) => refusal.to_string(),
             Self::Lost(error) => format!("the server lost contact with the cluster: {error}"),
             Self::Stopping => "the server is shutting down".to_owned(),
@@ -81,12 +81,12 @@ impl End {
     }
 
     /// Encodes the stream's final `end` event.
-    pub(crate) fn event(self) -> Bytes {
+    pub(crate) fn to_event(self) -> Bytes {
         let data = json!({ "reason": self.reason(), "detail": self.detail() });
-        event("end", None, data.to_string().as_bytes()).into()
+        encode_event("end", None, data.to_string().as_bytes()).into()
     }
 
-    fn problem(self) -> Problem {
+    fn to_problem(self) -> Problem {
         Problem::new(
             StatusCode::GONE,
             "the session has ended",
@@ -97,13 +97,13 @@ impl End {
 
 /// The mutable state of a session, which its streams and calls watch.
 #[derive(Debug)]
-struct Progress {
+struct SessionState {
     backlog: Backlog,
     /// Only the latest stream delivers events.
     streams_opened: u64,
     /// The last event id that the latest stream delivered. The channel closes with the stream.
     delivered: Option<watch::Receiver<u64>>,
-    end: Option<End>,
+    end: Option<EndReason>,
     /// Whether the cluster confirmed the end in time, once that's known.
     is_end_confirmed: Option<bool>,
 }
@@ -117,7 +117,7 @@ pub(crate) struct Session {
     last_active: Mutex<Instant>,
     /// The encoding of the latest request, which is also used for events.
     codec: Mutex<&'static Codec>,
-    progress: watch::Sender<Progress>,
+    state: watch::Sender<SessionState>,
     /// Counts against the session limit, or the stream limit for [`Lifetime::Connection`], for as
     /// long as `client` exists.
     _slot: Arc<Slot>,
@@ -129,7 +129,7 @@ pub(crate) struct SessionGuard(Arc<Session>);
 
 #[derive(Debug)]
 pub(crate) struct Reader {
-    progress: watch::Receiver<Progress>,
+    session_state: watch::Receiver<SessionState>,
     stream_number: u64,
     last_delivered: watch::Sender<u64>,
 }
@@ -159,8 +159,9 @@ impl Session {
             acts_for: ActsFor::OneCaller,
             ..options
         };
-        let client = AsyncClient::connect(&options).map_err(|error| Problem::no_client(&error))?;
-        let progress = Progress {
+        let client =
+            AsyncClient::connect(&options).map_err(|error| Problem::from_connect_error(&error))?;
+        let progress = SessionState {
             backlog: state.quotas().backlogs.open(caller.key()),
             streams_opened: 0,
             delivered: None,
@@ -174,13 +175,13 @@ impl Session {
             lifetime,
             last_active: Mutex::new(Instant::now()),
             codec: Mutex::new(state.app().codec()),
-            progress: watch::Sender::new(progress),
+            state: watch::Sender::new(progress),
             _slot: slot,
         });
 
         // A session can't be ended until it's open, so open it in a task that finishes even if the
         // caller goes away.
-        let stopping = state.stopping();
+        let stopping = state.subscribe_to_shutdown();
         let (opened_tx, opened_rx) = oneshot::channel();
         let guard = SessionGuard(Arc::clone(&session));
         tokio::spawn(async move {
@@ -221,67 +222,69 @@ impl Session {
                 },
                 () = tokio::time::sleep_until(deadline), if self.lifetime == Lifetime::Requests => {
                     if *lock(&self.last_active) + self.expiry <= Instant::now() {
-                        break End::Silent;
+                        break EndReason::CallerGone;
                     }
                 }
                 end = self.ended() => break end,
-                _ = stopping.wait_for(|is_stopping| *is_stopping) => break End::Stopping,
+                _ = stopping.wait_for(|is_stopping| *is_stopping) => break EndReason::Stopping,
             }
         };
 
         let end = self.end(end);
         let started = Instant::now();
         match end {
-            End::Closed => self.client.close().await,
+            EndReason::Closed => self.client.close().await,
             // The caller was promised the full expiry time, so let the cluster expire the session.
-            End::Stopping if self.lifetime == Lifetime::Requests => {}
+            EndReason::Stopping if self.lifetime == Lifetime::Requests => {}
             _ => self.client.abandon().await,
         }
 
         // `close` and `abandon` don't report failure, so infer it from a timeout or a rejected key.
         let is_confirmed =
             started.elapsed() < timeout && !matches!(self.client.last_error(), LastError::Key(_));
-        self.progress
+        self.state
             .send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
     }
 
     /// Handles an event from the cluster client. Returns the number of bytes buffered, or the
     /// reason to end the session.
-    fn handle_event(&self, event: Option<Event>) -> Result<usize, End> {
+    fn handle_event(&self, event: Option<Event>) -> Result<usize, EndReason> {
         let codec = *lock(&self.codec);
-        match event.ok_or(End::Stopping)? {
-            Event::Message { number, body } => Ok(self.buffer(number, (codec.show_event)(&body))),
-            Event::Unreadable { number, reason } => Ok(self.buffer(number, Err(reason))),
+        match event.ok_or(EndReason::Stopping)? {
+            Event::Message { number, body } => {
+                Ok(self.buffer_event(number, (codec.show_event)(&body)))
+            }
+            Event::Unreadable { number, reason } => Ok(self.buffer_event(number, Err(reason))),
             Event::Missed { count } => {
-                self.progress
-                    .send_modify(|progress| progress.backlog.miss(count));
+                self.state
+                    .send_modify(|progress| progress.backlog.record_missed(count));
                 Ok(0)
             }
-            Event::ContactLost { .. } => Err(End::Lost(self.client.last_error())),
+            Event::ContactLost { .. } => Err(EndReason::Lost(self.client.last_error())),
             Event::SessionEnded => match self.client.last_error() {
-                error @ LastError::Key(_) => Err(End::Lost(error)),
-                _ => Err(End::ByCluster),
+                error @ LastError::Key(_) => Err(EndReason::Lost(error)),
+                _ => Err(EndReason::ExpiredByCluster),
             },
             _ => Ok(0),
         }
     }
 
     /// Buffers an event, or the reason it couldn't be decoded, and returns the encoded size.
-    fn buffer(&self, number: u64, text: Result<Bytes, String>) -> usize {
+    fn buffer_event(&self, number: u64, text: Result<Bytes, String>) -> usize {
         let event = match text {
-            Ok(text) => event("message", Some(number), &text),
+            Ok(text) => encode_event("message", Some(number), &text),
             Err(reason) => {
                 tracing::warn!(
                     number,
                     reason,
                     "this binary cannot decode an event from the service; upgrade it"
                 );
-                event("unreadable", Some(number), reason.as_bytes())
+                encode_event("unreadable", Some(number), reason.as_bytes())
             }
         };
 
         let len = event.len();
-        self.progress.send_modify(|progress| {
+        self.state.send_modify(|progress| {
             let delivered = match &progress.delivered {
                 // `has_changed` fails once the stream has closed.
                 Some(delivered) if delivered.has_changed().is_ok() => Some(*delivered.borrow()),
@@ -307,7 +310,7 @@ impl Session {
         tokio::select! {
             biased;
             reply = call.send(&self.client) => reply,
-            end = self.ended() => Err(end.problem().unanswered(call.class())),
+            end = self.ended() => Err(end.to_problem().unanswered(call.class())),
         }
     }
 
@@ -329,12 +332,12 @@ impl Session {
 
     /// Closes the session and waits for the cluster's confirmation.
     pub(crate) async fn close(&self) -> Result<(), Problem> {
-        let end = self.end(End::Closed);
-        if end != End::Closed {
-            return Err(end.problem());
+        let end = self.end(EndReason::Closed);
+        if end != EndReason::Closed {
+            return Err(end.to_problem());
         }
 
-        if self.wait(|progress| progress.is_end_confirmed).await {
+        if self.wait_for(|progress| progress.is_end_confirmed).await {
             return Ok(());
         }
 
@@ -344,14 +347,14 @@ impl Session {
         );
         Err(
             Problem::new(StatusCode::GATEWAY_TIMEOUT, "no reply in time", detail)
-                .executed(Executed::Maybe),
+                .with_executed(Executed::Maybe),
         )
     }
 
     /// Starts a stream after the event `last`. This ends any earlier stream, whose connection may
     /// have broken unnoticed.
     pub(crate) fn read_after(&self, last: u64) -> Result<Reader, Problem> {
-        let newest = self.progress.borrow().backlog.newest();
+        let newest = self.state.borrow().backlog.newest_number();
         if last > newest {
             return Err(Problem::invalid(format!(
                 "Last-Event-ID is {last}, but this session has had {newest} messages"
@@ -360,40 +363,40 @@ impl Session {
 
         let mut stream_number = 0;
         let (last_delivered, delivered) = watch::channel(last);
-        self.progress.send_modify(|progress| {
+        self.state.send_modify(|progress| {
             progress.delivered = Some(delivered);
             progress.streams_opened += 1;
             stream_number = progress.streams_opened;
         });
 
         Ok(Reader {
-            progress: self.progress.subscribe(),
+            session_state: self.state.subscribe(),
             stream_number,
             last_delivered,
         })
     }
 
-    pub(crate) async fn ended(&self) -> End {
-        self.wait(|progress| progress.end).await
+    pub(crate) async fn ended(&self) -> EndReason {
+        self.wait_for(|progress| progress.end).await
     }
 
     fn check_open(&self) -> Result<(), Problem> {
-        match self.progress.borrow().end {
-            Some(end) => Err(end.problem()),
+        match self.state.borrow().end {
+            Some(end) => Err(end.to_problem()),
             None => Ok(()),
         }
     }
 
     /// Ends the session and returns the reason. The first reason recorded wins.
-    fn end(&self, mut end: End) -> End {
-        self.progress
+    fn end(&self, mut end: EndReason) -> EndReason {
+        self.state
             .send_modify(|progress| end = *progress.end.get_or_insert(end));
         end
     }
 
     /// Waits until `get` returns a value for the session's state.
-    async fn wait<T>(&self, get: fn(&Progress) -> Option<T>) -> T {
-        let mut changes = self.progress.subscribe();
+    async fn wait_for<T>(&self, get: fn(&SessionState) -> Option<T>) -> T {
+        let mut changes = self.state.subscribe();
         let progress = changes.wait_for(|progress| get(progress).is_some()).await;
         progress
             .ok()
@@ -410,34 +413,34 @@ impl SessionGuard {
 
 impl Drop for SessionGuard {
     fn drop(&mut self) {
-        self.0.end(End::Silent);
+        self.0.end(EndReason::CallerGone);
     }
 }
 
 impl Reader {
     /// Returns the next event, or why the stream ended. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Result<Bytes, End> {
+    pub(crate) async fn next(&mut self) -> Result<Bytes, EndReason> {
         let mut is_closed = false;
         loop {
             if let Some(event) = self.try_next()? {
                 return Ok(event);
             }
             if is_closed {
-                return Err(End::Stopping);
+                return Err(EndReason::Stopping);
             }
             // If the session is gone, look for a final event once more.
-            is_closed = self.progress.changed().await.is_err();
+            is_closed = self.session_state.changed().await.is_err();
         }
     }
 
-    fn try_next(&mut self) -> Result<Option<Bytes>, End> {
-        let progress = self.progress.borrow_and_update();
+    fn try_next(&mut self) -> Result<Option<Bytes>, EndReason> {
+        let progress = self.session_state.borrow_and_update();
         if progress.streams_opened != self.stream_number {
-            return Err(End::Replaced);
+            return Err(EndReason::Replaced);
         }
 
         let last_id = *self.last_delivered.borrow();
-        if let Some((id, event)) = progress.backlog.after(last_id) {
+        if let Some((id, event)) = progress.backlog.next_after(last_id) {
             self.last_delivered.send_replace(id);
             return Ok(Some(event));
         }

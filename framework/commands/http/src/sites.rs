@@ -58,7 +58,10 @@ impl Sites {
 
         // With DNS rebinding, a page's own name points at this server. The browser then lets the
         // page read our replies, and only the host name gives it away.
-        if let Some(host) = hosts.iter().find(|host| !self.is_own(host, local, tls)) {
+        if let Some(host) = hosts
+            .iter()
+            .find(|host| !self.is_own_host(host, local, tls))
+        {
             let detail = format!(
                 "this server is not `{host}`; if that is its name, start it with --allow-host"
             );
@@ -92,7 +95,7 @@ impl Sites {
     }
 
     /// Whether `host` refers to this server. The port is ignored, because tunnels change it.
-    fn is_own(&self, host: &str, local: IpAddr, tls: Option<&Certified>) -> bool {
+    fn is_own_host(&self, host: &str, local: IpAddr, tls: Option<&Certified>) -> bool {
         let Some(name) = host_name(host) else {
             return false;
         };

@@ -6,7 +6,7 @@ use bytes::Bytes;
 pub(crate) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
 /// Encodes a server-sent event. Each line of `data` becomes one `data:` field.
-pub(crate) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
     let mut text = format!("event: {name}\n").into_bytes();
     // Enough for the id and one line, so that a large event is only allocated once.
     text.reserve(data.len() + 40);
@@ -29,9 +29,12 @@ mod tests {
 
     #[test]
     fn events_have_one_field_for_each_line() {
-        assert_eq!(event("reply", None, b"3"), b"event: reply\ndata: 3\n\n");
         assert_eq!(
-            event("message", Some(7), b"a\nb"),
+            encode_event("reply", None, b"3"),
+            b"event: reply\ndata: 3\n\n"
+        );
+        assert_eq!(
+            encode_event("message", Some(7), b"a\nb"),
             b"event: message\nid: 7\ndata: a\ndata: b\n\n"
         );
     }

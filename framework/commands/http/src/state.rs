@@ -38,11 +38,11 @@ pub(crate) struct State {
     options: ClientOptions,
     sites: Sites,
     tokens: Option<Mutex<Tokens>>,
-    clients: Mutex<BTreeMap<KeyFile, AsyncClient<Bytes>>>,
+    shared_clients: Mutex<BTreeMap<KeyFile, AsyncClient<Bytes>>>,
     quotas: Quotas,
-    description: OnceLock<Bytes>,
+    openapi_json: OnceLock<Bytes>,
     /// The shutdown signal. Every running connection and session holds a receiver.
-    stopping: watch::Sender<bool>,
+    subscribe_to_shutdown: watch::Sender<bool>,
 }
 
 impl State {
@@ -66,10 +66,10 @@ impl State {
             options,
             sites,
             tokens: tokens.map(Mutex::new),
-            clients: Mutex::default(),
+            shared_clients: Mutex::default(),
             quotas,
-            description: OnceLock::new(),
-            stopping: watch::Sender::new(false),
+            openapi_json: OnceLock::new(),
+            subscribe_to_shutdown: watch::Sender::new(false),
         }
     }
 
@@ -102,8 +102,8 @@ impl State {
         self.options.request_max
     }
 
-    pub(crate) fn description(&self) -> Bytes {
-        self.description
+    pub(crate) fn openapi_json(&self) -> Bytes {
+        self.openapi_json
             .get_or_init(|| {
                 format!("{:#}\n", openapi::describe(self.app, self.has_tokens())).into()
             })
@@ -117,10 +117,10 @@ impl State {
         }
     }
 
-    pub(crate) fn admits(&self, caller: &Caller) -> bool {
+    pub(crate) fn is_token_valid(&self, caller: &Caller) -> bool {
         self.tokens
             .as_ref()
-            .is_none_or(|tokens| lock(tokens).admits(caller))
+            .is_none_or(|tokens| lock(tokens).is_token_valid(caller))
     }
 
     /// Returns client options with the caller's key, whose permissions the nodes enforce.
@@ -138,7 +138,7 @@ impl State {
         &self,
         caller: &Caller,
     ) -> Result<AsyncClient<Bytes>, ConnectError> {
-        let mut clients = lock(&self.clients);
+        let mut clients = lock(&self.shared_clients);
         if let Some(client) = clients.get(caller.key()) {
             return Ok(client.clone());
         }
@@ -156,7 +156,7 @@ impl State {
         Ok(client)
     }
 
-    pub(crate) fn report(&self) -> Value {
+    pub(crate) fn limits_report(&self) -> Value {
         let Quotas {
             connections,
             calls,
@@ -176,16 +176,16 @@ impl State {
     }
 
     /// Subscribes to the shutdown signal. Shutdown waits until the receiver is dropped.
-    pub(crate) fn stopping(&self) -> watch::Receiver<bool> {
-        self.stopping.subscribe()
+    pub(crate) fn subscribe_to_shutdown(&self) -> watch::Receiver<bool> {
+        self.subscribe_to_shutdown.subscribe()
     }
 
     /// Shuts down all connections and sessions, and waits for them.
     pub(crate) async fn stop(&self) {
-        self.stopping.send_replace(true);
-        self.stopping.closed().await;
+        self.subscribe_to_shutdown.send_replace(true);
+        self.subscribe_to_shutdown.closed().await;
 
-        let clients = std::mem::take(&mut *lock(&self.clients));
+        let clients = std::mem::take(&mut *lock(&self.shared_clients));
         let closing: Vec<_> = clients
             .values()
             .map(|client| tokio::spawn(client.close()))

@@ -26,7 +26,7 @@ pub(crate) struct Tokens {
     keys_max: usize,
     /// `None` while the file is unusable. We don't fall back to the old tokens, because the edit
     /// may have been meant to revoke one.
-    table: Option<Table>,
+    current_table: Option<Table>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +62,7 @@ impl Tokens {
     /// Reads the token file, and checks that every key file in it can be loaded.
     pub(crate) fn load(path: &Path, keys_max: usize) -> Result<Self, TokenFileError> {
         let file = FileWatch::new(path);
-        let table = read(path, keys_max)?;
+        let table = read_token_file(path, keys_max)?;
         for key in table.values() {
             KeySource::File(key.to_path_buf()).load()?;
         }
@@ -70,7 +70,7 @@ impl Tokens {
         Ok(Self {
             file,
             keys_max,
-            table: Some(table),
+            current_table: Some(table),
         })
     }
 
@@ -89,7 +89,7 @@ impl Tokens {
         };
 
         let fingerprint = Fingerprint::of(token.trim());
-        let Some(table) = self.table() else {
+        let Some(table) = self.current_table() else {
             return Err(Problem::unavailable(
                 "the server cannot read its tokens",
                 "see the server's log for the cause",
@@ -103,13 +103,15 @@ impl Tokens {
     }
 
     /// Whether `caller`'s token is still valid and still maps to the same key file.
-    pub(crate) fn admits(&mut self, caller: &Caller) -> bool {
-        let key = caller.token().and_then(|token| self.table()?.get(&token));
+    pub(crate) fn is_token_valid(&mut self, caller: &Caller) -> bool {
+        let key = caller
+            .token()
+            .and_then(|token| self.current_table()?.get(&token));
         key.is_some() && key == caller.key().as_ref()
     }
 
     pub(crate) fn uses_key(&self, key: &Path) -> bool {
-        self.table
+        self.current_table
             .iter()
             .flat_map(Table::values)
             .any(|used| **used == *key)
@@ -118,7 +120,7 @@ impl Tokens {
     /// Returns one caller per key file, ordered by path.
     pub(crate) fn one_caller_per_key(&mut self) -> Vec<Caller> {
         let by_key: BTreeMap<_, _> = self
-            .table()
+            .current_table()
             .into_iter()
             .flatten()
             .map(|(token, key)| (key, *token))
@@ -130,9 +132,9 @@ impl Tokens {
     }
 
     /// Returns the current tokens, reloading the file if it has changed.
-    fn table(&mut self) -> Option<&Table> {
+    fn current_table(&mut self) -> Option<&Table> {
         if self.file.has_changed() {
-            self.table = match read(self.file.path(), self.keys_max) {
+            self.current_table = match read_token_file(self.file.path(), self.keys_max) {
                 Ok(table) => {
                     tracing::info!(tokens = table.len(), "reloaded the token file");
                     Some(table)
@@ -142,16 +144,16 @@ impl Tokens {
                     None
                 }
             };
-        } else if self.table.is_none() {
+        } else if self.current_table.is_none() {
             // Retry anyway: the problem may lie outside the file, such as in its directory's
             // permissions.
-            self.table = read(self.file.path(), self.keys_max).ok();
+            self.current_table = read_token_file(self.file.path(), self.keys_max).ok();
         }
-        self.table.as_ref()
+        self.current_table.as_ref()
     }
 }
 
-fn read(path: &Path, keys_max: usize) -> Result<Table, TokenFileError> {
+fn read_token_file(path: &Path, keys_max: usize) -> Result<Table, TokenFileError> {
     let text =
         hovercraft_config::trusted::read_credentials(path, true).map_err(TokenFileError::Read)?;
     let directory = path.parent().unwrap_or(Path::new(""));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hovercraft_commands::output::{Table, grouped};
+use hovercraft_commands::output::{Table, group_digits};
 use r2p2::guard::{self, Guard};
 
 #[derive(Debug, Default)]
@@ -28,7 +28,11 @@ impl GuardCounts {
     pub(crate) fn table(&self) -> Table {
         let mut table = Table::new(&["guard", "runs", "location"]);
         for (guard, count) in self.rarest_first() {
-            table.row([guard.name().to_owned(), grouped(count), guard.location()]);
+            table.row([
+                guard.name().to_owned(),
+                group_digits(count),
+                guard.location(),
+            ]);
         }
         table
     }

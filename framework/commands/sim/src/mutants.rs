@@ -7,7 +7,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, grouped, say, tell, tell_progress};
+use hovercraft_commands::output::{
+    EXIT_FAILED, Failure, Table, group_digits, say, tell, tell_progress,
+};
 use hovercraft_core::mutation::Mutation;
 use r2p2::Instant;
 use r2p2_udp::Clock;
@@ -77,7 +79,7 @@ impl Mutants {
                 "replay with: hovercraft",
             ]);
             for timed in &hunts {
-                table.row(timed.row(target));
+                table.row(timed.table_row(target));
             }
             say(table);
             say(format!(
@@ -110,7 +112,7 @@ impl Mutants {
                     tell(format_args!(
                         "{done:>3}/{} {}",
                         mutations.len(),
-                        timed.line()
+                        timed.progress_line()
                     ));
                 }
                 hunts.push(timed);
@@ -144,7 +146,7 @@ impl Mutants {
         };
 
         let hunt = mutants::hunt(simulation, mutation, recorded_seed, self.seed, |runs| {
-            self.progress(clock.now(), mutation, runs);
+            self.show_progress(clock.now(), mutation, runs);
             clock.now().since(started) < limit
         });
         TimedHunt {
@@ -153,7 +155,7 @@ impl Mutants {
         }
     }
 
-    fn progress(&self, now: Instant, mutation: Mutation, runs: u64) {
+    fn show_progress(&self, now: Instant, mutation: Mutation, runs: u64) {
         const RUNS_PER_UPDATE: u64 = 8;
 
         if !self.json && io::stderr().is_terminal() && runs.is_multiple_of(RUNS_PER_UPDATE) {
@@ -161,7 +163,7 @@ impl Mutants {
             tell_progress(format_args!(
                 "{:.0?}: {mutation}, {} runs",
                 now.since(Instant::ZERO),
-                grouped(runs)
+                group_digits(runs)
             ));
         }
     }
@@ -175,29 +177,29 @@ impl TimedHunt {
         }
     }
 
-    fn line(&self) -> String {
+    fn progress_line(&self) -> String {
         format!(
             "{}: {} after {} runs, {:.1?}",
             self.hunt.mutation,
             self.found_by(),
-            grouped(self.hunt.runs),
+            group_digits(self.hunt.runs),
             self.wall_time
         )
     }
 
-    fn replay(&self, target: Target<'_>) -> Option<String> {
+    fn replay_command(&self, target: Target<'_>) -> Option<String> {
         let seed = self.hunt.found.as_ref()?.seed;
         let command = target.replay_command(&Case::of(seed));
         Some(format!("{command} --mutation {}", self.hunt.mutation))
     }
 
-    fn row(&self, target: Target<'_>) -> [String; 7] {
-        let replay = self.replay(target).unwrap_or_default();
+    fn table_row(&self, target: Target<'_>) -> [String; 7] {
+        let replay = self.replay_command(target).unwrap_or_default();
         [
             self.hunt.mutation.name().to_owned(),
             self.hunt.mutation.section().to_owned(),
             self.found_by(),
-            grouped(self.hunt.runs),
+            group_digits(self.hunt.runs),
             format!("{:.1} s", self.hunt.time.as_secs_f64()),
             format!("{:.1} s", self.wall_time.as_secs_f64()),
             replay.trim_start_matches("hovercraft ").to_owned(),
@@ -216,7 +218,7 @@ impl TimedHunt {
             "detail": found.map(|report| report.verdict.to_string()),
             "seed": found.map(|report| report.seed),
             "trace": found.map(|report| format!("{:016x}", report.trace)),
-            "replay": self.replay(target),
+            "replay": self.replay_command(target),
             "runs": hunt.runs,
             "virtual_seconds": hunt.time.as_secs_f64(),
             "real_seconds": self.wall_time.as_secs_f64(),

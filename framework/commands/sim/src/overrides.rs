@@ -58,16 +58,16 @@ impl OverrideArgs {
             |option: &'static str| move |why: String| Failure::usage(format!("{option}: {why}"));
         for name in &self.without {
             overrides
-                .leave_out(&simulation.features(), name)
+                .disable(&simulation.features(), name)
                 .map_err(invalid("--without"))?;
         }
         for setting in &self.with {
-            overrides.set(setting).map_err(invalid("--with"))?;
+            overrides.set_quantity(setting).map_err(invalid("--with"))?;
         }
         for fault in &self.faults {
             match fault.as_str() {
-                "none" => overrides.keep_none(),
-                fault => overrides.keep(fault.parse().map_err(invalid("--faults"))?),
+                "none" => overrides.skip_all_faults(),
+                fault => overrides.keep_fault(fault.parse().map_err(invalid("--faults"))?),
             }
         }
 

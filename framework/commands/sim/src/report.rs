@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use hovercraft_commands::output::{grouped, say};
+use hovercraft_commands::output::{group_digits, say};
 use serde_json::{Map, Value, json};
 use simulator::swarm::search::shrink::Shrunk;
 use simulator::swarm::{Case, Report, Verdict};
@@ -55,9 +55,9 @@ fn print_result(target: Target<'_>, case: &Case, report: &Report) {
     say(format!(
         "trace {:016x}: {} datagrams delivered, {} operations, {} answered",
         report.trace,
-        grouped(report.delivered),
-        grouped(report.operations),
-        grouped(report.answered)
+        group_digits(report.delivered),
+        group_digits(report.operations),
+        group_digits(report.answered)
     ));
 
     if !report.log.is_empty() {
@@ -181,7 +181,7 @@ pub(crate) fn injected_faults(report: &Report) -> [(&'static str, u64); 18] {
         ("disks full or failing", faults.disks),
         ("data replaced by an old copy", faults.rollbacks),
         ("hosts moved to another address", faults.moves),
-        ("datagrams of a second cluster", faults.of_neighbour),
+        ("datagrams of a second cluster", faults.from_neighbour),
         ("sealed datagrams replayed", faults.replayed),
     ]
 }

@@ -16,7 +16,7 @@ const FAILED_MAX: usize = 1_000;
 
 /// A swarm's progress and failures.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Saved {
+pub(crate) struct SavedSwarm {
     #[serde(skip)]
     path: PathBuf,
     seed: u64,
@@ -31,7 +31,7 @@ pub(crate) struct Saved {
     failed: Vec<Value>,
 }
 
-impl Saved {
+impl SavedSwarm {
     /// Loads the swarm from `path`, which must match `seed` and `options`. If the file doesn't
     /// exist, starts a new swarm with `seed`, or else `default_seed`.
     pub(crate) fn open(
@@ -145,7 +145,7 @@ mod tests {
             std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
         let registers = crate::target::registers();
         let target = Target::new(&registers);
-        let mut saved = Saved::open(&path, None, "", 7).expect("the file is new");
+        let mut saved = SavedSwarm::open(&path, None, "", 7).expect("the file is new");
         let case = Case::of(3);
         let report = registers.run(&Case::of(swarm::seed_of(1, 1)));
 
@@ -155,7 +155,7 @@ mod tests {
             .record(target, 0, Some((&case, &report)))
             .expect("the directory is writable");
 
-        let again = Saved::open(&path, None, "", 8).expect("the file is valid");
+        let again = SavedSwarm::open(&path, None, "", 8).expect("the file is valid");
         assert_eq!(
             (
                 again.seed(),
@@ -166,14 +166,17 @@ mod tests {
             (7, 2, 1, 1)
         );
 
-        assert!(Saved::open(&path, Some(8), "", 8).is_err(), "another seed");
         assert!(
-            Saved::open(&path, None, " --app locks", 8).is_err(),
+            SavedSwarm::open(&path, Some(8), "", 8).is_err(),
+            "another seed"
+        );
+        assert!(
+            SavedSwarm::open(&path, None, " --app locks", 8).is_err(),
             "another service"
         );
 
         std::fs::write(&path, "[]").expect("the directory is writable");
-        assert!(Saved::open(&path, None, "", 8).is_err(), "not a swarm");
+        assert!(SavedSwarm::open(&path, None, "", 8).is_err(), "not a swarm");
         std::fs::remove_file(&path).expect("the file exists");
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hovercraft_commands::output::{Table, grouped};
+use hovercraft_commands::output::{Table, group_digits};
 use serde::Serialize;
 use serde_json::{Value, json};
 use simulator::check::Exercised;
@@ -61,7 +61,7 @@ impl Count {
         if self.sum == 0 {
             ["never".to_owned(), String::new()]
         } else {
-            [grouped(self.sum), grouped(self.runs)]
+            [group_digits(self.sum), group_digits(self.runs)]
         }
     }
 }
@@ -141,7 +141,7 @@ impl Summary {
 
         let mut states = Table::new(&["reached state", "total", "runs"]);
         for (mode, runs) in &self.modes {
-            states.row([format!("mode {mode}"), String::new(), grouped(*runs)]);
+            states.row([format!("mode {mode}"), String::new(), group_digits(*runs)]);
         }
         for (name, counter) in STATES {
             let count = self.tally.get(counter).copied().unwrap_or_default();

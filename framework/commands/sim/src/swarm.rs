@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
 use hovercraft_commands::output::{
-    EXIT_FAILED, Failure, counted, grouped, say, tell, tell_progress,
+    EXIT_FAILED, Failure, group_digits, pluralize, say, tell, tell_progress,
 };
 use r2p2_udp::Clock;
 use serde_json::Value;
@@ -16,7 +16,7 @@ use simulator::swarm::{Case, Explorer, Overrides, Report, Verdict};
 
 use crate::overrides::{OverrideArgs, parse_seed};
 use crate::report::{self, EXIT_UNDECIDED};
-use crate::saved::Saved;
+use crate::saved::SavedSwarm;
 use crate::shrink::ShrinkArgs;
 use crate::summary::Summary;
 use crate::target::{Target, TargetArgs};
@@ -90,7 +90,7 @@ impl Swarm {
         let mut saved = None;
         if let Some(path) = &self.resume {
             let options = target.swarm_options(&overrides);
-            let file = Saved::open(path, self.seed, &options, swarm_seed)?;
+            let file = SavedSwarm::open(path, self.seed, &options, swarm_seed)?;
             swarm_seed = file.seed();
             saved = Some(Mutex::new(file));
         }
@@ -111,8 +111,8 @@ impl Swarm {
             let failed = saved.failed_count();
             say(format!(
                 "{} runs since the first start, {} failed",
-                grouped(saved.next()),
-                grouped(failed)
+                group_digits(saved.next()),
+                group_digits(failed)
             ));
             return Ok(ExitCode::from(if failed == 0 { 0 } else { EXIT_FAILED }));
         }
@@ -169,7 +169,7 @@ impl Swarm {
         target: Target<'_>,
         swarm_seed: u64,
         overrides: &Overrides,
-        saved: Option<&Mutex<Saved>>,
+        saved: Option<&Mutex<SavedSwarm>>,
     ) -> Result<Outcome, Failure> {
         let clock = Clock::new();
         let runs = match self.time_limit() {
@@ -180,11 +180,11 @@ impl Swarm {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
 
         if !self.json {
-            let runs = runs.map(|runs| counted(runs, "run"));
+            let runs = runs.map(|runs| pluralize(runs, "run"));
             let time = self.time_limit().map(|time| format!("{time:?}"));
             let bounds: Vec<String> = [runs, time].into_iter().flatten().collect();
             let options = target.swarm_options(overrides);
-            let threads = counted(threads as u64, "thread");
+            let threads = pluralize(threads as u64, "thread");
             say(format!(
                 "swarm with seed {swarm_seed}{options}: {} on {threads}",
                 bounds.join(" or ")
@@ -197,10 +197,10 @@ impl Swarm {
             overrides,
             saved,
             clock,
-            end: runs.unwrap_or(u64::MAX).saturating_add(first_run),
-            seeds: Seeds::new(swarm_seed, first_run),
+            run_number_end: runs.unwrap_or(u64::MAX).saturating_add(first_run),
+            seeds: SeedDispenser::new(swarm_seed, first_run),
             summary: Mutex::default(),
-            failed: OnceLock::new(),
+            first_failure: OnceLock::new(),
             save_error: OnceLock::new(),
         };
         std::thread::scope(|scope| {
@@ -209,7 +209,7 @@ impl Swarm {
             for _ in 0..threads {
                 let running_tx = running_tx.clone();
                 scope.spawn(|| {
-                    shared.work();
+                    shared.run_worker();
                     drop(running_tx);
                 });
             }
@@ -225,7 +225,7 @@ impl Swarm {
         }
         Ok(Outcome {
             summary: shared.summary.into_inner().expect(UNPOISONED),
-            failed: shared.failed.into_inner(),
+            failed: shared.first_failure.into_inner(),
         })
     }
 }
@@ -241,13 +241,13 @@ struct Shared<'a> {
     args: &'a Swarm,
     target: Target<'a>,
     overrides: &'a Overrides,
-    saved: Option<&'a Mutex<Saved>>,
+    saved: Option<&'a Mutex<SavedSwarm>>,
     clock: Clock,
     /// Exclusive upper bound on run numbers.
-    end: u64,
-    seeds: Seeds,
+    run_number_end: u64,
+    seeds: SeedDispenser,
     summary: Mutex<Summary>,
-    failed: OnceLock<Report>,
+    first_failure: OnceLock<Report>,
     save_error: OnceLock<Failure>,
 }
 
@@ -256,13 +256,13 @@ impl Shared<'_> {
         self.clock.now().since(r2p2::Instant::ZERO)
     }
 
-    fn work(&self) {
-        while self.failed.get().is_none() && self.save_error.get().is_none() {
+    fn run_worker(&self) {
+        while self.first_failure.get().is_none() && self.save_error.get().is_none() {
             let time_limit = self.args.time_limit();
             if time_limit.is_some_and(|limit| self.elapsed() >= limit) {
                 break;
             }
-            let Some((number, seed)) = self.seeds.begin(self.end) else {
+            let Some((number, seed)) = self.seeds.start_run(self.run_number_end) else {
                 break;
             };
 
@@ -271,7 +271,7 @@ impl Shared<'_> {
                 overrides: self.overrides.clone(),
             };
             let report = self.target.simulation.run(&case);
-            self.seeds.end(number, &report);
+            self.seeds.finish_run(number, &report);
             self.record(number, &case, report);
         }
     }
@@ -287,7 +287,7 @@ impl Shared<'_> {
 
         let Some(saved) = self.saved else {
             if report.has_failed() {
-                _ = self.failed.set(report);
+                _ = self.first_failure.set(report);
             }
             return;
         };
@@ -322,8 +322,8 @@ impl Shared<'_> {
                 }
             } else if !self.args.json && io::stderr().is_terminal() {
                 let summary = self.summary.lock().expect(UNPOISONED);
-                let runs = grouped(summary.runs);
-                let delivered = grouped(summary.delivered);
+                let runs = group_digits(summary.runs);
+                let delivered = group_digits(summary.delivered);
                 tell_progress(format_args!(
                     "\r{runs} runs, {delivered} datagrams, {elapsed:.0?} "
                 ));
@@ -331,11 +331,11 @@ impl Shared<'_> {
         }
     }
 
-    fn save_progress(&self, saved: &Mutex<Saved>, minutes: u64) {
-        let runs = grouped(self.summary.lock().expect(UNPOISONED).runs);
+    fn save_progress(&self, saved: &Mutex<SavedSwarm>, minutes: u64) {
+        let runs = group_digits(self.summary.lock().expect(UNPOISONED).runs);
         let saved = saved.lock().expect(UNPOISONED);
-        let total = grouped(saved.next());
-        let failed = grouped(saved.failed_count());
+        let total = group_digits(saved.next());
+        let failed = group_digits(saved.failed_count());
         say(format!(
             "{minutes} min: {runs} runs now, {total} in total, {failed} failed"
         ));
@@ -363,7 +363,7 @@ fn print_coverage(target: Target<'_>, summary: &Summary, overrides: &Overrides) 
             .join(", ");
         say(format!(
             "failovers: {}; time until clients got replies again: {percentiles}",
-            grouped(failovers.count as u64)
+            group_digits(failovers.count as u64)
         ));
     }
     say(&summary.exercised);
@@ -384,20 +384,20 @@ fn print_totals(summary: &Summary) {
     let verdict = match summary.failed {
         0 if summary.undecided.is_empty() => "all clean".to_owned(),
         0 => "none failed, some undecided".to_owned(),
-        failed => format!("{} failed", grouped(failed)),
+        failed => format!("{} failed", group_digits(failed)),
     };
     say(format!(
         "{} runs, {} datagrams, {:.0} s of virtual time: {verdict}",
-        grouped(summary.runs),
-        grouped(summary.delivered),
+        group_digits(summary.runs),
+        group_digits(summary.delivered),
         summary.virtual_time.as_secs_f64(),
     ));
 }
 
 /// Hands out seeds to the worker threads.
-struct Seeds {
+struct SeedDispenser {
     state: Mutex<SeedState>,
-    ended: Condvar,
+    run_finished: Condvar,
 }
 
 struct SeedState {
@@ -405,38 +405,39 @@ struct SeedState {
     next_run: u64,
 }
 
-impl Seeds {
+impl SeedDispenser {
     fn new(swarm_seed: u64, first: u64) -> Self {
         Self {
             state: Mutex::new(SeedState {
                 explorer: Explorer::new(swarm_seed, first),
                 next_run: first,
             }),
-            ended: Condvar::new(),
+            run_finished: Condvar::new(),
         }
     }
 
     /// Returns the next run's number and seed, or `None` once `end` is reached. Blocks while the
-    /// explorer needs earlier results, so every caller must [report its result](Self::end).
-    fn begin(&self, end: u64) -> Option<(u64, u64)> {
+    /// explorer needs earlier results, so every caller must [report its
+    /// result](Self::run_number_end).
+    fn start_run(&self, end: u64) -> Option<(u64, u64)> {
         let mut state = self.state.lock().expect(UNPOISONED);
         while state.next_run < end {
             if let Some(run) = state.explorer.begin() {
                 state.next_run += 1;
                 return Some(run);
             }
-            state = self.ended.wait(state).expect(UNPOISONED);
+            state = self.run_finished.wait(state).expect(UNPOISONED);
         }
         None
     }
 
-    fn end(&self, number: u64, report: &Report) {
+    fn finish_run(&self, number: u64, report: &Report) {
         self.state
             .lock()
             .expect(UNPOISONED)
             .explorer
             .end(number, report);
-        self.ended.notify_all();
+        self.run_finished.notify_all();
     }
 }
 

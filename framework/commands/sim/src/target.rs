@@ -51,7 +51,7 @@ fn simulation_of(app: Option<&str>) -> Option<&'static Simulation> {
         .map(|(_, simulation)| simulation)
 }
 
-fn simulated() -> impl Iterator<Item = &'static AnyApp> {
+fn simulated_apps() -> impl Iterator<Item = &'static AnyApp> {
     catalog()
         .apps
         .iter()
@@ -75,8 +75,8 @@ pub(crate) struct TargetArgs {
     #[arg(
         long,
         help = app_help(),
-        value_parser = Catalog::names(simulated()),
-        hide = simulated().count() < 2
+        value_parser = Catalog::app_parser(simulated_apps()),
+        hide = simulated_apps().count() < 2
     )]
     app: Option<String>,
 }

@@ -31,7 +31,7 @@ enum Command {
     /// Create the key file for a new cluster.
     New {
         /// File to create.
-        #[arg(value_name = "FILE", default_value = CLUSTER)]
+        #[arg(value_name = "FILE", default_value = DEFAULT_CLUSTER_KEY_FILE)]
         file: PathBuf,
     },
     /// Create a key file for a client. A new key with the same name can continue the client's
@@ -41,7 +41,7 @@ enum Command {
         #[arg(value_name = "NAME")]
         name: String,
         /// The cluster's key file.
-        #[arg(long, value_name = "FILE", default_value = CLUSTER)]
+        #[arg(long, value_name = "FILE", default_value = DEFAULT_CLUSTER_KEY_FILE)]
         cluster: PathBuf,
         /// Allow only reads.
         #[arg(long, conflicts_with = "operate")]
@@ -63,7 +63,7 @@ enum Command {
     /// Print the bearer token that Prometheus needs to read metrics.
     Metrics {
         /// The cluster's key file.
-        #[arg(long, value_name = "FILE", default_value = CLUSTER)]
+        #[arg(long, value_name = "FILE", default_value = DEFAULT_CLUSTER_KEY_FILE)]
         cluster: PathBuf,
     },
     /// Replace the keys of a running cluster, in three steps.
@@ -76,7 +76,7 @@ enum Command {
         #[arg(value_enum, value_name = "STEP")]
         step: Step,
         /// The cluster's key file.
-        #[arg(long, value_name = "FILE", default_value = CLUSTER)]
+        #[arg(long, value_name = "FILE", default_value = DEFAULT_CLUSTER_KEY_FILE)]
         cluster: PathBuf,
     },
 }
@@ -84,14 +84,14 @@ enum Command {
 #[derive(clap::Args, Debug)]
 struct RoleArgs {
     /// The cluster's key file.
-    #[arg(long, value_name = "FILE", default_value = CLUSTER)]
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CLUSTER_KEY_FILE)]
     cluster: PathBuf,
     /// File to create [default: gateway.key or aggregator.key].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 
-const CLUSTER: &str = "cluster.key";
+const DEFAULT_CLUSTER_KEY_FILE: &str = "cluster.key";
 
 /// A step of key replacement.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -108,7 +108,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     match &args.command {
         Command::New { file } => {
             keys::create_cluster(file).map_err(Failure::new)?;
-            created(file, "the nodes and their operators");
+            print_created(file, "the nodes and their operators");
         }
         Command::Client {
             name,
@@ -131,7 +131,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             let lifetime = expires.map(|days| Duration::from_secs(u64::from(days) * 86_400));
             let number = keys::create_client(cluster, &out, name, permissions, lifetime)
                 .map_err(Failure::new)?;
-            created(
+            print_created(
                 &out,
                 &format!("this client's processes (key number {number})"),
             );
@@ -139,12 +139,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Gateway(RoleArgs { cluster, out }) => {
             let out = out.as_deref().unwrap_or(Path::new("gateway.key"));
             keys::create_gateway(cluster, out).map_err(Failure::new)?;
-            created(out, "gateways and routers");
+            print_created(out, "gateways and routers");
         }
         Command::Aggregator(RoleArgs { cluster, out }) => {
             let out = out.as_deref().unwrap_or(Path::new("aggregator.key"));
             keys::create_aggregator(cluster, out).map_err(Failure::new)?;
-            created(out, "aggregators");
+            print_created(out, "aggregators");
         }
         Command::Metrics { cluster } => {
             let keys = KeySource::File(cluster.clone())
@@ -181,7 +181,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn created(file: &Path, owner: &str) {
+fn print_created(file: &Path, owner: &str) {
     let path = file.display();
     say(format_args!(
         "{path} is for {owner}; keep it secret, and set key_file = \"{path}\" in their \

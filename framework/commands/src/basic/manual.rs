@@ -45,7 +45,8 @@ pub(crate) fn pages(
 ) -> Result<ExitCode, Failure> {
     let mut program = program.disable_help_subcommand(true);
     program.build();
-    let written = trusted::create_directory(&directory).and_then(|()| write(&program, &directory));
+    let written =
+        trusted::create_directory(&directory).and_then(|()| write_pages(&program, &directory));
     written.map_err(|error| {
         Failure::new(format!("cannot write to {}: {error}", directory.display()))
     })?;
@@ -58,7 +59,7 @@ pub(crate) fn pages(
     Ok(ExitCode::SUCCESS)
 }
 
-fn write(command: &clap::Command, directory: &Path) -> io::Result<()> {
+fn write_pages(command: &clap::Command, directory: &Path) -> io::Result<()> {
     // Leave the manual's name and the date blank, so that long command names fit in the header and
     // footer.
     let man = clap_mangen::Man::new(command.clone())
@@ -73,7 +74,7 @@ fn write(command: &clap::Command, directory: &Path) -> io::Result<()> {
     )?;
 
     for subcommand in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-        write(subcommand, directory)?;
+        write_pages(subcommand, directory)?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use crate::args::ServiceArgs;
 use crate::output::{Failure, say};
-use crate::versions::{DIRECTORY, record};
+use crate::versions::{DEFAULT_DIRECTORY, record};
 
 /// Record the current version of the service, so that tests can check later code against it.
 ///
@@ -21,7 +21,7 @@ use crate::versions::{DIRECTORY, record};
     hovercraft record --force    only if no cluster or backup uses this version yet")]
 pub(crate) struct Args {
     /// Directory that holds the recorded versions.
-    #[arg(default_value = DIRECTORY)]
+    #[arg(default_value = DEFAULT_DIRECTORY)]
     directory: PathBuf,
     /// Overwrite this version's file.
     #[arg(long)]

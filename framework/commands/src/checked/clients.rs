@@ -29,7 +29,7 @@ use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use crate::output::Failure;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-const READS_IN_FLIGHT: usize = 64;
+const FINAL_READS_IN_FLIGHT_MAX: usize = 64;
 /// Shorter [`Gap`]s are ignored, so that most replies don't take the mutex.
 const GAP_MIN: Duration = Duration::from_millis(10);
 
@@ -60,9 +60,9 @@ pub struct Progress {
     /// Time since the round started.
     pub elapsed: Duration,
     /// Operations submitted by this client.
-    pub own: u64,
+    pub submitted_by_client: u64,
     /// Operations submitted by all clients.
-    pub all: u64,
+    pub submitted_total: u64,
 }
 
 /// What one or more clients observed.
@@ -89,7 +89,7 @@ pub struct Record {
 }
 
 impl Record {
-    fn add(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         self.history.append(other.history);
         for (outcome, count) in other.outcomes {
             *self.outcomes.entry(outcome).or_default() += count;
@@ -129,23 +129,26 @@ struct Shared {
     is_dropped: AtomicBool,
     was_limited: AtomicBool,
     submitted: AtomicU64,
-    answered: Vec<AtomicU64>,
-    last_reply: AtomicU64,
+    replies_per_client: Vec<AtomicU64>,
+    last_reply_at: AtomicU64,
     longest_gap: Mutex<Gap>,
     /// `u64::MAX` until [`Clients::set_fault_time`] is called.
-    fault: AtomicU64,
-    /// See [`Clients::recovered`]. `u64::MAX` until then.
-    recovered: AtomicU64,
+    fault_at: AtomicU64,
+    /// See [`Clients::recovered_at`]. `u64::MAX` until then.
+    recovered_at: AtomicU64,
 }
 
 impl Shared {
     fn record_reply(&self, client: u64, submitted_at: Instant, now: Instant) {
-        self.answered[client as usize].fetch_add(1, Ordering::Relaxed);
-        if submitted_at.as_nanos() >= self.fault.load(Ordering::SeqCst) {
-            self.recovered.fetch_min(now.as_nanos(), Ordering::SeqCst);
+        self.replies_per_client[client as usize].fetch_add(1, Ordering::Relaxed);
+        if submitted_at.as_nanos() >= self.fault_at.load(Ordering::SeqCst) {
+            self.recovered_at
+                .fetch_min(now.as_nanos(), Ordering::SeqCst);
         }
 
-        let previous_reply = self.last_reply.fetch_max(now.as_nanos(), Ordering::Relaxed);
+        let previous_reply = self
+            .last_reply_at
+            .fetch_max(now.as_nanos(), Ordering::Relaxed);
         let length = Duration::from_nanos(now.as_nanos().saturating_sub(previous_reply));
         if length > GAP_MIN {
             let mut longest = self
@@ -164,7 +167,7 @@ pub struct Clients {
     shared: Arc<Shared>,
     tasks: Vec<Sender<Task>>,
     records: Receiver<Record>,
-    working: usize,
+    pending_tasks: usize,
 }
 
 impl Clients {
@@ -175,11 +178,11 @@ impl Clients {
             is_dropped: AtomicBool::new(false),
             was_limited: AtomicBool::new(false),
             submitted: AtomicU64::new(0),
-            answered: (0..plan.clients).map(|_| AtomicU64::new(0)).collect(),
-            last_reply: AtomicU64::new(0),
+            replies_per_client: (0..plan.clients).map(|_| AtomicU64::new(0)).collect(),
+            last_reply_at: AtomicU64::new(0),
             longest_gap: Mutex::default(),
-            fault: AtomicU64::new(u64::MAX),
-            recovered: AtomicU64::new(u64::MAX),
+            fault_at: AtomicU64::new(u64::MAX),
+            recovered_at: AtomicU64::new(u64::MAX),
             plan,
         });
 
@@ -203,7 +206,7 @@ impl Clients {
             tasks: (0..shared.plan.clients).map(spawn_worker).collect(),
             shared,
             records,
-            working: 0,
+            pending_tasks: 0,
         }
     }
 
@@ -223,13 +226,13 @@ impl Clients {
         // Idle time between tasks isn't a gap.
         let now = self.shared.plan.clock.now();
         self.shared
-            .last_reply
+            .last_reply_at
             .store(now.as_nanos(), Ordering::SeqCst);
 
         for tasks in self.tasks.iter().take(client_count) {
             _ = tasks.send(task(now));
         }
-        self.working += client_count.min(self.tasks.len());
+        self.pending_tasks += client_count.min(self.tasks.len());
     }
 
     /// Tells the clients to stop submitting. Each finishes once its operations have completed.
@@ -240,19 +243,19 @@ impl Clients {
     /// Merges the records of finished clients without blocking, and returns whether all are done.
     pub fn collect(&mut self, into: &mut Record) -> bool {
         for record in self.records.try_iter() {
-            into.add(record);
-            self.working -= 1;
+            into.merge(record);
+            self.pending_tasks -= 1;
         }
-        self.working == 0
+        self.pending_tasks == 0
     }
 
     /// Pauses the clients, waits for them to finish, and returns their merged records.
     pub fn finish(&mut self) -> Record {
         self.pause();
         let mut merged = Record::default();
-        let pending = std::mem::take(&mut self.working);
+        let pending = std::mem::take(&mut self.pending_tasks);
         for record in self.records.iter().take(pending) {
-            merged.add(record);
+            merged.merge(record);
         }
         merged
     }
@@ -272,17 +275,17 @@ impl Clients {
     }
 
     /// Returns the number of answered operations per client.
-    pub fn answered(&self) -> Vec<u64> {
+    pub fn answered_per_client(&self) -> Vec<u64> {
         self.shared
-            .answered
+            .replies_per_client
             .iter()
             .map(|count| count.load(Ordering::Relaxed))
             .collect()
     }
 
     /// Returns the total number of answered operations.
-    pub fn total(&self) -> u64 {
-        self.answered().iter().sum()
+    pub fn total_answered(&self) -> u64 {
+        self.answered_per_client().iter().sum()
     }
 
     /// Whether [`Plan::may_submit`] has ever delayed an operation.
@@ -299,15 +302,15 @@ impl Clients {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the time of the fault for [`recovered`](Self::recovered). Call this only once.
+    /// Sets the time of the fault for [`recovered_at`](Self::recovered_at). Call this only once.
     pub fn set_fault_time(&self, at: Instant) {
-        self.shared.fault.store(at.as_nanos(), Ordering::SeqCst);
+        self.shared.fault_at.store(at.as_nanos(), Ordering::SeqCst);
     }
 
     /// Returns the time of the first reply to an operation submitted after the
     /// [fault](Self::set_fault_time).
-    pub fn recovered(&self) -> Option<Instant> {
-        match self.shared.recovered.load(Ordering::SeqCst) {
+    pub fn recovered_at(&self) -> Option<Instant> {
+        match self.shared.recovered_at.load(Ordering::SeqCst) {
             u64::MAX => None,
             nanos => Some(Instant::from_nanos(nanos)),
         }
@@ -321,7 +324,7 @@ impl Drop for Clients {
 }
 
 struct InFlight {
-    recorded: history::Ticket,
+    history_ticket: history::Ticket,
     request: Bytes,
     submitted_at: Instant,
 }
@@ -334,7 +337,7 @@ struct Worker<'a> {
     rng: SmallRng,
     /// `None` before the first operation and after a crash.
     client: Option<PipelinedClient>,
-    waiting: BTreeMap<Ticket, InFlight>,
+    in_flight: BTreeMap<Ticket, InFlight>,
     record: Record,
 }
 
@@ -349,7 +352,7 @@ impl<'a> Worker<'a> {
             options,
             rng,
             client: None,
-            waiting: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             record: Record::default(),
         }
     }
@@ -357,7 +360,7 @@ impl<'a> Worker<'a> {
     /// Runs a task. A panic is recorded as an error, so that the caller doesn't wait forever.
     fn execute(&mut self, task: Task) -> Record {
         let execute = std::panic::AssertUnwindSafe(|| match task {
-            Task::Work(load, started) => self.work(&mut *load.client(self.number + 1), started),
+            Task::Work(load, started) => self.run_load(&mut *load.client(self.number + 1), started),
             Task::Read(requests) => self.read(requests),
         });
         let result =
@@ -374,16 +377,16 @@ impl<'a> Worker<'a> {
 
     /// Keeps operations in flight until the clients are paused, then waits for the last ones to
     /// complete.
-    fn work(&mut self, load: &mut dyn CheckedClient, started: Instant) -> io::Result<()> {
+    fn run_load(&mut self, load: &mut dyn CheckedClient, started: Instant) -> io::Result<()> {
         let shared = self.shared;
         let plan = &self.shared.plan;
         let mut submitted = 0;
 
         while !shared.is_paused.load(Ordering::Relaxed) {
-            while self.waiting.len() < plan.in_flight {
+            while self.in_flight.len() < plan.in_flight {
                 let progress = Progress {
-                    own: submitted,
-                    all: shared.submitted.load(Ordering::Relaxed),
+                    submitted_by_client: submitted,
+                    submitted_total: shared.submitted.load(Ordering::Relaxed),
                     elapsed: plan.clock.now().since(started),
                 };
                 if !(plan.may_submit)(progress) {
@@ -393,11 +396,11 @@ impl<'a> Worker<'a> {
 
                 shared.submitted.fetch_add(1, Ordering::Relaxed);
                 submitted += 1;
-                let (class, request) = load.draw();
+                let (class, request) = load.next_request();
                 self.submit(class, request)?;
             }
 
-            self.wait(|request, reply| load.answered(request, reply))?;
+            self.poll_completions(|request, reply| load.on_reply(request, reply))?;
             if let Some((crash_one_in, _)) = plan.crashes
                 && self.rng.random_ratio(1, crash_one_in)
             {
@@ -407,8 +410,8 @@ impl<'a> Worker<'a> {
             }
         }
 
-        while !self.waiting.is_empty() {
-            self.wait(|request, reply| load.answered(request, reply))?;
+        while !self.in_flight.is_empty() {
+            self.poll_completions(|request, reply| load.on_reply(request, reply))?;
         }
         if let Some(client) = &self.client {
             self.record.epochs.push(client.epoch());
@@ -424,12 +427,12 @@ impl<'a> Worker<'a> {
         };
 
         let mut requests = requests.into_iter().peekable();
-        while requests.peek().is_some() || !self.waiting.is_empty() {
-            let free_slots = READS_IN_FLIGHT - self.waiting.len();
+        while requests.peek().is_some() || !self.in_flight.is_empty() {
+            let free_slots = FINAL_READS_IN_FLIGHT_MAX - self.in_flight.len();
             for request in requests.by_ref().take(free_slots) {
                 self.submit(Class::Read, request)?;
             }
-            self.wait(|_, _| {})?;
+            self.poll_completions(|_, _| {})?;
         }
 
         // Switch back to the previous client for the next round.
@@ -438,7 +441,7 @@ impl<'a> Worker<'a> {
     }
 
     fn abandon_all(&mut self) {
-        let abandoned = std::mem::take(&mut self.waiting).len() as u64;
+        let abandoned = std::mem::take(&mut self.in_flight).len() as u64;
         *self.record.outcomes.entry("abandoned").or_default() += abandoned;
     }
 
@@ -467,17 +470,17 @@ impl<'a> Worker<'a> {
             .history
             .call(self.number + 1, call, (class, request.clone()));
         let operation = InFlight {
-            recorded,
+            history_ticket: recorded,
             request,
             submitted_at: call,
         };
-        self.waiting.insert(ticket, operation);
+        self.in_flight.insert(ticket, operation);
         Ok(())
     }
 
     /// Waits briefly for completions and records them, passing each request and its reply to
     /// `on_reply`.
-    fn wait(&mut self, mut on_reply: impl FnMut(&Bytes, &Bytes)) -> io::Result<()> {
+    fn poll_completions(&mut self, mut on_reply: impl FnMut(&Bytes, &Bytes)) -> io::Result<()> {
         if self.shared.is_dropped.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());
         }
@@ -492,10 +495,10 @@ impl<'a> Worker<'a> {
         let record = &mut self.record;
         for completion in completions {
             let Some(InFlight {
-                recorded,
+                history_ticket: recorded,
                 request,
                 submitted_at,
-            }) = self.waiting.remove(&completion.ticket)
+            }) = self.in_flight.remove(&completion.ticket)
             else {
                 return Err(io::Error::other("an operation completed twice"));
             };
@@ -513,11 +516,11 @@ impl<'a> Worker<'a> {
                 }
                 Err(error) => {
                     match error.executed() {
-                        Executed::No => record.history.not_executed(recorded),
-                        Executed::Yes => record.history.executed(recorded, now),
+                        Executed::No => record.history.record_not_executed(recorded),
+                        Executed::Yes => record.history.record_executed(recorded, now),
                         Executed::Maybe => {}
                     }
-                    if let Some(outcome) = name_of_expected(error) {
+                    if let Some(outcome) = expected_outcome_name(error) {
                         outcome
                     } else {
                         record.errors.push(format!(
@@ -540,7 +543,7 @@ impl<'a> Worker<'a> {
 
 /// Returns the outcome's name for an error that cluster faults can cause. `None` indicates a bug in
 /// the service or the workload.
-fn name_of_expected(error: &CallError) -> Option<&'static str> {
+fn expected_outcome_name(error: &CallError) -> Option<&'static str> {
     use CallErrorKind as Kind;
 
     Some(match error.kind() {

@@ -29,10 +29,10 @@ pub trait CheckedLoad: Send + Sync {
 /// One client's side of a [`CheckedLoad`].
 pub trait CheckedClient {
     /// Generates the next request.
-    fn draw(&mut self) -> (Class, Bytes);
+    fn next_request(&mut self) -> (Class, Bytes);
 
     /// Called for each reply that this client receives.
-    fn answered(&mut self, _request: &Bytes, _reply: &Bytes) {}
+    fn on_reply(&mut self, _request: &Bytes, _reply: &Bytes) {}
 }
 
 /// The verdict on a history.

@@ -13,9 +13,9 @@ use crate::replica::Call;
 pub(super) const OPERATION: u8 = 0;
 /// Request kind that fetches the recorded calls, followed by the number of the first.
 pub(super) const RECORD: u8 = 1;
-pub(super) const HEAD_LEN: usize = 9;
+pub(super) const HEADER_LEN: usize = 9;
 /// Reply bytes reserved for the call's context and the length of the service's own reply.
-const RESERVED: usize = RecordedContext::LEN_MAX + 5;
+const REPLY_OVERHEAD: usize = RecordedContext::LEN_MAX + 5;
 
 /// A recorded call that changed the service's state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ impl<M> Recorded<M> {
     }
 
     /// Writes as many length-prefixed calls as fit into `reply`, starting at number `first`.
-    fn report(&self, first: u64, reply: &mut Reply) {
+    fn write_recorded_calls(&self, first: u64, reply: &mut Reply) {
         let first = usize::try_from(first).unwrap_or(usize::MAX);
         for executed in self.executed.iter().skip(first) {
             let bytes = encode(executed);
@@ -70,14 +70,14 @@ impl<M> Recorded<M> {
     }
 }
 
-pub(super) fn split(request: &[u8]) -> Option<(u8, u64, &[u8])> {
-    let (head, body) = request.split_first_chunk::<HEAD_LEN>()?;
+pub(super) fn decode_request(request: &[u8]) -> Option<(u8, u64, &[u8])> {
+    let (head, body) = request.split_first_chunk::<HEADER_LEN>()?;
     let [kind, number @ ..] = *head;
     Some((kind, u64::from_be_bytes(number), body))
 }
 
-pub(super) fn join(kind: u8, number: u64, body: &[u8]) -> Bytes {
-    let mut request = BytesMut::with_capacity(HEAD_LEN + body.len());
+pub(super) fn encode_request(kind: u8, number: u64, body: &[u8]) -> Bytes {
+    let mut request = BytesMut::with_capacity(HEADER_LEN + body.len());
     request.put_u8(kind);
     request.put_u64(number);
     request.put_slice(body);
@@ -85,8 +85,8 @@ pub(super) fn join(kind: u8, number: u64, body: &[u8]) -> Bytes {
 }
 
 /// Runs `execute`, prefixing a successful reply with the call's context.
-fn reply_at(context: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
-    let mut inner = Reply::new(reply.remaining().saturating_sub(RESERVED));
+fn reply_with_context(context: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
+    let mut inner = Reply::new(reply.remaining().saturating_sub(REPLY_OVERHEAD));
     execute(&mut inner);
     if inner.refused() {
         reply.refuse(&String::from_utf8_lossy(inner.as_bytes()));
@@ -104,7 +104,7 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
     const VERSION: u32 = M::VERSION;
 
     fn classify(request: &[u8]) -> Class {
-        match split(request) {
+        match decode_request(request) {
             Some((OPERATION, _, body)) => M::classify(body),
             Some((RECORD, ..)) => Class::Read,
             _ => Class::Write,
@@ -112,34 +112,35 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
     }
 
     fn allow_over_quota(request: &[u8]) -> bool {
-        matches!(split(request), Some((OPERATION, _, body)) if M::allow_over_quota(body))
+        matches!(decode_request(request), Some((OPERATION, _, body)) if M::allow_over_quota(body))
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        let Some((OPERATION, number, body)) = split(request) else {
+        let Some((OPERATION, number, body)) = decode_request(request) else {
             reply.refuse("only `demo` uses this cluster");
             return;
         };
 
-        context.set_reply_max(context.reply_max().saturating_sub(RESERVED));
+        context.set_reply_max(context.reply_max().saturating_sub(REPLY_OVERHEAD));
         let query_context = **context;
         self.record(&query_context, Call::Write(body.to_vec()), Some(number));
-        let body = request.slice(HEAD_LEN..);
-        reply_at(&query_context, reply, |reply| {
+        let body = request.slice(HEADER_LEN..);
+        reply_with_context(&query_context, reply, |reply| {
             self.machine.apply(&body, context, reply)
         });
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        match split(request) {
+        match decode_request(request) {
             Some((OPERATION, ..)) => {
-                let body = request.slice(HEAD_LEN..);
-                let context = &context.with_reply_max(context.reply_max().saturating_sub(RESERVED));
-                reply_at(context, reply, |reply| {
+                let body = request.slice(HEADER_LEN..);
+                let context =
+                    &context.with_reply_max(context.reply_max().saturating_sub(REPLY_OVERHEAD));
+                reply_with_context(context, reply, |reply| {
                     self.machine.query(&body, context, reply)
                 });
             }
-            Some((RECORD, first, _)) => self.report(first, reply),
+            Some((RECORD, first, _)) => self.write_recorded_calls(first, reply),
             _ => reply.refuse("only `demo` uses this cluster"),
         }
     }

@@ -17,14 +17,14 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
-use super::recorded::{Executed, HEAD_LEN, OPERATION, RECORD, join, split};
+use super::recorded::{Executed, HEADER_LEN, OPERATION, RECORD, decode_request, encode_request};
 use crate::output::Failure;
 use crate::replica::{Call, Replica};
-use crate::requests::Draw;
+use crate::requests::RequestGenerator;
 
 pub(crate) struct Replay {
-    draw: Draw,
-    replica: Box<dyn Fn() -> Replica + Send + Sync>,
+    generate_request: RequestGenerator,
+    new_replica: Box<dyn Fn() -> Replica + Send + Sync>,
     show_request: fn(&[u8]) -> String,
     show_reply: fn(&[u8]) -> String,
     operations: AtomicU64,
@@ -37,10 +37,10 @@ struct Client<'a> {
 }
 
 impl CheckedClient for Client<'_> {
-    fn draw(&mut self) -> (Class, Bytes) {
-        let (class, body) = (self.load.draw)(&mut self.rng, self.id);
+    fn next_request(&mut self) -> (Class, Bytes) {
+        let (class, body) = (self.load.generate_request)(&mut self.rng, self.id);
         let number = self.load.operations.fetch_add(1, Ordering::Relaxed);
-        (class, join(OPERATION, number, &body))
+        (class, encode_request(OPERATION, number, &body))
     }
 }
 
@@ -62,19 +62,19 @@ impl CheckedLoad for Replay {
         history: ClientHistory,
         read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
     ) -> Judgement {
-        match fetch(read) {
+        match fetch_recorded_calls(read) {
             Ok(executed) => self.replay(&history, &executed),
             Err(reason) => Judgement {
                 linearizable: false,
                 undecided: true,
                 reason: Some(reason),
-                ..judgement(0)
+                ..passing_judgement(0)
             },
         }
     }
 }
 
-fn judgement(entries: usize) -> Judgement {
+fn passing_judgement(entries: usize) -> Judgement {
     Judgement {
         linearizable: true,
         counted: "write",
@@ -85,12 +85,12 @@ fn judgement(entries: usize) -> Judgement {
 }
 
 /// Reads the cluster's record of calls, one reply at a time, until a reply is empty.
-fn fetch(
+fn fetch_recorded_calls(
     read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
 ) -> Result<Vec<Executed>, String> {
     let mut calls = Vec::new();
     loop {
-        let history = read(vec![join(RECORD, calls.len() as u64, &[])])
+        let history = read(vec![encode_request(RECORD, calls.len() as u64, &[])])
             .map_err(|failure| failure.to_string())?;
         let mut reply = history
             .operations()
@@ -110,21 +110,21 @@ fn fetch(
     }
 }
 
-struct Answered {
-    call: Instant,
-    ret: Instant,
+struct AnsweredOperation {
+    submitted_at: Instant,
+    completed_at: Instant,
     context: QueryContext,
     number: u64,
     request: Bytes,
     reply: Vec<u8>,
-    writes: bool,
+    is_write: bool,
 }
 
-impl Answered {
+impl AnsweredOperation {
     fn position(&self) -> Position {
         Position {
             index: self.context.index(),
-            is_read: !self.writes,
+            is_read: !self.is_write,
         }
     }
 }
@@ -139,14 +139,14 @@ struct Position {
 
 impl Replay {
     pub(crate) fn new(
-        draw: Draw,
+        draw: RequestGenerator,
         replica: impl Fn() -> Replica + Send + Sync + 'static,
         show_request: fn(&[u8]) -> String,
         show_reply: fn(&[u8]) -> String,
     ) -> Self {
         Self {
-            draw,
-            replica: Box::new(replica),
+            generate_request: draw,
+            new_replica: Box::new(replica),
             show_request,
             show_reply,
             operations: AtomicU64::new(0),
@@ -161,7 +161,7 @@ impl Replay {
                 .iter()
                 .filter_map(|executed| Some((executed.operation?, executed.index())))
         };
-        let mut judgement = judgement(writes().count());
+        let mut judgement = passing_judgement(writes().count());
 
         let mut answered = Vec::new();
         for operation in history.operations() {
@@ -171,7 +171,7 @@ impl Replay {
             let (class, request) = &operation.input;
             let decoded: Result<(RecordedContext, Vec<u8>), _> = decode(reply);
             let (Some((_, number, _)), Ok((RecordedContext(context), reply))) =
-                (split(request), decoded)
+                (decode_request(request), decoded)
             else {
                 judgement.reason.get_or_insert_with(|| {
                     format!("a reply of {} bytes is malformed", reply.len())
@@ -179,14 +179,14 @@ impl Replay {
                 continue;
             };
 
-            answered.push(Answered {
-                call: operation.call,
-                ret,
+            answered.push(AnsweredOperation {
+                submitted_at: operation.call,
+                completed_at: ret,
                 context,
                 number,
-                request: request.slice(HEAD_LEN..),
+                request: request.slice(HEADER_LEN..),
                 reply,
-                writes: *class == Class::Write,
+                is_write: *class == Class::Write,
             });
         }
 
@@ -196,14 +196,14 @@ impl Replay {
                 judgement.duplicated += 1;
             }
         }
-        let is_lost = |write: &&Answered| {
-            write.writes && index_by_number.get(&write.number) != Some(&write.context.index())
+        let is_lost = |write: &&AnsweredOperation| {
+            write.is_write && index_by_number.get(&write.number) != Some(&write.context.index())
         };
         judgement.lost_acknowledged = answered.iter().filter(is_lost).count() as i128;
 
         let violation = self
-            .wrong_reply(&mut answered, executed)
-            .or_else(|| self.wrong_order(&mut answered));
+            .find_wrong_reply(&mut answered, executed)
+            .or_else(|| self.find_order_violation(&mut answered));
         judgement.linearizable = violation.is_none();
         judgement.reason = violation.or(judgement.reason);
         judgement
@@ -211,9 +211,13 @@ impl Replay {
 
     /// Replays `executed` on a fresh copy of the service, and describes the first reply that
     /// differs from what the client saw.
-    fn wrong_reply(&self, answered: &mut [Answered], executed: &[Executed]) -> Option<String> {
-        answered.sort_unstable_by_key(Answered::position);
-        let mut replica = (self.replica)();
+    fn find_wrong_reply(
+        &self,
+        answered: &mut [AnsweredOperation],
+        executed: &[Executed],
+    ) -> Option<String> {
+        answered.sort_unstable_by_key(AnsweredOperation::position);
+        let mut replica = (self.new_replica)();
         // Use the node's reply limit, since a service may fill its reply up to it.
         let mut execute = |context: QueryContext, call: &Call| {
             replica.execute(context, call, context.reply_max())
@@ -231,11 +235,13 @@ impl Replay {
 
             let read_reply;
             let expected = match &last_write {
-                Some((index, reply)) if operation.writes && *index == operation.context.index() => {
+                Some((index, reply))
+                    if operation.is_write && *index == operation.context.index() =>
+                {
                     reply
                 }
                 // Not in the record, so already counted as lost.
-                _ if operation.writes => continue,
+                _ if operation.is_write => continue,
                 _ => {
                     read_reply =
                         execute(operation.context, &Call::Read(operation.request.to_vec()));
@@ -260,19 +266,19 @@ impl Replay {
 
     /// Describes the first violation of real-time order: an operation that took effect before
     /// another, although it started after the other had completed.
-    fn wrong_order(&self, answered: &mut [Answered]) -> Option<String> {
+    fn find_order_violation(&self, answered: &mut [AnsweredOperation]) -> Option<String> {
         let mut completions: Vec<(Instant, Position)> = answered
             .iter()
-            .map(|operation| (operation.ret, operation.position()))
+            .map(|operation| (operation.completed_at, operation.position()))
             .collect();
         completions.sort_unstable();
-        answered.sort_unstable_by_key(|operation| operation.call);
+        answered.sort_unstable_by_key(|operation| operation.submitted_at);
 
         let mut completions = completions.into_iter().peekable();
         let mut latest_completed = Position::default();
         for operation in answered.iter() {
             while let Some((_, position)) =
-                completions.next_if(|(completed_at, _)| *completed_at < operation.call)
+                completions.next_if(|(completed_at, _)| *completed_at < operation.submitted_at)
             {
                 latest_completed = latest_completed.max(position);
             }
@@ -345,7 +351,8 @@ mod tests {
 
     impl Run {
         fn new() -> Self {
-            let draw: Draw = Arc::new(|_, _| (Class::Write, Bytes::from_static(b"\x01")));
+            let draw: RequestGenerator =
+                Arc::new(|_, _| (Class::Write, Bytes::from_static(b"\x01")));
             let show = |bytes: &[u8]| format!("{bytes:?}");
             let load = Replay::new(draw, || Replica::new(Sum::default()), show, show);
             Self {
@@ -392,7 +399,7 @@ mod tests {
             } else {
                 Class::Write
             };
-            (class, join(OPERATION, number, body))
+            (class, encode_request(OPERATION, number, body))
         }
 
         /// Runs an operation to completion.

@@ -127,7 +127,7 @@ fn render_help(message: &clap::Error, stream: &impl IsTerminal) -> String {
 
 /// Wraps to the terminal's width, capped at 100 columns for readability.
 pub(super) fn wrap(help: &str) -> String {
-    output::wrapped(help, output::terminal_width().min(100))
+    output::wrap_text(help, output::terminal_width().min(100))
 }
 
 /// Suggests the right command for likely guesses, such as `cluster members` or names from other

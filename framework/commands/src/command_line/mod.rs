@@ -27,7 +27,7 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
     let [sim, bench, http, top] = ["sim", "bench", "http", "top"].map(|name| {
         match additional.iter().position(|command| command.name() == name) {
             Some(position) => additional.remove(position),
-            None => Command::left_out(name),
+            None => Command::placeholder(name),
         }
     });
     // Hide `demo` if no service supports it. Running it anyway explains what's missing.
@@ -74,9 +74,9 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
         Section::Other,
         vec![
             Command::new("completions", |args| {
-                manual::completions(args, own_definition())
+                manual::completions(args, installed_definition())
             }),
-            Command::new("manual", |args| manual::pages(args, own_definition())),
+            Command::new("manual", |args| manual::pages(args, installed_definition())),
         ],
     );
 
@@ -152,7 +152,7 @@ fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Fail
     })
 }
 
-fn own_definition() -> clap::Command {
+fn installed_definition() -> clap::Command {
     definition(COMMANDS.get().map_or(&[], Vec::as_slice))
 }
 
@@ -233,7 +233,7 @@ mod tests {
         let exists = |name: &str| {
             commands
                 .iter()
-                .any(|command| command.name() == name && !command.is_left_out())
+                .any(|command| command.name() == name && !command.is_placeholder())
         };
 
         let mut pending: Vec<_> = commands

@@ -19,13 +19,13 @@ use crate::naming;
 
 /// Id of a hidden option that marks a stub. Its default value carries the command's path to
 /// [`Invocation::from_matches`].
-const PATH: &str = "hovercraft-path";
-/// Id of the positional that collects everything after the first [`WORDS`] arguments.
-const REST: &str = "hovercraft-rest";
-const ESCAPED: &str = "hovercraft-escaped";
+const PATH_ARG: &str = "hovercraft-path";
+/// Id of the positional that collects everything after the first [`POSITIONAL_COUNT`] arguments.
+const REMAINING_ARGS: &str = "hovercraft-rest";
+const ARGS_AFTER_DOUBLE_DASH: &str = "hovercraft-escaped";
 /// The number of arguments among which the host's global options are recognized. Each needs its own
 /// positional, because clap stops looking for options inside a multi-value one.
-const WORDS: usize = 32;
+const POSITIONAL_COUNT: usize = 32;
 
 thread_local! {
     /// Names of our commands that the host defines itself. This can't be stored in the parser,
@@ -52,7 +52,7 @@ impl Invocation {
                 "a subcommand is required",
             ));
         };
-        let Ok(Some(path)) = stub.try_get_one::<String>(PATH) else {
+        let Ok(Some(path)) = stub.try_get_one::<String>(PATH_ARG) else {
             return Err(clap::Error::raw(
                 ErrorKind::InvalidSubcommand,
                 format!("unrecognized subcommand '{name}'"),
@@ -63,12 +63,12 @@ impl Invocation {
         let levels = std::iter::successors(Some((name, stub)), |(_, level)| level.subcommand());
         for (name, level) in levels {
             arguments.push(name.into());
-            for id in word_ids().chain([REST.to_owned()]) {
+            for id in positional_ids().chain([REMAINING_ARGS.to_owned()]) {
                 if let Some(values) = level.get_raw(&id) {
                     arguments.extend(values.map(OsStr::to_owned));
                 }
             }
-            if let Some(escaped) = level.get_raw(ESCAPED) {
+            if let Some(escaped) = level.get_raw(ARGS_AFTER_DOUBLE_DASH) {
                 arguments.push("--".into());
                 arguments.extend(escaped.map(OsStr::to_owned));
             }
@@ -92,16 +92,16 @@ impl Invocation {
 
 /// Returns the commands to offer in a host, including the `optional` ones from enabled features.
 /// `completions` and `manual` are omitted because they can't see the host's command line.
-fn offered(optional: Vec<Command>) -> impl Iterator<Item = Command> {
+fn offered_commands(optional: Vec<Command>) -> impl Iterator<Item = Command> {
     all_commands(optional)
         .into_iter()
-        .filter(|command| command.section() != Section::Other && !command.is_left_out())
+        .filter(|command| command.section() != Section::Other && !command.is_placeholder())
 }
 
 /// Whether `name` is one of our commands in the parser that this thread used last.
 pub fn has_command(name: &str, optional: Vec<Command>) -> bool {
     let is_shadowed = SHADOWED.with_borrow(|names| names.contains(name));
-    !is_shadowed && offered(optional).any(|command| command.name() == name)
+    !is_shadowed && offered_commands(optional).any(|command| command.name() == name)
 }
 
 /// Adds a stub for each command to `host`.
@@ -113,9 +113,9 @@ pub fn add_stubs(
     optional: Vec<Command>,
     expand: fn(clap::Command) -> clap::Command,
 ) -> clap::Command {
-    for command in offered(optional) {
+    for command in offered_commands(optional) {
         if host.find_subcommand(command.name()).is_some() {
-            shadow(command.name());
+            mark_shadowed(command.name());
             continue;
         }
 
@@ -124,7 +124,10 @@ pub fn add_stubs(
             .get_about()
             .cloned()
             .unwrap_or_default();
-        let path = Arg::new(PATH).long(PATH).hide(true).help("Internal");
+        let path = Arg::new(PATH_ARG)
+            .long(PATH_ARG)
+            .hide(true)
+            .help("Internal");
         host = host.subcommand(
             clap::Command::new(command.name())
                 .about(about)
@@ -135,14 +138,15 @@ pub fn add_stubs(
     host.defer(hide_shadowed_stubs)
 }
 
-fn shadow(name: &str) {
+fn mark_shadowed(name: &str) {
     SHADOWED.with_borrow_mut(|names| names.insert(name.to_owned()));
 }
 
 /// Hides stubs that clash with subcommands the host added later. clap can't remove a subcommand, so
 /// each is replaced with an empty, hidden one under another name.
 fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
-    let is_stub = |command: &clap::Command| command.get_arguments().any(|arg| arg.get_id() == PATH);
+    let is_stub =
+        |command: &clap::Command| command.get_arguments().any(|arg| arg.get_id() == PATH_ARG);
     let host_names: BTreeSet<String> = host
         .get_subcommands()
         .filter(|command| !is_stub(command))
@@ -154,7 +158,7 @@ fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
         if !is_stub(&command) || !host_names.contains(command.get_name()) {
             return command;
         }
-        shadow(command.get_name());
+        mark_shadowed(command.get_name());
         clap::Command::new(format!("hovercraft-{}", command.get_name())).hide(true)
     })
 }
@@ -163,7 +167,7 @@ fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
 /// then does it have its full path and the host's global options.
 pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command {
     let name = stub.get_name().to_owned();
-    let Some(command) = offered(optional).find(|command| command.name() == name) else {
+    let Some(command) = offered_commands(optional).find(|command| command.name() == name) else {
         return stub;
     };
     // The host may shadow this name at another level of its parser.
@@ -171,7 +175,7 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
 
     let path = match stub.get_bin_name().and_then(|full| full.rsplit_once(' ')) {
         Some((path, _)) => path.to_owned(),
-        None => path_in(std::env::args_os(), &name),
+        None => command_path_from_args(std::env::args_os(), &name),
     };
 
     // A command's usage only includes its path if it was built as a subcommand.
@@ -190,7 +194,7 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
         .disable_help_flag(true)
         .disable_version_flag(our_flags.contains("--version"))
         .infer_long_args(false)
-        .mut_arg(PATH, |arg| arg.default_value(path))
+        .mut_arg(PATH_ARG, |arg| arg.default_value(path))
         .mut_args(|arg| {
             if flags(&arg).any(|flag| our_flags.contains(&flag)) {
                 disable_option(arg)
@@ -203,7 +207,7 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
 
 /// Finds the path to command `name` in the process's arguments. This is a fallback for hosts that
 /// call `build`, which expands the stubs before naming them.
-fn path_in(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String {
+fn command_path_from_args(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String {
     let executable = arguments.next().unwrap_or_default();
     let executable = Path::new(&executable)
         .file_name()
@@ -259,8 +263,8 @@ fn disable_option(arg: Arg) -> Arg {
         .hide(true)
 }
 
-fn word_ids() -> impl Iterator<Item = String> {
-    (0..WORDS).map(|index| format!("hovercraft-word-{index}"))
+fn positional_ids() -> impl Iterator<Item = String> {
+    (0..POSITIONAL_COUNT).map(|index| format!("hovercraft-word-{index}"))
 }
 
 /// Makes `stub` accept any arguments, and copies the help and subcommands from `real` because the
@@ -278,13 +282,17 @@ fn mirror(stub: clap::Command, real: &mut clap::Command) -> clap::Command {
     let mut stub = stub
         .override_help(help)
         .override_usage(usage.trim_start_matches("Usage: ").to_owned())
-        .args(word_ids().map(|id| positional(id).allow_hyphen_values(true)))
+        .args(positional_ids().map(|id| positional(id).allow_hyphen_values(true)))
         .arg(
-            positional(REST.to_owned())
+            positional(REMAINING_ARGS.to_owned())
                 .num_args(1..)
                 .allow_hyphen_values(true),
         )
-        .arg(positional(ESCAPED.to_owned()).num_args(1..).last(true));
+        .arg(
+            positional(ARGS_AFTER_DOUBLE_DASH.to_owned())
+                .num_args(1..)
+                .last(true),
+        );
 
     // clap adds `help` to the stub by itself.
     for real in real
@@ -306,7 +314,8 @@ mod tests {
 
     #[test]
     fn the_path_is_found_in_the_arguments_of_the_process() {
-        let path = |line: &str| path_in(line.split(' ').map(OsString::from), "status");
+        let path =
+            |line: &str| command_path_from_args(line.split(' ').map(OsString::from), "status");
         assert_eq!(path("/bin/shop status --json"), "shop");
         assert_eq!(path("./shop admin status"), "shop admin");
         assert_eq!(path("shop --token secret status"), "shop");

@@ -7,22 +7,22 @@ use hovercraft_config::ClusterConfig;
 use hovercraft_core::Mode;
 use hovercraft_core::node::{DiskShortage, StatusReport};
 use hovercraft_core::storage::DiskSpace;
-use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
+use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL_HISTOGRAM_NAME, stage_histogram_name};
 
 use super::finding::Finding;
 use super::finding::Severity::{Advice, Critical, Warning};
 use super::interval::{Activity, Interval};
-use super::outage::{FIND_OUT_WHY, halt_remedy, outage};
-use crate::output::{counted, short_bytes, short_time};
-use crate::reports::{counter, describe_quota, waits};
+use super::outage::{SILENT_NODE_REMEDY, halt_remedy, outage};
+use crate::output::{format_duration, format_size, pluralize};
+use crate::reports::{counter, describe_quota, describe_waits};
 
-pub(crate) const SYNC_MAX: Duration = Duration::from_millis(25);
-const MISSED_MIN: u64 = 3;
-const SKEW_MAX: f64 = 2.0;
+pub(crate) const SYNC_LATENCY_MAX: Duration = Duration::from_millis(25);
+const SIGNIFICANT_MISSES_MIN: u64 = 3;
+const CLOCK_SKEW_MAX_S: f64 = 2.0;
 
 /// Name of the overload finding.
 pub const OVERLOADED: &str = "Overloaded";
-const PART_OF_OUTAGE: [&str; 7] = [
+const IMPLIED_BY_OUTAGE: [&str; 7] = [
     "NodeDown",
     "NodeWaiting",
     "NodeBehind",
@@ -41,9 +41,9 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 /// The only finding that a healthy cluster can have is the [`OVERLOADED`] advice.
 pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let reports: Vec<_> = interval.nodes.iter().map(|node| &node.now).collect();
-    let mut findings = Vec::from_iter(two_clusters(reports.iter().copied()));
-    findings.extend(reports.iter().copied().find_map(unsafe_rollback));
-    findings.extend(interval.leader().and_then(quota_nearly_full));
+    let mut findings = Vec::from_iter(check_single_cluster(reports.iter().copied()));
+    findings.extend(reports.iter().copied().find_map(check_rollback_safety));
+    findings.extend(interval.leader().and_then(check_quota_usage));
     for node in &interval.nodes {
         diagnose_node(interval, node, &mut findings);
     }
@@ -51,7 +51,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let node_down = |name: String| {
         Warning
             .of("NodeDown", format!("{name} does not answer"))
-            .todo(FIND_OUT_WHY)
+            .todo(SILENT_NODE_REMEDY)
     };
     findings.extend(interval.silent.iter().map(|id| node_down(format!("n{id}"))));
     if let Some(leader) = interval.leader() {
@@ -66,22 +66,22 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     }
 
     let rules = [
-        elections,
-        overload,
-        slow_operations,
-        upgrade,
-        unused_aggregator,
+        check_leader_changes,
+        check_overload,
+        check_slow_operations,
+        check_pending_upgrade,
+        check_unused_aggregator,
     ];
     findings.extend(rules.iter().filter_map(|rule| rule(interval)));
 
     // An overload already explains slow operations, and fetches of requests dropped by a full
     // queue.
-    if overload(interval).is_some() {
+    if check_overload(interval).is_some() {
         findings.retain(|finding| !matches!(finding.check, "PacketLoss" | "OperationsSlow"));
     }
 
     if let Some(outage) = outage(&reports, &interval.silent) {
-        findings.retain(|finding| !PART_OF_OUTAGE.contains(&finding.check));
+        findings.retain(|finding| !IMPLIED_BY_OUTAGE.contains(&finding.check));
         findings.insert(0, outage);
     }
 
@@ -93,31 +93,31 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
 
 fn diagnose_node(interval: &Interval, node: &Activity, findings: &mut Vec<Finding>) {
     if node.now.is_waiting() {
-        findings.push(waiting(node));
+        findings.push(waiting_finding(node));
         return;
     }
 
     let rules = [
-        diverged,
-        halted,
-        slow_disk,
-        full_disk,
-        damaged_disk,
-        failed_snapshot,
-        clock_jump,
-        clock,
-        wrong_key,
+        check_divergence,
+        check_halt,
+        check_disk_speed,
+        check_disk_usage,
+        check_disk_damage,
+        check_snapshot_failures,
+        check_clock_jump,
+        check_clock_skew,
+        check_refused_keys,
     ];
     findings.extend(rules.iter().filter_map(|rule| rule(node)));
-    findings.extend(low_disk_space(&node.now));
-    findings.extend(quota_too_large(node));
-    findings.extend(missed_requests(interval, node));
+    findings.extend(check_disk_shortage(&node.now));
+    findings.extend(check_quota_fits_disk(node));
+    findings.extend(check_missed_requests(interval, node));
     if let Some(leader) = interval.leader() {
-        findings.extend(outdated(leader, node).or_else(|| behind(node)));
+        findings.extend(check_outdated_binary(leader, node).or_else(|| check_lag(node)));
     }
 }
 
-pub(crate) fn other_group<'a>(
+pub(crate) fn check_group<'a>(
     config: &ClusterConfig,
     reports: impl IntoIterator<Item = &'a StatusReport>,
 ) -> Option<Finding> {
@@ -135,7 +135,7 @@ pub(crate) fn other_group<'a>(
 
 /// Reports nodes that belong to different clusters. Unreplicated nodes are exempt, since each is
 /// its own cluster by design.
-pub(crate) fn two_clusters<'a>(
+pub(crate) fn check_single_cluster<'a>(
     reports: impl IntoIterator<Item = &'a StatusReport>,
 ) -> Option<Finding> {
     let mut clusters: BTreeMap<u64, Vec<&StatusReport>> = BTreeMap::new();
@@ -167,7 +167,7 @@ pub(crate) fn two_clusters<'a>(
 }
 
 /// Reports a node that is waiting for a cluster. The node's reason has the form "cause. remedy".
-fn waiting(node: &Activity) -> Finding {
+fn waiting_finding(node: &Activity) -> Finding {
     let reason = node.now.unready().unwrap_or_default();
     let (what, todo) = reason
         .split_once(". ")
@@ -177,7 +177,7 @@ fn waiting(node: &Activity) -> Finding {
 }
 
 /// Reports a replica whose state differs from the others', or has differed since it started.
-fn diverged(node: &Activity) -> Option<Finding> {
+fn check_divergence(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let (severity, what) = if let Some(index) = node.now.diverged_at {
         let what = format!("the state of n{id} differs from the majority's at entry {index}");
@@ -190,7 +190,7 @@ fn diverged(node: &Activity) -> Option<Finding> {
         if times == 0 {
             return None;
         }
-        let times = counted(times, "time");
+        let times = pluralize(times, "time");
         let what = format!("the state of n{id} has diverged {times} since it started");
         (Warning, what)
     };
@@ -217,7 +217,7 @@ fn diverged(node: &Activity) -> Option<Finding> {
     Some(severity.of("ReplicaDiverged", what).todo(todo))
 }
 
-fn halted(node: &Activity) -> Option<Finding> {
+fn check_halt(node: &Activity) -> Option<Finding> {
     let index = node.now.halted?;
     let what = format!(
         "the service on n{} panicked on entry {index} and has stopped executing",
@@ -229,7 +229,7 @@ fn halted(node: &Activity) -> Option<Finding> {
 
 /// Reports a node whose binary is too old for the active format. The node can't detect this itself,
 /// because it may no longer understand the leader.
-fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
+fn check_outdated_binary(leader: &StatusReport, node: &Activity) -> Option<Finding> {
     let supported = node.now.build_format;
     let active = leader.active_format;
     let is_too_old = supported != 0 && supported < active;
@@ -246,7 +246,7 @@ fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
 }
 
 /// Reports a running aggregator that answered none of the leader's attempts to arm it.
-fn unused_aggregator(interval: &Interval) -> Option<Finding> {
+fn check_unused_aggregator(interval: &Interval) -> Option<Finding> {
     let is_running = interval
         .roles
         .iter()
@@ -265,7 +265,7 @@ fn unused_aggregator(interval: &Interval) -> Option<Finding> {
 
 /// Reports a node that wasn't ready at either end of the interval, unless a halt or divergence
 /// explains that.
-fn behind(node: &Activity) -> Option<Finding> {
+fn check_lag(node: &Activity) -> Option<Finding> {
     let has_other_cause = node.now.halted.or(node.now.diverged_at).is_some();
     if has_other_cause || node.before.unready().is_none() {
         return None;
@@ -284,7 +284,7 @@ fn behind(node: &Activity) -> Option<Finding> {
     Some(Warning.of("NodeBehind", what).todo(todo))
 }
 
-fn slow_disk(node: &Activity) -> Option<Finding> {
+fn check_disk_speed(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let had_backlog = counter(&node.before, "disk.batches_waiting") > 0;
     let is_stuck = had_backlog
@@ -292,8 +292,11 @@ fn slow_disk(node: &Activity) -> Option<Finding> {
         && node.increase("disk.batches_written") == 0;
 
     let what = match node.histogram("disk.sync_duration").quantile(0.5) {
-        Some(median) if median > SYNC_MAX => {
-            format!("a sync takes {} on the disk of n{id}", short_time(median))
+        Some(median) if median > SYNC_LATENCY_MAX => {
+            format!(
+                "a sync takes {} on the disk of n{id}",
+                format_duration(median)
+            )
         }
         None if is_stuck && node.value("disk.batches_waiting") > 0 => {
             format!("the disk of n{id} has not completed any writes")
@@ -304,19 +307,19 @@ fn slow_disk(node: &Activity) -> Option<Finding> {
     Some(Warning.of("DiskSlow", what).todo(todo))
 }
 
-pub(crate) fn low_disk_space(report: &StatusReport) -> Option<Finding> {
+pub(crate) fn check_disk_shortage(report: &StatusReport) -> Option<Finding> {
     let DiskShortage { bytes, effect } = report.missing_space.as_ref()?;
     let what = format!(
         "n{} needs at least {} more disk space, so {effect}",
         report.node,
-        short_bytes(*bytes)
+        format_size(*bytes)
     );
     let todo = "Free up space or enlarge the disk, and the node resumes automatically. Do not \
                 delete anything in its data directory.";
     Some(Warning.of("OutOfDiskSpace", what).todo(todo))
 }
 
-fn full_disk(node: &Activity) -> Option<Finding> {
+fn check_disk_usage(node: &Activity) -> Option<Finding> {
     let available = node.value("disk.available_bytes");
     let size = node.value("disk.size_bytes");
     if !is_nearly_full(available, size) {
@@ -326,14 +329,14 @@ fn full_disk(node: &Activity) -> Option<Finding> {
     let what = format!(
         "the disk of n{} has {} of {} left",
         node.now.node,
-        short_bytes(available),
-        short_bytes(size)
+        format_size(available),
+        format_size(size)
     );
     let todo = "Free up space before the node stops. Do not delete anything in its data directory.";
     Some(Warning.of("DiskNearlyFull", what).todo(todo))
 }
 
-fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
+fn check_quota_usage(leader: &StatusReport) -> Option<Finding> {
     let quota = leader.quota?;
     let threshold = quota.bytes - quota.bytes / 5;
     if quota.used == 0 || quota.used < threshold {
@@ -351,7 +354,7 @@ fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
 }
 
 /// Reports a node that would run out of disk space before the tables reach the quota.
-pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
+pub(crate) fn check_quota_fits_disk(node: &Activity) -> Option<Finding> {
     const GIB: u64 = 1 << 30;
 
     let quota = node.now.quota?;
@@ -381,16 +384,16 @@ pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
     let what = format!(
         "the disk of n{} has {} free, but needs {} for the tables to reach the quota of {}",
         node.now.node,
-        short_bytes(disk.available),
-        short_bytes(needed),
-        short_bytes(quota.bytes)
+        format_size(disk.available),
+        format_size(needed),
+        format_size(quota.bytes)
     );
     let todo = "Free up space on this disk, enlarge it, or lower the quota with `hovercraft \
                 cluster quota SIZE`.";
     Some(Warning.of("QuotaTooLarge", what).todo(todo))
 }
 
-fn damaged_disk(node: &Activity) -> Option<Finding> {
+fn check_disk_damage(node: &Activity) -> Option<Finding> {
     let times = node.value("node.snapshots_damaged") + node.value("node.wal_damaged");
     if times == 0 {
         return None;
@@ -399,14 +402,14 @@ fn damaged_disk(node: &Activity) -> Option<Finding> {
     let what = format!(
         "n{} has found damaged data on its disk {} since it started",
         node.now.node,
-        counted(times, "time")
+        pluralize(times, "time")
     );
     let todo = "Read its log to see whether it could replace the data. Check `dmesg`, and replace \
                 the disk if it is failing.";
     Some(Warning.of("DiskDamaged", what).todo(todo))
 }
 
-fn failed_snapshot(node: &Activity) -> Option<Finding> {
+fn check_snapshot_failures(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let times = node.value("node.snapshots_failed");
     if times == 0 {
@@ -415,14 +418,14 @@ fn failed_snapshot(node: &Activity) -> Option<Finding> {
 
     let what = format!(
         "the service on n{id} has failed to write its state {} since it started",
-        counted(times, "time")
+        pluralize(times, "time")
     );
     let todo = "Read its log for the service's error. If an upgrade is in progress, complete it or \
                 roll back.";
     Some(Warning.of("SnapshotFailed", what).todo(todo))
 }
 
-fn clock_jump(node: &Activity) -> Option<Finding> {
+fn check_clock_jump(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let what = match (node.now.clock_jump_s, node.now.median_jump_s) {
         (Some(jump_s), _) => {
@@ -447,9 +450,9 @@ fn clock_jump(node: &Activity) -> Option<Finding> {
     Some(Warning.of("ClockJumped", what).todo(todo))
 }
 
-fn clock(node: &Activity) -> Option<Finding> {
+fn check_clock_skew(node: &Activity) -> Option<Finding> {
     let seconds = node.clock_ahead.abs();
-    if seconds <= SKEW_MAX {
+    if seconds <= CLOCK_SKEW_MAX_S {
         return None;
     }
 
@@ -466,7 +469,7 @@ fn clock(node: &Activity) -> Option<Finding> {
     Some(Warning.of("ClockSkew", what).todo(todo))
 }
 
-fn wrong_key(node: &Activity) -> Option<Finding> {
+fn check_refused_keys(node: &Activity) -> Option<Finding> {
     let reasons = ["forged", "unknown_key", "expired"];
     let refused = reasons
         .iter()
@@ -479,7 +482,7 @@ fn wrong_key(node: &Activity) -> Option<Finding> {
     let what = format!(
         "n{} has refused {} with a wrong or expired key",
         node.now.node,
-        counted(refused, "packet")
+        pluralize(refused, "packet")
     );
     let todo = "Compare the key files of all nodes and clients. Give each cluster its own \
                 multicast addresses.";
@@ -488,7 +491,7 @@ fn wrong_key(node: &Activity) -> Option<Finding> {
 
 /// Reports a node that misses the clients' requests: `NodeDeaf` if it misses nearly all of them,
 /// and `PacketLoss` if it misses some.
-fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
+fn check_missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
     const DEAF_SHARE_MIN: f64 = 0.9;
     const HARMLESS_SHARE_MAX: f64 = 0.02;
 
@@ -500,7 +503,7 @@ fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
     }
 
     let appended = node.now.last.saturating_sub(node.before.last);
-    let missed_share = if fetched < MISSED_MIN {
+    let missed_share = if fetched < SIGNIFICANT_MISSES_MIN {
         0.0
     } else {
         fetched as f64 / appended.max(fetched) as f64
@@ -511,11 +514,11 @@ fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
     let group_datagrams =
         |node: &Activity| node.increase("socket.received_datagrams.group_requests");
     let gets_only_copies = group_datagrams(node) == 0
-        && node.increase("node.requests_received") >= MISSED_MIN
+        && node.increase("node.requests_received") >= SIGNIFICANT_MISSES_MIN
         && interval
             .nodes
             .iter()
-            .any(|other| group_datagrams(other) >= MISSED_MIN);
+            .any(|other| group_datagrams(other) >= SIGNIFICANT_MISSES_MIN);
     if missed_share > DEAF_SHARE_MIN || gets_only_copies {
         let what =
             format!("requests sent to all nodes do not reach n{id}, so it needs a copy of each");
@@ -531,7 +534,7 @@ fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
         "n{id} has missed {:.0} % of the requests",
         missed_share * 100.0
     );
-    let todo = match node.increase_of_all(&["socket.datagrams_dropped_kernel"]) {
+    let todo = match node.increase_by_prefixes(&["socket.datagrams_dropped_kernel"]) {
         0 => "Check its link and the path MTU (`ip -s link`).",
         _ => {
             "Its receive buffer is overflowing. Raise net.core.rmem_max and \
@@ -542,7 +545,7 @@ fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
 }
 
 /// Reports a pending upgrade, as mere advice if an operator is holding it on purpose.
-fn upgrade(interval: &Interval) -> Option<Finding> {
+fn check_pending_upgrade(interval: &Interval) -> Option<Finding> {
     let leader = interval.leader()?;
     let reason = leader.upgrade_waits.as_ref()?;
     Some(if leader.is_upgrade_held {
@@ -557,7 +560,7 @@ fn upgrade(interval: &Interval) -> Option<Finding> {
 }
 
 /// Warns against a rollback if a table has a row that the previous binary can't decode.
-pub(crate) fn unsafe_rollback(report: &StatusReport) -> Option<Finding> {
+pub(crate) fn check_rollback_safety(report: &StatusReport) -> Option<Finding> {
     let pair = report.premature_pair.as_ref()?;
     let version = report.active_version;
     let what = format!("the binary for version {version} cannot decode {pair}");
@@ -566,7 +569,7 @@ pub(crate) fn unsafe_rollback(report: &StatusReport) -> Option<Finding> {
     Some(Warning.of("RollbackUnsafe", what).todo(todo))
 }
 
-fn elections(interval: &Interval) -> Option<Finding> {
+fn check_leader_changes(interval: &Interval) -> Option<Finding> {
     let won = interval.increase("node.elections_won");
     if won <= 1 {
         return None;
@@ -578,12 +581,14 @@ fn elections(interval: &Interval) -> Option<Finding> {
 }
 
 /// Reports an overload, listing every node's waits because the leader also waits for its followers.
-pub(crate) fn overload_of<'a>(
+pub(crate) fn check_node_overload<'a>(
     reports: impl Iterator<Item = &'a StatusReport> + Clone,
 ) -> Option<Finding> {
     let overloaded = reports.clone().find(|report| report.is_overloaded)?;
     let mut lines = vec![format!("n{} is overloaded; clients wait", overloaded.node)];
-    lines.extend(reports.map(|report| format!("n{} waits: {}", report.node, waits(report))));
+    lines.extend(
+        reports.map(|report| format!("n{} waits: {}", report.node, describe_waits(report))),
+    );
     let todo = "Reduce the load, or add capacity where the waits are long. They exclude time in \
                 the network.";
     Some(Advice.of(OVERLOADED, lines.join("\n")).todo(todo))
@@ -591,10 +596,10 @@ pub(crate) fn overload_of<'a>(
 
 /// Reports an overloaded node, or a network role that refuses requests. This is only advice,
 /// because the cluster is still serving as fast as it can.
-fn overload(interval: &Interval) -> Option<Finding> {
+fn check_overload(interval: &Interval) -> Option<Finding> {
     interval.leader()?;
     // Check every node, because behind a router each unreplicated node decides for itself.
-    if let Some(finding) = overload_of(interval.nodes.iter().map(|node| &node.now)) {
+    if let Some(finding) = check_node_overload(interval.nodes.iter().map(|node| &node.now)) {
         return Some(finding);
     }
 
@@ -602,15 +607,15 @@ fn overload(interval: &Interval) -> Option<Finding> {
         .roles
         .iter()
         .find_map(|(role, refused)| Some((role, refused.filter(|count| *count > 0)?)))?;
-    let what = format!("the {role} has refused {}", counted(refused, "request"));
+    let what = format!("the {role} has refused {}", pluralize(refused, "request"));
     let todo = "Reduce the load. If the nodes are idle, raise that process's limit.";
     Some(Advice.of(OVERLOADED, what).todo(todo))
 }
 
 /// Reports when more than 1% of the operations were slow, naming the stage that took the most time.
-fn slow_operations(interval: &Interval) -> Option<Finding> {
+fn check_slow_operations(interval: &Interval) -> Option<Finding> {
     let slow = interval.increase("operation.slow");
-    let total = interval.histogram(TOTAL).count();
+    let total = interval.histogram(TOTAL_HISTOGRAM_NAME).count();
     if slow <= total / 100 {
         return None;
     }
@@ -621,7 +626,7 @@ fn slow_operations(interval: &Interval) -> Option<Finding> {
         "Profile the service.",
         "Check the size of replies, and the links to the clients.",
     ];
-    let time_in = |stage: &str| interval.histogram(&stage_name(stage)).sum_ns as u64;
+    let time_in = |stage: &str| interval.histogram(&stage_histogram_name(stage)).sum_ns as u64;
     let (stage, todo) = STAGES
         .into_iter()
         .zip(remedies)
@@ -696,7 +701,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_that_have_missed_a_change_of_the_format_are_named() {
+    fn builds_that_have_missed_a_change_of_the_format_are_named() {
         let missed = |all: &mut Interval| {
             all.nodes[0].now.active_format = 2;
             all.nodes[2].now.build_format = 1;

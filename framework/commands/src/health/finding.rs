@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use serde::Serialize;
 
-use crate::naming::own;
+use crate::naming::with_binary_name;
 
 /// Urgency of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
@@ -39,7 +39,7 @@ impl Severity {
         Finding {
             severity: self,
             check,
-            what: own(&what.to_string()).into_owned(),
+            what: with_binary_name(&what.to_string()).into_owned(),
             todo: String::new(),
         }
     }
@@ -59,7 +59,7 @@ impl Finding {
     /// Sets the remedy.
     pub fn todo(self, todo: impl Display) -> Self {
         Self {
-            todo: own(&todo.to_string()).into_owned(),
+            todo: with_binary_name(&todo.to_string()).into_owned(),
             ..self
         }
     }

@@ -86,7 +86,7 @@ impl Activity {
     }
 
     /// Returns the total increase of the counters that match any of `prefixes`.
-    pub fn increase_of_all(&self, prefixes: &[&str]) -> u64 {
+    pub fn increase_by_prefixes(&self, prefixes: &[&str]) -> u64 {
         let names = self.now.counters.iter().map(|counter| &counter.name);
         names
             .filter(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)))
@@ -95,7 +95,7 @@ impl Activity {
     }
 
     /// Whether any counter's name starts with `prefix`.
-    pub fn has(&self, prefix: &str) -> bool {
+    pub fn has_counter_with_prefix(&self, prefix: &str) -> bool {
         self.now
             .counters
             .iter()
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_right_after_a_restart_and_after_silence() {
+    fn rates_are_correct_after_a_restart_and_after_silence() {
         let report = |seconds: u64, value| {
             let counters = [(UPTIME, seconds * 1_000_000), ("x", value)];
             let counters = counters

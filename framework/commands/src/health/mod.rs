@@ -13,11 +13,11 @@ mod outage;
 
 pub use diagnosis::{OVERLOADED, diagnose};
 pub(crate) use diagnosis::{
-    SYNC_MAX, is_nearly_full, low_disk_space, other_group, overload_of, quota_too_large,
-    two_clusters, unsafe_rollback,
+    SYNC_LATENCY_MAX, check_disk_shortage, check_group, check_node_overload, check_quota_fits_disk,
+    check_rollback_safety, check_single_cluster, is_nearly_full,
 };
 pub use finding::{Finding, Severity};
 pub use interval::{Activity, Interval};
 pub use observer::Observer;
-pub(crate) use observer::roles;
+pub(crate) use observer::configured_roles;
 pub(crate) use outage::outage;

@@ -10,12 +10,12 @@ use hovercraft_control::admin::{self, Operator, OperatorError};
 use r2p2::Address;
 use r2p2_udp::wall_time;
 
-use super::diagnosis::two_clusters;
+use super::diagnosis::check_single_cluster;
 use super::interval::{Activity, Interval};
 use crate::output::Failure;
 use crate::reports::counter;
 
-const TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Polls all of a cluster's processes, following membership changes.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub struct Observer {
     roles: Vec<ObservedRole>,
     /// Epoch of the membership that `nodes` came from, or 0 if it came from the configuration.
     epoch: u64,
-    last: Interval,
+    last_interval: Interval,
 }
 
 #[derive(Debug)]
@@ -39,13 +39,13 @@ struct NodeConnection {
 struct ObservedRole {
     name: &'static str,
     address: Address,
-    refused: Option<u64>,
+    last_refused_total: Option<u64>,
 }
 
 impl ObservedRole {
     /// Returns the number of requests rejected since the last poll, or `None` without a reply.
     fn poll(&mut self, options: &ClientOptions) -> Option<u64> {
-        let previous_total = self.refused.take();
+        let previous_total = self.last_refused_total.take();
         let status = admin::role_status(options, self.address).ok()?;
         let total = status
             .counters
@@ -54,7 +54,7 @@ impl ObservedRole {
             .map(|counter| counter.value)
             .sum::<u64>();
 
-        self.refused = Some(total);
+        self.last_refused_total = Some(total);
         Some(total.saturating_sub(previous_total.unwrap_or(total)))
     }
 }
@@ -63,14 +63,14 @@ impl Observer {
     /// Opens a socket for each configured node, without sending anything.
     pub fn new(config: &ClusterConfig) -> Result<Self, Failure> {
         let options = ClientOptions {
-            timeout: TIMEOUT,
+            timeout: POLL_TIMEOUT,
             ..config.client_options()
         };
-        let roles = roles(config)
+        let roles = configured_roles(config)
             .map(|(name, address)| ObservedRole {
                 name,
                 address,
-                refused: None,
+                last_refused_total: None,
             })
             .collect();
         let mut observer = Self {
@@ -78,7 +78,7 @@ impl Observer {
             nodes: BTreeMap::new(),
             roles,
             epoch: 0,
-            last: Interval::default(),
+            last_interval: Interval::default(),
         };
         observer.connect()?;
         Ok(observer)
@@ -86,12 +86,12 @@ impl Observer {
 
     /// Polls all processes and returns their activity since the last call.
     pub fn observe(&mut self) -> Result<Interval, Failure> {
-        let mut interval = self.ask()?;
-        if self.learn_members(&interval) {
+        let mut interval = self.poll_all()?;
+        if self.refresh_members(&interval) {
             self.connect()?;
-            interval = self.ask()?;
+            interval = self.poll_all()?;
         }
-        self.last = interval.clone();
+        self.last_interval = interval.clone();
         Ok(interval)
     }
 
@@ -109,9 +109,9 @@ impl Observer {
 
     /// Refreshes the membership if the reports suggest that it's stale, and returns whether any
     /// members or addresses changed.
-    fn learn_members(&mut self, interval: &Interval) -> bool {
+    fn refresh_members(&mut self, interval: &Interval) -> bool {
         // Adopting one cluster's membership would hide the other's nodes.
-        if two_clusters(interval.nodes.iter().map(|node| &node.now)).is_some() {
+        if check_single_cluster(interval.nodes.iter().map(|node| &node.now)).is_some() {
             return false;
         }
         let Some(leader) = interval.leader().filter(|leader| !leader.voters.is_empty()) else {
@@ -133,7 +133,7 @@ impl Observer {
             return false;
         };
         operator.forget_cluster();
-        let Ok(report) = operator.members(TIMEOUT) else {
+        let Ok(report) = operator.members(POLL_TIMEOUT) else {
             return false;
         };
         self.epoch = report.membership.epoch;
@@ -160,15 +160,15 @@ impl Observer {
 
     /// Polls every process once. Fails if no node reports and any rejects our key, rather than
     /// showing running nodes as silent.
-    fn ask(&mut self) -> Result<Interval, Failure> {
+    fn poll_all(&mut self) -> Result<Interval, Failure> {
         let mut interval = Interval::default();
-        let last = &self.last;
+        let last = &self.last_interval;
         let mut replies = BTreeMap::new();
         let mut forbidden = None;
         thread::scope(|scope| {
             let mut threads = Vec::new();
             for (id, node) in &mut self.nodes {
-                let query = move || ask_node(&mut node.operator, node.address, last);
+                let query = move || poll_node(&mut node.operator, node.address, last);
                 threads.push((*id, scope.spawn(query)));
             }
 
@@ -214,7 +214,9 @@ impl Observer {
     }
 }
 
-pub(crate) fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static str, Address)> {
+pub(crate) fn configured_roles(
+    config: &ClusterConfig,
+) -> impl Iterator<Item = (&'static str, Address)> {
     let aggregator = config.aggregator().map(|address| ("aggregator", address));
     let gateway = config.gateway.map(|gateway| ("gateway", gateway.address));
     let router = config
@@ -224,13 +226,13 @@ pub(crate) fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static st
     aggregator.into_iter().chain(gateway).chain(router)
 }
 
-fn ask_node(
+fn poll_node(
     operator: &mut Operator,
     address: Address,
     last: &Interval,
 ) -> Result<Activity, OperatorError> {
     let sent_at = wall_time();
-    let report = operator.status(address, TIMEOUT)?;
+    let report = operator.status(address, POLL_TIMEOUT)?;
 
     // A synchronised clock would read between the times of our query and its reply, so only the
     // distance from that range counts as skew.

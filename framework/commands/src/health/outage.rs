@@ -8,29 +8,29 @@ use std::time::Duration;
 use hovercraft_core::node::{STALL_MAX, StatusReport};
 
 use super::finding::{Finding, Severity};
-use crate::output::short_time;
-use crate::reports::waits;
+use crate::output::format_duration;
+use crate::reports::describe_waits;
 
 pub(super) const NOT_SERVING: &str = "NotServing";
 /// The remedy for a silent process. It may well be running, because an embedded node is silent
 /// while it restarts after a failure.
-pub(super) const FIND_OUT_WHY: &str = "Read its log, or `/readyz` at its `metrics` address, for \
-    the reason. If it is not running, start it. If it reports no fault, check its address, its key \
-    file and the firewall.";
-const FIND_OUT_WHY_ALL: &str = "Read their logs, or `/readyz` at their `metrics` addresses, for \
+pub(super) const SILENT_NODE_REMEDY: &str = "Read its log, or `/readyz` at its `metrics` address, \
+    for the reason. If it is not running, start it. If it reports no fault, check its address, its \
+    key file and the firewall.";
+const ALL_SILENT_REMEDY: &str = "Read their logs, or `/readyz` at their `metrics` addresses, for \
     the reason. Start those that are not running. If they report no fault, check their addresses, \
     the key file and the firewall.";
 
 /// Returns a finding if the cluster isn't serving, with a summary line and then details for each
 /// node.
 pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Finding> {
-    if serves(reports) {
+    if is_cluster_serving(reports) {
         return None;
     }
     let Some(newest) = reports.iter().max_by_key(|report| report.epoch) else {
         let finding =
             Severity::Critical.of(NOT_SERVING, "the cluster is not serving: no node answers");
-        return Some(finding.todo(FIND_OUT_WHY_ALL));
+        return Some(finding.todo(ALL_SILENT_REMEDY));
     };
 
     let voters = &newest.voters;
@@ -52,11 +52,11 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
                 "n{} is not ready, for the same reason as n{first}",
                 report.node
             ),
-            None => describe(report),
+            None => describe_node(report),
         });
     }
     for id in silent {
-        lines.push(format!("n{id} does not answer\n  {FIND_OUT_WHY}"));
+        lines.push(format!("n{id} does not answer\n  {SILENT_NODE_REMEDY}"));
     }
 
     let finding = Severity::Critical.of(NOT_SERVING, lines.join("\n"));
@@ -79,7 +79,7 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
 ///
 /// A stalled leader looks idle to its followers, so their reports count only if no leader answers.
 /// The leader may then be unreachable only from this machine.
-fn serves(reports: &[&StatusReport]) -> bool {
+fn is_cluster_serving(reports: &[&StatusReport]) -> bool {
     let term = reports.iter().map(|report| report.term).max();
     match reports
         .iter()
@@ -106,7 +106,7 @@ fn first_with_same_wait(reports: &[&StatusReport], report: &StatusReport) -> Opt
     }
 }
 
-fn describe(report: &StatusReport) -> String {
+fn describe_node(report: &StatusReport) -> String {
     let StatusReport {
         node,
         role,
@@ -125,10 +125,10 @@ fn describe(report: &StatusReport) -> String {
         return format!("n{node} is not ready: its service panicked on entry {index}\n  {remedy}");
     }
     if stalled >= STALL_MAX && report.not_ready.is_none() {
-        let waits = waits(report);
+        let waits = describe_waits(report);
         return format!(
             "n{node} has executed nothing for {}\n  {position}\n  waits: {waits}",
-            short_time(stalled)
+            format_duration(stalled)
         );
     }
     match report.unready() {

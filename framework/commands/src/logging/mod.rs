@@ -14,7 +14,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use hovercraft_control::log_output;
 use hovercraft_runtime::metrics::telemetry::TRACE_TARGET;
 
-use crate::naming::own;
+use crate::naming::with_binary_name;
 
 /// Starts logging to standard error.
 ///
@@ -51,7 +51,7 @@ fn install(level: LevelFilter) {
 
     // The layer reports internal errors with `eprintln!`, which panics if stderr fails.
     let lines = tracing_subscriber::fmt::layer()
-        .with_writer(Line::default)
+        .with_writer(LineWriter::default)
         .with_ansi(false)
         .log_internal_errors(false);
     let subscriber = tracing_subscriber::registry().with(filter).with(lines);
@@ -74,9 +74,9 @@ fn install(level: LevelFilter) {
 
 /// Buffers one log line and writes it on drop, substituting the binary's name.
 #[derive(Debug, Default)]
-struct Line(Vec<u8>);
+struct LineWriter(Vec<u8>);
 
-impl Write for Line {
+impl Write for LineWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.extend_from_slice(bytes);
         Ok(bytes.len())
@@ -87,10 +87,10 @@ impl Write for Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for LineWriter {
     fn drop(&mut self) {
         if !self.0.is_empty() {
-            let line = own(&String::from_utf8_lossy(&self.0)).into_owned();
+            let line = with_binary_name(&String::from_utf8_lossy(&self.0)).into_owned();
             log_output::write(line.into_bytes());
         }
     }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::output::Table;
 
-pub(crate) fn name(id: MemberId) -> String {
+pub(crate) fn member_name(id: MemberId) -> String {
     match id.incarnation() {
         Incarnation(1) => id.node().to_string(),
         Incarnation(number) => format!("{}.{number}", id.node()),
@@ -48,7 +48,7 @@ pub(crate) fn table(report: &MembersReport) -> Table {
             .map(|host| format!(" ({})", host.as_str()))
             .unwrap_or_default();
         table.row([
-            name(*id),
+            member_name(*id),
             member.role.name().to_owned(),
             addresses.requests.to_string(),
             format!("{}{host}", addresses.peers),
@@ -107,7 +107,7 @@ mod tests {
                 addresses(7390 + 10 * node),
             )
         });
-        let (_, membership) = Membership::of_voters(voters)
+        let (_, membership) = Membership::from_voters(voters)
             .with_learner(NodeId(3), addresses(7420), true, Incarnation(1))
             .expect("node id 3 is free");
         MembersReport {
@@ -155,7 +155,10 @@ mod tests {
 
     #[test]
     fn later_incarnations_are_named() {
-        assert_eq!(name(MemberId::new(NodeId(2), Incarnation(1))), "n2");
-        assert_eq!(name(MemberId::new(NodeId(2), Incarnation(3))), "n2.3");
+        assert_eq!(member_name(MemberId::new(NodeId(2), Incarnation(1))), "n2");
+        assert_eq!(
+            member_name(MemberId::new(NodeId(2), Incarnation(3))),
+            "n2.3"
+        );
     }
 }

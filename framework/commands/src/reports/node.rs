@@ -5,14 +5,14 @@ use std::time::Duration;
 use hovercraft_core::node::{QuotaStatus, StatusReport};
 use serde_json::{Value, json};
 
-use crate::output::{short_bytes, short_time};
+use crate::output::{format_duration, format_size};
 
 /// Follows the name of a node whose migration failed.
 pub(crate) const UPGRADE_FAILED: &str = "executes nothing, because the service failed during its \
     upgrade; read its log, and restart it with a fixed binary of the same version";
 
 /// Name of the counter for replies sent.
-pub const REPLIES: &str = "applier.replies_sent";
+pub const REPLIES_SENT: &str = "applier.replies_sent";
 
 /// Returns a counter or gauge from a report, or 0 if it's absent.
 pub fn counter(report: &StatusReport, name: &str) -> u64 {
@@ -23,7 +23,7 @@ pub fn counter(report: &StatusReport, name: &str) -> u64 {
         .map_or(0, |counter| counter.value)
 }
 
-const DROPS: [&str; 11] = [
+const DROP_COUNTER_WORDS: [&str; 11] = [
     "refused",
     "dropped",
     "ignored",
@@ -38,7 +38,7 @@ const DROPS: [&str; 11] = [
 ];
 
 /// Whether a counter tracks rejected or lost traffic that doesn't occur in normal operation.
-pub fn counts_drops(name: &str) -> bool {
+pub fn is_drop_counter(name: &str) -> bool {
     // Each new client or metrics scrape is challenged once, a restarted node is ignored until it
     // says hello, and a starting node refuses connections until it knows the members.
     let normal = [
@@ -46,12 +46,12 @@ pub fn counts_drops(name: &str) -> bool {
         "node.peer_messages_ignored_no_peer_hello",
         "watch.connections_refused",
     ];
-    DROPS.iter().any(|word| name.contains(word)) && !normal.contains(&name)
+    DROP_COUNTER_WORDS.iter().any(|word| name.contains(word)) && !normal.contains(&name)
 }
 
 /// Formats a node's recent queueing delays.
-pub fn waits(report: &StatusReport) -> String {
-    let time = |micros: u32| short_time(Duration::from_micros(micros.into()));
+pub fn describe_waits(report: &StatusReport) -> String {
+    let time = |micros: u32| format_duration(Duration::from_micros(micros.into()));
     let waits = report.waits;
     format!(
         "socket {}, disk {}, service {}",
@@ -61,7 +61,9 @@ pub fn waits(report: &StatusReport) -> String {
     )
 }
 
-pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<String> {
+pub(crate) fn describe_version<'a>(
+    reports: impl IntoIterator<Item = &'a StatusReport>,
+) -> Option<String> {
     let newest = reports
         .into_iter()
         .filter(|report| report.active_version > 0)
@@ -101,8 +103,8 @@ pub(crate) fn describe_quota(quota: QuotaStatus) -> String {
     };
     format!(
         "the tables use {} of the {origin} quota of {}{effect}",
-        short_bytes(quota.used),
-        short_bytes(quota.bytes)
+        format_size(quota.used),
+        format_size(quota.bytes)
     )
 }
 
@@ -116,7 +118,7 @@ mod tests {
 
     #[test]
     fn refusals_of_a_normal_start_are_not_drops() {
-        assert!(!counts_drops("watch.connections_refused"));
-        assert!(counts_drops("protector.packets_refused_forged"));
+        assert!(!is_drop_counter("watch.connections_refused"));
+        assert!(is_drop_counter("protector.packets_refused_forged"));
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! Only this module does I/O. Its submodules are deterministic if the service is.
 
-mod draw;
+mod generate;
 mod recording;
 mod replay;
 #[cfg(test)]
@@ -22,9 +22,9 @@ use self::recording::Recording;
 pub use self::trial::Candidate;
 use crate::naming::binary_name;
 use crate::output::Failure;
-use crate::requests::Draw;
+use crate::requests::RequestGenerator;
 
-pub(crate) const DIRECTORY: &str = "versions";
+pub(crate) const DEFAULT_DIRECTORY: &str = "versions";
 
 /// Checks the current code against every recorded version in `directory`.
 ///
@@ -32,11 +32,11 @@ pub(crate) const DIRECTORY: &str = "versions";
 /// Fails on the first version that can't be read or reproduced, or if the current version hasn't
 /// been recorded.
 pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
-    let files = list(directory)?;
+    let files = list_recordings(directory)?;
     let mut name = None;
     // Start with the newest file, whose service name all older versions must share.
     for (version, path) in files.iter().rev() {
-        let recording = read(path, *version)?;
+        let recording = read_recording(path, *version)?;
         let name = name.get_or_insert_with(|| recording.descriptor.name().to_owned());
         compare(candidate, name, &recording, directory)?;
     }
@@ -47,7 +47,7 @@ pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
     }
     Err(Failure::new(format!(
         "version {version} is not recorded: there is no {}",
-        path(directory, version).display()
+        recording_path(directory, version).display()
     ))
     .means(
         "Without this file, no test will notice a change that breaks a cluster running this \
@@ -65,23 +65,23 @@ pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
 pub(crate) fn record(
     candidate: &Candidate,
     name: &str,
-    requests: Option<&Draw>,
+    requests: Option<&RequestGenerator>,
     directory: &Path,
     force: bool,
 ) -> Result<String, Failure> {
     let version = candidate.version();
-    let file = path(directory, version);
+    let file = recording_path(directory, version);
     // Replay instead of comparing bytes, because a changed request generator isn't a changed
     // service.
     if file.exists() && !force {
-        compare(candidate, name, &read(&file, version)?, directory)?;
+        compare(candidate, name, &read_recording(&file, version)?, directory)?;
         return Ok(format!(
             "kept {}: the current code matches it",
             file.display()
         ));
     }
 
-    let recording = draw::draw(candidate, name, requests)?;
+    let recording = generate::generate_recording(candidate, name, requests)?;
     let text = recording.to_string();
     fs::create_dir_all(directory)
         .and_then(|()| fs::write(&file, &text))
@@ -105,7 +105,7 @@ fn compare(
     };
 
     let version = recording.descriptor.version();
-    let file = path(directory, version);
+    let file = recording_path(directory, version);
     let record = record_command(directory);
     let is_current = version == candidate.version();
     let remedy = match finding.remedy {
@@ -143,19 +143,19 @@ fn record_command(directory: &Path) -> String {
     for word in binary_name().split(' ').skip(1).chain(["record"]) {
         command = format!("{command} {word}");
     }
-    if directory == Path::new(DIRECTORY) {
+    if directory == Path::new(DEFAULT_DIRECTORY) {
         command
     } else {
         format!("{command} {}", directory.display())
     }
 }
 
-fn path(directory: &Path, version: u32) -> PathBuf {
+fn recording_path(directory: &Path, version: u32) -> PathBuf {
     directory.join(format!("{version}.txt"))
 }
 
 /// Lists the recordings by version. A missing directory counts as empty.
-fn list(directory: &Path) -> Result<BTreeMap<u32, PathBuf>, Failure> {
+fn list_recordings(directory: &Path) -> Result<BTreeMap<u32, PathBuf>, Failure> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>),
@@ -177,7 +177,7 @@ fn list(directory: &Path) -> Result<BTreeMap<u32, PathBuf>, Failure> {
         .collect())
 }
 
-fn read(path: &Path, version: u32) -> Result<Recording, Failure> {
+fn read_recording(path: &Path, version: u32) -> Result<Recording, Failure> {
     let unreadable = |reason: String| {
         Failure::new(format!("cannot read {}: {reason}", path.display())).todo(
             "Restore the file from version control. Only a binary of that version can record \

@@ -33,11 +33,11 @@ use crate::replica::{Call, Snapshot};
 
 const FORMAT: &str = "1";
 
-const FOUNDED: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS);
+const CLOCK_START: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS_PER_SECOND);
 
-const FIRST_KEY: u32 = 1000;
+const FIRST_CLIENT_KEY: u32 = 1000;
 
-const NANOS: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Snapshot bytes per line, and the largest reply that's written in full rather than hashed.
 const LINE_BYTES: usize = 40;
@@ -99,7 +99,7 @@ impl Step {
 
         let context = context
             .with_client(client)
-            .with_client_key(FIRST_KEY + (client.0 % 4) as u32);
+            .with_client_key(FIRST_CLIENT_KEY + (client.0 % 4) as u32);
         if client.0 % 2 == 1 {
             context.with_operator_rights()
         } else {
@@ -155,18 +155,18 @@ fn context_at(index: u64, now: Instant, version: u32) -> QueryContext {
         .with_version(version)
         .with_seed(hash(&index.to_le_bytes()))
         .with_clock(AgreedClock {
-            zero: FOUNDED,
-            floor: FOUNDED,
+            zero: CLOCK_START,
+            floor: CLOCK_START,
         })
-        .with_timeline(Timeline::default().next(1, Instant::ZERO, FOUNDED))
+        .with_timeline(Timeline::default().next(1, Instant::ZERO, CLOCK_START))
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sender = self.client.map_or(0, |client| client.0);
         let call = match &self.call {
-            Call::Write(request) => format!("write {sender} {}", bytes(request)),
-            Call::Read(request) => format!("read {sender} {}", bytes(request)),
+            Call::Write(request) => format!("write {sender} {}", format_bytes(request)),
+            Call::Read(request) => format!("read {sender} {}", format_bytes(request)),
             Call::Timer(id) => format!("timer {id}"),
             Call::SessionOpened(client) => format!("open {}", client.0),
             Call::SessionClosed(client, end) => {
@@ -178,13 +178,13 @@ impl fmt::Display for Step {
             }
         };
 
-        line(
+        write_line(
             f,
-            &format!("{} {} {call}", self.index, time(self.now)),
+            &format!("{} {} {call}", self.index, format_time(self.now)),
             &self.text,
         )?;
         for fact in &self.facts {
-            line(f, &format!("  {}", fact.exact), &fact.text)?;
+            write_line(f, &format!("  {}", fact.exact), &fact.text)?;
         }
         Ok(())
     }
@@ -267,12 +267,12 @@ impl fmt::Display for Recording {
                 write!(f, "{step}")?;
             }
 
-            line(f, "\nsnapshot", &part.text)?;
+            write_line(f, "\nsnapshot", &part.text)?;
             for chunk in part.snapshot.state.chunks(LINE_BYTES) {
                 writeln!(f, "  state {}", to_hex(chunk))?;
             }
             for (at, id) in part.snapshot.timers.iter() {
-                writeln!(f, "  pending {id} {}", time(at))?;
+                writeln!(f, "  pending {id} {}", format_time(at))?;
             }
         }
         writeln!(f, "\nend")
@@ -307,7 +307,7 @@ impl FromStr for Recording {
             .and_then(|json| serde_json::from_str(json).ok())
             .ok_or("its descriptor is malformed")?;
 
-        let mut reader = Reader::default();
+        let mut reader = BodyParser::default();
         for (number, line) in lines {
             reader
                 .read_line(line)
@@ -324,13 +324,13 @@ impl FromStr for Recording {
 }
 
 #[derive(Default)]
-struct Reader {
+struct BodyParser {
     parts: Vec<Part>,
     steps: Vec<Step>,
     has_ended: bool,
 }
 
-impl Reader {
+impl BodyParser {
     /// Parses one line into the current step or part. Returns `None` if the line is malformed or
     /// out of place.
     fn read_line(&mut self, line: &str) -> Option<()> {
@@ -373,7 +373,7 @@ impl Reader {
     }
 }
 
-fn line(f: &mut fmt::Formatter<'_>, exact: &str, text: &str) -> fmt::Result {
+fn write_line(f: &mut fmt::Formatter<'_>, exact: &str, text: &str) -> fmt::Result {
     if text.is_empty() {
         writeln!(f, "{exact}")
     } else {
@@ -384,7 +384,7 @@ fn line(f: &mut fmt::Formatter<'_>, exact: &str, text: &str) -> fmt::Result {
 /// Identifies a reply or event in one word: its bytes if it's small, or its length and hash.
 pub(super) fn fingerprint(value: &[u8]) -> String {
     if value.len() <= LINE_BYTES {
-        bytes(value)
+        format_bytes(value)
     } else {
         format!("{}:{:016x}", value.len(), hash(value))
     }
@@ -401,7 +401,7 @@ fn hash(bytes: &[u8]) -> u64 {
     })
 }
 
-fn bytes(value: &[u8]) -> String {
+fn format_bytes(value: &[u8]) -> String {
     if value.is_empty() {
         "-".to_owned()
     } else {
@@ -418,8 +418,12 @@ fn parse_bytes(word: &str) -> Option<Vec<u8>> {
 }
 
 /// Formats a time as exact seconds, such as `1.5s`.
-pub(super) fn time(at: Instant) -> String {
-    let text = format!("{}.{:09}", at.as_nanos() / NANOS, at.as_nanos() % NANOS);
+pub(super) fn format_time(at: Instant) -> String {
+    let text = format!(
+        "{}.{:09}",
+        at.as_nanos() / NANOS_PER_SECOND,
+        at.as_nanos() % NANOS_PER_SECOND
+    );
     format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
 }
 

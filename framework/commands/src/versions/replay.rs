@@ -3,7 +3,7 @@
 use hovercraft_core::service::Descriptor;
 
 use super::recording::{Fact, Recording, Step};
-use super::trial::{COPIES, Candidate, Trial, catch, has_same_bytes, write};
+use super::trial::{COPIES, Candidate, Trial, catch_panic, has_same_bytes, take_snapshot};
 use crate::replica::{Call, Replica, Snapshot};
 
 const RESTART_REMEDY: &str = "A node must give the same results whether or not it restarts, so no \
@@ -25,21 +25,21 @@ pub(super) struct Finding {
 
 /// How a simulated node restarts while replaying a history.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Course {
+pub(super) enum RestartMode {
     /// Never restarts.
-    Whole,
+    Never,
     /// Starts from the recorded snapshot of the part with this index.
-    After(usize),
+    AfterPart(usize),
     /// Restarts from its own snapshot before every step.
-    Restarting,
+    EveryStep,
 }
 
-impl Course {
-    /// Returns every way to replay `recording`, starting with [`Whole`](Self::Whole).
+impl RestartMode {
+    /// Returns every way to replay `recording`, starting with [`Never`](Self::Never).
     pub(super) fn all(recording: &Recording) -> Vec<Self> {
-        let mut modes = vec![Self::Whole];
-        modes.extend((0..recording.parts.len()).map(Self::After));
-        modes.push(Self::Restarting);
+        let mut modes = vec![Self::Never];
+        modes.extend((0..recording.parts.len()).map(Self::AfterPart));
+        modes.push(Self::EveryStep);
         modes
     }
 
@@ -57,23 +57,23 @@ impl Course {
                 .map_err(|why| format!("The current code cannot restore the snapshot: {why}"))
         };
         let (mut replica, first_part) = match self {
-            Self::After(part) => (restore(&recording.parts[part].snapshot)?, part + 1),
-            Self::Whole | Self::Restarting => (trial.start(), 0),
+            Self::AfterPart(part) => (restore(&recording.parts[part].snapshot)?, part + 1),
+            Self::Never | Self::EveryStep => (trial.new_replica(), 0),
         };
         let mut snapshots = if first_part > 0 {
-            vec![write(&replica)?]
+            vec![take_snapshot(&replica)?]
         } else {
             Vec::new()
         };
 
         for part in &recording.parts[first_part..] {
             for step in &part.steps {
-                if matches!(self, Self::Restarting) {
-                    replica = restore(&write(&replica)?)?;
+                if matches!(self, Self::EveryStep) {
+                    replica = restore(&take_snapshot(&replica)?)?;
                 }
                 execute(&mut replica, step)?;
             }
-            snapshots.push(write(&replica)?);
+            snapshots.push(take_snapshot(&replica)?);
         }
         Ok((replica, snapshots))
     }
@@ -82,9 +82,9 @@ impl Course {
     /// difference must be caused by restarting.
     fn finding(self, what: String) -> Finding {
         let node = match self {
-            Self::Whole => return Finding { what, remedy: None },
-            Self::After(part) => format!("starts from snapshot {} of the file", part + 1),
-            Self::Restarting => "restarts from its own snapshots".to_owned(),
+            Self::Never => return Finding { what, remedy: None },
+            Self::AfterPart(part) => format!("starts from snapshot {} of the file", part + 1),
+            Self::EveryStep => "restarts from its own snapshots".to_owned(),
         };
         Finding {
             what: format!("{what}\nThis happens only on a node that {node}."),
@@ -112,16 +112,16 @@ pub(super) fn replay(
     let current = versions.own();
     let comparison = Comparison {
         candidate,
-        own: current,
+        current,
         recording,
-        old: Trial::new(candidate, current, recorded),
-        new: Trial::new(candidate, current, current),
+        before_upgrade: Trial::new(candidate, current, recorded),
+        after_upgrade: Trial::new(candidate, current, current),
     };
 
     let mut replicas = Vec::new();
-    for mode in Course::all(recording) {
+    for mode in RestartMode::all(recording) {
         let replica = comparison
-            .history(mode)
+            .check_history(mode)
             .map_err(|what| mode.finding(what))?;
         replicas.push(replica);
     }
@@ -129,7 +129,7 @@ pub(super) fn replay(
     if recorded.version() == current.version() {
         return Ok(());
     }
-    comparison.upgrade(replicas).map_err(|why| Finding {
+    comparison.check_upgrade(replicas).map_err(|why| Finding {
         what: format!(
             "The upgrade to version {} fails at the end of the history: {why}",
             current.version()
@@ -138,7 +138,7 @@ pub(super) fn replay(
     })
 }
 
-pub(super) fn is_same(one: &[Fact], other: &[Fact]) -> bool {
+pub(super) fn are_same_facts(one: &[Fact], other: &[Fact]) -> bool {
     one.iter()
         .map(|fact| &fact.exact)
         .eq(other.iter().map(|fact| &fact.exact))
@@ -146,21 +146,23 @@ pub(super) fn is_same(one: &[Fact], other: &[Fact]) -> bool {
 
 struct Comparison<'a> {
     candidate: &'a Candidate,
-    own: &'a Descriptor,
+    current: &'a Descriptor,
     recording: &'a Recording,
-    old: Trial<'a>,
-    new: Trial<'a>,
+    before_upgrade: Trial<'a>,
+    after_upgrade: Trial<'a>,
 }
 
 impl Comparison<'_> {
     /// Replays the history, comparing results and snapshots, and returns the final replica.
-    fn history(&self, mode: Course) -> Result<Replica, String> {
-        let (replica, written) = mode.run(&self.old, self.recording, &mut |replica, step| {
-            self.step(replica, step)
-        })?;
+    fn check_history(&self, mode: RestartMode) -> Result<Replica, String> {
+        let (replica, written) = mode.run(
+            &self.before_upgrade,
+            self.recording,
+            &mut |replica, step| self.check_step(replica, step),
+        )?;
 
         // A `StateMachine` is responsible for its own snapshot compatibility.
-        if !self.own.is_typed() {
+        if !self.current.is_typed() {
             return Ok(replica);
         }
 
@@ -169,15 +171,19 @@ impl Comparison<'_> {
         for ((number, part), written) in parts.zip(&written) {
             // Even with a fixed seed, a hash table's order depends on when it was restored.
             let is_match = match mode {
-                Course::Whole => self.old.is_same_state(&part.snapshot, written),
-                Course::After(_) | Course::Restarting => has_same_bytes(&part.snapshot, written),
+                RestartMode::Never => self.before_upgrade.is_same_state(&part.snapshot, written),
+                RestartMode::AfterPart(_) | RestartMode::EveryStep => {
+                    has_same_bytes(&part.snapshot, written)
+                }
             };
             if !is_match {
-                let difference = self.difference(&part.snapshot, written).unwrap_or_else(|| {
-                    let recorded = part.snapshot.state.len();
-                    let current = written.state.len();
-                    format!(".\n  recorded: {recorded} bytes\n  current:  {current} bytes")
-                });
+                let difference = self
+                    .describe_difference(&part.snapshot, written)
+                    .unwrap_or_else(|| {
+                        let recorded = part.snapshot.state.len();
+                        let current = written.state.len();
+                        format!(".\n  recorded: {recorded} bytes\n  current:  {current} bytes")
+                    });
                 return Err(format!(
                     "The results are the same, but snapshot {} has a different state{difference}",
                     number + 1
@@ -188,10 +194,11 @@ impl Comparison<'_> {
     }
 
     /// Executes a step, comparing its class and results with the recording.
-    fn step(&self, replica: &mut Replica, step: &Step) -> Result<(), String> {
+    fn check_step(&self, replica: &mut Replica, step: &Step) -> Result<(), String> {
         if let Call::Read(request) | Call::Write(request) = &step.call {
-            let current = catch(|| replica.classify(self.recording.descriptor.version(), request))
-                .map_err(|panic| format!("At {}, {panic}", step.title()))?;
+            let current =
+                catch_panic(|| replica.classify(self.recording.descriptor.version(), request))
+                    .map_err(|panic| format!("At {}, {panic}", step.title()))?;
             if current != step.call {
                 // A request that no longer decodes is classified as a write, and its reply says
                 // why.
@@ -204,17 +211,17 @@ impl Comparison<'_> {
                     call: current,
                     ..step.clone()
                 };
-                let facts = self.old.execute(replica, &reclassified);
+                let facts = self.before_upgrade.execute(replica, &reclassified);
                 return Err(format!(
                     "At {}:\n  it is now a {class}: {}",
                     step.title(),
-                    show(facts.first(), false)
+                    describe_fact(facts.first(), false)
                 ));
             }
         }
 
-        let current = self.old.execute(replica, step);
-        if is_same(&step.facts, &current) {
+        let current = self.before_upgrade.execute(replica, step);
+        if are_same_facts(&step.facts, &current) {
             return Ok(());
         }
 
@@ -230,8 +237,8 @@ impl Comparison<'_> {
         // Texts are truncated, so two large values can look the same. Show their exact forms too in
         // that case.
         let is_ambiguous = recorded.map(|fact| &fact.text) == current.map(|fact| &fact.text);
-        let recorded = show(recorded, is_ambiguous);
-        let current = show(current, is_ambiguous);
+        let recorded = describe_fact(recorded, is_ambiguous);
+        let current = describe_fact(current, is_ambiguous);
         Err(format!(
             "At {}:\n  recorded: {recorded}\n  current:  {current}",
             step.title()
@@ -240,10 +247,10 @@ impl Comparison<'_> {
 
     /// Describes the first difference between two states. Both are upgraded first, because only the
     /// current types can display a state.
-    fn difference(&self, recorded: &Snapshot, current: &Snapshot) -> Option<String> {
+    fn describe_difference(&self, recorded: &Snapshot, current: &Snapshot) -> Option<String> {
         let decode_state = |snapshot| {
-            let replica = self.old.restore(snapshot).ok()?;
-            let upgraded = self.upgraded(replica).ok()?;
+            let replica = self.before_upgrade.restore(snapshot).ok()?;
+            let upgraded = self.upgrade_and_snapshot(replica).ok()?;
             self.candidate.state_value(&upgraded)
         };
         let difference = decode_state(recorded)?.difference(&decode_state(current)?)?;
@@ -254,26 +261,27 @@ impl Comparison<'_> {
         ))
     }
 
-    fn upgraded(&self, mut replica: Replica) -> Result<Snapshot, String> {
-        if self.recording.descriptor.version() != self.own.version() {
-            let context = self.recording.upgrade_context(self.own.version());
-            catch(|| replica.upgrade(self.own, &context))??;
+    fn upgrade_and_snapshot(&self, mut replica: Replica) -> Result<Snapshot, String> {
+        if self.recording.descriptor.version() != self.current.version() {
+            let context = self.recording.upgrade_context(self.current.version());
+            catch_panic(|| replica.upgrade(self.current, &context))??;
         }
-        write(&replica)
+        take_snapshot(&replica)
     }
 
     /// Checks that all replicas upgrade to the same state, and that a node can restart from it.
-    fn upgrade(&self, replicas: Vec<Replica>) -> Result<(), String> {
+    fn check_upgrade(&self, replicas: Vec<Replica>) -> Result<(), String> {
         let last_part = self.recording.parts.last().expect("a recording has a part");
-        let reference = self.upgraded(self.old.restore(&last_part.snapshot)?)?;
-        self.new
+        let reference =
+            self.upgrade_and_snapshot(self.before_upgrade.restore(&last_part.snapshot)?)?;
+        self.after_upgrade
             .restore(&reference)
             .map_err(|why| format!("the snapshot of the new state cannot be restored: {why}"))?;
 
-        let restored = (0..COPIES).map(|_| self.old.restore(&last_part.snapshot));
+        let restored = (0..COPIES).map(|_| self.before_upgrade.restore(&last_part.snapshot));
         for replica in replicas.into_iter().map(Ok).chain(restored) {
-            let other = self.upgraded(replica?)?;
-            if self.new.is_same_state(&reference, &other) {
+            let other = self.upgrade_and_snapshot(replica?)?;
+            if self.after_upgrade.is_same_state(&reference, &other) {
                 continue;
             }
 
@@ -295,7 +303,7 @@ impl Comparison<'_> {
 }
 
 /// Formats a fact for an error message. `with_bytes` adds the exact form of a reply or event.
-fn show(fact: Option<&Fact>, with_bytes: bool) -> String {
+fn describe_fact(fact: Option<&Fact>, with_bytes: bool) -> String {
     let Some(Fact { exact, text }) = fact else {
         return "nothing more".to_owned();
     };

@@ -180,7 +180,7 @@ impl Directory {
     }
 
     fn text(&self) -> String {
-        fs::read_to_string(path(&self.0, 1)).unwrap()
+        fs::read_to_string(recording_path(&self.0, 1)).unwrap()
     }
 }
 
@@ -327,10 +327,10 @@ fn a_damaged_file_is_an_error() {
         (String::new(), "does not begin with its format"),
     ];
     for (damaged, why) in cases {
-        fs::write(path(&directory.0, 1), damaged).unwrap();
+        fs::write(recording_path(&directory.0, 1), damaged).unwrap();
         assert_fails(directory.check::<_, First>(), &["cannot read", why]);
     }
-    fs::write(path(&directory.0, 7), text).unwrap();
+    fs::write(recording_path(&directory.0, 7), text).unwrap();
     assert_fails(
         directory.check::<_, First>(),
         &["7.txt: it contains version 1"],
@@ -428,7 +428,7 @@ fn a_migration_must_be_deterministic_and_is_needed_until_the_file_is_deleted() {
         &["The upgrade to version 2", "too many"],
     );
     assert_fails(directory.check::<_, Texts<3>>(), &["migration", "delete "]);
-    fs::remove_file(path(&directory.0, 1)).unwrap();
+    fs::remove_file(recording_path(&directory.0, 1)).unwrap();
     assert_eq!(directory.check::<_, Texts<3>>(), Ok(()));
 }
 

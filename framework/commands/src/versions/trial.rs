@@ -9,7 +9,7 @@ use hovercraft_core::StateMachine;
 use hovercraft_core::service::{Descriptor, Fit, Machine, Reply, Versions};
 use rand::rngs::SmallRng;
 
-use super::recording::{Fact, Step, fingerprint, time};
+use super::recording::{Fact, Step, fingerprint, format_time};
 use crate::output::to_hex;
 use crate::replica::{Call, Replica, Snapshot};
 
@@ -26,7 +26,7 @@ const PANIC: &str = "panic";
 pub struct Candidate {
     new_machine: Box<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
     version: u32,
-    draw: fn(&mut SmallRng) -> Result<Bytes, String>,
+    random_request: fn(&mut SmallRng) -> Result<Bytes, String>,
     request_text: fn(&[u8]) -> String,
     reply_text: fn(&[u8]) -> String,
     event_text: fn(&[u8]) -> String,
@@ -39,7 +39,7 @@ impl Candidate {
         Self {
             new_machine: Box::new(move || new().into_state_machine().into()),
             version: <S::Machine as StateMachine>::VERSION,
-            draw: |rng| S::draw(rng).map(S::encode),
+            random_request: |rng| S::random_request(rng).map(S::encode),
             request_text: S::request_text,
             reply_text: S::reply_text,
             event_text: S::event_text,
@@ -55,8 +55,8 @@ impl Candidate {
         (self.new_machine)().versions(name)
     }
 
-    pub(super) fn draw(&self, rng: &mut SmallRng) -> Result<Bytes, String> {
-        (self.draw)(rng)
+    pub(super) fn random_request(&self, rng: &mut SmallRng) -> Result<Bytes, String> {
+        (self.random_request)(rng)
     }
 
     pub(super) fn request_text(&self, request: &[u8]) -> String {
@@ -76,7 +76,7 @@ pub(super) struct Trial<'a> {
     active: &'a Descriptor,
     /// Whether the current types can decode the active version's replies and events. If not,
     /// they're shown as hex, since decoding them across a migration could be misleading.
-    knows_values: bool,
+    can_decode_values: bool,
 }
 
 impl<'a> Trial<'a> {
@@ -90,19 +90,19 @@ impl<'a> Trial<'a> {
         Self {
             candidate,
             active,
-            knows_values: matches!(active.client_hello().fit(current), Fit::Covered),
+            can_decode_values: matches!(active.client_hello().fit(current), Fit::Covered),
         }
     }
 
-    pub(super) fn start(&self) -> Replica {
+    pub(super) fn new_replica(&self) -> Replica {
         let mut machine = (self.candidate.new_machine)();
-        machine.follow(self.active);
+        machine.set_active_version(self.active);
         Replica::new(machine)
     }
 
     pub(super) fn restore(&self, snapshot: &Snapshot) -> Result<Replica, String> {
-        let mut replica = self.start();
-        catch(|| replica.restore(snapshot))??;
+        let mut replica = self.new_replica();
+        catch_panic(|| replica.restore(snapshot))??;
         Ok(replica)
     }
 
@@ -116,7 +116,7 @@ impl<'a> Trial<'a> {
         }
 
         let context = step.context(self.active.version());
-        let reply = match catch(|| replica.execute(context, &step.call, REPLY_MAX)) {
+        let reply = match catch_panic(|| replica.execute(context, &step.call, REPLY_MAX)) {
             Ok(reply) => reply,
             Err(text) => {
                 return vec![Fact {
@@ -145,7 +145,7 @@ impl<'a> Trial<'a> {
         let set = timers_after
             .iter()
             .filter(|(at, id)| timers_before.get(*id) != Some(*at))
-            .map(|(at, id)| format!("set {id} {}", time(at)));
+            .map(|(at, id)| format!("set {id} {}", format_time(at)));
         facts.extend(cancelled.chain(set).map(|exact| Fact {
             exact,
             text: String::new(),
@@ -172,7 +172,7 @@ impl<'a> Trial<'a> {
     }
 
     fn show(&self, to_text: fn(&[u8]) -> String, value: &[u8]) -> String {
-        if self.knows_values {
+        if self.can_decode_values {
             to_text(value)
         } else {
             shorten(&to_hex(value))
@@ -185,7 +185,10 @@ impl<'a> Trial<'a> {
     /// order also match, but only if a round trip shows the serialization to be unstable.
     pub(super) fn is_same_state(&self, one: &Snapshot, other: &Snapshot) -> bool {
         let has_unstable_order = |snapshot: &Snapshot| {
-            let copy = || self.restore(snapshot).and_then(|replica| write(&replica));
+            let copy = || {
+                self.restore(snapshot)
+                    .and_then(|replica| take_snapshot(&replica))
+            };
             (0..COPIES).any(|_| copy().is_ok_and(|copy| copy.state != snapshot.state))
         };
         one.state == other.state
@@ -203,19 +206,19 @@ pub(super) fn has_same_bytes(one: &Snapshot, other: &Snapshot) -> bool {
     sorted(one) == sorted(other)
 }
 
-pub(super) fn write(replica: &Replica) -> Result<Snapshot, String> {
-    catch(|| replica.snapshot())?
+pub(super) fn take_snapshot(replica: &Replica) -> Result<Snapshot, String> {
+    catch_panic(|| replica.snapshot())?
         .map_err(|why| format!("the service cannot write a snapshot: {why}"))
 }
 
-pub(super) fn panic_among(facts: &[Fact]) -> Option<&str> {
+pub(super) fn find_panic(facts: &[Fact]) -> Option<&str> {
     facts
         .iter()
         .find(|fact| fact.exact == PANIC)
         .map(|fact| fact.text.as_str())
 }
 
-pub(super) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
+pub(super) fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
         let message = panic
             .downcast_ref::<String>()

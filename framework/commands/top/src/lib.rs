@@ -74,7 +74,7 @@ enum Message {
     /// The result of a leader transfer.
     Transferred(String),
     Resized,
-    End(Result<ExitCode, Failure>),
+    Exit(Result<ExitCode, Failure>),
 }
 
 /// Returns the `top` command.
@@ -90,8 +90,8 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
 
     let (sender, messages) = mpsc::sync_channel(0);
-    listen(Observer::new(&config)?, args.interval, &sender)
-        .and_then(|()| show(&config.client_options(), &sender, &messages))
+    spawn_input_threads(Observer::new(&config)?, args.interval, &sender)
+        .and_then(|()| run_ui(&config.client_options(), &sender, &messages))
         .map_err(|error| Failure::new(format!("cannot use the terminal: {error}")))?
 }
 
@@ -101,13 +101,13 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
     clippy::disallowed_methods,
     reason = "sleeps for the refresh interval that the user chose"
 )]
-fn listen(
+fn spawn_input_threads(
     mut observer: Observer,
     interval: Duration,
     sender: &SyncSender<Message>,
 ) -> io::Result<()> {
     let mut signals = Signals::new([SIGWINCH, SIGINT, SIGTERM])?;
-    let quit = || Message::End(Ok(ExitCode::SUCCESS));
+    let quit = || Message::Exit(Ok(ExitCode::SUCCESS));
 
     let reports_tx = sender.clone();
     thread::Builder::new().spawn(move || {
@@ -115,7 +115,7 @@ fn listen(
             let clock = Clock::new();
             let message = match observer.observe() {
                 Ok(observed) => Message::Observed(observed),
-                Err(failure) => Message::End(Err(failure)),
+                Err(failure) => Message::Exit(Err(failure)),
             };
             _ = reports_tx.send(message);
 
@@ -147,7 +147,7 @@ fn listen(
 
 /// Redraws after each message, and restores the terminal on exit. The outer error is the
 /// terminal's, and the inner result is the command's.
-fn show(
+fn run_ui(
     options: &ClientOptions,
     sender: &SyncSender<Message>,
     messages: &Receiver<Message>,
@@ -163,14 +163,14 @@ fn show(
             Message::Observed(interval) => model.update(wall_time(), interval),
             Message::Transferred(result) => model.notice = Some(result),
             Message::Resized => {}
-            Message::End(result) => return Ok(result),
-            Message::Key(key) => match model.press(key) {
+            Message::Exit(result) => return Ok(result),
+            Message::Key(key) => match model.handle_key(key) {
                 Some(Action::Quit) => return Ok(Ok(ExitCode::SUCCESS)),
                 Some(Action::Transfer(to)) => {
                     let options = options.clone();
                     let sender = sender.clone();
                     thread::Builder::new().spawn(move || {
-                        let notice = transfer(&options, NodeId(to as u16))
+                        let notice = transfer_leadership(&options, NodeId(to as u16))
                             .unwrap_or_else(|error| error.to_string());
                         _ = sender.send(Message::Transferred(notice));
                     })?;
@@ -181,9 +181,12 @@ fn show(
     }
 }
 
-fn transfer(options: &ClientOptions, to: NodeId) -> Result<String, Box<dyn std::error::Error>> {
+fn transfer_leadership(
+    options: &ClientOptions,
+    to: NodeId,
+) -> Result<String, Box<dyn std::error::Error>> {
     let command = AdminCommand::Transfer(to.into());
-    Operator::connect(options)?.carry_out(&command, TRANSFER_TIMEOUT, |report| {
+    Operator::connect(options)?.command_until(&command, TRANSFER_TIMEOUT, |report| {
         report.leader == Some(to)
     })?;
     Ok(format!("{to} is the leader"))

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use hovercraft_commands::health::{Activity, Finding, Interval, diagnose};
-use hovercraft_commands::reports::REPLIES;
+use hovercraft_commands::reports::REPLIES_SENT;
 use hovercraft_core::node::CounterValue;
 use ratatui::termion::event::Key;
 
@@ -21,16 +21,16 @@ pub(crate) struct Model {
     pub(crate) interval: Interval,
     pub(crate) findings: Vec<Finding>,
     /// Sorted node ids. Empty until the first reports arrive.
-    pub(crate) ids: Vec<u32>,
+    pub(crate) node_ids: Vec<u32>,
     /// Replies per second, newest first.
     pub(crate) throughputs: VecDeque<u64>,
     /// Leader and availability changes, newest first.
     pub(crate) events: VecDeque<String>,
     pub(crate) selected: u32,
     /// The scroll offset of the node view, or `None` in the overview.
-    pub(crate) open: Option<usize>,
+    pub(crate) node_view_scroll: Option<usize>,
     /// The target of a leader transfer awaiting confirmation.
-    pub(crate) confirming: Option<u32>,
+    pub(crate) pending_transfer: Option<u32>,
     pub(crate) notice: Option<String>,
 }
 
@@ -39,20 +39,20 @@ impl Model {
     pub(crate) fn update(&mut self, unix_us: u64, new: Interval) {
         self.log_changes(unix_us, &new);
 
-        let throughput: f64 = new.nodes.iter().map(|node| node.rate(REPLIES)).sum();
+        let throughput: f64 = new.nodes.iter().map(|node| node.rate(REPLIES_SENT)).sum();
         self.throughputs.push_front(throughput.round() as u64);
         self.throughputs.truncate(HISTORY_MAX);
 
-        self.ids = new
+        self.node_ids = new
             .nodes
             .iter()
             .map(|node| node.now.node)
             .chain(new.silent.iter().copied())
             .collect();
-        self.ids.sort_unstable();
-        if !self.ids.contains(&self.selected) {
-            self.selected = self.ids.first().copied().unwrap_or(0);
-            self.open = None;
+        self.node_ids.sort_unstable();
+        if !self.node_ids.contains(&self.selected) {
+            self.selected = self.node_ids.first().copied().unwrap_or(0);
+            self.node_view_scroll = None;
         }
 
         self.findings = diagnose(&new);
@@ -91,9 +91,9 @@ impl Model {
     }
 
     /// Handles a key press, and returns the action, if any, that the caller must carry out.
-    pub(crate) fn press(&mut self, key: Key) -> Option<Action> {
+    pub(crate) fn handle_key(&mut self, key: Key) -> Option<Action> {
         self.notice = None;
-        match (key, self.confirming.take()) {
+        match (key, self.pending_transfer.take()) {
             (Key::Ctrl('c'), _) | (Key::Char('q'), None) => return Some(Action::Quit),
             (Key::Char('y'), Some(to)) => {
                 self.notice = Some(format!("transferring leadership to n{to}"));
@@ -101,13 +101,15 @@ impl Model {
             }
             // Any other key cancels the transfer.
             (_, Some(_)) => {}
-            (Key::Char('t'), _) if !self.ids.is_empty() => self.confirming = Some(self.selected),
-            (Key::Char('\n') | Key::Right, _) => self.open = Some(0),
-            (Key::Esc | Key::Left, _) => self.open = None,
-            (Key::Up | Key::Char('k'), _) => self.step(-1),
-            (Key::Down | Key::Char('j'), _) => self.step(1),
-            (Key::PageUp, _) => self.step(-10),
-            (Key::PageDown, _) => self.step(10),
+            (Key::Char('t'), _) if !self.node_ids.is_empty() => {
+                self.pending_transfer = Some(self.selected)
+            }
+            (Key::Char('\n') | Key::Right, _) => self.node_view_scroll = Some(0),
+            (Key::Esc | Key::Left, _) => self.node_view_scroll = None,
+            (Key::Up | Key::Char('k'), _) => self.move_cursor(-1),
+            (Key::Down | Key::Char('j'), _) => self.move_cursor(1),
+            (Key::PageUp, _) => self.move_cursor(-10),
+            (Key::PageDown, _) => self.move_cursor(10),
             _ => {}
         }
         None
@@ -126,16 +128,16 @@ impl Model {
     }
 
     /// Scrolls the node view, or moves the selection in the overview, by `delta` rows.
-    fn step(&mut self, delta: isize) {
+    fn move_cursor(&mut self, delta: isize) {
         let shift = |index: usize, len: usize| {
             let last = len.saturating_sub(1);
             index.saturating_add_signed(delta).min(last)
         };
 
-        if let Some(offset) = self.open {
-            self.open = Some(shift(offset, self.counters().count()));
-        } else if let Ok(index) = self.ids.binary_search(&self.selected) {
-            self.selected = self.ids[shift(index, self.ids.len())];
+        if let Some(offset) = self.node_view_scroll {
+            self.node_view_scroll = Some(shift(offset, self.counters().count()));
+        } else if let Ok(index) = self.node_ids.binary_search(&self.selected) {
+            self.selected = self.node_ids[shift(index, self.node_ids.len())];
         }
     }
 }
@@ -174,7 +176,7 @@ mod tests {
                 },
             );
             keys.chars()
-                .filter_map(|key| model.press(Key::Char(key)))
+                .filter_map(|key| model.handle_key(Key::Char(key)))
                 .collect::<Vec<_>>()
         };
         assert_eq!(actions("jjjty"), [Action::Transfer(5)]);

@@ -1,10 +1,10 @@
 //! Draws the model. A three-node cluster fits in an 80×24 terminal.
 
 use hovercraft_commands::health::{Activity, OVERLOADED, Severity};
-use hovercraft_commands::output::{grouped, short_bytes, short_time};
-use hovercraft_commands::reports::{REPLIES, counts_drops, waits};
+use hovercraft_commands::output::{format_duration, format_size, group_digits};
+use hovercraft_commands::reports::{REPLIES_SENT, describe_waits, is_drop_counter};
 use hovercraft_core::node::Histogram;
-use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
+use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL_HISTOGRAM_NAME, stage_histogram_name};
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};
@@ -21,21 +21,21 @@ const LATENCY_PANEL_HEIGHT: u16 = 9;
 const LATENCY_PANEL_WIDTH: u16 = 38;
 
 pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
-    if model.ids.is_empty() {
+    if model.node_ids.is_empty() {
         frame.render_widget(" asking the nodes", frame.area());
         return;
     }
 
-    let health = health(model);
+    let health = health_lines(model);
     let [header_area, body_area, footer_area] =
         Layout::vertical([Length(health.len() as u16), Fill(1), Length(1)]).areas(frame.area());
 
     frame.render_widget(Paragraph::new(health), header_area);
-    match model.open {
+    match model.node_view_scroll {
         None => draw_cluster(frame, body_area, model),
         Some(scroll_offset) => draw_node(frame, body_area, model, scroll_offset),
     }
-    frame.render_widget(keys(model), footer_area);
+    frame.render_widget(footer_line(model), footer_area);
 
     if !has_colours {
         for cell in &mut frame.buffer_mut().content {
@@ -46,29 +46,29 @@ pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
 
 fn draw_cluster(frame: &mut Frame<'_>, area: Rect, model: &Model) {
     let [upper, middle, lower] = Layout::vertical([
-        Length(model.ids.len() as u16 + TABLE_FRAME_HEIGHT),
+        Length(model.node_ids.len() as u16 + TABLE_FRAME_HEIGHT),
         Length(LATENCY_PANEL_HEIGHT),
         Fill(1),
     ])
     .areas(area);
-    frame.render_widget(nodes(model, &model.ids), upper);
+    frame.render_widget(node_table(model, &model.node_ids), upper);
 
     let columns = Layout::horizontal([Fill(1), Length(LATENCY_PANEL_WIDTH)]);
     let [left, right] = columns.areas(middle);
     let chart_width = usize::from(left.width.saturating_sub(2));
     let samples = || model.throughputs.iter().copied().take(chart_width);
-    let now = grouped(samples().next().unwrap_or(0));
-    let peak = grouped(samples().max().unwrap_or(0));
+    let now = group_digits(samples().next().unwrap_or(0));
+    let peak = group_digits(samples().max().unwrap_or(0));
     let block = panel(&format!("{now} replies/s, peak {peak}"));
     let chart = Sparkline::default()
         .data(samples())
         .direction(RenderDirection::RightToLeft);
     frame.render_widget(chart.fg(Color::Cyan), block.inner(left));
     frame.render_widget(block, left);
-    frame.render_widget(latencies(|name| model.interval.histogram(name)), right);
+    frame.render_widget(latency_table(|name| model.interval.histogram(name)), right);
 
     let [left, right] = columns.areas(lower);
-    frame.render_widget(drops(model), left);
+    frame.render_widget(drop_table(model), left);
     let events: Vec<Line<'_>> = model
         .events
         .iter()
@@ -88,12 +88,12 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scroll_offset: us
         Fill(1),
     ])
     .areas(area);
-    frame.render_widget(nodes(model, &[model.selected]), upper);
+    frame.render_widget(node_table(model, &[model.selected]), upper);
 
     let Some(node) = model.interval.node(model.selected) else {
         return;
     };
-    frame.render_widget(format!(" waits: {}", waits(&node.now)), waiting);
+    frame.render_widget(format!(" waits: {}", describe_waits(&node.now)), waiting);
 
     let [left, right] = Layout::horizontal([Fill(1), Length(LATENCY_PANEL_WIDTH)]).areas(middle);
     let queues = [
@@ -114,12 +114,12 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scroll_offset: us
             node.value("snapshot_store.jobs_waiting"),
         ),
     ];
-    let queues = queues.map(|(name, len)| row([name.to_owned(), grouped(len)]));
+    let queues = queues.map(|(name, len)| row([name.to_owned(), group_digits(len)]));
     frame.render_widget(
         Table::new(queues, [Fill(1), Length(9)]).block(panel("queues")),
         left,
     );
-    frame.render_widget(latencies(|name| node.histogram(name)), right);
+    frame.render_widget(latency_table(|name| node.histogram(name)), right);
 
     let counters = model
         .counters()
@@ -128,8 +128,8 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scroll_offset: us
     let counters = counters.map(|(node, counter)| {
         row([
             counter.name.clone(),
-            rate(node, &counter.name),
-            grouped(counter.value),
+            format_rate(node, &counter.name),
+            group_digits(counter.value),
         ])
     });
     frame.render_widget(
@@ -143,7 +143,7 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scroll_offset: us
 }
 
 /// Returns the header: the cluster's verdict and its most urgent findings.
-fn health(model: &Model) -> Vec<Line<'static>> {
+fn health_lines(model: &Model) -> Vec<Line<'static>> {
     let worst = model
         .findings
         .first()
@@ -194,12 +194,12 @@ fn health(model: &Model) -> Vec<Line<'static>> {
     lines
 }
 
-fn nodes(model: &Model, ids: &[u32]) -> Table<'static> {
+fn node_table(model: &Model, ids: &[u32]) -> Table<'static> {
     let total_rate: f64 = model
         .interval
         .nodes
         .iter()
-        .map(|node| node.rate(REPLIES))
+        .map(|node| node.rate(REPLIES_SENT))
         .sum();
 
     let rows = ids.iter().map(|&id| node_row(model, id, total_rate));
@@ -228,11 +228,11 @@ fn node_row(model: &Model, id: u32, total_rate: f64) -> Row<'static> {
     };
 
     let report = &node.now;
-    let latency = node.histogram(TOTAL);
+    let latency = node.histogram(TOTAL_HISTOGRAM_NAME);
     let is_learner = !report.voters.is_empty() && !report.voters.contains(&id);
     let role = if is_learner { "learner" } else { &report.role };
     let share = if total_rate > 0.0 {
-        format!("{:.0}%", node.rate(REPLIES) * 100.0 / total_rate)
+        format!("{:.0}%", node.rate(REPLIES_SENT) * 100.0 / total_rate)
     } else {
         "-".to_owned()
     };
@@ -248,14 +248,14 @@ fn node_row(model: &Model, id: u32, total_rate: f64) -> Row<'static> {
     let mut row = row([
         format!("{mark} n{id} {role}"),
         format!("v{}", report.build_version),
-        rate(node, REPLIES),
+        format_rate(node, REPLIES_SENT),
         share,
-        quantile(&latency, 0.5),
-        quantile(&latency, 0.99),
-        grouped(report.unordered),
-        grouped(commit.saturating_sub(report.applied)),
+        format_quantile(&latency, 0.5),
+        format_quantile(&latency, 0.99),
+        group_digits(report.unordered),
+        group_digits(commit.saturating_sub(report.applied)),
         format!("{:.0}%", node.rate("process.cpu_us") / 1e4),
-        short_bytes(node.value("process.resident_memory_bytes")),
+        format_size(node.value("process.resident_memory_bytes")),
     ]);
 
     if report.role == "leader" {
@@ -267,18 +267,19 @@ fn node_row(model: &Model, id: u32, total_rate: f64) -> Row<'static> {
     row
 }
 
-fn latencies(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
+fn latency_table(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
     let latency_row = |label: &str, name: &str| {
         let histogram = histogram(name);
-        let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|fraction| quantile(&histogram, fraction));
+        let [p50, p99, p999] =
+            [0.5, 0.99, 0.999].map(|fraction| format_quantile(&histogram, fraction));
         row([label.to_owned(), p50, p99, p999])
     };
 
     let stages = STAGES
         .iter()
-        .map(|stage| latency_row(stage, &stage_name(stage)));
+        .map(|stage| latency_row(stage, &stage_histogram_name(stage)));
     let rows = stages.chain([
-        latency_row("total", TOTAL).bold(),
+        latency_row("total", TOTAL_HISTOGRAM_NAME).bold(),
         latency_row("disk sync", "disk.sync_duration"),
     ]);
     table(
@@ -289,14 +290,14 @@ fn latencies(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
 }
 
 /// Lists the drop counters, fastest-growing first.
-fn drops(model: &Model) -> Table<'static> {
+fn drop_table(model: &Model) -> Table<'static> {
     let counters = model
         .interval
         .nodes
         .iter()
         .flat_map(|node| node.now.counters.iter().map(move |counter| (node, counter)));
     let mut drops: Vec<_> = counters
-        .filter(|(_, counter)| counter.value > 0 && counts_drops(&counter.name))
+        .filter(|(_, counter)| counter.value > 0 && is_drop_counter(&counter.name))
         .collect();
     drops.sort_by_key(|(node, counter)| {
         std::cmp::Reverse((node.increase(&counter.name), counter.value))
@@ -304,14 +305,14 @@ fn drops(model: &Model) -> Table<'static> {
 
     let rows = drops.into_iter().map(|(node, counter)| {
         let total = if counter.value < 10_000_000 {
-            grouped(counter.value)
+            group_digits(counter.value)
         } else {
             format!("{} M", counter.value / 1_000_000)
         };
 
         let row = row([
             format!("n{} {}", node.now.node, drop_reason(&counter.name)),
-            rate(node, &counter.name),
+            format_rate(node, &counter.name),
             total,
         ]);
         if node.increase(&counter.name) > 0 {
@@ -338,15 +339,15 @@ fn drop_reason(counter: &str) -> String {
     reason.replace('_', " ")
 }
 
-fn keys(model: &Model) -> Line<'static> {
-    if let Some(to) = model.confirming {
+fn footer_line(model: &Model) -> Line<'static> {
+    if let Some(to) = model.pending_transfer {
         return Line::from(format!(
             " Make n{to} the leader? y confirms, any other key cancels"
         ))
         .reversed();
     }
 
-    let navigation = if model.open.is_some() {
+    let navigation = if model.node_view_scroll.is_some() {
         "↑↓ scroll   Esc back"
     } else {
         "↑↓ select   Enter open"
@@ -394,14 +395,14 @@ fn panel(title: &str) -> Block<'static> {
         .title(title)
 }
 
-fn rate(node: &Activity, name: &str) -> String {
-    grouped(node.rate(name).round() as u64)
+fn format_rate(node: &Activity, name: &str) -> String {
+    group_digits(node.rate(name).round() as u64)
 }
 
-fn quantile(histogram: &Histogram, fraction: f64) -> String {
+fn format_quantile(histogram: &Histogram, fraction: f64) -> String {
     histogram
         .quantile(fraction)
-        .map_or_else(|| "-".to_owned(), short_time)
+        .map_or_else(|| "-".to_owned(), format_duration)
 }
 
 fn colour(severity: Severity) -> Color {
@@ -424,7 +425,7 @@ mod tests {
     fn screen(open: Option<usize>, width: u16, height: u16) -> String {
         let counters = [
             ("process.uptime_us", 2_000_000),
-            (REPLIES, 5000),
+            (REPLIES_SENT, 5000),
             ("server.packets_refused_bad_magic", 8),
         ];
         let counters = counters
@@ -441,7 +442,7 @@ mod tests {
             counters,
             ..StatusReport::default()
         };
-        now.histograms.push(Histogram::new(TOTAL));
+        now.histograms.push(Histogram::new(TOTAL_HISTOGRAM_NAME));
         now.histograms[0].record(95_000);
 
         let mut model = Model::default();
@@ -457,7 +458,7 @@ mod tests {
                 ..Interval::default()
             },
         );
-        model.open = open;
+        model.node_view_scroll = open;
 
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| draw(frame, &model, true)).unwrap();
@@ -485,7 +486,10 @@ mod tests {
             assert!(cluster.contains(part), "{part} in\n{cluster}");
         }
         let node = screen(Some(1), 80, 24);
-        assert!(node.contains(REPLIES) && !node.contains("uptime"), "{node}");
+        assert!(
+            node.contains(REPLIES_SENT) && !node.contains("uptime"),
+            "{node}"
+        );
     }
 
     #[test]
@@ -512,7 +516,7 @@ mod tests {
                     ..Interval::default()
                 },
             );
-            health(&model)
+            health_lines(&model)
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()

@@ -14,7 +14,7 @@ use super::page::Page;
 use super::pager::{Action, Batch, FeedError, Pager, Start};
 
 /// A delay, followed by the call that reads a page.
-type Read<Reply> = Pin<Box<dyn Future<Output = Result<Reply, CallError>> + Send>>;
+type PendingRead<Reply> = Pin<Box<dyn Future<Output = Result<Reply, CallError>> + Send>>;
 
 /// An async stream of the events in a feed of the service `S`.
 ///
@@ -54,7 +54,7 @@ pub struct AsyncConsumer<S: Interface<Request: Sized>, T> {
     client: AsyncClient<S>,
     pager: Pager<S, T>,
     /// The read in flight. It's stored here rather than in `next`'s future, for cancel safety.
-    read: Option<Read<S::Reply>>,
+    read: Option<PendingRead<S::Reply>>,
 }
 
 impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
@@ -111,7 +111,7 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    fn start_read(&self, delay: Duration, request: &S::Request) -> Read<S::Reply> {
+    fn start_read(&self, delay: Duration, request: &S::Request) -> PendingRead<S::Reply> {
         let call = self.client.call(request);
         Box::pin(async move {
             // Even a zero-length sleep would wait for the timer's next tick.

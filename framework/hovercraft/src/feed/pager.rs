@@ -89,8 +89,8 @@ pub enum FeedError {
 
 /// Decides what to read next and when, and turns the replies into items.
 pub(super) struct Pager<S: Interface<Request: Sized>, T> {
-    request: Box<dyn Fn(Cursor) -> S::Request + Send + Sync>,
-    page: Box<dyn Fn(S::Reply) -> Option<Page<T>> + Send + Sync>,
+    build_request: Box<dyn Fn(Cursor) -> S::Request + Send + Sync>,
+    extract_page: Box<dyn Fn(S::Reply) -> Option<Page<T>> + Send + Sync>,
     start: Start,
     poll_interval: Duration,
     stops_at_head: bool,
@@ -103,7 +103,7 @@ enum State {
     /// More events may be waiting.
     Behind,
     /// At the head, but `None` hasn't been yielded yet.
-    Ending,
+    JustReachedHead,
     AtHead,
     Failed {
         backoff: Duration,
@@ -130,8 +130,8 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
             Start::Outbox => Cursor::default(),
         };
         Self {
-            request: Box::new(request),
-            page: Box::new(page),
+            build_request: Box::new(request),
+            extract_page: Box::new(page),
             start,
             poll_interval: DEFAULT_POLL_INTERVAL,
             stops_at_head: false,
@@ -162,14 +162,14 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
             State::Behind => Duration::ZERO,
             State::AtHead => self.poll_interval,
             State::Failed { backoff } => backoff,
-            State::Ending => {
+            State::JustReachedHead => {
                 self.state = State::AtHead;
                 return Action::End;
             }
         };
         Action::Read {
             delay,
-            request: (self.request)(self.cursor),
+            request: (self.build_request)(self.cursor),
         }
     }
 
@@ -181,7 +181,7 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
     ) -> Option<Result<Batch<T>, FeedError>> {
         let page = reply
             .map_err(FeedError::Call)
-            .and_then(|reply| (self.page)(reply).ok_or(FeedError::UnexpectedReply));
+            .and_then(|reply| (self.extract_page)(reply).ok_or(FeedError::UnexpectedReply));
         let item = page.and_then(|page| self.handle_page(page));
 
         if item.is_err() {
@@ -216,7 +216,7 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
         self.state = if !is_at_head {
             State::Behind
         } else if self.stops_at_head {
-            State::Ending
+            State::JustReachedHead
         } else {
             State::AtHead
         };

@@ -85,8 +85,8 @@ impl Caller {
     pub(super) fn request_head(self) -> RequestHead {
         RequestHead {
             key: self.key,
-            only_reads: self.permission == Permission::Read,
-            operates: self.permission == Permission::Operate,
+            key_is_read_only: self.permission == Permission::Read,
+            key_is_operator: self.permission == Permission::Operate,
             ..RequestHead::NONE
         }
     }

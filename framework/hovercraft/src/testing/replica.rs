@@ -57,8 +57,8 @@ impl Session {
 #[derive(Clone)]
 pub struct Backup {
     snapshot: Vec<u8>,
-    /// See [`Replica::overdue`]. The snapshot can't distinguish such a timer from one that isn't
-    /// due yet.
+    /// See [`Replica::overdue_timer`]. The snapshot can't distinguish such a timer from one that
+    /// isn't due yet.
     overdue: Option<Instant>,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Replica {
     clock_zero: UnixTime,
     /// Deadline of a timer that was already due when the last entry set it. The applier defers it
     /// by a nanosecond, so the next entry must be late enough to fire it.
-    overdue: Option<Instant>,
+    overdue_timer: Option<Instant>,
     /// Events that the test hasn't drained. `None` marks one that was too large.
     inboxes: BTreeMap<(ClusterId, ClientId), Vec<Option<Bytes>>>,
 }
@@ -108,7 +108,7 @@ impl Replica {
             applier: new_applier(service),
             timelines_started: 0,
             clock_zero: WALL_CLOCK_START,
-            overdue: None,
+            overdue_timer: None,
             inboxes: BTreeMap::new(),
         };
         replica.start_timeline(settings, WALL_CLOCK_START);
@@ -244,7 +244,7 @@ impl Replica {
 
         let mut overdue_rounds = 0;
         while self.now() < end {
-            if self.overdue.is_some() {
+            if self.overdue_timer.is_some() {
                 overdue_rounds += 1;
             } else {
                 overdue_rounds = 0;
@@ -263,7 +263,9 @@ impl Replica {
 
     pub(super) fn set_wall_clock(&mut self, time: UnixTime) {
         // A tick entry encodes the wall clock at log time 0 as a positive 63-bit number.
-        let clock_zero_nanos = time.as_nanos().saturating_sub(self.next_time().as_nanos());
+        let clock_zero_nanos = time
+            .as_nanos()
+            .saturating_sub(self.earliest_entry_time().as_nanos());
         assert!(
             (1..1 << 63).contains(&clock_zero_nanos),
             "cannot set the wall clock to {time}: the test would have started outside of the \
@@ -273,7 +275,7 @@ impl Replica {
 
         let body = TickEntry {
             clock: Some(self.clock_zero),
-            goes_back: true,
+            may_go_back: true,
             updates: Vec::new(),
         }
         .emit();
@@ -303,25 +305,25 @@ impl Replica {
         }
         Backup {
             snapshot,
-            overdue: self.overdue,
+            overdue: self.overdue_timer,
         }
     }
 
     pub(super) fn restart(&mut self) {
-        self.load(&self.backup().snapshot);
+        self.load_snapshot(&self.backup().snapshot);
     }
 
     pub(super) fn restore(&mut self, backup: &Backup) {
         let wall_clock = self.wall_clock();
-        self.load(&backup.snapshot);
+        self.load_snapshot(&backup.snapshot);
 
         // An overdue timer must fire in the new timeline, so freeze time until that has started.
-        self.overdue = None;
+        self.overdue_timer = None;
         self.start_timeline(self.applier.settings().clone(), wall_clock);
-        self.overdue = self.overdue.or(backup.overdue);
+        self.overdue_timer = self.overdue_timer.or(backup.overdue);
     }
 
-    fn load(&mut self, mut snapshot: &[u8]) {
+    fn load_snapshot(&mut self, mut snapshot: &[u8]) {
         self.applier = new_applier((self.new_service)());
         if let Err(error) = self.applier.restore(&mut snapshot) {
             panic!("a node could not start from this snapshot: {error}");
@@ -350,20 +352,20 @@ impl Replica {
 
     /// Executes an entry, delivers its events, and returns its reply.
     fn append(&mut self, entry: Entry, body: Bytes) -> Option<Received> {
-        let time = entry.time.max(self.next_time());
+        let time = entry.time.max(self.earliest_entry_time());
         let timer_before = self.next_timer();
 
         let packets = self.execute(Entry { time, ..entry }, body);
         let (events, mut replies): (Vec<_>, Vec<_>) = packets
             .into_iter()
             .partition(|packet| packet.header.kind == MessageType::Event);
-        self.deliver(events);
+        self.deliver_events(events);
 
         // The applier defers a timer that is already due by one nanosecond.
         let deferred_to = time + Duration::from_nanos(1);
         let set_overdue_timer =
             self.next_timer() == Some(deferred_to) && timer_before != Some(deferred_to);
-        self.overdue = if set_overdue_timer {
+        self.overdue_timer = if set_overdue_timer {
             Some(deferred_to)
         } else {
             None
@@ -372,7 +374,7 @@ impl Replica {
     }
 
     /// Puts events in their inboxes, and acknowledges them as a client would.
-    fn deliver(&mut self, events: Vec<Received>) {
+    fn deliver_events(&mut self, events: Vec<Received>) {
         let cluster = self.cluster();
         let mut last_seq_by_client = BTreeMap::new();
         for Received { header, body } in events {
@@ -457,8 +459,8 @@ impl Replica {
         self.applier.applied() + 1
     }
 
-    fn next_time(&self) -> Instant {
-        self.overdue.unwrap_or(self.now())
+    fn earliest_entry_time(&self) -> Instant {
+        self.overdue_timer.unwrap_or(self.now())
     }
 
     fn new_entry(&self) -> Entry {
@@ -485,9 +487,9 @@ impl Received {
         let error = match self.header.extensions.status {
             None => return Ok(self.body),
             Some(ReplyStatus::Refused) => {
-                CallError::of_refusal(String::from_utf8_lossy(&self.body).into_owned())
+                CallError::from_refusal(String::from_utf8_lossy(&self.body).into_owned())
             }
-            Some(ReplyStatus::ServiceError) => CallError::of_failure(&self.body),
+            Some(ReplyStatus::ServiceError) => CallError::from_failure(&self.body),
             Some(status) => {
                 unreachable!("a new request of an open session cannot end with {status:?}")
             }

@@ -47,7 +47,7 @@ impl Cluster {
         nodes: usize,
         adapt: impl FnOnce(&mut ClusterConfig),
     ) -> Option<Self> {
-        prerequisites::check("multicast", config(nodes).fan_out_works())?;
+        prerequisites::check("multicast", config(nodes).probe_multicast())?;
         Some(Self::start(nodes, adapt))
     }
 }

@@ -58,7 +58,7 @@ fn tasks_share_one_client_and_each_operation_is_executed_once() {
 }
 
 #[test]
-fn a_dropped_future_gives_its_operation_up_and_makes_room_for_another() {
+fn a_dropped_future_abandons_its_operation_and_frees_capacity_for_another() {
     let gate = Arc::new(Gate::default());
     let cluster = Cluster::with_service(
         3,
@@ -107,7 +107,7 @@ fn gated() -> (Cluster, Arc<Gate>) {
 }
 
 #[test]
-fn calls_wait_for_room_in_order_and_a_dropped_one_is_not_executed() {
+fn calls_wait_for_capacity_in_order_and_a_dropped_one_is_not_executed() {
     let (cluster, gate) = gated();
     let options = ClientOptions {
         outstanding_max: 1,
@@ -150,7 +150,7 @@ fn a_dropped_call_that_the_window_has_held_back_is_not_executed() {
 }
 
 #[test]
-fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() {
+fn the_wait_for_capacity_counts_towards_the_timeout_and_leaves_no_outcome_unknown() {
     let (cluster, gate) = gated();
     runtime().block_on(async {
         let long_timeout = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
@@ -184,7 +184,7 @@ fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() 
 }
 
 #[test]
-fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
+fn every_subscription_gets_every_event_once_and_the_end_of_the_session() {
     let cluster = Cluster::start_unicast(3);
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();

@@ -53,7 +53,7 @@ impl Target {
     }
 
     /// Creates one logical client and its socket.
-    fn client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
+    fn create_client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
         match *self {
             Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
             Self::Server { address, timeout } => {
@@ -300,7 +300,7 @@ pub fn run(
             });
         }
         drop(sender);
-        watch(&shared, observer, &receiver, &mut results);
+        supervise(&shared, observer, &receiver, &mut results);
     });
 
     let seconds = options.duration.as_secs_f64();
@@ -311,7 +311,7 @@ pub fn run(
     let mut failure = None;
     for result in results {
         let worker = result?;
-        thread_results.push(worker.part);
+        thread_results.push(worker.results);
         counts.add(&worker.counts);
         cpu_time += worker.cpu_time;
         for (from, count) in worker.replies {
@@ -329,7 +329,7 @@ pub fn run(
 }
 
 /// Reports progress and collects `results` until all threads have finished.
-fn watch<T>(
+fn supervise<T>(
     shared: &Shared<'_>,
     observer: &mut dyn Observer,
     receiver: &mpsc::Receiver<Result<T, GeneratorError>>,

@@ -13,7 +13,7 @@ use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Protected, Provider, Queues, Setup, SocketOptions};
 
 use super::{Counts, Ended, GeneratorError, PROGRESS_INTERVAL, Requests, Shared};
-use crate::load::{End, InFlight, Load, Part, Plan};
+use crate::load::{InFlight, Load, OperationOutcome, Plan, ThreadResults};
 use hovercraft_platform::thread;
 
 const RECEIVE_BUDGET: usize = 256;
@@ -23,7 +23,7 @@ const SUBMIT_BUDGET: usize = 256;
 const SEED_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 pub(super) struct WorkerReport {
-    pub(super) part: Part,
+    pub(super) results: ThreadResults,
     pub(super) counts: Counts,
     pub(super) cpu_time: Duration,
     pub(super) replies: BTreeMap<Address, u64>,
@@ -39,11 +39,11 @@ pub(super) struct Worker<'a> {
     transmit: TransmitBatch,
     replies: BTreeMap<Address, u64>,
     failure: Option<String>,
-    last_reply: Instant,
+    last_reply_at: Instant,
     silent_since: Option<Instant>,
-    silence_error: Option<GeneratorError>,
-    begin: Option<Snapshot>,
-    end: Option<Snapshot>,
+    fatal_silence: Option<GeneratorError>,
+    start_snapshot: Option<Snapshot>,
+    end_snapshot: Option<Snapshot>,
 }
 
 #[derive(Clone, Default)]
@@ -53,25 +53,25 @@ struct Snapshot {
 }
 
 struct LogicalClient {
-    core: Endpoint,
-    timeout: Instant,
-    touched: bool,
-    waiting: Ring,
+    endpoint: Endpoint,
+    deadline: Instant,
+    needs_poll: bool,
+    in_flight: InFlightTable,
 }
 
-struct Waiting {
+struct PendingOperation {
     operation: InFlight,
     /// Boxed because most operations have none.
-    sequel: Option<Box<Sequel>>,
+    continuation: Option<Box<Continuation>>,
 }
 
-struct Sequel {
-    then: Option<(Class, Bytes)>,
+struct Continuation {
+    follow_up: Option<(Class, Bytes)>,
     /// A copy of the request, resubmitted if it times out without being sent.
     retry: Option<(Class, Bytes)>,
 }
 
-impl Waiting {
+impl PendingOperation {
     #[inline]
     fn new(
         operation: InFlight,
@@ -79,31 +79,37 @@ impl Waiting {
         retry: Option<(Class, Bytes)>,
     ) -> Self {
         let sequel = if then.is_some() || retry.is_some() {
-            Some(Box::new(Sequel { then, retry }))
+            Some(Box::new(Continuation {
+                follow_up: then,
+                retry,
+            }))
         } else {
             None
         };
-        Self { operation, sequel }
+        Self {
+            operation,
+            continuation: sequel,
+        }
     }
 }
 
 /// A client's operations in flight, with a slot for every ticket since the oldest. The client's
 /// timeout bounds its size.
 #[derive(Default)]
-struct Ring {
-    first: u64,
-    slots: VecDeque<Option<Waiting>>,
+struct InFlightTable {
+    first_ticket: u64,
+    slots: VecDeque<Option<PendingOperation>>,
 }
 
-impl Ring {
+impl InFlightTable {
     /// Adds an operation. `ticket` must be the newest so far.
     #[inline]
-    fn insert(&mut self, ticket: Ticket, waiting: Waiting) {
+    fn insert(&mut self, ticket: Ticket, waiting: PendingOperation) {
         if self.slots.is_empty() {
-            self.first = ticket.0;
+            self.first_ticket = ticket.0;
         }
         // Skip the tickets that the client used for its own requests.
-        while self.first + (self.slots.len() as u64) < ticket.0 {
+        while self.first_ticket + (self.slots.len() as u64) < ticket.0 {
             self.slots.push_back(None);
         }
         self.slots.push_back(Some(waiting));
@@ -111,12 +117,12 @@ impl Ring {
 
     /// Removes an operation, and frees the empty slots at the front.
     #[inline]
-    fn remove(&mut self, ticket: Ticket) -> Option<Waiting> {
-        let index = ticket.0.checked_sub(self.first)? as usize;
+    fn remove(&mut self, ticket: Ticket) -> Option<PendingOperation> {
+        let index = ticket.0.checked_sub(self.first_ticket)? as usize;
         let waiting = self.slots.get_mut(index)?.take();
         while let Some(None) = self.slots.front() {
             self.slots.pop_front();
-            self.first += 1;
+            self.first_ticket += 1;
         }
         waiting
     }
@@ -143,13 +149,13 @@ impl<'a> Worker<'a> {
                 .seed
                 .wrapping_mul(SEED_MULTIPLIER)
                 .wrapping_add(client_number);
-            let (core, socket) = options.target.client(seed)?;
+            let (core, socket) = options.target.create_client(seed)?;
             setup.add_socket(socket, SocketOptions::default());
             clients.push(LogicalClient {
-                core,
-                timeout: Instant::FAR_FUTURE,
-                touched: false,
-                waiting: Ring::default(),
+                endpoint: core,
+                deadline: Instant::FAR_FUTURE,
+                needs_poll: false,
+                in_flight: InFlightTable::default(),
             });
         }
 
@@ -165,8 +171,8 @@ impl<'a> Worker<'a> {
         let plan = Plan {
             pace: options.pace,
             clients: client_count,
-            part,
-            parts: options.threads,
+            thread_index: part,
+            thread_count: options.threads,
             warm_up: options.warm_up,
             duration: options.duration,
             operations_max: options
@@ -184,11 +190,11 @@ impl<'a> Worker<'a> {
             transmit: TransmitBatch::new(),
             replies: BTreeMap::new(),
             failure: None,
-            last_reply: Instant::ZERO,
+            last_reply_at: Instant::ZERO,
             silent_since: None,
-            silence_error: None,
-            begin: None,
-            end: None,
+            fatal_silence: None,
+            start_snapshot: None,
+            end_snapshot: None,
         })
     }
 
@@ -203,35 +209,39 @@ impl<'a> Worker<'a> {
             self.receive()?;
 
             let now = self.shared.options.clock.now();
-            if self.begin.is_none() && now >= measured_from {
-                self.begin = Some(self.snapshot());
+            if self.start_snapshot.is_none() && now >= measured_from {
+                self.start_snapshot = Some(self.snapshot());
             }
-            if self.end.is_none() && now >= measured_until {
-                self.end = Some(self.snapshot());
+            if self.end_snapshot.is_none() && now >= measured_until {
+                self.end_snapshot = Some(self.snapshot());
             }
 
             for client in &mut self.clients {
-                if now >= client.timeout {
-                    client.core.handle_timeout(now);
-                    client.touched = true;
+                if now >= client.deadline {
+                    client.endpoint.handle_timeout(now);
+                    client.needs_poll = true;
                 }
             }
 
             let has_backlog = self.submit_and_drain(now, requests)?;
             self.datapath.transmit(&mut self.transmit)?;
 
-            if let Some(error) = self.silence_error.take() {
+            if let Some(error) = self.fatal_silence.take() {
                 return Err(error);
             }
-            if self.load.finished(now) || self.shared.stop.load(Ordering::Relaxed) {
+            if self.load.is_finished(now) || self.shared.stop.load(Ordering::Relaxed) {
                 return Ok(self.into_report());
             }
 
-            let load_deadline = if has_backlog { now } else { self.load.wake() };
+            let load_deadline = if has_backlog {
+                now
+            } else {
+                self.load.next_deadline()
+            };
             let deadline = self
                 .clients
                 .iter()
-                .map(|client| client.timeout)
+                .map(|client| client.deadline)
                 .fold(load_deadline, Instant::min);
             // Wake up regularly to notice an abort.
             let wake_at = deadline.min(now + PROGRESS_INTERVAL);
@@ -254,13 +264,13 @@ impl<'a> Worker<'a> {
                 .read_at()
                 .unwrap_or_else(|| self.shared.options.clock.now());
             for received in self.received.iter() {
-                client.core.handle_waiting_datagram(
+                client.endpoint.handle_waiting_datagram(
                     now,
                     received.arrived.unwrap_or(now),
                     received.from,
                     received.bytes,
                 );
-                client.touched = true;
+                client.needs_poll = true;
             }
             self.received.clear();
         }
@@ -277,7 +287,7 @@ impl<'a> Worker<'a> {
         let mut budget = SUBMIT_BUDGET;
         loop {
             while budget > 0
-                && let Some(due) = self.load.due(now)
+                && let Some(due) = self.load.poll_due(now)
             {
                 budget -= 1;
                 let request = requests.draw();
@@ -287,23 +297,27 @@ impl<'a> Worker<'a> {
                     None
                 };
                 let client = &mut self.clients[due.client];
-                match client.core.submit(now, request.class, request.body) {
+                match client.endpoint.submit(now, request.class, request.body) {
                     Ok(ticket) => {
-                        client.touched = true;
-                        let operation = self.load.submitted(due, now).in_class(requests.label());
-                        client
-                            .waiting
-                            .insert(ticket, Waiting::new(operation, request.then, retry));
+                        client.needs_poll = true;
+                        let operation = self
+                            .load
+                            .on_submitted(due, now)
+                            .with_class(requests.label());
+                        client.in_flight.insert(
+                            ticket,
+                            PendingOperation::new(operation, request.then, retry),
+                        );
                     }
-                    Err(SubmitError::Full { .. }) => self.load.refused(due),
+                    Err(SubmitError::Full { .. }) => self.load.on_queue_full(due),
                     Err(error) => return Err(GeneratorError::Submit(error)),
                 }
             }
 
             let mut any_completed = false;
             for index in 0..self.clients.len() {
-                if std::mem::take(&mut self.clients[index].touched) {
-                    any_completed |= self.drain(now, index, requests);
+                if std::mem::take(&mut self.clients[index].needs_poll) {
+                    any_completed |= self.drain_client(now, index, requests);
                 }
             }
             if !any_completed || budget == 0 {
@@ -313,18 +327,18 @@ impl<'a> Worker<'a> {
     }
 
     /// Handles a client's output. Returns whether an operation completed.
-    fn drain(&mut self, now: Instant, index: usize, requests: &mut dyn Requests) -> bool {
+    fn drain_client(&mut self, now: Instant, index: usize, requests: &mut dyn Requests) -> bool {
         let mut any_completed = false;
         loop {
             let client = &mut self.clients[index];
-            match client.core.poll_output(now) {
+            match client.endpoint.poll_output(now) {
                 EndpointOutput::Transmit {
                     to: Recipient::Group,
                     packet,
                 } => {
                     self.transmit.push_many(
                         SocketId(index),
-                        client.core.group().addresses(),
+                        client.endpoint.group().addresses(),
                         packet,
                     );
                 }
@@ -339,7 +353,7 @@ impl<'a> Worker<'a> {
                     self.handle_completion(now, index, completion, requests);
                 }
                 EndpointOutput::Timeout(at, _) => {
-                    client.timeout = at;
+                    client.deadline = at;
                     return any_completed;
                 }
             }
@@ -355,22 +369,26 @@ impl<'a> Worker<'a> {
         requests: &mut dyn Requests,
     ) {
         let client = &mut self.clients[index];
-        let Some(Waiting { operation, sequel }) = client.waiting.remove(completion.ticket) else {
+        let Some(PendingOperation {
+            operation,
+            continuation: sequel,
+        }) = client.in_flight.remove(completion.ticket)
+        else {
             return;
         };
 
         if let Some(from) = completion.from {
             *self.replies.entry(from).or_default() += 1;
-            self.last_reply = now;
+            self.last_reply_at = now;
             self.silent_since = None;
-            self.silence_error = None;
+            self.fatal_silence = None;
         } else if let Some(limit) = self.shared.options.silence_max {
-            let silence_start = completion.submitted.max(self.last_reply);
+            let silence_start = completion.submitted.max(self.last_reply_at);
             let silent_since = *self.silent_since.get_or_insert(silence_start);
             let silence = now.since(silent_since);
-            let last_error = client.core.last_error(now);
+            let last_error = client.endpoint.last_error(now);
             if silence >= limit || matches!(last_error, LastError::Key(_)) {
-                self.silence_error = Some(GeneratorError::Silent {
+                self.fatal_silence = Some(GeneratorError::Silent {
                     silence,
                     last_error,
                 });
@@ -379,14 +397,14 @@ impl<'a> Worker<'a> {
 
         if let Some(sequel) = sequel {
             let (next_request, follow_up) = match completion.outcome {
-                Outcome::Ok(_) => (sequel.then, None),
+                Outcome::Ok(_) => (sequel.follow_up, None),
                 Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => {
-                    (sequel.retry, sequel.then)
+                    (sequel.retry, sequel.follow_up)
                 }
                 _ => (None, None),
             };
             if let Some((class, body)) = next_request
-                && let Ok(ticket) = client.core.submit(now, class, body.clone())
+                && let Ok(ticket) = client.endpoint.submit(now, class, body.clone())
             {
                 let retry = if self.shared.options.retries_unsent {
                     Some((class, body))
@@ -394,13 +412,13 @@ impl<'a> Worker<'a> {
                     None
                 };
                 client
-                    .waiting
-                    .insert(ticket, Waiting::new(operation, follow_up, retry));
+                    .in_flight
+                    .insert(ticket, PendingOperation::new(operation, follow_up, retry));
                 return;
             }
         }
 
-        let result = client.core.result(now, completion.outcome);
+        let result = client.endpoint.result(now, completion.outcome);
         requests.ended(&Ended {
             sent: operation.sent(),
             at: now,
@@ -409,29 +427,32 @@ impl<'a> Worker<'a> {
         let end = match result {
             Ok(_) => {
                 self.shared.answered.fetch_add(1, Ordering::Relaxed);
-                End::Answered
+                OperationOutcome::Answered
             }
             Err(error) => self.classify_error(&error),
         };
-        self.load.ended(operation, now, end);
+        self.load.on_completed(operation, now, end);
     }
 
-    /// Maps an error to an [`End`], and remembers the first one that overload can't explain.
-    fn classify_error(&mut self, error: &CallError) -> End {
+    /// Maps an error to an [`OperationOutcome`], and remembers the first one that overload can't
+    /// explain.
+    fn classify_error(&mut self, error: &CallError) -> OperationOutcome {
         use CallErrorKind as Kind;
 
         match error.kind() {
             Kind::Timeout | Kind::Unauthenticated if error.executed() == Executed::Maybe => {
-                End::TimedOut
+                OperationOutcome::TimedOut
             }
             Kind::Unavailable
             | Kind::Overloaded
             | Kind::Unauthenticated
-            | Kind::RequestTooLarge => End::Refused,
-            Kind::SessionExpired | Kind::ClusterReplaced | Kind::ReplyLost => End::Failed,
+            | Kind::RequestTooLarge => OperationOutcome::Refused,
+            Kind::SessionExpired | Kind::ClusterReplaced | Kind::ReplyLost => {
+                OperationOutcome::Failed
+            }
             _ => {
                 self.failure.get_or_insert_with(|| error.to_string());
-                End::Failed
+                OperationOutcome::Failed
             }
         }
     }
@@ -440,7 +461,7 @@ impl<'a> Worker<'a> {
         let mut counts = Counts::default();
         let datapath = self.datapath.inner();
         for (index, client) in self.clients.iter().enumerate() {
-            let counters = client.core.counters();
+            let counters = client.endpoint.counters();
             let kernel_drops = if datapath.counts_drops() {
                 Some(datapath.counters(SocketId(index)).datagrams_dropped_kernel)
             } else {
@@ -462,10 +483,10 @@ impl<'a> Worker<'a> {
     }
 
     fn into_report(self) -> WorkerReport {
-        let end = self.end.clone().unwrap_or_else(|| self.snapshot());
-        let begin = self.begin.clone().unwrap_or_default();
+        let end = self.end_snapshot.clone().unwrap_or_else(|| self.snapshot());
+        let begin = self.start_snapshot.clone().unwrap_or_default();
         WorkerReport {
-            part: self.load.into_part(),
+            results: self.load.into_results(),
             counts: end.counts.since(&begin.counts),
             cpu_time: end.cpu_time.saturating_sub(begin.cpu_time),
             replies: self.replies,

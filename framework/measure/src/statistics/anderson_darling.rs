@@ -9,7 +9,7 @@ pub const GAPS_MIN: usize = 20;
 
 /// Returns the modified statistic A² (1 + 0.6 / n), or `None` if there are fewer than [`GAPS_MIN`]
 /// gaps or all are zero.
-pub fn exponential(gaps: &[f64]) -> Option<f64> {
+pub fn statistic(gaps: &[f64]) -> Option<f64> {
     let count = gaps.len();
     let mean = gaps.iter().sum::<f64>() / count as f64;
     if count < GAPS_MIN || mean.is_nan() || mean <= 0.0 {
@@ -40,15 +40,14 @@ mod tests {
         let gaps: Vec<f64> = (0..50)
             .map(|i| -(1.0 - (f64::from(i) + 0.5) / 50.0).ln())
             .collect();
-        assert!(exponential(&gaps).expect("there are enough gaps") < 0.1);
+        assert!(statistic(&gaps).expect("there are enough gaps") < 0.1);
     }
 
     #[test]
     fn exponential_gaps_fail_once_in_a_hundred_times() {
         let failures = (0..1000)
             .filter(|&seed| {
-                exponential(&known::exponential(300, seed)).expect("there are enough gaps")
-                    > CRITICAL
+                statistic(&known::exponential(300, seed)).expect("there are enough gaps") > CRITICAL
             })
             .count();
         // We expect 10, and allow four standard deviations.
@@ -65,7 +64,7 @@ mod tests {
         let uniform: Vec<f64> = (0..200).map(f64::from).collect();
         for (name, gaps) in [("equal", equal), ("bursts", bursts), ("uniform", uniform)] {
             assert!(
-                exponential(&gaps).expect("there are enough gaps") > CRITICAL,
+                statistic(&gaps).expect("there are enough gaps") > CRITICAL,
                 "{name}"
             );
         }
@@ -75,10 +74,10 @@ mod tests {
     fn the_unit_does_not_matter_and_too_few_gaps_give_no_result() {
         let gaps = known::exponential(100, 9);
         let scaled: Vec<f64> = gaps.iter().map(|gap| gap * 1e6).collect();
-        let one = exponential(&gaps).expect("there are enough gaps");
-        let two = exponential(&scaled).expect("there are enough gaps");
+        let one = statistic(&gaps).expect("there are enough gaps");
+        let two = statistic(&scaled).expect("there are enough gaps");
         assert!((one - two).abs() < 1e-9);
-        assert_eq!(exponential(&gaps[..GAPS_MIN - 1]), None);
-        assert_eq!(exponential(&[0.0; GAPS_MIN]), None);
+        assert_eq!(statistic(&gaps[..GAPS_MIN - 1]), None);
+        assert_eq!(statistic(&[0.0; GAPS_MIN]), None);
     }
 }

@@ -9,7 +9,7 @@ pub const CONFIDENCE: f64 = 0.95;
 
 /// Returns the 1-based ranks that enclose the `share` quantile of `count` independent values, or
 /// `None` if there are too few. Panics unless `0 < share < 1`.
-pub fn ranks(count: usize, share: f64) -> Option<(usize, usize)> {
+pub fn enclosing_ranks(count: usize, share: f64) -> Option<(usize, usize)> {
     assert!(
         share > 0.0 && share < 1.0,
         "the quantile must lie between 0 and 1"
@@ -48,25 +48,25 @@ mod tests {
     #[test]
     fn ranks_match_the_table_in_the_textbook() {
         // Le Boudec, table A.1: 95% confidence intervals for the median.
-        assert_eq!(ranks(10, 0.5), Some((2, 9)));
-        assert_eq!(ranks(20, 0.5), Some((6, 15)));
-        assert_eq!(ranks(70, 0.5), Some((27, 44)));
+        assert_eq!(enclosing_ranks(10, 0.5), Some((2, 9)));
+        assert_eq!(enclosing_ranks(20, 0.5), Some((6, 15)));
+        assert_eq!(enclosing_ranks(70, 0.5), Some((27, 44)));
     }
 
     #[test]
     fn a_high_percentile_needs_many_values() {
         // 0.99^n must be at most the tail.
         let needed = (0.025_f64.ln() / 0.99_f64.ln()).ceil() as usize;
-        assert_eq!(ranks(needed - 1, 0.99), None);
-        assert!(ranks(needed, 0.99).is_some_and(|(_, upper)| upper == needed));
-        assert_eq!(ranks(0, 0.5), None);
+        assert_eq!(enclosing_ranks(needed - 1, 0.99), None);
+        assert!(enclosing_ranks(needed, 0.99).is_some_and(|(_, upper)| upper == needed));
+        assert_eq!(enclosing_ranks(0, 0.5), None);
     }
 
     #[test]
     fn the_interval_contains_the_true_percentile_19_times_in_20() {
         let share = 0.9_f64;
         let truth = -(1.0 - share).ln();
-        let (lower, upper) = ranks(500, share).expect("there are enough values");
+        let (lower, upper) = enclosing_ranks(500, share).expect("there are enough values");
         let held = (0..1000)
             .filter(|&seed| {
                 let mut values = known::exponential(500, seed);
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn ranks_are_exact_for_large_counts() {
-        let (lower, upper) = ranks(1_000_000, 0.99).expect("there are enough values");
+        let (lower, upper) = enclosing_ranks(1_000_000, 0.99).expect("there are enough values");
         // Two standard deviations of the binomial distribution, 99.5 each.
         assert!((lower as i64 - (990_000 - 195)).abs() <= 2, "{lower}");
         assert!((upper as i64 - (990_000 + 196)).abs() <= 2, "{upper}");

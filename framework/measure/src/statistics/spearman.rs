@@ -33,7 +33,7 @@ pub fn autocorrelation(series: &[f64]) -> f64 {
 }
 
 /// Returns the limit on the absolute [`autocorrelation`] of `count` independent values.
-pub fn critical(count: usize) -> f64 {
+pub fn critical_value(count: usize) -> f64 {
     DEVIATIONS / (count.max(1) as f64).sqrt()
 }
 
@@ -66,8 +66,9 @@ mod tests {
 
     #[test]
     fn independent_values_fail_once_in_a_hundred_times() {
-        let dependent =
-            |seed: &u64| autocorrelation(&known::exponential(500, *seed)).abs() > critical(500);
+        let dependent = |seed: &u64| {
+            autocorrelation(&known::exponential(500, *seed)).abs() > critical_value(500)
+        };
         let failures = (0..1000).filter(dependent).count();
         // We expect 10, and allow four standard deviations.
         assert!(failures <= 23, "{failures}");
@@ -82,7 +83,7 @@ mod tests {
         let found = autocorrelation(&series);
         // Rank correlation of normally distributed values with a correlation of 0.5.
         assert!((found - 0.48).abs() < 0.1, "{found}");
-        assert!(found > critical(1000));
+        assert!(found > critical_value(1000));
     }
 
     #[test]

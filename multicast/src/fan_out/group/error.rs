@@ -45,7 +45,7 @@ pub enum GroupError {
     },
     /// A member is listed twice, and would get duplicates.
     #[error("{member} is listed twice as a member of the group; list each member once")]
-    Twice {
+    DuplicateMember {
         /// The member's address.
         member: Address,
     },
@@ -109,7 +109,7 @@ pub enum JoinError {
 }
 
 impl JoinError {
-    pub(super) fn bind(address: Address, source: io::Error) -> Self {
+    pub(super) fn from_bind_error(address: Address, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::AddrInUse => Self::PortInUse { address },
             _ => Self::Bind { address, source },

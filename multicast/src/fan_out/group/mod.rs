@@ -66,14 +66,14 @@ impl Group {
                 if !members.contains(&local_address) {
                     return Err(JoinError::NotAMember {
                         own: local_address,
-                        members: list(members),
+                        members: format_addresses(members),
                     });
                 }
 
                 // No `SO_REUSEADDR`, or a second process could bind this address and silently steal
                 // datagrams.
                 UdpSocket::bind(local_address)
-                    .map_err(|error| JoinError::bind(local_address, error))
+                    .map_err(|error| JoinError::from_bind_error(local_address, error))
             }
         }
     }
@@ -85,7 +85,7 @@ impl Group {
 
         let local_ip = match self {
             Self::Multicast { address, interface } => {
-                interface.resolve()?.address_like(address.ip())
+                interface.resolve()?.address_in_family_of(address.ip())
             }
             Self::Unicast { members } if members.iter().any(|member| member.ip().is_ipv6()) => {
                 Ipv6Addr::UNSPECIFIED.into()
@@ -121,7 +121,7 @@ impl Group {
         let configure = || {
             let bound = socket.local_addr()?;
             let socket = SockRef::from(socket);
-            if let IpAddr::V4(ip) = interface.address_like(address.ip()) {
+            if let IpAddr::V4(ip) = interface.address_in_family_of(address.ip()) {
                 socket.set_multicast_if_v4(&ip)?;
                 socket.set_multicast_loop_v4(true)?;
                 socket.set_multicast_ttl_v4(ttl)?;
@@ -144,7 +144,7 @@ impl Group {
             return Err(SenderError::LoopbackOnly {
                 bound,
                 interface: interface.name.clone(),
-                ip: interface.address_like(address.ip()),
+                ip: interface.address_in_family_of(address.ip()),
             });
         }
         Ok(())
@@ -157,7 +157,7 @@ impl fmt::Display for Group {
             Self::Multicast { address, interface } => {
                 write!(f, "multicast {address} on {interface}")
             }
-            Self::Unicast { members } => write!(f, "unicast to {}", list(members)),
+            Self::Unicast { members } => write!(f, "unicast to {}", format_addresses(members)),
         }
     }
 }
@@ -188,7 +188,7 @@ fn validate_members(members: &[Address]) -> Result<(), GroupError> {
             return Err(GroupError::NotAHost { member });
         }
         if members[..i].contains(&member) {
-            return Err(GroupError::Twice { member });
+            return Err(GroupError::DuplicateMember { member });
         }
     }
     Ok(())
@@ -215,13 +215,13 @@ pub(crate) fn join_multicast(
     // A wildcard bind would receive all traffic to this port, so bind to the group's address.
     socket
         .bind(&SocketAddr::from(address).into())
-        .map_err(|error| JoinError::bind(address, error))?;
+        .map_err(|error| JoinError::from_bind_error(address, error))?;
     receive_only_joined_groups(&socket, address.ip().is_ipv4()).map_err(refused)?;
 
     match address.ip() {
         IpAddr::V4(ip) => {
             socket
-                .join_multicast_v4_n(&ip, &interface.for_ipv4_groups())
+                .join_multicast_v4_n(&ip, &interface.ipv4_multicast_interface())
                 .map_err(refused)?;
         }
         IpAddr::V6(ip) => {
@@ -247,7 +247,7 @@ fn is_reserved(ip: IpAddr) -> bool {
     }
 }
 
-fn list(addresses: &[Address]) -> String {
+fn format_addresses(addresses: &[Address]) -> String {
     addresses
         .iter()
         .map(ToString::to_string)

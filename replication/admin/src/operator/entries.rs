@@ -14,7 +14,7 @@ use hovercraft_core::storage::StoredRecord;
 use r2p2::Address;
 use r2p2::client::{Outcome, SubmitError, Ticket};
 
-use super::{Operator, OperatorError, SILENCE_MAX, TIMEOUT, Transport};
+use super::{Operator, OperatorError, QUERY_TIMEOUT, SOURCE_TIMEOUT, Transport};
 use crate::BoxFuture;
 
 /// How far requests may run ahead of the first missing piece.
@@ -35,36 +35,36 @@ pub struct Batch {
 }
 
 /// Reassembles records from pieces that arrive in any order.
-struct Assembly {
-    first: LogIndex,
+struct RecordAssembler {
+    first_index: LogIndex,
     records: Vec<StoredRecord>,
     /// The bytes after the last complete record.
     partial: BytesMut,
-    next: u64,
-    early: BTreeMap<u64, Bytes>,
+    first_missing_piece: u64,
+    out_of_order: BTreeMap<u64, Bytes>,
     /// Whether a short piece marked the end of the stream, or no valid record can follow.
     is_complete: bool,
 }
 
-impl Assembly {
+impl RecordAssembler {
     fn new(first: LogIndex) -> Self {
         Self {
-            first,
+            first_index: first,
             records: Vec::new(),
             partial: BytesMut::new(),
-            next: 0,
-            early: BTreeMap::new(),
+            first_missing_piece: 0,
+            out_of_order: BTreeMap::new(),
             is_complete: false,
         }
     }
 
     /// Stores a piece, then parses the records in all pieces that are now contiguous.
-    fn add(&mut self, number: u64, piece: Bytes) {
-        self.early.insert(number, piece);
+    fn add_piece(&mut self, number: u64, piece: Bytes) {
+        self.out_of_order.insert(number, piece);
         while !self.is_complete
-            && let Some(piece) = self.early.remove(&self.next)
+            && let Some(piece) = self.out_of_order.remove(&self.first_missing_piece)
         {
-            self.next += 1;
+            self.first_missing_piece += 1;
             self.partial.extend_from_slice(&piece);
             while let Some(record) = StoredRecord::parse(&mut self.partial) {
                 self.records.push(record);
@@ -76,10 +76,11 @@ impl Assembly {
 
     /// Builds the query for a piece, anchored at the first incomplete record to keep the node's log
     /// scan short.
-    fn query(&self, number: u64, last: LogIndex) -> Entries {
-        let offset = self.partial.len() as u64 + (number - self.next) * CHUNK_LEN as u64;
+    fn query_for_piece(&self, number: u64, last: LogIndex) -> Entries {
+        let offset =
+            self.partial.len() as u64 + (number - self.first_missing_piece) * CHUNK_LEN as u64;
         Entries {
-            first: self.first + self.records.len() as u64,
+            first: self.first_index + self.records.len() as u64,
             last: Some(last),
             offset,
         }
@@ -100,18 +101,18 @@ impl Operator<dyn Transport + '_> {
         first: LogIndex,
     ) -> BoxFuture<'_, Result<Batch, OperatorError>> {
         Box::pin(async move {
-            let request = encode(Entries {
+            let request = encode_query(Entries {
                 first,
                 last: None,
                 offset: 0,
             });
-            let reply = self.ask_one(address, request, SILENCE_MAX).await?;
-            let report = decode(address, &reply)?;
+            let reply = self.ask_one(address, request, SOURCE_TIMEOUT).await?;
+            let report = decode_report(address, &reply)?;
             let cluster = ClusterId(report.cluster);
             let status = report.status.ok_or(OperatorError::Unreadable { address })?;
 
-            let mut assembly = Assembly::new(first);
-            assembly.add(0, report.piece);
+            let mut assembly = RecordAssembler::new(first);
+            assembly.add_piece(0, report.piece);
 
             let mut in_flight = BTreeMap::new();
             let copied = self
@@ -148,7 +149,7 @@ impl Operator<dyn Transport + '_> {
         address: Address,
         cluster: ClusterId,
         last: LogIndex,
-        assembly: &mut Assembly,
+        assembly: &mut RecordAssembler,
         in_flight: &mut BTreeMap<Ticket, u64>,
     ) -> Result<(), OperatorError> {
         let no_reply = || OperatorError::NoReply {
@@ -156,15 +157,16 @@ impl Operator<dyn Transport + '_> {
         };
         let deadline = self.now() + BATCH_TIME;
         let mut window = ChunkWindow::new(PIECES_AHEAD_MAX as usize);
-        let mut next_to_request = assembly.next;
+        let mut next_to_request = assembly.first_missing_piece;
         let mut last_reply_at = self.now();
 
         while !assembly.is_complete {
-            let is_full = self.now() >= deadline || assembly.next * CHUNK_LEN as u64 >= BATCH_BYTES;
+            let is_full = self.now() >= deadline
+                || assembly.first_missing_piece * CHUNK_LEN as u64 >= BATCH_BYTES;
             if is_full && !assembly.records.is_empty() {
                 break;
             }
-            if self.now().since(last_reply_at) >= SILENCE_MAX {
+            if self.now().since(last_reply_at) >= SOURCE_TIMEOUT {
                 return Err(no_reply());
             }
 
@@ -173,19 +175,22 @@ impl Operator<dyn Transport + '_> {
             self.transport
                 .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
 
-            let requestable = next_to_request..assembly.next + PIECES_AHEAD_MAX;
+            let requestable = next_to_request..assembly.first_missing_piece + PIECES_AHEAD_MAX;
             for number in requestable.take(window.available()) {
-                let ticket = match self.submit(address, encode(assembly.query(number, last))) {
+                let ticket = match self.submit(
+                    address,
+                    encode_query(assembly.query_for_piece(number, last)),
+                ) {
                     Ok(ticket) => ticket,
                     Err(SubmitError::Full { .. }) if !in_flight.is_empty() => break,
                     Err(error) => return Err(error.into()),
                 };
                 in_flight.insert(ticket, number);
-                window.ask(self.now(), number);
+                window.on_requested(self.now(), number);
                 next_to_request = number + 1;
             }
 
-            for completion in self.wait(TIMEOUT).await? {
+            for completion in self.wait_for_completions(QUERY_TIMEOUT).await? {
                 let Some(number) = in_flight.remove(&completion.ticket) else {
                     continue;
                 };
@@ -193,9 +198,9 @@ impl Operator<dyn Transport + '_> {
                     return Err(no_reply());
                 };
                 last_reply_at = self.now();
-                window.arrived(last_reply_at, number);
+                window.on_received(last_reply_at, number);
 
-                let report = decode(address, &reply)?;
+                let report = decode_report(address, &reply)?;
                 if report.cluster != cluster.0 {
                     return Err(OperatorError::OtherCluster {
                         address,
@@ -203,18 +208,18 @@ impl Operator<dyn Transport + '_> {
                         chosen: cluster,
                     });
                 }
-                assembly.add(number, report.piece);
+                assembly.add_piece(number, report.piece);
             }
         }
         Ok(())
     }
 }
 
-fn encode(query: Entries) -> Bytes {
+fn encode_query(query: Entries) -> Bytes {
     AdminCommand::Entries(query).encode_with(Precondition::default())
 }
 
-fn decode(address: Address, reply: &Bytes) -> Result<EntriesReport, OperatorError> {
+fn decode_report(address: Address, reply: &Bytes) -> Result<EntriesReport, OperatorError> {
     EntriesReport::parse(reply).ok_or_else(|| match AdminReply::decode(reply) {
         Some(AdminReply::Refused(refusal)) => OperatorError::Refused(refusal),
         _ => OperatorError::Unreadable { address },
@@ -243,11 +248,11 @@ mod tests {
         let piece =
             |number: usize| Bytes::copy_from_slice(stream.chunks(CHUNK_LEN).nth(number).unwrap());
 
-        let mut assembly = Assembly::new(5);
-        assembly.add(0, piece(0));
+        let mut assembly = RecordAssembler::new(5);
+        assembly.add_piece(0, piece(0));
         let offset = (2 * CHUNK_LEN - StoredRecord::HEAD_LEN - 10) as u64;
         assert_eq!(
-            assembly.query(2, 9),
+            assembly.query_for_piece(2, 9),
             Entries {
                 first: 6,
                 last: Some(9),
@@ -257,7 +262,7 @@ mod tests {
 
         for number in [3, 2, 1] {
             assert!(!assembly.is_complete);
-            assembly.add(number as u64, piece(number));
+            assembly.add_piece(number as u64, piece(number));
         }
         assert!(assembly.is_complete);
         assert_eq!(assembly.records, records);
@@ -265,9 +270,9 @@ mod tests {
 
     #[test]
     fn nothing_after_a_short_piece_is_used() {
-        let mut assembly = Assembly::new(1);
-        assembly.add(1, vec![0; CHUNK_LEN].into());
-        assembly.add(0, Bytes::new());
+        let mut assembly = RecordAssembler::new(1);
+        assembly.add_piece(1, vec![0; CHUNK_LEN].into());
+        assembly.add_piece(0, Bytes::new());
         assert!(assembly.is_complete && assembly.records.is_empty());
     }
 }

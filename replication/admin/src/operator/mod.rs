@@ -42,8 +42,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::admin::{
     AdminCommand, AdminReply, Applicant, Chunk, ChunkReport, Founders, MembersReport, Operation,
-    Precondition, Query, RefusalReason, Release, ServiceReport, SnapshotsReport, cluster_of,
-    node_id,
+    Precondition, Query, RefusalReason, Release, ServiceReport, SnapshotsReport, parse_node_id,
+    provisional_cluster_id,
 };
 use hovercraft_core::client::LastError;
 use hovercraft_core::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
@@ -61,11 +61,11 @@ pub use overview::{Overview, StopVerdict};
 pub use transport::Transport;
 
 use crate::BoxFuture;
-use pace::Pace;
+use pace::PollPacer;
 use target::Target;
 
 /// Timeout for a single query, or a single attempt at a command.
-const TIMEOUT: Duration = Duration::from_millis(250);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Delay before resending a command that has had no visible effect. Longer than an election.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long to wait for the remaining nodes once a majority agrees on the membership.
@@ -90,9 +90,9 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 pub struct Operator<T: ?Sized> {
     /// The members' `requests` addresses from the last report. Queried along with the seeds,
     /// because a command may remove every seed node.
-    learnt: Vec<Address>,
+    member_addresses: Vec<Address>,
     target: Target,
-    pace: Pace,
+    pace: PollPacer,
     transport: T,
 }
 
@@ -113,8 +113,8 @@ struct Acceptance {
 /// Retry state of one command.
 #[derive(Default)]
 struct Attempts {
-    failure: Option<OperatorError>,
-    refused_since: Option<RefusedSince>,
+    last_failure: Option<OperatorError>,
+    refusal_streak: Option<RefusalStreak>,
     /// A leader accepted the command, or may have and the reply was lost.
     may_have_begun: bool,
     /// The incarnation that the first attempt at an `add` or `remove` targeted.
@@ -122,7 +122,7 @@ struct Attempts {
 }
 
 #[derive(Clone, Copy)]
-struct RefusedSince {
+struct RefusalStreak {
     by: Address,
     since: Instant,
 }
@@ -139,7 +139,7 @@ impl Attempts {
         let membership = &report.membership;
         let node = match command {
             AdminCommand::Add(application) => application.announced_node(),
-            AdminCommand::Remove(node) => node_id(*node).ok(),
+            AdminCommand::Remove(node) => parse_node_id(*node).ok(),
             _ => None,
         };
         let Some(node) = node else {
@@ -183,9 +183,9 @@ impl<T: Transport> Operator<T> {
         let group =
             <dyn Transport>::with_endpoint(&mut transport, |endpoint, _| endpoint.group_id());
         Self {
-            learnt: Vec::new(),
+            member_addresses: Vec::new(),
             target: Target::new(group),
-            pace: Pace::default(),
+            pace: PollPacer::default(),
             transport,
         }
     }
@@ -193,7 +193,7 @@ impl<T: Transport> Operator<T> {
     /// Returns another cluster of the group that responded while this operator was choosing one,
     /// with the address of one of its nodes.
     pub const fn ignored_cluster(&self) -> Option<(ClusterId, Address)> {
-        self.target.ignored()
+        self.target.ignored_cluster()
     }
 
     pub(crate) fn transport_mut(&mut self) -> &mut T {
@@ -224,9 +224,9 @@ impl Operator<dyn Transport + '_> {
     }
 
     /// Sets the addresses to query along with the seeds. No-op if `members` is empty.
-    pub(crate) fn learn(&mut self, members: Vec<Address>) {
+    pub(crate) fn set_member_addresses(&mut self, members: Vec<Address>) {
         if !members.is_empty() {
-            self.learnt = members;
+            self.member_addresses = members;
         }
     }
 
@@ -287,9 +287,10 @@ impl Operator<dyn Transport + '_> {
                 } else {
                     CLUSTER_CHOICE_GRACE_PERIOD
                 };
-                let grace_after =
-                    |replies: &Replies| is_agreed(&reports_for(target, replies)).then_some(grace);
-                let timeout = deadline.since(self.now()).min(TIMEOUT);
+                let grace_after = |replies: &Replies| {
+                    has_quorum_agreed(&reports_for(target, replies)).then_some(grace)
+                };
+                let timeout = deadline.since(self.now()).min(QUERY_TIMEOUT);
                 let replies = self
                     .ask_until(&queried, Query::Members.encode(), timeout, grace_after)
                     .await?;
@@ -304,9 +305,12 @@ impl Operator<dyn Transport + '_> {
                     .max_by_key(recency);
 
                 if let Some(report) = &newest {
-                    self.learnt = request_addresses(report);
-                    let has_queried_all = self.learnt.iter().all(|member| queried.contains(member));
-                    if report.leader.is_some() && (has_queried_all || is_agreed(&reports)) {
+                    self.member_addresses = request_addresses(report);
+                    let has_queried_all = self
+                        .member_addresses
+                        .iter()
+                        .all(|member| queried.contains(member));
+                    if report.leader.is_some() && (has_queried_all || has_quorum_agreed(&reports)) {
                         return Ok(report.clone());
                     }
                 }
@@ -343,7 +347,7 @@ impl Operator<dyn Transport + '_> {
             .transport
             .with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
         let others: Vec<Address> = self
-            .learnt
+            .member_addresses
             .iter()
             .copied()
             .filter(|member| !addresses.contains(member))
@@ -370,7 +374,7 @@ impl Operator<dyn Transport + '_> {
         address: Address,
         reply: &[u8],
     ) -> Result<MembersReport, OperatorError> {
-        if let Some(refusal) = AdminReply::waiting(reply) {
+        if let Some(refusal) = AdminReply::decode_waiting(reply) {
             return Err(OperatorError::Waiting(refusal.text));
         }
 
@@ -402,7 +406,12 @@ impl Operator<dyn Transport + '_> {
         let addresses = self.known_addresses();
         let grace_after = |replies: &Replies| find_cluster(replies).map(|_| Duration::ZERO);
         let replies = self
-            .ask_until(&addresses, Query::Status.encode(), TIMEOUT, grace_after)
+            .ask_until(
+                &addresses,
+                Query::Status.encode(),
+                QUERY_TIMEOUT,
+                grace_after,
+            )
             .await?;
         self.target
             .choose(find_cluster(&replies).unwrap_or(ClusterId::UNKNOWN));
@@ -424,7 +433,7 @@ impl Operator<dyn Transport + '_> {
             if let Some((id, leader)) = report.leader() {
                 let address = leader.addresses.requests;
                 let replies = self
-                    .ask(&[address], Query::Members.encode(), TIMEOUT)
+                    .ask(&[address], Query::Members.encode(), QUERY_TIMEOUT)
                     .await?;
                 if let Some((_, confirmed)) = reports_for(self.target, &replies).pop()
                     && confirmed.leader == Some(id.node())
@@ -451,11 +460,11 @@ impl Operator<dyn Transport + '_> {
         let deadline = self.now() + timeout;
         loop {
             let report = self
-                .members_by_leader(deadline.since(self.now()).max(TIMEOUT))
+                .members_by_leader(deadline.since(self.now()).max(QUERY_TIMEOUT))
                 .await?;
             let leader =
                 Vec::from_iter(report.leader().map(|(_, leader)| leader.addresses.requests));
-            if let Some(service) = self.service_of(&leader, TIMEOUT).await? {
+            if let Some(service) = self.service_of(&leader, QUERY_TIMEOUT).await? {
                 return Ok(service);
             }
 
@@ -511,16 +520,16 @@ impl Operator<dyn Transport + '_> {
             let deadline = self.now() + timeout;
             let mut attempts = Attempts::default();
             loop {
-                if let Some(report) = self.members_for(&mut attempts, deadline).await?
+                if let Some(report) = self.members_for_attempt(&mut attempts, deadline).await?
                     && let Some(accepted) = self
-                        .attempt(command, &report, &mut attempts, deadline)
+                        .try_command(command, &report, &mut attempts, deadline)
                         .await?
                 {
                     return Ok(accepted);
                 }
 
                 if self.now() >= deadline
-                    && let Some(failure) = attempts.failure.take()
+                    && let Some(failure) = attempts.last_failure.take()
                 {
                     return Err(failure);
                 }
@@ -531,7 +540,7 @@ impl Operator<dyn Transport + '_> {
 
     /// Fetches the membership for the next attempt. If no node replies, records that in `attempts`
     /// and returns `None`.
-    async fn members_for(
+    async fn members_for_attempt(
         &mut self,
         attempts: &mut Attempts,
         deadline: Instant,
@@ -541,8 +550,8 @@ impl Operator<dyn Transport + '_> {
             Ok(report) => Ok(Some(report)),
             Err(error) if error.is_silence() => {
                 // Silence in a truncated last round says nothing about the nodes.
-                if remaining >= TIMEOUT || attempts.failure.is_none() {
-                    attempts.failure = Some(error);
+                if remaining >= QUERY_TIMEOUT || attempts.last_failure.is_none() {
+                    attempts.last_failure = Some(error);
                 }
                 Ok(None)
             }
@@ -552,7 +561,7 @@ impl Operator<dyn Transport + '_> {
 
     /// Sends a command once to the leader in `report`. On a retryable failure, records it in
     /// `attempts` and returns `None`.
-    async fn attempt(
+    async fn try_command(
         &mut self,
         command: &AdminCommand,
         report: &MembersReport,
@@ -560,17 +569,17 @@ impl Operator<dyn Transport + '_> {
         deadline: Instant,
     ) -> Result<Option<Accepted>, OperatorError> {
         let Some(leader) = report.leader().map(|(_, leader)| leader.addresses.requests) else {
-            attempts.failure = Some(OperatorError::NoLeader {
+            attempts.last_failure = Some(OperatorError::NoLeader {
                 epoch: report.membership.epoch,
             });
             return Ok(None);
         };
 
         let refused_since = attempts
-            .refused_since
+            .refusal_streak
             .take()
             .filter(|streak| streak.by == leader);
-        let timeout = deadline.since(self.now()).min(TIMEOUT);
+        let timeout = deadline.since(self.now()).min(QUERY_TIMEOUT);
 
         let mut precondition = Precondition::default();
         if command.has_precondition() {
@@ -580,14 +589,17 @@ impl Operator<dyn Transport + '_> {
                     if error.is_silence()
                         || matches!(error, OperatorError::OtherCluster { .. }) =>
                 {
-                    attempts.failure.get_or_insert(error);
+                    attempts.last_failure.get_or_insert(error);
                     return Ok(None);
                 }
                 Err(error) => return Err(error),
             }
         }
 
-        let failure = match self.send(leader, command, precondition, timeout).await {
+        let failure = match self
+            .send_command(leader, command, precondition, timeout)
+            .await
+        {
             Ok(accepted) => {
                 attempts.may_have_begun = true;
                 if accepted.member.is_some() || !matches!(command, AdminCommand::Add(_)) {
@@ -598,7 +610,7 @@ impl Operator<dyn Transport + '_> {
             }
             Err(error) if error.is_silence() => {
                 attempts.may_have_begun = true;
-                attempts.failure.take().unwrap_or(error)
+                attempts.last_failure.take().unwrap_or(error)
             }
             Err(OperatorError::Refused(refusal)) => {
                 let now = self.now();
@@ -607,11 +619,11 @@ impl Operator<dyn Transport + '_> {
                 match reason {
                     RefusalReason::NotLeader | RefusalReason::Busy | RefusalReason::Outdated => {}
                     RefusalReason::NoQuorum | RefusalReason::Conflict => {
-                        let streak = refused_since.unwrap_or(RefusedSince {
+                        let streak = refused_since.unwrap_or(RefusalStreak {
                             by: leader,
                             since: now,
                         });
-                        attempts.refused_since = Some(streak);
+                        attempts.refusal_streak = Some(streak);
                         if now.since(streak.since) >= REFUSAL_FINAL_AFTER {
                             return Err(error);
                         }
@@ -622,7 +634,7 @@ impl Operator<dyn Transport + '_> {
             }
             Err(error) => return Err(error),
         };
-        attempts.failure = Some(failure);
+        attempts.last_failure = Some(failure);
         Ok(None)
     }
 
@@ -643,7 +655,10 @@ impl Operator<dyn Transport + '_> {
         let mut precondition = report.precondition();
 
         loop {
-            match self.send(address, command, precondition, timeout).await {
+            match self
+                .send_command(address, command, precondition, timeout)
+                .await
+            {
                 Err(OperatorError::Refused(refusal))
                     if refusal.reason == RefusalReason::Outdated && self.now() < deadline => {}
                 result => return result,
@@ -661,7 +676,7 @@ impl Operator<dyn Transport + '_> {
     }
 
     /// Sends `command` to one node and decodes the reply, turning a refusal into an error.
-    async fn send(
+    async fn send_command(
         &mut self,
         address: Address,
         command: &AdminCommand,
@@ -731,7 +746,7 @@ impl Operator<dyn Transport + '_> {
         let is_added = |report: &MembersReport| {
             report
                 .membership
-                .of_node(node)
+                .member_of(node)
                 .is_some_and(|(_, member)| member.role != MemberRole::Leaving)
         };
         self.command_until(&command, timeout, is_added).await
@@ -746,7 +761,7 @@ impl Operator<dyn Transport + '_> {
         node: NodeId,
         timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        let is_removed = |report: &MembersReport| !report.membership.expects(node);
+        let is_removed = |report: &MembersReport| !report.membership.is_expected(node);
         self.command_until(&AdminCommand::Remove(node.into()), timeout, is_removed)
             .await
     }
@@ -770,9 +785,9 @@ impl Operator<dyn Transport + '_> {
         }
 
         // A diverged leader hands over immediately, so every retry would cause two elections.
-        if let Some((id, member)) = to.and_then(|to| report.membership.of_node(to))
+        if let Some((id, member)) = to.and_then(|to| report.membership.member_of(to))
             && self
-                .status(member.addresses.requests, TIMEOUT)
+                .status(member.addresses.requests, QUERY_TIMEOUT)
                 .await
                 .is_ok_and(|status| status.diverged_at.is_some())
         {
@@ -941,10 +956,10 @@ impl Operator<dyn Transport + '_> {
                 return Ok(Some(initial));
             }
 
-            self.learn(request_addresses(&initial));
+            self.set_member_addresses(request_addresses(&initial));
             let addresses = self.known_addresses();
             let replies = self
-                .ask(&addresses, Query::Members.encode(), TIMEOUT)
+                .ask(&addresses, Query::Members.encode(), QUERY_TIMEOUT)
                 .await?;
             for (address, report) in reports_for(self.target, &replies) {
                 if let Some(leader) = report.leader {
@@ -961,7 +976,7 @@ impl Operator<dyn Transport + '_> {
                 }
             };
             let command = AdminCommand::Recover(node.into());
-            self.send(address, &command, initial.precondition(), timeout)
+            self.send_command(address, &command, initial.precondition(), timeout)
                 .await
                 .map_err(undecided)?;
 
@@ -996,16 +1011,16 @@ impl Operator<dyn Transport + '_> {
             // joined, which looks like a successful removal.
             let mut epoch_min = 0;
             loop {
-                if let Some(report) = self.members_for(&mut attempts, deadline).await? {
+                if let Some(report) = self.members_for_attempt(&mut attempts, deadline).await? {
                     // Only the leader can tell whether a command conflicts with the current state,
                     // so the goal counts only after it accepts. The exception is a transfer whose
                     // reply was lost, since a retry would make the new leader hand over too.
                     let is_transfer = matches!(command, AdminCommand::Transfer(_));
                     let may_be_done =
-                        accepted.is_some() || (is_transfer && attempts.failure.is_some());
+                        accepted.is_some() || (is_transfer && attempts.last_failure.is_some());
                     if may_be_done
                         && report.membership.epoch >= epoch_min
-                        && self.is_reached(&mut goal, &report).await?
+                        && self.is_goal_reached(&mut goal, &report).await?
                     {
                         return Ok(report);
                     }
@@ -1016,7 +1031,7 @@ impl Operator<dyn Transport + '_> {
                     });
                     if should_send
                         && let Some(Accepted { epoch, .. }) = self
-                            .attempt(command, &report, &mut attempts, deadline)
+                            .try_command(command, &report, &mut attempts, deadline)
                             .await?
                     {
                         if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove(_)) {
@@ -1026,7 +1041,7 @@ impl Operator<dyn Transport + '_> {
                             at: self.now(),
                             term: report.term,
                         });
-                        attempts.failure = Some(OperatorError::NotYet {
+                        attempts.last_failure = Some(OperatorError::NotYet {
                             epoch: report.membership.epoch,
                         });
                         continue;
@@ -1034,7 +1049,7 @@ impl Operator<dyn Transport + '_> {
                 }
 
                 if self.now() >= deadline
-                    && let Some(failure) = attempts.failure.take()
+                    && let Some(failure) = attempts.last_failure.take()
                 {
                     if attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. }) {
                         return Err(OperatorError::Undecided(Box::new(failure)));
@@ -1047,7 +1062,7 @@ impl Operator<dyn Transport + '_> {
     }
 
     /// Evaluates `goal` against `report`, or against the status of the leader that it names.
-    async fn is_reached(
+    async fn is_goal_reached(
         &mut self,
         goal: &mut Goal<'_>,
         report: &MembersReport,
@@ -1060,7 +1075,7 @@ impl Operator<dyn Transport + '_> {
             return Ok(false);
         };
 
-        match self.status(leader.addresses.requests, TIMEOUT).await {
+        match self.status(leader.addresses.requests, QUERY_TIMEOUT).await {
             Ok(status) => {
                 let is_leader = matches!(status.role.as_str(), "leader" | "unreplicated");
                 Ok(is_leader && !status.is_changing && done(&status))
@@ -1080,7 +1095,10 @@ impl Operator<dyn Transport + '_> {
             .with_endpoint(|endpoint, now| endpoint.cancel(now, ticket));
     }
 
-    async fn wait(&mut self, timeout: Duration) -> Result<Vec<Completion>, OperatorError> {
+    async fn wait_for_completions(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<Vec<Completion>, OperatorError> {
         self.transport
             .completions(timeout)
             .await
@@ -1109,7 +1127,7 @@ impl Operator<dyn Transport + '_> {
                 asked: vec![address],
             })?;
 
-            match AdminReply::waiting(&reply) {
+            match AdminReply::decode_waiting(&reply) {
                 Some(refusal) => Err(OperatorError::Waiting(refusal.text)),
                 None => Ok(reply),
             }
@@ -1156,11 +1174,11 @@ impl Operator<dyn Transport + '_> {
                 for (ticket, _) in in_flight.drain(..) {
                     self.cancel(ticket);
                 }
-                self.wait(Duration::ZERO).await?;
+                self.wait_for_completions(Duration::ZERO).await?;
                 break;
             }
 
-            for completion in self.wait(remaining).await? {
+            for completion in self.wait_for_completions(remaining).await? {
                 let Some(position) = in_flight
                     .iter()
                     .position(|(ticket, _)| *ticket == completion.ticket)
@@ -1194,7 +1212,7 @@ impl Operator<dyn Transport + '_> {
     fn check_key_accepted(&mut self, replies: &mut Replies) -> Result<(), OperatorError> {
         let mut forbidden = None;
         for (_, reply) in replies.iter_mut() {
-            if let Some(refusal) = reply.as_deref().and_then(AdminReply::forbidden) {
+            if let Some(refusal) = reply.as_deref().and_then(AdminReply::decode_forbidden) {
                 forbidden = Some(refusal);
                 *reply = None;
             }
@@ -1218,14 +1236,15 @@ impl Operator<dyn Transport + '_> {
     /// Waits briefly before the next poll, and longer after large replies. Fails if the socket
     /// does.
     pub async fn pause(&mut self) -> Result<(), OperatorError> {
-        self.sleep(self.pace.pause(self.now())).await
+        self.sleep(self.pace.next_pause(self.now())).await
     }
 
     /// Waits for `duration` without sending new requests. Fails if the socket does.
     pub async fn sleep(&mut self, duration: Duration) -> Result<(), OperatorError> {
         let deadline = self.now() + duration;
         while self.now() < deadline {
-            self.wait(deadline.since(self.now())).await?;
+            self.wait_for_completions(deadline.since(self.now()))
+                .await?;
         }
         Ok(())
     }
@@ -1274,7 +1293,7 @@ fn recency(report: &MembersReport) -> (u64, Term, bool) {
 }
 
 /// Whether a quorum of voters has reported the newest membership and its leader.
-fn is_agreed(reports: &[(Address, MembersReport)]) -> bool {
+fn has_quorum_agreed(reports: &[(Address, MembersReport)]) -> bool {
     let Some(newest) = reports
         .iter()
         .map(|(_, report)| report)
@@ -1349,7 +1368,7 @@ impl Operator<dyn Transport + '_> {
             // a peer that then loses it.
             let mut previous = None;
             let boot_ids = loop {
-                match self.waiting_processes(nodes, without).await {
+                match self.collect_boot_ids(nodes, without).await {
                     Ok(current) if previous.as_ref() == Some(&current) => break current,
                     Ok(_) if self.now() >= deadline + SETTLE_TIME => {
                         return Err(InitError::Mismatch("the nodes keep restarting".to_owned()));
@@ -1373,7 +1392,7 @@ impl Operator<dyn Transport + '_> {
             let command = AdminCommand::Init(Founders::new(&boot_ids));
             let remaining = deadline.since(self.now());
             match self
-                .send(responders[0], &command, Precondition::default(), remaining)
+                .send_command(responders[0], &command, Precondition::default(), remaining)
                 .await
             {
                 Ok(_) => self
@@ -1388,14 +1407,14 @@ impl Operator<dyn Transport + '_> {
 
     /// Queries each node once and returns the boot ids of the initial members, with `UNCLAIMED` for
     /// silent nodes in `without`.
-    async fn waiting_processes(
+    async fn collect_boot_ids(
         &mut self,
         nodes: &[ConfiguredNode],
         without: &[NodeId],
     ) -> Result<BTreeMap<NodeId, u64>, InitError> {
         let addresses: Vec<Address> = nodes.iter().map(|node| node.address).collect();
         let replies = self
-            .ask(&addresses, Query::Status.encode(), TIMEOUT)
+            .ask(&addresses, Query::Status.encode(), QUERY_TIMEOUT)
             .await?;
 
         let mut boot_ids = BTreeMap::new();
@@ -1468,14 +1487,14 @@ impl Operator<dyn Transport + '_> {
         self.ask(
             responders,
             command.encode_with(Precondition::default()),
-            TIMEOUT,
+            QUERY_TIMEOUT,
         )
         .await?;
 
-        self.target.choose(cluster_of(boot_ids));
+        self.target.choose(provisional_cluster_id(boot_ids));
         for &address in responders {
             loop {
-                match self.members_of(address, TIMEOUT).await {
+                match self.members_of(address, QUERY_TIMEOUT).await {
                     Ok(_) => break,
                     Err(error) if error.is_silence() && self.now() < deadline => {
                         self.pause().await?
@@ -1485,7 +1504,7 @@ impl Operator<dyn Transport + '_> {
             }
         }
 
-        self.members_by_leader(deadline.since(self.now()).max(TIMEOUT))
+        self.members_by_leader(deadline.since(self.now()).max(QUERY_TIMEOUT))
             .await
     }
 }
@@ -1503,7 +1522,7 @@ impl Operator<dyn Transport + '_> {
         Box::pin(async move {
             let deadline = self.now() + timeout;
             let members = loop {
-                match self.members(TIMEOUT.min(timeout)).await {
+                match self.members(QUERY_TIMEOUT.min(timeout)).await {
                     Err(error) if error.is_silence() && self.now() < deadline => {
                         self.pause().await?
                     }
@@ -1512,7 +1531,9 @@ impl Operator<dyn Transport + '_> {
             };
 
             let addresses = request_addresses(&members);
-            let statuses = self.statuses(&addresses, TIMEOUT.min(timeout)).await?;
+            let statuses = self
+                .statuses(&addresses, QUERY_TIMEOUT.min(timeout))
+                .await?;
             Ok(Overview::new(members, statuses))
         })
     }
@@ -1532,9 +1553,9 @@ impl Operator<dyn Transport + '_> {
     ) -> Result<MembersReport, OperatorError> {
         let deadline = self.now() + timeout;
         loop {
-            let reasons = match self.overview(TIMEOUT.min(timeout)).await {
+            let reasons = match self.overview(QUERY_TIMEOUT.min(timeout)).await {
                 Ok(overview) => {
-                    let reasons = overview.unready(node);
+                    let reasons = overview.unready_reasons(node);
                     if reasons.is_empty() {
                         return Ok(overview.members().clone());
                     }
@@ -1566,13 +1587,13 @@ impl Operator<dyn Transport + '_> {
         let deadline = self.now() + timeout;
         let mut overview = self.overview(timeout).await?;
         loop {
-            let verdict = overview.without(node);
+            let verdict = overview.stop_verdict(node);
             if verdict.reasons.is_empty() || self.now() >= deadline {
                 return Ok(verdict);
             }
             self.pause().await?;
             overview = self
-                .overview(deadline.since(self.now()).max(TIMEOUT))
+                .overview(deadline.since(self.now()).max(QUERY_TIMEOUT))
                 .await?;
         }
     }
@@ -1584,11 +1605,11 @@ impl Operator<dyn Transport + '_> {
 /// client running the backup must allow this many outstanding admin requests.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 512;
 /// How long the source may stay silent before a backup picks a source again.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a backup searches for a source. The caller's timeout won't do, because it must be long
 /// enough to copy a large state.
-const SEARCH_MAX: Duration = Duration::from_secs(10);
+const SOURCE_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A completed backup.
 #[derive(Clone, Debug)]
@@ -1632,7 +1653,7 @@ impl Operator<dyn Transport + '_> {
                 self.choose_cluster_of(node).await?;
             }
             let overview = self
-                .overview(deadline.since(self.now()).max(TIMEOUT))
+                .overview(deadline.since(self.now()).max(QUERY_TIMEOUT))
                 .await?;
             let membership = &overview.members().membership;
             results
@@ -1643,7 +1664,7 @@ impl Operator<dyn Transport + '_> {
                 if is_selected && results.get(&id.node()).is_none_or(is_retryable) {
                     let address = member.addresses.requests;
                     let result = self
-                        .command_to(address, &AdminCommand::Snapshot(0), TIMEOUT)
+                        .command_to(address, &AdminCommand::Snapshot(0), QUERY_TIMEOUT)
                         .await;
                     results.insert(id.node(), result.map(|_| ()));
                 }
@@ -1678,24 +1699,24 @@ impl Operator<dyn Transport + '_> {
     ) -> BoxFuture<'a, Result<Copied, BackupError>> {
         Box::pin(async move {
             let deadline = self.now() + timeout;
-            let mut search_deadline = deadline.min(self.now() + SEARCH_MAX);
+            let mut search_deadline = deadline.min(self.now() + SOURCE_SEARCH_TIMEOUT);
             loop {
                 if let Some(node) = from {
                     self.choose_cluster_of(node).await?;
                 }
                 let overview = self
-                    .overview(search_deadline.since(self.now()).max(TIMEOUT))
+                    .overview(search_deadline.since(self.now()).max(QUERY_TIMEOUT))
                     .await;
                 let source = overview
                     .map_err(BackupError::from)
-                    .and_then(|overview| Source::choose(&overview, from));
+                    .and_then(|overview| BackupSource::choose(&overview, from));
 
                 let copied = match source {
                     Ok(source) => {
                         let copied = self
                             .attempt_backup(source, snapshot_store, deadline, progress)
                             .await;
-                        search_deadline = deadline.min(self.now() + SEARCH_MAX);
+                        search_deadline = deadline.min(self.now() + SOURCE_SEARCH_TIMEOUT);
                         copied
                     }
                     Err(error) => Err(error),
@@ -1719,17 +1740,17 @@ impl Operator<dyn Transport + '_> {
     /// snapshot.
     async fn attempt_backup(
         &mut self,
-        source: Source,
+        source: BackupSource,
         snapshot_store: &mut dyn SnapshotStore,
         deadline: Instant,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
         let address = source.address;
-        let available = self.snapshots(address).await?;
+        let available = self.list_snapshots(address).await?;
         let info = match snapshot_store.receiving() {
             Some(partial) if available.contains(&partial) => partial,
             _ => {
-                self.take_snapshot(address, &source.status, source.wanted, deadline)
+                self.take_snapshot(address, &source.status, source.min_index, deadline)
                     .await?
             }
         };
@@ -1737,7 +1758,7 @@ impl Operator<dyn Transport + '_> {
 
         let mut in_flight = BTreeMap::new();
         let copied = self
-            .copy(
+            .copy_chunks(
                 address,
                 info,
                 snapshot_store,
@@ -1754,20 +1775,23 @@ impl Operator<dyn Transport + '_> {
         copied?;
 
         match snapshot_store.seal()? {
-            Sealed::Whole(info) => Ok(Copied {
+            Sealed::Complete(info) => Ok(Copied {
                 info,
                 from: source.node,
                 status: source.status,
             }),
-            Sealed::Missing(_) | Sealed::Invalid | Sealed::NothingBegun => {
+            Sealed::Missing(_) | Sealed::Invalid | Sealed::NotReceiving => {
                 Err(BackupError::Damaged(address))
             }
         }
     }
 
-    async fn snapshots(&mut self, address: Address) -> Result<Vec<SnapshotInfo>, OperatorError> {
+    async fn list_snapshots(
+        &mut self,
+        address: Address,
+    ) -> Result<Vec<SnapshotInfo>, OperatorError> {
         let reply = self
-            .ask_one(address, Query::Snapshots.encode(), SILENCE_MAX)
+            .ask_one(address, Query::Snapshots.encode(), SOURCE_TIMEOUT)
             .await?;
         let report =
             SnapshotsReport::decode(&reply).ok_or(OperatorError::Unreadable { address })?;
@@ -1787,7 +1811,7 @@ impl Operator<dyn Transport + '_> {
     ) -> Result<SnapshotInfo, BackupError> {
         let mut last_requested_at: Option<Instant> = None;
         loop {
-            let available = self.snapshots(address).await?;
+            let available = self.list_snapshots(address).await?;
             if let Some(newest) = available.last()
                 && (newest.index >= min_index || mutated!(BackupOfAnySnapshot))
             {
@@ -1795,10 +1819,10 @@ impl Operator<dyn Transport + '_> {
             }
 
             // Keep asking, because a node that restarts forgets the command.
-            if last_requested_at.is_none_or(|at| self.now().since(at) >= SILENCE_MAX) {
-                let status = self.status(address, SILENCE_MAX).await?;
+            if last_requested_at.is_none_or(|at| self.now().since(at) >= SOURCE_TIMEOUT) {
+                let status = self.status(address, SOURCE_TIMEOUT).await?;
                 if status.applied >= min_index || status.halted.is_some() {
-                    self.command_to(address, &AdminCommand::Snapshot(min_index), SILENCE_MAX)
+                    self.command_to(address, &AdminCommand::Snapshot(min_index), SOURCE_TIMEOUT)
                         .await?;
                     last_requested_at = Some(self.now());
                 } else if status.term != initial_status.term || status.role != initial_status.role {
@@ -1815,7 +1839,7 @@ impl Operator<dyn Transport + '_> {
 
     /// Copies the chunks missing from `snapshot_store`. Requests still in flight are left in
     /// `in_flight`, mapped to their chunk numbers.
-    async fn copy(
+    async fn copy_chunks(
         &mut self,
         address: Address,
         info: SnapshotInfo,
@@ -1831,7 +1855,7 @@ impl Operator<dyn Transport + '_> {
         let mut last_chunk_at = self.now();
         let mut window = ChunkWindow::new(CHUNKS_IN_FLIGHT_MAX);
 
-        while let Some(first_missing) = snapshot_store.missing(0) {
+        while let Some(first_missing) = snapshot_store.next_missing(0) {
             progress(first_missing, info.chunks());
             if self.now() >= deadline {
                 return Err(BackupError::Incomplete(
@@ -1848,7 +1872,7 @@ impl Operator<dyn Transport + '_> {
                 .available()
                 .min(CHUNKS_IN_FLIGHT_MAX - in_flight.len());
             for _ in 0..free_slots {
-                let Some(number) = snapshot_store.missing(next_chunk) else {
+                let Some(number) = snapshot_store.next_missing(next_chunk) else {
                     break;
                 };
                 let request = AdminCommand::Chunk(Chunk {
@@ -1862,7 +1886,7 @@ impl Operator<dyn Transport + '_> {
                     Err(error) => return Err(OperatorError::from(error).into()),
                 };
                 in_flight.insert(ticket, number);
-                window.ask(self.now(), number);
+                window.on_requested(self.now(), number);
                 next_chunk = number + 1;
             }
             if in_flight.is_empty() {
@@ -1870,11 +1894,11 @@ impl Operator<dyn Transport + '_> {
                 return Err(BackupError::Damaged(address));
             }
 
-            for completion in self.wait(TIMEOUT).await? {
+            for completion in self.wait_for_completions(QUERY_TIMEOUT).await? {
                 let Some(number) = in_flight.remove(&completion.ticket) else {
                     continue;
                 };
-                window.arrived(self.now(), number);
+                window.on_received(self.now(), number);
                 let Outcome::Ok(reply) = completion.outcome else {
                     return Err(no_reply().into());
                 };
@@ -1887,7 +1911,7 @@ impl Operator<dyn Transport + '_> {
                 snapshot_store.receive(&report.chunk)?;
                 last_chunk_at = self.now();
             }
-            if self.now().since(last_chunk_at) >= SILENCE_MAX {
+            if self.now().since(last_chunk_at) >= SOURCE_TIMEOUT {
                 return Err(no_reply().into());
             }
         }
@@ -1897,15 +1921,15 @@ impl Operator<dyn Transport + '_> {
     }
 }
 
-struct Source {
+struct BackupSource {
     node: NodeId,
     address: Address,
     status: StatusReport,
     /// The entry that the snapshot must include.
-    wanted: LogIndex,
+    min_index: LogIndex,
 }
 
-impl Source {
+impl BackupSource {
     /// Selects `from`, or else the leader, as the node that a backup copies from.
     fn choose(overview: &Overview, from: Option<NodeId>) -> Result<Self, BackupError> {
         let node = match from {
@@ -1916,7 +1940,7 @@ impl Source {
             }
         };
         let membership = &overview.members().membership;
-        let (_, member) = membership.of_node(node).ok_or(BackupError::NoSuchNode)?;
+        let (_, member) = membership.member_of(node).ok_or(BackupError::NoSuchNode)?;
         let address = member.addresses.requests;
         let status = overview
             .status(node)
@@ -1936,7 +1960,7 @@ impl Source {
             node,
             address,
             status,
-            wanted,
+            min_index: wanted,
         })
     }
 }

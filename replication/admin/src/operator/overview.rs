@@ -69,7 +69,7 @@ impl Overview {
         match status.role.as_str() {
             "unreplicated" => Ok(status),
             "leader" if status.epoch == self.members.membership.epoch => Ok(status),
-            "leader" => Err(CHANGING.to_owned()),
+            "leader" => Err(CHANGE_IN_PROGRESS.to_owned()),
             _ => Err(format!("{leader} no longer leads")),
         }
     }
@@ -96,14 +96,14 @@ impl Overview {
     }
 
     /// Returns why `node` (or any member, for `None`) isn't ready. Empty means ready.
-    pub fn unready(&self, node: Option<NodeId>) -> Vec<String> {
+    pub fn unready_reasons(&self, node: Option<NodeId>) -> Vec<String> {
         let membership = &self.members.membership;
         let is_selected = |other: NodeId| node.is_none_or(|node| node == other);
         let mut reasons = Vec::new();
 
         match self.leader() {
             Ok(leader) if leader.is_changing || membership.is_joint() => {
-                reasons.push(CHANGING.to_owned())
+                reasons.push(CHANGE_IN_PROGRESS.to_owned())
             }
             Ok(_) => {}
             Err(reason) => reasons.push(reason),
@@ -119,7 +119,7 @@ impl Overview {
             }
         }
         if let Some(node) = node
-            && !membership.expects(node)
+            && !membership.is_expected(node)
         {
             reasons.push(format!("{node} is not a member"));
         }
@@ -128,7 +128,7 @@ impl Overview {
             .members
             .keys()
             .filter(|id| is_selected(id.node()));
-        reasons.extend(members.filter_map(|id| self.unready_member(*id)));
+        reasons.extend(members.filter_map(|id| self.unready_reason(*id)));
         reasons
     }
 
@@ -139,19 +139,19 @@ impl Overview {
     ///
     /// No node may stop while a member might hold the only correct state, or while different builds
     /// disagree, because a rolling upgrade could then give the faulty build a majority.
-    pub fn without(&self, node: NodeId) -> StopVerdict {
+    pub fn stop_verdict(&self, node: NodeId) -> StopVerdict {
         let membership = &self.members.membership;
         let alarms: Vec<String> = membership
             .members
             .keys()
-            .filter_map(|id| self.alarm(*id))
+            .filter_map(|id| self.state_alarm(*id))
             .collect();
 
         let other_voters = || membership.voters().filter(|id| id.node() != node);
         // A leaving voter may stop at any time, so it isn't ready and counts in neither majority.
         let counts = |id: MemberId| {
             (id.node() != node || mutated!(StoppingNodeCounted))
-                && self.unready_member(id).is_none()
+                && self.unready_reason(id).is_none()
         };
         let remaining: Vec<NodeId> = other_voters()
             .filter(|id| counts(*id))
@@ -160,11 +160,12 @@ impl Overview {
 
         // The leader may promote a learner just before it stops.
         let promoted = membership
-            .of_node(node)
+            .member_of(node)
             .filter(|(_, member)| member.role == MemberRole::Learner { promote: true })
-            .and_then(|(id, _)| membership.promoting(id).ok());
+            .and_then(|(id, _)| membership.with_promoted(id).ok());
         let next_membership = promoted.as_ref().unwrap_or(membership);
-        let is_known = membership.of_node(node).is_some() || membership.removed.contains_key(&node);
+        let is_known =
+            membership.member_of(node).is_some() || membership.removed.contains_key(&node);
 
         let reasons = match self.leader() {
             _ if !alarms.is_empty() => alarms,
@@ -173,7 +174,7 @@ impl Overview {
             Ok(leader) if leader.role == "unreplicated" => {
                 vec!["the nodes do not replicate, so no other node has its state".to_owned()]
             }
-            Ok(leader) if leader.is_changing => vec![CHANGING.to_owned()],
+            Ok(leader) if leader.is_changing => vec![CHANGE_IN_PROGRESS.to_owned()],
             Ok(_) if next_membership.is_quorum(counts) => Vec::new(),
             Ok(_) => {
                 let ready = remaining.len();
@@ -186,7 +187,7 @@ impl Overview {
                 let mut reasons = vec![format!(
                     "{ready} of {all} voters would be ready, which is not a majority{change}"
                 )];
-                reasons.extend(other_voters().filter_map(|id| self.unready_member(id)));
+                reasons.extend(other_voters().filter_map(|id| self.unready_reason(id)));
                 reasons
             }
         };
@@ -194,7 +195,7 @@ impl Overview {
     }
 
     /// Describes the problem and the options, if the member's state needs an operator's decision.
-    fn alarm(&self, id: MemberId) -> Option<String> {
+    fn state_alarm(&self, id: MemberId) -> Option<String> {
         let node = id.node();
         let status = self.status(node)?;
 
@@ -246,8 +247,8 @@ impl Overview {
     }
 
     /// Returns why the member isn't ready, or `None` if it is.
-    fn unready_member(&self, id: MemberId) -> Option<String> {
-        if let Some(alarm) = self.alarm(id) {
+    fn unready_reason(&self, id: MemberId) -> Option<String> {
+        if let Some(alarm) = self.state_alarm(id) {
             return Some(alarm);
         }
 
@@ -322,7 +323,7 @@ impl Overview {
     }
 }
 
-const CHANGING: &str = "a membership or settings change is in progress";
+const CHANGE_IN_PROGRESS: &str = "a membership or settings change is in progress";
 
 #[cfg(test)]
 mod tests {
@@ -400,7 +401,7 @@ mod tests {
 
     fn may_stop(overview: &Overview) -> Vec<u16> {
         (1..=9)
-            .filter(|node| overview.without(NodeId(*node)).reasons.is_empty())
+            .filter(|node| overview.stop_verdict(NodeId(*node)).reasons.is_empty())
             .collect()
     }
 
@@ -435,17 +436,17 @@ mod tests {
         ];
         for (number, flaw) in flaws.into_iter().enumerate() {
             let mut overview = group(&[Voter; 3]);
-            assert_eq!(overview.unready(None), [""; 0]);
+            assert_eq!(overview.unready_reasons(None), [""; 0]);
             flaw(&mut overview.statuses);
             assert_eq!(may_stop(&overview), [3], "flaw {number}");
-            let reasons =
-                [None, Some(NodeId(2)), Some(NodeId(3))].map(|node| overview.unready(node).len());
+            let reasons = [None, Some(NodeId(2)), Some(NodeId(3))]
+                .map(|node| overview.unready_reasons(node).len());
             assert_eq!(reasons, [1, 0, 1], "flaw {number}");
         }
     }
 
     #[test]
-    fn no_node_can_stop_while_one_may_have_the_last_right_state() {
+    fn no_node_can_stop_while_one_may_have_the_last_correct_state() {
         let alarms: [fn(&mut StatusReport); 3] = [
             |status| status.is_repair_held = true,
             |status| status.disputed_at = Some(7),
@@ -454,7 +455,11 @@ mod tests {
         for (number, alarm) in alarms.into_iter().enumerate() {
             let mut overview = group(&[Voter; 5]);
             overview.statuses[4].build = 1;
-            assert_eq!(overview.unready(None).len(), 5, "no state is compared yet");
+            assert_eq!(
+                overview.unready_reasons(None).len(),
+                5,
+                "no state is compared yet"
+            );
 
             for status in &mut overview.statuses {
                 status.is_compared = true;
@@ -463,11 +468,11 @@ mod tests {
 
             alarm(&mut overview.statuses[4]);
             assert_eq!(
-                (may_stop(&overview), overview.unready(None).len()),
+                (may_stop(&overview), overview.unready_reasons(None).len()),
                 (vec![], 1),
                 "alarm {number}"
             );
-            assert_eq!(overview.unready(Some(NodeId(2))), [""; 0]);
+            assert_eq!(overview.unready_reasons(Some(NodeId(2))), [""; 0]);
         }
     }
 
@@ -484,7 +489,8 @@ mod tests {
             let mut overview = group(&[Voter; 5]);
             doubt(&mut overview);
             assert!(
-                may_stop(&overview).is_empty() && !overview.unready(Some(NodeId(2))).is_empty(),
+                may_stop(&overview).is_empty()
+                    && !overview.unready_reasons(Some(NodeId(2))).is_empty(),
                 "{number}"
             );
         }
@@ -512,11 +518,11 @@ mod tests {
             .removed
             .insert(NodeId(3), Incarnation(1));
         assert_eq!(
-            (overview.unready(None).len(), may_stop(&overview)),
+            (overview.unready_reasons(None).len(), may_stop(&overview)),
             (0, vec![3])
         );
 
         overview.members.membership.awaited.insert(NodeId(3));
-        assert!(overview.unready(None)[0].starts_with("n3 has lost its state"));
+        assert!(overview.unready_reasons(None)[0].starts_with("n3 has lost its state"));
     }
 }

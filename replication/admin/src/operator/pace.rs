@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-const PAUSE: Duration = Duration::from_millis(10);
+const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Limits polling to about 400 kbit/s. A status report is about 10 kB, and operators tend to poll a
 /// node just when it needs its bandwidth to catch up.
@@ -14,26 +14,26 @@ const BURST_MAX: Duration = Duration::from_secs(2);
 
 /// A leaky bucket that lengthens the pauses between polls in proportion to the reply size.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct PollPacer {
     /// The bucket level as of the last update.
-    used: Duration,
-    at: Instant,
+    level: Duration,
+    updated_at: Instant,
 }
 
-impl Pace {
+impl PollPacer {
     /// Drains the bucket for the elapsed time, then adds the cost of a reply of `len` bytes.
     pub(super) fn record_reply(&mut self, now: Instant, len: usize) {
         let cost = PAUSE_PER_BYTE.saturating_mul(u32::try_from(len).unwrap_or(u32::MAX));
-        let remaining = self.used.saturating_sub(now.since(self.at));
-        self.used = (remaining + cost).min(BURST_MAX + PAUSE_MAX);
-        self.at = now;
+        let remaining = self.level.saturating_sub(now.since(self.updated_at));
+        self.level = (remaining + cost).min(BURST_MAX + PAUSE_MAX);
+        self.updated_at = now;
     }
 
     /// Returns how long to wait until the bucket has drained to the burst allowance.
-    pub(super) fn pause(&self, now: Instant) -> Duration {
-        self.used
-            .saturating_sub(now.since(self.at) + BURST_MAX)
-            .max(PAUSE)
+    pub(super) fn next_pause(&self, now: Instant) -> Duration {
+        self.level
+            .saturating_sub(now.since(self.updated_at) + BURST_MAX)
+            .max(PAUSE_MIN)
     }
 }
 
@@ -42,14 +42,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn polling_is_prompt_at_first_and_then_draws_little() {
-        let mut pace = Pace::default();
+    fn polling_is_prompt_at_first_and_then_uses_little_bandwidth() {
+        let mut pace = PollPacer::default();
         let mut now = Instant::ZERO;
         let mut pauses = Vec::new();
         for _ in 0..20 {
             pace.record_reply(now, 10_000);
-            pauses.push(pace.pause(now).as_millis());
-            now += pace.pause(now);
+            pauses.push(pace.next_pause(now).as_millis());
+            now += pace.next_pause(now);
         }
         assert_eq!(
             (&pauses[..10], &pauses[12..]),
@@ -57,8 +57,8 @@ mod tests {
         );
         pace.record_reply(now, usize::MAX);
         assert_eq!(
-            [now, now + BURST_MAX].map(|now| pace.pause(now)),
-            [PAUSE_MAX, PAUSE]
+            [now, now + BURST_MAX].map(|now| pace.next_pause(now)),
+            [PAUSE_MAX, PAUSE_MIN]
         );
     }
 }

@@ -16,7 +16,7 @@ use super::error::OperatorError;
 pub(super) struct Target {
     group: GroupId,
     cluster: ClusterId,
-    ignored: Option<(ClusterId, Address)>,
+    ignored_cluster: Option<(ClusterId, Address)>,
 }
 
 impl Target {
@@ -24,7 +24,7 @@ impl Target {
         Self {
             group,
             cluster: ClusterId::UNKNOWN,
-            ignored: None,
+            ignored_cluster: None,
         }
     }
 
@@ -32,8 +32,8 @@ impl Target {
         self.cluster != ClusterId::UNKNOWN
     }
 
-    pub(super) const fn ignored(self) -> Option<(ClusterId, Address)> {
-        self.ignored
+    pub(super) const fn ignored_cluster(self) -> Option<(ClusterId, Address)> {
+        self.ignored_cluster
     }
 
     /// Targets `cluster`. With [`ClusterId::UNKNOWN`], the next reports decide.
@@ -60,8 +60,8 @@ impl Target {
             candidates.find(|(_, other)| !other.cluster.agrees_with(first.cluster))
         {
             return Err(OperatorError::TwoClusters([
-                leader_of(*first_address, first),
-                leader_of(*other_address, other),
+                cluster_and_leader(*first_address, first),
+                cluster_and_leader(*other_address, other),
             ]));
         }
         if !self.cluster.is_complete() {
@@ -72,8 +72,8 @@ impl Target {
         let other = reports
             .iter()
             .find(|(_, report)| report.group == self.group && !self.includes(report));
-        if self.ignored.is_none() {
-            self.ignored = other.map(|(address, report)| (report.cluster, *address));
+        if self.ignored_cluster.is_none() {
+            self.ignored_cluster = other.map(|(address, report)| (report.cluster, *address));
         }
         Ok(())
     }
@@ -111,7 +111,7 @@ impl Target {
     }
 }
 
-fn leader_of(address: Address, report: &MembersReport) -> (ClusterId, Address) {
+fn cluster_and_leader(address: Address, report: &MembersReport) -> (ClusterId, Address) {
     let leader = report
         .leader()
         .map_or(address, |(_, leader)| leader.addresses.requests);
@@ -157,7 +157,7 @@ mod tests {
         let serving = report(3, 1, 8, Some(3));
         target.choose_among(&[leaderless, serving.clone()]).unwrap();
         assert_eq!(
-            target.ignored(),
+            target.ignored_cluster(),
             Some((ClusterId(7), Address::new([10, 0, 0, 1], 1)))
         );
 

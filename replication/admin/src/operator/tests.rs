@@ -93,7 +93,7 @@ fn foreign_report() -> MembersReport {
     MembersReport {
         group: GroupId(1),
         cluster: ClusterId::UNKNOWN.complete_with(1),
-        membership: Membership::of_voters((1..=4).map(voter)),
+        membership: Membership::from_voters((1..=4).map(voter)),
         leader: Some(NodeId(1)),
         term: 1,
         ..MembersReport::default()
@@ -135,9 +135,13 @@ fn error_of<T>(command: impl Future<Output = Result<T, OperatorError>>) -> Opera
 #[test]
 fn no_command_is_sent_to_another_group() {
     for error in [
-        error_of(operator_among(4).remove(NodeId(2), TIMEOUT)),
-        error_of(operator_among(4).recover(NodeId(2), address(2), TIMEOUT)),
-        error_of(operator_among(4).command_to(address(2), &AdminCommand::Snapshot(0), TIMEOUT)),
+        error_of(operator_among(4).remove(NodeId(2), QUERY_TIMEOUT)),
+        error_of(operator_among(4).recover(NodeId(2), address(2), QUERY_TIMEOUT)),
+        error_of(operator_among(4).command_to(
+            address(2),
+            &AdminCommand::Snapshot(0),
+            QUERY_TIMEOUT,
+        )),
     ] {
         let is_named = matches!(
             error,
@@ -154,12 +158,12 @@ fn no_command_is_sent_to_another_group() {
 #[test]
 fn only_a_majority_of_foreign_nodes_explains_why_no_member_answers() {
     for foreign in [1, 2] {
-        let error = error_of(operator_among(foreign).members(TIMEOUT));
+        let error = error_of(operator_among(foreign).members(QUERY_TIMEOUT));
         assert!(
             matches!(error, OperatorError::NoReply { .. }),
             "{foreign} foreign nodes: {error}"
         );
     }
-    let error = error_of(operator_among(3).members(TIMEOUT));
+    let error = error_of(operator_among(3).members(QUERY_TIMEOUT));
     assert!(matches!(error, OperatorError::OtherGroup { .. }), "{error}");
 }

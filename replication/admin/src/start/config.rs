@@ -22,7 +22,7 @@ pub struct StartConfig {
     /// `false` in `unreplicated` mode.
     pub is_replicated: bool,
     /// The initial membership of a new cluster: all configured nodes without `join`.
-    pub first: Membership,
+    pub initial_membership: Membership,
     /// The addresses of all configured nodes.
     pub configured: BTreeMap<NodeId, Addresses>,
     /// Whether to ask to join even if the membership doesn't list this node at its current address.
@@ -45,7 +45,7 @@ impl StartConfig {
     /// Until the first membership change, addresses come from the configuration, so that editing it
     /// can move the cluster. After that, they come from the log.
     pub(super) fn startup(&self, mut identity: Identity, is_stored: bool) -> Startup {
-        if identity.membership.epoch == self.first.epoch {
+        if identity.membership.epoch == self.initial_membership.epoch {
             for (id, member) in &mut identity.membership.members {
                 member.addresses = *self.configured.get(&id.node()).unwrap_or(&member.addresses);
             }
@@ -63,7 +63,7 @@ impl StartConfig {
         cluster: ClusterId,
         membership: &Membership,
     ) -> Option<Identity> {
-        let (member, _) = membership.of_node(self.node)?;
+        let (member, _) = membership.member_of(self.node)?;
         let is_other_process = guard!(
             "identity-of-other-process",
             membership.boot_ids.get(&member) != Some(&self.boot_id)
@@ -89,7 +89,7 @@ impl StartConfig {
         self.identity(
             MemberId::new(self.node, Incarnation(1)),
             ClusterId::UNKNOWN,
-            self.first.clone(),
+            self.initial_membership.clone(),
         )
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::admin::{
     AdminCommand, AdminMessage, AdminReply, COMMAND_LEN_MAX, Founders, Query, RefusalReason,
-    cluster_of,
+    provisional_cluster_id,
 };
 use hovercraft_core::client::Endpoint;
 use hovercraft_core::id::{ClusterId, Incarnation, MemberId, NodeId};
@@ -29,7 +29,7 @@ use r2p2::{Address, Instant};
 
 use super::config::StartConfig;
 use super::host::{Host, Socket};
-use super::refusal::Wait;
+use super::refusal::WaitReason;
 use crate::BoxFuture;
 use crate::operator::Transport;
 
@@ -48,9 +48,9 @@ pub(super) struct Listener<'a> {
     /// A node with data replied to the current or previous join attempt.
     hears_data: bool,
     initial_identity: Option<Identity>,
-    members: Vec<Address>,
+    member_addresses: Vec<Address>,
     /// Whether to ask the next peer that we hear from for the membership.
-    may_ask: bool,
+    should_query_peer: bool,
     /// Peers whose membership excludes this node. They aren't asked again.
     unrelated_peers: Vec<Address>,
 }
@@ -68,8 +68,8 @@ impl<'a> Listener<'a> {
             has_heard_data: false,
             hears_data: false,
             initial_identity: None,
-            members: Vec::new(),
-            may_ask: false,
+            member_addresses: Vec::new(),
+            should_query_peer: false,
             unrelated_peers: Vec::new(),
         }
     }
@@ -94,12 +94,12 @@ impl<'a> Listener<'a> {
     }
 
     pub(super) fn take_members(&mut self) -> Vec<Address> {
-        std::mem::take(&mut self.members)
+        std::mem::take(&mut self.member_addresses)
     }
 
     /// Records why the last join attempt failed, and logs the reason if it changed.
-    pub(super) fn set_wait(&mut self, wait: &Wait) {
-        let is_silent = matches!(wait, Wait::NoNode);
+    pub(super) fn set_wait_reason(&mut self, wait: &WaitReason) {
+        let is_silent = matches!(wait, WaitReason::NoNode);
         let may_be_new = !self.has_heard_data && self.unusable_data.is_none() && !self.config.join;
         let advice = if !is_silent {
             ""
@@ -113,26 +113,26 @@ impl<'a> Listener<'a> {
              cluster recover --help`"
         };
 
-        self.may_ask = is_silent;
+        self.should_query_peer = is_silent;
         if is_silent {
             self.hears_data = false;
         }
 
-        let reason = format!("{}, and {wait}{advice}", self.state());
+        let reason = format!("{}, and {wait}{advice}", self.data_state());
         if self.reason.as_ref() != Some(&reason) {
             tracing::warn!(node = %self.config.node, "the node waits, because {reason}");
             self.reason = Some(reason);
         }
     }
 
-    fn state(&self) -> &str {
+    fn data_state(&self) -> &str {
         self.unusable_data.as_deref().unwrap_or("it has no data")
     }
 
     fn reason(&self) -> String {
         self.reason
             .clone()
-            .unwrap_or_else(|| format!("{}, and looks for its cluster", self.state()))
+            .unwrap_or_else(|| format!("{}, and looks for its cluster", self.data_state()))
     }
 
     /// Answers admin requests and ignores all others.
@@ -148,7 +148,7 @@ impl<'a> Listener<'a> {
         {
             let request = AdminRequest::new(request);
             let reply = match request.decode() {
-                Ok(message) => self.reply(message),
+                Ok(message) => self.reply_to(message),
                 Err(refusal) => refusal.encode(),
             };
             request.respond(0, &reply, BASE_PACKET_MAX, &mut |packet| {
@@ -161,17 +161,19 @@ impl<'a> Listener<'a> {
     }
 
     /// Answers a status query or `cluster init`, and refuses any other message.
-    fn reply(&mut self, message: AdminMessage) -> Bytes {
+    fn reply_to(&mut self, message: AdminMessage) -> Bytes {
         match message {
             AdminMessage::Query(Query::Status) => self.status().encode_to_vec().into(),
-            AdminMessage::Command(AdminCommand::Init(founders), _) => match self.init(&founders) {
-                Ok(()) => AdminReply::Accepted {
-                    epoch: 1,
-                    member: None,
+            AdminMessage::Command(AdminCommand::Init(founders), _) => {
+                match self.handle_init(&founders) {
+                    Ok(()) => AdminReply::Accepted {
+                        epoch: 1,
+                        member: None,
+                    }
+                    .encode(),
+                    Err(text) => AdminReply::refused(RefusalReason::Conflict, text).encode(),
                 }
-                .encode(),
-                Err(text) => AdminReply::refused(RefusalReason::Conflict, text).encode(),
-            },
+            }
             _ => {
                 let text = format!("{} waits, because {}", self.config.node, self.reason());
                 AdminReply::refused(RefusalReason::Waiting, text).encode()
@@ -210,10 +212,12 @@ impl<'a> Listener<'a> {
 
     /// Handles `cluster init`, which makes this process an initial member. The error is the text of
     /// the refusal.
-    fn init(&mut self, founders: &Founders) -> Result<(), String> {
+    fn handle_init(&mut self, founders: &Founders) -> Result<(), String> {
         let boot_ids = &founders.boot_ids().map_err(|error| error.to_string())?;
         let StartConfig {
-            node, ref first, ..
+            node,
+            initial_membership: ref first,
+            ..
         } = *self.config;
 
         if let Some(state) = &self.unusable_data {
@@ -229,7 +233,7 @@ impl<'a> Listener<'a> {
             ));
         }
 
-        let Some(membership) = first.of_processes(boot_ids) else {
+        let Some(membership) = first.with_boot_ids(boot_ids) else {
             let nodes: Vec<String> = first.voters().map(|id| id.node().to_string()).collect();
             return Err(format!(
                 "according to the configuration and options of {node}, the initial members are \
@@ -239,7 +243,9 @@ impl<'a> Listener<'a> {
             ));
         };
 
-        let identity = self.config.identity_in(cluster_of(boot_ids), &membership);
+        let identity = self
+            .config
+            .identity_in(provisional_cluster_id(boot_ids), &membership);
         let identity = identity.ok_or_else(|| {
             format!("{node} has restarted during the command; repeat the command")
         })?;
@@ -258,7 +264,7 @@ impl<'a> Listener<'a> {
 
     /// Learns the members from a peer's message, or asks that peer for them.
     fn handle_message(&mut self, from: Address, packet: &Bytes) {
-        let Some((sender, message)) = parse(packet) else {
+        let Some((sender, message)) = parse_peer_message(packet) else {
             return;
         };
         if sender.group != self.config.group {
@@ -267,10 +273,10 @@ impl<'a> Listener<'a> {
         if let Message::Members(members) = message {
             let local_address = self.host.addresses().peers;
             let lists_this_node = members
-                .of_node(self.config.node)
+                .member_of(self.config.node)
                 .is_some_and(|(_, member)| member.addresses.peers == local_address);
             if lists_this_node {
-                self.members = members
+                self.member_addresses = members
                     .members
                     .values()
                     .map(|member| member.addresses.requests)
@@ -279,11 +285,11 @@ impl<'a> Listener<'a> {
             } else if self.unrelated_peers.len() < MEMBERS_MAX {
                 self.unrelated_peers.push(from);
             }
-        } else if self.may_ask
+        } else if self.should_query_peer
             && sender.from.node() != NodeId::NONE
             && !self.unrelated_peers.contains(&from)
         {
-            self.may_ask = false;
+            self.should_query_peer = false;
             self.ask_for_members(from);
         }
     }
@@ -319,7 +325,7 @@ impl<'a> Listener<'a> {
 }
 
 /// Parses a peer's message, if it is well-formed and fits in one packet.
-fn parse(bytes: &Bytes) -> Option<(Envelope, Message)> {
+fn parse_peer_message(bytes: &Bytes) -> Option<(Envelope, Message)> {
     let packet = Packet::new_checked(bytes).ok()?;
     if !packet.is_first() || !packet.is_last() {
         return None;

@@ -6,8 +6,9 @@
 //! docs/internals/protocol/restart.md.
 //!
 //! # Contract
-//! The driver reads the data directory ([`Found`]) and calls [`resume`]. If that returns `None`,
-//! the node needs its group, and the driver calls [`Start::run`] with a [`Host`] for all I/O.
+//! The driver reads the data directory ([`SearchResult`]) and calls [`resume`]. If that returns
+//! `None`, the node needs its group, and the driver calls [`Start::run`] with a [`Host`] for all
+//! I/O.
 //!
 //! Like an [operator](crate::operator) command, startup is `async` but needs no executor or waker.
 //! The process may crash around any write, and the next start continues from what it finds. Nothing
@@ -47,7 +48,7 @@ pub use refusal::Refusal;
 use crate::BoxFuture;
 use crate::operator::{Operator, OperatorError, Transport};
 use listener::Listener;
-use refusal::Wait;
+use refusal::WaitReason;
 
 /// Timeout for each lookup in a join attempt: first the members, then the active version.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
@@ -56,7 +57,7 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What earlier runs left in the data directory. Empty in memory mode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Found {
+pub struct DataDirState {
     /// The stored data.
     pub data: Data,
     /// The marker that flags the data for replacement, if any.
@@ -70,7 +71,7 @@ pub struct Found {
 /// fails if it must not start.
 ///
 /// On `None`, the caller must use [`Start::run`].
-pub fn resume(config: &StartConfig, found: &Found) -> Result<Option<Startup>, Refusal> {
+pub fn resume(config: &StartConfig, found: &DataDirState) -> Result<Option<Startup>, Refusal> {
     if !config.is_replicated {
         return Ok(Some(config.startup(config.first_identity(), false)));
     }
@@ -94,13 +95,13 @@ pub struct Start<'a> {
 
 type Decision = Result<Startup, Refusal>;
 
-enum Setback {
-    Wait(Wait),
+enum JoinError {
+    Wait(WaitReason),
     Incompatible(Incompatibility),
 }
 
 /// Stands for a node that was never a member. Real incarnations start at 1.
-const NEVER: Incarnation = Incarnation(0);
+const NO_INCARNATION: Incarnation = Incarnation(0);
 
 impl<'a> Start<'a> {
     /// Prepares the procedure, without sending or writing anything yet.
@@ -114,7 +115,7 @@ impl<'a> Start<'a> {
 
     /// Determines and stores the node's identity, waiting as long as necessary for the group or an
     /// operator. Fails if the node must not run.
-    pub fn run(mut self, found: Found) -> BoxFuture<'a, Decision> {
+    pub fn run(mut self, found: DataDirState) -> BoxFuture<'a, Decision> {
         Box::pin(async move {
             if let Some(startup) = resume(self.config, &found)? {
                 return Ok(startup);
@@ -139,7 +140,7 @@ impl<'a> Start<'a> {
                     self.replace_damaged(Some(old), what).await
                 }
                 (_, None) => {
-                    let identity = self.wait(None).await?;
+                    let identity = self.wait_until_member(None).await?;
                     self.write(Write::Store(identity.clone())).await?;
                     Ok(self.config.startup(identity, false))
                 }
@@ -166,17 +167,19 @@ impl<'a> Start<'a> {
         self.listener().set_unusable_data(problem.to_owned());
 
         let wait = loop {
-            match self.attempt(Some(old)).await {
+            match self.try_join(Some(old)).await {
                 Ok(identity) => return self.replace_marked(old, identity).await,
-                Err(Setback::Incompatible(incompatibility)) => {
+                Err(JoinError::Incompatible(incompatibility)) => {
                     return Err(Refusal::Incompatible(incompatibility));
                 }
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
                 // Keep waiting, since any member that answers would stop a superseded node again.
-                Err(Setback::Wait(wait)) if is_superseded && !matches!(wait, Wait::NoNode) => {
-                    self.listener().set_wait(&wait);
+                Err(JoinError::Wait(wait))
+                    if is_superseded && !matches!(wait, WaitReason::NoNode) =>
+                {
+                    self.listener().set_wait_reason(&wait);
                 }
-                Err(Setback::Wait(wait)) => break wait,
+                Err(JoinError::Wait(wait)) => break wait,
             }
             _ = self.operator().sleep(JOIN_RETRY_DELAY).await;
         };
@@ -198,7 +201,7 @@ impl<'a> Start<'a> {
     async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision {
         self.listener()
             .set_unusable_data(format!("its data is damaged ({what}) and stays in place"));
-        let identity = self.wait(last).await?;
+        let identity = self.wait_until_member(last).await?;
         tracing::warn!(
             node = %self.config.node, reason = what,
             "a new incarnation replaces the damaged data of this node. Check the disk"
@@ -219,20 +222,20 @@ impl<'a> Start<'a> {
     }
 
     /// Waits until this process is a member. `last` is the incarnation of its data, if any.
-    async fn wait(&mut self, last: Option<Incarnation>) -> Result<Identity, Refusal> {
+    async fn wait_until_member(&mut self, last: Option<Incarnation>) -> Result<Identity, Refusal> {
         loop {
-            let attempt = self.attempt(last).await;
+            let attempt = self.try_join(last).await;
             if let Some(identity) = self.listener().take_initial_identity() {
                 return Ok(identity);
             }
 
             match attempt {
                 Ok(identity) => return Ok(identity),
-                Err(Setback::Incompatible(incompatibility)) => {
+                Err(JoinError::Incompatible(incompatibility)) => {
                     return Err(Refusal::Incompatible(incompatibility));
                 }
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
-                Err(Setback::Wait(wait)) => self.listener().set_wait(&wait),
+                Err(JoinError::Wait(wait)) => self.listener().set_wait_reason(&wait),
             }
             // An interruption can be ignored here, because it also aborts the next attempt.
             _ = self.operator().sleep(JOIN_RETRY_DELAY).await;
@@ -240,13 +243,13 @@ impl<'a> Start<'a> {
     }
 
     /// Finds the members and asks their leader, once, to add this node.
-    async fn attempt(&mut self, last: Option<Incarnation>) -> Result<Identity, Setback> {
+    async fn try_join(&mut self, last: Option<Incarnation>) -> Result<Identity, JoinError> {
         let config = self.config;
         let identity_in =
             |report: &MembersReport| config.identity_in(report.cluster, &report.membership);
 
         let members = self.listener().take_members();
-        self.operator().learn(members);
+        self.operator().set_member_addresses(members);
         // The cluster may have been replaced since the last attempt.
         self.operator().forget_cluster();
         let report = self.operator().members(SEARCH_TIMEOUT).await?;
@@ -258,10 +261,10 @@ impl<'a> Start<'a> {
 
         self.listener().record_data_heard();
         if report.leader.is_none() {
-            return Err(Setback::Wait(Wait::NoLeader));
+            return Err(JoinError::Wait(WaitReason::NoLeader));
         }
         if let Some(address) = self.successor_elsewhere(last, &report.membership) {
-            return Err(Setback::Wait(Wait::Successor(address)));
+            return Err(JoinError::Wait(WaitReason::Successor(address)));
         }
 
         // Check first, so that a build that can't run never changes the membership.
@@ -269,9 +272,9 @@ impl<'a> Start<'a> {
         config
             .versions
             .check(&service)
-            .map_err(Setback::Incompatible)?;
+            .map_err(JoinError::Incompatible)?;
 
-        let command = AdminCommand::Add(self.applicant(last, &report.membership).into());
+        let command = AdminCommand::Add(self.build_applicant(last, &report.membership).into());
         let is_added = |report: &MembersReport| identity_in(report).is_some();
         let report = self
             .operator()
@@ -293,7 +296,7 @@ impl<'a> Start<'a> {
         last: Option<Incarnation>,
         membership: &Membership,
     ) -> Option<Address> {
-        let (id, member) = membership.of_node(self.config.node)?;
+        let (id, member) = membership.member_of(self.config.node)?;
         let is_successor =
             id.incarnation() > last? && membership.boot_ids.get(&id) == Some(&UNCLAIMED);
         let has_same_name =
@@ -309,20 +312,20 @@ impl<'a> Start<'a> {
     }
 
     /// Builds the request to join, superseding both `last` and any incarnation in `membership`.
-    fn applicant(&mut self, last: Option<Incarnation>, membership: &Membership) -> Applicant {
+    fn build_applicant(&mut self, last: Option<Incarnation>, membership: &Membership) -> Applicant {
         let StartConfig {
             node,
             boot_id,
             join,
             ..
         } = *self.config;
-        let listed = membership.of_node(node);
+        let listed = membership.member_of(node);
         self.is_learner |=
             listed.is_some_and(|(_, member)| member.role == MemberRole::Learner { promote: false });
 
         let listed = listed.map(|(id, _)| id.incarnation());
         let removed = membership.removed.get(&node).copied();
-        let newest_incarnation = last.max(listed).max(removed).unwrap_or(NEVER);
+        let newest_incarnation = last.max(listed).max(removed).unwrap_or(NO_INCARNATION);
         // Holding the listed incarnation's data proves that the node moved to this machine.
         let holds_listed_data = listed.is_some() && listed <= last;
 
@@ -331,7 +334,7 @@ impl<'a> Start<'a> {
             addresses: self.listener().host().addresses(),
             name: self.config.name.clone(),
             boot_id,
-            after: newest_incarnation,
+            last_incarnation: newest_incarnation,
             learner: self.is_learner,
             join: join || holds_listed_data,
         }
@@ -354,7 +357,7 @@ impl<'a> Start<'a> {
     }
 }
 
-impl From<OperatorError> for Setback {
+impl From<OperatorError> for JoinError {
     fn from(error: OperatorError) -> Self {
         Self::Wait(error.into())
     }

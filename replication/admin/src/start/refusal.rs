@@ -25,7 +25,7 @@ pub enum Refusal {
 
 /// Why a starting process isn't a member yet.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Wait {
+pub(super) enum WaitReason {
     #[error("no node with data answers")]
     NoNode,
     #[error(
@@ -42,7 +42,7 @@ pub(super) enum Wait {
     NotAdded(OperatorError),
 }
 
-impl From<OperatorError> for Wait {
+impl From<OperatorError> for WaitReason {
     fn from(error: OperatorError) -> Self {
         match error {
             OperatorError::NoReply { .. } | OperatorError::Waiting(_) => Self::NoNode,

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use hovercraft_core::admin::{
-    AdminMessage, AdminReply, Founders, Precondition, Query, RefusalReason, cluster_of,
+    AdminMessage, AdminReply, Founders, Precondition, Query, RefusalReason, provisional_cluster_id,
 };
 use hovercraft_core::client::{Contacts, Endpoint, Receivers};
 use hovercraft_core::config::NodeConfig;
@@ -43,7 +43,7 @@ fn member(node: u16, incarnation: u32) -> MemberId {
 
 /// The configuration of node 1 of three.
 fn config() -> StartConfig {
-    let first = Membership::of_voters((1..=3).map(|node| (member(node, 1), addresses(node))));
+    let first = Membership::from_voters((1..=3).map(|node| (member(node, 1), addresses(node))));
     StartConfig {
         group: GroupId(1),
         node: NodeId(1),
@@ -55,7 +55,7 @@ fn config() -> StartConfig {
         join: false,
         learner: false,
         versions: NodeConfig::new(member(1, 1), first.clone()).service,
-        first,
+        initial_membership: first,
         boot_id: BOOT_ID,
         status: StatusReport::default(),
     }
@@ -122,7 +122,7 @@ impl Host for Machine {
 
 fn run(
     config: &StartConfig,
-    found: Found,
+    found: DataDirState,
     requests: Vec<Bytes>,
 ) -> (Machine, Result<Startup, Refusal>) {
     let contacts = Contacts {
@@ -192,8 +192,8 @@ fn refusal(reply: &[u8]) -> Option<RefusalReason> {
     }
 }
 
-fn marked(data: Data) -> Found {
-    Found {
+fn marked(data: Data) -> DataDirState {
+    DataDirState {
         data,
         mark: Some((Incarnation(1), Some(PROOF))),
     }
@@ -213,7 +213,7 @@ fn a_process_without_data_waits_and_advises_init_only_for_a_new_cluster() {
             [Query::Status, Query::Members].map(|query| request(&AdminMessage::Query(query), None));
         let (host, decision) = run(
             &StartConfig { join, ..config() },
-            Found::default(),
+            DataDirState::default(),
             requests.into(),
         );
         assert!(
@@ -240,7 +240,7 @@ fn init_counts_only_from_an_operator_for_this_process_and_the_configured_nodes()
     let forbidden = request(&init_command(&all), writer);
     let (host, decision) = run(
         &config(),
-        Found::default(),
+        DataDirState::default(),
         vec![forbidden, init(&[4, 6, 7]), init(&[BOOT_ID]), init(&all)],
     );
 
@@ -254,7 +254,11 @@ fn init_counts_only_from_an_operator_for_this_process_and_the_configured_nodes()
     let identity = decision.unwrap().identity;
     assert_eq!(
         (identity.member, identity.boot_id, identity.cluster),
-        (member(1, 1), BOOT_ID, cluster_of(&boot_ids(&all)))
+        (
+            member(1, 1),
+            BOOT_ID,
+            provisional_cluster_id(&boot_ids(&all))
+        )
     );
     assert_eq!(host.writes, [Write::Store(identity)]);
 }
@@ -283,7 +287,7 @@ fn data_that_cannot_be_used_stays_unchanged_and_begins_no_cluster() {
     ];
 
     for found in found
-        .map(|(data, mark)| Found { data, mark })
+        .map(|(data, mark)| DataDirState { data, mark })
         .into_iter()
         .chain([Data::Unreadable, Data::None].map(marked))
     {
@@ -304,7 +308,7 @@ fn data_that_cannot_be_used_stays_unchanged_and_begins_no_cluster() {
         configured: [(NodeId(1), addresses(1))].into(),
         ..config()
     };
-    let found = Found {
+    let found = DataDirState {
         data: damaged(None),
         mark: None,
     };
@@ -328,11 +332,11 @@ fn only_the_first_membership_takes_the_addresses_of_the_configuration() {
         let identity = Identity {
             membership: Membership {
                 epoch,
-                ..config().first
+                ..config().initial_membership
             },
             ..config().first_identity()
         };
-        let found = Found {
+        let found = DataDirState {
             data: Data::Store(identity),
             mark: None,
         };

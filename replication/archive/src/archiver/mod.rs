@@ -22,10 +22,10 @@ use crate::segment::RECORDS_LEN_MAX;
 use crate::{Archive, ArchiveError, History, Signer};
 
 /// Timeout for one leader search, during which buffered entries can't be flushed.
-const SEARCH_TIME: Duration = Duration::from_secs(1);
+const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the final catch-up. Supervisors typically send SIGKILL after 30 s.
-const FINISH_TIME: Duration = Duration::from_secs(10);
-const LOADING_PAUSE: Duration = Duration::from_millis(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const DISK_LOAD_PAUSE: Duration = Duration::from_millis(2);
 
 /// Tuning for an [`Archiver`]. Only tests and the simulator override the defaults.
 #[derive(Clone, Copy, Debug)]
@@ -139,7 +139,7 @@ pub struct Archiver {
     following: Option<Following>,
     is_taking_base: bool,
     failing_since: Option<Instant>,
-    recoverable_at: Instant,
+    last_recoverable_at: Instant,
     status: Status,
 }
 
@@ -153,30 +153,30 @@ struct Members {
 struct Following {
     tail: Tail,
     schedule: Schedule,
-    unwritten_since: Option<Instant>,
+    buffered_since: Option<Instant>,
     /// The leader position we are catching up to. It stays fixed until reached, because with a
     /// steady lag we would never reach the latest one.
-    goal: Option<Moment>,
+    catch_up_target: Option<LeaderPosition>,
     /// Everything the leader had executed by this time has been fetched.
-    fetched_at: Option<Instant>,
-    is_announced: bool,
+    caught_up_at: Option<Instant>,
+    has_logged_up_to_date: bool,
 }
 
 impl Following {
     fn should_flush(&self, now: Instant, config: &ArchiverConfig) -> bool {
         // The backlog after startup is already old, so don't make it wait for the interval.
         let has_just_caught_up =
-            !self.is_announced && self.fetched_at.is_some() && self.schedule.has_base();
+            !self.has_logged_up_to_date && self.caught_up_at.is_some() && self.schedule.has_base();
         has_just_caught_up
             || self
-                .unwritten_since
+                .buffered_since
                 .is_none_or(|since| now.since(since) >= config.segment_interval)
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Moment {
-    at: Instant,
+struct LeaderPosition {
+    observed_at: Instant,
     executed: LogIndex,
 }
 
@@ -201,7 +201,7 @@ impl Archiver {
             following: None,
             is_taking_base: false,
             failing_since: None,
-            recoverable_at: now,
+            last_recoverable_at: now,
             status: Status::default(),
         }
     }
@@ -211,8 +211,8 @@ impl Archiver {
         let tail = self.following.as_ref().map(|following| &following.tail);
         Status {
             cluster: tail.map(Tail::cluster),
-            archived: tail.map_or(self.status.archived, Tail::written),
-            age: now.since(self.recoverable_at),
+            archived: tail.map_or(self.status.archived, Tail::last_written),
+            age: now.since(self.last_recoverable_at),
             ..self.status
         }
     }
@@ -228,7 +228,7 @@ impl Archiver {
     ) -> BoxFuture<'a, Result<(), ArchiverError>> {
         Box::pin(async move {
             let started_at = operator.now();
-            let pause = match self.poll(operator).await {
+            let pause = match self.fetch_batch(operator).await {
                 Ok(pause) => {
                     if self.failing_since.take().is_some() {
                         tracing::info!("the leader is reachable again");
@@ -290,7 +290,7 @@ impl Archiver {
         let Some(Following { schedule, tail, .. }) = &self.following else {
             return false;
         };
-        let Some(reason) = schedule.reason(now, tail, &self.config) else {
+        let Some(reason) = schedule.reason_for_new_base(now, tail, &self.config) else {
             return false;
         };
 
@@ -301,7 +301,7 @@ impl Archiver {
 
     /// Returns the cluster whose latest entries are recoverable, assuming that its files are
     /// intact. The driver should verify them periodically.
-    pub fn recoverable(&self) -> Option<ClusterId> {
+    pub fn recoverable_cluster(&self) -> Option<ClusterId> {
         let following = self.following.as_ref()?;
         if !following.schedule.has_base() {
             return None;
@@ -312,8 +312,10 @@ impl Archiver {
     /// Schedules a new base because the newest one, or a later segment, is unusable.
     pub fn discard_base(&mut self) {
         if let Some(following) = &mut self.following {
-            following.schedule.discard_base(following.tail.written());
-            following.is_announced = false;
+            following
+                .schedule
+                .discard_base(following.tail.last_written());
+            following.has_logged_up_to_date = false;
         }
     }
 
@@ -336,8 +338,8 @@ impl Archiver {
             return;
         };
         match base.filter(|base| base.cluster == tail.cluster()) {
-            Some(base) => schedule.succeeded(base, tail),
-            None => schedule.failed(now, self.config.base_backoff),
+            Some(base) => schedule.record_success(base, tail),
+            None => schedule.record_failure(now, self.config.base_backoff),
         }
     }
 
@@ -347,10 +349,10 @@ impl Archiver {
         operator: &mut Operator<dyn Transport>,
     ) -> Result<bool, ArchiverError> {
         let started_at = operator.now();
-        while operator.now().since(started_at) < FINISH_TIME {
-            let pause = self.poll(operator).await?;
+        while operator.now().since(started_at) < CATCH_UP_TIMEOUT {
+            let pause = self.fetch_batch(operator).await?;
             if let Some(following) = &self.following
-                && following.fetched_at >= Some(started_at)
+                && following.caught_up_at >= Some(started_at)
             {
                 return Ok(true);
             }
@@ -360,7 +362,7 @@ impl Archiver {
     }
 
     /// Fetches one batch, and returns how long to pause.
-    async fn poll(
+    async fn fetch_batch(
         &mut self,
         operator: &mut Operator<dyn Transport>,
     ) -> Result<Duration, ArchiverError> {
@@ -370,15 +372,15 @@ impl Archiver {
             None => find_members(operator).await?,
         };
         if self.following.is_none() {
-            self.start(operator, members.leader, None).await?;
+            self.start_following(operator, members.leader, None).await?;
         }
         let tail = &self.following.as_ref().expect("it was just started").tail;
         let cluster = tail.cluster();
-        let fetched = tail.fetched();
+        let fetched = tail.last_fetched();
         let next_index = fetched + 1;
 
         let asked_at = operator.now();
-        let mut batch = ask_leader(operator, members.leader, next_index).await?;
+        let mut batch = fetch_from_leader(operator, members.leader, next_index).await?;
         if batch.cluster != cluster {
             // Another cluster has taken over the address, so start over.
             self.flush()?;
@@ -395,10 +397,12 @@ impl Archiver {
         let leader_status = batch.status.clone();
         if batch.status.oldest > next_index {
             // The leader has discarded the entry. If all the others have too, there is a gap.
-            let fallback = ask_others(operator, &mut members.others, cluster, next_index).await;
+            let fallback =
+                fetch_from_others(operator, &mut members.others, cluster, next_index).await;
             let Some(fallback) = fallback else {
                 self.flush()?;
-                self.start(operator, members.leader, Some(cluster)).await?;
+                self.start_following(operator, members.leader, Some(cluster))
+                    .await?;
                 return Ok(Duration::ZERO);
             };
             batch = fallback;
@@ -406,12 +410,12 @@ impl Archiver {
         self.members = Some(members);
 
         let following = self.following.as_mut().expect("it was just started");
-        following.tail.observe(&leader_status);
+        following.tail.observe_status(&leader_status);
         following.schedule.raise_base_min(leader_status.base_min);
         self.append(asked_at, &batch)?;
 
-        let latest = Moment {
-            at: asked_at,
+        let latest = LeaderPosition {
+            observed_at: asked_at,
             executed: leader_status.executed,
         };
         Ok(self.track_progress(latest, &batch))
@@ -419,7 +423,7 @@ impl Archiver {
 
     /// Chooses where to start fetching. `cluster_with_gap` is set if its nodes have all discarded
     /// the next entry.
-    async fn start(
+    async fn start_following(
         &mut self,
         operator: &mut Operator<dyn Transport>,
         leader: Address,
@@ -427,7 +431,7 @@ impl Archiver {
     ) -> Result<(), ArchiverError> {
         let Batch {
             cluster, status, ..
-        } = ask_leader(operator, leader, LogIndex::MAX).await?;
+        } = fetch_from_leader(operator, leader, LogIndex::MAX).await?;
         let term = status
             .previous_term
             .ok_or(OperatorError::Unreadable { address: leader })?;
@@ -452,7 +456,7 @@ impl Archiver {
         let bases = archive.history(cluster).map_or(&[][..], History::bases);
         let history = History::list(&self.files, &self.directory, cluster, bases)
             .map_err(ArchiveError::from)?;
-        history.sync_names().map_err(ArchiveError::from)?;
+        history.sync_directories().map_err(ArchiveError::from)?;
 
         // The oldest base that connects to the leader's log gives the longest range. Failing that,
         // another member may still hold the entries after the newest base.
@@ -475,25 +479,25 @@ impl Archiver {
 
         match &self.following {
             Some(previous) if has_gap => {
-                let first = previous.tail.fetched() + 1;
+                let first = previous.tail.last_fetched() + 1;
                 tracing::warn!(
                     first,
-                    last = tail.fetched(),
+                    last = tail.last_fetched(),
                     "gap in the archive: no node has these entries any more"
                 );
                 self.status.gaps += 1;
             }
-            _ => tracing::info!(%cluster, first = tail.fetched() + 1, "archiving"),
+            _ => tracing::info!(%cluster, first = tail.last_fetched() + 1, "archiving"),
         }
 
-        let schedule = Schedule::new(&history, tail.fetched());
+        let schedule = Schedule::new(&history, tail.last_fetched());
         self.following = Some(Following {
             tail,
             schedule,
-            unwritten_since: None,
-            goal: None,
-            fetched_at: None,
-            is_announced: false,
+            buffered_since: None,
+            catch_up_target: None,
+            caught_up_at: None,
+            has_logged_up_to_date: false,
         });
         Ok(())
     }
@@ -502,41 +506,44 @@ impl Archiver {
     fn append(&mut self, now: Instant, batch: &Batch) -> Result<(), ArchiverError> {
         let tail = &self.following().tail;
         if let Some(term) = batch.status.previous_term
-            && term != tail.term()
+            && term != tail.last_term()
         {
-            return Err(ArchiverError::OtherHistory(tail.fetched()));
+            return Err(ArchiverError::OtherHistory(tail.last_fetched()));
         }
 
         for record in &batch.records {
             let segment_bytes = self.config.segment_bytes;
             let tail = &self.following().tail;
             // Searching by time requires that time never decreases within a segment.
-            if tail.unwritten_len() >= segment_bytes || tail.sets_clock_back(record) {
+            if tail.buffered_len() >= segment_bytes || tail.would_set_clock_back(record) {
                 self.flush()?;
             }
 
             let following = self.following();
             following.tail.push(record, &batch.status);
-            following.unwritten_since.get_or_insert(now);
+            following.buffered_since.get_or_insert(now);
         }
         Ok(())
     }
 
     /// Records how far the archiver has caught up with the leader, and returns how long to pause.
-    fn track_progress(&mut self, latest: Moment, batch: &Batch) -> Duration {
+    fn track_progress(&mut self, latest: LeaderPosition, batch: &Batch) -> Duration {
         let following = self.following();
-        let fetched = following.tail.fetched();
-        if let Some(reached) = following.goal.take_if(|goal| goal.executed <= fetched) {
-            following.fetched_at = Some(reached.at);
+        let fetched = following.tail.last_fetched();
+        if let Some(reached) = following
+            .catch_up_target
+            .take_if(|goal| goal.executed <= fetched)
+        {
+            following.caught_up_at = Some(reached.observed_at);
         }
         if latest.executed <= fetched {
-            following.fetched_at = Some(latest.at);
+            following.caught_up_at = Some(latest.observed_at);
             return self.config.poll_interval;
         }
 
-        following.goal.get_or_insert(latest);
+        following.catch_up_target.get_or_insert(latest);
         if batch.records.is_empty() {
-            LOADING_PAUSE
+            DISK_LOAD_PAUSE
         } else {
             Duration::ZERO
         }
@@ -548,19 +555,19 @@ impl Archiver {
             return Ok(());
         };
 
-        let len = following.tail.unwritten_len();
+        let len = following.tail.buffered_len();
         following.tail.write(&self.files, &*self.signer)?;
-        following.unwritten_since = None;
+        following.buffered_since = None;
         following.schedule.add_bytes(len);
         self.status.bytes += len as u64;
-        self.status.archived = following.tail.written();
+        self.status.archived = following.tail.last_written();
 
-        if let Some(fetched_at) = following.fetched_at
+        if let Some(fetched_at) = following.caught_up_at
             && following.schedule.has_base()
         {
-            self.recoverable_at = fetched_at;
+            self.last_recoverable_at = fetched_at;
             self.status.has_caught_up = true;
-            if !mem::replace(&mut following.is_announced, true) {
+            if !mem::replace(&mut following.has_logged_up_to_date, true) {
                 tracing::info!(entry = self.status.archived, "the archive is up to date");
             }
         }
@@ -587,7 +594,7 @@ async fn find_members(operator: &mut Operator<dyn Transport>) -> Result<Members,
     // A restored cluster may have taken over the addresses.
     operator.forget_cluster();
 
-    let report = operator.members(SEARCH_TIME).await?;
+    let report = operator.members(LEADER_SEARCH_TIMEOUT).await?;
     let (_, leader) = report.leader().ok_or(OperatorError::NoLeader {
         epoch: report.membership.epoch,
     })?;
@@ -605,7 +612,7 @@ async fn find_members(operator: &mut Operator<dyn Transport>) -> Result<Members,
 }
 
 /// Fetches entries from `leader`, the only node that knows whether the archive is up to date.
-async fn ask_leader(
+async fn fetch_from_leader(
     operator: &mut Operator<dyn Transport>,
     leader: Address,
     first: LogIndex,
@@ -620,7 +627,7 @@ async fn ask_leader(
 
 /// Fetches entries from a member that still holds `first`, and moves that member to the front of
 /// `others` so that it is asked first next time.
-async fn ask_others(
+async fn fetch_from_others(
     operator: &mut Operator<dyn Transport>,
     others: &mut [Address],
     cluster: ClusterId,

@@ -36,7 +36,7 @@ impl Schedule {
         let newest = history
             .bases()
             .last()
-            .filter(|base| history.reach(base.info.index) >= start);
+            .filter(|base| history.last_reachable_from(base.info.index) >= start);
         let base = newest.map(|base| Base {
             index: base.info.index,
             len: base.info.len,
@@ -72,7 +72,7 @@ impl Schedule {
         self.base_min = self.base_min.max(index);
     }
 
-    pub(super) fn reason(
+    pub(super) fn reason_for_new_base(
         &self,
         now: Instant,
         tail: &Tail,
@@ -89,7 +89,7 @@ impl Schedule {
             Some("the version has changed, or the replicas have diverged")
         } else if self.bytes_since_base > base.len.max(config.base_bytes_min) {
             Some("the entries since the last base have outgrown it")
-        } else if tail.fetched() > base.index
+        } else if tail.last_fetched() > base.index
             && tail.time().since(base.time) >= config.base_interval
         {
             Some("the last base is old")
@@ -99,7 +99,7 @@ impl Schedule {
     }
 
     /// Records a new base, unless it predates the tail, which can happen with a resumed download.
-    pub(super) fn succeeded(&mut self, backup: &Backup, tail: &Tail) {
+    pub(super) fn record_success(&mut self, backup: &Backup, tail: &Tail) {
         self.failures = 0;
         if backup.info.index < self.start {
             return;
@@ -116,7 +116,7 @@ impl Schedule {
     }
 
     /// Delays the next attempt exponentially, because each one costs the leader a snapshot.
-    pub(super) fn failed(&mut self, now: Instant, first_backoff: Duration) {
+    pub(super) fn record_failure(&mut self, now: Instant, first_backoff: Duration) {
         let factor = 2u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
         self.retry_at = now + first_backoff * factor;
         self.failures = self.failures.saturating_add(1);

@@ -17,14 +17,14 @@ use crate::{ArchiveError, History, Signer, Unsigned};
 
 /// Limits the hashes waiting for their entries. Dropping the excess is safe, because each hash also
 /// covers the replies to all earlier entries.
-const HASHES_MAX: usize = 4096;
+const PENDING_HASHES_MAX: usize = 4096;
 
 /// The end of the history being extended, including entries not yet written.
 #[derive(Debug)]
 pub(super) struct Tail {
     directory: PathBuf,
     header: Header,
-    term: Term,
+    last_term: Term,
     records: Vec<u8>,
     hashes: VecDeque<ConfirmedHash>,
     /// The leader's clock at entry `header.exact_from - 1`. Set if the times before it are
@@ -57,7 +57,7 @@ impl Tail {
         }
 
         // Lower the clock's floor, which would otherwise hide the times of the older entries.
-        let floor = history.newest_time_of_entries().unwrap_or(UnixTime::EPOCH);
+        let floor = history.newest_entry_time().unwrap_or(UnixTime::EPOCH);
         let agreed = AgreedClock {
             floor,
             ..status.clock.agreed()
@@ -83,7 +83,7 @@ impl Tail {
         Self {
             directory: history.directory().to_owned(),
             header,
-            term,
+            last_term: term,
             records: Vec::new(),
             hashes: VecDeque::new(),
             exact_clock: None,
@@ -94,34 +94,34 @@ impl Tail {
         ClusterId(self.header.cluster)
     }
 
-    pub(super) fn fetched(&self) -> LogIndex {
+    pub(super) fn last_fetched(&self) -> LogIndex {
         self.header.last
     }
 
-    pub(super) fn written(&self) -> LogIndex {
+    pub(super) fn last_written(&self) -> LogIndex {
         self.header.first - 1
     }
 
-    pub(super) fn term(&self) -> Term {
-        self.term
+    pub(super) fn last_term(&self) -> Term {
+        self.last_term
     }
 
     pub(super) fn time(&self) -> UnixTime {
         self.header.last_time()
     }
 
-    pub(super) fn unwritten_len(&self) -> usize {
+    pub(super) fn buffered_len(&self) -> usize {
         self.records.len()
     }
 
-    pub(super) fn observe(&mut self, status: &LogStatus) {
+    pub(super) fn observe_status(&mut self, status: &LogStatus) {
         self.header.revoked.clone_from(&status.revoked);
 
         let newest = self
             .hashes
             .back()
-            .map_or(self.written(), ConfirmedHash::index);
-        if self.hashes.len() < HASHES_MAX
+            .map_or(self.last_written(), ConfirmedHash::index);
+        if self.hashes.len() < PENDING_HASHES_MAX
             && let Some(hash) = status.hash
             && hash.index() > newest
         {
@@ -129,14 +129,14 @@ impl Tail {
         }
     }
 
-    pub(super) fn sets_clock_back(&self, record: &StoredRecord) -> bool {
+    pub(super) fn would_set_clock_back(&self, record: &StoredRecord) -> bool {
         self.clock_after(record).now() < self.time()
     }
 
     pub(super) fn push(&mut self, record: &StoredRecord, status: &LogStatus) {
         self.header.clock = self.clock_after(record);
         self.header.last += 1;
-        self.term = record.term;
+        self.last_term = record.term;
         if self.records.is_empty() {
             self.header.first_time_ns = self.time().as_nanos();
         }
@@ -163,7 +163,7 @@ impl Tail {
         self.records.clear();
         self.header.skips.clear();
         self.header.first = self.header.last + 1;
-        self.header.previous_term = self.term;
+        self.header.previous_term = self.last_term;
         Ok(())
     }
 
@@ -171,12 +171,12 @@ impl Tail {
     fn clock_after(&self, record: &StoredRecord) -> LogClock {
         // Entries from a newer release may not parse, but are archived anyway.
         let clock = self.header.clock;
-        let computed =
-            Entry::parse(&record.entry).map_or(clock, |entry| clock.after(&entry, &record.body));
+        let computed = Entry::parse(&record.entry)
+            .map_or(clock, |entry| clock.after_entry(&entry, &record.body));
 
         // Switch to the leader's exact clock once we reach its entry. The estimate is early if a
         // correction before the base paused the clock.
-        let index = self.fetched() + 1;
+        let index = self.last_fetched() + 1;
         let is_last_estimated = index + 1 == self.header.exact_from;
         match self.exact_clock {
             Some(exact) if is_last_estimated && exact.now() >= computed.now() => exact,

@@ -51,7 +51,7 @@ pub(super) fn sign(
 }
 
 fn sign_file(secret: &Secret, directory: &Path, path: &Path) -> Result<(), BackupSignatureError> {
-    let signature = to_hex(&tag(secret, path)?);
+    let signature = to_hex(&file_tag(secret, path)?);
     let path = signature_path(path);
 
     let write = || {
@@ -75,14 +75,14 @@ pub(super) fn verify(secrets: &[Secret], path: &Path) -> Result<(), BackupSignat
     let snapshots = if path.is_file() {
         vec![path.to_owned()]
     } else {
-        snapshots(path)?
+        list_snapshots(path)?
     };
 
     for path in snapshots.into_iter().flat_map(with_label) {
         let signature = fs::read(signature_path(&path)).unwrap_or_default();
         let expected = secrets
             .iter()
-            .map(|secret| tag(secret, &path))
+            .map(|secret| file_tag(secret, &path))
             .collect::<Result<Vec<_>, _>>()?;
         let matches_signature =
             |tag: &[u8; Secret::LEN]| is_equal(to_hex(tag).as_bytes(), &signature);
@@ -105,7 +105,7 @@ fn with_label(snapshot: PathBuf) -> impl Iterator<Item = PathBuf> {
     [snapshot].into_iter().chain(label)
 }
 
-fn snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {
+fn list_snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {
     let failed = |source| BackupSignatureError::Io {
         path: directory.to_owned(),
         source,
@@ -124,7 +124,7 @@ fn snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {
     Ok(snapshots)
 }
 
-fn tag(secret: &Secret, path: &Path) -> Result<[u8; Secret::LEN], BackupSignatureError> {
+fn file_tag(secret: &Secret, path: &Path) -> Result<[u8; Secret::LEN], BackupSignatureError> {
     let failed = |source| BackupSignatureError::Io {
         path: path.to_owned(),
         source,

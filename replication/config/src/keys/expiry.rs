@@ -15,22 +15,22 @@ pub(super) fn now_minutes() -> u64 {
 /// A key's expiry time and the current time, in minutes since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Expiry {
-    pub(super) at: u64,
+    pub(super) expires_at: u64,
     pub(super) now: u64,
 }
 
 impl Expiry {
     pub(super) const fn has_passed(self) -> bool {
-        self.now >= self.at
+        self.now >= self.expires_at
     }
 
     pub(super) const fn is_near(self) -> bool {
-        self.now + WARNING_PERIOD >= self.at
+        self.now + WARNING_PERIOD >= self.expires_at
     }
 
     /// The time until or since expiry, such as `3 days`.
-    pub(super) fn distance(self) -> String {
-        let minutes = self.now.abs_diff(self.at);
+    pub(super) fn format_distance(self) -> String {
+        let minutes = self.now.abs_diff(self.expires_at);
         let (minutes_per_unit, unit) = if minutes >= 2 * MINUTES_PER_DAY {
             (MINUTES_PER_DAY, "day")
         } else if minutes >= 2 * 60 {
@@ -50,11 +50,11 @@ impl Expiry {
         static LAST_WARNING_DAY: Mutex<BTreeMap<(u32, u64), i64>> = Mutex::new(BTreeMap::new());
 
         // Count days from the expiry, so that the expiry itself is reported immediately.
-        let day = (self.now as i64 - self.at as i64).div_euclid(MINUTES_PER_DAY as i64);
+        let day = (self.now as i64 - self.expires_at as i64).div_euclid(MINUTES_PER_DAY as i64);
         let mut last_warning_day = LAST_WARNING_DAY
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        last_warning_day.insert((key_id, self.at), day) != Some(day)
+        last_warning_day.insert((key_id, self.expires_at), day) != Some(day)
     }
 }
 
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn a_key_warns_once_a_day_from_two_weeks_before_its_expiry() {
         let before = |minutes| Expiry {
-            at: 100 * MINUTES_PER_DAY,
+            expires_at: 100 * MINUTES_PER_DAY,
             now: 100 * MINUTES_PER_DAY - minutes,
         };
         assert!(
@@ -73,7 +73,8 @@ mod tests {
         );
         assert!(!before(1).has_passed() && before(0).has_passed());
         assert_eq!(
-            [3 * MINUTES_PER_DAY - 1, MINUTES_PER_DAY, 1].map(|left| before(left).distance()),
+            [3 * MINUTES_PER_DAY - 1, MINUTES_PER_DAY, 1]
+                .map(|left| before(left).format_distance()),
             ["3 days", "24 hours", "1 minute"]
         );
         assert_eq!(

@@ -160,7 +160,7 @@ impl Owner {
 /// A secret and its rotation epoch. The first in a list is used for sending; all are accepted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Numbered {
+pub(super) struct EpochSecret {
     pub(super) epoch: u8,
     pub(super) secret: Hex<{ Secret::LEN }>,
 }
@@ -180,24 +180,24 @@ pub(super) struct KeyFile {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) refusal: Option<Hex<{ Key::LEN }>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) members: Vec<Numbered>,
+    pub(super) members: Vec<EpochSecret>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) clients: Vec<Numbered>,
+    pub(super) clients: Vec<EpochSecret>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) roles: Vec<Numbered>,
+    pub(super) roles: Vec<EpochSecret>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) feedback: Vec<Numbered>,
+    pub(super) feedback: Vec<EpochSecret>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) aggregation: Vec<Numbered>,
+    pub(super) aggregation: Vec<EpochSecret>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) refusals: Vec<Numbered>,
+    pub(super) refusals: Vec<EpochSecret>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) gates: Vec<NumberedGates>,
+    pub(super) gates: Vec<EpochGates>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct NumberedGates {
+pub(super) struct EpochGates {
     pub(super) epoch: u8,
     pub(super) secret: Hex<{ Gates::LEN }>,
 }

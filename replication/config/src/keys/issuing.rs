@@ -6,7 +6,7 @@ use r2p2_seal::{ClientKeys, ClusterSecrets, Key, Rotation, Secret};
 
 use super::Keys;
 use super::expiry::now_minutes;
-use super::file::{Hex, KeyError, KeyFile, Numbered, NumberedGates, Owner};
+use super::file::{EpochGates, EpochSecret, Hex, KeyError, KeyFile, Owner};
 
 /// Creates a cluster key file. Fails if `path` already exists.
 pub fn create_cluster(path: &Path) -> Result<(), KeyError> {
@@ -69,15 +69,15 @@ pub fn create_client(
 pub fn create_gateway(cluster: &Path, path: &Path) -> Result<(), KeyError> {
     let (_, secrets) = read_cluster(cluster)?;
     let keys = secrets.gateway();
-    let gates = keys.gates.iter().map(|&(epoch, gates)| NumberedGates {
+    let gates = keys.gates.iter().map(|&(epoch, gates)| EpochGates {
         epoch,
         secret: Hex(*gates.bytes()),
     });
 
     let file = KeyFile {
-        roles: numbered(&keys.roles),
-        feedback: numbered(&keys.feedback),
-        refusals: numbered(&keys.refusals),
+        roles: to_epoch_secrets(&keys.roles),
+        feedback: to_epoch_secrets(&keys.feedback),
+        refusals: to_epoch_secrets(&keys.refusals),
         gates: gates.collect(),
         ..KeyFile::new(Owner::Gateway)
     };
@@ -89,8 +89,8 @@ pub fn create_aggregator(cluster: &Path, path: &Path) -> Result<(), KeyError> {
     let (_, secrets) = read_cluster(cluster)?;
     let keys = secrets.aggregator();
     let file = KeyFile {
-        roles: numbered(&keys.roles),
-        aggregation: numbered(&keys.aggregation),
+        roles: to_epoch_secrets(&keys.roles),
+        aggregation: to_epoch_secrets(&keys.aggregation),
         ..KeyFile::new(Owner::Aggregator)
     };
     file.write(path)
@@ -107,8 +107,8 @@ fn read_cluster(path: &Path) -> Result<(Keys, ClusterSecrets), KeyError> {
 fn cluster_file(secrets: &ClusterSecrets) -> KeyFile {
     KeyFile {
         archive: Some(Hex(*secrets.archive().bytes())),
-        members: numbered(secrets.members()),
-        clients: numbered(secrets.clients()),
+        members: to_epoch_secrets(secrets.members()),
+        clients: to_epoch_secrets(secrets.clients()),
         ..KeyFile::new(Owner::Cluster)
     }
 }
@@ -117,10 +117,10 @@ fn new_secret() -> Secret {
     Secret::new(entropy::secret())
 }
 
-fn numbered(secrets: &[(u8, Secret)]) -> Vec<Numbered> {
+fn to_epoch_secrets(secrets: &[(u8, Secret)]) -> Vec<EpochSecret> {
     secrets
         .iter()
-        .map(|(epoch, secret)| Numbered {
+        .map(|(epoch, secret)| EpochSecret {
             epoch: *epoch,
             secret: Hex(*secret.bytes()),
         })

@@ -34,7 +34,7 @@ use r2p2_seal::{
 use r2p2_udp::wall_time;
 
 use expiry::Expiry;
-use file::{Hex, KeyFile, Numbered, Owner};
+use file::{EpochSecret, Hex, KeyFile, Owner};
 use hovercraft_platform::entropy;
 
 pub use backup::BackupSignatureError;
@@ -68,7 +68,7 @@ impl Keys {
             path: path.to_owned(),
             why: why.to_owned(),
         };
-        let to_epochs = |secrets: Vec<Numbered>| -> Epochs {
+        let to_epochs = |secrets: Vec<EpochSecret>| -> Epochs {
             secrets
                 .into_iter()
                 .map(|entry| (entry.epoch, Secret::new(entry.secret.0)))
@@ -153,7 +153,7 @@ impl Keys {
     /// Returns the protector configuration for one of a node's threads. `sockets` gives each
     /// socket's role, by index. `permits_plain` allows unencrypted requests that have no header
     /// extensions.
-    pub fn node(
+    pub fn node_protector_config(
         &self,
         sockets: Vec<SocketRole>,
         permits_plain: bool,
@@ -163,7 +163,7 @@ impl Keys {
         };
         let base = ProtectorConfig {
             permits_plain,
-            ..new_protector()
+            ..base_protector_config()
         };
         Ok(cluster.protector(base, sockets, AGGREGATED))
     }
@@ -174,7 +174,7 @@ impl Keys {
         let Some(client) = &self.client else {
             return Err(self.wrong_kind("client", "a key file from `hovercraft key client`"));
         };
-        Ok(client.protector(new_protector(), frontend))
+        Ok(client.protector(base_protector_config(), frontend))
     }
 
     /// Returns the id of the client key, which owns the sessions opened with it. Network roles have
@@ -191,7 +191,7 @@ impl Keys {
             return None;
         }
         Some(Expiry {
-            at: expires_at.into(),
+            expires_at: expires_at.into(),
             now: expiry::now_minutes(),
         })
     }
@@ -202,14 +202,14 @@ impl Keys {
         match self.expiry() {
             Some(expiry) if expiry.has_passed() => Err(KeyError::Expired {
                 path: self.path.clone(),
-                since: expiry.distance(),
+                since: expiry.format_distance(),
             }),
             _ => Ok(()),
         }
     }
 
     /// Returns a warning if the key has expired or will within two weeks.
-    pub fn warning(&self) -> Option<String> {
+    pub fn expiry_warning(&self) -> Option<String> {
         let expiry = self.expiry().filter(|expiry| expiry.is_near())?;
         if let Err(error) = self.check_expiry() {
             return Some(error.to_string());
@@ -219,27 +219,27 @@ impl Keys {
             "the key in {} expires in {}; replace the file with a new one from `hovercraft key \
              client`",
             self.path.display(),
-            expiry.distance()
+            expiry.format_distance()
         ))
     }
 
-    /// Like [`warning`](Self::warning), but at most once a day per process.
-    pub fn take_warning(&self) -> Option<String> {
+    /// Like [`expiry_warning`](Self::expiry_warning), but at most once a day per process.
+    pub fn take_daily_expiry_warning(&self) -> Option<String> {
         let key_id = self.client_key_id()?;
         let expiry = self.expiry()?;
         if !expiry.is_near() || !expiry.claim_daily_warning(key_id) {
             return None;
         }
-        self.warning()
+        self.expiry_warning()
     }
 
     /// Returns the protector configuration for querying a network role's status.
-    pub fn role_status(&self) -> Result<ProtectorConfig, KeyError> {
-        let Some(roles) = self.roles() else {
+    pub fn status_protector_config(&self) -> Result<ProtectorConfig, KeyError> {
+        let Some(roles) = self.role_secrets() else {
             let remedy = "the cluster's key file, or one from `hovercraft key gateway`";
             return Err(self.wrong_kind("operator", remedy));
         };
-        Ok(status_protector(new_protector(), roles))
+        Ok(status_protector(base_protector_config(), roles))
     }
 
     /// Returns the protector configuration for a gateway or router at `address`.
@@ -254,7 +254,7 @@ impl Keys {
         };
         let base = ProtectorConfig {
             permits_plain,
-            ..new_protector()
+            ..base_protector_config()
         };
         Ok(gateway.protector(base, address))
     }
@@ -266,10 +266,10 @@ impl Keys {
             let remedy = "a key file from `hovercraft key aggregator`";
             return Err(self.wrong_kind("aggregator", remedy));
         };
-        Ok(aggregator.protector(new_protector(), sockets, AGGREGATED))
+        Ok(aggregator.protector(base_protector_config(), sockets, AGGREGATED))
     }
 
-    fn roles(&self) -> Option<&Epochs> {
+    fn role_secrets(&self) -> Option<&Epochs> {
         self.gateway
             .as_ref()
             .map(|keys| &keys.roles)
@@ -277,7 +277,7 @@ impl Keys {
     }
 
     /// Empty unless this is the cluster key file.
-    fn members(&self) -> &[(u8, Secret)] {
+    fn member_secrets(&self) -> &[(u8, Secret)] {
         self.cluster.as_ref().map_or(&[], ClusterSecrets::members)
     }
 
@@ -292,8 +292,8 @@ impl Keys {
 
     /// Derives the secrets for TCP connections between members, one per accepted epoch, current
     /// first.
-    pub fn connections(&self) -> Vec<Secret> {
-        self.members()
+    pub fn connection_secrets(&self) -> Vec<Secret> {
+        self.member_secrets()
             .iter()
             .map(|(_, secret)| secret.derive("connections"))
             .collect()
@@ -311,7 +311,7 @@ impl Keys {
         directory: &Path,
         snapshot: &SnapshotInfo,
     ) -> Result<(), BackupSignatureError> {
-        match self.backups().next() {
+        match self.backup_secrets().next() {
             Some(secret) => backup::sign(&secret, directory, snapshot),
             None => Ok(()),
         }
@@ -320,13 +320,13 @@ impl Keys {
     /// Verifies the signatures of a backup directory or a single snapshot file, and that no other
     /// user can modify it afterwards. Call this before parsing any of it.
     pub fn verify_backup(&self, path: &Path) -> Result<(), BackupSignatureError> {
-        backup::verify(&self.backups().collect::<Vec<_>>(), path)
+        backup::verify(&self.backup_secrets().collect::<Vec<_>>(), path)
     }
 
     /// Signs an archive segment once per accepted epoch, current first. Yields nothing unless this
     /// is the cluster key file.
     pub fn segment_signatures(&self, contents: &[u8]) -> impl Iterator<Item = [u8; Secret::LEN]> {
-        self.members().iter().map(|(_, secret)| {
+        self.member_secrets().iter().map(|(_, secret)| {
             let mut tagger = secret.derive("archives").tagger();
             tagger.add(contents);
             tagger.finish()
@@ -340,8 +340,8 @@ impl Keys {
     }
 
     /// One signing secret per accepted epoch, current first.
-    fn backups(&self) -> impl Iterator<Item = Secret> {
-        self.members()
+    fn backup_secrets(&self) -> impl Iterator<Item = Secret> {
+        self.member_secrets()
             .iter()
             .map(|(_, secret)| secret.derive("backups"))
     }
@@ -363,11 +363,11 @@ impl Keys {
 
     /// Returns the bearer token for reading metrics, or `None` for a client's key file.
     pub fn metrics_token(&self) -> Option<String> {
-        let (_, secret) = self.roles()?.first()?;
+        let (_, secret) = self.role_secrets()?.first()?;
         Some(file::to_hex(&secret.derive("metrics").bytes()[..16]))
     }
 }
 
-fn new_protector() -> ProtectorConfig {
+fn base_protector_config() -> ProtectorConfig {
     ProtectorConfig::new(Secret::new(entropy::secret()), wall_time())
 }

@@ -14,7 +14,7 @@ pub enum KeySource {
     /// A key file provided by an administrator.
     File(PathBuf),
     /// A key file shared by this user's local processes, and created by the first of them.
-    Own(PathBuf),
+    AutoCreated(PathBuf),
 }
 
 impl KeySource {
@@ -22,7 +22,7 @@ impl KeySource {
     pub fn path(&self) -> Option<&Path> {
         match self {
             Self::Insecure => None,
-            Self::File(path) | Self::Own(path) => Some(path),
+            Self::File(path) | Self::AutoCreated(path) => Some(path),
         }
     }
 
@@ -31,7 +31,7 @@ impl KeySource {
         match self {
             Self::Insecure => Ok(None),
             Self::File(path) => Keys::read(path).map(Some),
-            Self::Own(path) => {
+            Self::AutoCreated(path) => {
                 if let Some(directory) = path.parent() {
                     trusted::create_directory(directory)
                         .map_err(|source| KeyError::unwritable(path, source))?;
@@ -51,7 +51,7 @@ impl KeySource {
     /// A dry run of [`load`](Self::load), which returns `None` instead of creating the keys.
     pub fn peek(&self) -> Result<Option<Keys>, KeyError> {
         match self {
-            Self::Own(path) if path.symlink_metadata().is_err() => {
+            Self::AutoCreated(path) if path.symlink_metadata().is_err() => {
                 let directory = hovercraft_storage::directory::parent(path);
                 trusted::check_create_directory(directory)
                     .map_err(|source| KeyError::unwritable(path, source))?;

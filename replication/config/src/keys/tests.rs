@@ -15,7 +15,7 @@ fn directory() -> PathBuf {
 #[test]
 fn the_first_process_creates_the_key_and_all_others_read_it() {
     let directory = directory();
-    let source = KeySource::Own(directory.join("own/key"));
+    let source = KeySource::AutoCreated(directory.join("own/key"));
     let all: Vec<_> = std::thread::scope(|scope| {
         let load = || source.load().unwrap().unwrap().cluster;
         let threads: Vec<_> = (0..8).map(|_| scope.spawn(load)).collect();
@@ -76,10 +76,10 @@ fn each_file_serves_only_its_purpose() {
         [cluster, client, gateway].map(|path| KeySource::File(path).load().unwrap().unwrap());
     let works = |keys: &Keys| {
         [
-            keys.node(Vec::new(), false).is_ok(),
+            keys.node_protector_config(Vec::new(), false).is_ok(),
             keys.aggregator(Vec::new()).is_ok(),
             keys.gateway(Address::new([127, 0, 0, 1], 1), false).is_ok(),
-            keys.role_status().is_ok(),
+            keys.status_protector_config().is_ok(),
             keys.client(None).is_ok(),
         ]
     };
@@ -92,7 +92,10 @@ fn each_file_serves_only_its_purpose() {
     assert_eq!(aggregator.digest_key(), DigestKey::default());
     assert_eq!(works(&client), [false, false, false, false, true]);
 
-    let error = client.node(Vec::new(), false).unwrap_err().to_string();
+    let error = client
+        .node_protector_config(Vec::new(), false)
+        .unwrap_err()
+        .to_string();
     assert_eq!(
         error,
         "the key file is for a client, but this process is a node; use the cluster's key file"
@@ -140,7 +143,7 @@ fn keys_are_replaced_in_three_steps() {
         );
         let keys = Keys::read(&path).unwrap();
         seen.push(
-            keys.members()
+            keys.member_secrets()
                 .iter()
                 .map(|(epoch, _)| *epoch)
                 .collect::<Vec<_>>(),
@@ -160,7 +163,7 @@ fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
     let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
     let protector = |keys: &Keys| ProtectorConfig {
         started: 0,
-        ..keys.node(Vec::new(), false).unwrap()
+        ..keys.node_protector_config(Vec::new(), false).unwrap()
     };
     let reaches = |from: &Keys, to: &Keys| {
         let message = bytes::Bytes::from_static(&[0xcc, 8, 0x71, 0xc0, 0, 0, 0, 1]);
@@ -217,7 +220,9 @@ fn an_aggregator_cannot_send_feedback() {
         to.open(now, 0, at, &mut sealed.to_vec()).is_some()
     };
 
-    assert!(reaches(cluster.node(Vec::new(), false).unwrap()));
+    assert!(reaches(
+        cluster.node_protector_config(Vec::new(), false).unwrap()
+    ));
     assert!(aggregator.cluster.is_none() && aggregator.gateway.is_none());
     let AggregatorKeys { roles, aggregation } = aggregator.aggregator.unwrap();
     for (epoch, secret) in roles.iter().chain(&aggregation) {
@@ -230,7 +235,7 @@ fn an_aggregator_cannot_send_feedback() {
             let key = Source::new(secret).key(KeyName::shared(purpose, *epoch));
             assert!(!reaches(ProtectorConfig {
                 announcements: Some(key),
-                ..new_protector()
+                ..base_protector_config()
             }));
         }
     }

@@ -7,7 +7,7 @@ pub struct KeyWatch {
     file: FileWatch,
     /// Set after a failed reload. We keep retrying, because the fix (to directory permissions, say)
     /// may not touch the file.
-    is_outdated: bool,
+    needs_retry: bool,
 }
 
 impl KeyWatch {
@@ -25,7 +25,7 @@ impl KeyWatch {
 
         let watch = Self {
             file: existing_file.unwrap_or_else(|| FileWatch::new(&keys.path)),
-            is_outdated: false,
+            needs_retry: false,
         };
         Ok(Some((watch, keys)))
     }
@@ -39,13 +39,13 @@ impl KeyWatch {
         adopt: impl FnOnce(&Keys) -> Result<T, KeyError>,
     ) -> Option<(Keys, T)> {
         let has_changed = self.file.has_changed();
-        if !self.file.is_regular() || !(has_changed || self.is_outdated) {
+        if !self.file.is_regular() || !(has_changed || self.needs_retry) {
             return None;
         }
 
         let path = self.file.path();
         let result = Keys::read(path).and_then(|keys| adopt(&keys).map(|adopted| (keys, adopted)));
-        self.is_outdated = result.is_err();
+        self.needs_retry = result.is_err();
         match &result {
             Ok(_) => {
                 tracing::info!(path = %path.display(), "reloaded the changed key file")

@@ -13,7 +13,7 @@ use super::resolver;
 
 const ADDRESSES_MAX: usize = 16;
 /// The discard-only prefix 100::/64 (RFC 6666).
-const DISCARD: u128 = 0x100 << 112;
+const DISCARD_PREFIX: u128 = 0x100 << 112;
 
 /// Resolves `host:port` to its preferred address. May block for seconds.
 pub fn look_up(text: &str) -> Result<Address, String> {
@@ -27,8 +27,8 @@ pub fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
         return Ok(vec![address]);
     }
 
-    let (host, port) = split(text)?;
-    let found = resolver::addresses(host)
+    let (host, port) = split_host_port(text)?;
+    let found = resolver::look_up_ips(host)
         .map_err(|why| format!("cannot look up the host name in `{text}`: {why}"))?;
     let mut addresses: Vec<Address> = found.into_iter().map(|ip| Address::new(ip, port)).collect();
     if addresses.is_empty() {
@@ -52,15 +52,15 @@ pub(crate) fn look_up_service(name: &str) -> Result<Vec<String>, String> {
         )
     };
     let targets = resolver::look_up(name).map_err(failed)?;
-    prepare(targets.iter());
+    start_look_ups(targets.iter());
     Ok(targets)
 }
 
-pub(super) fn prepare<'a>(addresses: impl Iterator<Item = &'a String>) {
-    resolver::prepare(
+pub(super) fn start_look_ups<'a>(addresses: impl Iterator<Item = &'a String>) {
+    resolver::start_look_ups(
         addresses
             .filter(|text| is_name(text))
-            .filter_map(|text| Some(split(text).ok()?.0)),
+            .filter_map(|text| Some(split_host_port(text).ok()?.0)),
     );
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn is_name(text: &str) -> bool {
     text.parse::<Address>().is_err()
 }
 
-pub(crate) fn split(text: &str) -> Result<(&str, u16), String> {
+pub(crate) fn split_host_port(text: &str) -> Result<(&str, u16), String> {
     if text.parse::<Ipv6Addr>().is_ok() {
         return Err(format!("`{text}` has no port: write it as `[{text}]:7400`"));
     }
@@ -88,13 +88,13 @@ pub(crate) fn split(text: &str) -> Result<(&str, u16), String> {
 
 /// Derives a stable, unroutable address for a name that doesn't resolve.
 pub(crate) fn placeholder(text: &str) -> Result<Address, String> {
-    let (host, port) = split(text)?;
+    let (host, port) = split_host_port(text)?;
     let hash = r2p2::digest(&DigestKey::default(), None, host.as_bytes()).0;
-    Ok(Address::v6((DISCARD | hash >> 64).into(), port))
+    Ok(Address::v6((DISCARD_PREFIX | hash >> 64).into(), port))
 }
 
 pub(crate) fn is_placeholder(address: Address) -> bool {
-    address.ipv6().to_bits() >> 64 == DISCARD >> 64
+    address.ipv6().to_bits() >> 64 == DISCARD_PREFIX >> 64
 }
 
 pub(crate) fn look_up_or_placeholder(text: &str) -> Result<Address, String> {

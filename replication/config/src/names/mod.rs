@@ -48,7 +48,7 @@ pub struct Resolved {
 }
 
 impl Names {
-    pub(crate) fn of_file(file: &Table) -> Self {
+    pub(crate) fn from_table(file: &Table) -> Self {
         let nodes = file
             .get("nodes")
             .and_then(Value::as_array)
@@ -63,7 +63,7 @@ impl Names {
         };
 
         Self {
-            nodes: nodes.filter_map(NodeNames::of_entry).collect(),
+            nodes: nodes.filter_map(NodeNames::from_entry).collect(),
             discovery: file.get("nodes").and_then(Value::as_str).map(str::to_owned),
             aggregator: role_name("aggregator"),
             gateway: role_name("gateway"),
@@ -88,7 +88,7 @@ impl Names {
         if !host::is_name(peers) {
             return None;
         }
-        let (host, _) = host::split(peers).ok()?;
+        let (host, _) = host::split_host_port(peers).ok()?;
         HostName::parse(host.as_bytes())
     }
 
@@ -123,7 +123,7 @@ impl Names {
     }
 
     /// Returns those `names` that aren't a configured node's `requests` address.
-    pub fn others(&self, names: &[String]) -> Vec<String> {
+    pub fn filter_unconfigured(&self, names: &[String]) -> Vec<String> {
         names
             .iter()
             .filter(|name| self.nodes.iter().all(|known| known.requests != **name))
@@ -132,13 +132,13 @@ impl Names {
     }
 
     /// Returns the host name that `placeholder` stands in for, if any.
-    pub(crate) fn unresolved(&self, placeholder: Address) -> Option<&str> {
-        self.all()
+    pub(crate) fn name_of_placeholder(&self, placeholder: Address) -> Option<&str> {
+        self.iter_names()
             .find(|name| host::placeholder(name) == Ok(placeholder))
             .map(String::as_str)
     }
 
-    fn all(&self) -> impl Iterator<Item = &String> {
+    fn iter_names(&self) -> impl Iterator<Item = &String> {
         let nodes = self.nodes.iter().flat_map(|node| {
             [&node.requests, &node.peers]
                 .into_iter()
@@ -151,8 +151,8 @@ impl Names {
     }
 
     /// Starts all lookups concurrently, so that a slow one doesn't use up the others' time.
-    pub(crate) fn prepare(&self) {
-        host::prepare(self.all());
+    pub(crate) fn start_look_ups(&self) {
+        host::start_look_ups(self.iter_names());
     }
 
     /// Resolves the names of all nodes and network roles. May block for seconds.
@@ -175,7 +175,7 @@ impl Names {
         let Some(name) = &self.discovery else {
             return Ok(Vec::new());
         };
-        if !srv::is_service(name) {
+        if !srv::is_srv_name(name) {
             return host::look_up_all(name);
         }
 
@@ -189,8 +189,8 @@ impl Names {
 
 impl NodeNames {
     /// Expands `advertise`: requests use its port, and peers the next one.
-    pub(crate) fn advertised(node: NodeId, name: &str) -> Option<Self> {
-        let (host, port) = host::split(name).ok()?;
+    pub(crate) fn from_advertised(node: NodeId, name: &str) -> Option<Self> {
+        let (host, port) = host::split_host_port(name).ok()?;
         Some(Self {
             node,
             requests: name.to_owned(),
@@ -200,13 +200,14 @@ impl NodeNames {
     }
 
     /// Reads one `[[nodes]]` table. Returns `None` if it's incomplete or has only IP addresses.
-    fn of_entry(entry: &Value) -> Option<Self> {
+    fn from_entry(entry: &Value) -> Option<Self> {
         let text = |key| entry.get(key).and_then(Value::as_str).map(str::to_owned);
         let node = NodeId(u16::try_from(entry.get("id")?.as_integer()?).ok()?);
         let requests = text("requests")
             .or_else(|| text("advertise"))
             .or_else(|| text("listen"))?;
-        let peers = text("peers").or_else(|| Some(Self::advertised(node, &requests)?.peers))?;
+        let peers =
+            text("peers").or_else(|| Some(Self::from_advertised(node, &requests)?.peers))?;
         let group_requests = text("group_requests");
 
         let has_name = [&requests, &peers]
@@ -226,10 +227,10 @@ impl NodeNames {
 
     /// Returns a full set of addresses for each IP address that `peers` resolves to.
     pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, String> {
-        let (peers_host, _) = host::split(&self.peers)?;
+        let (peers_host, _) = host::split_host_port(&self.peers)?;
         let addresses_for = |peers: Address| {
             // Addresses that share the host name of `peers` must share its IP address too.
-            let resolve = |text: &str| match host::split(text)? {
+            let resolve = |text: &str| match host::split_host_port(text)? {
                 (name, port) if name == peers_host => Ok(Address::new(peers.ip(), port)),
                 _ => host::look_up(text),
             };
@@ -254,8 +255,8 @@ mod tests {
     #[test]
     fn only_nodes_with_names_are_looked_up_again() {
         let node = |id, host| format!("[[nodes]]\nid = {id}\nadvertise = \"{host}:1\"\n");
-        let found =
-            Names::of_file(&(node(1, "[::1]") + &node(2, "localhost")).parse().unwrap()).look_up();
+        let found = Names::from_table(&(node(1, "[::1]") + &node(2, "localhost")).parse().unwrap())
+            .look_up();
         assert_eq!(found.nodes.keys().collect::<Vec<_>>(), [&NodeId(2)]);
         assert_eq!(
             found.nodes[&NodeId(2)][0].peers,

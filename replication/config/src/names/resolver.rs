@@ -21,23 +21,23 @@ type Answer = Result<Vec<String>, String>;
 thread_local! {
     /// The lookups of the enclosing [`within`] call. Thread-local because serde can't pass context
     /// to the deserializers that resolve names.
-    static LIMITED: RefCell<Option<LookUps>> = const { RefCell::new(None) };
+    static ACTIVE_LOOK_UPS: RefCell<Option<LookUps>> = const { RefCell::new(None) };
 }
 
 /// Runs `work`, limiting its DNS lookups to `timeout` in total, or half that once any host has
 /// resolved. Each name is looked up once. In nested calls, the outer limit applies.
 pub fn within<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
-    if LIMITED.with_borrow(Option::is_some) {
+    if ACTIVE_LOOK_UPS.with_borrow(Option::is_some) {
         return work();
     }
 
-    LIMITED.set(Some(LookUps::new(timeout, query)));
+    ACTIVE_LOOK_UPS.set(Some(LookUps::new(timeout, query)));
     let result = work();
-    LIMITED.set(None);
+    ACTIVE_LOOK_UPS.set(None);
     result
 }
 
-pub(super) fn addresses(host: &str) -> Result<Vec<IpAddr>, String> {
+pub(super) fn look_up_ips(host: &str) -> Result<Vec<IpAddr>, String> {
     Ok(look_up(host)?
         .iter()
         .filter_map(|ip| ip.parse().ok())
@@ -45,8 +45,8 @@ pub(super) fn addresses(host: &str) -> Result<Vec<IpAddr>, String> {
 }
 
 /// Starts resolving `hosts` concurrently. A no-op outside [`within`].
-pub(super) fn prepare<'a>(hosts: impl Iterator<Item = &'a str>) {
-    LIMITED.with_borrow_mut(|limited| {
+pub(super) fn start_look_ups<'a>(hosts: impl Iterator<Item = &'a str>) {
+    ACTIVE_LOOK_UPS.with_borrow_mut(|limited| {
         if let Some(look_ups) = limited {
             for host in hosts {
                 look_ups.start(host);
@@ -56,15 +56,15 @@ pub(super) fn prepare<'a>(hosts: impl Iterator<Item = &'a str>) {
 }
 
 pub(super) fn look_up(name: &str) -> Answer {
-    LIMITED.with_borrow_mut(|limited| match limited {
-        Some(look_ups) => look_ups.finish(name),
+    ACTIVE_LOOK_UPS.with_borrow_mut(|limited| match limited {
+        Some(look_ups) => look_ups.wait_for_answer(name),
         None => query(name),
     })
 }
 
 /// Queries the system resolver, without a time limit.
 fn query(name: &str) -> Answer {
-    if srv::is_service(name) {
+    if srv::is_srv_name(name) {
         return srv::query(name);
     }
     let addresses = (name, 0)
@@ -121,7 +121,7 @@ impl LookUps {
 
     /// Waits for the answer for `name` until the shared time limit, caching other answers that
     /// arrive meanwhile.
-    fn finish(&mut self, name: &str) -> Answer {
+    fn wait_for_answer(&mut self, name: &str) -> Answer {
         self.start(name);
         loop {
             if let Some(Some(reply)) = self.answers.get(name) {
@@ -133,7 +133,7 @@ impl LookUps {
             let has_resolved_host = self
                 .answers
                 .iter()
-                .any(|(name, reply)| !srv::is_service(name) && matches!(reply, Some(Ok(_))));
+                .any(|(name, reply)| !srv::is_srv_name(name) && matches!(reply, Some(Ok(_))));
             let timeout = if has_resolved_host {
                 self.timeout / 2
             } else {
@@ -165,10 +165,10 @@ mod tests {
         };
         let mut look_ups = LookUps::new(Duration::from_secs(60), query);
         look_ups.start("silent");
-        assert_eq!(look_ups.finish("known").unwrap(), ["127.0.0.1"]);
+        assert_eq!(look_ups.wait_for_answer("known").unwrap(), ["127.0.0.1"]);
         look_ups.timeout = Duration::from_millis(2);
         assert_eq!(
-            look_ups.finish("silent").unwrap_err(),
+            look_ups.wait_for_answer("silent").unwrap_err(),
             "no name server answered within 1.0ms"
         );
     }

@@ -28,7 +28,7 @@ unsafe extern "C" {
 }
 
 /// Whether `name` is an SRV name, such as `_hovercraft._udp.example.com`.
-pub(crate) fn is_service(name: &str) -> bool {
+pub(crate) fn is_srv_name(name: &str) -> bool {
     name.starts_with('_')
 }
 
@@ -50,28 +50,28 @@ pub(super) fn query(name: &str) -> Result<Vec<String>, String> {
     };
 
     reply.truncate(usize::try_from(len).unwrap_or(0));
-    targets(&reply)
+    parse_targets(&reply)
         .filter(|targets| !targets.is_empty())
         .ok_or_else(failed)
 }
 
 /// Extracts each SRV target from a DNS response as `host:port`. Returns `None` if the response is
 /// malformed.
-fn targets(message: &[u8]) -> Option<Vec<String>> {
+fn parse_targets(message: &[u8]) -> Option<Vec<String>> {
     let mut counts = message.get(4..8)?;
     let question_count = counts.get_u16();
     let answer_count = counts.get_u16();
 
     let mut rest = message.get(HEADER_LEN..)?;
     for _ in 0..question_count {
-        let (_, after_name) = name(message, rest)?;
+        let (_, after_name) = parse_name(message, rest)?;
         rest = after_name.get(QUESTION_TAIL_LEN..)?;
     }
 
     let mut all = Vec::new();
     for _ in 0..answer_count {
         // A record's header starts with its type, and ends with the length of its data.
-        let (_, after_name) = name(message, rest)?;
+        let (_, after_name) = parse_name(message, rest)?;
         let (header, after_header) = after_name.split_at_checked(RECORD_HEADER_LEN)?;
         let data_len = (&header[8..]).get_u16();
         let (data, next) = after_header.split_at_checked(data_len.into())?;
@@ -82,7 +82,7 @@ fn targets(message: &[u8]) -> Option<Vec<String>> {
 
         // The data holds the priority, weight, port and target.
         let port = data.get(4..6)?.get_u16();
-        let (host, _) = name(message, data.get(6..)?)?;
+        let (host, _) = parse_name(message, data.get(6..)?)?;
         if !host.is_empty() {
             all.push(format!("{host}:{port}"));
         }
@@ -95,7 +95,7 @@ fn targets(message: &[u8]) -> Option<Vec<String>> {
 
 /// Parses the name at the start of `input`, following compression pointers into `message`. Also
 /// returns the bytes that follow the name.
-fn name<'a>(message: &'a [u8], mut input: &'a [u8]) -> Option<(String, &'a [u8])> {
+fn parse_name<'a>(message: &'a [u8], mut input: &'a [u8]) -> Option<(String, &'a [u8])> {
     const POINTER_FLAG: u8 = 0xc0;
 
     let mut labels = Vec::new();
@@ -127,11 +127,11 @@ mod tests {
 
     #[test]
     fn compressed_names_are_read_and_damaged_answers_are_safe() {
-        assert_eq!(targets(ANSWER).unwrap(), ["n1.test:7400"]);
+        assert_eq!(parse_targets(ANSWER).unwrap(), ["n1.test:7400"]);
         for at in 0..ANSWER.len() {
-            assert_eq!(targets(&ANSWER[..at]), None);
+            assert_eq!(parse_targets(&ANSWER[..at]), None);
             for byte in 0..=u8::MAX {
-                targets(&[&ANSWER[..at], &[byte], &ANSWER[at + 1..]].concat());
+                parse_targets(&[&ANSWER[..at], &[byte], &ANSWER[at + 1..]].concat());
             }
         }
     }

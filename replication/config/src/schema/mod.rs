@@ -115,7 +115,7 @@ pub(super) struct Field {
     is_common: bool,
     /// For example, "1 to 255".
     range: Option<String>,
-    violation: Option<String>,
+    out_of_range_value: Option<String>,
 }
 
 impl Field {
@@ -126,7 +126,7 @@ impl Field {
             link: None,
             is_common: false,
             range: None,
-            violation: None,
+            out_of_range_value: None,
         }
     }
 
@@ -142,7 +142,7 @@ impl Field {
             .map(|value| value.to_string());
         Self {
             range: Some(format!("{} to {}", range.start(), range.end())),
-            violation,
+            out_of_range_value: violation,
             ..self
         }
     }
@@ -180,7 +180,7 @@ impl Section {
         }
     }
 
-    pub(super) fn element(name: &'static str, index: usize, fields: Vec<Field>) -> Self {
+    pub(super) fn array_element(name: &'static str, index: usize, fields: Vec<Field>) -> Self {
         Self {
             name,
             index: Some(index),
@@ -198,7 +198,7 @@ impl Section {
 
     pub(super) fn check_ranges(&self) -> Result<(), Problem> {
         for field in &self.fields {
-            let (Some(value), Some(range)) = (&field.violation, &field.range) else {
+            let (Some(value), Some(range)) = (&field.out_of_range_value, &field.range) else {
                 continue;
             };
 
@@ -233,7 +233,7 @@ impl Section {
     ///
     /// Common fields always appear with their help, commented out if unset or false. Others appear
     /// only if they differ from `defaults`. In an array, only the first table gets comments.
-    pub(super) fn write(&self, file: &Value, defaults: &Value) -> String {
+    pub(super) fn to_toml(&self, file: &Value, defaults: &Value) -> String {
         let mut lines = String::new();
         for field in &self.fields {
             let name = field.name;

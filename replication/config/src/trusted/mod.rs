@@ -28,7 +28,7 @@ use writers::{is_open_to_others, is_trusted_user};
 /// Linux's limit on symlinks in a path.
 const LINKS_MAX: usize = 40;
 const STICKY: u32 = 0o1000;
-const OTHERS_ENTER: u32 = 0o011;
+const GROUP_OTHER_EXECUTE: u32 = 0o011;
 
 /// A path component that another user could tamper with.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -94,7 +94,7 @@ impl From<Untrusted> for io::Error {
 pub fn check(path: &Path) -> io::Result<bool> {
     // A relative path doesn't depend on the working directory's ancestors.
     let mut checked = PathBuf::from(if path.is_absolute() { "/" } else { "." });
-    inspect(&checked, &fs::metadata(&checked)?)?;
+    check_component(&checked, &fs::metadata(&checked)?)?;
 
     let mut remaining = path.to_owned();
     let mut links_followed = 0;
@@ -115,7 +115,7 @@ pub fn check(path: &Path) -> io::Result<bool> {
             return Ok(true);
         }
 
-        inspect(&next, &metadata)?;
+        check_component(&next, &metadata)?;
         // In a user namespace, root and other users may share a uid, and any of them can add
         // entries to a sticky directory.
         let is_foreign = metadata.uid() != 0 && metadata.uid() != own_uid();
@@ -134,7 +134,7 @@ pub fn check(path: &Path) -> io::Result<bool> {
             // fine, whoever created it.
             let metadata = fs::metadata(&next)?;
             if metadata.is_file() || metadata.is_dir() {
-                inspect(&next, &metadata)?;
+                check_component(&next, &metadata)?;
             }
             checked = next;
         } else if links_followed < LINKS_MAX {
@@ -146,7 +146,7 @@ pub fn check(path: &Path) -> io::Result<bool> {
     }
 }
 
-fn inspect(path: &Path, metadata: &Metadata) -> Result<(), Untrusted> {
+fn check_component(path: &Path, metadata: &Metadata) -> Result<(), Untrusted> {
     check_owner(path, metadata)?;
     let is_sticky = metadata.is_dir() && metadata.mode() & STICKY != 0;
     // Writing to a device such as `/dev/null` doesn't change what we read from it.
@@ -179,11 +179,11 @@ fn check_mode(path: &Path, metadata: &Metadata) -> Result<(), Untrusted> {
             group: metadata.gid(),
         });
     }
-    check_hidden(path, Access::Write)
+    check_hidden_access(path, Access::Write)
 }
 
 /// Fails if other users may have `access` in a way that the permission bits don't show.
-fn check_hidden(path: &Path, access: Access) -> Result<(), Untrusted> {
+fn check_hidden_access(path: &Path, access: Access) -> Result<(), Untrusted> {
     match hidden_access(path, access) {
         Some(why) => Err(Untrusted::Hidden {
             path: for_display(path),
@@ -220,7 +220,7 @@ fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
         return Ok(());
     }
 
-    let is_reachable = is_reachable && metadata.mode() & OTHERS_ENTER != 0;
+    let is_reachable = is_reachable && metadata.mode() & GROUP_OTHER_EXECUTE != 0;
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         if hovercraft_storage::directory::is_volume_metadata(&entry.file_name().to_string_lossy()) {
@@ -254,7 +254,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// bits. The caller must still check those with [`is_secret`].
 pub fn open_secret(path: &Path) -> io::Result<File> {
     let file = open(path)?;
-    check_hidden(path, Access::Read)?;
+    check_hidden_access(path, Access::Read)?;
     Ok(file)
 }
 

@@ -127,7 +127,7 @@ fn pipes_and_devices_are_trusted() {
 #[test]
 fn only_the_private_group_of_a_trusted_user_may_write() {
     let users = "ann:x:1000:1000::/:\nbob:x:1001:100::/:\n";
-    let is_private = |gid, groups| writers::is_private(gid, users, groups, |uid| uid == 1000);
+    let is_private = |gid, groups| writers::is_private_group(gid, users, groups, |uid| uid == 1000);
     assert_eq!(is_private(1000, "ann:x:1000:\n"), Some(true));
     assert_eq!(is_private(1000, "ann:x:1000:ann,bob\n"), Some(false));
     assert_eq!(

@@ -18,17 +18,18 @@ pub(super) fn is_open_to_others(path: &Path, metadata: &Metadata) -> bool {
     let is_world_writable = metadata.mode() & 0o002 != 0;
     // With an ACL, the group bits cover every user that it lists.
     let is_group_writable = || {
-        metadata.mode() & 0o020 != 0 && (may_have_posix_acl(path) || !is_own_group(path, metadata))
+        metadata.mode() & 0o020 != 0
+            && (may_have_posix_acl(path) || !is_trusted_group(path, metadata))
     };
-    (is_world_writable || is_group_writable()) && !is_volume_of_container(path, metadata)
+    (is_world_writable || is_group_writable()) && !is_container_volume(path, metadata)
 }
 
 /// Whether only trusted users belong to the group that owns `path`.
-fn is_own_group(path: &Path, metadata: &Metadata) -> bool {
+fn is_trusted_group(path: &Path, metadata: &Metadata) -> bool {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let groups = fs::read_to_string("/etc/group").unwrap_or_default();
     let gid = metadata.gid();
-    if let Some(is_private) = is_private(gid, &users, &groups, is_trusted_user) {
+    if let Some(is_private) = is_private_group(gid, &users, &groups, is_trusted_user) {
         return is_private;
     }
 
@@ -42,7 +43,7 @@ fn is_own_group(path: &Path, metadata: &Metadata) -> bool {
     let is_setgid = fs::metadata(directory).is_ok_and(|dir| dir.mode() & SET_GROUP_ID != 0);
     let is_pod_group = || is_setgid && is_in_pod();
 
-    gid == 0 || (is_member(gid) && (gid == own_uid() || is_pod_group()))
+    gid == 0 || (is_process_in_group(gid) && (gid == own_uid() || is_pod_group()))
 }
 
 /// Whether `gid` is named after a trusted user and has only trusted members. The name matters
@@ -50,7 +51,7 @@ fn is_own_group(path: &Path, metadata: &Metadata) -> bool {
 ///
 /// `users` and `groups` are the contents of `/etc/passwd` and `/etc/group`. Returns `None` for an
 /// unlisted group.
-pub(super) fn is_private(
+pub(super) fn is_private_group(
     gid: u32,
     users: &str,
     groups: &str,
@@ -81,7 +82,7 @@ pub(super) fn is_private(
     )
 }
 
-fn is_member(gid: u32) -> bool {
+fn is_process_in_group(gid: u32) -> bool {
     let mut groups = [0; 256];
     // SAFETY: `getgroups` writes at most `groups.len()` ids.
     let count = unsafe { libc::getgroups(groups.len() as libc::c_int, groups.as_mut_ptr()) };
@@ -92,7 +93,7 @@ fn is_member(gid: u32) -> bool {
 
 /// Whether `path` is a container volume. These often have mode 777 even though they are read-only
 /// or private to one pod.
-fn is_volume_of_container(path: &Path, metadata: &Metadata) -> bool {
+fn is_container_volume(path: &Path, metadata: &Metadata) -> bool {
     let is_mount_point =
         || fs::metadata(path.join("..")).is_ok_and(|parent| parent.dev() != metadata.dev());
     metadata.is_dir()

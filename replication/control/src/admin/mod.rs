@@ -5,5 +5,5 @@ mod status;
 
 pub use hovercraft_admin::operator::{Accepted, BackupError, Copied, OperatorError, TransferError};
 pub use operator::Operator;
-pub(crate) use operator::finish;
+pub(crate) use operator::block_on;
 pub use status::{StatusError, role_status, status};

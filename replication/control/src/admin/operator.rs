@@ -72,7 +72,7 @@ impl Operator {
                 joins: entry.join,
             })
             .collect();
-        finish(self.core.init(&nodes, without, timeout))
+        block_on(self.core.init(&nodes, without, timeout))
     }
 
     /// Returns the status of the node at `address`.
@@ -81,7 +81,7 @@ impl Operator {
         address: Address,
         timeout: Duration,
     ) -> Result<StatusReport, OperatorError> {
-        finish(self.core.status(address, timeout))
+        block_on(self.core.status(address, timeout))
     }
 
     /// Queries `addresses` concurrently, and returns the reports that arrive within `timeout`.
@@ -90,12 +90,12 @@ impl Operator {
         addresses: &[Address],
         timeout: Duration,
     ) -> Result<Vec<StatusReport>, OperatorError> {
-        finish(self.core.statuses(addresses, timeout))
+        block_on(self.core.statuses(addresses, timeout))
     }
 
     /// Returns the latest membership that any node reports within `timeout`.
     pub fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
-        finish(self.core.members(timeout))
+        block_on(self.core.members(timeout))
     }
 
     /// Returns the membership according to the node at `address`.
@@ -104,17 +104,17 @@ impl Operator {
         address: Address,
         timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        finish(self.core.members_of(address, timeout))
+        block_on(self.core.members_of(address, timeout))
     }
 
     /// Returns the membership according to the leader.
     pub fn members_by_leader(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
-        finish(self.core.members_by_leader(timeout))
+        block_on(self.core.members_by_leader(timeout))
     }
 
     /// Returns the service's active version according to the leader.
     pub fn service(&mut self, timeout: Duration) -> Result<Arc<Descriptor>, OperatorError> {
-        finish(self.core.service(timeout))
+        block_on(self.core.service(timeout))
     }
 
     /// Returns the latest active version that any of `nodes` reports.
@@ -123,7 +123,7 @@ impl Operator {
         nodes: &[Address],
         timeout: Duration,
     ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
-        finish(self.core.service_of(nodes, timeout))
+        block_on(self.core.service_of(nodes, timeout))
     }
 
     /// Retries `command` until a leader accepts it.
@@ -132,7 +132,7 @@ impl Operator {
         command: &AdminCommand,
         timeout: Duration,
     ) -> Result<Accepted, OperatorError> {
-        finish(self.core.command(command, timeout))
+        block_on(self.core.command(command, timeout))
     }
 
     /// Sends `command` to the node at `address`.
@@ -142,27 +142,27 @@ impl Operator {
         command: &AdminCommand,
         timeout: Duration,
     ) -> Result<Accepted, OperatorError> {
-        finish(self.core.command_to(address, command, timeout))
+        block_on(self.core.command_to(address, command, timeout))
     }
 
     /// Retries `command` until the membership satisfies `done`.
-    pub fn carry_out(
+    pub fn command_until(
         &mut self,
         command: &AdminCommand,
         timeout: Duration,
         done: impl FnMut(&MembersReport) -> bool,
     ) -> Result<MembersReport, OperatorError> {
-        finish(self.core.command_until(command, timeout, done))
+        block_on(self.core.command_until(command, timeout, done))
     }
 
     /// Retries `command` until the leader's status satisfies `done`.
-    pub fn settle(
+    pub fn command_until_status(
         &mut self,
         command: &AdminCommand,
         timeout: Duration,
         done: impl FnMut(&StatusReport) -> bool,
     ) -> Result<(), OperatorError> {
-        finish(self.core.command_until_status(command, timeout, done))
+        block_on(self.core.command_until_status(command, timeout, done))
     }
 
     /// Adds a node that hasn't started yet.
@@ -173,7 +173,7 @@ impl Operator {
         learner: bool,
         timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        finish(self.core.add(node, addresses, learner, timeout))
+        block_on(self.core.add(node, addresses, learner, timeout))
     }
 
     /// Removes a node, whether or not it's running.
@@ -182,7 +182,7 @@ impl Operator {
         node: NodeId,
         timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        finish(self.core.remove(node, timeout))
+        block_on(self.core.remove(node, timeout))
     }
 
     /// Transfers leadership. Returns the old leader, and a report showing the new one.
@@ -191,17 +191,17 @@ impl Operator {
         to: Option<NodeId>,
         timeout: Duration,
     ) -> Result<(NodeId, MembersReport), TransferError> {
-        finish(self.core.transfer(to, timeout))
+        block_on(self.core.transfer(to, timeout))
     }
 
     /// Skips the operation at `index`, on which the service panicked.
     pub fn skip(&mut self, index: u64, timeout: Duration) -> Result<(), OperatorError> {
-        finish(self.core.skip(index, timeout))
+        block_on(self.core.skip(index, timeout))
     }
 
     /// Pins the active version, even once all members run a newer build.
     pub fn hold_upgrade(&mut self, timeout: Duration) -> Result<(), OperatorError> {
-        finish(self.core.hold_upgrade(timeout))
+        block_on(self.core.hold_upgrade(timeout))
     }
 
     /// Lets a held upgrade proceed, even if the nodes in `without` are down.
@@ -210,7 +210,7 @@ impl Operator {
         without: &[NodeId],
         timeout: Duration,
     ) -> Result<(), OperatorError> {
-        finish(self.core.release_upgrade(without, timeout))
+        block_on(self.core.release_upgrade(without, timeout))
     }
 
     /// Returns a node's status once its view of the leader is stable, or `None` on timeout.
@@ -219,7 +219,7 @@ impl Operator {
         address: Address,
         timeout: Duration,
     ) -> Result<Option<StatusReport>, OperatorError> {
-        finish(self.core.steady_status(address, timeout))
+        block_on(self.core.steady_status(address, timeout))
     }
 
     /// Makes `node` the only member after the loss of a majority. Returns its membership once it
@@ -230,17 +230,17 @@ impl Operator {
         address: Address,
         timeout: Duration,
     ) -> Result<Option<MembersReport>, OperatorError> {
-        finish(self.core.recover(node, address, timeout))
+        block_on(self.core.recover(node, address, timeout))
     }
 
     /// Waits briefly before a retry.
     pub fn pause(&mut self) -> Result<(), OperatorError> {
-        finish(self.core.pause())
+        block_on(self.core.pause())
     }
 
     /// Fetches the membership and each member's status.
     pub fn overview(&mut self, timeout: Duration) -> Result<Overview, OperatorError> {
-        finish(self.core.overview(timeout))
+        block_on(self.core.overview(timeout))
     }
 
     /// Waits until `node` is ready, or all members if `None`.
@@ -249,7 +249,7 @@ impl Operator {
         node: Option<NodeId>,
         timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        finish(self.core.wait_ready(node, timeout))
+        block_on(self.core.wait_ready(node, timeout))
     }
 
     /// Checks whether the other voters would keep a majority if `node` stopped now.
@@ -258,7 +258,7 @@ impl Operator {
         node: NodeId,
         timeout: Duration,
     ) -> Result<StopVerdict, OperatorError> {
-        finish(self.core.can_stop(node, timeout))
+        block_on(self.core.can_stop(node, timeout))
     }
 
     /// Starts a snapshot on `node`, or on all members if `None`.
@@ -267,7 +267,7 @@ impl Operator {
         node: Option<NodeId>,
         timeout: Duration,
     ) -> Result<BTreeMap<NodeId, Result<(), OperatorError>>, OperatorError> {
-        finish(self.core.begin_snapshots(node, timeout))
+        block_on(self.core.begin_snapshots(node, timeout))
     }
 
     /// Takes a snapshot on a node and copies it into `snapshot_store`.
@@ -278,7 +278,7 @@ impl Operator {
         timeout: Duration,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
-        finish(
+        block_on(
             self.core
                 .backup(from, snapshot_store, timeout, &mut progress),
         )
@@ -291,18 +291,18 @@ impl Operator {
 
     /// Runs [`Archiver::step`].
     pub fn step_archiver(&mut self, archiver: &mut Archiver) -> Result<(), ArchiverError> {
-        finish(archiver.step(&mut self.core))
+        block_on(archiver.step(&mut self.core))
     }
 
     /// Runs [`Archiver::finish`].
     pub fn finish_archiver(&mut self, archiver: &mut Archiver) -> Result<(), ArchiveError> {
-        finish(archiver.finish(&mut self.core))
+        block_on(archiver.finish(&mut self.core))
     }
 }
 
 /// Runs an operator future to completion. One poll is enough, because the connection blocks instead
 /// of returning `Pending`.
-pub(crate) fn finish<R>(command: impl Future<Output = R>) -> R {
+pub(crate) fn block_on<R>(command: impl Future<Output = R>) -> R {
     match pin!(command).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
         Poll::Pending => unreachable!("a command waits only for its connection, which blocks"),

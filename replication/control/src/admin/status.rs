@@ -26,7 +26,7 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
     let connection = Connection::open(&options.for_reports())?;
     match query(connection, options, address)? {
         Outcome::Ok(report) => {
-            if let Some(refusal) = AdminReply::forbidden(&report) {
+            if let Some(refusal) = AdminReply::decode_forbidden(&report) {
                 return Err(StatusError::Forbidden(refusal.text));
             }
             StatusReport::decode(report).map_err(|_| StatusError::Unreadable { node, address })
@@ -40,7 +40,7 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
 pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStatus, StatusError> {
     let keys = options.keys.load().map_err(ConnectError::from)?;
     let protector = keys
-        .map(|keys| keys.role_status())
+        .map(|keys| keys.status_protector_config())
         .transpose()
         .map_err(ConnectError::from)?;
 
@@ -50,7 +50,7 @@ pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStat
         Outcome::Ok(report) => {
             RoleStatus::decode(report).map_err(|_| StatusError::UnreadableRole { address })
         }
-        Outcome::Unknown => Err(StatusError::Silent { address }),
+        Outcome::Unknown => Err(StatusError::NoReplyFromRole { address }),
         _ => Err(StatusError::UnreadableRole { address }),
     }
 }
@@ -120,7 +120,7 @@ pub enum StatusError {
         "no process answers at {address}; check that it is running, that this is its `address`, \
          and that this process has the cluster's key"
     )]
-    Silent {
+    NoReplyFromRole {
         /// The queried address.
         address: Address,
     },

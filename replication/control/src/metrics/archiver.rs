@@ -29,7 +29,7 @@ impl ArchiverMetrics {
         let clock = Clock::new();
         let started = clock.now();
         let latest = Arc::new(Mutex::new(Update {
-            at: started,
+            published_at: started,
             progress: Status::default(),
         }));
 
@@ -39,7 +39,7 @@ impl ArchiverMetrics {
             MetricsListener::bind(address)?.spawn(&config.key_source(), move |request| {
                 let update = *shared.lock().unwrap_or_else(PoisonError::into_inner);
                 let now = clock.now();
-                answer(request, group, update.progress_at(now), now.since(started))
+                respond(request, group, update.progress_at(now), now.since(started))
             })?;
         Ok(Self {
             clock,
@@ -52,7 +52,7 @@ impl ArchiverMetrics {
     /// shows up as lagging.
     pub fn update(&self, progress: Status) {
         *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Update {
-            at: self.clock.now(),
+            published_at: self.clock.now(),
             progress,
         };
     }
@@ -60,20 +60,20 @@ impl ArchiverMetrics {
 
 #[derive(Clone, Copy, Debug)]
 struct Update {
-    at: Instant,
+    published_at: Instant,
     progress: Status,
 }
 
 impl Update {
     fn progress_at(self, now: Instant) -> Status {
         Status {
-            age: self.progress.age + now.since(self.at),
+            age: self.progress.age + now.since(self.published_at),
             ..self.progress
         }
     }
 }
 
-fn answer(request: Request, group: u32, progress: Status, uptime: Duration) -> Response {
+fn respond(request: Request, group: u32, progress: Status, uptime: Duration) -> Response {
     match request {
         Request::Metrics => Response::new("200 OK", render(group, progress, uptime)),
         Request::Ready if !progress.has_caught_up => {
@@ -118,7 +118,7 @@ mod tests {
     const UPTIME: Duration = Duration::from_secs(500);
 
     fn ask(request: Request, progress: Status) -> Response {
-        answer(request, 7, progress, UPTIME)
+        respond(request, 7, progress, UPTIME)
     }
 
     #[test]
@@ -129,7 +129,7 @@ mod tests {
             ..Status::default()
         };
         let update = Update {
-            at: Instant::ZERO,
+            published_at: Instant::ZERO,
             progress,
         };
         let after = |seconds| update.progress_at(Instant::ZERO + Duration::from_secs(seconds));
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn an_archiver_that_has_never_caught_up_is_not_ready() {
         let progress = Update {
-            at: Instant::ZERO,
+            published_at: Instant::ZERO,
             progress: Status::default(),
         }
         .progress_at(Instant::ZERO + UPTIME);

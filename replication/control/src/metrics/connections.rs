@@ -17,7 +17,7 @@ use super::http::{REQUEST_MAX, Request, Response};
 /// Beyond this, the oldest connection is evicted.
 pub(super) const CONNECTIONS_MAX: usize = 64;
 /// Connections are closed after this long, whatever their state.
-const LIFETIME: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after `accept` fails, for example when we're out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -27,15 +27,15 @@ pub(super) const STOP: Token = Token(1);
 pub(super) struct Connections {
     poll: Poll,
     listener: TcpListener,
-    bearer: Option<String>,
-    watch: Option<KeyWatch>,
+    bearer_token: Option<String>,
+    key_watch: Option<KeyWatch>,
     /// Only loopback connections can be exempt from the token. Elsewhere, a local connection could
     /// be a proxy that forwards anyone's requests.
     is_on_loopback: bool,
     clock: Clock,
     open: BTreeMap<Token, Connection>,
     last_token: Token,
-    accept_at: Option<Instant>,
+    resume_accept_at: Option<Instant>,
 }
 
 struct Connection {
@@ -43,7 +43,7 @@ struct Connection {
     /// Whether the client is this user or root on loopback, and so needs no token.
     is_exempt: bool,
     received: Vec<u8>,
-    answer: Option<Vec<u8>>,
+    unsent_response: Option<Vec<u8>>,
     closes_at: Instant,
 }
 
@@ -60,14 +60,14 @@ impl Connections {
             is_on_loopback: listener.local_addr()?.ip().is_loopback(),
             poll,
             listener,
-            bearer: keys
+            bearer_token: keys
                 .as_ref()
                 .map(|(_, keys)| keys.metrics_token().unwrap_or_else(unguessable_token)),
-            watch: keys.map(|(watch, _)| watch),
+            key_watch: keys.map(|(watch, _)| watch),
             clock: Clock::new(),
             open: BTreeMap::new(),
             last_token: STOP,
-            accept_at: None,
+            resume_accept_at: None,
         })
     }
 
@@ -79,7 +79,7 @@ impl Connections {
                 .open
                 .values()
                 .map(|connection| connection.closes_at)
-                .chain(self.accept_at)
+                .chain(self.resume_accept_at)
                 .min();
             let timeout = deadline.map(|at| at.since(self.clock.now()) + Duration::from_millis(1));
             if let Err(error) = self.poll.poll(&mut events, timeout)
@@ -89,7 +89,9 @@ impl Connections {
                 return;
             }
 
-            let mut should_accept = self.accept_at.is_some_and(|due| self.clock.now() >= due);
+            let mut should_accept = self
+                .resume_accept_at
+                .is_some_and(|due| self.clock.now() >= due);
             for event in &events {
                 match event.token() {
                     STOP => return,
@@ -108,12 +110,12 @@ impl Connections {
 
     /// Accepts all pending connections, first reloading the bearer token if the key file changed.
     fn accept(&mut self, handler: &mut impl FnMut(Request) -> Response) {
-        self.accept_at = None;
+        self.resume_accept_at = None;
         // Keep the old token if the new file has none, rather than opening the metrics to everyone.
-        if let Some(watch) = &mut self.watch
+        if let Some(watch) = &mut self.key_watch
             && let Some((_, Some(token))) = watch.reload_if_changed(|keys| Ok(keys.metrics_token()))
         {
-            self.bearer = Some(token);
+            self.bearer_token = Some(token);
         }
 
         loop {
@@ -129,7 +131,7 @@ impl Connections {
                 Err(error) => {
                     tracing::debug!(%error, "cannot accept a connection for metrics");
                     self.close_oldest();
-                    self.accept_at = Some(self.clock.now() + ACCEPT_BACKOFF);
+                    self.resume_accept_at = Some(self.clock.now() + ACCEPT_BACKOFF);
                     return;
                 }
             }
@@ -149,7 +151,7 @@ impl Connections {
             return;
         }
 
-        let closes_at = self.clock.now() + LIFETIME;
+        let closes_at = self.clock.now() + CONNECTION_TIMEOUT;
         let is_exempt = match (stream.local_addr(), stream.peer_addr()) {
             (Ok(local), Ok(peer)) => self.is_on_loopback && is_own_connection(local, peer),
             _ => false,
@@ -158,7 +160,7 @@ impl Connections {
             stream,
             is_exempt,
             received: Vec::new(),
-            answer: None,
+            unsent_response: None,
             closes_at,
         };
         self.open.insert(token, connection);
@@ -170,7 +172,7 @@ impl Connections {
         let idle = self
             .open
             .iter()
-            .find(|(_, connection)| connection.answer.is_none());
+            .find(|(_, connection)| connection.unsent_response.is_none());
         let oldest = idle
             .or_else(|| self.open.first_key_value())
             .map(|(token, _)| *token);
@@ -183,7 +185,7 @@ impl Connections {
         let Some(connection) = self.open.get_mut(&token) else {
             return;
         };
-        match connection.advance(self.bearer.as_deref(), handler) {
+        match connection.advance(self.bearer_token.as_deref(), handler) {
             Ok(false) => {}
             // Finished, or the client hung up.
             Ok(true) | Err(_) => _ = self.open.remove(&token),
@@ -203,7 +205,7 @@ impl Connection {
         bearer: Option<&str>,
         handler: impl FnOnce(Request) -> Response,
     ) -> io::Result<bool> {
-        let mut unsent = match self.answer.take() {
+        let mut unsent = match self.unsent_response.take() {
             Some(unsent) => unsent,
             None => match self.receive(bearer)? {
                 Some(request) => handler(request).emit(),
@@ -217,7 +219,7 @@ impl Connection {
                 Ok(sent) => _ = unsent.drain(..sent),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.answer = Some(unsent);
+                    self.unsent_response = Some(unsent);
                     return Ok(false);
                 }
                 Err(error) => return Err(error),

@@ -54,7 +54,7 @@ impl Request {
         })
     }
 
-    pub(super) fn refusal(self) -> Option<Response> {
+    pub(super) fn error_response(self) -> Option<Response> {
         Some(match self {
             Self::Metrics | Self::Live | Self::Ready => return None,
             Self::OtherPath => Response::new(

@@ -64,7 +64,7 @@ pub enum Subject {
 }
 
 /// Returns why the [`Subject`] isn't running, or `None` if it is.
-pub(crate) type Outage = Box<dyn Fn() -> Option<String> + Send>;
+pub(crate) type OutageCheck = Box<dyn Fn() -> Option<String> + Send>;
 
 /// Renders the metrics of an in-process node and its service, without using the network.
 pub(crate) async fn collect(group: GroupId, node: NodeId, local: &LocalReplica) -> String {
@@ -75,7 +75,7 @@ pub(crate) async fn collect(group: GroupId, node: NodeId, local: &LocalReplica) 
         ..StatusReport::default()
     });
     let service = local.service_metrics().await;
-    text::of_node(&report) + &text::of_service(&report, &service)
+    text::render_node(&report) + &text::render_service(&report, &service)
 }
 
 /// Serves metrics until dropped.
@@ -111,7 +111,7 @@ impl MetricsListener {
         subject: Subject,
         local: Option<LocalReplica>,
         options: ClientOptions,
-        outage: Outage,
+        outage: OutageCheck,
     ) -> Result<MetricsServer, MetricsError> {
         let keys = options.keys.clone();
         let options = ClientOptions {
@@ -122,11 +122,11 @@ impl MetricsListener {
             subject,
             local,
             options,
-            outage,
+            outage_reason: outage,
             clock: Clock::new(),
-            last: None,
+            cached: None,
         };
-        self.spawn(&keys, move |request| reporter.answer(request))
+        self.spawn(&keys, move |request| reporter.respond(request))
     }
 
     /// Spawns the server thread. `answer` only sees valid, authorized requests.
@@ -144,7 +144,7 @@ impl MetricsListener {
             .map_err(listen_error)?;
 
         let serve = move || {
-            connections.serve(|request| request.refusal().unwrap_or_else(|| answer(request)))
+            connections.serve(|request| request.error_response().unwrap_or_else(|| answer(request)))
         };
         let thread = thread::Builder::new()
             .name("metrics".to_owned())
@@ -196,20 +196,20 @@ struct Reporter {
     subject: Subject,
     local: Option<LocalReplica>,
     options: ClientOptions,
-    outage: Outage,
+    outage_reason: OutageCheck,
     clock: Clock,
-    last: Option<CachedReport>,
+    cached: Option<CachedReport>,
 }
 
 struct CachedReport {
-    at: Instant,
+    fetched_at: Instant,
     result: Result<Report, String>,
 }
 
 impl Reporter {
-    fn answer(&mut self, request: Request) -> Response {
+    fn respond(&mut self, request: Request) -> Response {
         // While the subject is restarting, the process is live but not ready.
-        match (self.outage)() {
+        match (self.outage_reason)() {
             Some(_) if request == Request::Live => return Response::new("200 OK", "ok\n"),
             Some(reason) => return Response::not_ready(reason),
             None => {}
@@ -223,11 +223,11 @@ impl Reporter {
         if request == Request::Metrics {
             let text = match (&report, &self.local) {
                 (Report::Node(report), Some(local)) => {
-                    text::of_node(report)
-                        + &text::of_service(report, &local.blocking_service_metrics())
+                    text::render_node(report)
+                        + &text::render_service(report, &local.blocking_service_metrics())
                 }
-                (Report::Node(report), None) => text::of_node(report),
-                (Report::Role(status), _) => text::of_role(status),
+                (Report::Node(report), None) => text::render_node(report),
+                (Report::Role(status), _) => text::render_role(status),
             };
             return Response::new("200 OK", text);
         }
@@ -244,8 +244,8 @@ impl Reporter {
     /// Returns the subject's status, querying it unless a recent result is cached.
     fn report(&mut self) -> Result<Report, String> {
         let now = self.clock.now();
-        if let Some(last) = &self.last
-            && now.since(last.at) < REPORT_AGE_MAX
+        if let Some(last) = &self.cached
+            && now.since(last.fetched_at) < REPORT_AGE_MAX
         {
             return last.result.clone();
         }
@@ -257,8 +257,8 @@ impl Reporter {
             Subject::Role(address) => admin::role_status(&self.options, address).map(Report::Role),
         };
         let result = report.map_err(|error| error.to_string());
-        self.last = Some(CachedReport {
-            at: self.clock.now(),
+        self.cached = Some(CachedReport {
+            fetched_at: self.clock.now(),
             result: result.clone(),
         });
         result

@@ -174,7 +174,7 @@ const EXPORTED: &[&str] = &[
 ];
 
 pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
-    let mut exported = declared();
+    let mut exported = declared_metrics();
     exported
         .metrics
         .retain(|name, _| EXPORTED.contains(&name.as_str()));
@@ -185,44 +185,44 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
 });
 
 /// Every declared metric, exported or not.
-fn declared() -> Reference {
+fn declared_metrics() -> Reference {
     let mut all = Reference::default();
 
-    all.gauges("node", NodeGauges::describe());
-    all.counters("node", node::Counters::describe());
+    all.add_gauges("node", NodeGauges::describe());
+    all.add_counters("node", node::Counters::describe());
     all.add("peer", Kind::Gauge, Some("peer"), PeerGauges::describe());
-    all.gauges("service", ServiceGauges::describe());
-    all.counters("server", ServerCounters::describe());
-    all.counters("applier", ApplierCounters::describe());
-    all.counters("applier", QueueCounters::describe());
-    all.gauges("applier", QueueGauges::describe());
-    all.counters("disk", DiskCounters::describe());
-    all.gauges("disk", DiskGauges::describe());
-    all.gauges("disk", SpaceGauges::describe());
+    all.add_gauges("service", ServiceGauges::describe());
+    all.add_counters("server", ServerCounters::describe());
+    all.add_counters("applier", ApplierCounters::describe());
+    all.add_counters("applier", QueueCounters::describe());
+    all.add_gauges("applier", QueueGauges::describe());
+    all.add_counters("disk", DiskCounters::describe());
+    all.add_gauges("disk", DiskGauges::describe());
+    all.add_gauges("disk", SpaceGauges::describe());
     for histogram in HISTOGRAMS {
         let described = iter::once((histogram.name, histogram.help));
         all.add(histogram.part, Kind::Histogram, histogram.label, described);
     }
-    all.counters("operation", OperationCounters::describe());
-    all.counters("process", ProcessCounters::describe());
-    all.gauges("process", ProcessGauges::describe());
-    all.counters("snapshot_store", SnapshotStoreCounters::describe());
-    all.gauges("snapshot_store", SnapshotStoreGauges::describe());
-    all.counters("tables", TableCounters::describe());
-    all.counters("watch", WatchCounters::describe());
-    all.counters("runtime", LoopCounters::describe());
-    all.counters("runtime", AdminCounters::describe());
-    all.counters("supervisor", SupervisorCounters::describe());
+    all.add_counters("operation", OperationCounters::describe());
+    all.add_counters("process", ProcessCounters::describe());
+    all.add_gauges("process", ProcessGauges::describe());
+    all.add_counters("snapshot_store", SnapshotStoreCounters::describe());
+    all.add_gauges("snapshot_store", SnapshotStoreGauges::describe());
+    all.add_counters("tables", TableCounters::describe());
+    all.add_counters("watch", WatchCounters::describe());
+    all.add_counters("runtime", LoopCounters::describe());
+    all.add_counters("runtime", AdminCounters::describe());
+    all.add_counters("supervisor", SupervisorCounters::describe());
 
-    all.counters("log", LogCounters::describe());
-    all.counters("runtime", shell::ShellCounters::describe());
+    all.add_counters("log", LogCounters::describe());
+    all.add_counters("runtime", shell::ShellCounters::describe());
     all.add(
         "socket",
         Kind::Counter,
         Some("socket"),
         SocketCounters::describe(),
     );
-    all.counters("protector", ProtectorCounters::describe());
+    all.add_counters("protector", ProtectorCounters::describe());
     all.add(
         "faults",
         Kind::Counter,
@@ -230,24 +230,24 @@ fn declared() -> Reference {
         FaultCounters::describe(),
     );
 
-    all.counters("gateway", GatewayCounters::describe());
-    all.counters("gateway", CreditsCounters::describe());
-    all.counters("gateway", InboxCounters::describe());
-    all.gauges("gateway", GatewayGauges::describe());
-    all.counters("router", RouterCounters::describe());
-    all.counters("router", CreditsCounters::describe());
-    all.gauges("router", RouterGauges::describe());
+    all.add_counters("gateway", GatewayCounters::describe());
+    all.add_counters("gateway", CreditsCounters::describe());
+    all.add_counters("gateway", InboxCounters::describe());
+    all.add_gauges("gateway", GatewayGauges::describe());
+    all.add_counters("router", RouterCounters::describe());
+    all.add_counters("router", CreditsCounters::describe());
+    all.add_gauges("router", RouterGauges::describe());
     all.add(
         "router",
         Kind::Gauge,
         Some("worker"),
         WorkerGauges::describe(),
     );
-    all.counters("aggregator", aggregator::Counters::describe());
-    all.gauges("aggregator", aggregator::Gauges::describe());
+    all.add_counters("aggregator", aggregator::Counters::describe());
+    all.add_gauges("aggregator", aggregator::Gauges::describe());
 
-    all.counters("archive", ArchiveCounters::describe());
-    all.gauges("archive", ArchiveGauges::describe());
+    all.add_counters("archive", ArchiveCounters::describe());
+    all.add_gauges("archive", ArchiveGauges::describe());
     all
 }
 
@@ -280,10 +280,10 @@ const HISTOGRAMS: [Histogram; 3] = [
 ];
 
 /// Marks a value in a status report as microseconds. It's exported as seconds.
-pub(super) const MICROSECONDS: &str = "_us";
+pub(super) const MICROSECONDS_SUFFIX: &str = "_us";
 
 /// Whatever follows one of these in a counter's name becomes its `reason` label.
-const VERBS: [&str; 5] = [
+const REASON_MARKERS: [&str; 5] = [
     "_refused_",
     "_dropped_",
     "_ignored_",
@@ -292,8 +292,8 @@ const VERBS: [&str; 5] = [
 ];
 
 /// Splits `requests_refused_full` into `requests_refused` and `full`. The reason may be empty.
-fn split(name: &'static str) -> (&'static str, &'static str) {
-    for verb in VERBS {
+fn split_reason(name: &'static str) -> (&'static str, &'static str) {
+    for verb in REASON_MARKERS {
         if let Some(start) = name.find(verb) {
             let end = start + verb.len();
             return (&name[..end - 1], &name[end..]);
@@ -303,7 +303,7 @@ fn split(name: &'static str) -> (&'static str, &'static str) {
 }
 
 impl Reference {
-    fn counters(
+    fn add_counters(
         &mut self,
         part: &'static str,
         described: impl Iterator<Item = (&'static str, &'static str)>,
@@ -311,7 +311,7 @@ impl Reference {
         self.add(part, Kind::Counter, None, described);
     }
 
-    fn gauges(
+    fn add_gauges(
         &mut self,
         part: &'static str,
         described: impl Iterator<Item = (&'static str, &'static str)>,
@@ -330,17 +330,17 @@ impl Reference {
     ) {
         for (name, documentation) in described {
             let (family, reason) = if kind == Kind::Counter {
-                split(name)
+                split_reason(name)
             } else {
                 (name, "")
             };
             let suffix = if kind == Kind::Counter { "_total" } else { "" };
-            let unit = if kind == Kind::Histogram || family.ends_with(MICROSECONDS) {
+            let unit = if kind == Kind::Histogram || family.ends_with(MICROSECONDS_SUFFIX) {
                 "_seconds"
             } else {
                 ""
             };
-            let family = family.trim_end_matches(MICROSECONDS);
+            let family = family.trim_end_matches(MICROSECONDS_SUFFIX);
             let metric = format!("hovercraft_{part}_{family}{unit}{suffix}");
 
             let help = documentation.trim().replace(['`', '[', ']'], "");
@@ -439,7 +439,7 @@ This page is generated from the source code. To update it, run
 
     #[test]
     fn every_metric_that_a_page_or_a_deployment_names_is_exported() {
-        let declared = declared();
+        let declared = declared_metrics();
         for name in EXPORTED {
             assert!(
                 declared.metrics.contains_key(*name),
@@ -497,7 +497,7 @@ This page is generated from the source code. To update it, run
 
     #[test]
     fn names_are_consistent() {
-        for (name, metric) in &declared().metrics {
+        for (name, metric) in &declared_metrics().metrics {
             let is_total = name.ends_with("_total");
             assert_eq!(metric.kind == Kind::Counter, is_total, "{name}");
             let has_plain = metric.reasons.contains_key("");

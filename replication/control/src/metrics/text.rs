@@ -9,10 +9,10 @@ use hovercraft_core::service::Metrics;
 use hovercraft_multicast::RoleStatus;
 
 use super::gauges::{NodeGauges, PeerGauges, ServiceGauges};
-use super::reference::{MICROSECONDS, REFERENCE};
+use super::reference::{MICROSECONDS_SUFFIX, REFERENCE};
 
-pub(super) fn of_node(report: &StatusReport) -> String {
-    let mut families = Families::of_node(report);
+pub(super) fn render_node(report: &StatusReport) -> String {
+    let mut families = Families::for_node(report);
     for (name, value) in node_gauges(report).iter() {
         families.add(&format!("node.{name}"), value);
     }
@@ -72,11 +72,11 @@ fn node_gauges(report: &StatusReport) -> NodeGauges {
 }
 
 /// Renders the service's own metrics with the node's labels, or a comment explaining their absence.
-pub(super) fn of_service(
+pub(super) fn render_service(
     report: &StatusReport,
     metrics: &Result<Metrics, LocalReadError>,
 ) -> String {
-    let mut families = Families::of_node(report);
+    let mut families = Families::for_node(report);
     let gauges = ServiceGauges {
         metrics_up: metrics.is_ok().into(),
     };
@@ -87,7 +87,7 @@ pub(super) fn of_service(
     let mut text = families.render();
     // Writing to a `String` can't fail.
     _ = match metrics {
-        Ok(metrics) => metrics.encode(&families.common, &mut text),
+        Ok(metrics) => metrics.encode(&families.common_labels, &mut text),
         Err(error) => writeln!(
             text,
             "# The service's metrics are missing: {}",
@@ -97,7 +97,7 @@ pub(super) fn of_service(
     text
 }
 
-pub(super) fn of_role(status: &RoleStatus) -> String {
+pub(super) fn render_role(status: &RoleStatus) -> String {
     let mut families = Families::new([
         ("group", status.group.to_string()),
         ("role", status.role.clone()),
@@ -110,7 +110,7 @@ pub(super) fn of_role(status: &RoleStatus) -> String {
 
 /// Samples grouped by metric, as the text format requires.
 pub(super) struct Families {
-    common: String,
+    common_labels: String,
     /// Each metric's sample lines, without the leading name.
     samples: BTreeMap<&'static str, Vec<String>>,
 }
@@ -118,15 +118,15 @@ pub(super) struct Families {
 impl Families {
     pub(super) fn new(labels: [(&str, String); 2]) -> Self {
         let common = labels
-            .map(|(name, value)| format!("{name}=\"{}\"", escape(&value)))
+            .map(|(name, value)| format!("{name}=\"{}\"", escape_label_value(&value)))
             .join(",");
         Self {
-            common,
+            common_labels: common,
             samples: BTreeMap::new(),
         }
     }
 
-    fn of_node(report: &StatusReport) -> Self {
+    fn for_node(report: &StatusReport) -> Self {
         Self::new([
             ("group", report.group.to_string()),
             ("node", report.node.to_string()),
@@ -138,7 +138,7 @@ impl Families {
         let Some((labels, samples)) = self.series(name) else {
             return;
         };
-        let value = if name.ends_with(MICROSECONDS) {
+        let value = if name.ends_with(MICROSECONDS_SUFFIX) {
             (value as f64 / 1e6).to_string()
         } else {
             value.to_string()
@@ -172,9 +172,9 @@ impl Families {
         let series = REFERENCE.series.get(name)?;
         let (metric_name, metric) = REFERENCE.metrics.get_key_value(&series.metric)?;
 
-        let mut labels = self.common.clone();
+        let mut labels = self.common_labels.clone();
         if let Some(name) = metric.label {
-            _ = write!(labels, ",{name}=\"{}\"", escape(label_value));
+            _ = write!(labels, ",{name}=\"{}\"", escape_label_value(label_value));
         }
         if !series.reason.is_empty() {
             _ = write!(labels, ",reason=\"{}\"", series.reason);
@@ -197,7 +197,7 @@ impl Families {
     }
 }
 
-fn escape(value: &str) -> String {
+fn escape_label_value(value: &str) -> String {
     value
         .replace('\\', "\\\\")
         .replace('"', "\\\"")
@@ -236,7 +236,7 @@ mod tests {
             ..StatusReport::default()
         };
 
-        let text = of_node(&report);
+        let text = render_node(&report);
         for part in [
             "# HELP hovercraft_node_term The node's current Raft term.\n# TYPE \
              hovercraft_node_term gauge\nhovercraft_node_term{group=\"7\",node=\"2\"} 5\n",
@@ -269,7 +269,7 @@ mod tests {
             counters: vec![value("socket.received_datagrams.127.0.0.1:7400")],
             ..RoleStatus::default()
         };
-        let text = of_role(&status);
+        let text = render_role(&status);
         let sample = "hovercraft_socket_received_datagrams_total{group=\"0\",role=\"a\\\"b\\\\c\\\
                       nd\",socket=\"127.0.0.1:7400\"} 1";
         assert_eq!(text.lines().last(), Some(sample));

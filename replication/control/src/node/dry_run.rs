@@ -16,7 +16,7 @@ use hovercraft_runtime::storage::{self, data_in};
 use r2p2::Address;
 use r2p2_udp::{Clock, Provider};
 
-use super::preflight::{check_writable, own_entry};
+use super::preflight::{check_writable, validated_entry};
 use super::stored_state::StoredState;
 use crate::admin::Operator;
 use crate::metrics::MetricsListener;
@@ -27,7 +27,7 @@ use crate::metrics::MetricsListener;
 /// If the configuration is invalid, nothing else is checked. A kernel-bypass datapath stays
 /// attached until the process exits.
 pub fn dry_run(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
-    let entry = match own_entry(config, node) {
+    let entry = match validated_entry(config, node) {
         Ok(entry) => entry,
         Err(error) => return (StoredState::default(), vec![error]),
     };
@@ -51,7 +51,7 @@ pub fn dry_run(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartE
 
     // Ask the peers only if the key file exists, because connecting would create it.
     if config.insecure || matches!(config.key_source().peek(), Ok(Some(_))) {
-        state.set_running(active_version_of_peers(config, node));
+        state.set_cluster_version(active_version_of_peers(config, node));
     }
     (state, errors)
 }

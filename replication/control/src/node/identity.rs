@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
 use hovercraft_admin::start::{
-    self, Found, Host, Refusal, Socket, Start, StartConfig, Startup, Write,
+    self, DataDirState, Host, Refusal, Socket, Start, StartConfig, Startup, Write,
 };
 use hovercraft_config::{ClusterConfig, Durability, NodeEntry};
 use hovercraft_core::client::{Completion, Endpoint as ClientEndpoint};
@@ -28,7 +28,7 @@ use hovercraft_storage::directory::MANIFEST;
 use r2p2::{Address, Instant};
 
 use super::preflight::check_writable;
-use crate::admin::finish;
+use crate::admin::block_on;
 
 /// How long a waiting node blocks on members' replies before checking its own sockets.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -36,9 +36,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A starting node that has read its data directory but has no member identity yet.
-pub(super) struct Unidentified {
+pub(super) struct UnidentifiedNode {
     start: StartConfig,
-    found: Found,
+    found: DataDirState,
     files: Files,
 }
 
@@ -55,7 +55,7 @@ struct Directory {
     safety: Safety,
 }
 
-impl Unidentified {
+impl UnidentifiedNode {
     /// Gathers what the node knows at startup: its configuration and, if it's durable, the contents
     /// of its data directory.
     pub(super) fn read(
@@ -71,7 +71,7 @@ impl Unidentified {
             node,
             name: config.names.host_of(node),
             is_replicated: config.mode != Mode::Unreplicated,
-            first: config.first_membership(),
+            initial_membership: config.initial_membership(),
             configured: config
                 .nodes
                 .iter()
@@ -97,7 +97,7 @@ impl Unidentified {
             };
             return Ok(Self {
                 start,
-                found: Found::default(),
+                found: DataDirState::default(),
                 files,
             });
         }
@@ -143,11 +143,11 @@ impl Unidentified {
         let found = match stale_store::read(&path) {
             // A stale-store mark forbids voting with this data, even if the mark itself is
             // unreadable.
-            Err(StorageError::Damaged(what)) => Found {
+            Err(StorageError::Damaged(what)) => DataDirState {
                 data: Data::Damaged { owner: None, what },
                 mark: None,
             },
-            mark => Found { data, mark: mark? },
+            mark => DataDirState { data, mark: mark? },
         };
         let was_empty = !path.join(MANIFEST).exists();
         Ok(Self {
@@ -163,18 +163,19 @@ impl Unidentified {
 
     /// Returns the node's identity if it can start without waiting for one.
     pub(super) fn resume(&self) -> Result<Option<Startup>, StartError> {
-        start::resume(&self.start, &self.found).or_else(|refusal| self.files.explain(refusal))
+        start::resume(&self.start, &self.found)
+            .or_else(|refusal| self.files.refusal_to_result(refusal))
     }
 
     /// Waits for an identity, polling `should_keep_waiting` every few milliseconds. Returns `None`
     /// if that cancels the wait.
-    pub(super) fn wait(
+    pub(super) fn wait_for_identity(
         &mut self,
         config: &ClusterConfig,
         endpoint: &mut Endpoint,
         should_keep_waiting: &mut dyn FnMut() -> bool,
     ) -> Result<Option<Startup>, StartError> {
-        let mut host = ThisHost {
+        let mut host = WaitingHost {
             node: self.start.node,
             files: &mut self.files,
             connection: Connection::open(&config.client_options().for_reports())?,
@@ -186,9 +187,9 @@ impl Unidentified {
         };
 
         let found = std::mem::take(&mut self.found);
-        match finish(Start::new(&self.start, &mut host).run(found)) {
+        match block_on(Start::new(&self.start, &mut host).run(found)) {
             Ok(startup) => Ok(Some(startup)),
-            Err(refusal) => self.files.explain(refusal),
+            Err(refusal) => self.files.refusal_to_result(refusal),
         }
     }
 
@@ -200,7 +201,7 @@ impl Unidentified {
 
 impl Files {
     /// Converts a refusal to an error, or to `Ok(None)` if the node was just asked to stop.
-    fn explain(&self, refusal: Refusal) -> Result<Option<Startup>, StartError> {
+    fn refusal_to_result(&self, refusal: Refusal) -> Result<Option<Startup>, StartError> {
         Err(match refusal {
             Refusal::Stopped => match &self.directory {
                 Some(directory) if self.has_data_appeared() => {
@@ -239,7 +240,7 @@ impl Files {
         };
 
         match write {
-            Write::Mark(incarnation) => stale_store::set_damaged(path, incarnation)?,
+            Write::Mark(incarnation) => stale_store::mark_damaged(path, incarnation)?,
             Write::SetAside(incarnation) => {
                 // Close the old store's files.
                 self.store = Ok(None);
@@ -283,7 +284,7 @@ fn has_only_manifest(path: &Path) -> bool {
 }
 
 /// A waiting node's files and sockets. Its async methods block, so they finish on the first poll.
-struct ThisHost<'a> {
+struct WaitingHost<'a> {
     node: NodeId,
     files: &'a mut Files,
     connection: Connection,
@@ -294,7 +295,7 @@ struct ThisHost<'a> {
     has_seen_data: bool,
 }
 
-impl Transport for ThisHost<'_> {
+impl Transport for WaitingHost<'_> {
     fn now(&self) -> Instant {
         Transport::now(&self.connection)
     }
@@ -325,7 +326,7 @@ impl Transport for ThisHost<'_> {
     }
 }
 
-impl Host for ThisHost<'_> {
+impl Host for WaitingHost<'_> {
     fn addresses(&self) -> Addresses {
         self.sockets.addresses()
     }

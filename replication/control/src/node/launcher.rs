@@ -4,16 +4,16 @@ use std::thread::JoinHandle;
 use hovercraft_admin::start::Startup;
 use hovercraft_config::{ClusterConfig, NodeEntry};
 use hovercraft_platform::thread::may_be_realtime;
-use hovercraft_runtime::metrics::of_part;
+use hovercraft_runtime::metrics::with_prefix;
 use hovercraft_runtime::node::role_watch::Unready;
 use hovercraft_runtime::node::{
-    Driver, Endpoint, ExtraCounters, Parts, Role, RunError, Stamp, StartError, service_thread,
+    Driver, DriverParts, Endpoint, ExtraCounters, Role, RunError, Stamp, StartError, service_thread,
 };
 use r2p2::Address;
 use r2p2_udp::Provider;
 
 use super::factory::ServiceFactory;
-use super::identity::Unidentified;
+use super::identity::UnidentifiedNode;
 use super::lifecycle::Lifecycle;
 use super::preflight;
 use crate::log_output;
@@ -46,7 +46,7 @@ impl Launcher {
         lifecycle: Arc<Lifecycle>,
     ) -> Result<Self, StartError> {
         let node = lifecycle.id();
-        let entry = preflight::own_entry(config, node)?;
+        let entry = preflight::validated_entry(config, node)?;
 
         if let Some(warning) = config.memory_warning() {
             tracing::warn!(%node, "{warning}");
@@ -106,11 +106,11 @@ impl Launcher {
             (Some(address), None) => Some(MetricsListener::bind(address)?),
             _ => None,
         };
-        let unidentified = Unidentified::read(config, entry, &versions)?;
+        let unidentified = UnidentifiedNode::read(config, entry, &versions)?;
         let resumed = unidentified.resume()?;
 
         lifecycle.stopper().attach(endpoint.waker());
-        let parts = Parts {
+        let parts = DriverParts {
             config: config.clone(),
             service,
             versions,
@@ -121,7 +121,7 @@ impl Launcher {
             stopper: lifecycle.stopper().clone(),
             process_counters: extra_counters(lifecycle),
         };
-        let starting = Starting {
+        let starting = StartingNode {
             unidentified,
             parts,
         };
@@ -129,10 +129,10 @@ impl Launcher {
         let realtime = config.realtime;
         let run: Box<dyn FnOnce() -> Result<(), RunError> + Send> = match resumed {
             Some(startup) => {
-                let driver = starting.assemble(startup)?;
+                let driver = starting.into_driver(startup)?;
                 Box::new(move || driver.run(realtime))
             }
-            None => Box::new(move || match starting.wait()? {
+            None => Box::new(move || match starting.wait_for_identity()? {
                 Some(driver) => driver.run(realtime),
                 None => Ok(()),
             }),
@@ -166,7 +166,7 @@ fn serve_metrics(
     let replica = lifecycle.replica().clone();
     let lifecycle = Arc::clone(lifecycle);
     let outage = Box::new(move || {
-        let reason = lifecycle.outage()?;
+        let reason = lifecycle.outage_reason()?;
 
         // `/livez` succeeds during a known outage, so don't report one once the restart has
         // stalled.
@@ -182,21 +182,21 @@ fn extra_counters(lifecycle: &Arc<Lifecycle>) -> ExtraCounters {
         let counters = SupervisorCounters {
             restarts: lifecycle.restarts(),
         };
-        of_part("supervisor", counters.iter())
+        with_prefix("supervisor", counters.iter())
             .chain(log_output::named_counters())
             .collect()
     })
 }
 
-struct Starting {
-    unidentified: Unidentified,
-    parts: Parts,
+struct StartingNode {
+    unidentified: UnidentifiedNode,
+    parts: DriverParts,
 }
 
-impl Starting {
+impl StartingNode {
     /// Waits for an identity and builds the event loop. Returns `None` if asked to stop first.
-    fn wait(mut self) -> Result<Option<Driver>, StartError> {
-        let Parts {
+    fn wait_for_identity(mut self) -> Result<Option<Driver>, StartError> {
+        let DriverParts {
             config,
             endpoint,
             publisher,
@@ -206,17 +206,17 @@ impl Starting {
         let mut should_keep_waiting = || {
             // Keep publishing, or a watchdog would mistake the wait for a hang.
             publisher.publish(Role::Follower, None);
-            publisher.explain(Unready::Waiting);
+            publisher.set_unready_reason(Unready::Waiting);
             !stopper.is_requested()
         };
 
-        let startup = self
-            .unidentified
-            .wait(config, endpoint, &mut should_keep_waiting)?;
-        startup.map(|startup| self.assemble(startup)).transpose()
+        let startup =
+            self.unidentified
+                .wait_for_identity(config, endpoint, &mut should_keep_waiting)?;
+        startup.map(|startup| self.into_driver(startup)).transpose()
     }
 
-    fn assemble(self, startup: Startup) -> Result<Driver, StartError> {
+    fn into_driver(self, startup: Startup) -> Result<Driver, StartError> {
         let store = self.unidentified.into_store()?;
         Driver::new(self.parts, startup, store)
     }

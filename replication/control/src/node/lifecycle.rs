@@ -12,7 +12,7 @@ use super::error::NodeError;
 
 /// How long a start may take before it counts as stalled. This is generous, because a node reports
 /// no progress while it reads its WAL and snapshot.
-const START_MAX: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// State shared by the supervisor thread, the node's handles and the metrics server.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ enum Phase {
 #[derive(Clone, Copy, Debug)]
 struct Probe {
     sent_at: Instant,
-    turns: u64,
+    iterations: u64,
 }
 
 impl Lifecycle {
@@ -127,7 +127,7 @@ impl Lifecycle {
 
     /// Why the node isn't running, if it isn't. Health checks are unauthenticated, so this omits
     /// the error message, which could quote a request.
-    pub(super) fn outage(&self) -> Option<String> {
+    pub(super) fn outage_reason(&self) -> Option<String> {
         let state = self.lock();
         Some(match (&state.phase, &state.last_error) {
             (Phase::Running(_), _) => return None,
@@ -148,17 +148,17 @@ impl Lifecycle {
         let now = self.clock.now();
         let oldest = match &mut state.phase {
             Phase::Running(oldest) => oldest,
-            Phase::Starting { since } => return now.since(*since + START_MAX),
+            Phase::Starting { since } => return now.since(*since + START_TIMEOUT),
             Phase::Stopped(_) => return Duration::ZERO,
         };
 
         // If the thread has made no progress since the last probe, that probe is still unanswered.
         let turns = self.roles.turns();
         let probe = match *oldest {
-            Some(probe) if probe.turns == turns => probe,
+            Some(probe) if probe.iterations == turns => probe,
             _ => Probe {
                 sent_at: now,
-                turns,
+                iterations: turns,
             },
         };
         *oldest = Some(probe);

@@ -82,8 +82,8 @@ impl Offline {
     ) -> Result<T, OfflineError> {
         let replay = || {
             // Later entries may write to tables even if the backup has none.
-            let directory = directory_for_tables()?;
-            let replay = self.load(self.create()?, path, backup, directory.as_ref())?;
+            let directory = create_table_directory()?;
+            let replay = self.load(self.create_service()?, path, backup, directory.as_ref())?;
             Ok(work(replay))
         };
         on_service_stack(replay).map_err(OfflineError::Thread)?
@@ -98,11 +98,11 @@ impl Offline {
         request: Bytes,
     ) -> Result<Bytes, OfflineError> {
         let read = || {
-            let service = self.create()?;
+            let service = self.create_service()?;
             self.check_request(&*service, &backup, &request)?;
 
             let directory = if peek_tables(&mut backup)? {
-                directory_for_tables()?
+                create_table_directory()?
             } else {
                 None
             };
@@ -112,7 +112,7 @@ impl Offline {
         on_service_stack(read).map_err(OfflineError::Thread)?
     }
 
-    fn create(&self) -> Result<Box<dyn Machine>, OfflineError> {
+    fn create_service(&self) -> Result<Box<dyn Machine>, OfflineError> {
         self.factory
             .create(&self.config)
             .map_err(OfflineError::Service)
@@ -176,7 +176,7 @@ impl Offline {
     }
 }
 
-fn directory_for_tables() -> Result<Option<TemporaryDirectory>, StorageError> {
+fn create_table_directory() -> Result<Option<TemporaryDirectory>, StorageError> {
     if engines().is_err() {
         return Ok(None);
     }

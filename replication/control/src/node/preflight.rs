@@ -20,9 +20,12 @@ use hovercraft_storage::snapshot_store::SNAPSHOT_SUFFIX;
 use super::stored_state::StoredState;
 
 /// Validates the configuration for `node`, and returns its entry.
-pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntry, StartError> {
+pub(super) fn validated_entry(
+    config: &ClusterConfig,
+    node: NodeId,
+) -> Result<NodeEntry, StartError> {
     config.validate()?;
-    config.check_own_name(node)?;
+    config.check_node_host_name(node)?;
     let entry = config
         .entry(node)
         .ok_or_else(|| config.no_such_node(node))?;

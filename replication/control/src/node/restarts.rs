@@ -6,10 +6,10 @@ use hovercraft_core::node::StopReason;
 use hovercraft_runtime::node::{RunError, StartError};
 use r2p2::Instant;
 
-/// Limits repair restarts within [`REPAIRS_WITHIN`]. A disk that corrupts data more often needs an
+/// Limits repair restarts within [`REPAIR_WINDOW`]. A disk that corrupts data more often needs an
 /// operator.
 const REPAIRS_MAX: usize = 3;
-const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
+const REPAIR_WINDOW: Duration = Duration::from_secs(600);
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ pub enum OnFailure {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Next {
+pub(super) enum RestartDecision {
     /// Restarting is the fix, so do it immediately and log this text.
     Recover(&'static str),
     /// A restart may succeed once something external has changed.
@@ -40,7 +40,7 @@ pub(super) struct RestartPolicy {
     durability: Durability,
     /// Whether a restart would silently lose the only copy of the state.
     is_only_copy: bool,
-    repairs: Vec<Instant>,
+    recent_repairs: Vec<Instant>,
     backoff: Duration,
     failed_at: Instant,
 }
@@ -54,41 +54,42 @@ impl RestartPolicy {
             on_failure,
             durability,
             is_only_copy,
-            repairs: Vec::new(),
+            recent_repairs: Vec::new(),
             backoff: BACKOFF_MIN,
             failed_at: Instant::ZERO,
         }
     }
 
     /// Decides what to do after a run has failed with `error`.
-    pub(super) fn after(&mut self, now: Instant, error: &RunError) -> Next {
-        self.repairs.retain(|at| now.since(*at) < REPAIRS_WITHIN);
+    pub(super) fn decide(&mut self, now: Instant, error: &RunError) -> RestartDecision {
+        self.recent_repairs
+            .retain(|at| now.since(*at) < REPAIR_WINDOW);
 
         match error {
-            RunError::Stopped(StopReason::StaleStore { .. }) => {
-                Next::Recover("the store is stale, so the node restarts and joins as a new member")
-            }
+            RunError::Stopped(StopReason::StaleStore { .. }) => RestartDecision::Recover(
+                "the store is stale, so the node restarts and joins as a new member",
+            ),
             RunError::Stopped(StopReason::OtherIncarnation { .. })
                 if self.durability != Durability::Memory =>
             {
-                Next::Recover(
+                RestartDecision::Recover(
                     "this data directory is superseded, so the node asks to be admitted again",
                 )
             }
-            RunError::Start(StartError::DataAppeared(_)) => Next::Recover(
+            RunError::Start(StartError::DataAppeared(_)) => RestartDecision::Recover(
                 "data has appeared in the data directory, so the node restarts with it",
             ),
             // With `join`, restarting would undo the removal.
-            RunError::Stopped(StopReason::Removed { .. }) => Next::Stop,
-            RunError::Start(StartError::Config(_)) => Next::Stop,
-            _ if error.is_incompatible() || self.is_only_copy => Next::Stop,
-            _ if error.is_damage() && self.repairs.len() < REPAIRS_MAX => {
-                self.repairs.push(now);
-                Next::Recover("the node restarts to repair its data. Check the disk")
+            RunError::Stopped(StopReason::Removed { .. }) => RestartDecision::Stop,
+            RunError::Start(StartError::Config(_)) => RestartDecision::Stop,
+            _ if error.is_incompatible() || self.is_only_copy => RestartDecision::Stop,
+            _ if error.is_damage() && self.recent_repairs.len() < REPAIRS_MAX => {
+                self.recent_repairs.push(now);
+                RestartDecision::Recover("the node restarts to repair its data. Check the disk")
             }
             _ => match self.on_failure {
-                OnFailure::Restart => Next::Retry(self.next_delay(now)),
-                OnFailure::Stop => Next::Stop,
+                OnFailure::Restart => RestartDecision::Retry(self.next_delay(now)),
+                OnFailure::Stop => RestartDecision::Stop,
             },
         }
     }
@@ -131,20 +132,23 @@ mod tests {
             thread: "network",
         };
         let next =
-            |config| RestartPolicy::new(OnFailure::Restart, &config).after(Instant::ZERO, &panic);
+            |config| RestartPolicy::new(OnFailure::Restart, &config).decide(Instant::ZERO, &panic);
 
         assert_eq!(
             next(ClusterConfig {
                 mode: Mode::Unreplicated,
                 ..ClusterConfig::default()
             }),
-            Next::Stop
+            RestartDecision::Stop
         );
         assert_eq!(
             next(ClusterConfig::local(1, &LocalPorts::from_base(9000))),
-            Next::Stop
+            RestartDecision::Stop
         );
-        assert_eq!(next(ClusterConfig::default()), Next::Retry(BACKOFF_MIN));
+        assert_eq!(
+            next(ClusterConfig::default()),
+            RestartDecision::Retry(BACKOFF_MIN)
+        );
     }
 
     #[test]
@@ -154,7 +158,10 @@ mod tests {
             me: MemberId::new(NodeId(1), Incarnation(1)),
         };
         let mut policy = RestartPolicy::new(OnFailure::Restart, &durable());
-        assert_eq!(policy.after(Instant::ZERO, &removed.into()), Next::Stop);
+        assert_eq!(
+            policy.decide(Instant::ZERO, &removed.into()),
+            RestartDecision::Stop
+        );
     }
 
     #[test]
@@ -163,13 +170,13 @@ mod tests {
         let full = stopped_by(StorageError::Full("the WAL".into()));
         for millis in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
             assert_eq!(
-                policy.after(Instant::ZERO, &full),
-                Next::Retry(Duration::from_millis(millis))
+                policy.decide(Instant::ZERO, &full),
+                RestartDecision::Retry(Duration::from_millis(millis))
             );
         }
         assert_eq!(
-            policy.after(Instant::ZERO + STABLE_AFTER, &full),
-            Next::Retry(BACKOFF_MIN)
+            policy.decide(Instant::ZERO + STABLE_AFTER, &full),
+            RestartDecision::Retry(BACKOFF_MIN)
         );
     }
 
@@ -177,26 +184,26 @@ mod tests {
     fn frequent_damage_counts_as_an_ordinary_failure_and_an_incompatible_build_is_final() {
         let damage = stopped_by(StorageError::Damaged("a page".into()));
         for (on_failure, ordinary) in [
-            (OnFailure::Restart, Next::Retry(BACKOFF_MIN)),
-            (OnFailure::Stop, Next::Stop),
+            (OnFailure::Restart, RestartDecision::Retry(BACKOFF_MIN)),
+            (OnFailure::Stop, RestartDecision::Stop),
         ] {
             let mut policy = RestartPolicy::new(on_failure, &durable());
             for _ in 0..REPAIRS_MAX {
                 assert!(matches!(
-                    policy.after(Instant::ZERO, &damage),
-                    Next::Recover(_)
+                    policy.decide(Instant::ZERO, &damage),
+                    RestartDecision::Recover(_)
                 ));
             }
-            assert_eq!(policy.after(Instant::ZERO, &damage), ordinary);
+            assert_eq!(policy.decide(Instant::ZERO, &damage), ordinary);
             assert!(matches!(
-                policy.after(Instant::ZERO + REPAIRS_WITHIN, &damage),
-                Next::Recover(_)
+                policy.decide(Instant::ZERO + REPAIR_WINDOW, &damage),
+                RestartDecision::Recover(_)
             ));
 
             let newer = stopped_by(StorageError::Version { found: 2, known: 1 });
             assert_eq!(
-                policy.after(Instant::ZERO + REPAIRS_WITHIN, &newer),
-                Next::Stop
+                policy.decide(Instant::ZERO + REPAIR_WINDOW, &newer),
+                RestartDecision::Stop
             );
         }
     }

@@ -23,7 +23,7 @@ pub enum RestoreNodeError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// Reading the backup or writing the node's data failed.
-    #[error("{}", explain(.0))]
+    #[error("{}", describe_storage_error(.0))]
     Storage(#[from] StorageError),
     /// The disk is too small for a new data directory.
     #[error(transparent)]
@@ -36,7 +36,7 @@ pub enum RestoreNodeError {
     Empty,
     /// There are several snapshots, possibly from different timelines.
     #[error("the snapshot store contains several backups; choose one with `backups::latest`")]
-    Several,
+    MultipleBackups,
     /// The backup was written by a different version.
     #[error("the backup was written by a different version; restore it with that version")]
     Version,
@@ -49,7 +49,7 @@ pub enum RestoreNodeError {
 }
 
 /// Replaces the error's usual advice, which only applies to a running node.
-fn explain(error: &StorageError) -> String {
+fn describe_storage_error(error: &StorageError) -> String {
     match error {
         StorageError::Full(what) => {
             format!("the disk is full: {what}. Free some disk space and restore again")
@@ -102,7 +102,7 @@ pub fn restore(
     let group = GroupId(config.group);
 
     if backup.list().len() > 1 {
-        return Err(RestoreNodeError::Several);
+        return Err(RestoreNodeError::MultipleBackups);
     }
     let newest = backup
         .list()
@@ -111,7 +111,7 @@ pub fn restore(
         .ok_or(RestoreNodeError::Empty)?;
     let backup = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
 
-    let membership = config.first_membership();
+    let membership = config.initial_membership();
     let store = store_config(safety);
     let engines = storage::engines()?;
     let tables = |directory: &Path| Tables::files(engines, directory, &Default::default(), false);

@@ -36,9 +36,9 @@ pub struct StoredState {
     /// Set if the node restarts from its on-disk tables instead of a snapshot.
     checkpoint: Option<Checkpoint>,
     /// The service versions in the newest snapshot and the log after it, oldest first.
-    stored: Vec<Arc<Descriptor>>,
+    stored_versions: Vec<Arc<Descriptor>>,
     /// The running cluster's active version, if a node has reported it.
-    running: Option<Arc<Descriptor>>,
+    cluster_version: Option<Arc<Descriptor>>,
     lost_data: Option<String>,
 }
 
@@ -55,7 +55,7 @@ impl StoredState {
         let stored = Vec::from_iter(newest.and_then(|opened| service_of_snapshot(&opened.meta)));
         Ok(Self {
             snapshots: Some(backup),
-            stored,
+            stored_versions: stored,
             ..Self::default()
         })
     }
@@ -63,7 +63,7 @@ impl StoredState {
     /// Returns the state of an empty node joining a cluster whose active version is `active`.
     pub fn of_cluster(active: Arc<Descriptor>) -> Self {
         Self {
-            running: Some(active),
+            cluster_version: Some(active),
             ..Self::default()
         }
     }
@@ -103,14 +103,14 @@ impl StoredState {
         Ok(Self {
             snapshots: if is_intact { Some(snapshots) } else { None },
             checkpoint,
-            stored: core.consensus().log().services(),
-            running: None,
+            stored_versions: core.consensus().log().services(),
+            cluster_version: None,
             lost_data: core.lost_data(),
         })
     }
 
-    pub(super) fn set_running(&mut self, running: Option<Arc<Descriptor>>) {
-        self.running = running;
+    pub(super) fn set_cluster_version(&mut self, running: Option<Arc<Descriptor>>) {
+        self.cluster_version = running;
     }
 
     /// Describes any unreadable data, which the node would have to fetch from its peers.
@@ -120,7 +120,10 @@ impl StoredState {
 
     /// Returns the active version according to the running cluster, or else the stored data.
     pub fn active_version(&self) -> Option<Arc<Descriptor>> {
-        self.running.as_ref().or(self.stored.last()).cloned()
+        self.cluster_version
+            .as_ref()
+            .or(self.stored_versions.last())
+            .cloned()
     }
 
     /// Checks that a node could start from this state with `service`, and returns the service's
@@ -139,16 +142,18 @@ impl StoredState {
     ) -> Result<Arc<Descriptor>, String> {
         let versions = service.versions(name)?;
         let own_version = Arc::clone(versions.own());
-        if let Some(running) = &self.running {
+        if let Some(running) = &self.cluster_version {
             versions.check(running).map_err(|error| error.to_string())?;
         }
-        DataIncompatibility::find(&versions, &self.stored).map_err(|error| error.to_string())?;
+        DataIncompatibility::check(&versions, &self.stored_versions)
+            .map_err(|error| error.to_string())?;
 
-        let Some(source) = self.open().map_err(|error| error.to_string())? else {
+        let Some(source) = self.open_source().map_err(|error| error.to_string())? else {
             return Ok(own_version);
         };
         let trial = || {
-            let mut applier = source.applier(Applier::new(service, config.applier_config(node)));
+            let mut applier =
+                source.prepare_applier(Applier::new(service, config.applier_config(node)));
             source
                 .restore(&mut applier)
                 .map_err(|error| error.to_string())?;
@@ -172,13 +177,13 @@ impl StoredState {
         service: Box<dyn Machine>,
         versions: &Versions,
     ) -> Result<Box<dyn Machine>, StartError> {
-        DataIncompatibility::find(versions, &self.stored)?;
-        let Some(source) = self.open()? else {
+        DataIncompatibility::check(versions, &self.stored_versions)?;
+        let Some(source) = self.open_source()? else {
             return Ok(service);
         };
 
         tracing::info!(%node, "the build has changed; test-loading the snapshot before starting");
-        let applier = source.applier(Applier::new(service, config.applier_config(node)));
+        let applier = source.prepare_applier(Applier::new(service, config.applier_config(node)));
         let trial = || applier.try_snapshot(|applier| source.restore(applier));
         on_service_stack(trial)
             .map_err(StartError::Thread)?
@@ -186,7 +191,7 @@ impl StoredState {
     }
 
     /// Opens the checkpoint or newest snapshot that the node would start from, if any.
-    fn open(&mut self) -> Result<Option<Source>, StorageError> {
+    fn open_source(&mut self) -> Result<Option<Source>, StorageError> {
         if let Some(checkpoint) = &self.checkpoint {
             return Ok(Some(Source::Checkpoint(checkpoint.clone())));
         }
@@ -206,7 +211,7 @@ enum Source {
 impl Source {
     /// Prepares `applier` for [`Self::restore`]. A snapshot's table rows are discarded, because
     /// they may not fit in memory.
-    fn applier(&self, applier: Applier) -> Applier {
+    fn prepare_applier(&self, applier: Applier) -> Applier {
         match self {
             Self::Snapshot(_) => applier.without_rows(),
             Self::Checkpoint(checkpoint) => {

@@ -16,11 +16,11 @@ use super::error::NodeError;
 use super::factory::ServiceFactory;
 use super::launcher::{Launcher, Run};
 use super::lifecycle::Lifecycle;
-use super::restarts::{Next, OnFailure, RestartPolicy};
+use super::restarts::{OnFailure, RestartDecision, RestartPolicy};
 use crate::metrics;
 
 /// Matches `WatchdogSec` in the systemd unit.
-const HUNG_AFTER: Duration = Duration::from_secs(30);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cloneable handle to an in-process node. Dropping the last one stops the node and waits for it.
 ///
@@ -126,13 +126,13 @@ impl Supervisor {
     /// Returns why the node isn't ready, or `None` if it is.
     pub fn unready_reason(&self) -> Option<String> {
         let unready = self.lifecycle.roles().unready()?;
-        let outage = self.lifecycle.outage();
+        let outage = self.lifecycle.outage_reason();
         Some(outage.unwrap_or_else(|| unready.to_string()))
     }
 
     /// Whether the node has neither stopped nor been [stalled](Self::stalled_for) for 30 s.
     pub fn is_live(&self) -> bool {
-        self.lifecycle.outcome().is_none() && self.stalled_for() < HUNG_AFTER
+        self.lifecycle.outcome().is_none() && self.stalled_for() < WATCHDOG_TIMEOUT
     }
 
     /// Wakes the network thread, and returns how long it has left earlier wake-ups unanswered. A
@@ -208,14 +208,14 @@ impl Supervision {
         let node = self.lifecycle.id();
         let mut outcome = self.join(first_run);
         while let Err(cause) = outcome {
-            let next = self.policy.after(self.clock.now(), &cause);
+            let next = self.policy.decide(self.clock.now(), &cause);
             let error = NodeError::new(node, cause);
             let delay = match next {
-                Next::Recover(message) => {
+                RestartDecision::Recover(message) => {
                     tracing::warn!(%node, error = %format_args!("{error:#}"), "{message}");
                     Duration::ZERO
                 }
-                Next::Retry(delay) if !self.lifecycle.stopper().is_requested() => {
+                RestartDecision::Retry(delay) if !self.lifecycle.stopper().is_requested() => {
                     tracing::warn!(
                         %node,
                         error = %format_args!("{error:#}"),
@@ -223,11 +223,11 @@ impl Supervision {
                     );
                     delay
                 }
-                Next::Retry(_) | Next::Stop => return Err(error),
+                RestartDecision::Retry(_) | RestartDecision::Stop => return Err(error),
             };
             self.lifecycle.set_restarting(error);
 
-            self.pause(delay);
+            self.sleep_unless_stopped(delay);
             if self.lifecycle.stopper().is_requested() {
                 break;
             }
@@ -262,7 +262,7 @@ impl Supervision {
         }
     }
 
-    fn pause(&self, delay: Duration) {
+    fn sleep_unless_stopped(&self, delay: Duration) {
         self.attach_to_stopper();
         let deadline = self.clock.now() + delay;
         while !self.lifecycle.stopper().is_requested() && self.clock.now() < deadline {

@@ -21,7 +21,7 @@ pub(super) struct RoleAddress {
 }
 
 impl RoleAddress {
-    fn local(&self) -> Address {
+    fn bind_address(&self) -> Address {
         let Some(listen) = self.listen else {
             return self.advertised;
         };
@@ -43,12 +43,12 @@ impl RoleAddress {
         } else {
             address_key
         };
-        bind(field, self.local())
+        bind(field, self.bind_address())
     }
 
     /// An address at which this process can always reach the role.
-    pub(super) fn internal(&self) -> Address {
-        let local = self.local();
+    pub(super) fn locally_reachable(&self) -> Address {
+        let local = self.bind_address();
         if local.ip().is_unspecified() {
             Address::v4(Ipv4Addr::LOCALHOST, local.port())
         } else {
@@ -59,7 +59,10 @@ impl RoleAddress {
     /// Spawns a thread that keeps resolving the role's host name, and sends its current addresses
     /// to `role`. Returns `None` if the socket is bound to the advertised address, which then can't
     /// change.
-    pub(super) fn track(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
+    pub(super) fn spawn_tracker(
+        mut self,
+        role: SyncSender<Location>,
+    ) -> io::Result<Option<Periodic>> {
         if self.listen.is_none() {
             return Ok(None);
         }
@@ -73,13 +76,13 @@ impl RoleAddress {
 
             // Nodes only accept a role's packets from its advertised address.
             let ip = self.advertised.ip();
-            let source = if self.local().ip().is_unspecified() && host::is_local(ip) {
+            let source = if self.bind_address().ip().is_unspecified() && host::is_local(ip) {
                 Some(ip)
             } else {
                 None
             };
             _ = role.try_send(Location {
-                addresses: vec![self.advertised, self.internal()],
+                addresses: vec![self.advertised, self.locally_reachable()],
                 source,
             });
         };

@@ -122,9 +122,9 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
 
     let permits_plain = config.sessionless_clients;
     let make_protector = move |keys: &Keys| keys.gateway(section.address, permits_plain);
-    let options = options(config, 0);
+    let options = role_options(config, 0);
     let run = |options| run_gateway(gateway, socket, options);
-    start(
+    start_role(
         config,
         run,
         address,
@@ -154,10 +154,10 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let make_protector = move |keys: &Keys| keys.gateway(advertised, permits_plain);
     let options = RoleOptions {
         send_as_clients: !router.servers.is_empty(),
-        ..options(config, 0)
+        ..role_options(config, 0)
     };
     let run = |options| run_router(router, socket, options);
-    start(
+    start_role(
         config,
         run,
         address,
@@ -223,10 +223,10 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         .unwrap_or(0);
     let options = RoleOptions {
         group: if configs.len() == 1 { first.group } else { 0 },
-        ..options(first, datagram_max)
+        ..role_options(first, datagram_max)
     };
     let run = |options| run_aggregator(groups, socket, joined, options);
-    start(
+    start_role(
         first,
         run,
         address,
@@ -297,7 +297,7 @@ fn load_keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyErro
 
 /// Returns the options common to all roles. `datagram_max` can raise the default size limit, but
 /// not lower it.
-fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
+fn role_options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     let default = SocketOptions::default();
     RoleOptions {
         group: config.group,
@@ -314,7 +314,7 @@ fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
 
 /// Starts a role with `run`, along with its helper threads. `make_protector` is called again
 /// whenever the key file is replaced.
-fn start(
+fn start_role(
     config: &ClusterConfig,
     run: impl FnOnce(RoleOptions) -> Result<RunningRole, shell::RoleStartError>,
     address: RoleAddress,
@@ -346,9 +346,9 @@ fn start(
         .transpose()
         .map_err(shell::RoleStartError::Thread)?;
 
-    let subject = Subject::Role(address.internal());
+    let subject = Subject::Role(address.locally_reachable());
     let _names = address
-        .track(running.relocator())
+        .spawn_tracker(running.relocator())
         .map_err(shell::RoleStartError::Thread)?;
     let _metrics = metrics
         .map(|address| MetricsServer::start(address, subject, config.client_options()))
@@ -390,7 +390,7 @@ impl StartedRole {
 
         let thread = Periodic::spawn("interfaces".to_owned(), move || {
             for attachment in &mut attachments {
-                attachment.renew();
+                attachment.reattach_if_changed();
             }
         });
         self.interfaces = Some(thread.map_err(shell::RoleStartError::Thread)?);

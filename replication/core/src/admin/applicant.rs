@@ -1,4 +1,4 @@
-use super::command::{InvalidCommand, host, node_id};
+use super::command::{InvalidCommand, parse_host_address, parse_node_id};
 use crate::id::{Incarnation, NodeId};
 use crate::membership::{Addresses, HostName, UNCLAIMED};
 
@@ -16,7 +16,7 @@ pub struct Applicant {
     /// The node's last incarnation known to the joining process, or 0. The leader removes it if it
     /// is still a member. A delayed duplicate is harmless: the leader never removes a later
     /// incarnation, and rejects the applicant if a later one has been removed.
-    pub after: Incarnation,
+    pub last_incarnation: Incarnation,
     /// Whether the node stays a learner instead of being promoted once it has caught up.
     pub learner: bool,
     /// Whether the node may join as a newcomer. Otherwise the membership must be awaiting its id,
@@ -32,7 +32,7 @@ impl Applicant {
             addresses,
             name: None,
             boot_id: UNCLAIMED,
-            after: Incarnation(0),
+            last_incarnation: Incarnation(0),
             learner,
             join: true,
         }
@@ -68,11 +68,12 @@ impl Application {
         if self.boot_id != UNCLAIMED {
             return None;
         }
-        node_id(self.node).ok()
+        parse_node_id(self.node).ok()
     }
 
-    pub(crate) fn applicant(&self) -> Result<Applicant, InvalidCommand> {
-        let parse_address = |text: &str, what| host(text).ok_or(InvalidCommand::Invalid { what });
+    pub(crate) fn to_applicant(&self) -> Result<Applicant, InvalidCommand> {
+        let parse_address =
+            |text: &str, what| parse_host_address(text).ok_or(InvalidCommand::Invalid { what });
         let parse_name = |text: &String| {
             HostName::parse(text.as_bytes()).ok_or(InvalidCommand::Invalid { what: "name" })
         };
@@ -88,11 +89,11 @@ impl Application {
         };
 
         Ok(Applicant {
-            node: node_id(self.node)?,
+            node: parse_node_id(self.node)?,
             addresses,
             name: self.name.as_ref().map(parse_name).transpose()?,
             boot_id: self.boot_id,
-            after: Incarnation(self.after),
+            last_incarnation: Incarnation(self.after),
             learner: self.learner,
             join: self.join,
         })
@@ -106,7 +107,7 @@ impl From<Applicant> for Application {
             addresses,
             name,
             boot_id,
-            after,
+            last_incarnation: after,
             learner,
             join,
         } = applicant;
@@ -139,14 +140,17 @@ mod tests {
         Applicant {
             name: HostName::parse(b"four"),
             boot_id: 9,
-            after: Incarnation(7),
+            last_incarnation: Incarnation(7),
             ..announced
         }
     }
 
     #[test]
     fn an_applicant_survives_its_wire_format() {
-        assert_eq!(Application::from(applicant()).applicant(), Ok(applicant()));
+        assert_eq!(
+            Application::from(applicant()).to_applicant(),
+            Ok(applicant())
+        );
     }
 
     #[test]
@@ -219,7 +223,7 @@ mod tests {
         ];
         for (what, application) in invalid {
             assert_eq!(
-                application.applicant(),
+                application.to_applicant(),
                 Err(InvalidCommand::Invalid { what })
             );
         }

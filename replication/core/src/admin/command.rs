@@ -253,14 +253,14 @@ impl Founders {
     pub fn boot_ids(&self) -> Result<BTreeMap<NodeId, u64>, InvalidCommand> {
         self.boot_ids
             .iter()
-            .map(|(node, boot_id)| Ok((node_id(*node)?, *boot_id)))
+            .map(|(node, boot_id)| Ok((parse_node_id(*node)?, *boot_id)))
             .collect()
     }
 }
 
 /// Derives a new cluster's provisional id from its founders' boot ids, so that repeating an `Init`
 /// starts the same cluster. The first leader completes the id later.
-pub fn cluster_of(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
+pub fn provisional_cluster_id(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
     let words: Vec<u64> = boot_ids
         .iter()
         .flat_map(|(node, boot_id)| [node.0.into(), *boot_id])
@@ -306,7 +306,7 @@ pub enum InvalidCommand {
 impl InvalidCommand {
     /// Returns the reason to refuse the command with. One that may come from a newer build is
     /// unsupported rather than invalid.
-    pub(crate) fn reason(&self) -> RefusalReason {
+    pub(crate) fn refusal_reason(&self) -> RefusalReason {
         match self {
             Self::Newer { .. } | Self::Unknown => RefusalReason::Unsupported,
             Self::TooLong { .. } | Self::Malformed | Self::Invalid { .. } => {
@@ -317,7 +317,7 @@ impl InvalidCommand {
 }
 
 /// Validates a node id in a command.
-pub fn node_id(number: u32) -> Result<NodeId, InvalidCommand> {
+pub fn parse_node_id(number: u32) -> Result<NodeId, InvalidCommand> {
     u16::try_from(number)
         .ok()
         .filter(|number| (1..=NodeId::MAX).contains(number))
@@ -325,7 +325,7 @@ pub fn node_id(number: u32) -> Result<NodeId, InvalidCommand> {
         .ok_or(InvalidCommand::Invalid { what: "node" })
 }
 
-pub(super) fn host(text: &str) -> Option<Address> {
+pub(super) fn parse_host_address(text: &str) -> Option<Address> {
     text.parse().ok().filter(Address::is_host)
 }
 
@@ -423,7 +423,7 @@ mod tests {
                 AdminMessage::decode(&message.encode_to_vec()),
                 Err(expected.clone())
             );
-            assert_eq!(expected.reason(), RefusalReason::Unsupported);
+            assert_eq!(expected.refusal_reason(), RefusalReason::Unsupported);
         }
     }
 

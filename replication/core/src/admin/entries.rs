@@ -12,7 +12,7 @@ use crate::log::clock::LogClock;
 use crate::storage::hashes::StateHash;
 
 /// Distinguishes a report from a refusal: no protobuf message starts with this byte.
-const MARK: u8 = 0xfe;
+const REPORT_PREFIX: u8 = 0xfe;
 
 /// Requests a piece of the concatenated [records](crate::storage::StoredRecord) of a log range.
 ///
@@ -107,12 +107,12 @@ impl ConfirmedHash {
 
     /// Whether `digest`, computed by this `version` of the service, is consistent with the hash.
     pub fn matches(&self, digest: StateDigest, version: u32) -> bool {
-        let local = digest.comparable(BuildInfo { version, build: 0 });
+        let local = digest.to_comparable(BuildInfo { version, build: 0 });
         let confirmed = StateHash {
             index: self.index,
             replies: self.replies,
             state: self.state,
-            is_of_tables: self.is_of_tables,
+            is_table_hash: self.is_of_tables,
             ..local
         };
         !local.contradicts(&confirmed)
@@ -125,7 +125,7 @@ impl From<StateHash> for ConfirmedHash {
             index: hash.index,
             replies: hash.replies,
             state: hash.state,
-            is_of_tables: hash.is_of_tables,
+            is_of_tables: hash.is_table_hash,
         }
     }
 }
@@ -134,14 +134,14 @@ impl EntriesReport {
     /// Encodes the report.
     pub fn emit(&self) -> Bytes {
         let mut buf = Vec::with_capacity(1 + self.encoded_len());
-        buf.push(MARK);
+        buf.push(REPORT_PREFIX);
         self.encode(&mut buf).expect("a vector grows as needed");
         buf.into()
     }
 
     /// Decodes a report, or returns `None` if it is malformed.
     pub fn parse(bytes: &Bytes) -> Option<Self> {
-        if bytes.first() != Some(&MARK) {
+        if bytes.first() != Some(&REPORT_PREFIX) {
             return None;
         }
         Self::decode(bytes.slice(1..)).ok()
@@ -179,7 +179,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_are_safe(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            _ = EntriesReport::parse(&[&[MARK], &bytes[..]].concat().into());
+            _ = EntriesReport::parse(&[&[REPORT_PREFIX], &bytes[..]].concat().into());
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::membership::{Member, Membership};
 
 /// Reports larger than this many bytes omit host names. The client's address may be spoofed, so a
 /// reply must not be more than three times the size of the padded request.
-const WITH_NAMES_MAX: usize = 700;
+const LEN_WITH_NAMES_MAX: usize = 700;
 
 /// The latest committed membership known to the responding node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -44,7 +44,7 @@ impl MembersReport {
             has_later_membership: self.has_later_membership,
         };
 
-        if message.encoded_len() > WITH_NAMES_MAX {
+        if message.encoded_len() > LEN_WITH_NAMES_MAX {
             let without_names = Membership {
                 names: BTreeMap::new(),
                 ..self.membership.clone()
@@ -71,7 +71,7 @@ impl MembersReport {
         let leader = u16::try_from(message.leader)
             .ok()
             .map(NodeId)
-            .filter(|node| membership.of_node(*node).is_some());
+            .filter(|node| membership.member_of(*node).is_some());
 
         Some(Self {
             group: GroupId(message.group),
@@ -96,7 +96,7 @@ impl MembersReport {
 
     /// The leader, if it is known and a member.
     pub fn leader(&self) -> Option<(MemberId, &Member)> {
-        self.membership.of_node(self.leader?)
+        self.membership.member_of(self.leader?)
     }
 }
 
@@ -151,7 +151,7 @@ mod tests {
         MembersReport {
             group: GroupId(3),
             cluster: ClusterId(7),
-            membership: Membership::of_voters([1, 2, 3].map(voter)),
+            membership: Membership::from_voters([1, 2, 3].map(voter)),
             leader: Some(NodeId(2)),
             term: 4,
             config_index: 9,

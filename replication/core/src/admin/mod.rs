@@ -35,7 +35,7 @@ mod snapshots;
 pub use applicant::{Applicant, Application};
 pub use command::{
     AdminCommand, AdminMessage, COMMAND_LEN_MAX, Chunk, Founders, InvalidCommand, Operation, Query,
-    Release, Setting, VERSION, cluster_of, node_id,
+    Release, Setting, VERSION, parse_node_id, provisional_cluster_id,
 };
 pub use entries::{ConfirmedHash, Entries, EntriesReport, LogStatus};
 pub use members::MembersReport;

@@ -2,7 +2,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use r2p2::Address;
 
-use super::command::{VERSION, host};
+use super::command::{VERSION, parse_host_address};
 use crate::id::{MemberId, NodeId};
 
 /// A node's reply to a mutating command.
@@ -116,17 +116,17 @@ impl AdminReply {
 
     /// Decodes a [`RefusalReason::Forbidden`] refusal. It can replace any report, so check for it
     /// first.
-    pub fn forbidden(bytes: &[u8]) -> Option<Refusal> {
-        Self::refusal(bytes, RefusalReason::Forbidden)
+    pub fn decode_forbidden(bytes: &[u8]) -> Option<Refusal> {
+        Self::decode_refusal(bytes, RefusalReason::Forbidden)
     }
 
     /// Decodes a [`RefusalReason::Waiting`] refusal, with which a node that isn't a member yet
     /// answers every query except `status`.
-    pub fn waiting(bytes: &[u8]) -> Option<Refusal> {
-        Self::refusal(bytes, RefusalReason::Waiting)
+    pub fn decode_waiting(bytes: &[u8]) -> Option<Refusal> {
+        Self::decode_refusal(bytes, RefusalReason::Waiting)
     }
 
-    fn refusal(bytes: &[u8], reason: RefusalReason) -> Option<Refusal> {
+    fn decode_refusal(bytes: &[u8], reason: RefusalReason) -> Option<Refusal> {
         match Self::decode(bytes)? {
             Self::Refused(refusal) if refusal.reason == reason => Some(refusal),
             Self::Refused(_) | Self::Accepted { .. } => None,
@@ -149,7 +149,7 @@ impl AdminReply {
                 Some(Self::Accepted { epoch, member })
             }
             (None, Some(refused)) => {
-                let leader = host(&refused.leader_requests).and_then(|requests| {
+                let leader = parse_host_address(&refused.leader_requests).and_then(|requests| {
                     let node = NodeId(u16::try_from(refused.leader).ok()?);
                     Some(LeaderHint { node, requests })
                 });

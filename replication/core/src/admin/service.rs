@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::service::Descriptor;
 
 /// Distinguishes a report from a protobuf refusal.
-const MARK: u8 = 0xfe;
+const REPORT_PREFIX: u8 = 0xfe;
 
 /// The service that a group runs, according to the responding node's latest settings.
 ///
@@ -19,7 +19,7 @@ pub struct ServiceReport {
 impl ServiceReport {
     /// Encodes the report as 0xfe, followed by [`Descriptor::emit`] if there is a service.
     pub fn encode(&self) -> Bytes {
-        [MARK]
+        [REPORT_PREFIX]
             .into_iter()
             .chain(self.active.iter().flat_map(|service| service.emit()))
             .collect()
@@ -27,7 +27,7 @@ impl ServiceReport {
 
     /// Decodes a report, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let active = match bytes.strip_prefix(&[MARK])? {
+        let active = match bytes.strip_prefix(&[REPORT_PREFIX])? {
             [] => None,
             descriptor => Some(Arc::new(Descriptor::parse(descriptor)?)),
         };

@@ -25,7 +25,7 @@ pub struct ChunkReport {
 }
 
 /// Distinguishes a chunk from a protobuf refusal.
-const CHUNK_MARK: u8 = 0xff;
+const CHUNK_PREFIX: u8 = 0xff;
 
 impl SnapshotsReport {
     /// Encodes the report.
@@ -59,7 +59,7 @@ impl ChunkReport {
         } = self.chunk;
 
         let mut buf = Vec::with_capacity(1 + SnapshotInfo::LEN + 16 + bytes.len());
-        buf.put_u8(CHUNK_MARK);
+        buf.put_u8(CHUNK_PREFIX);
         buf.put_slice(&self.info.emit());
         buf.put_u64(number);
         buf.put_u64(checksum);
@@ -70,7 +70,7 @@ impl ChunkReport {
     /// Decodes a report, or returns `None` if it is malformed. Verifying the checksum is left to
     /// the snapshot store.
     pub fn decode(mut buf: Bytes) -> Option<Self> {
-        if buf.try_get_u8().ok()? != CHUNK_MARK {
+        if buf.try_get_u8().ok()? != CHUNK_PREFIX {
             return None;
         }
 

@@ -35,7 +35,7 @@ pub struct ApplierConfig {
     pub feedback_epoch: u64,
     /// Initial event retransmission round, or `None` to derive it from the time. Simulations start
     /// just before the round number wraps around.
-    pub rounds_after: Option<u64>,
+    pub initial_round: Option<u64>,
     /// Number of threads that run [jobs](super::Job). With 0, everything runs on the applier's
     /// thread.
     pub workers: usize,
@@ -54,7 +54,7 @@ impl ApplierConfig {
             format: Format::NEWEST,
             forwarders: Vec::new(),
             feedback_epoch: 0,
-            rounds_after: None,
+            initial_round: None,
             workers: 0,
         }
     }

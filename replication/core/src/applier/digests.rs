@@ -11,7 +11,7 @@ use crate::membership::Membership;
 use crate::message::StateHash;
 
 /// A replica that lags by more hashes than this is only compared once it has caught up.
-const KEPT_MAX: usize = 16;
+const HISTORY_MAX: usize = 16;
 
 /// Hashes of the replicated state at a log index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,7 +27,7 @@ pub struct StateDigest {
     pub state: Option<u64>,
     /// Whether `state` is the library's [table hash](crate::table::Summary) rather than the
     /// service's own.
-    pub is_of_tables: bool,
+    pub is_table_hash: bool,
 }
 
 impl StateDigest {
@@ -37,16 +37,16 @@ impl StateDigest {
     /// A build newer than the active version may hash equal states differently, and its new fields
     /// may differ between replicas until activation. Table hashes, however, are the same in all
     /// builds once any version is active.
-    pub(crate) fn comparable(self, program: BuildInfo) -> StateHash {
+    pub(crate) fn to_comparable(self, program: BuildInfo) -> StateHash {
         let is_build_active = self.version == program.version;
-        let is_comparable = is_build_active || (self.is_of_tables && self.version > 0);
+        let is_comparable = is_build_active || (self.is_table_hash && self.version > 0);
         let state = if is_comparable { self.state } else { None };
         StateHash {
             index: self.index,
             replies: self.replies,
             state,
-            is_of_tables: self.is_of_tables,
-            program,
+            is_table_hash: self.is_table_hash,
+            build_info: program,
         }
     }
 }
@@ -70,7 +70,7 @@ impl StateDigests {
     pub(crate) fn add(&mut self, member: MemberId, hash: StateHash) {
         let history = self.0.entry(member).or_default();
         history.retain(|earlier| earlier.index < hash.index);
-        if history.len() == KEPT_MAX {
+        if history.len() == HISTORY_MAX {
             history.pop_front();
         }
         history.push_back(hash);
@@ -84,7 +84,7 @@ impl StateDigests {
         self.0.get(&member)?.back().copied()
     }
 
-    pub(crate) fn at(&self, member: MemberId, index: LogIndex) -> Option<&StateHash> {
+    pub(crate) fn hash_at(&self, member: MemberId, index: LogIndex) -> Option<&StateHash> {
         self.0.get(&member)?.iter().find(|hash| hash.index == index)
     }
 
@@ -106,9 +106,9 @@ impl StateDigests {
             let state_vote = vote_on(&|hash| hash.comparable_state(ours));
 
             let verdict = match (replies_vote, state_vote) {
-                (Vote::Lost, _) | (_, Vote::Lost) => Verdict::Diverged,
-                (Vote::Won, Vote::Won) => Verdict::Confirmed(*ours),
-                (Vote::Won, Vote::Open) => Verdict::Confirmed(StateHash {
+                (Vote::QuorumDisagrees, _) | (_, Vote::QuorumDisagrees) => Verdict::Diverged,
+                (Vote::QuorumAgrees, Vote::QuorumAgrees) => Verdict::Confirmed(*ours),
+                (Vote::QuorumAgrees, Vote::Undecided) => Verdict::Confirmed(StateHash {
                     state: None,
                     ..*ours
                 }),
@@ -116,11 +116,11 @@ impl StateDigests {
                     dispute = Some((ours.index, Verdict::Disputed));
                     continue;
                 }
-                (Vote::Open, _) => continue,
+                (Vote::Undecided, _) => continue,
             };
 
             let agrees = |member| {
-                self.at(member, ours.index)
+                self.hash_at(member, ours.index)
                     .is_some_and(|hash| hash.replies == ours.replies)
             };
             verify!(
@@ -141,12 +141,12 @@ impl StateDigests {
         members: &Membership,
     ) -> Vote {
         let Some(our_hash) = select(ours) else {
-            return Vote::Open;
+            return Vote::Undecided;
         };
-        let hash_of = |member| self.at(member, ours.index).and_then(select);
+        let hash_of = |member| self.hash_at(member, ours.index).and_then(select);
         let has_quorum = |hash| members.is_quorum(|member| hash_of(member) == Some(hash));
         if has_quorum(our_hash) {
-            return Vote::Won;
+            return Vote::QuorumAgrees;
         }
 
         let mut dissenting = members
@@ -155,9 +155,9 @@ impl StateDigests {
             .filter(|hash| *hash != our_hash)
             .peekable();
         if dissenting.peek().is_none() {
-            Vote::Open
+            Vote::Undecided
         } else if dissenting.any(has_quorum) || mutated!(MinorityConvicts) {
-            Vote::Lost
+            Vote::QuorumDisagrees
         } else {
             Vote::Split
         }
@@ -168,22 +168,22 @@ impl StateDigests {
     ///
     /// That is the case if a quorum disagrees and runs another build, or if every member that
     /// disagrees runs another build.
-    pub(crate) fn other_build(
+    pub(crate) fn find_other_build(
         &self,
         me: MemberId,
         index: LogIndex,
         members: &Membership,
     ) -> Option<(MemberId, BuildInfo)> {
-        let ours = self.at(me, index)?;
+        let ours = self.hash_at(me, index)?;
         let build_if_disagrees = |member| {
-            self.at(member, index)
+            self.hash_at(member, index)
                 .filter(|hash| hash.contradicts(ours))
-                .map(|hash| hash.program)
+                .map(|hash| hash.build_info)
         };
         let disagrees_on_other_build =
-            |member| build_if_disagrees(member).is_some_and(|build| build != ours.program);
+            |member| build_if_disagrees(member).is_some_and(|build| build != ours.build_info);
         let disagrees_on_our_build =
-            |member: &MemberId| build_if_disagrees(*member) == Some(ours.program);
+            |member: &MemberId| build_if_disagrees(*member) == Some(ours.build_info);
 
         if !members.is_quorum(disagrees_on_other_build) && self.0.keys().any(disagrees_on_our_build)
         {
@@ -201,7 +201,7 @@ impl StateDigests {
     pub(crate) fn newest_difference(&self, a: MemberId, b: MemberId) -> Option<LogIndex> {
         let mut newest_first = self.0.get(&a)?.iter().rev();
         let (hash_a, hash_b) =
-            newest_first.find_map(|hash| Some((hash, self.at(b, hash.index)?)))?;
+            newest_first.find_map(|hash| Some((hash, self.hash_at(b, hash.index)?)))?;
         if hash_a.contradicts(hash_b) {
             Some(hash_a.index)
         } else {
@@ -212,12 +212,12 @@ impl StateDigests {
 
 #[derive(Clone, Copy)]
 enum Vote {
-    Won,
-    Lost,
+    QuorumAgrees,
+    QuorumDisagrees,
     /// No hash has a quorum, and at least one voter disagrees.
     Split,
     /// Nobody disagrees but too few have reported, or this replica has no such hash.
-    Open,
+    Undecided,
 }
 
 #[cfg(test)]
@@ -234,24 +234,25 @@ mod tests {
             replies,
             ..StateHash::default()
         };
-        for index in 0..=KEPT_MAX as u64 {
+        for index in 0..=HISTORY_MAX as u64 {
             all.add(member, hash(index, 1));
         }
-        assert_eq!(all.0[&member].len(), KEPT_MAX);
+        assert_eq!(all.0[&member].len(), HISTORY_MAX);
         all.add(member, hash(2, 7));
         assert_eq!(all.0[&member], [hash(1, 1), hash(2, 7)]);
     }
 
     #[test]
-    fn only_a_program_of_the_version_in_force_reports_a_hash_of_the_state() {
+    fn only_a_build_of_the_active_version_reports_a_hash_of_the_state() {
         let digest = StateDigest {
             index: 5,
             version: 1,
             replies: 6,
             state: Some(7),
-            is_of_tables: false,
+            is_table_hash: false,
         };
-        let states = [1, 2].map(|version| digest.comparable(BuildInfo { version, build: 0 }).state);
+        let states =
+            [1, 2].map(|version| digest.to_comparable(BuildInfo { version, build: 0 }).state);
         assert_eq!(states, [Some(7), None]);
     }
 }

@@ -26,7 +26,7 @@ use super::unacknowledged::Unacknowledged;
 use crate::id::LogIndex;
 use crate::log::settings::Settings;
 use crate::panics::catch;
-use crate::restore::{RestoreError, array, read_error, read_exactly};
+use crate::restore::{RestoreError, read_array, read_error, read_exactly};
 use crate::service::table::scope;
 use crate::service::{
     AgreedClock, Descriptor, Machine, PartitionTokens, SnapshotView, Timers, UnixTime,
@@ -34,7 +34,7 @@ use crate::service::{
 use crate::session::fields::{FieldReader, write_u64s};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
-use crate::snapshot::{SnapshotStoreEvent, SnapshotWanted};
+use crate::snapshot::{SnapshotRequest, SnapshotStoreEvent};
 use crate::storage::StorageError;
 use crate::table::stream::{self, Destination, Image};
 use crate::table::{ByteTable, Store};
@@ -57,11 +57,11 @@ pub struct Frozen {
     /// `Err` holds the panic message if `view` panicked.
     service: Result<Box<dyn SnapshotView>, String>,
     tables: Vec<Image>,
-    origin: Origin,
+    store_version: StoreVersion,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Origin {
+pub(super) struct StoreVersion {
     /// See [`ApplyReport::table_growth`](super::ApplyReport::table_growth).
     pub(super) growth: u64,
     /// How often the whole state had been replaced, for example by a snapshot.
@@ -72,7 +72,7 @@ pub(super) struct Origin {
 pub(super) struct Head {
     pub(super) sections: Sections,
     pub(super) hash: Option<u64>,
-    pub(super) program: u32,
+    pub(super) build_version: u32,
 }
 
 /// The replicated state other than the service's own.
@@ -89,20 +89,20 @@ pub(super) struct Sections {
 }
 
 impl Frozen {
-    pub(super) fn new(head: Head, service: &dyn Machine, origin: Origin) -> Self {
+    pub(super) fn new(head: Head, service: &dyn Machine, origin: StoreVersion) -> Self {
         let (service, tables) = scope::collect(|| catch(|| service.view()));
         Self {
             head,
             service,
-            tables: tables.into_iter().map(Image::of).collect(),
-            origin,
+            tables: tables.into_iter().map(Image::freeze).collect(),
+            store_version: origin,
         }
     }
 
     /// Whether to save this state as a checkpoint in `store` rather than as a snapshot file, which
     /// is the case once any table has been written to.
     pub fn belongs_in(&self, store: &Store) -> bool {
-        self.origin.growth > 0 || store.checkpoint().is_some()
+        self.store_version.growth > 0 || store.checkpoint().is_some()
     }
 
     /// Writes a checkpoint to `store`, blocking until it is synced, and frees the saved table
@@ -112,9 +112,9 @@ impl Frozen {
     pub fn save(
         self,
         store: &Store,
-        wanted: &SnapshotWanted,
+        wanted: &SnapshotRequest,
     ) -> Result<SnapshotStoreEvent, StorageError> {
-        let Origin { growth, generation } = self.origin;
+        let StoreVersion { growth, generation } = self.store_version;
         match store.commit(wanted, generation, |to| self.write_without_tables(to)) {
             Ok(Some(info)) => Ok(SnapshotStoreEvent::Saved { info, growth }),
             Ok(None) => Ok(SnapshotStoreEvent::NotSaved(None)),
@@ -177,7 +177,7 @@ impl Head {
         let Self {
             sections,
             hash,
-            program,
+            build_version: program,
         } = self;
 
         to.write_all(&VERSION.to_be_bytes())?;
@@ -200,7 +200,7 @@ impl Head {
 
         // The numbering is omitted if the reader can derive it from the applied index.
         let numbers = sections.numbering.to_numbers(&sections.tokens);
-        let derived = Numbering::plain(sections.applied, sections.settings.timeline);
+        let derived = Numbering::without_bundles(sections.applied, sections.settings.timeline);
         if numbers != derived.to_numbers(&PartitionTokens::default()) {
             write_section(to, SECTION_NUMBERING, |to| {
                 write_u64s(to, numbers.iter().copied())
@@ -223,9 +223,9 @@ impl Head {
             .into());
         }
 
-        let applied = u64::from_be_bytes(array(from)?);
-        let [has_hash] = array(from)?;
-        let hash = u64::from_be_bytes(array(from)?);
+        let applied = u64::from_be_bytes(read_array(from)?);
+        let [has_hash] = read_array(from)?;
+        let hash = u64::from_be_bytes(read_array(from)?);
         let hash = match has_hash {
             0 => None,
             1 => Some(hash),
@@ -248,27 +248,27 @@ impl Head {
         let (clock, timers, unacknowledged) = stream_section(from, SECTION_PENDING, read_pending)?;
 
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);
-        let replies_hash = u64::from_be_bytes(array(&mut hashes)?);
-        let program = u32::from_be_bytes(array(&mut hashes)?);
-        let complement = u32::from_be_bytes(array(&mut hashes)?);
+        let replies_hash = u64::from_be_bytes(read_array(&mut hashes)?);
+        let program = u32::from_be_bytes(read_array(&mut hashes)?);
+        let complement = u32::from_be_bytes(read_array(&mut hashes)?);
         // A corrupt version would silently disable the state hash check.
         if program != !complement {
             return Err(damaged("the build's service version cannot be read"));
         }
 
         // The numbering section is optional.
-        let mut numbering = Numbering::plain(applied, settings.timeline);
+        let mut numbering = Numbering::without_bundles(applied, settings.timeline);
         let mut tokens = PartitionTokens::default();
-        let mut kind = u16::from_be_bytes(array(from)?);
+        let mut kind = u16::from_be_bytes(read_array(from)?);
         if kind == SECTION_NUMBERING {
-            let len = u64::from_be_bytes(array(from)?);
+            let len = u64::from_be_bytes(read_array(from)?);
             let bytes = read_exactly(from, len)?;
             let (words, rest) = bytes.as_chunks();
             let numbers: Vec<u64> = words.iter().copied().map(u64::from_be_bytes).collect();
             (numbering, tokens) = Numbering::from_numbers(&numbers, settings.timeline)
                 .filter(|(numbering, _)| rest.is_empty() && numbering.last() >= applied)
                 .ok_or(damaged("the last operation number cannot be read"))?;
-            kind = u16::from_be_bytes(array(from)?);
+            kind = u16::from_be_bytes(read_array(from)?);
         }
         if kind != SECTION_END {
             return Err(damaged("it contains an unknown section"));
@@ -288,7 +288,7 @@ impl Head {
         Ok(Self {
             sections,
             hash,
-            program,
+            build_version: program,
         })
     }
 }
@@ -297,7 +297,7 @@ impl Sections {
     pub(super) fn empty(settings: Settings) -> Self {
         Self {
             applied: 0,
-            numbering: Numbering::plain(0, settings.timeline),
+            numbering: Numbering::without_bundles(0, settings.timeline),
             tokens: PartitionTokens::default(),
             sessions: SessionTable::new(settings.sessions),
             settings,
@@ -333,10 +333,10 @@ pub(super) fn read_tables(
     from: &mut dyn Read,
     to: &Destination,
 ) -> Result<(Vec<ByteTable>, u16), RestoreError> {
-    match u16::from_be_bytes(array(from)?) {
+    match u16::from_be_bytes(read_array(from)?) {
         stream::VERSION => {
             let tables = stream::read(from, to)?;
-            let version = u16::from_be_bytes(array(from)?);
+            let version = u16::from_be_bytes(read_array(from)?);
             Ok((tables, version))
         }
         version => Ok((Vec::new(), version)),
@@ -448,8 +448,8 @@ fn stream_section<T>(
 }
 
 fn read_section_len(from: &mut dyn Read, kind: u16) -> Result<u64, RestoreError> {
-    if u16::from_be_bytes(array(from)?) != kind {
+    if u16::from_be_bytes(read_array(from)?) != kind {
         return Err(damaged("a section is missing"));
     }
-    Ok(u64::from_be_bytes(array(from)?))
+    Ok(u64::from_be_bytes(read_array(from)?))
 }

@@ -6,8 +6,8 @@ use crate::log::settings::Skip;
 pub(super) struct Health {
     condition: Condition,
     /// The entry that an operator last chose to skip, or 0.
-    skipped: LogIndex,
-    parts: Skip,
+    skipped_index: LogIndex,
+    skipped_parts: Skip,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -15,7 +15,7 @@ enum Condition {
     #[default]
     Healthy,
     Halted(Halt),
-    Broken,
+    RestoreFailed,
 }
 
 impl Health {
@@ -24,7 +24,7 @@ impl Health {
     }
 
     pub(super) fn is_broken(&self) -> bool {
-        self.condition == Condition::Broken
+        self.condition == Condition::RestoreFailed
     }
 
     pub(super) fn halt(&self) -> Option<Halt> {
@@ -34,34 +34,34 @@ impl Health {
         }
     }
 
-    pub(super) fn panicked(&mut self, halt: Halt) {
+    pub(super) fn record_panic(&mut self, halt: Halt) {
         self.condition = Condition::Halted(halt);
     }
 
     /// Records the outcome of a restore that got as far as modifying the state.
-    pub(super) fn restored(&mut self, succeeded: bool) {
+    pub(super) fn record_restore(&mut self, succeeded: bool) {
         self.condition = if succeeded {
             Condition::Healthy
         } else {
-            Condition::Broken
+            Condition::RestoreFailed
         };
     }
 
     pub(super) fn skip(&mut self, index: LogIndex, parts: Skip) {
-        self.skipped = index;
-        self.parts = parts;
+        self.skipped_index = index;
+        self.skipped_parts = parts;
     }
 
-    pub(super) fn skips(&self, index: LogIndex) -> bool {
-        self.skipped == index
+    pub(super) fn is_skipped(&self, index: LogIndex) -> bool {
+        self.skipped_index == index
     }
 
-    pub(super) fn skips_callbacks(&self, index: LogIndex) -> bool {
-        self.skips(index) && self.parts.covers(Skip::CALLBACKS)
+    pub(super) fn should_skip_callbacks(&self, index: LogIndex) -> bool {
+        self.is_skipped(index) && self.skipped_parts.contains(Skip::CALLBACKS)
     }
 
-    pub(super) fn skips_operation(&self, index: LogIndex, position: u8) -> bool {
-        self.skips(index) && self.parts.covers(Skip::operation(position))
+    pub(super) fn should_skip_operation(&self, index: LogIndex, position: u8) -> bool {
+        self.is_skipped(index) && self.skipped_parts.contains(Skip::operation(position))
     }
 
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
@@ -87,25 +87,29 @@ mod tests {
             is_in_timer: true,
         };
 
-        health.panicked(halt);
+        health.record_panic(halt);
         assert!(health.halt() == Some(halt) && !health.is_healthy() && !health.is_broken());
         assert!(health.check(4).is_ok() && health.check(5).is_err());
 
         health.skip(5, Skip::CALLBACKS);
-        health.restored(true);
-        assert!(health.is_healthy() && health.skips_callbacks(5) && !health.skips_operation(5, 0));
+        health.record_restore(true);
+        assert!(
+            health.is_healthy()
+                && health.should_skip_callbacks(5)
+                && !health.should_skip_operation(5, 0)
+        );
 
         health.skip(6, Skip::FIRST);
-        assert!(health.skips_operation(6, 0) && !health.skips_callbacks(5));
+        assert!(health.should_skip_operation(6, 0) && !health.should_skip_callbacks(5));
 
         health.skip(7, Skip::operation(2));
         assert!(
-            health.skips_operation(7, 2)
-                && !health.skips_operation(7, 0)
-                && !health.skips_callbacks(7)
+            health.should_skip_operation(7, 2)
+                && !health.should_skip_operation(7, 0)
+                && !health.should_skip_callbacks(7)
         );
 
-        health.restored(false);
+        health.record_restore(false);
         assert!(health.is_broken() && health.halt().is_none());
     }
 }

@@ -116,15 +116,15 @@ pub enum Unavailable {
 }
 
 impl LocalReply {
-    pub(super) fn of_request(id: LocalReadId, reply: &Reply) -> Self {
+    pub(super) fn from_reply(id: LocalReadId, reply: &Reply) -> Self {
         Self {
             id,
-            result: result_of(reply).map(LocalAnswer::Reply),
+            result: reply_to_result(reply).map(LocalAnswer::Reply),
         }
     }
 
     /// Collects the service's metrics, turning a panic or an invalid metric into an error.
-    pub(super) fn of_metrics(
+    pub(super) fn collect_metrics(
         id: LocalReadId,
         service: &dyn Machine,
         counters: &mut ApplierCounters,
@@ -146,7 +146,7 @@ impl LocalReply {
 }
 
 #[inline]
-pub(super) fn result_of(reply: &Reply) -> Result<Bytes, LocalReadError> {
+pub(super) fn reply_to_result(reply: &Reply) -> Result<Bytes, LocalReadError> {
     let text = || String::from_utf8_lossy(reply.as_bytes()).into_owned();
     if reply.refused() {
         Err(LocalReadError::Refused(text()))

@@ -66,18 +66,18 @@ pub use effect::{ApplierCounters, Effect};
 pub use failure::{ApplyPanic, Halt};
 use failure::{Cause, Panic};
 pub use frozen::Frozen;
-use frozen::{Head, Origin};
+use frozen::{Head, StoreVersion};
 use health::Health;
 pub use local::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply, Unavailable};
 use pipeline::Pipeline;
 pub use r2p2::wire::MESSAGE_COST;
 pub use replicated::ApplyReport;
-use replicated::{Replicated, Turn};
-use reply_writer::{Detour, ReplyWriter, Response};
+use replicated::{EntryContext, Replicated};
+use reply_writer::{NatRedirect, ReplyWriter, Response};
+use scheduler::{BorrowedApplier, NextAction, Retired, Scheduler, Started};
 pub use scheduler::{
     Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time,
 };
-use scheduler::{Lender, Next, Retired, Scheduler, Started};
 pub use unacknowledged::{MESSAGE_BYTES_MAX, message_bytes_max};
 pub use work::{Committed, Operations, Part, SLICE, Work};
 
@@ -114,15 +114,15 @@ pub struct Applier {
     local_replies: Vec<LocalReply>,
     executed_reads: Option<ExecutedReads>,
     counters: ApplierCounters,
-    tables: Destination,
+    table_destination: Destination,
     is_cold: bool,
     has_premature_row: bool,
     table_growth: u64,
     meter: Meter,
-    rounds_after: Option<u64>,
+    initial_round: Option<u64>,
 }
 
-struct Shared {
+struct RequestState {
     is_replier: bool,
     /// `None` if the request is sessionless or its session isn't open.
     session: Option<Handle>,
@@ -151,12 +151,12 @@ impl Applier {
             local_replies: Vec::new(),
             executed_reads: None,
             counters: ApplierCounters::default(),
-            tables: Destination::Memory,
+            table_destination: Destination::Memory,
             is_cold: false,
             has_premature_row: false,
             table_growth: 0,
             meter: Meter::default(),
-            rounds_after: config.rounds_after,
+            initial_round: config.initial_round,
         }
     }
 
@@ -164,7 +164,7 @@ impl Applier {
     #[must_use]
     pub fn with_store(self, store: Arc<Store>) -> Self {
         Self {
-            tables: Destination::Disk(store),
+            table_destination: Destination::Disk(store),
             ..self
         }
     }
@@ -183,7 +183,7 @@ impl Applier {
     #[must_use]
     pub fn without_rows(self) -> Self {
         Self {
-            tables: Destination::Nowhere,
+            table_destination: Destination::TrialLoad,
             ..self
         }
     }
@@ -191,7 +191,7 @@ impl Applier {
     /// The table store, if the node is durable.
     #[inline]
     pub fn store(&self) -> Option<&Arc<Store>> {
-        match &self.tables {
+        match &self.table_destination {
             Destination::Disk(store) => Some(store),
             _ => None,
         }
@@ -222,7 +222,7 @@ impl Applier {
                 let result = Err(LocalReadError::Unavailable(Unavailable::Halted(index)));
                 self.local_replies.push(LocalReply { id, result });
             }
-            return Ok(self.count(Effect::Halted));
+            return Ok(self.count_effect(Effect::Halted));
         }
 
         Ok(match work {
@@ -272,7 +272,7 @@ impl Applier {
                     now,
                     client,
                     (number, &sack),
-                    self.rounds_after,
+                    self.initial_round,
                     deliver,
                 );
                 Effect::Retransmitted
@@ -294,7 +294,7 @@ impl Applier {
                 Effect::Settings
             }
             Work::ReplyAt(index, address) => {
-                self.reply_writer.translate(index, address);
+                self.reply_writer.set_nat_address(index, address);
                 Effect::Settings
             }
             Work::Forwarders(forwarders) => {
@@ -355,11 +355,11 @@ impl Applier {
     ) -> Result<bool, ApplyPanic> {
         if !self.health.is_healthy() {
             self.assert_usable();
-            self.count(Effect::Halted);
+            self.count_effect(Effect::Halted);
             return Ok(true);
         }
 
-        let nat_address = self.reply_writer.translation(committed.index);
+        let nat_address = self.reply_writer.nat_address_for(committed.index);
         let resume_at = self.execute(committed, nat_address, None, send, should_continue)?;
         committed.part.position = resume_at.unwrap_or(committed.part.position);
         Ok(resume_at.is_none())
@@ -379,7 +379,7 @@ impl Applier {
     /// then pass exactly that work to [`handle`](Self::handle), in order.
     #[inline]
     pub fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
-        if self.pipeline.wants_requests(self.replicated.number()) && self.health.is_healthy() {
+        if self.pipeline.needs_refill(self.replicated.last_number()) && self.health.is_healthy() {
             self.pipeline.fill(
                 &mut upcoming.into_iter(),
                 &mut self.replicated,
@@ -475,16 +475,16 @@ impl Applier {
         }
         let logged_address = entry.request.client;
         self.reply_writer
-            .set_detour(nat_address.map(|nat_address| Detour {
+            .set_redirect(nat_address.map(|nat_address| NatRedirect {
                 logged_address,
                 nat_address,
             }));
 
         let time = self.replicated.begin_entry(index, entry.time);
-        let entry_context = Turn {
+        let entry_context = EntryContext {
             index,
             time,
-            is_skipped: self.health.skips_callbacks(index),
+            is_skipped: self.health.should_skip_callbacks(index),
         };
 
         let result = if entry.kind == EntryKind::Request {
@@ -501,9 +501,9 @@ impl Applier {
                     let context =
                         self.replicated
                             .context(0, time, self.sessions().caller(&entry.request));
-                    let shared = Shared {
+                    let shared = RequestState {
                         is_replier,
-                        session: self.replicated.enter(index, &entry.request),
+                        session: self.replicated.enter_session(index, &entry.request),
                         context,
                     };
                     self.execute_operations(shared, committed, started, send, should_continue)
@@ -511,7 +511,7 @@ impl Applier {
                 Err(panic) => Err(self.halt_at(committed, panic)),
             }
         } else {
-            match self.execute_other(entry_context, is_replier, committed, send) {
+            match self.execute_control_entry(entry_context, is_replier, committed, send) {
                 Ok(effect) => {
                     self.finish_operation(is_replier, committed, effect, send);
                     should_continue(self, committed, effect);
@@ -521,7 +521,7 @@ impl Applier {
             }
         };
 
-        self.reply_writer.set_detour(None);
+        self.reply_writer.set_redirect(None);
         self.table_growth += scope::growth() - growth_before;
         result
     }
@@ -531,7 +531,7 @@ impl Applier {
     #[inline(never)]
     fn execute_operations(
         &mut self,
-        mut shared: Shared,
+        mut shared: RequestState,
         committed: &Committed,
         mut started: Option<Started>,
         send: &mut Transmit<'_>,
@@ -561,7 +561,7 @@ impl Applier {
             if operation.part.is_last || committed.entry.request.bundling == Bundling::Member {
                 return Ok(None);
             }
-            if should_pause || self.pipeline.wants_requests(self.replicated.number()) {
+            if should_pause || self.pipeline.needs_refill(self.replicated.last_number()) {
                 return Ok(Some(operation.part.position + 1));
             }
         }
@@ -582,20 +582,20 @@ impl Applier {
                 &mut |message, to| self.reply_writer.send_message(message, to, send);
             let deliver = if is_replier { Some(deliver) } else { None };
             self.replicated
-                .post(operation.index, &mut self.counters, deliver);
+                .queue_events(operation.index, &mut self.counters, deliver);
         }
 
         if is_replier && operation.entry.is_request() && !mutated!(FeedbackForgotten) {
-            self.reply_writer.finished(&operation.entry.request);
+            self.reply_writer.queue_feedback(&operation.entry.request);
         }
-        self.replicated.end_part(operation.part);
-        self.count(effect);
+        self.replicated.finish_operation(operation.part);
+        self.count_effect(effect);
     }
 
     #[cold]
     fn halt_at(&mut self, operation: &Committed, panic: Panic) -> ApplyPanic {
         let is_in_timer = panic.cause == Cause::Timer;
-        self.health.panicked(Halt {
+        self.health.record_panic(Halt {
             index: operation.index,
             position: operation.part.position,
             is_in_timer,
@@ -604,9 +604,9 @@ impl Applier {
     }
 
     #[inline(never)]
-    fn execute_other(
+    fn execute_control_entry(
         &mut self,
-        entry_context: Turn,
+        entry_context: EntryContext,
         is_replier: bool,
         Committed { entry, body, .. }: &Committed,
         send: &mut Transmit<'_>,
@@ -637,7 +637,11 @@ impl Applier {
     }
 
     #[cold]
-    fn change_settings(&mut self, entry_context: Turn, body: &[u8]) -> Result<Effect, Panic> {
+    fn change_settings(
+        &mut self,
+        entry_context: EntryContext,
+        body: &[u8],
+    ) -> Result<Effect, Panic> {
         let settings = Settings::parse(body).expect("the node core has parsed the settings");
         self.replicated
             .prepare_for_settings(entry_context.index, &settings);
@@ -659,7 +663,7 @@ impl Applier {
     fn decline(
         &mut self,
         admission: Admission,
-        shared: &Shared,
+        shared: &RequestState,
         operation: &Committed,
         send: &mut Transmit<'_>,
     ) -> Effect {
@@ -671,7 +675,7 @@ impl Applier {
                 self.refuse_over_quota(shared, operation, send)
             }
             Admission::Execute if request.is_refused => {
-                self.refuse(shared, operation, refusal::OF_PANIC, send)
+                self.refuse(shared, operation, refusal::CLASSIFY_PANICKED, send)
             }
             Admission::Execute => {
                 self.counters.writes_forbidden += 1;
@@ -679,16 +683,16 @@ impl Applier {
                     .session
                     .map(|session| self.sessions().compatibility(session.client))
                     .unwrap_or_default();
-                let reason = refusal::of_reader(compatibility, &self.settings().service);
+                let reason = refusal::read_only_key(compatibility, &self.settings().service);
                 self.refuse(shared, operation, &reason, send)
             }
             Admission::Refuse => {
-                let reason = refusal::of_incompatibility(&self.settings().service);
+                let reason = refusal::incompatible_client(&self.settings().service);
                 self.refuse(shared, operation, &reason, send)
             }
             Admission::Duplicate(remembered) => {
                 if is_replier {
-                    let reply = Response::of_duplicate(&remembered, index, &mut self.counters);
+                    let reply = Response::for_duplicate(&remembered, index, &mut self.counters);
                     self.reply_writer
                         .send(request, &reply, &mut self.counters, send);
                 }
@@ -705,7 +709,7 @@ impl Applier {
             Admission::AboveWindow => {
                 if is_replier {
                     self.reply_writer
-                        .drop_request(request, &mut self.counters, send);
+                        .send_drop(request, &mut self.counters, send);
                 }
                 Effect::AboveWindow
             }
@@ -717,7 +721,7 @@ impl Applier {
     /// if `reason` no longer applies.
     fn refuse(
         &mut self,
-        shared: &Shared,
+        shared: &RequestState,
         operation: &Committed,
         reason: &str,
         send: &mut Transmit<'_>,
@@ -725,7 +729,7 @@ impl Applier {
         let Committed {
             index, ref entry, ..
         } = *operation;
-        let reply = self.reply_writer.new_reply();
+        let reply = self.reply_writer.cleared_reply();
         reply.refuse(reason);
         self.replicated
             .record_reply(shared.session, operation, reply);
@@ -741,17 +745,17 @@ impl Applier {
     /// repeats the original reply instead.
     fn refuse_over_quota(
         &mut self,
-        shared: &Shared,
+        shared: &RequestState,
         operation: &Committed,
         send: &mut Transmit<'_>,
     ) -> Effect {
-        let reply = self.reply_writer.new_reply();
+        let reply = self.reply_writer.cleared_reply();
         let is_repeat = self
             .replicated
             .repeat_reply(&operation.body, &shared.context, reply);
         if !is_repeat {
             self.counters.writes_over_quota += 1;
-            let reason = refusal::of_quota(self.settings().quota.bytes());
+            let reason = refusal::over_quota(self.settings().quota.bytes());
             return self.refuse(shared, operation, &reason, send);
         }
 
@@ -774,11 +778,11 @@ impl Applier {
     #[inline(always)]
     fn execute_request(
         &mut self,
-        Shared {
+        RequestState {
             is_replier,
             session,
             context,
-        }: &mut Shared,
+        }: &mut RequestState,
         operation: &Committed,
         started: &mut Option<Started>,
         send: &mut Transmit<'_>,
@@ -794,7 +798,7 @@ impl Applier {
             return Ok(Effect::ReadElsewhere);
         }
 
-        context.index = self.replicated.number() + 1;
+        context.index = self.replicated.last_number() + 1;
         // If a worker ran the request, the reply was sent when its job completed.
         let should_reply = *is_replier && started.is_none();
         let mut effect = if entry.read_only {
@@ -803,7 +807,7 @@ impl Applier {
             Effect::Wrote
         };
 
-        let reply = self.reply_writer.new_reply();
+        let reply = self.reply_writer.cleared_reply();
         if started.is_some() {
             if let Some(Started::Write(mut job)) = started.take() {
                 self.table_growth += job.table_growth();
@@ -813,18 +817,18 @@ impl Applier {
                     return Err(self.halt_at(operation, panic));
                 }
             }
-        } else if self.health.skips_operation(index, part.position) {
-            skip(operation, reply);
+        } else if self.health.should_skip_operation(index, part.position) {
+            skip_operation(operation, reply);
             effect = Effect::Skipped;
         } else if entry.read_only {
-            query(
+            run_query(
                 self.replicated.service(),
                 (index, context),
                 body,
                 reply,
                 &mut self.counters,
             )
-        } else if let Err(panic) = self.replicated.write(*context, body, reply) {
+        } else if let Err(panic) = self.replicated.apply_write(*context, body, reply) {
             return Err(self.halt_at(operation, panic));
         }
 
@@ -844,13 +848,14 @@ impl Applier {
     /// Incompatible clients get a session too, because that is where refusals are cached.
     fn open_session(
         &mut self,
-        entry_context: Turn,
+        entry_context: EntryContext,
         is_replier: bool,
         entry: &Entry,
         client_hello: &[u8],
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
-        let (compatibility, difference) = Compatibility::of(client_hello, &self.settings().service);
+        let (compatibility, difference) =
+            Compatibility::from_client_hello(client_hello, &self.settings().service);
         let client = self
             .replicated
             .open_session(entry_context.index, entry, compatibility);
@@ -869,14 +874,14 @@ impl Applier {
                 ..
             } = *self.settings();
             let rejection = difference.map(|difference| {
-                refusal::of_client_hello(client_hello.len(), &difference, service)
+                refusal::incompatible_client_hello(client_hello.len(), &difference, service)
             });
             let rejection = rejection
                 .filter(|rejection| rejection.len() <= reply_max)
                 .unwrap_or_default();
             self.reply_writer.send(
                 &request,
-                &Response::of_opening(client, rejection.as_bytes()),
+                &Response::session_opened(client, rejection.as_bytes()),
                 &mut self.counters,
                 send,
             );
@@ -884,14 +889,15 @@ impl Applier {
 
         self.replicated
             .close_sessions(entry_context, &mut self.counters)?;
-        self.replicated.announce_session(entry_context, client)?;
+        self.replicated
+            .notify_session_opened(entry_context, client)?;
         Ok(Effect::SessionOpened)
     }
 
     /// Applies a tick entry's clock correction and session updates, such as keep-alives.
     fn update_clock_and_sessions(
         &mut self,
-        entry_context: Turn,
+        entry_context: EntryContext,
         is_replier: bool,
         body: &Bytes,
         send: &mut Transmit<'_>,
@@ -899,7 +905,7 @@ impl Applier {
         let tick_entry = TickEntry::parse(body).expect("the node core has parsed the tick entry");
         if let Some(zero) = tick_entry.clock {
             self.replicated
-                .correct_clock(entry_context, zero, tick_entry.goes_back);
+                .correct_clock(entry_context, zero, tick_entry.may_go_back);
         }
 
         for update in tick_entry.updates {
@@ -928,7 +934,7 @@ impl Applier {
             let reply = Response::empty(Some(entry_context.index), status);
             self.reply_writer
                 .send(&request, &reply, &mut self.counters, send);
-            self.reply_writer.finished(&request);
+            self.reply_writer.queue_feedback(&request);
         }
 
         self.replicated
@@ -956,13 +962,13 @@ impl Applier {
         let index = self.applied();
         let sessions = self.sessions();
         let context = self.replicated.context(
-            self.replicated.number(),
+            self.replicated.last_number(),
             sessions.time(),
             sessions.caller(request),
         );
-        let reply = self.reply_writer.new_reply();
+        let reply = self.reply_writer.cleared_reply();
         let ((), expiry) = time_use::observe(|| {
-            query(
+            run_query(
                 self.replicated.service(),
                 (index, &context),
                 body,
@@ -974,12 +980,12 @@ impl Applier {
             return self.postpone(read.clone());
         }
 
-        if !reply.needs_entry() {
+        if !reply.needs_log_entry() {
             reply_writer::finish_reply(reply, &mut self.counters);
             self.reply_writer
                 .send_reply(request, index, &mut self.counters, send);
         }
-        self.count(Effect::Queried)
+        self.count_effect(Effect::Queried)
     }
 
     /// Hands a time-dependent read back to the node, to retry after the next entry. Answering it by
@@ -997,15 +1003,15 @@ impl Applier {
     fn read_locally(&mut self, id: LocalReadId, query: &LocalQuery) -> Effect {
         let local_reply = match query {
             LocalQuery::Request(body) => {
-                LocalReply::of_request(id, self.query_as(Caller::NONE, body))
+                LocalReply::from_reply(id, self.query_as(Caller::NONE, body))
             }
             LocalQuery::Metrics => {
-                LocalReply::of_metrics(id, self.replicated.service(), &mut self.counters)
+                LocalReply::collect_metrics(id, self.replicated.service(), &mut self.counters)
             }
         };
 
         self.local_replies.push(local_reply);
-        self.count(Effect::ReadLocally)
+        self.count_effect(Effect::ReadLocally)
     }
 
     /// Executes a read with operator permissions, for callers that loaded a backup and therefore
@@ -1018,18 +1024,20 @@ impl Applier {
             self.health.is_healthy() && self.is_at_index(),
             "only the state after a whole entry can be read"
         );
-        local::result_of(self.query_as(Caller::OPERATOR, request))
+        local::reply_to_result(self.query_as(Caller::OPERATOR, request))
     }
 
     #[inline]
     fn query_as(&mut self, caller: Caller, body: &Bytes) -> &Reply {
         let index = self.applied();
-        let context =
-            self.replicated
-                .context(self.replicated.number(), self.sessions().time(), caller);
+        let context = self.replicated.context(
+            self.replicated.last_number(),
+            self.sessions().time(),
+            caller,
+        );
 
-        let reply = self.reply_writer.new_reply();
-        query(
+        let reply = self.reply_writer.cleared_reply();
+        run_query(
             self.replicated.service(),
             (index, &context),
             body,
@@ -1044,7 +1052,7 @@ impl Applier {
     /// the session table.
     fn resend_reply(&mut self, request: &RequestHead, send: &mut Transmit<'_>) -> Effect {
         let Some(session) = request.session else {
-            return self.count(Effect::NoCachedReply);
+            return self.count_effect(Effect::NoCachedReply);
         };
 
         let lookup = self
@@ -1052,7 +1060,7 @@ impl Applier {
             .lookup(session.client, request.key, session.seq);
         let reply = match &lookup {
             Lookup::Executed(remembered) => {
-                Response::of_duplicate(remembered, self.last_begun(), &mut self.counters)
+                Response::for_duplicate(remembered, self.last_begun(), &mut self.counters)
             }
             // An id above the applied index belongs to a session that isn't open yet.
             Lookup::NoSession if (1..=self.applied()).contains(&session.client) => {
@@ -1063,18 +1071,18 @@ impl Applier {
                     "unopened-session-called-expired",
                     matches!(lookup, Lookup::NoSession)
                 );
-                return self.count(Effect::NoCachedReply);
+                return self.count_effect(Effect::NoCachedReply);
             }
         };
 
         self.reply_writer
             .send(request, &reply, &mut self.counters, send);
-        self.reply_writer.finished(request);
-        self.count(Effect::ReplyRetransmitted)
+        self.reply_writer.queue_feedback(request);
+        self.count_effect(Effect::ReplyRetransmitted)
     }
 
     #[inline(always)]
-    fn count(&mut self, effect: Effect) -> Effect {
+    fn count_effect(&mut self, effect: Effect) -> Effect {
         self.counters.count(effect);
         effect
     }
@@ -1092,11 +1100,11 @@ impl Applier {
         let Some(partitions) = self.replicated.partitions() else {
             return Route::Now;
         };
-        if self.scheduler.is_bypassed(partitions, work) {
+        if self.scheduler.can_bypass(partitions, work) {
             return Route::Now;
         }
 
-        let (scheduler, mut borrowed) = self.lender();
+        let (scheduler, mut borrowed) = self.split_for_scheduler();
         scheduler.route(&mut borrowed, work, &mut upcoming)
     }
 
@@ -1106,7 +1114,7 @@ impl Applier {
     /// in a job.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
         let nat_address = match &work {
-            Work::Apply(entry) => self.reply_writer.translation(entry.index),
+            Work::Apply(entry) => self.reply_writer.nat_address_for(entry.index),
             _ => None,
         };
         self.scheduler
@@ -1121,18 +1129,18 @@ impl Applier {
             return Ok(None);
         }
 
-        let (scheduler, mut borrowed) = self.lender();
-        let Some(mut next) = scheduler.next(&mut borrowed) else {
+        let (scheduler, mut borrowed) = self.split_for_scheduler();
+        let Some(mut next) = scheduler.next_action(&mut borrowed) else {
             return Ok(None);
         };
-        if let Next::Run(job) | Next::Dispatch(job) = &mut next {
+        if let NextAction::Run(job) | NextAction::Dispatch(job) = &mut next {
             job.complete_context(&mut self.replicated, &self.meter);
         }
 
         Ok(Some(match next {
-            Next::Retire => self.retire(send)?,
-            Next::Dispatch(job) => Step::Dispatch(job),
-            Next::Run(mut job) => {
+            NextAction::Retire => self.retire(send)?,
+            NextAction::Dispatch(job) => Step::Dispatch(job),
+            NextAction::Run(mut job) => {
                 job.run();
                 let step = Step::Executed(job.ticket(), job.cost());
                 self.complete(job, send);
@@ -1145,10 +1153,10 @@ impl Applier {
     pub fn complete(&mut self, mut job: Box<Job>, send: &mut Transmit<'_>) {
         match job.take_postponed() {
             Some(read) => _ = self.postpone(read),
-            None => job.answer(&mut self.reply_writer, &mut self.counters, send),
+            None => job.send_reply(&mut self.reply_writer, &mut self.counters, send),
         }
         if job.is_direct_read() {
-            self.count(Effect::Queried);
+            self.count_effect(Effect::Queried);
         }
         if let Some(reply) = job.local_reply() {
             self.local_replies.push(reply);
@@ -1177,7 +1185,9 @@ impl Applier {
             Work::Query(read) if started.is_some() => {
                 self.executed_reads.get_or_insert_default().last = read.number
             }
-            Work::LocalRead { .. } if started.is_some() => _ = self.count(Effect::ReadLocally),
+            Work::LocalRead { .. } if started.is_some() => {
+                _ = self.count_effect(Effect::ReadLocally)
+            }
             Work::Apply(operation) if self.health.is_healthy() => {
                 self.execute(&operation, nat_address, started, send, &mut |_, _, _| true)?;
             }
@@ -1186,12 +1196,12 @@ impl Applier {
         Ok(step)
     }
 
-    fn lender(&mut self) -> (&mut Scheduler, Lender<'_>) {
+    fn split_for_scheduler(&mut self) -> (&mut Scheduler, BorrowedApplier<'_>) {
         let applied = self.applied();
-        let number = self.replicated.number();
+        let number = self.replicated.last_number();
         let reply_max = self.settings().reply_max;
         let (service, sessions) = self.replicated.partitions_and_sessions();
-        let borrowed = Lender {
+        let borrowed = BorrowedApplier {
             service,
             sessions,
             health: &self.health,
@@ -1199,7 +1209,7 @@ impl Applier {
             applied,
             number,
             reply_max,
-            origin: self.reply_writer.origin(),
+            origin: self.reply_writer.header_fields(),
         };
         (&mut self.scheduler, borrowed)
     }
@@ -1217,7 +1227,7 @@ impl Applier {
             "cannot snapshot with scheduled work pending or in the middle of a bundle"
         );
 
-        self.replicated.freeze(Origin {
+        self.replicated.freeze(StoreVersion {
             growth: self.table_growth,
             generation: self.store().map_or(0, |store| store.generation()),
         })
@@ -1239,7 +1249,7 @@ impl Applier {
     /// Some [`RestoreError`]s leave the state unspecified. The node must then stop, because further
     /// calls panic.
     pub fn restore(&mut self, from: &mut dyn Read) -> Result<(), RestoreError> {
-        let (tables, version) = frozen::read_tables(from, &self.tables)?;
+        let (tables, version) = frozen::read_tables(from, &self.table_destination)?;
         if let Some(store) = self.store() {
             store.detach();
         }
@@ -1254,7 +1264,7 @@ impl Applier {
     pub fn resume(&mut self, info: &SnapshotInfo) -> Result<(), RestoreError> {
         let store = Arc::clone(self.store().expect("only a durable node has checkpoints"));
         let (tables, mut rest) = store.resume(info.id)?;
-        let version = crate::restore::array(&mut rest).map(u16::from_be_bytes);
+        let version = crate::restore::read_array(&mut rest).map(u16::from_be_bytes);
         let restored = version.and_then(|version| self.restore_with(tables, (version, &mut rest)));
         // If the file couldn't be read, report that rather than the error it caused.
         restored.map_err(|error| store.check().err().map_or(error, RestoreError::from))
@@ -1270,7 +1280,7 @@ impl Applier {
             self.replicated.check_compatible(service)
         })?;
 
-        let recount_tables = stream::recounter(&tables, &self.tables);
+        let recount_tables = stream::recounter(&tables, &self.table_destination);
         // Count restored tables as growth, or the node wouldn't checkpoint them.
         if !tables.is_empty() {
             self.table_growth += 1;
@@ -1283,7 +1293,7 @@ impl Applier {
         let restored = self.replicated.restore(head, (tables, from));
         recount_tables();
 
-        self.health.restored(restored.is_ok());
+        self.health.record_restore(restored.is_ok());
         if !mutated!(RestoredSettingsIgnored) {
             self.reply_writer.apply_settings(self.replicated.settings());
         }
@@ -1331,7 +1341,7 @@ impl Applier {
     pub fn check(&self) -> Result<(), String> {
         self.health.check(self.applied())?;
         self.reply_writer.check(self.settings())?;
-        self.pipeline.check(self.replicated.number())?;
+        self.pipeline.check(self.replicated.last_number())?;
         self.scheduler.check(self.applied())?;
         // A panic leaves an entry half applied.
         if self.health.is_healthy() {
@@ -1416,9 +1426,9 @@ impl Applier {
     /// Describes a table row that this build wrote, but the older active version couldn't decode.
     ///
     /// Returns `None` after a panic, or unless [`is_at_index`](Self::is_at_index).
-    pub fn premature_pair(&self) -> Option<String> {
+    pub fn premature_row(&self) -> Option<String> {
         if self.halt().is_none() && self.is_at_index() {
-            self.replicated.premature_pair()
+            self.replicated.premature_row()
         } else {
             None
         }
@@ -1432,13 +1442,13 @@ impl Applier {
 
     /// Whether any replies have yet to be [flushed](Self::flush) or taken.
     pub fn has_waiting_replies(&self) -> bool {
-        self.reply_writer.has_waiting() || self.has_local_replies()
+        self.reply_writer.has_buffered_replies() || self.has_local_replies()
     }
 
     /// Whether the service begins requests early, as an out-of-process service does.
     #[inline]
     pub fn has_pipeline(&self) -> bool {
-        self.pipeline.is_used()
+        self.pipeline.is_enabled()
     }
 
     /// Number of worker threads, or 0 if the service isn't partitioned.
@@ -1495,7 +1505,7 @@ impl Applier {
 }
 
 #[cold]
-fn skip(Committed { index, entry, .. }: &Committed, reply: &mut Reply) {
+fn skip_operation(Committed { index, entry, .. }: &Committed, reply: &mut Reply) {
     tracing::warn!(
         index,
         identity = ?entry.request.identity,
@@ -1505,7 +1515,7 @@ fn skip(Committed { index, entry, .. }: &Committed, reply: &mut Reply) {
 }
 
 /// Runs a read, turning a panic into an error reply.
-fn query(
+fn run_query(
     service: &dyn Machine,
     (index, context): (LogIndex, &QueryContext),
     body: &Bytes,

@@ -20,7 +20,7 @@ pub(super) struct Numbering {
 
 impl Numbering {
     /// The numbering of a log without bundles.
-    pub(super) const fn plain(applied: LogIndex, timeline: Timeline) -> Self {
+    pub(super) const fn without_bundles(applied: LogIndex, timeline: Timeline) -> Self {
         Self {
             last: applied,
             timeline,
@@ -50,7 +50,7 @@ impl Numbering {
     }
 
     /// Moves the service-wide token past those of all `partitions`, and resets them.
-    pub(super) fn absorb(&mut self, partitions: &mut PartitionTokens) {
+    pub(super) fn absorb_partition_tokens(&mut self, partitions: &mut PartitionTokens) {
         self.token_offset += std::mem::take(partitions).highest();
     }
 
@@ -63,13 +63,18 @@ impl Numbering {
     ///
     /// The leader derives the first token of `next` from log indices alone, but bundles and
     /// callbacks may have issued higher tokens, so we continue from whichever is greater.
-    pub(super) fn follow(&mut self, applied: LogIndex, previous: Timeline, next: Timeline) {
-        if next.beginning() == previous.beginning() {
-            self.timeline = next.with_beginning(self.timeline.beginning());
+    pub(super) fn switch_timeline(
+        &mut self,
+        applied: LogIndex,
+        previous: Timeline,
+        next: Timeline,
+    ) {
+        if next.first_index_and_token() == previous.first_index_and_token() {
+            self.timeline = next.with_first_index_and_token(self.timeline.first_index_and_token());
             return;
         }
 
-        let (first_index, first_token) = next.beginning();
+        let (first_index, first_token) = next.first_index_and_token();
         let first_number = first_index + (self.last - applied);
         let offset = std::mem::take(&mut self.token_offset);
         let tracks_log_index =
@@ -81,7 +86,8 @@ impl Numbering {
         };
 
         guard!("token-falls-in-new-timeline", issued_token > first_token);
-        self.timeline = next.with_beginning((first_number, first_token.max(issued_token)));
+        self.timeline =
+            next.with_first_index_and_token((first_number, first_token.max(issued_token)));
     }
 
     /// How far bundles and callbacks have pushed the last token beyond the one for index `applied`.
@@ -102,7 +108,7 @@ impl Numbering {
 
     /// Encodes the last number, the timeline's first number and token, and any token offsets.
     pub(super) fn to_numbers(self, partitions: &PartitionTokens) -> Vec<u64> {
-        let (first_number, first_token) = self.timeline.beginning();
+        let (first_number, first_token) = self.timeline.first_index_and_token();
         let mut numbers = vec![self.last, first_number, first_token];
         if self.token_offset > 0 || !partitions.to_numbers().is_empty() {
             numbers.push(self.token_offset);
@@ -124,7 +130,7 @@ impl Numbering {
 
         let numbering = Self {
             last,
-            timeline: log_timeline.with_beginning((first_number, first_token)),
+            timeline: log_timeline.with_first_index_and_token((first_number, first_token)),
             token_offset,
         };
         Some((numbering, PartitionTokens::from_numbers(partition_offsets)?))
@@ -143,8 +149,8 @@ mod tests {
             former.next(index, Instant::ZERO, UnixTime::from_nanos(1000 * micros))
         };
         let first = begin(Timeline::default(), 1, 100);
-        let mut numbering = Numbering::plain(0, Timeline::default());
-        numbering.follow(0, Timeline::default(), first);
+        let mut numbering = Numbering::without_bundles(0, Timeline::default());
+        numbering.switch_timeline(0, Timeline::default(), first);
         // Entry 1, and a bundle of 30 operations.
         for _ in 0..31 {
             numbering.advance();
@@ -154,10 +160,10 @@ mod tests {
         for (clock, token) in [(110, 131), (500, 500)] {
             let mut numbering = numbering;
             let second = begin(first, 3, clock);
-            numbering.follow(2, first, second);
+            numbering.switch_timeline(2, first, second);
             assert!(numbering.timeline().begins_at(32) && numbering.timeline().token(32) == token);
 
-            numbering.follow(2, second, second.with_lease_wait_s(7));
+            numbering.switch_timeline(2, second, second.with_lease_wait_s(7));
             assert_eq!(numbering.timeline().token(32), token);
             assert_eq!(numbering.timeline().lease_wait_s(), 7);
             numbering.consume_token();

@@ -19,9 +19,9 @@ pub(super) struct Pipeline {
     me: NodeId,
     /// The service's `IN_FLIGHT_MAX`; 0 disables pipelining.
     depth: usize,
-    /// [Number](Replicated::number) of the last operation begun, or passed over as another node's
-    /// read.
-    begun: u64,
+    /// [Number](Replicated::last_number) of the last operation begun, or passed over as another
+    /// node's read.
+    last_begun: u64,
 }
 
 impl Pipeline {
@@ -29,26 +29,26 @@ impl Pipeline {
         Self {
             me,
             depth,
-            begun: 0,
+            last_begun: 0,
         }
     }
 
     #[inline]
-    pub(super) fn is_used(&self) -> bool {
+    pub(super) fn is_enabled(&self) -> bool {
         self.depth > 0
     }
 
     #[inline]
-    pub(super) fn wants_requests(&self, executed: u64) -> bool {
-        self.is_used() && self.begun <= executed
+    pub(super) fn needs_refill(&self, executed: u64) -> bool {
+        self.is_enabled() && self.last_begun <= executed
     }
 
     pub(super) fn reset(&mut self) {
-        self.begun = 0;
+        self.last_begun = 0;
     }
 
     pub(super) fn check(&self, executed: u64) -> Result<(), String> {
-        let is_within_depth = self.begun <= executed + self.depth as u64;
+        let is_within_depth = self.last_begun <= executed + self.depth as u64;
         invariant!(
             is_within_depth,
             "at most IN_FLIGHT_MAX requests have begun and are not complete"
@@ -75,7 +75,7 @@ impl Pipeline {
         });
         let operations = entries.flat_map(Committed::split).take(self.depth);
 
-        for (operation, number) in operations.zip(replicated.number() + 1..) {
+        for (operation, number) in operations.zip(replicated.last_number() + 1..) {
             let Committed {
                 index,
                 ref entry,
@@ -85,8 +85,9 @@ impl Pipeline {
             } = operation;
 
             time = time.max(entry.time);
-            let is_executable =
-                entry.kind == EntryKind::Request && !entry.is_refused() && !health.skips(index);
+            let is_executable = entry.kind == EntryKind::Request
+                && !entry.is_refused()
+                && !health.is_skipped(index);
             if !is_executable || time >= next_due {
                 return;
             }
@@ -104,10 +105,10 @@ impl Pipeline {
             }
 
             let is_executed_here = !entry.read_only || (entry.replier == self.me && !replayed);
-            if is_executed_here && !replicated.begin(number, time, entry, body) {
+            if is_executed_here && !replicated.begin_pipelined(number, time, entry, body) {
                 return;
             }
-            self.begun = number;
+            self.last_begun = number;
         }
     }
 }

@@ -3,12 +3,12 @@
 //! Refusals are cached and hashed like replies, so they must depend only on replicated state.
 //! Changing a text makes replicas with different builds diverge.
 
-use crate::reasons::{ONLY_READS, OVER_QUOTA};
+use crate::reasons::{OVER_QUOTA, READ_ONLY_KEY};
 use crate::service::Descriptor;
 use crate::session::Compatibility;
 
-pub(super) const OF_PANIC: &str = "the service has panicked when it decoded or classified this \
-                                   request; the log of the leader has the message";
+pub(super) const CLASSIFY_PANICKED: &str = "the service has panicked when it decoded or classified \
+    this request; the log of the leader has the message";
 
 const REJECTION_LEN_MAX: usize = 1024;
 
@@ -17,37 +17,41 @@ const REJECTION_LEN_MAX: usize = 1024;
 const REJECTION_EXCESS_MAX: usize = 256;
 
 /// Explains the refusal of a read-only client's request that isn't classified as a read.
-pub(super) fn of_reader(compatibility: Compatibility, active: &Descriptor) -> String {
+pub(super) fn read_only_key(compatibility: Compatibility, active: &Descriptor) -> String {
     if !compatibility.is_ahead() {
-        return format!("{ONLY_READS}, and the service does not take this request for a read");
+        return format!("{READ_ONLY_KEY}, and the service does not take this request for a read");
     }
     format!(
         "{}, which does not know this request as a read; if it is a newer read, repeat it after \
          the upgrade, and if it is a write, use a key that permits more than reads",
-        cluster_runs(active)
+        describe_active_service(active)
     )
 }
 
-pub(super) fn of_quota(bytes: u64) -> String {
+pub(super) fn over_quota(bytes: u64) -> String {
     format!(
         "{OVER_QUOTA} of {bytes} bytes; delete data, or raise the quota with larger disks or \
          `cluster quota`"
     )
 }
 
-pub(super) fn of_incompatibility(active: &Descriptor) -> String {
+pub(super) fn incompatible_client(active: &Descriptor) -> String {
     format!(
         "{}; use a client that was built for that",
-        cluster_runs(active)
+        describe_active_service(active)
     )
 }
 
-/// Like [`of_incompatibility`], but adds as much of the `difference` as the reply to a ClientHello
+/// Like [`incompatible_client`], but adds as much of the `difference` as the reply to a ClientHello
 /// of `hello_len` bytes may hold.
-pub(super) fn of_client_hello(hello_len: usize, difference: &str, active: &Descriptor) -> String {
+pub(super) fn incompatible_client_hello(
+    hello_len: usize,
+    difference: &str,
+    active: &Descriptor,
+) -> String {
     let mut reason = format!(
         "{}. The difference: {difference}",
-        of_incompatibility(active)
+        incompatible_client(active)
     );
 
     let len_max = (hello_len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);
@@ -56,7 +60,7 @@ pub(super) fn of_client_hello(hello_len: usize, difference: &str, active: &Descr
     reason
 }
 
-fn cluster_runs(active: &Descriptor) -> String {
+fn describe_active_service(active: &Descriptor) -> String {
     match active.version() {
         // In `unreplicated` mode there is no log to set a version.
         0 => format!("the node runs the service `{}`", active.name()),

@@ -7,7 +7,7 @@ use r2p2::{Address, Handle, Instant};
 use super::digests::StateDigest;
 use super::failure::{Cause, Panic};
 use super::fingerprint::fingerprint;
-use super::frozen::{self, Frozen, Head, Origin, Sections};
+use super::frozen::{self, Frozen, Head, Sections, StoreVersion};
 use super::numbering::Numbering;
 use super::reply_writer::status_of;
 use super::unacknowledged::{Outgoing, Unacknowledged};
@@ -30,7 +30,7 @@ use crate::service::{
 use crate::session::{Admission, Compatibility, SessionTable};
 use crate::table::{ByteTable, Summary};
 
-const PROBES_MAX: usize = 256;
+const PROBES_PER_BATCH_MAX: usize = 256;
 
 /// Sends an event to a client, given its address and client key.
 pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
@@ -40,8 +40,8 @@ pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
 pub(super) struct Replicated {
     service: Box<dyn Machine>,
     /// Cached to save a call per request.
-    program: u32,
-    format: Format,
+    build_version: u32,
+    newest_format: Format,
     applied: LogIndex,
     numbering: Numbering,
     is_in_bundle: bool,
@@ -64,7 +64,7 @@ pub(super) struct Replicated {
 
 /// The entry being applied, as seen by timer and session callbacks.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Turn {
+pub(super) struct EntryContext {
     pub(super) index: LogIndex,
     /// The entry's log time, clamped so that it never goes backwards.
     pub(super) time: Instant,
@@ -129,11 +129,11 @@ impl Replicated {
         Self {
             initial_state: catch(serialize).ok().and_then(Result::ok),
             initial_settings: settings.clone(),
-            program: service.version(),
-            format,
+            build_version: service.version(),
+            newest_format: format,
             service,
             applied: 0,
-            numbering: Numbering::plain(0, settings.timeline),
+            numbering: Numbering::without_bundles(0, settings.timeline),
             is_in_bundle: false,
             sessions: SessionTable::new(settings.sessions),
             seed: seed_of(&settings),
@@ -153,7 +153,7 @@ impl Replicated {
 
     /// [Number](Numbering) of the last operation, which the service sees instead of the log index.
     #[inline]
-    pub(super) fn number(&self) -> u64 {
+    pub(super) fn last_number(&self) -> u64 {
         self.numbering.last()
     }
 
@@ -202,7 +202,7 @@ impl Replicated {
         ApplyReport {
             due,
             clock: self.clock,
-            has_messages: self.unacknowledged.is_awaiting(),
+            has_messages: self.unacknowledged.has_unacknowledged(),
             has_timers: !self.effects.timers.is_empty(),
             token_surplus: surplus + self.effects.tokens.highest(),
             is_cold: false,
@@ -221,10 +221,10 @@ impl Replicated {
     /// Builds the context that the service sees for operation `number`.
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // In `unreplicated` mode, the build's own version is active.
-        let version = if self.has_log() {
+        let version = if self.has_logged_settings() {
             self.settings.service_version()
         } else {
-            self.program
+            self.build_version
         };
 
         QueryContext {
@@ -245,11 +245,11 @@ impl Replicated {
     /// Token offsets for a write that a worker runs early. They are final, because all earlier
     /// calls on `partitions` have finished.
     pub(super) fn tokens_for_job(&mut self, partitions: PartitionSet) -> &PartitionTokens {
-        self.effects.tokens.for_write(partitions);
+        self.effects.tokens.offset_for_write(partitions);
         &self.effects.tokens
     }
 
-    fn has_log(&self) -> bool {
+    fn has_logged_settings(&self) -> bool {
         self.settings.service_version() > 0
     }
 
@@ -268,7 +268,7 @@ impl Replicated {
 
     /// Finishes one operation. The applied index advances with the entry's last one.
     #[inline]
-    pub(super) fn end_part(&mut self, part: Part) {
+    pub(super) fn finish_operation(&mut self, part: Part) {
         if part.is_last || !mutated!(BundleSharesIndex) {
             self.numbering.advance();
         }
@@ -283,7 +283,7 @@ impl Replicated {
     #[inline]
     pub(super) fn run_callbacks(
         &mut self,
-        entry_context: Turn,
+        entry_context: EntryContext,
         counters: &mut ApplierCounters,
     ) -> Result<(), Panic> {
         if self.sessions.has_ended() {
@@ -302,7 +302,7 @@ impl Replicated {
 
     fn fire_timers(
         &mut self,
-        entry_context: Turn,
+        entry_context: EntryContext,
         counters: &mut ApplierCounters,
     ) -> Result<(), Panic> {
         /// Table changes per entry beyond which a small node risks running out of memory.
@@ -329,7 +329,7 @@ impl Replicated {
             {
                 partitions.drop_timer(id, &mut self.effects.timers);
             }
-            self.run(entry_context, Cause::Timer, |service, context| {
+            self.run_callback(entry_context, Cause::Timer, |service, context| {
                 service.timer(id, context)
             })?;
         }
@@ -339,13 +339,13 @@ impl Replicated {
     /// Notifies the service of closed sessions and drops their unacknowledged events.
     pub(super) fn close_sessions(
         &mut self,
-        entry_context: Turn,
+        entry_context: EntryContext,
         counters: &mut ApplierCounters,
     ) -> Result<(), Panic> {
         while let Some((client, reason)) = self.sessions.take_ended() {
-            self.unacknowledged.forget(client);
+            self.unacknowledged.remove_session(client);
             counters.sessions_ended += 1;
-            self.run(entry_context, Cause::SessionEnd, |service, context| {
+            self.run_callback(entry_context, Cause::SessionEnd, |service, context| {
                 service.session_closed(ClientId(client), reason, context)
             })?;
         }
@@ -375,15 +375,15 @@ impl Replicated {
         id
     }
 
-    pub(super) fn announce_session(
+    pub(super) fn notify_session_opened(
         &mut self,
-        entry_context: Turn,
+        entry_context: EntryContext,
         client: u64,
     ) -> Result<(), Panic> {
         if self.sessions.is_hidden(client) {
             return Ok(());
         }
-        self.run(entry_context, Cause::SessionStart, |service, context| {
+        self.run_callback(entry_context, Cause::SessionStart, |service, context| {
             service.session_opened(ClientId(client), context)
         })
     }
@@ -391,7 +391,7 @@ impl Replicated {
     /// After an upgrade, announces the sessions that have become compatible for the first time.
     pub(super) fn recheck_sessions(
         &mut self,
-        entry_context: Turn,
+        entry_context: EntryContext,
         previous: &Descriptor,
     ) -> Result<(), Panic> {
         if *previous == *self.settings.service {
@@ -402,15 +402,15 @@ impl Replicated {
             .sessions
             .change_version(previous, &self.settings.service);
         for client in newly_compatible {
-            self.announce_session(entry_context, client)?;
+            self.notify_session_opened(entry_context, client)?;
         }
         Ok(())
     }
 
     /// Runs a timer or session callback, unless the entry's callbacks are skipped.
-    fn run(
+    fn run_callback(
         &mut self,
-        entry_context: Turn,
+        entry_context: EntryContext,
         cause: Cause,
         callback: impl FnOnce(&mut dyn Machine, &mut Context<'_>),
     ) -> Result<(), Panic> {
@@ -418,7 +418,7 @@ impl Replicated {
             return Ok(());
         }
 
-        let query_context = self.context(self.number() + 1, entry_context.time, Caller::NONE);
+        let query_context = self.context(self.last_number() + 1, entry_context.time, Caller::NONE);
         // Partitions count the tokens of their own callbacks.
         if self.service.partitions().is_none() {
             self.numbering.consume_token();
@@ -447,9 +447,14 @@ impl Replicated {
     }
 
     /// Sets the wall clock to `zero` plus the log time. It only moves backwards if `goes_back`.
-    pub(super) fn correct_clock(&mut self, entry_context: Turn, zero: UnixTime, goes_back: bool) {
+    pub(super) fn correct_clock(
+        &mut self,
+        entry_context: EntryContext,
+        zero: UnixTime,
+        goes_back: bool,
+    ) {
         // In `unreplicated` mode no settings entry starts a timeline, so each process starts one.
-        if !self.has_log() && !self.clock.is_set() {
+        if !self.has_logged_settings() && !self.clock.is_set() {
             let next = self
                 .settings
                 .timeline
@@ -474,9 +479,10 @@ impl Replicated {
     }
 
     fn begin_timeline(&mut self, next: Timeline) {
-        self.numbering.absorb(&mut self.effects.tokens);
         self.numbering
-            .follow(self.applied, self.settings.timeline, next);
+            .absorb_partition_tokens(&mut self.effects.tokens);
+        self.numbering
+            .switch_timeline(self.applied, self.settings.timeline, next);
         self.settings.timeline = next;
     }
 
@@ -496,7 +502,7 @@ impl Replicated {
         // Hash the initial state when the first version is activated, because only then do all
         // builds encode it alike. Untyped services are exempt, since they may serialize equal
         // states differently.
-        if !self.has_log() && settings.service.is_typed() {
+        if !self.has_logged_settings() && settings.service.is_typed() {
             let initial_hash = fingerprint(&*self.service).unwrap_or(0);
             self.replies_hash = self.replies_hash.wrapping_add(initial_hash);
         }
@@ -513,14 +519,14 @@ impl Replicated {
         }
 
         self.numbering
-            .follow(self.applied, self.settings.timeline, settings.timeline);
-        self.adopt(settings);
+            .switch_timeline(self.applied, self.settings.timeline, settings.timeline);
+        self.set_settings(settings);
         Ok(())
     }
 
     pub(super) fn set_quota(&mut self, quota: Quota) {
         verify!(
-            !self.has_log(),
+            !self.has_logged_settings(),
             "only an entry changes the settings of a group"
         );
         self.settings.quota = quota;
@@ -532,22 +538,24 @@ impl Replicated {
             .service
             .versions(active.name())
             .map_err(RestoreError::Service)?;
-        Ok(versions.with_format(self.format).check(active)?)
+        Ok(versions.with_format(self.newest_format).check(active)?)
     }
 
     /// Activates version `to`, migrating the service's state if necessary.
     pub(super) fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
         assert!(
-            to.version() <= self.program,
+            to.version() <= self.build_version,
             "the node stops before activating a version that this build doesn't support"
         );
 
         match self.settings.service_version() {
             // No version is active yet, so there is nothing to migrate.
-            0 => catch(|| self.service.follow(to)),
+            0 => catch(|| self.service.set_active_version(to)),
             from if from < to.version() => {
-                self.numbering.absorb(&mut self.effects.tokens);
-                let context = self.context(self.number() + 1, self.sessions.time(), Caller::NONE);
+                self.numbering
+                    .absorb_partition_tokens(&mut self.effects.tokens);
+                let context =
+                    self.context(self.last_number() + 1, self.sessions.time(), Caller::NONE);
                 self.numbering.consume_token();
                 catch(|| {
                     self.service
@@ -558,17 +566,21 @@ impl Replicated {
         }
     }
 
-    fn adopt(&mut self, settings: Settings) {
+    fn set_settings(&mut self, settings: Settings) {
         self.seed = seed_of(&settings);
         self.settings = settings;
-        self.settings_hash = if self.has_log() {
+        self.settings_hash = if self.has_logged_settings() {
             mix_bytes(&self.settings.emit())
         } else {
             0
         };
     }
 
-    pub(super) fn enter(&mut self, index: LogIndex, request: &RequestHead) -> Option<Handle> {
+    pub(super) fn enter_session(
+        &mut self,
+        index: LogIndex,
+        request: &RequestHead,
+    ) -> Option<Handle> {
         self.sessions
             .enter(request.session?, index, (request.client, request.key))
     }
@@ -589,7 +601,7 @@ impl Replicated {
     }
 
     /// Offers an operation to the service's pipeline. Returns whether it was accepted.
-    pub(super) fn begin(
+    pub(super) fn begin_pipelined(
         &mut self,
         number: u64,
         time: Instant,
@@ -606,7 +618,7 @@ impl Replicated {
     }
 
     #[inline(always)]
-    pub(super) fn write(
+    pub(super) fn apply_write(
         &mut self,
         context: QueryContext,
         body: &Bytes,
@@ -677,7 +689,7 @@ impl Replicated {
     /// Numbers and queues the events produced by entry `index`, and sends them if `deliver` is
     /// given (docs/internals/protocol/services.md#events).
     #[inline(never)]
-    pub(super) fn post(
+    pub(super) fn queue_events(
         &mut self,
         index: LogIndex,
         counters: &mut ApplierCounters,
@@ -731,7 +743,7 @@ impl Replicated {
         deliver: &mut Deliver<'_>,
     ) {
         self.unacknowledged
-            .probe(now, probe_all, PROBES_MAX, &mut |probe| {
+            .probe(now, probe_all, PROBES_PER_BATCH_MAX, &mut |probe| {
                 if let Some(receiver) = self.sessions.owner(probe.client) {
                     deliver(probe, receiver);
                     counters.message_probes_sent += 1;
@@ -775,24 +787,24 @@ impl Replicated {
 
     /// Summarizes the tables, if replicas compare their hash. That is always so while this build is
     /// newer than the active version, because the service's own hash may then cover new fields.
-    fn tables(&self) -> Option<Summary> {
-        catch(|| self.service.tables(self.is_ahead())).ok()?
+    fn table_summary(&self) -> Option<Summary> {
+        catch(|| self.service.tables(self.is_build_newer())).ok()?
     }
 
-    fn is_ahead(&self) -> bool {
-        (1..self.program).contains(&self.settings.service_version())
+    fn is_build_newer(&self) -> bool {
+        (1..self.build_version).contains(&self.settings.service_version())
     }
 
-    pub(super) fn premature_pair(&self) -> Option<String> {
-        if !self.is_ahead() {
+    pub(super) fn premature_row(&self) -> Option<String> {
+        if !self.is_build_newer() {
             return None;
         }
-        self.tables()?.premature
+        self.table_summary()?.premature
     }
 
-    /// Returns the hashes that replicas compare, and any [premature row](Self::premature_pair).
+    /// Returns the hashes that replicas compare, and any [premature row](Self::premature_row).
     pub(super) fn digest(&self) -> (StateDigest, Option<String>) {
-        let tables = self.tables();
+        let tables = self.table_summary();
         let digest = StateDigest {
             index: self.applied,
             version: self.settings.service_version(),
@@ -801,14 +813,14 @@ impl Replicated {
                 Some(tables) => Some(tables.hash),
                 None => self.service_hash(),
             },
-            is_of_tables: tables.is_some(),
+            is_table_hash: tables.is_some(),
         };
         (digest, tables.and_then(|tables| tables.premature))
     }
 
     fn hash_without_service(&self) -> u64 {
         let pending = mix(&[
-            self.effects.timers.hash(),
+            self.effects.timers.timer_hash(),
             self.unacknowledged.hash(),
             self.clock.zero.as_nanos(),
             self.clock.floor.as_nanos(),
@@ -820,14 +832,14 @@ impl Replicated {
 
         mix(&[
             self.sessions.hash(),
-            self.number(),
+            self.last_number(),
             self.settings_hash.wrapping_add(tokens),
             pending,
             self.replies_hash,
         ])
     }
 
-    pub(super) fn freeze(&self, origin: Origin) -> Frozen {
+    pub(super) fn freeze(&self, origin: StoreVersion) -> Frozen {
         let sections = Sections {
             applied: self.applied,
             numbering: self.numbering,
@@ -842,7 +854,7 @@ impl Replicated {
         let head = Head {
             sections,
             hash: self.state_hash(),
-            program: self.program,
+            build_version: self.build_version,
         };
         Frozen::new(head, &*self.service, origin)
     }
@@ -853,15 +865,18 @@ impl Replicated {
         head: Head,
         from: (Vec<ByteTable>, &mut dyn Read),
     ) -> Result<(), RestoreError> {
-        catch(|| self.service.follow(&head.sections.settings.service))
-            .map_err(RestoreError::Service)?;
+        catch(|| {
+            self.service
+                .set_active_version(&head.sections.settings.service)
+        })
+        .map_err(RestoreError::Service)?;
         frozen::read_service(from, &mut *self.service)?;
-        self.install(head.sections);
+        self.install_sections(head.sections);
 
         // Another version of the service may hash the same state differently.
         if let Some(found) = self.state_hash()
             && let Some(expected) = head.hash
-            && head.program == self.program
+            && head.build_version == self.build_version
             && found != expected
         {
             return Err(RestoreError::StateHash { found, expected });
@@ -878,13 +893,16 @@ impl Replicated {
             .initial_state
             .as_ref()
             .ok_or("it could not write that state")?;
-        catch(|| self.service.follow(&self.initial_settings.service))?;
+        catch(|| {
+            self.service
+                .set_active_version(&self.initial_settings.service)
+        })?;
         catch(|| self.service.restore_from(&mut &state[..]))??;
-        self.install(Sections::empty(self.initial_settings.clone()));
+        self.install_sections(Sections::empty(self.initial_settings.clone()));
         Ok(())
     }
 
-    fn install(&mut self, sections: Sections) {
+    fn install_sections(&mut self, sections: Sections) {
         let Sections {
             applied,
             numbering,
@@ -907,7 +925,7 @@ impl Replicated {
         self.effects.timers = timers;
         self.effects.tokens = tokens;
         self.effects.messages.clear();
-        self.adopt(settings);
+        self.set_settings(settings);
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
@@ -984,7 +1002,7 @@ mod tests {
     /// The state after a single entry that opens a session.
     fn greeted() -> Replicated {
         let mut state = new();
-        let entry_context = Turn {
+        let entry_context = EntryContext {
             index: 1,
             time: state.begin_entry(1, Instant::ZERO),
             is_skipped: false,
@@ -994,11 +1012,11 @@ mod tests {
             ..Entry::term_start()
         };
         state.open_session(1, &entry, Compatibility::default());
-        state.announce_session(entry_context, 1).unwrap();
+        state.notify_session_opened(entry_context, 1).unwrap();
         assert!(state.check().is_err(), "the greeting is not posted yet");
 
-        state.post(1, &mut ApplierCounters::default(), None);
-        state.end_part(Part::WHOLE);
+        state.queue_events(1, &mut ApplierCounters::default(), None);
+        state.finish_operation(Part::WHOLE);
         assert_eq!(state.check(), Ok(()));
         state
     }
@@ -1008,7 +1026,7 @@ mod tests {
         let mut original = greeted();
         let mut restored = new();
         let mut bytes = Vec::new();
-        let origin = Origin {
+        let origin = StoreVersion {
             growth: 0,
             generation: 0,
         };
@@ -1096,7 +1114,7 @@ mod tests {
     fn a_due_timer_runs_unless_its_entry_is_skipped() {
         for is_skipped in [false, true] {
             let mut state = greeted();
-            let entry_context = Turn {
+            let entry_context = EntryContext {
                 index: 2,
                 time: state.begin_entry(2, DUE),
                 is_skipped,
@@ -1113,7 +1131,7 @@ mod tests {
 
     /// The service is never given such a session's id, but a request could contain it.
     #[test]
-    fn an_anonymous_session_gets_no_messages() {
+    fn an_anonymous_session_gets_no_events() {
         let mut state = new();
         let mut counters = ApplierCounters::default();
         let terms = SessionTerms {
@@ -1125,18 +1143,18 @@ mod tests {
             .open_with_terms(1, Instant::ZERO, (Address::NONE, 0), terms);
 
         state.effects.messages.push((ClientId(1), Bytes::new()));
-        state.post(2, &mut counters, None);
+        state.queue_events(2, &mut counters, None);
         assert_eq!(counters.messages_without_session, 1);
         assert_eq!(state.unacknowledged().usage(), (0, 0));
     }
 
     #[test]
-    fn the_messages_of_a_session_end_with_it() {
+    fn the_events_of_a_session_end_with_it() {
         let mut state = greeted();
         state.sessions.close(1, SessionEnd::Closed);
         assert!(state.check().is_err());
 
-        let entry_context = Turn {
+        let entry_context = EntryContext {
             index: 2,
             time: Instant::ZERO,
             is_skipped: false,

@@ -16,43 +16,43 @@ use crate::reasons::{REASON_EVICTED, REPLY_TOO_LARGE};
 use crate::service::Reply;
 use crate::session::{CachedReply, Remembered};
 
-const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
+const REPLY_FITS_MESSAGE: &str = "reply_max is at most what fits packets of packet_max bytes";
 
 /// Sends replies and events to clients, and feedback to gateways and routers.
 #[derive(Debug)]
 pub(super) struct ReplyWriter {
     packet_max: usize,
-    origin: Origin,
+    header_fields: HeaderFields,
     responses: Responder,
     feedback: Outbox,
     forwarders: Vec<Address>,
-    translated_index: LogIndex,
-    translated_address: Address,
+    nat_index: LogIndex,
+    nat_address: Address,
     reply: Reply,
 }
 
 /// Coalesces the responses to a bundle into shared packets, and sends all others individually.
 #[derive(Debug)]
 struct Responder {
-    alone: Responses,
-    shared: SharedResponse,
+    individual: Responses,
+    bundled: SharedResponse,
     /// Whether the buffer ends with a reply to the current bundle, so that the next can reuse its
     /// header.
-    is_continued: bool,
-    detour: Option<Detour>,
+    can_reuse_header: bool,
+    redirect: Option<NatRedirect>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Detour {
+pub(super) struct NatRedirect {
     pub(super) logged_address: Address,
     pub(super) nat_address: Address,
 }
 
 impl Responder {
     #[inline]
-    fn route(&self, to: Address) -> Address {
-        match self.detour {
-            Some(Detour {
+    fn destination(&self, to: Address) -> Address {
+        match self.redirect {
+            Some(NatRedirect {
                 logged_address,
                 nat_address,
             }) if logged_address == to => nat_address,
@@ -63,13 +63,13 @@ impl Responder {
 
 /// Response header fields that don't come from the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Origin {
+pub(super) struct HeaderFields {
     cluster: ClusterId,
     epoch: u64,
     timing: Option<Timing>,
 }
 
-impl Origin {
+impl HeaderFields {
     #[inline]
     fn cluster(&self) -> Option<u64> {
         if self.cluster.is_complete() {
@@ -103,7 +103,7 @@ impl<'a> Response<'a> {
 
     /// Confirms that entry `index` opened a session, whose id is that index. A non-empty
     /// `rejection` explains why its operations will be refused.
-    pub(super) const fn of_opening(index: LogIndex, rejection: &'a [u8]) -> Self {
+    pub(super) const fn session_opened(index: LogIndex, rejection: &'a [u8]) -> Self {
         Self {
             index: Some(index),
             status: None,
@@ -112,7 +112,7 @@ impl<'a> Response<'a> {
     }
 
     /// `reply` must have been through [`finish_reply`].
-    pub(super) fn of_reply(index: LogIndex, reply: &'a Reply) -> Self {
+    pub(super) fn from_reply(index: LogIndex, reply: &'a Reply) -> Self {
         Self {
             index: Some(index),
             status: status_of(reply),
@@ -124,7 +124,7 @@ impl<'a> Response<'a> {
     ///
     /// If the reply was evicted, its index is lost. `latest` is sent as an upper bound, because the
     /// client's position must cover every write that it knows was executed.
-    pub(super) fn of_duplicate(
+    pub(super) fn for_duplicate(
         remembered: &'a Remembered,
         latest: LogIndex,
         counters: &mut ApplierCounters,
@@ -170,48 +170,48 @@ impl ReplyWriter {
 
         Self {
             packet_max,
-            origin: Origin {
+            header_fields: HeaderFields {
                 cluster: settings.cluster,
                 epoch,
                 timing: None,
             },
             responses: Responder {
-                alone: Responses::new(packet_max).with_limit(config.response_bytes_max),
-                shared: SharedResponse::new(packet_max),
-                is_continued: false,
-                detour: None,
+                individual: Responses::new(packet_max).with_limit(config.response_bytes_max),
+                bundled: SharedResponse::new(packet_max),
+                can_reuse_header: false,
+                redirect: None,
             },
             feedback: Outbox::new(config.feedback_epoch),
             forwarders: config.forwarders.clone(),
-            translated_index: 0,
-            translated_address: Address::NONE,
+            nat_index: 0,
+            nat_address: Address::NONE,
             reply: Reply::new(settings.reply_max),
         }
     }
 
     pub(super) fn apply_settings(&mut self, settings: &Settings) {
-        self.origin.cluster = settings.cluster;
+        self.header_fields.cluster = settings.cluster;
         self.reply.clear();
         self.reply.set_limit(settings.reply_max);
     }
 
-    pub(super) fn origin(&self) -> Origin {
-        self.origin
+    pub(super) fn header_fields(&self) -> HeaderFields {
+        self.header_fields
     }
 
     /// Sets the congestion signals for subsequent responses. Call before any work that may reply.
     #[inline]
     pub(super) fn set_timing(&mut self, timing: Option<Timing>) {
-        self.origin.timing = timing;
-        self.responses.is_continued = false;
+        self.header_fields.timing = timing;
+        self.responses.can_reuse_header = false;
     }
 
     pub(super) fn epoch(&self) -> u64 {
-        self.origin.epoch
+        self.header_fields.epoch
     }
 
     pub(super) fn raise_epoch(&mut self, epoch: u64) {
-        self.origin.epoch = self.origin.epoch.max(epoch);
+        self.header_fields.epoch = self.header_fields.epoch.max(epoch);
     }
 
     pub(super) fn set_forwarders(&mut self, forwarders: Vec<Address>) {
@@ -220,32 +220,32 @@ impl ReplyWriter {
 
     /// Directs the reply for entry `index` to the client's NAT address, replacing any earlier
     /// translation (docs/internals/protocol/networks.md#clients-behind-nat).
-    pub(super) fn translate(&mut self, index: LogIndex, address: Address) {
-        self.translated_index = index;
-        self.translated_address = address;
+    pub(super) fn set_nat_address(&mut self, index: LogIndex, address: Address) {
+        self.nat_index = index;
+        self.nat_address = address;
     }
 
     #[inline]
-    pub(super) fn translation(&self, index: LogIndex) -> Option<Address> {
-        if self.translated_index == index {
-            Some(self.translated_address)
+    pub(super) fn nat_address_for(&self, index: LogIndex) -> Option<Address> {
+        if self.nat_index == index {
+            Some(self.nat_address)
         } else {
             None
         }
     }
 
     #[inline]
-    pub(super) fn set_detour(&mut self, detour: Option<Detour>) {
-        self.responses.detour = detour;
+    pub(super) fn set_redirect(&mut self, detour: Option<NatRedirect>) {
+        self.responses.redirect = detour;
     }
 
-    pub(super) fn drop_request(
+    pub(super) fn send_drop(
         &self,
         request: &RequestHead,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let to = self.responses.route(request.client);
+        let to = self.responses.destination(request.client);
         send(to, write_drop_for(request.rid, &request.reply_extensions()));
         counters.drops_sent += 1;
     }
@@ -255,7 +255,7 @@ impl ReplyWriter {
     }
 
     #[inline]
-    pub(super) fn new_reply(&mut self) -> &mut Reply {
+    pub(super) fn cleared_reply(&mut self) -> &mut Reply {
         self.reply.clear();
         &mut self.reply
     }
@@ -268,21 +268,27 @@ impl ReplyWriter {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let reply = Response::of_reply(index, &self.reply);
+        let reply = Response::from_reply(index, &self.reply);
         let responses = &mut self.responses;
 
         // Fast path: share the header of the previous reply to the same bundle.
-        let is_appended = responses.is_continued
+        let is_appended = responses.can_reuse_header
             && request.session.is_some_and(|session| {
                 responses
-                    .shared
+                    .bundled
                     .push_alike((request.rid, session.seq), reply.status, reply.body)
             });
         if is_appended {
             counters.replies_sent += 1;
         } else {
-            responses.is_continued =
-                respond(responses, self.origin, request, &reply, counters, send);
+            responses.can_reuse_header = respond(
+                responses,
+                self.header_fields,
+                request,
+                &reply,
+                counters,
+                send,
+            );
         }
     }
 
@@ -293,21 +299,21 @@ impl ReplyWriter {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        self.send_as(self.origin, request, reply, counters, send);
+        self.send_as(self.header_fields, request, reply, counters, send);
     }
 
     /// Like [`send`](Self::send), with the `origin` captured when a job started, so that the reply
     /// is the same as without workers.
     pub(super) fn send_as(
         &mut self,
-        origin: Origin,
+        origin: HeaderFields,
         request: &RequestHead,
         reply: &Response<'_>,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
         respond(&mut self.responses, origin, request, reply, counters, send);
-        self.responses.is_continued = false;
+        self.responses.can_reuse_header = false;
     }
 
     /// Sends the requested packets of the large reply for entry `index`.
@@ -326,7 +332,7 @@ impl ReplyWriter {
 
         let is_found = self
             .responses
-            .alone
+            .individual
             .pull(&reply_id, pull, &mut |packet| send(request.client, packet));
         if is_found {
             counters.pulls_answered += 1;
@@ -342,7 +348,7 @@ impl ReplyWriter {
         (to, key): (Address, u32),
         send: &mut Transmit<'_>,
     ) {
-        let to = self.responses.route(to);
+        let to = self.responses.destination(to);
         let status = match message.body {
             Some(_) => None,
             None => Some(ReplyStatus::ReplyGone),
@@ -351,11 +357,11 @@ impl ReplyWriter {
             session: Some(Session {
                 client: message.client,
                 seq: message.number,
-                first_unacked: message.first,
+                first_unacked: message.first_retained,
             }),
             entry_index: Some(message.index),
             status,
-            cluster: self.origin.cluster(),
+            cluster: self.header_fields.cluster(),
             key: ClientKey::of_reply(key),
             ..Extensions::default()
         };
@@ -368,12 +374,13 @@ impl ReplyWriter {
 
         let body = message.body.unwrap_or_default();
         let head = head.with_digest(body, self.packet_max);
-        write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet)).expect(FITS);
+        write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet))
+            .expect(REPLY_FITS_MESSAGE);
     }
 
     /// Queues feedback for a request that was answered or needs no reply, releasing its credit.
     #[inline]
-    pub(super) fn finished(&mut self, request: &RequestHead) {
+    pub(super) fn queue_feedback(&mut self, request: &RequestHead) {
         if !self.forwarders.is_empty() {
             self.feedback.answered(Feedback {
                 rid: request.rid,
@@ -382,13 +389,13 @@ impl ReplyWriter {
         }
     }
 
-    pub(super) fn has_waiting(&self) -> bool {
-        !self.responses.shared.is_empty()
+    pub(super) fn has_buffered_replies(&self) -> bool {
+        !self.responses.bundled.is_empty()
     }
 
     #[inline]
     pub(super) fn flush_replies(&mut self, send: &mut Transmit<'_>) {
-        self.responses.shared.flush(send);
+        self.responses.bundled.flush(send);
     }
 
     pub(super) fn flush_feedback(&mut self, send: &mut Transmit<'_>) {
@@ -404,7 +411,7 @@ impl ReplyWriter {
 
     pub(super) fn check(&self, settings: &Settings) -> Result<(), String> {
         invariant!(
-            self.origin.cluster == settings.cluster,
+            self.header_fields.cluster == settings.cluster,
             "responses carry the cluster id from the current settings"
         );
         let reply_max = self.reply.as_bytes().len() + self.reply.remaining();
@@ -412,7 +419,7 @@ impl ReplyWriter {
             reply_max == settings.reply_max,
             "the reply limit matches the current settings"
         );
-        self.responses.alone.check()
+        self.responses.individual.check()
     }
 }
 
@@ -422,7 +429,7 @@ impl ReplyWriter {
 /// status. A DROP is no substitute, since it promises that the request wasn't executed.
 fn respond(
     responses: &mut Responder,
-    origin: Origin,
+    origin: HeaderFields,
     request: &RequestHead,
     reply: &Response<'_>,
     counters: &mut ApplierCounters,
@@ -447,11 +454,11 @@ fn respond(
     };
     counters.replies_sent += 1;
 
-    let to = responses.route(request.client);
+    let to = responses.destination(request.client);
     let rid = request.rid;
     if request.bundling == Bundling::Member {
         let is_buffered = responses
-            .shared
+            .bundled
             .push((to, rid), &extensions, reply.body, send);
         if is_buffered {
             return true;
@@ -459,10 +466,10 @@ fn respond(
     }
 
     responses
-        .alone
+        .individual
         .send(rid, extensions, reply.body, &mut |packet| send(to, packet))
-        .expect(FITS);
-    counters.replies_evicted = responses.alone.evicted();
+        .expect(REPLY_FITS_MESSAGE);
+    counters.replies_evicted = responses.individual.evicted();
     false
 }
 
@@ -505,7 +512,7 @@ pub(super) fn fail_read(
 ) {
     tracing::warn!(index, message, "the service panicked in a query");
     counters.reads_panicked += 1;
-    reply.fail_by_panic(message);
+    reply.fail_with_panic(message);
 }
 
 #[cfg(test)]
@@ -530,7 +537,7 @@ mod tests {
         assert!(reply_writer.check(&settings).is_err());
         reply_writer.apply_settings(&settings);
         assert_eq!(reply_writer.check(&settings), Ok(()));
-        assert_eq!(reply_writer.new_reply().remaining(), 3);
+        assert_eq!(reply_writer.cleared_reply().remaining(), 3);
 
         reply_writer.raise_epoch(5);
         reply_writer.raise_epoch(4);
@@ -564,7 +571,7 @@ mod tests {
         let mut receivers = Vec::new();
         let forwarders = [1, 2].map(|port| Address::new([10, 0, 0, 1], port));
         reply_writer.set_forwarders(forwarders.to_vec());
-        reply_writer.finished(&RequestHead::NONE);
+        reply_writer.queue_feedback(&RequestHead::NONE);
         for _ in 0..2 {
             reply_writer.flush_feedback(&mut |to, _| receivers.push(to));
         }
@@ -575,9 +582,9 @@ mod tests {
     fn a_translated_address_is_for_one_entry() {
         let mut reply_writer = reply_writer();
         let address = Address::new([10, 0, 0, 1], 9);
-        reply_writer.translate(4, address);
+        reply_writer.set_nat_address(4, address);
         assert_eq!(
-            [3, 4, 5].map(|index| reply_writer.translation(index)),
+            [3, 4, 5].map(|index| reply_writer.nat_address_for(index)),
             [None, Some(address), None]
         );
     }

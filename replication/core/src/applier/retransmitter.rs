@@ -22,7 +22,7 @@ use crate::flow::Queueing;
 
 /// In bytes. The window shrinks by one event per loss and grows by `unit` per round trip, so it
 /// holds 20 units even at 5% loss.
-const WINDOW: WindowLimits = WindowLimits {
+const WINDOW_LIMITS: WindowLimits = WindowLimits {
     unit: 8 << 10,
     initial: 16 << 10,
     min: 8 << 10,
@@ -31,63 +31,63 @@ const WINDOW: WindowLimits = WindowLimits {
 
 /// Minimum delay between a round and a probe. Probes and SACKs trigger each other, and would
 /// otherwise ping-pong at full speed.
-const PROBE_AFTER: Duration = Duration::from_millis(5);
+const PROBE_DELAY_MIN: Duration = Duration::from_millis(5);
 
 /// The bits of the round number that go into a label. The top bit is always set, since 0 means
 /// none.
-const LABEL_BITS: u16 = 0x7fff;
+const LABEL_MASK: u16 = 0x7fff;
 
 /// Limits the events resent per SACK, because resending delays applying entries.
-const ROUND_MAX: usize = 1024;
+const EVENTS_PER_ROUND_MAX: usize = 1024;
 
 /// Limits the retransmissions in flight to a client, because each SACK is checked against them.
-const FLIGHTS_MAX: usize = 8 * ROUND_MAX;
+const FLIGHTS_MAX: usize = 8 * EVENTS_PER_ROUND_MAX;
 
-/// SACKs processed per client and [`PERIOD`], twice as many as a client sends.
-const SACKS_MAX: u32 = 8;
+/// SACKs processed per client and [`RATE_LIMIT_PERIOD`], twice as many as a client sends.
+const SACKS_PER_PERIOD_MAX: u32 = 8;
 
 /// The rate limiting period. Shorter than a client's SACK retransmission interval.
-const PERIOD: Duration = Duration::from_millis(4);
+const RATE_LIMIT_PERIOD: Duration = Duration::from_millis(4);
 
 /// Each new event adds this multiple of its size to the budget. At 30% loss, a 1 MiB event needs
 /// six retransmissions.
-const RETRANSMISSIONS: usize = 8;
+const BUDGET_FACTOR: usize = 8;
 
 /// Steady refill of the budget, so that events eventually arrive at any loss rate.
-const BYTES_PER_SECOND: f64 = 128_000.0;
+const REFILL_BYTES_PER_SECOND: f64 = 128_000.0;
 
 /// How many bytes the leader may still retransmit to a client.
 #[derive(Clone, Debug)]
 struct Budget {
     /// Goes negative if the last event cost more than was left.
     bytes: f64,
-    next: u64,
-    refilled: Instant,
+    next_uncredited: u64,
+    refilled_at: Instant,
 }
 
 impl Budget {
     /// Credits the elapsed time and any new events, up to a cap proportional to the backlog.
-    fn grow(
+    fn refill(
         &mut self,
         now: Instant,
         (backlog, backlog_bytes): &(Range<u64>, usize),
         cost_of: impl Fn(u64) -> usize,
     ) {
-        let new_events = self.next.max(backlog.start)..backlog.end;
+        let new_events = self.next_uncredited.max(backlog.start)..backlog.end;
         let new_bytes: usize = new_events.map(cost_of).sum();
-        let event_credit = (RETRANSMISSIONS * new_bytes) as f64;
-        let time_credit = now.since(self.refilled).as_secs_f64() * BYTES_PER_SECOND;
+        let event_credit = (BUDGET_FACTOR * new_bytes) as f64;
+        let time_credit = now.since(self.refilled_at).as_secs_f64() * REFILL_BYTES_PER_SECOND;
         let credit = event_credit + time_credit;
-        let cap = (RETRANSMISSIONS * backlog_bytes) as f64;
+        let cap = (BUDGET_FACTOR * backlog_bytes) as f64;
 
         *self = Self {
             bytes: (self.bytes + credit).min(cap),
-            next: backlog.end,
-            refilled: now,
+            next_uncredited: backlog.end,
+            refilled_at: now,
         };
     }
 
-    fn spend(&mut self, cost: usize) -> bool {
+    fn try_spend(&mut self, cost: usize) -> bool {
         if self.bytes > 0.0 {
             self.bytes -= cost as f64;
             return true;
@@ -102,13 +102,13 @@ pub(super) struct Retransmitter {
     window: Window,
     path: PathDelay,
     flights: VecDeque<Flight>,
-    numbers: BTreeSet<u64>,
-    bytes: usize,
+    numbers_in_flight: BTreeSet<u64>,
+    bytes_in_flight: usize,
     /// The latest round, counting probes.
     round: u64,
-    sent: Option<Instant>,
-    arrived: u64,
-    sack: Option<u32>,
+    last_round_at: Option<Instant>,
+    acked_round: u64,
+    last_sack_number: Option<u32>,
     period_start: Instant,
     sacks_in_period: u32,
     budget: Budget,
@@ -119,7 +119,7 @@ pub(super) struct Retransmitter {
 struct Flight {
     round: u64,
     number: u64,
-    sent: Instant,
+    sent_at: Instant,
     cost: usize,
 }
 
@@ -133,26 +133,26 @@ impl Retransmitter {
     pub(super) fn new(now: Instant) -> Self {
         // The client may still echo labels from an earlier retransmitter or leader, so derive the
         // first round from the time, roughly in microseconds.
-        Self::after_round(now, now.as_nanos() >> 10)
+        Self::with_initial_round(now, now.as_nanos() >> 10)
     }
 
-    pub(super) fn after_round(now: Instant, round: u64) -> Self {
+    pub(super) fn with_initial_round(now: Instant, round: u64) -> Self {
         Self {
-            window: Window::new(WINDOW),
+            window: Window::new(WINDOW_LIMITS),
             path: PathDelay::default(),
             flights: VecDeque::new(),
-            numbers: BTreeSet::new(),
-            bytes: 0,
+            numbers_in_flight: BTreeSet::new(),
+            bytes_in_flight: 0,
             round,
-            sent: None,
-            arrived: round,
-            sack: None,
+            last_round_at: None,
+            acked_round: round,
+            last_sack_number: None,
             period_start: now,
             sacks_in_period: 0,
             budget: Budget {
                 bytes: 0.0,
-                next: 0,
-                refilled: now,
+                next_uncredited: 0,
+                refilled_at: now,
             },
         }
     }
@@ -173,18 +173,20 @@ impl Retransmitter {
             return None;
         }
 
-        self.budget.grow(now, &backlog, &cost_of);
+        self.budget.refill(now, &backlog, &cost_of);
         let (retained, _) = backlog;
-        self.end_flights(now, sack);
+        self.settle_flights(now, sack);
 
-        let chosen = self.choose(now, sack, &retained, cost_of);
+        let chosen = self.select_retransmissions(now, sack, &retained, cost_of);
         if chosen.is_empty() {
             // A probe reveals whether recent rounds were lost, and which events were dropped.
             let needs_probe = sack
                 .gaps
                 .first()
-                .is_some_and(|gap| self.bytes > 0 || gap.start < retained.start);
-            let is_due = self.sent.is_none_or(|sent| now.since(sent) >= PROBE_AFTER);
+                .is_some_and(|gap| self.bytes_in_flight > 0 || gap.start < retained.start);
+            let is_due = self
+                .last_round_at
+                .is_none_or(|sent| now.since(sent) >= PROBE_DELAY_MIN);
             if needs_probe && is_due {
                 return Some((self.begin_round(now), Round::Probe));
             }
@@ -193,7 +195,8 @@ impl Retransmitter {
         verify!(
             chosen
                 .iter()
-                .all(|(number, _)| retained.contains(number) && !self.numbers.contains(number)),
+                .all(|(number, _)| retained.contains(number)
+                    && !self.numbers_in_flight.contains(number)),
             "the leader retransmits only kept messages that are not in flight"
         );
         let label = self.begin_round(now);
@@ -202,11 +205,11 @@ impl Retransmitter {
             self.flights.push_back(Flight {
                 round,
                 number,
-                sent: now,
+                sent_at: now,
                 cost,
             });
-            self.numbers.insert(number);
-            self.bytes += cost;
+            self.numbers_in_flight.insert(number);
+            self.bytes_in_flight += cost;
         }
 
         let numbers = chosen.into_iter().map(|(number, _)| number).collect();
@@ -216,60 +219,60 @@ impl Retransmitter {
     /// Returns `false` if the SACK is stale, a duplicate, or over the rate limit.
     fn accept_sack(&mut self, now: Instant, number: u32) -> bool {
         // A reordered SACK would ask for events that have since arrived.
-        let distance =
-            number.wrapping_sub(self.sack.unwrap_or(number)) & Session::UPDATE_NUMBER_MAX;
+        let distance = number.wrapping_sub(self.last_sack_number.unwrap_or(number))
+            & Session::UPDATE_NUMBER_MAX;
         let is_stale = distance > Session::UPDATE_NUMBER_MAX / 2;
         if is_stale {
             return false;
         }
 
-        if now.since(self.period_start) >= PERIOD {
+        if now.since(self.period_start) >= RATE_LIMIT_PERIOD {
             self.period_start = now;
             self.sacks_in_period = 0;
         }
 
         // Every follower may forward a copy.
         let is_duplicate = distance == 0 && self.sacks_in_period > 0;
-        if is_duplicate || self.sacks_in_period == SACKS_MAX {
+        if is_duplicate || self.sacks_in_period == SACKS_PER_PERIOD_MAX {
             return false;
         }
 
-        self.sack = Some(number);
+        self.last_sack_number = Some(number);
         self.sacks_in_period += 1;
         true
     }
 
     pub(super) fn begin_round(&mut self, now: Instant) -> u16 {
         self.round += 1;
-        self.sent = Some(now);
-        self.round as u16 | !LABEL_BITS
+        self.last_round_at = Some(now);
+        self.round as u16 | !LABEL_MASK
     }
 
     /// Removes the flights that `sack` shows were received or lost, and updates the window.
-    fn end_flights(&mut self, now: Instant, sack: &Sack) {
+    fn settle_flights(&mut self, now: Instant, sack: &Sack) {
         // If the SACK echoes the label of a newer round, take a round-trip sample.
-        let rounds_ago = u64::from((self.round as u16).wrapping_sub(sack.label) & LABEL_BITS);
+        let rounds_ago = u64::from((self.round as u16).wrapping_sub(sack.label) & LABEL_MASK);
         let mut queueing = Queueing::None;
-        if sack.label != 0 && rounds_ago < self.round - self.arrived {
-            self.arrived = self.round - rounds_ago;
+        if sack.label != 0 && rounds_ago < self.round - self.acked_round {
+            self.acked_round = self.round - rounds_ago;
             let position = self
                 .flights
-                .partition_point(|flight| flight.round < self.arrived);
+                .partition_point(|flight| flight.round < self.acked_round);
             if let Some(flight) = self.flights.get(position)
-                && flight.round == self.arrived
+                && flight.round == self.acked_round
             {
-                queueing = Queueing::observe(&mut self.path, now, now.since(flight.sent));
+                queueing = Queueing::observe(&mut self.path, now, now.since(flight.sent_at));
             }
         }
 
-        let total = self.bytes;
+        let total = self.bytes_in_flight;
         let mut still_arriving = Vec::new();
         while let Some(&flight) = self.flights.front()
-            && flight.round <= self.arrived
+            && flight.round <= self.acked_round
         {
             self.flights.pop_front();
             let message = InFlight {
-                sent: flight.sent,
+                sent: flight.sent_at,
                 cost: flight.cost,
                 total,
             };
@@ -277,16 +280,16 @@ impl Retransmitter {
             // An event past the end of a truncated SACK is neither lost nor received. If it is
             // missing, a later SACK will say so.
             if sack.is_missing(flight.number) {
-                if flight.round == self.arrived {
+                if flight.round == self.acked_round {
                     still_arriving.push(flight);
                     continue;
                 }
                 self.window.lost(now, message);
             } else if flight.number <= sack.newest {
-                queueing.adapt(&mut self.window, now, message);
+                queueing.adjust_window(&mut self.window, now, message);
             }
-            self.numbers.remove(&flight.number);
-            self.bytes -= flight.cost;
+            self.numbers_in_flight.remove(&flight.number);
+            self.bytes_in_flight -= flight.cost;
         }
 
         for flight in still_arriving.into_iter().rev() {
@@ -296,7 +299,7 @@ impl Retransmitter {
 
     /// Selects the oldest missing events to resend, as far as the window, the client's buffer and
     /// the budget allow. Returns their numbers and costs.
-    fn choose(
+    fn select_retransmissions(
         &mut self,
         now: Instant,
         sack: &Sack,
@@ -304,8 +307,8 @@ impl Retransmitter {
         cost_of: impl Fn(u64) -> usize,
     ) -> Vec<(u64, usize)> {
         let mut chosen = Vec::new();
-        let mut bytes = self.bytes;
-        let mut in_flight = self.numbers.iter().peekable();
+        let mut bytes = self.bytes_in_flight;
+        let mut in_flight = self.numbers_in_flight.iter().peekable();
         let missing = sack
             .gaps
             .iter()
@@ -317,7 +320,9 @@ impl Retransmitter {
             if in_flight.peek() == Some(&&number) {
                 continue;
             }
-            if chosen.len() == ROUND_MAX || self.flights.len() + chosen.len() == FLIGHTS_MAX {
+            if chosen.len() == EVENTS_PER_ROUND_MAX
+                || self.flights.len() + chosen.len() == FLIGHTS_MAX
+            {
                 break;
             }
 
@@ -327,7 +332,7 @@ impl Retransmitter {
             if !has_space || !self.window.admits(now, bytes, cost) {
                 break;
             }
-            if !self.budget.spend(cost) {
+            if !self.budget.try_spend(cost) {
                 break;
             }
             chosen.push((number, cost));
@@ -339,13 +344,13 @@ impl Retransmitter {
     pub(super) fn check(&self) -> Result<(), String> {
         let bytes: usize = self.flights.iter().map(|flight| flight.cost).sum();
         invariant!(
-            bytes == self.bytes && self.flights.len() == self.numbers.len(),
+            bytes == self.bytes_in_flight && self.flights.len() == self.numbers_in_flight.len(),
             "each retransmission counts once"
         );
         invariant!(
             self.flights
                 .iter()
-                .all(|flight| self.numbers.contains(&flight.number)),
+                .all(|flight| self.numbers_in_flight.contains(&flight.number)),
             "each flight is found by its number"
         );
 
@@ -355,7 +360,7 @@ impl Retransmitter {
             .map(|flight| flight.round)
             .chain([self.round]);
         invariant!(
-            rounds.is_sorted() && self.arrived <= self.round,
+            rounds.is_sorted() && self.acked_round <= self.round,
             "the flights are in the order of their rounds"
         );
         Ok(())
@@ -412,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_retransmitted_again_only_after_a_later_round_has_arrived() {
+    fn an_event_is_retransmitted_again_only_after_a_later_round_has_arrived() {
         let mut retransmitter = Retransmitter::new(Instant::ZERO);
         let (first, round) = follow(&mut retransmitter, 10, 0, 1..3, 100);
         assert_eq!(
@@ -472,9 +477,9 @@ mod tests {
             retransmitted.push(sent);
         }
 
-        assert_eq!(retransmitted.iter().max(), Some(&ROUND_MAX));
+        assert_eq!(retransmitted.iter().max(), Some(&EVENTS_PER_ROUND_MAX));
         assert!(
-            retransmitted.iter().sum::<usize>() <= RETRANSMISSIONS * count as usize + 501,
+            retransmitted.iter().sum::<usize>() <= BUDGET_FACTOR * count as usize + 501,
             "{retransmitted:?}"
         );
         assert!(
@@ -506,12 +511,12 @@ mod tests {
         let followed = (2..50)
             .filter(|number| is_followed(Instant::ZERO, *number, (*number).into()))
             .count();
-        assert_eq!(followed as u32, SACKS_MAX - 1);
-        assert!(is_followed(Instant::ZERO + PERIOD, 50, 50));
+        assert_eq!(followed as u32, SACKS_PER_PERIOD_MAX - 1);
+        assert!(is_followed(Instant::ZERO + RATE_LIMIT_PERIOD, 50, 50));
     }
 
     #[test]
-    fn a_client_without_room_gets_only_the_message_for_which_its_application_waits() {
+    fn a_client_with_a_full_inbox_gets_only_the_event_for_which_its_application_waits() {
         let round = |gap, room| follow(&mut Retransmitter::new(Instant::ZERO), 0, 0, gap, room).1;
         assert_eq!(
             [round(1..9, 0), round(2..9, 0), round(2..9, 2)],

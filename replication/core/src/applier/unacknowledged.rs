@@ -29,9 +29,9 @@ pub fn message_bytes_max(reply_max: usize) -> usize {
 }
 
 /// Delay before the first probe. An acknowledgement normally takes 10 ms plus two round trips.
-const PROBE_AFTER_MIN: Duration = Duration::from_millis(50);
+const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-const PROBE_AFTER_MAX: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 const QUEUE_HASH_TAG: u64 = 5;
 const MESSAGE_HASH_TAG: u64 = 6;
@@ -41,7 +41,7 @@ pub(super) struct Unacknowledged {
     queues: BTreeMap<u64, Queue>,
     messages: OrderedSlab<Message>,
     bytes: usize,
-    sum: u64,
+    hash_sum: u64,
     probes: Probes,
 }
 
@@ -51,9 +51,9 @@ struct Queue {
     /// The client has received, or knows it missed, every event up to this number.
     acknowledged: u64,
     /// The next event number, starting at 1.
-    next: u64,
+    next_number: u64,
     /// The newest unacknowledged events, in order. Older ones may have been dropped.
-    kept: VecDeque<Handle>,
+    retained: VecDeque<Handle>,
     bytes: usize,
     probe: ProbeTimer,
     /// Exists from the first SACK until everything is acknowledged.
@@ -79,7 +79,7 @@ pub(super) struct Message {
 /// The probe schedule. Each session with unacknowledged events is in exactly one of these sets.
 #[derive(Clone, Debug, Default)]
 struct Probes {
-    fresh: BTreeSet<u64>,
+    unscheduled: BTreeSet<u64>,
     /// Sessions by the local time of their next probe.
     due: BTreeSet<(Instant, u64)>,
 }
@@ -91,7 +91,7 @@ pub(super) struct Outgoing<'a> {
     pub(super) label: u16,
     /// 0 for a probe.
     pub(super) number: u64,
-    pub(super) first: u64,
+    pub(super) first_retained: u64,
     pub(super) index: LogIndex,
     pub(super) body: Option<&'a [u8]>,
 }
@@ -100,8 +100,8 @@ impl Queue {
     fn new(acknowledged: u64, next: u64) -> Self {
         Self {
             acknowledged,
-            next,
-            kept: VecDeque::new(),
+            next_number: next,
+            retained: VecDeque::new(),
             bytes: 0,
             probe: ProbeTimer::default(),
             retransmitter: None,
@@ -109,32 +109,32 @@ impl Queue {
     }
 
     fn get<'a>(&self, number: u64, messages: &'a OrderedSlab<Message>) -> &'a Message {
-        messages.get(self.kept[(number - self.first()) as usize])
+        messages.get(self.retained[(number - self.first_retained()) as usize])
     }
 
     /// Reports the oldest and newest events kept, so that the client can detect losses.
     fn send_probe(&self, client: u64, label: u16, send: &mut dyn FnMut(&Outgoing<'_>)) {
-        let newest = (self.next - 1).to_be_bytes();
+        let newest = (self.next_number - 1).to_be_bytes();
         send(&Outgoing {
             client,
             label,
             number: 0,
-            first: self.first(),
+            first_retained: self.first_retained(),
             index: 0,
             body: Some(&newest),
         });
     }
 
-    fn first(&self) -> u64 {
-        self.next - self.kept.len() as u64
+    fn first_retained(&self) -> u64 {
+        self.next_number - self.retained.len() as u64
     }
 
     fn has_unacknowledged(&self) -> bool {
-        self.acknowledged + 1 < self.next
+        self.acknowledged + 1 < self.next_number
     }
 
     fn hash(&self, client: u64) -> u64 {
-        mix(&[QUEUE_HASH_TAG, client, self.acknowledged, self.next])
+        mix(&[QUEUE_HASH_TAG, client, self.acknowledged, self.next_number])
     }
 }
 
@@ -154,7 +154,7 @@ impl Message {
         self.body.as_ref().map_or(0, Bytes::len) + MESSAGE_COST
     }
 
-    fn outgoing(&self, first: u64, label: u16) -> Outgoing<'_> {
+    fn outgoing(&self, first_retained: u64, label: u16) -> Outgoing<'_> {
         let Self {
             client,
             number,
@@ -165,7 +165,7 @@ impl Message {
             client,
             label,
             number,
-            first,
+            first_retained,
             index,
             body: self.body.as_deref(),
         }
@@ -186,24 +186,24 @@ impl Unacknowledged {
             .queues
             .entry(client)
             .or_insert_with(|| Queue::new(0, 1));
-        if queue.acknowledged + 1 == queue.next {
-            self.probes.fresh.insert(client);
+        if queue.acknowledged + 1 == queue.next_number {
+            self.probes.unscheduled.insert(client);
         }
 
-        let message = Message::new(client, queue.next, index, body);
+        let message = Message::new(client, queue.next_number, index, body);
         // A queue only contributes to the hash from its first event on.
-        if queue.next > 1 {
-            self.sum = self.sum.wrapping_sub(queue.hash(client));
+        if queue.next_number > 1 {
+            self.hash_sum = self.hash_sum.wrapping_sub(queue.hash(client));
         }
-        queue.next += 1;
-        self.sum = self
-            .sum
+        queue.next_number += 1;
+        self.hash_sum = self
+            .hash_sum
             .wrapping_add(queue.hash(client))
             .wrapping_add(message.hash);
 
         self.bytes += message.cost();
         queue.bytes += message.cost();
-        queue.kept.push_back(self.messages.push_back(message));
+        queue.retained.push_back(self.messages.push_back(message));
 
         let mut dropped = 0;
         while self.bytes > bytes_max
@@ -212,7 +212,7 @@ impl Unacknowledged {
             let client = self.messages.get(oldest).client;
             // The oldest event overall is also the oldest in its session.
             if let Some(queue) = self.queues.get_mut(&client) {
-                queue.kept.pop_front();
+                queue.retained.pop_front();
             }
             self.remove(oldest);
             dropped += 1;
@@ -225,32 +225,32 @@ impl Unacknowledged {
     pub(super) fn first_transmission(&self, client: u64) -> Option<Outgoing<'_>> {
         let queue = self.queues.get(&client)?;
         // Dropped events no longer count in `bytes`, but may still occupy the client's buffer.
-        let has_dropped = queue.first() != queue.acknowledged + 1;
-        let has_space = !has_dropped && (queue.bytes <= INBOX_BYTES || queue.kept.len() == 1);
+        let has_dropped = queue.first_retained() != queue.acknowledged + 1;
+        let has_space = !has_dropped && (queue.bytes <= INBOX_BYTES || queue.retained.len() == 1);
         if !has_space {
             return None;
         }
 
-        let newest = self.messages.get(*queue.kept.back()?);
-        Some(newest.outgoing(queue.first(), 0))
+        let newest = self.messages.get(*queue.retained.back()?);
+        Some(newest.outgoing(queue.first_retained(), 0))
     }
 
     pub(super) fn acknowledge(&mut self, client: u64, number: u64) {
         let Some(queue) = self.queues.get_mut(&client) else {
             return;
         };
-        let number = number.min(queue.next - 1);
+        let number = number.min(queue.next_number - 1);
         if number <= queue.acknowledged {
             return;
         }
 
-        self.sum = self.sum.wrapping_sub(queue.hash(client));
+        self.hash_sum = self.hash_sum.wrapping_sub(queue.hash(client));
         queue.acknowledged = number;
-        self.sum = self.sum.wrapping_add(queue.hash(client));
+        self.hash_sum = self.hash_sum.wrapping_add(queue.hash(client));
 
         let mut removed = Vec::new();
-        while queue.first() <= number
-            && let Some(oldest) = queue.kept.pop_front()
+        while queue.first_retained() <= number
+            && let Some(oldest) = queue.retained.pop_front()
         {
             removed.push(oldest);
         }
@@ -258,14 +258,14 @@ impl Unacknowledged {
         // The client is alive, so reset the probe backoff.
         let probe = std::mem::take(&mut queue.probe);
         self.probes.due.remove(&(probe.due, client));
-        let is_fully_acknowledged = queue.acknowledged + 1 == queue.next;
+        let is_fully_acknowledged = queue.acknowledged + 1 == queue.next_number;
         if is_fully_acknowledged {
             queue.retransmitter = None;
             // Don't let an idle session hold on to the memory of a backlog.
-            queue.kept.shrink_to(64);
-            self.probes.fresh.remove(&client);
+            queue.retained.shrink_to(64);
+            self.probes.unscheduled.remove(&client);
         } else {
-            self.probes.fresh.insert(client);
+            self.probes.unscheduled.insert(client);
         }
 
         for handle in removed {
@@ -273,21 +273,21 @@ impl Unacknowledged {
         }
     }
 
-    pub(super) fn forget(&mut self, client: u64) {
+    pub(super) fn remove_session(&mut self, client: u64) {
         let Some(queue) = self.queues.remove(&client) else {
             return;
         };
 
-        self.sum = self.sum.wrapping_sub(queue.hash(client));
-        self.probes.fresh.remove(&client);
+        self.hash_sum = self.hash_sum.wrapping_sub(queue.hash(client));
+        self.probes.unscheduled.remove(&client);
         self.probes.due.remove(&(queue.probe.due, client));
-        for handle in queue.kept {
+        for handle in queue.retained {
             self.remove(handle);
         }
     }
 
-    pub(super) fn is_awaiting(&self) -> bool {
-        !self.probes.fresh.is_empty() || !self.probes.due.is_empty()
+    pub(super) fn has_unacknowledged(&self) -> bool {
+        !self.probes.unscheduled.is_empty() || !self.probes.due.is_empty()
     }
 
     /// Responds to a numbered SACK, resending as many missing events as the window allows.
@@ -308,13 +308,13 @@ impl Unacknowledged {
         };
         let mut retransmitter = queue.retransmitter.take().unwrap_or_else(|| {
             Box::new(match initial_round {
-                Some(round) => Retransmitter::after_round(now, round),
+                Some(round) => Retransmitter::with_initial_round(now, round),
                 None => Retransmitter::new(now),
             })
         });
 
-        let first = queue.first();
-        let backlog = (first..queue.next, queue.bytes);
+        let first = queue.first_retained();
+        let backlog = (first..queue.next_number, queue.bytes);
         let cost_of = |number| queue.get(number, &self.messages).cost();
         match retransmitter.handle_sack(now, sack, backlog, cost_of) {
             Some((label, Round::Messages(numbers))) => {
@@ -349,7 +349,7 @@ impl Unacknowledged {
             };
 
             queue.probe.due = now + queue.probe.interval;
-            queue.probe.interval = (queue.probe.interval * 2).min(PROBE_AFTER_MAX);
+            queue.probe.interval = (queue.probe.interval * 2).min(PROBE_INTERVAL_MAX);
             self.probes.due.insert((queue.probe.due, client));
 
             let label = queue
@@ -367,13 +367,13 @@ impl Unacknowledged {
         let delay = if probe_all {
             Duration::ZERO
         } else {
-            PROBE_AFTER_MIN
+            PROBE_INTERVAL_MIN
         };
-        for client in std::mem::take(&mut self.probes.fresh) {
+        for client in std::mem::take(&mut self.probes.unscheduled) {
             if let Some(queue) = self.queues.get_mut(&client) {
                 queue.probe = ProbeTimer {
                     due: now + delay,
-                    interval: PROBE_AFTER_MIN,
+                    interval: PROBE_INTERVAL_MIN,
                 };
                 self.probes.due.insert((queue.probe.due, client));
             }
@@ -385,7 +385,7 @@ impl Unacknowledged {
                 if let Some(queue) = self.queues.get_mut(&client) {
                     queue.probe = ProbeTimer {
                         due,
-                        interval: PROBE_AFTER_MIN,
+                        interval: PROBE_INTERVAL_MIN,
                     };
                     self.probes.due.insert((due, client));
                 }
@@ -395,7 +395,7 @@ impl Unacknowledged {
 
     /// Hash of the events and their numbering; 0 if no open session has been sent any.
     pub(super) fn hash(&self) -> u64 {
-        self.sum
+        self.hash_sum
     }
 
     pub(super) fn usage(&self) -> (usize, usize) {
@@ -417,14 +417,17 @@ impl Unacknowledged {
             .fold(0, u64::wrapping_add);
         let total_bytes: usize = self.messages.iter().map(Message::cost).sum();
         invariant!(
-            sum == self.sum && total_bytes == self.bytes,
+            sum == self.hash_sum && total_bytes == self.bytes,
             "the hash and the size of the unacknowledged messages are those of their contents"
         );
 
-        let Probes { fresh, due } = &self.probes;
+        let Probes {
+            unscheduled: fresh,
+            due,
+        } = &self.probes;
         for (client, queue) in &self.queues {
             let bytes: usize = queue
-                .kept
+                .retained
                 .iter()
                 .map(|kept| self.messages.get(*kept).cost())
                 .sum();
@@ -435,13 +438,14 @@ impl Unacknowledged {
             );
 
             let ids = queue
-                .kept
+                .retained
                 .iter()
                 .map(|kept| self.messages.get(*kept))
                 .map(|message| (message.client, message.number));
-            let is_contiguous = ids.eq((queue.first()..queue.next).map(|number| (*client, number)));
+            let is_contiguous =
+                ids.eq((queue.first_retained()..queue.next_number).map(|number| (*client, number)));
             invariant!(
-                is_contiguous && queue.first() > queue.acknowledged,
+                is_contiguous && queue.first_retained() > queue.acknowledged,
                 "a session keeps its newest unacknowledged messages"
             );
 
@@ -469,7 +473,7 @@ impl Unacknowledged {
             "no other probe is scheduled"
         );
 
-        let kept: usize = self.queues.values().map(|queue| queue.kept.len()).sum();
+        let kept: usize = self.queues.values().map(|queue| queue.retained.len()).sum();
         invariant!(
             kept == self.messages.len(),
             "each message belongs to an open session"
@@ -483,13 +487,13 @@ impl Unacknowledged {
         if let Some(queue) = self.queues.get_mut(&message.client) {
             queue.bytes -= message.cost();
         }
-        self.sum = self.sum.wrapping_sub(message.hash);
+        self.hash_sum = self.hash_sum.wrapping_sub(message.hash);
     }
 
     pub(super) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         write_u64s(to, [self.queues.len() as u64])?;
         for (client, queue) in &self.queues {
-            write_u64s(to, [*client, queue.acknowledged, queue.next])?;
+            write_u64s(to, [*client, queue.acknowledged, queue.next_number])?;
         }
 
         write_u64s(to, [self.messages.len() as u64])?;
@@ -516,9 +520,9 @@ impl Unacknowledged {
             }
 
             let queue = Queue::new(acknowledged, next);
-            table.sum = table.sum.wrapping_add(queue.hash(client));
+            table.hash_sum = table.hash_sum.wrapping_add(queue.hash(client));
             if queue.has_unacknowledged() {
-                table.probes.fresh.insert(client);
+                table.probes.unscheduled.insert(client);
             }
             table.queues.insert(client, queue);
         }
@@ -543,15 +547,15 @@ impl Unacknowledged {
             }
 
             let message = Message::new(client, number, index, body);
-            table.sum = table.sum.wrapping_add(message.hash);
+            table.hash_sum = table.hash_sum.wrapping_add(message.hash);
             table.bytes += message.cost();
             queue.bytes += message.cost();
-            queue.kept.push_back(table.messages.push_back(message));
+            queue.retained.push_back(table.messages.push_back(message));
         }
 
         let has_gap_at_end = next_numbers
             .iter()
-            .any(|(client, next)| table.queues[client].next != *next);
+            .any(|(client, next)| table.queues[client].next_number != *next);
         if has_gap_at_end {
             return Err(damaged);
         }
@@ -585,7 +589,11 @@ mod tests {
     fn probes(table: &mut Unacknowledged, now: Instant, all: bool) -> Vec<(u64, u64, u64)> {
         let mut sent = Vec::new();
         table.probe(now, all, 100, &mut |probe| {
-            sent.push((probe.client, probe.body.unwrap().get_u64(), probe.first))
+            sent.push((
+                probe.client,
+                probe.body.unwrap().get_u64(),
+                probe.first_retained,
+            ))
         });
         assert_eq!(table.check(), Ok(()));
         sent
@@ -607,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_probed_until_they_have_acknowledged_their_messages() {
+    fn clients_are_probed_until_they_have_acknowledged_their_events() {
         let mut table = Unacknowledged::default();
         for (client, text) in [(7, "a"), (8, "b"), (7, "c")] {
             assert_eq!(push(&mut table, client, 5, bytes(text)), 0);
@@ -630,15 +638,15 @@ mod tests {
         assert_eq!(retransmitted(&mut table, 1..9), [2]);
 
         table.acknowledge(7, 2);
-        assert!(!table.is_awaiting() && probes(&mut table, at(9999), true).is_empty());
+        assert!(!table.has_unacknowledged() && probes(&mut table, at(9999), true).is_empty());
         assert_eq!(table.usage(), (0, 0));
-        table.forget(7);
-        table.forget(8);
+        table.remove_session(7);
+        table.remove_session(8);
         assert_eq!(table.hash(), 0);
     }
 
     #[test]
-    fn a_silent_client_learns_that_it_has_missed_the_oldest_messages() {
+    fn a_silent_client_learns_that_it_has_missed_the_oldest_events() {
         let mut table = Unacknowledged::default();
         let body = Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]);
         let count = MESSAGE_BYTES_MAX as u64 >> 20;
@@ -672,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn first_copies_end_although_many_silent_clients_share_the_room() {
+    fn first_copies_end_although_many_silent_clients_share_the_capacity() {
         let mut table = Unacknowledged::default();
         let body = Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]);
         // 16 MiB more than the limit, so client 3 loses its first two messages.
@@ -692,7 +700,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_has_the_same_messages() {
+    fn a_snapshot_has_the_same_events() {
         let mut table = Unacknowledged::default();
         for (client, body) in [(7, bytes("a")), (8, None), (7, bytes("")), (7, bytes("d"))] {
             push(&mut table, client, 5, body);

@@ -11,7 +11,7 @@ use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::quota::Quota;
 use crate::log::settings::Skip;
-use crate::snapshot::{SnapshotInfo, SnapshotWanted};
+use crate::snapshot::{SnapshotInfo, SnapshotRequest};
 
 /// How long a driver may execute work before it must flush replies and service the network.
 pub const SLICE: Duration = Duration::from_micros(50);
@@ -87,7 +87,7 @@ impl Committed {
                 let remaining_reads = (reads >> self.part.position).count_ones() as u8;
                 self.count().saturating_sub(remaining_reads)
             }
-            Bundling::Alone | Bundling::Member => 1,
+            Bundling::Single | Bundling::Member => 1,
         }
     }
 
@@ -103,7 +103,7 @@ impl Committed {
         } = request.bundling
         else {
             return Operations {
-                whole: self,
+                committed: self,
                 position,
                 bundle: None,
             };
@@ -123,7 +123,7 @@ impl Committed {
         let (bundling, count) = if valid_items.is_some() {
             (Bundling::Member, count)
         } else {
-            (Bundling::Alone, 1)
+            (Bundling::Single, 1)
         };
         let mut items = valid_items.unwrap_or(Items::new(&[], 0));
         // Skip the operations that have already been executed.
@@ -142,7 +142,7 @@ impl Committed {
         };
         let first_seq = request.session.map_or(0, |first| first.seq);
         Operations {
-            whole: self,
+            committed: self,
             position,
             bundle: Some(Bundle {
                 items,
@@ -164,7 +164,7 @@ impl Committed {
     /// The time [slice](SLICE) for executing entries like this one.
     #[inline]
     pub fn slice(&self) -> Duration {
-        if self.entry.read_only || self.entry.request.bundling == Bundling::Alone {
+        if self.entry.read_only || self.entry.request.bundling == Bundling::Single {
             SLICE
         } else {
             BUNDLE_SLICE
@@ -182,7 +182,7 @@ impl Committed {
 /// A cursor over an entry's operations, which updates a single [`Committed`] in place.
 #[derive(Debug)]
 pub struct Operations<'a> {
-    whole: &'a Committed,
+    committed: &'a Committed,
     position: u8,
     bundle: Option<Bundle<'a>>,
 }
@@ -202,7 +202,7 @@ impl Operations<'_> {
     /// Advances to the next operation and returns it.
     #[inline(always)]
     pub fn advance(&mut self) -> Option<&Committed> {
-        let whole = self.whole;
+        let whole = self.committed;
         let position = self.position;
         self.position += 1;
         let Some(bundle) = &mut self.bundle else {
@@ -265,7 +265,7 @@ pub enum Work {
     /// [Freeze](super::Applier::freeze) the state and write it in the background, using
     /// [`Frozen::save`](super::Frozen::save) if it [belongs in](super::Frozen::belongs_in) the
     /// table store and [`crate::snapshot::keep`] otherwise.
-    Snapshot(SnapshotWanted),
+    Snapshot(SnapshotRequest),
     /// Replace the state, using [`Applier::restore`](super::Applier::restore) for a snapshot or
     /// [`Applier::resume`](super::Applier::resume) for on-disk tables.
     Install(SnapshotInfo),

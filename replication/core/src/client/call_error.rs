@@ -117,7 +117,7 @@ impl CallError {
     /// Converts an operation's outcome to its reply, or to an error. `timeout` and `diagnosis`
     /// explain why no reply arrived.
     #[cold]
-    pub(super) fn check(
+    pub(super) fn check_outcome(
         outcome: Outcome,
         timeout: Duration,
         diagnosis: LastError,
@@ -126,7 +126,7 @@ impl CallError {
 
         Err(match outcome {
             Outcome::Ok(reply) => return Ok(reply),
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) => Self::of_refusal(reason),
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => Self::from_refusal(reason),
             Outcome::NotExecuted(NotExecuted::Key(refusal)) => {
                 Self::new(Kind::Unauthenticated, Executed::No, refusal.to_string())
             }
@@ -137,12 +137,12 @@ impl CallError {
             ),
             Outcome::NotExecuted(NotExecuted::NeverSent) => {
                 let reason = format!("the client could not send the request within {timeout:?}");
-                Self::new(Kind::Unavailable, Executed::No, reason).diagnosed(diagnosis)
+                Self::new(Kind::Unavailable, Executed::No, reason).with_diagnosis(diagnosis)
             }
             Outcome::TooLarge { limit } => Self::request_too_large(limit),
             Outcome::Unknown => {
                 let reason = format!("no reply arrived within {timeout:?}");
-                Self::new(Kind::Timeout, Executed::Maybe, reason).diagnosed(diagnosis)
+                Self::new(Kind::Timeout, Executed::Maybe, reason).with_diagnosis(diagnosis)
             }
             Outcome::Expired => Self::new(
                 Kind::SessionExpired,
@@ -159,19 +159,19 @@ impl CallError {
                 Executed::Yes,
                 "the cluster has already evicted the reply from its cache",
             ),
-            Outcome::ServiceError(text) => Self::of_failure(&text),
+            Outcome::ServiceError(text) => Self::from_failure(&text),
         })
     }
 
     /// Converts the body of a REFUSED response.
     #[doc(hidden)]
-    pub fn of_refusal(reason: String) -> Self {
-        Self::new(CallErrorKind::of_refusal(&reason), Executed::No, reason)
+    pub fn from_refusal(reason: String) -> Self {
+        Self::new(CallErrorKind::from_refusal(&reason), Executed::No, reason)
     }
 
     /// Converts the body of a SERVICE ERROR response.
     #[doc(hidden)]
-    pub fn of_failure(text: &[u8]) -> Self {
+    pub fn from_failure(text: &[u8]) -> Self {
         let text = String::from_utf8_lossy(text);
         let (kind, executed, reason) = classify_failure(&text);
         Self::new(kind, executed, reason.to_owned())
@@ -179,7 +179,7 @@ impl CallError {
 
     /// Attaches a diagnosis. If the nodes reject the key, that is the root cause, and replaces the
     /// error.
-    fn diagnosed(mut self, diagnosis: LastError) -> Self {
+    fn with_diagnosis(mut self, diagnosis: LastError) -> Self {
         if let LastError::Key(refusal) = diagnosis {
             return Self::new(
                 CallErrorKind::Unauthenticated,
@@ -296,7 +296,7 @@ mod tests {
     use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED, REASON_EVICTED, SKIPPED};
 
     fn error(outcome: Outcome, diagnosis: LastError) -> CallError {
-        CallError::check(outcome, Duration::from_secs(2), diagnosis).unwrap_err()
+        CallError::check_outcome(outcome, Duration::from_secs(2), diagnosis).unwrap_err()
     }
 
     /// The remaining kinds are covered by tests against real clusters.

@@ -62,7 +62,7 @@ impl Directory {
     }
 
     /// Adopts `membership` if it is newer than the current one, and returns whether it was.
-    pub(super) fn learn(&mut self, membership: &Membership) -> bool {
+    pub(super) fn update_if_newer(&mut self, membership: &Membership) -> bool {
         if membership.epoch <= self.epoch {
             return false;
         }
@@ -139,7 +139,7 @@ impl Directory {
     }
 
     /// Accepts the next membership regardless of its epoch, for use when switching clusters.
-    pub(super) fn forget_epoch(&mut self) {
+    pub(super) fn reset_epoch(&mut self) {
         self.epoch = 0;
     }
 
@@ -161,7 +161,7 @@ impl Directory {
 
     /// Returns the known address at `cursor`, wrapping around. The most recently discovered come
     /// first.
-    pub(super) fn known(&self, cursor: usize) -> Option<Address> {
+    pub(super) fn known_address(&self, cursor: usize) -> Option<Address> {
         let index = cursor.checked_rem(self.known_len())?;
         self.discovered
             .iter()
@@ -171,7 +171,7 @@ impl Directory {
             .copied()
     }
 
-    pub(super) fn knows(&self, address: Address) -> bool {
+    pub(super) fn is_known(&self, address: Address) -> bool {
         self.discovered.contains(&address) || self.seeds.contains(&address)
     }
 
@@ -213,7 +213,7 @@ mod tests {
         };
         Membership {
             epoch,
-            ..Membership::of_voters(nodes.into_iter().map(voter))
+            ..Membership::from_voters(nodes.into_iter().map(voter))
         }
     }
 
@@ -229,14 +229,14 @@ mod tests {
 
     fn known(directory: &Directory) -> Vec<Address> {
         (0..directory.known_len())
-            .filter_map(|turn| directory.known(turn))
+            .filter_map(|turn| directory.known_address(turn))
             .collect()
     }
 
     #[test]
     fn only_a_newer_membership_counts() {
         let mut directory = directory();
-        assert!(directory.learn(&membership(4, [2, 3])));
+        assert!(directory.update_if_newer(&membership(4, [2, 3])));
         assert_eq!(
             directory.nodes(),
             [(NodeId(2), at(2, 1)), (NodeId(3), at(3, 1))]
@@ -244,8 +244,8 @@ mod tests {
         assert_eq!(directory.group().addresses(), [at(2, 2), at(3, 2)]);
 
         let before = directory.clone();
-        assert!(!directory.learn(&membership(4, [7])));
-        assert!(!directory.learn(&membership(3, [7])));
+        assert!(!directory.update_if_newer(&membership(4, [7])));
+        assert!(!directory.update_if_newer(&membership(3, [7])));
         assert_eq!(directory, before);
     }
 
@@ -267,7 +267,7 @@ mod tests {
             }
         }
 
-        assert!(directory.learn(&next));
+        assert!(directory.update_if_newer(&next));
         assert_eq!(directory.addresses(), [at(1, 1), at(2, 1)]);
         let receivers = directory.group().addresses();
         assert_eq!(
@@ -287,7 +287,7 @@ mod tests {
             group_requests: Some(remote(2)),
         };
         let mut directory = directory();
-        assert!(directory.learn(&next));
+        assert!(directory.update_if_newer(&next));
         assert_eq!(directory.group().addresses(), [at(1, 2), remote(1)]);
     }
 
@@ -295,7 +295,7 @@ mod tests {
     fn a_multicast_address_does_not_change() {
         let group = Receivers::Multicast(Address::v4(Ipv4Addr::new(239, 1, 1, 1), 5));
         let mut directory = Directory::new(0, vec![(NodeId(1), at(1, 1))], group.clone(), false);
-        assert!(directory.learn(&membership(2, [4, 5, 6])));
+        assert!(directory.update_if_newer(&membership(2, [4, 5, 6])));
         assert_eq!(directory.group(), &group);
         assert_eq!(directory.addresses(), [at(4, 1), at(5, 1), at(6, 1)]);
     }
@@ -304,7 +304,7 @@ mod tests {
     fn the_address_of_a_gateway_does_not_change() {
         let group = Receivers::Unicast(vec![at(9, 9)]);
         let mut directory = Directory::new(0, vec![(NodeId(1), at(1, 1))], group.clone(), true);
-        assert!(directory.learn(&membership(2, [4, 5, 6])));
+        assert!(directory.update_if_newer(&membership(2, [4, 5, 6])));
         assert_eq!(directory.group(), &group);
         assert_eq!(directory.addresses(), [at(4, 1), at(5, 1), at(6, 1)]);
     }
@@ -312,16 +312,16 @@ mod tests {
     #[test]
     fn configured_addresses_are_kept_and_others_are_bounded() {
         let mut directory = directory();
-        directory.learn(&membership(1, [1, 2, 3]));
+        directory.update_if_newer(&membership(1, [1, 2, 3]));
         assert_eq!(known(&directory), [at(3, 1), at(1, 1), at(2, 1)]);
 
         for epoch in 2..=(DISCOVERED_MAX as u64) {
-            directory.learn(&membership(epoch, [epoch as u16 + 2]));
+            directory.update_if_newer(&membership(epoch, [epoch as u16 + 2]));
         }
         assert_eq!(directory.known_len(), DISCOVERED_MAX + 2);
         assert!(known(&directory).contains(&at(3, 1)));
 
-        directory.learn(&membership(1000, [1000]));
+        directory.update_if_newer(&membership(1000, [1000]));
         assert_eq!(directory.known_len(), DISCOVERED_MAX + 2);
         assert!(
             !known(&directory).contains(&at(3, 1)),
@@ -333,9 +333,9 @@ mod tests {
             (at(1000, 1), &[at(1, 1), at(2, 1)][..])
         );
 
-        directory.learn(&membership(1001, [4]));
+        directory.update_if_newer(&membership(1001, [4]));
         assert_eq!(
-            (directory.known_len(), directory.known(0)),
+            (directory.known_len(), directory.known_address(0)),
             (DISCOVERED_MAX + 2, Some(at(4, 1))),
             "each address is kept once"
         );

@@ -26,7 +26,7 @@ pub struct Endpoint {
     core: Client,
     directory: Directory,
     search: Search,
-    seen: Observations,
+    observations: Observations,
     /// Enables the fast path of `poll_output`: the last output was a completion, and no membership
     /// query is in flight.
     is_completing: bool,
@@ -118,7 +118,7 @@ impl Endpoint {
             core,
             directory,
             search,
-            seen: Observations::default(),
+            observations: Observations::default(),
             is_completing: false,
         }
     }
@@ -162,7 +162,7 @@ impl Endpoint {
     /// Replaces the seed addresses, which are queried when no node replies, after a DNS lookup.
     pub fn set_seeds(&mut self, seeds: Vec<Address>) {
         if self.directory.set_seeds(seeds) {
-            self.search.resume();
+            self.search.reset_backoff();
         }
     }
 
@@ -220,7 +220,7 @@ impl Endpoint {
     pub fn last_error(&self, now: Instant) -> LastError {
         match self.core.key_refusal() {
             Some(refusal) => LastError::Key(refusal),
-            None => self.seen.last_error(now),
+            None => self.observations.last_error(now),
         }
     }
 
@@ -229,7 +229,9 @@ impl Endpoint {
     pub fn result(&self, now: Instant, outcome: Outcome) -> Result<Bytes, CallError> {
         match outcome {
             Outcome::Ok(reply) => Ok(reply),
-            failure => CallError::check(failure, self.core.config().timeout, self.last_error(now)),
+            failure => {
+                CallError::check_outcome(failure, self.core.config().timeout, self.last_error(now))
+            }
         }
     }
 
@@ -267,7 +269,7 @@ impl Endpoint {
         from: Address,
         packet: &[u8],
     ) {
-        self.seen.record_packet(now);
+        self.observations.record_packet(now);
         self.core
             .handle_waiting_datagram(now, arrived, from, packet);
     }
@@ -290,12 +292,12 @@ impl Endpoint {
         {
             return EndpointOutput::Done(completion);
         }
-        self.advance(now)
+        self.poll_with_discovery(now)
     }
 
     /// The slow path of [`Self::poll_output`]. Runs membership discovery, and hides the completions
     /// of its queries from the driver.
-    fn advance(&mut self, now: Instant) -> EndpointOutput {
+    fn poll_with_discovery(&mut self, now: Instant) -> EndpointOutput {
         self.is_completing = false;
         loop {
             // Search first, because a new membership changes where operations are sent.
@@ -308,13 +310,13 @@ impl Endpoint {
                     };
                     return EndpointOutput::Transmit { to, packet };
                 }
-                ClientOutput::Done(completion) if self.search.owns(completion.ticket) => {
+                ClientOutput::Done(completion) if self.search.is_own_query(completion.ticket) => {
                     self.search.handle_completion(
                         now,
                         &completion,
                         &mut self.core,
                         &mut self.directory,
-                        &mut self.seen,
+                        &mut self.observations,
                     );
                 }
                 ClientOutput::Done(completion) => {
@@ -365,7 +367,7 @@ impl Endpoint {
             *nodes == self.directory.addresses(),
             "the core sends to {nodes:?}, not to the members"
         );
-        let unknown = nodes.iter().find(|node| !self.directory.knows(**node));
+        let unknown = nodes.iter().find(|node| !self.directory.is_known(**node));
         invariant!(
             unknown.is_none(),
             "the search would not ask the member at {unknown:?}"

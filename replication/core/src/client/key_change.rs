@@ -24,8 +24,8 @@ impl KeyChange {
         self.deadline.is_some()
     }
 
-    /// When to poll [`is_drained`](Self::is_drained) again; the far future if not draining.
-    pub fn due(&self) -> Instant {
+    /// When to poll [`poll_drained`](Self::poll_drained) again; the far future if not draining.
+    pub fn next_deadline(&self) -> Instant {
         self.deadline.unwrap_or(Instant::FAR_FUTURE)
     }
 
@@ -33,7 +33,12 @@ impl KeyChange {
     /// key and call [`Endpoint::end_key_change`].
     ///
     /// If the new key `keeps_session`, draining starts only once the session has expired.
-    pub fn is_drained(&mut self, now: Instant, client: &mut Endpoint, keeps_session: bool) -> bool {
+    pub fn poll_drained(
+        &mut self,
+        now: Instant,
+        client: &mut Endpoint,
+        keeps_session: bool,
+    ) -> bool {
         let is_alive = client.session_until().is_some_and(|until| now < until);
         if keeps_session && is_alive && !self.has_begun() {
             return false;

@@ -6,7 +6,7 @@ use r2p2::client::KeyRefusal;
 use crate::id::GroupId;
 
 /// How long an observation stays relevant. A client without replies queries about once a second.
-const RECENT: Duration = Duration::from_secs(3);
+const OBSERVATION_TTL: Duration = Duration::from_secs(3);
 
 /// Why a client gets no replies. The message describes what it observed, and what to do.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
@@ -49,28 +49,28 @@ pub enum LastError {
 /// When each kind of response was last seen.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
-    packet: Option<Instant>,
-    with_leader: Option<Instant>,
-    without_leader: Option<Instant>,
-    without_data: Option<Instant>,
+    last_packet_at: Option<Instant>,
+    leader_report_at: Option<Instant>,
+    leaderless_report_at: Option<Instant>,
+    waiting_report_at: Option<Instant>,
     other_group: Option<(Instant, GroupId)>,
 }
 
 impl Observations {
     pub(super) const fn record_packet(&mut self, now: Instant) {
-        self.packet = Some(now);
+        self.last_packet_at = Some(now);
     }
 
     pub(super) const fn record_report(&mut self, now: Instant, has_leader: bool) {
         if has_leader {
-            self.with_leader = Some(now);
+            self.leader_report_at = Some(now);
         } else {
-            self.without_leader = Some(now);
+            self.leaderless_report_at = Some(now);
         }
     }
 
     pub(super) const fn record_waiting(&mut self, now: Instant) {
-        self.without_data = Some(now);
+        self.waiting_report_at = Some(now);
     }
 
     pub(super) const fn record_other_group(&mut self, now: Instant, group: GroupId) {
@@ -79,8 +79,8 @@ impl Observations {
 
     /// Infers the most likely cause of missing replies from recent responses.
     pub(super) fn last_error(&self, now: Instant) -> LastError {
-        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < RECENT);
-        let has_recent_report = is_recent(self.with_leader.max(self.without_leader));
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < OBSERVATION_TTL);
+        let has_recent_report = is_recent(self.leader_report_at.max(self.leaderless_report_at));
         if let Some((seen_at, group)) = self.other_group
             && is_recent(Some(seen_at))
             && !has_recent_report
@@ -88,17 +88,17 @@ impl Observations {
             return LastError::OtherGroup(group.0);
         }
 
-        if !is_recent(self.packet) {
+        if !is_recent(self.last_packet_at) {
             return LastError::NoNode;
         }
 
         // Right after losing its majority, a node may still report the former leader, so allow a
         // grace period after the last such report.
-        let grace_end = self.with_leader.map(|at| at + RECENT / 6);
-        let is_leaderless = self.without_leader > grace_end;
-        if is_recent(self.without_leader) && is_leaderless {
+        let grace_end = self.leader_report_at.map(|at| at + OBSERVATION_TTL / 6);
+        let is_leaderless = self.leaderless_report_at > grace_end;
+        if is_recent(self.leaderless_report_at) && is_leaderless {
             LastError::NoLeader
-        } else if is_recent(self.without_data) && !is_recent(self.with_leader) {
+        } else if is_recent(self.waiting_report_at) && !is_recent(self.leader_report_at) {
             LastError::NoCluster
         } else {
             LastError::NoReply

@@ -22,4 +22,4 @@ pub use search::SearchCounters;
 
 /// Number of unanswered timeouts, about a second in total, after which a client bypasses the
 /// gateway.
-pub const AROUND_GATEWAY_AFTER: u32 = 4;
+pub const GATEWAY_BYPASS_TIMEOUTS: u32 = 4;

@@ -16,16 +16,16 @@ use crate::admin::{AdminReply, MembersReport, Query};
 use crate::id::GroupId;
 
 /// How long to wait for a report before trying another node.
-const TIMEOUT: Duration = Duration::from_millis(100);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time without replies before querying all known nodes. Longer than most leader changes.
-const SILENCE: Duration = Duration::from_millis(250);
-/// Stretches [`SILENCE`] to at least this many retransmission timeouts.
-const SILENCE_TIMEOUTS: u32 = 4;
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
+/// Stretches [`UNVERIFIED_STATE_RULE`] to at least this many retransmission timeouts.
+const SILENCE_RETRANSMITS_MIN: u32 = 4;
 /// Initial backoff between queries, doubled after each round.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Backoff limit while operations are waiting for the cluster id and some node is responding.
-const PAUSE_WITHOUT_CLUSTER: Duration = Duration::from_millis(50);
+const BACKOFF_MAX_WITHOUT_CLUSTER: Duration = Duration::from_millis(50);
 /// How many `silence` periods a cluster may answer queries without serving requests before we
 /// assume that it's leaderless and an operator has replaced it.
 const SILENCES_WITHOUT_LEADER: u32 = 12;
@@ -61,16 +61,16 @@ r2p2::counters! {
 pub(super) struct Search {
     group: GroupId,
     enabled: bool,
-    silence: Duration,
+    silence_timeout: Duration,
     /// Queries in flight, with their deadlines.
-    asked: BTreeMap<Ticket, Instant>,
-    asked_at: Option<Instant>,
-    answered_at: Instant,
-    not_before: Instant,
-    pause: Duration,
-    turn: usize,
+    in_flight: BTreeMap<Ticket, Instant>,
+    last_query_at: Option<Instant>,
+    last_reply_at: Instant,
+    next_query_at: Instant,
+    backoff: Duration,
+    node_cursor: usize,
     /// When the adopted cluster last answered a query.
-    own_heard: Instant,
+    cluster_heard_at: Instant,
     /// When requests first went unanswered after the last reply. The client's `silent_since` won't
     /// do, because it resets when a request times out.
     unserved_since: Option<Instant>,
@@ -82,14 +82,14 @@ impl Search {
         Self {
             group,
             enabled: config.sessions,
-            silence: SILENCE.max(config.retransmit_min * SILENCE_TIMEOUTS),
-            asked: BTreeMap::new(),
-            asked_at: None,
-            answered_at: Instant::ZERO,
-            not_before: Instant::ZERO,
-            pause: PAUSE_MIN,
-            turn: 0,
-            own_heard: Instant::ZERO,
+            silence_timeout: SILENCE_TIMEOUT.max(config.retransmit_min * SILENCE_RETRANSMITS_MIN),
+            in_flight: BTreeMap::new(),
+            last_query_at: None,
+            last_reply_at: Instant::ZERO,
+            next_query_at: Instant::ZERO,
+            backoff: BACKOFF_MIN,
+            node_cursor: 0,
+            cluster_heard_at: Instant::ZERO,
             unserved_since: None,
             counters: SearchCounters::default(),
         }
@@ -106,7 +106,7 @@ impl Search {
         if !self.enabled {
             return None;
         }
-        let query_deadline = if self.asked.is_empty() {
+        let query_deadline = if self.in_flight.is_empty() {
             None
         } else {
             self.cancel_overdue(now, core)
@@ -116,10 +116,12 @@ impl Search {
         let newer_epoch = core
             .newest_epoch()
             .filter(|newest| newest.epoch > directory.epoch());
-        let silence_deadline = core.silent_since().map(|since| since + self.silence);
+        let silence_deadline = core
+            .silent_since()
+            .map(|since| since + self.silence_timeout);
         let is_silent = silence_deadline.is_some_and(|at| at <= now) || core.waits_for_cluster();
         if newer_epoch.is_none() && !is_silent {
-            self.pause = PAUSE_MIN;
+            self.backoff = BACKOFF_MIN;
             return query_deadline.into_iter().chain(silence_deadline).min();
         }
 
@@ -127,14 +129,14 @@ impl Search {
         if query_deadline.is_some() {
             return query_deadline;
         }
-        Some(self.ask_if_due(now, newer_epoch, is_silent, core, directory))
+        Some(self.query_if_due(now, newer_epoch, is_silent, core, directory))
     }
 
     /// Cancels the queries that have timed out, and returns the next deadline among those in
     /// flight.
     #[cold]
     fn cancel_overdue(&mut self, now: Instant, core: &mut Client) -> Option<Instant> {
-        for (ticket, deadline) in &mut self.asked {
+        for (ticket, deadline) in &mut self.in_flight {
             if *deadline <= now {
                 // `handle_completion` removes the entry.
                 *deadline = Instant::FAR_FUTURE;
@@ -146,7 +148,7 @@ impl Search {
 
     /// Sends a round of queries unless backing off. Returns when they time out or the backoff ends.
     #[cold]
-    fn ask_if_due(
+    fn query_if_due(
         &mut self,
         now: Instant,
         newer_epoch: Option<NewestEpoch>,
@@ -155,35 +157,36 @@ impl Search {
         directory: &Directory,
     ) -> Instant {
         // Reset the backoff if the node with the newer epoch has replied since the last query.
-        let responsive = newer_epoch.filter(|newest| self.asked_at.is_none_or(|at| newest.at > at));
+        let responsive =
+            newer_epoch.filter(|newest| self.last_query_at.is_none_or(|at| newest.at > at));
         if responsive.is_some()
-            && let Some(queried_at) = self.asked_at
+            && let Some(queried_at) = self.last_query_at
         {
-            let last_activity = queried_at.max(self.answered_at);
-            self.pause = PAUSE_MIN;
-            self.not_before = self.not_before.min(last_activity + PAUSE_MIN);
+            let last_activity = queried_at.max(self.last_reply_at);
+            self.backoff = BACKOFF_MIN;
+            self.next_query_at = self.next_query_at.min(last_activity + BACKOFF_MIN);
         }
-        if now < self.not_before {
-            return self.next_deadline().unwrap_or(self.not_before);
+        if now < self.next_query_at {
+            return self.next_deadline().unwrap_or(self.next_query_at);
         }
 
         if is_silent {
             // The node that reported a newer epoch isn't in the directory, but may be the only one
             // left.
             if let Some(newest) = newer_epoch {
-                self.ask(now, core, newest.node);
+                self.query_node(now, core, newest.node);
             }
-            let free_slots = IN_FLIGHT_MAX - self.asked.len();
+            let free_slots = IN_FLIGHT_MAX - self.in_flight.len();
             for _ in 0..directory.known_len().min(free_slots) {
-                self.ask_next(now, core, directory);
+                self.query_next_node(now, core, directory);
             }
         } else if let Some(newest) = responsive {
-            self.ask(now, core, newest.node);
+            self.query_node(now, core, newest.node);
         } else {
-            self.ask_next(now, core, directory);
+            self.query_next_node(now, core, directory);
         }
 
-        let sent = self.asked.len() as u64;
+        let sent = self.in_flight.len() as u64;
         if core.waits_for_cluster() {
             self.counters.asked_for_cluster += sent;
         } else if is_silent {
@@ -192,19 +195,19 @@ impl Search {
             self.counters.asked_for_newer += sent;
         }
 
-        self.asked_at = Some(now);
-        self.not_before = now + self.pause;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
-        self.next_deadline().unwrap_or(self.not_before)
+        self.last_query_at = Some(now);
+        self.next_query_at = now + self.backoff;
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        self.next_deadline().unwrap_or(self.next_query_at)
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        self.asked.values().copied().min()
+        self.in_flight.values().copied().min()
     }
 
     #[inline]
-    pub(super) fn owns(&self, ticket: Ticket) -> bool {
-        !self.asked.is_empty() && self.asked.contains_key(&ticket)
+    pub(super) fn is_own_query(&self, ticket: Ticket) -> bool {
+        !self.in_flight.is_empty() && self.in_flight.contains_key(&ticket)
     }
 
     /// Handles the outcome of a `members` query, and adopts the reported membership if it is newer
@@ -218,7 +221,7 @@ impl Search {
         directory: &mut Directory,
         seen: &mut Observations,
     ) {
-        self.asked.remove(&completion.ticket);
+        self.in_flight.remove(&completion.ticket);
         let Outcome::Ok(reply) = &completion.outcome else {
             self.counters.unanswered += 1;
             return;
@@ -226,11 +229,11 @@ impl Search {
 
         // Back off from the reply too, or a round trip longer than the backoff would cause
         // back-to-back queries.
-        self.answered_at = now;
-        self.not_before = self.not_before.max(now + PAUSE_MIN);
+        self.last_reply_at = now;
+        self.next_query_at = self.next_query_at.max(now + BACKOFF_MIN);
 
         // Only a revoked key is forbidden to query the members.
-        if AdminReply::forbidden(reply).is_some() {
+        if AdminReply::decode_forbidden(reply).is_some() {
             core.refuse_key(KeyRefusal::Revoked);
             return;
         }
@@ -238,7 +241,7 @@ impl Search {
         // A node that is still waiting to join a cluster has no report.
         let report = match MembersReport::decode(reply) {
             Some(report) => Some(report),
-            None if AdminReply::waiting(reply).is_some() => None,
+            None if AdminReply::decode_waiting(reply).is_some() => None,
             None => {
                 self.counters.unreadable += 1;
                 return;
@@ -247,8 +250,8 @@ impl Search {
 
         if core.waits_for_cluster() {
             // A node is up, so retry soon: the backoff may have grown longer than an election.
-            self.pause = self.pause.min(PAUSE_WITHOUT_CLUSTER);
-            self.not_before = self.not_before.min(now + PAUSE_WITHOUT_CLUSTER);
+            self.backoff = self.backoff.min(BACKOFF_MAX_WITHOUT_CLUSTER);
+            self.next_query_at = self.next_query_at.min(now + BACKOFF_MAX_WITHOUT_CLUSTER);
             self.cap_deadlines(now);
         }
 
@@ -263,13 +266,13 @@ impl Search {
         }
 
         seen.record_report(now, report.leader.is_some());
-        if !self.follow_cluster(now, &report, core, directory) {
+        if !self.check_or_adopt_cluster(now, &report, core, directory) {
             self.counters.other_cluster += 1;
             return;
         }
 
         let previous_epoch = directory.epoch();
-        if !directory.learn(&report.membership) {
+        if !directory.update_if_newer(&report.membership) {
             self.counters.nothing_new += 1;
             return;
         }
@@ -296,7 +299,7 @@ impl Search {
 
     /// Returns whether `report` belongs to the client's cluster. Adopts the report's cluster first
     /// if the client has none yet, or its own appears to have been replaced.
-    fn follow_cluster(
+    fn check_or_adopt_cluster(
         &mut self,
         now: Instant,
         report: &MembersReport,
@@ -306,7 +309,7 @@ impl Search {
         let ours = core.cluster();
         let theirs = report.cluster;
         if !core.config().needs_cluster || theirs.0 == ours {
-            self.own_heard = now;
+            self.cluster_heard_at = now;
             return true;
         }
 
@@ -327,41 +330,42 @@ impl Search {
                 .take_if(|since| *since < core.last_heard());
             let unserved_since = *self.unserved_since.get_or_insert(silent_since);
 
-            let is_unreachable = self.own_heard <= silent_since;
-            let is_leaderless = now.since(unserved_since) >= SILENCES_WITHOUT_LEADER * self.silence;
-            if silent_for < 2 * self.silence || !(is_unreachable || is_leaderless) {
+            let is_unreachable = self.cluster_heard_at <= silent_since;
+            let is_leaderless =
+                now.since(unserved_since) >= SILENCES_WITHOUT_LEADER * self.silence_timeout;
+            if silent_for < 2 * self.silence_timeout || !(is_unreachable || is_leaderless) {
                 guard!("client-leaves-live-cluster");
                 return false;
             }
 
             tracing::warn!(cluster = %theirs, "the cluster has been replaced by another one");
             self.counters.clusters_replaced += 1;
-            directory.forget_epoch();
+            directory.reset_epoch();
         }
 
-        self.own_heard = now;
+        self.cluster_heard_at = now;
         core.set_cluster(now, theirs.0);
         true
     }
 
     /// Resets the backoff, because there are new addresses to try.
-    pub(super) fn resume(&mut self) {
-        self.not_before = Instant::ZERO;
-        self.pause = PAUSE_MIN;
-        self.cap_deadlines(self.asked_at.unwrap_or(Instant::ZERO));
+    pub(super) fn reset_backoff(&mut self) {
+        self.next_query_at = Instant::ZERO;
+        self.backoff = BACKOFF_MIN;
+        self.cap_deadlines(self.last_query_at.unwrap_or(Instant::ZERO));
     }
 
     /// Caps the deadlines of queries that haven't been cancelled at `from + TIMEOUT`.
     fn cap_deadlines(&mut self, from: Instant) {
-        for deadline in self.asked.values_mut() {
+        for deadline in self.in_flight.values_mut() {
             if *deadline != Instant::FAR_FUTURE {
-                *deadline = (*deadline).min(from + TIMEOUT);
+                *deadline = (*deadline).min(from + QUERY_TIMEOUT);
             }
         }
     }
 
     pub(super) fn outstanding(&self) -> usize {
-        self.asked.len()
+        self.in_flight.len()
     }
 
     pub(super) fn group(&self) -> GroupId {
@@ -372,28 +376,28 @@ impl Search {
         &self.counters
     }
 
-    fn ask_next(&mut self, now: Instant, core: &mut Client, directory: &Directory) {
+    fn query_next_node(&mut self, now: Instant, core: &mut Client, directory: &Directory) {
         // Only advance if the query was sent, or every round could skip the same nodes.
-        if let Some(node) = directory.known(self.turn)
-            && self.ask(now, core, node)
+        if let Some(node) = directory.known_address(self.node_cursor)
+            && self.query_node(now, core, node)
         {
-            self.turn = self.turn.wrapping_add(1);
+            self.node_cursor = self.node_cursor.wrapping_add(1);
         }
     }
 
     /// Sends a `members` query to `node`. Returns `false` if the client's queue is full.
-    fn ask(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
+    fn query_node(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
         let Ok(ticket) = core.submit_admin(now, node, Query::Members.encode()) else {
             return false;
         };
 
         // Nothing can proceed without the cluster id, so even a late reply is worth waiting for.
         let timeout = if core.waits_for_cluster() {
-            TIMEOUT.max(self.pause)
+            QUERY_TIMEOUT.max(self.backoff)
         } else {
-            TIMEOUT
+            QUERY_TIMEOUT
         };
-        self.asked.insert(ticket, now + timeout);
+        self.in_flight.insert(ticket, now + timeout);
         true
     }
 }

@@ -219,7 +219,7 @@ fn without_answers_all_known_nodes_are_asked() {
 }
 
 #[test]
-fn a_client_with_room_for_few_questions_asks_every_node_in_turn() {
+fn a_client_with_capacity_for_few_queries_asks_every_node_in_turn() {
     let config = ClientConfig {
         admin_max: 2,
         ..ClientConfig::default()
@@ -292,7 +292,7 @@ fn a_report_of_another_group_is_ignored() {
 }
 
 #[test]
-fn a_sessionless_client_asks_no_questions() {
+fn a_sessionless_client_sends_no_queries() {
     let config = ClientConfig {
         sessions: false,
         ..ClientConfig::default()
@@ -630,7 +630,7 @@ impl World {
         };
         let membership = Membership {
             epoch,
-            ..Membership::of_voters(nodes.iter().map(voter))
+            ..Membership::from_voters(nodes.iter().map(voter))
         };
         let (cluster, leader) = self.cluster;
         let report = MembersReport {

@@ -19,7 +19,7 @@ pub(crate) struct FairQueue<T> {
     backlog: BTreeMap<u32, Lanes<T>>,
     backlog_len: usize,
     /// The keys of `backlog` in round-robin order.
-    turns: VecDeque<u32>,
+    key_order: VecDeque<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,39 +43,39 @@ struct MultiPacket<T> {
 
 #[derive(Debug)]
 struct Lanes<T> {
-    short: VecDeque<Queued<T>>,
-    long: VecDeque<MultiPacket<T>>,
+    single_packet: VecDeque<Queued<T>>,
+    multi_packet: VecDeque<MultiPacket<T>>,
     turns: Turns,
     /// Turns that this key must skip to pay for its last bundle.
-    debt: u8,
+    turns_to_skip: u8,
 }
 
 impl<T> Lanes<T> {
     fn new(short: VecDeque<Queued<T>>) -> Self {
         Self {
-            short,
-            long: VecDeque::new(),
+            single_packet: short,
+            multi_packet: VecDeque::new(),
             turns: Turns::default(),
-            debt: 0,
+            turns_to_skip: 0,
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.short.is_empty() && self.long.is_empty()
+        self.single_packet.is_empty() && self.multi_packet.is_empty()
     }
 
     /// Takes the next item, letting a limited number of single-packet items overtake a larger one.
     fn pop(&mut self) -> Option<Queued<T>> {
-        let Some(large) = self.long.front() else {
-            return self.short.pop_front();
+        let Some(large) = self.multi_packet.front() else {
+            return self.single_packet.pop_front();
         };
-        if !self.short.is_empty() && self.turns.may_overtake(large.packets) {
+        if !self.single_packet.is_empty() && self.turns.may_overtake(large.packets) {
             self.turns.on_overtaken();
-            return self.short.pop_front();
+            return self.single_packet.pop_front();
         }
 
         self.turns.on_large_sent();
-        self.long.pop_front().map(|large| large.queued)
+        self.multi_packet.pop_front().map(|large| large.queued)
     }
 }
 
@@ -86,7 +86,7 @@ impl<T> Default for FairQueue<T> {
             sole_key: None,
             backlog: BTreeMap::new(),
             backlog_len: 0,
-            turns: VecDeque::new(),
+            key_order: VecDeque::new(),
         }
     }
 }
@@ -135,7 +135,7 @@ impl<T> FairQueue<T> {
             self.backlog_len = self.front.len();
             let lanes = Lanes::new(std::mem::take(&mut self.front));
             self.backlog.insert(sole_key, lanes);
-            self.turns.push_back(sole_key);
+            self.key_order.push_back(sole_key);
         }
 
         let lanes = self
@@ -143,13 +143,15 @@ impl<T> FairQueue<T> {
             .entry(key)
             .or_insert_with(|| Lanes::new(VecDeque::new()));
         if lanes.is_empty() {
-            self.turns.push_back(key);
+            self.key_order.push_back(key);
         }
 
         if packets > 1 {
-            lanes.long.push_back(MultiPacket { packets, queued });
+            lanes
+                .multi_packet
+                .push_back(MultiPacket { packets, queued });
         } else {
-            lanes.short.push_back(queued);
+            lanes.single_packet.push_back(queued);
         }
         self.backlog_len += 1;
     }
@@ -159,23 +161,23 @@ impl<T> FairQueue<T> {
     #[inline]
     pub(crate) fn get(&mut self, position: usize) -> Option<&T> {
         while self.front.len() <= position {
-            let key = self.turns.pop_front()?;
+            let key = self.key_order.pop_front()?;
             let lanes = self.backlog.get_mut(&key)?;
-            if lanes.debt > 0 && !self.turns.is_empty() {
-                lanes.debt -= 1;
-                self.turns.push_back(key);
+            if lanes.turns_to_skip > 0 && !self.key_order.is_empty() {
+                lanes.turns_to_skip -= 1;
+                self.key_order.push_back(key);
                 continue;
             }
 
             let queued = lanes.pop()?;
-            lanes.debt = queued.operations - 1;
+            lanes.turns_to_skip = queued.operations - 1;
             self.front.push_back(queued);
             self.backlog_len -= 1;
 
             if lanes.is_empty() {
                 self.backlog.remove(&key);
             } else {
-                self.turns.push_back(key);
+                self.key_order.push_back(key);
             }
         }
 
@@ -185,16 +187,16 @@ impl<T> FairQueue<T> {
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         self.front.retain(|queued| keep(&queued.item));
         self.backlog.retain(|_, lanes| {
-            lanes.short.retain(|queued| keep(&queued.item));
-            lanes.long.retain(|long| keep(&long.queued.item));
+            lanes.single_packet.retain(|queued| keep(&queued.item));
+            lanes.multi_packet.retain(|long| keep(&long.queued.item));
             !lanes.is_empty()
         });
 
-        self.turns.retain(|key| self.backlog.contains_key(key));
+        self.key_order.retain(|key| self.backlog.contains_key(key));
         self.backlog_len = self
             .backlog
             .values()
-            .map(|lanes| lanes.short.len() + lanes.long.len())
+            .map(|lanes| lanes.single_packet.len() + lanes.multi_packet.len())
             .sum();
     }
 

@@ -35,11 +35,11 @@ use crate::message::{Append, AppendAck, AppendEntry, Vote, VoteReply};
 use crate::storage::HardState;
 
 /// Limits the election timeout's backoff; see [`Timing::ELECTION_TICKS`].
-const DOUBLINGS_MAX: u32 = 4;
+const ELECTION_BACKOFF_DOUBLINGS_MAX: u32 = 4;
 
 const TERMS_BEFORE_BACKOFF: u32 = 2;
 
-const ELECTION_TICKS_MAX: usize = (2 * Timing::ELECTION_TICKS) << DOUBLINGS_MAX;
+const ELECTION_TICKS_MAX: usize = (2 * Timing::ELECTION_TICKS) << ELECTION_BACKOFF_DOUBLINGS_MAX;
 
 /// The context with which `raft` marks vote requests during a leader transfer.
 const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
@@ -64,7 +64,7 @@ pub struct Consensus {
     me: MemberId,
     rng: SmallRng,
     timeout: ElectionTimeout,
-    leaderless: u32,
+    leaderless_terms: u32,
     verified: Verified,
     staged: Staged,
 }
@@ -129,7 +129,7 @@ impl Consensus {
                 role: StateRole::Follower,
                 ticks: 0,
             },
-            leaderless: 0,
+            leaderless_terms: 0,
             verified: Verified::default(),
             staged: Staged::default(),
         };
@@ -195,7 +195,7 @@ impl Consensus {
     }
 
     /// The highest index that may be executed.
-    pub fn applicable(&self) -> LogIndex {
+    pub fn applicable_index(&self) -> LogIndex {
         guard!("apply-before-persisted", self.commit() > self.persisted());
         self.commit().min(self.persisted())
     }
@@ -233,7 +233,7 @@ impl Consensus {
     }
 
     /// Returns the entries added by the last step. The caller must append them all to the log and
-    /// call [`Consensus::stored`] before stepping again.
+    /// call [`Consensus::mark_stored`] before stepping again.
     pub(crate) fn take_unstable(&mut self) -> Option<Unstable> {
         let Staged {
             first: staged_first,
@@ -266,7 +266,7 @@ impl Consensus {
         })
     }
 
-    pub(crate) fn stored(&mut self) {
+    pub(crate) fn mark_stored(&mut self) {
         if let Some(last) = self.raft.raft_log.unstable_entries().last() {
             let index = last.index;
             let term = last.term;
@@ -277,14 +277,14 @@ impl Consensus {
     /// Reports the log as persisted up to `index`. A leader only counts its own copy after this.
     ///
     /// `term` is that of the entry as *written*, so this is a no-op if it has since been replaced.
-    pub fn persisted_up_to(&mut self, index: LogIndex, term: Term) {
+    pub fn mark_persisted(&mut self, index: LogIndex, term: Term) {
         self.raft.on_persist_entries(index, term);
     }
 
     /// Reports the log as executed up to `index`.
-    pub fn applied(&mut self, index: LogIndex) {
+    pub fn mark_applied(&mut self, index: LogIndex) {
         assert!(
-            index <= self.applicable(),
+            index <= self.applicable_index(),
             "a node applies only entries that were handed out"
         );
         if index > self.raft.raft_log.applied {
@@ -320,7 +320,7 @@ impl Consensus {
     }
 
     /// Hands the vector from [`Self::take_messages`] back for reuse, before the next step.
-    pub(crate) fn reuse(&mut self, messages: Vec<Message>) {
+    pub(crate) fn recycle_messages(&mut self, messages: Vec<Message>) {
         verify!(
             messages.is_empty() && self.raft.msgs.is_empty(),
             "no message is sent twice, and none is dropped"
@@ -351,18 +351,18 @@ impl Consensus {
         let term = self.raft.term;
         let role = self.raft.state;
         if self.raft.leader_id != INVALID_ID {
-            self.leaderless = 0;
+            self.leaderless_terms = 0;
         } else if term > self.timeout.term {
-            self.leaderless += 1;
+            self.leaderless_terms += 1;
         }
 
         if self.timeout.term != term || self.timeout.role != role {
             // Back off after repeated failed elections. A vote waits for two disks in sequence,
             // which can outlast the normal timeout.
             let doublings = self
-                .leaderless
+                .leaderless_terms
                 .saturating_sub(TERMS_BEFORE_BACKOFF)
-                .min(DOUBLINGS_MAX);
+                .min(ELECTION_BACKOFF_DOUBLINGS_MAX);
             let base_ticks = self
                 .rng
                 .random_range(Timing::ELECTION_TICKS..2 * Timing::ELECTION_TICKS);
@@ -473,7 +473,7 @@ impl Consensus {
     }
 
     /// Returns a peer's match index, and whether it is in the Replicate state.
-    pub fn peer(&self, peer: MemberId) -> Option<(LogIndex, bool)> {
+    pub fn peer_progress(&self, peer: MemberId) -> Option<(LogIndex, bool)> {
         let progress = self.raft.prs().get(peer.raft())?;
         Some((
             progress.matched,
@@ -482,7 +482,7 @@ impl Consensus {
     }
 
     /// The next index to send to a peer, or to probe it with.
-    pub fn next(&self, peer: MemberId) -> Option<LogIndex> {
+    pub fn next_index(&self, peer: MemberId) -> Option<LogIndex> {
         self.raft
             .prs()
             .get(peer.raft())
@@ -491,7 +491,7 @@ impl Consensus {
 
     /// Moves `peer` from Probe to Replicate when it acknowledges `matched` again. `raft` only does
     /// so for a *higher* index, which never comes in an idle group.
-    pub fn confirm(&mut self, peer: MemberId, matched: LogIndex) {
+    pub fn resume_replication(&mut self, peer: MemberId, matched: LogIndex) {
         let last = self.log().last();
         if self.is_leader()
             && let Some(progress) = self.raft.mut_prs().get_mut(peer.raft())
@@ -520,7 +520,7 @@ impl Consensus {
     }
 
     /// Whether an entry from the current term has been committed.
-    pub fn commit_is_current(&self) -> bool {
+    pub fn has_committed_in_term(&self) -> bool {
         self.raft.commit_to_current_term()
     }
 
@@ -623,7 +623,7 @@ impl Consensus {
     }
 
     /// The last entry's term and index, in the order that voters compare them.
-    pub fn last(&self) -> (Term, LogIndex) {
+    pub fn last_term_and_index(&self) -> (Term, LogIndex) {
         let last = self.log().last();
         (self.log().term_at(last).unwrap_or(0), last)
     }
@@ -652,7 +652,7 @@ impl Consensus {
 
     /// Returns the election term and vote request, if campaigning. With `transfer`, voters may
     /// grant it even though they still have a leader.
-    pub fn request_for_votes(&self, transfer: bool) -> Option<(Term, Vote)> {
+    pub fn vote_request(&self, transfer: bool) -> Option<(Term, Vote)> {
         let is_pre_vote = self.is_pre_candidate();
         if !is_pre_vote && self.raft.state != StateRole::Candidate {
             return None;
@@ -663,7 +663,7 @@ impl Consensus {
         } else {
             self.term()
         };
-        let (last_term, last) = self.last();
+        let (last_term, last) = self.last_term_and_index();
         let (commit, commit_term) = self.raft.raft_log.commit_info();
         let vote = Vote {
             pre: is_pre_vote,
@@ -728,7 +728,7 @@ impl Consensus {
 
     /// Whether to obey a TimeoutNow. Only the current leader may send one, because the resulting
     /// election skips the pre-vote and overrides a live leader.
-    pub fn obeys_timeout_now(&self, from: MemberId, term: Term) -> bool {
+    pub fn should_obey_timeout_now(&self, from: MemberId, term: Term) -> bool {
         guard!(
             "timeout-now-of-other-term",
             term != self.term() && self.leader() == Some(from)
@@ -742,9 +742,9 @@ impl Consensus {
         is_from_leader || mutated!(AnyTimeoutNowObeyed)
     }
 
-    /// Campaigns immediately if this node [obeys](Self::obeys_timeout_now) the sender.
+    /// Campaigns immediately if this node [obeys](Self::should_obey_timeout_now) the sender.
     pub fn step_timeout_now(&mut self, from: MemberId, term: Term) {
-        if self.obeys_timeout_now(from, term) {
+        if self.should_obey_timeout_now(from, term) {
             self.step(Message {
                 msg_type: MessageType::MsgTimeoutNow,
                 from: from.raft(),
@@ -770,7 +770,7 @@ impl Consensus {
     }
 
     /// Transfers leadership once `to` has caught up.
-    pub fn transfer(&mut self, to: MemberId) {
+    pub fn transfer_leadership(&mut self, to: MemberId) {
         if self.is_leader() && self.raft.prs().get(to.raft()).is_some() {
             self.step(Message {
                 msg_type: MessageType::MsgTransferLeader,
@@ -822,7 +822,7 @@ impl Consensus {
     ///
     /// A leader's log only grows, so it applies the change incrementally and keeps its followers'
     /// progress. Other nodes rebuild `raft`, since changes may have been truncated or batched.
-    pub fn follow_membership(&mut self) -> bool {
+    pub fn sync_membership(&mut self) -> bool {
         let next = self.log().membership();
         if *next == self.membership {
             return false;
@@ -885,7 +885,7 @@ impl Consensus {
 
     /// Appends an entry in a new term without a leader, when an operator recovers the group from
     /// this node alone.
-    pub fn append_alone(&mut self, record: LogRecord) {
+    pub fn append_for_recovery(&mut self, record: LogRecord) {
         self.raft.become_follower(record.term, INVALID_ID);
         self.log_mut().append(record);
         self.membership = self.log().membership().clone();

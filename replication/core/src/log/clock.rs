@@ -56,7 +56,7 @@ impl LogClock {
 
     /// Returns the clock after the next entry, including any correction that the entry makes.
     #[must_use]
-    pub fn after(&self, entry: &Entry, body: &[u8]) -> Self {
+    pub fn after_entry(&self, entry: &Entry, body: &[u8]) -> Self {
         // The first entry of a term has no timestamp.
         let log_time = self.log_time().max(entry.time);
 
@@ -64,7 +64,7 @@ impl LogClock {
         if entry.kind == EntryKind::Tick
             && let Some(TickEntry {
                 clock: Some(zero),
-                goes_back,
+                may_go_back: goes_back,
                 ..
             }) = TickEntry::parse(body)
         {

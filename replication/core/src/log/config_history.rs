@@ -30,7 +30,7 @@ impl<T> ConfigHistory<T> {
 
     /// Returns an index that changes with the latest value, but not with compaction.
     pub(crate) fn changed_at(&self) -> LogIndex {
-        self.since().unwrap_or(self.base_index)
+        self.last_change_index().unwrap_or(self.base_index)
     }
 
     pub(crate) fn latest(&self) -> &T {
@@ -40,7 +40,7 @@ impl<T> ConfigHistory<T> {
     }
 
     /// Index of the latest change, unless it has been compacted.
-    pub(crate) fn since(&self) -> Option<LogIndex> {
+    pub(crate) fn last_change_index(&self) -> Option<LogIndex> {
         self.changes.back().map(|change| change.index)
     }
 
@@ -81,7 +81,7 @@ impl<T> ConfigHistory<T> {
 
     /// Undoes the latest change if the entry at `index` made it.
     pub(crate) fn roll_back(&mut self, index: LogIndex) {
-        if self.since() == Some(index) {
+        if self.last_change_index() == Some(index) {
             self.changes.pop_back();
         }
     }
@@ -113,7 +113,10 @@ mod tests {
         let mut names = ConfigHistory::new(0, "before");
         names.push(3, "third");
         names.push(7, "seventh");
-        assert_eq!((*names.latest(), names.since()), ("seventh", Some(7)));
+        assert_eq!(
+            (*names.latest(), names.last_change_index()),
+            ("seventh", Some(7))
+        );
         assert_eq!(
             [2, 3, 6, 7, 9].map(|index| *names.at(index)),
             ["before", "third", "third", "seventh", "seventh"]
@@ -129,12 +132,18 @@ mod tests {
 
         names.roll_back(8);
         names.roll_back(7);
-        assert_eq!((*names.latest(), names.since()), ("third", Some(3)));
+        assert_eq!(
+            (*names.latest(), names.last_change_index()),
+            ("third", Some(3))
+        );
 
         for index in 1..=3 {
             names.compact(index);
         }
-        assert_eq!((*names.latest(), names.since()), ("third", None));
+        assert_eq!(
+            (*names.latest(), names.last_change_index()),
+            ("third", None)
+        );
         assert_eq!(names.changed_at(), 3);
         assert_eq!(names.iter_from(9, 3).collect::<Vec<_>>(), [(3, &"third")]);
     }

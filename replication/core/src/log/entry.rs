@@ -69,9 +69,9 @@ pub struct RequestHead {
     pub key: u32,
     /// Whether the client key is read-only. This is enforced on execution, because only the service
     /// version active at that entry can tell whether the request is a write.
-    pub only_reads: bool,
+    pub key_is_read_only: bool,
     /// Whether the client key has operator permission, which services may check.
-    pub operates: bool,
+    pub key_is_operator: bool,
     /// Whether all replicas refuse this operation, for the quota or because `classify` panicked
     /// (docs/internals/protocol/divergence.md#panics). Only set in log entries; bundles use a mask.
     pub is_refused: bool,
@@ -85,7 +85,7 @@ pub struct RequestHead {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bundling {
     /// A single, unbundled operation.
-    Alone,
+    Single,
     /// Several operations in one body. The head carries the first one's `rid` and sequence number.
     Bundle {
         /// Number of operations.
@@ -112,11 +112,11 @@ impl RequestHead {
         identity: Digest(0),
         body_len: 0,
         key: 0,
-        only_reads: false,
-        operates: false,
+        key_is_read_only: false,
+        key_is_operator: false,
         is_refused: false,
         is_over_quota: false,
-        bundling: Bundling::Alone,
+        bundling: Bundling::Single,
     };
 
     /// Builds a head from a request's header extensions, leaving `identity` and `body_len` at 0.
@@ -139,7 +139,7 @@ impl RequestHead {
                 reads: 0,
                 refused: 0,
             },
-            None => Bundling::Alone,
+            None => Bundling::Single,
         };
         Self {
             client,
@@ -147,8 +147,8 @@ impl RequestHead {
             session,
             nonce,
             key,
-            only_reads,
-            operates,
+            key_is_read_only: only_reads,
+            key_is_operator: operates,
             bundling,
             ..Self::NONE
         }
@@ -216,7 +216,7 @@ impl RequestHead {
 
     /// Distinguishes sessionless requests from one address: the nonce if there is one, otherwise
     /// the `rid`.
-    pub fn number(&self) -> u64 {
+    pub fn nonce_or_rid(&self) -> u64 {
         if self.nonce == 0 {
             self.rid.into()
         } else {
@@ -239,8 +239,8 @@ impl RequestHead {
 /// Computes the 128-bit keyed hash that identifies a request.
 ///
 /// Within a session it covers the client id, sequence number and body, so retransmissions share an
-/// identity. Otherwise it covers the client's address, [`RequestHead::number`] and the body. The
-/// client key `owner` is always included, so that a client can't get another session's next
+/// identity. Otherwise it covers the client's address, [`RequestHead::nonce_or_rid`] and the body.
+/// The client key `owner` is always included, so that a client can't get another session's next
 /// operation dropped as a duplicate by forging it.
 pub fn identity(
     key: &DigestKey,
@@ -337,11 +337,11 @@ impl Entry {
     }
 
     /// Number of operations that are reads.
-    pub const fn reads(&self) -> u8 {
+    pub const fn read_count(&self) -> u8 {
         match self.request.bundling {
             _ if self.read_only => self.request.operations(),
             Bundling::Bundle { reads, .. } => reads.count_ones() as u8,
-            Bundling::Alone | Bundling::Member => 0,
+            Bundling::Single | Bundling::Member => 0,
         }
     }
 
@@ -359,7 +359,7 @@ impl Entry {
     /// Whether this is a write from a read-only client.
     #[inline]
     pub fn is_forbidden(&self) -> bool {
-        self.request.only_reads
+        self.request.key_is_read_only
             && !self.read_only
             && self.kind == EntryKind::Request
             && !mutated!(ReadersWrite)
@@ -386,7 +386,7 @@ impl Entry {
         bytes[0] = self.kind as u8;
         bytes[1] = flags;
         bytes[2..4].copy_from_slice(&self.replier.0.to_be_bytes());
-        bytes[4..4 + HEAD_LEN].copy_from_slice(&head_bytes(&self.request));
+        bytes[4..4 + HEAD_LEN].copy_from_slice(&encode_head(&self.request));
         bytes[4 + HEAD_LEN..].copy_from_slice(&self.time.as_nanos().to_be_bytes());
         bytes
     }
@@ -427,8 +427,8 @@ const FLAG_SESSION: u8 = 0x02;
 const MARK_SHIFT: u8 = 2;
 
 // Flags stored in the high bits of the encoded body length, which no body is large enough to use.
-const ONLY_READS_BIT: u32 = 1 << 31;
-const OPERATES_BIT: u32 = 1 << 29;
+const READ_ONLY_KEY_BIT: u32 = 1 << 31;
+const OPERATOR_KEY_BIT: u32 = 1 << 29;
 const OVER_QUOTA_BIT: u32 = 1 << 27;
 
 /// Marks a bundle. Its length fits in the two low bytes, and the third holds the operation count.
@@ -455,7 +455,7 @@ pub(crate) const HEAD_LEN: usize = 68;
 const _: () = assert!(1 + 1 + 2 + HEAD_LEN + 8 == ENTRY_LEN);
 
 /// Encodes a request head. See [`BUNDLE_BIT`] and [`REFUSED_BIT`] for how bundles are packed.
-pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
+pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
     // A sessionless request stores its nonce in place of the sequence number.
     let session = head.session.unwrap_or(Session {
         client: 0,
@@ -483,17 +483,17 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
             let packed = (0..BUNDLE_MAX).rfold(distance, |packed, bit| packed * 3 + digit(bit));
             (BUNDLE_BIT | REFUSED_BIT | u32::from(count) << 16, packed)
         }
-        Bundling::Alone | Bundling::Member => {
+        Bundling::Single | Bundling::Member => {
             let refused = if head.is_refused { REFUSED_BIT } else { 0 };
             (refused, session.first_unacked)
         }
     };
 
-    if head.only_reads {
-        len_flags |= ONLY_READS_BIT;
+    if head.key_is_read_only {
+        len_flags |= READ_ONLY_KEY_BIT;
     }
-    if head.operates {
-        len_flags |= OPERATES_BIT;
+    if head.key_is_operator {
+        len_flags |= OPERATOR_KEY_BIT;
     }
     if head.is_over_quota {
         len_flags |= OVER_QUOTA_BIT;
@@ -512,7 +512,7 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes
 }
 
-/// The inverse of [`head_bytes`].
+/// The inverse of [`encode_head`].
 pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHead {
     let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let u32_at =
@@ -523,8 +523,8 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let seq = u64_at(36);
 
     let mut body_len =
-        len_and_flags & !(ONLY_READS_BIT | OPERATES_BIT | REFUSED_BIT | OVER_QUOTA_BIT);
-    let mut bundling = Bundling::Alone;
+        len_and_flags & !(READ_ONLY_KEY_BIT | OPERATOR_KEY_BIT | REFUSED_BIT | OVER_QUOTA_BIT);
+    let mut bundling = Bundling::Single;
     let mut first_unacked = u64_at(44);
     if len_and_flags & BUNDLE_BIT != 0 {
         let mut reads = u32_at(44);
@@ -568,8 +568,8 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         client: Address::v6(ip.into(), u16_at(2)),
         body_len,
         bundling,
-        only_reads: len_and_flags & ONLY_READS_BIT != 0,
-        operates: len_and_flags & OPERATES_BIT != 0,
+        key_is_read_only: len_and_flags & READ_ONLY_KEY_BIT != 0,
+        key_is_operator: len_and_flags & OPERATOR_KEY_BIT != 0,
         is_refused: len_and_flags & (REFUSED_BIT | BUNDLE_BIT) == REFUSED_BIT,
         is_over_quota: len_and_flags & OVER_QUOTA_BIT != 0,
         session,
@@ -592,7 +592,7 @@ mod tests {
             mark: Mark::from_bits(0x21),
             replier: NodeId(3),
             request: RequestHead {
-                bundling: Bundling::Alone,
+                bundling: Bundling::Single,
                 client: Address::v4(Ipv4Addr::new(127, 0, 0, 9), 0x1234),
                 rid: 0xabcd,
                 session: Some(Session {
@@ -604,8 +604,8 @@ mod tests {
                 identity: Digest(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff),
                 body_len: 24,
                 key: 0x0102_0304,
-                only_reads: false,
-                operates: false,
+                key_is_read_only: false,
+                key_is_operator: false,
                 is_refused: false,
                 is_over_quota: false,
             },
@@ -629,14 +629,14 @@ mod tests {
     }
 
     #[test]
-    fn the_right_to_write_survives_the_encoding() {
+    fn the_write_permission_survives_the_encoding() {
         let write = Entry {
             read_only: false,
             ..sample()
         };
         let forbidden = Entry {
             request: RequestHead {
-                only_reads: true,
+                key_is_read_only: true,
                 ..write.request
             },
             ..write
@@ -756,11 +756,11 @@ mod tests {
                 bundling,
                 body_len: 1400,
                 is_over_quota: refused > 2,
-                only_reads: true,
-                operates: true,
+                key_is_read_only: true,
+                key_is_operator: true,
                 ..RequestHead::NONE
             };
-            assert_eq!(parse_head(&head_bytes(&head), true), head);
+            assert_eq!(parse_head(&encode_head(&head), true), head);
         }
     }
 }

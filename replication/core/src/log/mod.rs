@@ -77,7 +77,7 @@ pub struct LogRecord {
     /// The body, which may be empty.
     pub body: Bytes,
     /// When the request's first packet arrived at this node. Kept if the request is ordered again.
-    pub at: Instant,
+    pub arrived_at: Instant,
 }
 
 impl From<&LogRecord> for StoredRecord {
@@ -95,7 +95,7 @@ impl From<&LogRecord> for StoredRecord {
 pub struct Log {
     records: VecDeque<LogRecord>,
     /// Terms of the WAL-only entries that directly precede `records`.
-    in_wal: Terms,
+    wal_terms: Terms,
     /// The WAL holds the entries after this index. [`LogIndex::MAX`] if there is no WAL.
     wal_base: LogIndex,
     read_cache: ReadCache,
@@ -117,15 +117,15 @@ pub struct Log {
 impl Log {
     /// Creates an empty log with the initial membership `base`.
     pub fn new(base: Membership) -> Self {
-        Self::after((0, 0), base)
+        Self::starting_after((0, 0), base)
     }
 
     /// Creates a log that starts after the entry `compacted`, where the membership is `base`.
-    pub fn after(compacted: (LogIndex, Term), base: Membership) -> Self {
+    pub fn starting_after(compacted: (LogIndex, Term), base: Membership) -> Self {
         let (base_index, _) = compacted;
         Self {
             records: VecDeque::new(),
-            in_wal: Terms::after(compacted),
+            wal_terms: Terms::starting_after(compacted),
             wal_base: LogIndex::MAX,
             read_cache: ReadCache::default(),
             compacted_time: Instant::ZERO,
@@ -143,7 +143,7 @@ impl Log {
     /// Sets the term, vote and commit index that the next `raft` instance starts from.
     pub fn resume_from(&mut self, hard_state: HardState, commit: LogIndex) {
         self.initial_hard_state = hard_state;
-        self.initial_commit = commit.max(self.in_wal.last());
+        self.initial_commit = commit.max(self.wal_terms.last());
     }
 
     /// Sets the settings in effect at the start of the log.
@@ -165,7 +165,7 @@ impl Log {
     /// Extends an empty log backwards with older entries from the WAL, if `wal` contains the entry
     /// just before the log's start. They can only be sent to peers, because their membership and
     /// settings are unknown.
-    pub fn with_earlier(self, wal: &Terms) -> Self {
+    pub fn with_earlier_entries(self, wal: &Terms) -> Self {
         if wal.term_at(self.last()) != Some(self.last_term()) {
             return self;
         }
@@ -174,7 +174,7 @@ impl Log {
         in_wal.truncate(self.last() + 1);
         Self {
             wal_base: in_wal.base().0,
-            in_wal,
+            wal_terms: in_wal,
             ..self
         }
     }
@@ -212,7 +212,9 @@ impl Log {
 
     /// Index of the latest settings entry, or `oldest() - 1` if the log contains none.
     pub fn settings_since(&self) -> LogIndex {
-        self.settings.since().unwrap_or(self.oldest() - 1)
+        self.settings
+            .last_change_index()
+            .unwrap_or(self.oldest() - 1)
     }
 
     /// Whether the service version is still unset at `index`. Until it is set, nodes may encode the
@@ -254,7 +256,9 @@ impl Log {
 
     /// Index of the latest membership entry, or `oldest() - 1` if the log contains none.
     pub fn membership_since(&self) -> LogIndex {
-        self.memberships.since().unwrap_or(self.oldest() - 1)
+        self.memberships
+            .last_change_index()
+            .unwrap_or(self.oldest() - 1)
     }
 
     /// Index of the latest settings or membership entry, or of the initial snapshot if that covers
@@ -267,24 +271,24 @@ impl Log {
 
     /// Index of the first entry in the WAL or in memory, or of the next entry if there is none.
     pub fn oldest(&self) -> LogIndex {
-        self.in_wal.base().0 + 1
+        self.wal_terms.base().0 + 1
     }
 
     /// Index of the first entry in memory, or of the next entry if there is none.
     pub fn first(&self) -> LogIndex {
-        self.in_wal.last() + 1
+        self.wal_terms.last() + 1
     }
 
     /// Index of the last entry, or 0 for a new log.
     pub fn last(&self) -> LogIndex {
-        self.in_wal.last() + self.records.len() as u64
+        self.wal_terms.last() + self.records.len() as u64
     }
 
     /// Term of the last entry, or 0 for a new log.
     pub fn last_term(&self) -> Term {
         self.records
             .back()
-            .map_or_else(|| self.in_wal.last_term(), |record| record.term)
+            .map_or_else(|| self.wal_terms.last_term(), |record| record.term)
     }
 
     /// The entry at `index`, if it is in memory.
@@ -324,7 +328,7 @@ impl Log {
     /// Term of the entry at `index`, if that is within `oldest() - 1..=last()`.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index < self.first() {
-            self.in_wal.term_at(index)
+            self.wal_terms.term_at(index)
         } else {
             self.get(index).map(|record| record.term)
         }
@@ -441,7 +445,7 @@ impl Log {
 
     /// Whether applied entries may be evicted from memory. Until the service version is set,
     /// lagging followers need them, because no snapshot can be taken.
-    pub fn may_compact(&self, applied: LogIndex) -> bool {
+    pub fn can_compact(&self, applied: LogIndex) -> bool {
         self.first() > 1 || !self.precedes_version(applied)
     }
 
@@ -460,7 +464,7 @@ impl Log {
             };
             // If the WAL still has the entry, remember its term so that it can be read back.
             if index > self.wal_base {
-                self.in_wal.put(index, [record.term]);
+                self.wal_terms.put(index, [record.term]);
             } else {
                 self.forget_up_to((index, record.term));
             }
@@ -519,7 +523,7 @@ impl Log {
 
     #[inline]
     fn forget_up_to(&mut self, (index, term): (LogIndex, Term)) {
-        self.in_wal.compact((index, term));
+        self.wal_terms.compact((index, term));
         self.memberships.compact(index);
         self.settings.compact(index);
     }
@@ -530,7 +534,7 @@ impl Log {
     pub(crate) fn forget_wal_up_to(&mut self, index: LogIndex) {
         self.wal_base = self.wal_base.max(index);
         let index = index.min(self.first() - 1);
-        if let Some(term) = self.in_wal.term_at(index) {
+        if let Some(term) = self.wal_terms.term_at(index) {
             self.forget_up_to((index, term));
         }
     }
@@ -623,7 +627,7 @@ impl LogRecord {
             term,
             entry,
             body,
-            at: now,
+            arrived_at: now,
         })
     }
 
@@ -885,7 +889,7 @@ mod tests {
                 term: 7,
                 entry,
                 body: Bytes::from_static(b"body"),
-                at: Instant::ZERO,
+                arrived_at: Instant::ZERO,
             });
         }
         log

@@ -25,7 +25,10 @@ impl Quota {
 
     /// Computes the largest default quota that a majority of the voters' disks can hold. Returns
     /// `None` if the current default should stay.
-    pub(crate) fn derive(self, disk_sizes: impl Iterator<Item = Option<u64>>) -> Option<Self> {
+    pub(crate) fn derive_default(
+        self,
+        disk_sizes: impl Iterator<Item = Option<u64>>,
+    ) -> Option<Self> {
         let mut voters = 0_usize;
         let mut disk_quotas = Vec::new();
         for size in disk_sizes {
@@ -73,7 +76,7 @@ mod tests {
             0 => None,
             _ => Some(size << 20),
         });
-        let next = quota.derive(sizes)?;
+        let next = quota.derive_default(sizes)?;
         assert_eq!(next.bytes(), 7, "the operator's value stays");
         next.derived.map(|bytes| bytes >> 20)
     }

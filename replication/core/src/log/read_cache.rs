@@ -27,7 +27,7 @@ pub(super) struct ReadCache {
     runs: Vec<Run>,
     pending: RefCell<VecDeque<LogIndex>>,
     /// Access count, used as the clock for LRU eviction.
-    uses: Cell<u64>,
+    use_count: Cell<u64>,
 }
 
 #[derive(Debug)]
@@ -56,11 +56,11 @@ impl ReadCache {
     /// Looks up `index`, queueing a read on a miss. A hit in the middle of a run prefetches the
     /// next run, so sequential readers don't stall on the disk.
     pub(super) fn get(&self, index: LogIndex) -> Option<&LogRecord> {
-        let Some(run) = self.run_of(index) else {
+        let Some(run) = self.run_containing(index) else {
             self.request_read(index);
             return None;
         };
-        run.last_used.set(self.count_use());
+        run.last_used.set(self.record_use());
 
         let offset = (index - run.first) as usize;
         if offset > 0 && offset == run.records.len() / 2 {
@@ -70,7 +70,7 @@ impl ReadCache {
     }
 
     pub(super) fn peek(&self, index: LogIndex) -> Option<&LogRecord> {
-        self.run_of(index)
+        self.run_containing(index)
             .map(|run| &run.records[(index - run.first) as usize])
     }
 
@@ -89,7 +89,7 @@ impl ReadCache {
         is_readable: impl Fn(LogIndex) -> bool,
     ) -> Option<LogIndex> {
         while let Some(index) = self.pending.get_mut().pop_front() {
-            if is_readable(index) && self.run_of(index).is_none() {
+            if is_readable(index) && self.run_containing(index).is_none() {
                 return Some(index);
             }
         }
@@ -102,7 +102,7 @@ impl ReadCache {
             first,
             bytes: records.iter().map(LogRecord::bytes).sum(),
             records,
-            last_used: Cell::new(self.count_use()),
+            last_used: Cell::new(self.record_use()),
         };
         self.runs
             .sort_by_key(|run| std::cmp::Reverse(run.last_used.get()));
@@ -121,7 +121,7 @@ impl ReadCache {
     }
 
     pub(super) fn drop_if_idle(&mut self, last_use_count: &mut u64) {
-        let use_count = self.uses.get();
+        let use_count = self.use_count.get();
         let is_idle = *last_use_count == use_count;
         *last_use_count = use_count;
         if is_idle {
@@ -133,14 +133,14 @@ impl ReadCache {
         self.runs.len()
     }
 
-    fn run_of(&self, index: LogIndex) -> Option<&Run> {
+    fn run_containing(&self, index: LogIndex) -> Option<&Run> {
         self.runs
             .iter()
             .find(|run| (run.first..run.end()).contains(&index))
     }
 
-    fn count_use(&self) -> u64 {
-        self.uses.replace(self.uses.get() + 1)
+    fn record_use(&self) -> u64 {
+        self.use_count.replace(self.use_count.get() + 1)
     }
 
     fn request_read(&self, index: LogIndex) {
@@ -164,14 +164,14 @@ mod tests {
                 term: 1,
                 entry: Entry::term_start(),
                 body: vec![0; body_len].into(),
-                at: Instant::ZERO
+                arrived_at: Instant::ZERO
             };
             count
         ]
     }
 
     #[test]
-    fn a_miss_and_the_middle_of_a_run_leave_a_wish() {
+    fn a_miss_and_the_middle_of_a_run_leave_a_pending_read() {
         let mut read_cache = ReadCache::default();
         assert!(read_cache.get(5).is_none() && read_cache.get(6).is_none());
         assert_eq!(read_cache.pop_pending(|_| true), Some(5));

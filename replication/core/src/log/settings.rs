@@ -27,7 +27,7 @@ pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
 
 /// Memory overhead of a cached reply, in bytes.
-pub const REPLY_COST: usize = 128;
+pub const REPLY_OVERHEAD: usize = 128;
 
 /// Limits of a [`SessionTable`](crate::session::SessionTable). They affect replicated state, so
 /// they are part of [`Settings`].
@@ -41,7 +41,7 @@ pub struct SessionLimits {
     /// Number of sequence numbers (at least 1) that a session accepts, counting from its first
     /// unacknowledged one.
     pub seq_window: u64,
-    /// Memory budget for all cached replies in bytes, including [`REPLY_COST`] for each.
+    /// Memory budget for all cached replies in bytes, including [`REPLY_OVERHEAD`] for each.
     pub cache_bytes_max: usize,
 }
 
@@ -118,7 +118,7 @@ impl Skip {
 
     /// The least that can be skipped at `position`: the callbacks for position 0, otherwise that
     /// operation.
-    pub const fn least(position: u8) -> Self {
+    pub const fn smallest_at(position: u8) -> Self {
         if position == 0 {
             Self::CALLBACKS
         } else {
@@ -127,13 +127,13 @@ impl Skip {
     }
 
     /// Whether `self` is a superset of `other`.
-    pub const fn covers(self, other: Self) -> bool {
+    pub const fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 
     /// The union of `self` and `other`.
     #[must_use]
-    pub const fn and(self, other: Self) -> Self {
+    pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 }
@@ -306,7 +306,7 @@ impl Settings {
     }
 
     /// Returns a copy with the setting `name` changed to `value`.
-    pub fn with(&self, name: &str, value: u64) -> Result<Self, SettingError> {
+    pub fn with_value(&self, name: &str, value: u64) -> Result<Self, SettingError> {
         let Some(key) = KEYS.iter().find(|key| key.name == name) else {
             return Err(SettingError::Unknown {
                 name: name.to_owned(),
@@ -316,7 +316,7 @@ impl Settings {
 
         let mut next = self.clone();
         (key.set)(&mut next, value);
-        let cache_min = (next.reply_max + REPLY_COST) as u64;
+        let cache_min = (next.reply_max + REPLY_OVERHEAD) as u64;
 
         // Nodes would adopt a new limit at different times, and could reject bodies in the log.
         if name == "limits.request_max" && next.request_max != self.request_max {
@@ -326,13 +326,13 @@ impl Settings {
             return Err(SettingError::OutOfRange { name, min, max });
         }
         // The reply cache must be able to hold the largest reply.
-        if matches!(name, "limits.reply_max" | CACHE)
+        if matches!(name, "limits.reply_max" | REPLY_CACHE_KEY)
             && (next.sessions.cache_bytes_max as u64) < cache_min
         {
             return Err(SettingError::OutOfRange {
-                name: CACHE,
+                name: REPLY_CACHE_KEY,
                 min: cache_min,
-                max: CACHE_MAX,
+                max: REPLY_CACHE_BYTES_MAX,
             });
         }
 
@@ -341,9 +341,9 @@ impl Settings {
 
     /// Returns a copy that also skips `skip` at `index`, or `None` if that would exceed
     /// [`SKIPPED_MAX`].
-    pub fn skipping(&self, index: LogIndex, skip: Skip) -> Option<Self> {
+    pub fn with_skip(&self, index: LogIndex, skip: Skip) -> Option<Self> {
         let mut next = self.clone();
-        next.skipped.insert(index, self.skip(index).and(skip));
+        next.skipped.insert(index, self.skip_at(index).union(skip));
         if next.skipped.len() > SKIPPED_MAX {
             return None;
         }
@@ -351,7 +351,7 @@ impl Settings {
     }
 
     /// Returns a copy with the client key `key` revoked, or reinstated if `undo` is set.
-    pub fn revoking(&self, key: u32, undo: bool) -> Result<Self, SettingError> {
+    pub fn with_revocation(&self, key: u32, undo: bool) -> Result<Self, SettingError> {
         if key == 0 || ClientKey::is_owner(key) {
             return Err(SettingError::Irrevocable { key });
         }
@@ -372,18 +372,18 @@ impl Settings {
     }
 
     /// Whether any part of the entry at `index` is skipped.
-    pub fn skips(&self, index: LogIndex) -> bool {
+    pub fn has_skip(&self, index: LogIndex) -> bool {
         self.skipped.contains_key(&index)
     }
 
     /// The skipped parts of the entry at `index`.
-    pub fn skip(&self, index: LogIndex) -> Skip {
+    pub fn skip_at(&self, index: LogIndex) -> Skip {
         self.skipped.get(&index).copied().unwrap_or_default()
     }
 
     /// Whether the client key is revoked. 0 means no key.
     #[inline]
-    pub fn revokes(&self, key: u32) -> bool {
+    pub fn is_revoked(&self, key: u32) -> bool {
         key != 0 && self.revoked.binary_search(&key).is_ok() && !mutated!(RevocationIgnored)
     }
 }
@@ -440,8 +440,8 @@ struct Key {
     set: fn(&mut Settings, u64),
 }
 
-const CACHE: &str = "limits.reply_cache_bytes_max";
-const CACHE_MAX: u64 = 1 << 36;
+const REPLY_CACHE_KEY: &str = "limits.reply_cache_bytes_max";
+const REPLY_CACHE_BYTES_MAX: u64 = 1 << 36;
 
 /// The bounds match those of the configuration file.
 const KEYS: [Key; 7] = [
@@ -467,9 +467,9 @@ const KEYS: [Key; 7] = [
         set: |settings, value| settings.sessions.sessions_max = value as usize,
     },
     Key {
-        name: CACHE,
+        name: REPLY_CACHE_KEY,
         min: 1,
-        max: CACHE_MAX,
+        max: REPLY_CACHE_BYTES_MAX,
         get: |settings| settings.sessions.cache_bytes_max as u64,
         set: |settings, value| settings.sessions.cache_bytes_max = value as usize,
     },
@@ -580,7 +580,7 @@ mod tests {
             assert_eq!(Settings::parse(&settings.emit()), Some(settings));
         }
 
-        assert!(sample().is_complete() && sample().skips(5) && !sample().skips(4));
+        assert!(sample().is_complete() && sample().has_skip(5) && !sample().has_skip(4));
         assert!(!sample().with_service_version(0).is_complete());
         assert!(
             !Settings {
@@ -664,10 +664,10 @@ mod tests {
     #[test]
     fn operators_change_one_value_within_its_bounds() {
         for (name, value) in sample().values() {
-            assert_eq!(sample().with(name, value), Ok(sample()));
+            assert_eq!(sample().with_value(name, value), Ok(sample()));
         }
 
-        let changed = sample().with("limits.sessions_max", 4).unwrap();
+        let changed = sample().with_value("limits.sessions_max", 4).unwrap();
         assert_eq!(
             (
                 changed.sessions.sessions_max,
@@ -679,11 +679,11 @@ mod tests {
         for (name, value) in [
             ("limits.sessions_max", 0),
             ("timing.session_expiry_s", 119),
-            (CACHE, 1000),
+            (REPLY_CACHE_KEY, 1000),
         ] {
             assert!(
                 matches!(
-                    sample().with(name, value),
+                    sample().with_value(name, value),
                     Err(SettingError::OutOfRange { .. })
                 ),
                 "{name}"
@@ -691,7 +691,7 @@ mod tests {
         }
 
         let unknown = sample()
-            .with("limits.session_max", 1)
+            .with_value("limits.session_max", 1)
             .unwrap_err()
             .to_string();
         assert!(
@@ -702,20 +702,22 @@ mod tests {
 
     #[test]
     fn skipped_entries_at_the_limit_and_one_past_it() {
-        assert_eq!(sample().skipping(3, Skip::FIRST), Some(sample()));
+        assert_eq!(sample().with_skip(3, Skip::FIRST), Some(sample()));
         let full = Settings {
             skipped: (1..=SKIPPED_MAX as u64)
                 .map(|index| (index, Skip::FIRST))
                 .collect(),
             ..sample()
         };
-        assert!(full.skipping(1, Skip::FIRST).is_some() && full.skipping(0, Skip::FIRST).is_none());
+        assert!(
+            full.with_skip(1, Skip::FIRST).is_some() && full.with_skip(0, Skip::FIRST).is_none()
+        );
     }
 
     #[test]
     fn decisions_about_one_entry_add_up_and_survive_the_encoding() {
-        let next = sample().skipping(5, Skip::operation(7)).unwrap();
-        assert_eq!(next.skip(5), Skip::CALLBACKS.and(Skip::operation(7)));
+        let next = sample().with_skip(5, Skip::operation(7)).unwrap();
+        assert_eq!(next.skip_at(5), Skip::CALLBACKS.union(Skip::operation(7)));
         assert_eq!(Settings::parse(&next.emit()), Some(next));
 
         for skipped in [vec![5, 3], vec![3, 3]] {
@@ -730,25 +732,28 @@ mod tests {
     #[test]
     fn revoked_keys_at_the_limit_and_one_past_it() {
         let full = (2..REVOKED_MAX as u32 + 2)
-            .try_fold(sample(), |all, key| all.revoking(key, false))
+            .try_fold(sample(), |all, key| all.with_revocation(key, false))
             .unwrap();
         assert_eq!(
-            (Settings::parse(&full.emit()), full.revoking(2, false)),
+            (
+                Settings::parse(&full.emit()),
+                full.with_revocation(2, false)
+            ),
             (Some(full.clone()), Ok(full.clone()))
         );
         assert_eq!(
-            full.revoking(9999, false),
+            full.with_revocation(9999, false),
             Err(SettingError::TooManyRevoked)
         );
         assert!(
-            full.revoking(2, true)
+            full.with_revocation(2, true)
                 .unwrap()
-                .revoking(9999, false)
+                .with_revocation(9999, false)
                 .is_ok()
         );
         assert!(
             sample()
-                .revoking(ClientKey::number(3, ClientKey::OWNER), false)
+                .with_revocation(ClientKey::number(3, ClientKey::OWNER), false)
                 .is_err()
         );
     }

@@ -16,7 +16,7 @@ pub struct TickEntry {
     /// A correction to the time of day, given as the Unix time at log time 0.
     pub clock: Option<UnixTime>,
     /// Whether an operator has allowed `clock` to move the time of day backwards.
-    pub goes_back: bool,
+    pub may_go_back: bool,
     /// At most [`UPDATES_MAX`] updates, strictly ordered by session id and then client key.
     pub updates: Vec<SessionUpdate>,
 }
@@ -41,10 +41,10 @@ pub struct SessionUpdate {
 }
 
 /// The values of [`SessionUpdate::end`], indexed by their encoding in entries and client requests.
-pub(crate) const ENDS: [Option<SessionEnd>; 3] =
+pub(crate) const END_CODES: [Option<SessionEnd>; 3] =
     [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
 
-/// Stores [`TickEntry::goes_back`] in the top bit of the encoded clock.
+/// Stores [`TickEntry::may_go_back`] in the top bit of the encoded clock.
 const GOES_BACK_BIT: u64 = 1 << 63;
 
 const HEAD_LEN: usize = 8;
@@ -54,14 +54,14 @@ impl TickEntry {
     /// Encodes the contents, in network byte order.
     pub fn emit(&self) -> Bytes {
         let mut clock_word = self.clock.unwrap_or_default().as_nanos();
-        if self.goes_back {
+        if self.may_go_back {
             clock_word |= GOES_BACK_BIT;
         }
 
         let mut buf = Vec::with_capacity(HEAD_LEN + self.updates.len() * UPDATE_LEN);
         buf.put_u64(clock_word);
         for update in &self.updates {
-            let end_code = ENDS.iter().position(|end| *end == update.end);
+            let end_code = END_CODES.iter().position(|end| *end == update.end);
             buf.put_u64(update.client);
             buf.put_u64(update.acknowledged);
             buf.put_slice(&update.address.ipv6().octets());
@@ -103,7 +103,7 @@ impl TickEntry {
 
         Some(Self {
             clock,
-            goes_back,
+            may_go_back: goes_back,
             updates,
         })
     }
@@ -118,7 +118,7 @@ impl SessionUpdate {
         let rid = bytes.try_get_u16().ok()?;
         let number = bytes.try_get_u32().ok()?;
         let key = bytes.try_get_u32().ok()?;
-        let end = *ENDS.get(usize::from(bytes.try_get_u8().ok()?))?;
+        let end = *END_CODES.get(usize::from(bytes.try_get_u8().ok()?))?;
         if client == 0 || client.max(acknowledged) >= NUMBER_MAX {
             return None;
         }
@@ -149,7 +149,7 @@ mod tests {
             client,
             key: 7,
             acknowledged: 3,
-            end: ENDS[client as usize % 3],
+            end: END_CODES[client as usize % 3],
             address,
             rid: 9,
             number: u32::MAX >> 1,
@@ -161,7 +161,7 @@ mod tests {
         let clock = Some(UnixTime::from_nanos(1_800_000_000_000_000_000));
         let full = TickEntry {
             clock,
-            goes_back: true,
+            may_go_back: true,
             updates: (1..=UPDATES_MAX as u64).map(update).collect(),
         };
         for tick_entry in [full, TickEntry::default()] {

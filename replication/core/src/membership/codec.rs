@@ -60,9 +60,9 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
             .iter()
             .position(|role| *role == member.role)
             .map_or(0, |index| index as u32 + 1),
-        peers: address_word(member.addresses.peers),
-        requests: address_word(member.addresses.requests),
-        group_requests: member.addresses.group_requests.map(address_word),
+        peers: encode_address(member.addresses.peers),
+        requests: encode_address(member.addresses.requests),
+        group_requests: member.addresses.group_requests.map(encode_address),
         ipv6: member
             .addresses
             .all()
@@ -105,7 +105,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
         ..Membership::default()
     };
     for member in &proto.members {
-        let id = id(member.id)?;
+        let id = parse_member_id(member.id)?;
         let role = *ROLES.get((member.role as usize).checked_sub(1)?)?;
         let mut ipv6 = member.ipv6.as_chunks().0.iter();
         let mut decode = |word| decode_address(word, &mut ipv6);
@@ -118,7 +118,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
             },
         };
 
-        if membership.of_node(id.node()).is_some() {
+        if membership.member_of(id.node()).is_some() {
             return None;
         }
         if let Some(name) = &member.name {
@@ -133,12 +133,12 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
     }
 
     for removed in &proto.removed {
-        let id = id(*removed)?;
+        let id = parse_member_id(*removed)?;
         let is_duplicate = membership
             .removed
             .insert(id.node(), id.incarnation())
             .is_some();
-        if is_duplicate || membership.of_node(id.node()).is_some() {
+        if is_duplicate || membership.member_of(id.node()).is_some() {
             return None;
         }
     }
@@ -159,27 +159,27 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
 }
 
 /// Marks an address word that holds only the port of an IPv6 address.
-const IPV6: u64 = 1 << 48;
+const IPV6_FLAG: u64 = 1 << 48;
 
-fn address_word(address: Address) -> u64 {
+fn encode_address(address: Address) -> u64 {
     if address.ipv4().is_some() {
         address.word()
     } else {
-        IPV6 | u64::from(address.port())
+        IPV6_FLAG | u64::from(address.port())
     }
 }
 
-/// The inverse of [`address_word`]. Takes an IPv6 address's octets from `ipv6`.
+/// The inverse of [`encode_address`]. Takes an IPv6 address's octets from `ipv6`.
 fn decode_address<'a>(word: u64, ipv6: &mut impl Iterator<Item = &'a [u8; 16]>) -> Option<Address> {
     let port = word as u16;
     match u32::try_from(word >> 16) {
         Ok(ip) => Some(Address::v4(Ipv4Addr::from(ip), port)),
-        Err(_) if word >> 16 == IPV6 >> 16 => Some(Address::new(*ipv6.next()?, port)),
+        Err(_) if word >> 16 == IPV6_FLAG >> 16 => Some(Address::new(*ipv6.next()?, port)),
         Err(_) => None,
     }
 }
 
-fn id(raft_id: u64) -> Option<MemberId> {
+fn parse_member_id(raft_id: u64) -> Option<MemberId> {
     let node = raft_id >> 32;
     let incarnation = raft_id as u32;
     if !(1..=u64::from(NodeId::MAX)).contains(&node) || incarnation == 0 {

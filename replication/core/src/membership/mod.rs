@@ -114,7 +114,7 @@ impl MemberRole {
 
 impl Membership {
     /// Creates a group's initial membership.
-    pub fn of_voters(voters: impl IntoIterator<Item = (MemberId, Addresses)>) -> Self {
+    pub fn from_voters(voters: impl IntoIterator<Item = (MemberId, Addresses)>) -> Self {
         let as_voter = |(id, addresses)| {
             let role = MemberRole::Voter;
             (id, Member { role, addresses })
@@ -127,7 +127,7 @@ impl Membership {
     }
 
     /// Binds each founder to a boot id. Returns `None` unless `boot_ids` lists exactly the members.
-    pub fn of_processes(&self, boot_ids: &BTreeMap<NodeId, u64>) -> Option<Self> {
+    pub fn with_boot_ids(&self, boot_ids: &BTreeMap<NodeId, u64>) -> Option<Self> {
         let nodes = self.members.keys().map(|id| id.node());
         if !nodes.eq(boot_ids.keys().copied()) {
             return None;
@@ -146,7 +146,7 @@ impl Membership {
     }
 
     /// Looks up a node's only member.
-    pub fn of_node(&self, node: NodeId) -> Option<(MemberId, &Member)> {
+    pub fn member_of(&self, node: NodeId) -> Option<(MemberId, &Member)> {
         self.members
             .iter()
             .find(|(id, _)| id.node() == node)
@@ -160,8 +160,8 @@ impl Membership {
     }
 
     /// Whether `node` is a member or is awaited.
-    pub fn expects(&self, node: NodeId) -> bool {
-        self.of_node(node).is_some() || self.awaited.contains(&node)
+    pub fn is_expected(&self, node: NodeId) -> bool {
+        self.member_of(node).is_some() || self.awaited.contains(&node)
     }
 
     /// Whether voters are joining or leaving, so that decisions need two majorities.
@@ -220,7 +220,7 @@ impl Membership {
     }
 
     /// Whether `id` may lead, which requires being a voter in the new configuration.
-    pub fn may_lead(&self, id: MemberId) -> bool {
+    pub fn can_lead(&self, id: MemberId) -> bool {
         self.get(id).is_some_and(|member| member.role.is_incoming())
     }
 
@@ -240,7 +240,7 @@ impl Membership {
 
     /// Whether `id` was removed, or superseded by a later incarnation.
     pub fn was_removed(&self, id: MemberId) -> bool {
-        match self.of_node(id.node()) {
+        match self.member_of(id.node()) {
             Some((current, _)) => id.incarnation() < current.incarnation(),
             None => self
                 .removed
@@ -252,7 +252,7 @@ impl Membership {
     /// Returns a copy for `node` that fits in a datagram. It omits host names, boot ids, and other
     /// nodes' entries in `removed` and `awaited`.
     #[must_use]
-    pub fn as_sent_to(&self, node: NodeId) -> Self {
+    pub fn trimmed_for(&self, node: NodeId) -> Self {
         let removed = self
             .removed
             .get(&node)
@@ -297,10 +297,10 @@ mod tests;
 pub const MEMBERS_MAX: usize = 16;
 
 /// How far the epoch jumps on recovery or restore.
-const RECOVERY_EPOCHS: u64 = 1 << 32;
+const RECOVERY_EPOCH_JUMP: u64 = 1 << 32;
 
 /// How far incarnations jump on restore, to skip any the old group used after the snapshot.
-const RESTORE_INCARNATIONS: u32 = 1 << 16;
+const RESTORE_INCARNATION_JUMP: u32 = 1 << 16;
 
 /// Transitions, each returning a complete membership with the next epoch.
 impl Membership {
@@ -314,11 +314,11 @@ impl Membership {
         after: Incarnation,
     ) -> Result<(MemberId, Self), ChangeError> {
         self.ensure_not_joint()?;
-        if let Some((id, _)) = self.of_node(node) {
+        if let Some((id, _)) = self.member_of(node) {
             return Err(ChangeError::AlreadyMember(id));
         }
         let shares_address =
-            |(_, member): &(&MemberId, &Member)| member.addresses.overlap(&addresses);
+            |(_, member): &(&MemberId, &Member)| member.addresses.overlaps(&addresses);
         if let Some((id, _)) = self.members.iter().find(shares_address) {
             return Err(ChangeError::AddressTaken(*id));
         }
@@ -334,7 +334,7 @@ impl Membership {
         let id = MemberId::new(node, Incarnation(last_removed.max(after.0) + 1));
 
         let role = MemberRole::Learner { promote };
-        let mut next = self.next();
+        let mut next = self.with_next_epoch();
         next.members.insert(id, Member { role, addresses });
         next.removed.remove(&node);
         next.awaited.remove(&node);
@@ -349,9 +349,9 @@ impl Membership {
     }
 
     /// Starts promoting a learner. The result is joint until [`Self::leave_joint`].
-    pub fn promoting(&self, id: MemberId) -> Result<Self, ChangeError> {
+    pub fn with_promoted(&self, id: MemberId) -> Result<Self, ChangeError> {
         self.ensure_not_joint()?;
-        let mut next = self.next();
+        let mut next = self.with_next_epoch();
         match next.members.get_mut(&id) {
             Some(member) if matches!(member.role, MemberRole::Learner { .. }) => {
                 member.role = MemberRole::Joining
@@ -366,9 +366,9 @@ impl Membership {
     /// [`Self::leave_joint`].
     pub fn without(&self, node: NodeId) -> Result<Self, ChangeError> {
         self.ensure_not_joint()?;
-        let mut next = self.next();
+        let mut next = self.with_next_epoch();
         let was_awaited = next.awaited.remove(&node);
-        let Some((id, member)) = self.of_node(node) else {
+        let Some((id, member)) = self.member_of(node) else {
             return if was_awaited {
                 Ok(next)
             } else {
@@ -393,7 +393,7 @@ impl Membership {
 
     /// Marks `nodes` as expected to rejoin.
     #[must_use]
-    pub fn awaiting(mut self, nodes: impl IntoIterator<Item = NodeId>) -> Self {
+    pub fn with_awaited(mut self, nodes: impl IntoIterator<Item = NodeId>) -> Self {
         if !mutated!(ReplacedNotAwaited) {
             self.awaited.extend(nodes);
         }
@@ -403,7 +403,7 @@ impl Membership {
     /// Changes the addresses of the members in `moves`.
     pub fn with_addresses(&self, moves: &[(MemberId, Addresses)]) -> Result<Self, ChangeError> {
         self.ensure_not_joint()?;
-        let mut next = self.next();
+        let mut next = self.with_next_epoch();
         for (id, addresses) in moves {
             let member = next
                 .members
@@ -415,7 +415,7 @@ impl Membership {
         // Check only after all moves, so that members can swap addresses.
         for (id, addresses) in moves {
             let conflicts = |(other, member): &(&MemberId, &Member)| {
-                *other != id && member.addresses.overlap(addresses)
+                *other != id && member.addresses.overlaps(addresses)
             };
             if let Some((other, _)) = next.members.iter().find(conflicts) {
                 return Err(ChangeError::AddressTaken(*other));
@@ -436,7 +436,7 @@ impl Membership {
             if self.names.get(&id) == name || !self.members.contains_key(&id) {
                 continue;
             }
-            let next = next.get_or_insert_with(|| self.next());
+            let next = next.get_or_insert_with(|| self.with_next_epoch());
             match name {
                 Some(name) => next.names.insert(id, name.clone()),
                 None => next.names.remove(&id),
@@ -451,7 +451,7 @@ impl Membership {
             return None;
         }
 
-        let mut next = self.next();
+        let mut next = self.with_next_epoch();
         for (id, member) in &self.members {
             match member.role {
                 MemberRole::Leaving => next.retire(*id),
@@ -470,13 +470,13 @@ impl Membership {
     ///
     /// This node may have missed changes, so the epoch jumps far ahead, and the senders in
     /// `heard_from` are retired too, so that their ids are never reused.
-    pub fn alone(
+    pub fn with_sole_member(
         &self,
         id: MemberId,
         heard_from: impl IntoIterator<Item = MemberId>,
     ) -> Option<Self> {
         let mut next = Self {
-            epoch: self.epoch + RECOVERY_EPOCHS,
+            epoch: self.epoch + RECOVERY_EPOCH_JUMP,
             ..self.clone()
         };
 
@@ -503,21 +503,21 @@ impl Membership {
     #[must_use]
     pub fn for_new_group(&self, nodes: impl IntoIterator<Item = (NodeId, Addresses)>) -> Self {
         let last_incarnation = |node: NodeId| {
-            let current = self.of_node(node).map(|(id, _)| id.incarnation());
+            let current = self.member_of(node).map(|(id, _)| id.incarnation());
             let removed = self.removed.get(&node).copied();
             current.max(removed).map_or(0, |last| last.0)
         };
         let voters = nodes.into_iter().map(|(node, addresses)| {
             let incarnation =
-                Incarnation(last_incarnation(node).saturating_add(RESTORE_INCARNATIONS));
+                Incarnation(last_incarnation(node).saturating_add(RESTORE_INCARNATION_JUMP));
             (MemberId::new(node, incarnation), addresses)
         });
 
-        let new_group = Self::of_voters(voters);
+        let new_group = Self::from_voters(voters);
         let mut removed = self.last_incarnations();
-        removed.retain(|node, _| new_group.of_node(*node).is_none());
+        removed.retain(|node, _| new_group.member_of(*node).is_none());
         Self {
-            epoch: self.epoch + RECOVERY_EPOCHS,
+            epoch: self.epoch + RECOVERY_EPOCH_JUMP,
             removed,
             ..new_group
         }
@@ -530,7 +530,7 @@ impl Membership {
         last
     }
 
-    fn next(&self) -> Self {
+    fn with_next_epoch(&self) -> Self {
         Self {
             epoch: self.epoch + 1,
             ..self.clone()
@@ -554,7 +554,7 @@ impl Membership {
 }
 
 impl Addresses {
-    fn overlap(&self, other: &Self) -> bool {
+    fn overlaps(&self, other: &Self) -> bool {
         self.all()
             .any(|ours| other.all().any(|theirs| ours == theirs))
     }

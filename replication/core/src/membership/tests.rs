@@ -20,7 +20,7 @@ fn id(node: u16, incarnation: u32) -> MemberId {
 }
 
 fn three() -> Membership {
-    Membership::of_voters((1..=3).map(|node| (id(node, 1), addresses(node))))
+    Membership::from_voters((1..=3).map(|node| (id(node, 1), addresses(node))))
 }
 
 fn quorum(membership: &Membership, nodes: &[u16]) -> bool {
@@ -53,7 +53,7 @@ fn a_node_is_replaced_step_by_step() {
         "a learner does not count towards the quorum"
     );
 
-    let joint = learning.promoting(new).unwrap();
+    let joint = learning.with_promoted(new).unwrap();
     assert!(
         quorum(&joint, &[1, 2]) && !quorum(&joint, &[1, 3]),
         "both majorities are needed"
@@ -102,15 +102,15 @@ fn invalid_changes_are_refused() {
         Err(ChangeError::AddressTaken(id(1, 1)))
     );
     assert_eq!(
-        three.promoting(id(1, 1)),
+        three.with_promoted(id(1, 1)),
         Err(ChangeError::AlreadyMember(id(1, 1)))
     );
     assert_eq!(
-        three.promoting(id(1, 2)),
+        three.with_promoted(id(1, 2)),
         Err(ChangeError::Unknown(NodeId(1)))
     );
 
-    let one = Membership::of_voters([(id(1, 1), addresses(1))]);
+    let one = Membership::from_voters([(id(1, 1), addresses(1))]);
     assert_eq!(
         one.without(NodeId(1)),
         Err(ChangeError::LastVoter(id(1, 1)))
@@ -130,16 +130,16 @@ fn a_node_that_continues_alone_has_removed_the_others() {
     let alone = three()
         .without(NodeId(1))
         .unwrap()
-        .alone(id(1, 1), [])
+        .with_sole_member(id(1, 1), [])
         .unwrap();
     assert_eq!(alone.voters().collect::<Vec<_>>(), [id(1, 1)]);
     assert!(!alone.is_joint() && alone.was_removed(id(2, 1)) && alone.was_removed(id(3, 1)));
     assert!(alone.epoch > 1 << 32);
     assert_eq!(Membership::parse(&alone.emit()), Some(alone));
-    assert_eq!(three().alone(id(9, 1), []), None);
+    assert_eq!(three().with_sole_member(id(9, 1), []), None);
 
     let lagging = three()
-        .alone(id(1, 1), [id(2, 3), id(2, 2), id(4, 1)])
+        .with_sole_member(id(1, 1), [id(2, 3), id(2, 2), id(4, 1)])
         .unwrap();
     assert!(
         [id(2, 3), id(3, 1), id(4, 1)]
@@ -174,11 +174,11 @@ fn boot_ids_are_encoded_and_end_with_their_members() {
             .collect()
     };
     assert_eq!(
-        [&[1, 2][..], &[1, 2, 4]].map(|nodes| three().of_processes(&boot_ids(nodes))),
+        [&[1, 2][..], &[1, 2, 4]].map(|nodes| three().with_boot_ids(&boot_ids(nodes))),
         [None, None]
     );
 
-    let first = three().of_processes(&boot_ids(&[1, 2, 3])).unwrap();
+    let first = three().with_boot_ids(&boot_ids(&[1, 2, 3])).unwrap();
     assert_eq!(
         (first.boot_ids[&id(1, 1)], first.boot_ids[&id(3, 1)]),
         (UNCLAIMED, 2)
@@ -191,7 +191,7 @@ fn boot_ids_are_encoded_and_end_with_their_members() {
 
 #[test]
 fn members_at_the_limit_and_one_past_it() {
-    let mut full = Membership::of_voters([(id(1, 1), addresses(1))]);
+    let mut full = Membership::from_voters([(id(1, 1), addresses(1))]);
     for node in 2..=MEMBERS_MAX as u16 {
         full = full
             .with_learner(NodeId(node), addresses(node), false, Incarnation(0))
@@ -217,8 +217,8 @@ fn memberships() -> impl Strategy<Value = Membership> {
                     .ok(),
                 1 => membership.without(NodeId(node)).ok(),
                 2 => membership
-                    .of_node(NodeId(node))
-                    .and_then(|(id, _)| membership.promoting(id).ok()),
+                    .member_of(NodeId(node))
+                    .and_then(|(id, _)| membership.with_promoted(id).ok()),
                 _ => membership.leave_joint(),
             };
             membership = next.unwrap_or(membership);
@@ -265,7 +265,7 @@ proptest! {
                 .map(|(_, next)| next)
                 .ok(),
             1 => membership.without(NodeId(node)).ok(),
-            2 => membership.of_node(NodeId(node)).and_then(|(id, _)| membership.promoting(id).ok()),
+            2 => membership.member_of(NodeId(node)).and_then(|(id, _)| membership.with_promoted(id).ok()),
             _ => membership.leave_joint(),
         };
         let Some(next) = next else { return Ok(()) };

@@ -50,7 +50,7 @@ impl Append {
 
     /// Whether this is a catch-up Append, whose arrival the follower must report. `is_spread` says
     /// whether followers normally get bodies from clients.
-    pub(crate) fn is_reported(&self, is_spread: bool) -> bool {
+    pub(crate) fn is_catch_up(&self, is_spread: bool) -> bool {
         let Some(first) = self.entries.0.first() else {
             return false;
         };

@@ -8,7 +8,7 @@ use r2p2::Digest;
 
 use super::MessageError;
 use crate::id::LogIndex;
-use crate::log::entry::{HEAD_LEN, RequestHead, head_bytes, parse_head};
+use crate::log::entry::{HEAD_LEN, RequestHead, encode_head, parse_head};
 use crate::mixing::mix_bytes;
 
 /// Maximum items per Fetch or ForwardIds, so that either fits in a datagram.
@@ -58,7 +58,7 @@ pub struct Piece {
 
 impl Piece {
     /// Slices piece `number` out of `body`. It is empty if out of range.
-    pub fn of(head: RequestHead, body: &Bytes, number: u32) -> Self {
+    pub fn from_body(head: RequestHead, body: &Bytes, number: u32) -> Self {
         Self {
             head,
             number,
@@ -108,11 +108,11 @@ impl Fetch {
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let count = count(from, FETCH_ITEM_LEN)?;
+        let count = parse_count(from, FETCH_ITEM_LEN)?;
         let mut items = Vec::with_capacity(count);
         for _ in 0..count {
             items.push(FetchItem {
-                index: from.number()?,
+                index: from.term_or_index()?,
                 identity: Digest(from.u128()?),
                 piece: from.u32()?,
             });
@@ -128,7 +128,7 @@ impl Bodies {
         to.u32(self.found.len() as u32);
         for piece in &self.found {
             to.u8(u8::from(piece.head.session.is_some()));
-            let head = head_bytes(&piece.head);
+            let head = encode_head(&piece.head);
             to.bytes(&head);
             to.u64(mix_bytes(&head));
             to.u32(piece.number);
@@ -142,7 +142,7 @@ impl Bodies {
     ) -> Result<Self, MessageError> {
         let missing = parse_identities(from)?;
 
-        let found_count = count(from, PIECE_HEAD_LEN)?;
+        let found_count = parse_count(from, PIECE_HEAD_LEN)?;
         let mut found = Vec::with_capacity(found_count);
         for _ in 0..found_count {
             let has_session = from.bool()?;
@@ -184,11 +184,11 @@ fn emit_identities(identities: &[Digest], to: &mut Writer) {
 }
 
 fn parse_identities(from: &mut Reader<'_>) -> Result<Vec<Digest>, MessageError> {
-    (0..count(from, size_of::<u128>())?)
+    (0..parse_count(from, size_of::<u128>())?)
         .map(|_| from.u128().map(Digest))
         .collect()
 }
 
-fn count(from: &mut Reader<'_>, item_len_min: usize) -> Result<usize, MessageError> {
-    from.count(ITEMS_MAX, item_len_min, "number of items")
+fn parse_count(from: &mut Reader<'_>, item_len_min: usize) -> Result<usize, MessageError> {
+    from.list_len(ITEMS_MAX, item_len_min, "number of items")
 }

@@ -8,7 +8,7 @@ use crate::membership::{Addresses, HostName};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Located {
     /// The nonce from the Locate.
-    pub proof: u64,
+    pub nonce: u64,
     /// The member's advertised addresses.
     pub addresses: Addresses,
     /// The member's configured host name.
@@ -22,7 +22,7 @@ impl Located {
             requests,
             group_requests,
         } = self.addresses;
-        to.u64(self.proof);
+        to.u64(self.nonce);
         for address in [peers, requests, group_requests.unwrap_or(Address::NONE)] {
             to.bytes(&address.to_bytes());
         }
@@ -50,7 +50,7 @@ impl Located {
             ),
         };
         Ok(Self {
-            proof,
+            nonce: proof,
             addresses,
             name,
         })

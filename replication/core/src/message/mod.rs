@@ -29,7 +29,7 @@ pub use hovercraft_multicast::message::{
 use hovercraft_multicast::message::{Reader, Writer};
 pub use located::Located;
 pub use read_index::{ReadAck, ReadIndex, ReadQuery, ReadRound};
-pub use repair::{Holding, RepairFetch, RepairReply};
+pub use repair::{RepairFetch, RepairOffer, RepairReply};
 pub use snapshot::{
     Behind, CHUNKS_MAX, Hold, Installed, SnapshotChunk, SnapshotFetch, SnapshotMissing,
 };
@@ -40,7 +40,7 @@ pub use crate::storage::hashes::StateHash;
 use crate::storage::starts::{STARTS_MAX, Start, Starts};
 
 /// Enough capacity for most messages, excluding the envelope.
-const USUAL_LEN: usize = 80;
+const TYPICAL_LEN: usize = 80;
 
 /// A message between nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -275,7 +275,7 @@ impl Message {
             Self::AppendAck(ack) => ack.encoded_len(),
             Self::ReadRound(round) => round.encoded_len(),
             Self::ReadAck(_) => ReadAck::LEN,
-            _ => USUAL_LEN,
+            _ => TYPICAL_LEN,
         };
         let mut to = Writer::with_headroom(headroom, ENVELOPE_LEN + len);
         envelope.write(self.kind(), &mut to);
@@ -361,7 +361,7 @@ impl Message {
             kind::APPEND_ACK => Self::AppendAck(AppendAck::parse(&mut from)?),
             kind::HEARTBEAT => Self::Heartbeat(Heartbeat::parse(&mut from)?),
             kind::COMMIT_NOTICE => Self::CommitNotice(CommitNotice {
-                commit: from.number()?,
+                commit: from.term_or_index()?,
             }),
             kind::READ_ROUND => Self::ReadRound(ReadRound::parse(&mut from)?),
             kind::READ_ACK => Self::ReadAck(ReadAck::parse(&mut from)?),
@@ -388,7 +388,7 @@ impl Message {
             kind::DEAF => Self::Deaf(from.u8()?),
             kind::PROBED => Self::Probed(from.u16()?),
             kind::BEHIND => Self::Behind(Behind {
-                min: from.number()?,
+                min: from.term_or_index()?,
             }),
             kind::STATE_HASH => Self::StateHash(parse_state_hash(&mut from)?),
             kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
@@ -396,8 +396,8 @@ impl Message {
             kind::SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
             kind::HOLD => Self::Hold(Hold::parse(&mut from)?),
             kind::INSTALLED => Self::Installed(Installed {
-                index: from.number()?,
-                term: from.number()?,
+                index: from.term_or_index()?,
+                term: from.term_or_index()?,
             }),
             kind::REPAIR_FETCH => Self::RepairFetch(RepairFetch::parse(&mut from)?),
             kind::REPAIR_REPLY => Self::RepairReply(RepairReply::parse(source, &mut from)?),
@@ -407,7 +407,7 @@ impl Message {
             other => return Err(MessageError::UnknownKind(other)),
         };
 
-        from.end()?;
+        from.expect_end()?;
         Ok((envelope, message))
     }
 
@@ -478,9 +478,9 @@ impl Heartbeat {
         Ok(Self {
             is_copy: flag == Self::COPY,
             is_optional: flag == Self::OPTIONAL,
-            last: from.number()?,
-            commit: from.number()?,
-            time: Instant::from_nanos(from.number()?),
+            last: from.term_or_index()?,
+            commit: from.term_or_index()?,
+            time: Instant::from_nanos(from.term_or_index()?),
         })
     }
 }
@@ -499,10 +499,10 @@ impl Vote {
         Ok(Self {
             pre: from.bool()?,
             transfer: from.bool()?,
-            last: from.number()?,
-            last_term: from.number()?,
-            commit: from.number()?,
-            commit_term: from.number()?,
+            last: from.term_or_index()?,
+            last_term: from.term_or_index()?,
+            commit: from.term_or_index()?,
+            commit_term: from.term_or_index()?,
         })
     }
 }
@@ -521,8 +521,8 @@ impl VoteReply {
         Ok(Self {
             pre: from.bool()?,
             reject: from.bool()?,
-            commit: from.number()?,
-            commit_term: from.number()?,
+            commit: from.term_or_index()?,
+            commit_term: from.term_or_index()?,
             boot_id: from.u64()?,
             process: from.u32()?,
         })
@@ -534,7 +534,7 @@ impl MembersQuery {
         to.u8(self.starts.iter().len() as u8);
         for start in self.starts.iter() {
             to.u32(start.process);
-            to.u64(start.loaded);
+            to.u64(start.last_loaded_batch);
         }
     }
 
@@ -547,7 +547,7 @@ impl MembersQuery {
         let starts = (0..count).map(|_| {
             Ok(Start {
                 process: from.u32()?,
-                loaded: from.number()?,
+                last_loaded_batch: from.term_or_index()?,
             })
         });
         Ok(Self {
@@ -591,20 +591,20 @@ fn emit_state_hash(hash: &StateHash, to: &mut Writer) {
     if hash.state.is_some() {
         flags |= HAS_STATE_FLAG;
     }
-    if hash.is_of_tables {
+    if hash.is_table_hash {
         flags |= TABLES_FLAG;
     }
 
     to.u64(hash.index);
     to.u64(hash.replies);
-    to.u32(hash.program.version);
-    to.u64(hash.program.build);
+    to.u32(hash.build_info.version);
+    to.u64(hash.build_info.build);
     to.u8(flags);
     to.u64(hash.state.unwrap_or(0));
 }
 
 fn parse_state_hash(from: &mut Reader<'_>) -> Result<StateHash, MessageError> {
-    let index = from.number()?;
+    let index = from.term_or_index()?;
     let replies = from.u64()?;
     let program = BuildInfo {
         version: from.u32()?,
@@ -617,8 +617,8 @@ fn parse_state_hash(from: &mut Reader<'_>) -> Result<StateHash, MessageError> {
         index,
         replies,
         state: (flags & HAS_STATE_FLAG != 0).then_some(state),
-        is_of_tables: flags & TABLES_FLAG != 0,
-        program,
+        is_table_hash: flags & TABLES_FLAG != 0,
+        build_info: program,
     })
 }
 

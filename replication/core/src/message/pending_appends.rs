@@ -37,22 +37,22 @@ impl Default for PendingAppendLimits {
 pub struct PendingAppends {
     limits: PendingAppendLimits,
     term: Term,
-    held: BTreeMap<LogIndex, Held>,
+    appends: BTreeMap<LogIndex, BufferedAppend>,
     entries: usize,
     bytes: usize,
-    unreported: VecDeque<Gap>,
+    unreported_gaps: VecDeque<Gap>,
 }
 
 #[derive(Debug)]
-struct Held {
-    arrived: Instant,
+struct BufferedAppend {
+    arrived_at: Instant,
     append: Append,
 }
 
 /// Missing entries, revealed by an Append that starts after `prev`.
 #[derive(Debug)]
 struct Gap {
-    since: Instant,
+    detected_at: Instant,
     prev: LogIndex,
 }
 
@@ -62,25 +62,25 @@ impl PendingAppends {
         Self {
             limits,
             term: 0,
-            held: BTreeMap::new(),
+            appends: BTreeMap::new(),
             entries: 0,
             bytes: 0,
-            unreported: VecDeque::new(),
+            unreported_gaps: VecDeque::new(),
         }
     }
 
     /// Buffers an Append, discarding any from other terms. Returns `false` if one was evicted.
-    pub fn hold(&mut self, now: Instant, term: Term, append: Append) -> bool {
+    pub fn insert(&mut self, now: Instant, term: Term, append: Append) -> bool {
         if self.term != term {
             self.clear();
             self.term = term;
         }
 
         let prev = append.prev;
-        let arrived = match self.held.get(&prev) {
+        let arrived = match self.appends.get(&prev) {
             // With the same start, the longer Append contains the shorter.
             Some(old) if old.append.entries.0.len() >= append.entries.0.len() => return true,
-            Some(old) => old.arrived,
+            Some(old) => old.arrived_at,
             None => now,
         };
 
@@ -88,23 +88,32 @@ impl PendingAppends {
         let is_new = self.remove(prev).is_none();
         if is_new
             && self
-                .before(prev)
+                .last_before(prev)
                 .is_none_or(|earlier| earlier.last() < prev)
         {
-            if self.unreported.len() >= self.limits.count_max {
-                self.unreported.pop_front();
+            if self.unreported_gaps.len() >= self.limits.count_max {
+                self.unreported_gaps.pop_front();
             }
-            self.unreported.push_back(Gap { since: now, prev });
+            self.unreported_gaps.push_back(Gap {
+                detected_at: now,
+                prev,
+            });
         }
 
         self.entries += append.entries.0.len();
         self.bytes += append.encoded_len();
-        self.held.insert(prev, Held { arrived, append });
+        self.appends.insert(
+            prev,
+            BufferedAppend {
+                arrived_at: arrived,
+                append,
+            },
+        );
 
         // Evict the highest first, because a lagging follower needs the lowest ones next.
         let mut kept_all = true;
         while self.is_overfull()
-            && let Some((&last, _)) = self.held.last_key_value()
+            && let Some((&last, _)) = self.appends.last_key_value()
         {
             self.remove(last);
             kept_all = false;
@@ -119,11 +128,12 @@ impl PendingAppends {
                 && item.entry.needs_body()
                 && item.entry.request.body_len as usize <= PIECE_LEN
         };
-        let is_stale =
-            |held: &Held| held.arrived < cutoff && held.append.entries.0.iter().any(omits_body);
+        let is_stale = |held: &BufferedAppend| {
+            held.arrived_at < cutoff && held.append.entries.0.iter().any(omits_body)
+        };
 
         let stale: Vec<LogIndex> = self
-            .held
+            .appends
             .iter()
             .filter(|(_, held)| is_stale(held))
             .map(|(prev, _)| *prev)
@@ -140,18 +150,18 @@ impl PendingAppends {
             bytes_max,
             ..
         } = self.limits;
-        self.held.len() > count_max || self.entries > entries_max || self.bytes > bytes_max
+        self.appends.len() > count_max || self.entries > entries_max || self.bytes > bytes_max
     }
 
     /// The last Append that starts before `prev`.
-    fn before(&self, prev: LogIndex) -> Option<&Append> {
-        let (_, held) = self.held.range(..prev).next_back()?;
+    fn last_before(&self, prev: LogIndex) -> Option<&Append> {
+        let (_, held) = self.appends.range(..prev).next_back()?;
         Some(&held.append)
     }
 
     /// The Append containing the entry after `index`.
-    pub fn following(&self, index: LogIndex) -> Option<&Append> {
-        self.before(index + 1)
+    pub fn containing_next(&self, index: LogIndex) -> Option<&Append> {
+        self.last_before(index + 1)
             .filter(|append| append.last() > index)
     }
 
@@ -163,14 +173,14 @@ impl PendingAppends {
         log_end: (LogIndex, Term),
     ) -> Vec<Reject> {
         let overdue_count = self
-            .unreported
-            .partition_point(|gap| now.since(gap.since) >= self.limits.timeout);
+            .unreported_gaps
+            .partition_point(|gap| now.since(gap.detected_at) >= self.limits.timeout);
         let gap_ends: Vec<LogIndex> = self
-            .unreported
+            .unreported_gaps
             .drain(..overdue_count)
             .map(|gap| gap.prev)
             .collect();
-        let is_buffered = |prev: &LogIndex| self.term == term && self.held.contains_key(prev);
+        let is_buffered = |prev: &LogIndex| self.term == term && self.appends.contains_key(prev);
         gap_ends
             .into_iter()
             .filter(is_buffered)
@@ -188,26 +198,31 @@ impl PendingAppends {
     ) -> impl Iterator<Item = Reject> {
         // The highest entry in the log or in the Appends visited so far.
         let mut highest = log_end;
-        self.held
+        self.appends
             .values()
             .take_while(move |_| self.term == term)
-            .filter_map(move |Held { arrived, append }| {
-                let (hint, hint_term) = highest;
-                highest = highest.max((append.last(), append.entries_term));
-                if append.prev <= hint || now.since(*arrived) < self.limits.timeout {
-                    return None;
-                }
-                Some(Reject {
-                    index: append.prev,
-                    hint,
-                    hint_term,
-                })
-            })
+            .filter_map(
+                move |BufferedAppend {
+                          arrived_at: arrived,
+                          append,
+                      }| {
+                    let (hint, hint_term) = highest;
+                    highest = highest.max((append.last(), append.entries_term));
+                    if append.prev <= hint || now.since(*arrived) < self.limits.timeout {
+                        return None;
+                    }
+                    Some(Reject {
+                        index: append.prev,
+                        hint,
+                        hint_term,
+                    })
+                },
+            )
     }
 
     /// Returns a rejection for the Append after `prev`, if entries before it are still missing.
     fn gap_before(&self, prev: LogIndex, log_end: (LogIndex, Term)) -> Option<Reject> {
-        let (hint, hint_term) = match self.before(prev) {
+        let (hint, hint_term) = match self.last_before(prev) {
             Some(earlier) => log_end.max((earlier.last(), earlier.entries_term)),
             None => log_end,
         };
@@ -222,9 +237,9 @@ impl PendingAppends {
     }
 
     /// When [`Self::take_new_gaps`] may next report a gap after log index `last`.
-    pub fn next_new_gap(&self, last: LogIndex) -> Option<Instant> {
-        let gap = self.unreported.iter().find(|gap| gap.prev > last)?;
-        Some(gap.since + self.limits.timeout)
+    pub fn next_gap_deadline(&self, last: LogIndex) -> Option<Instant> {
+        let gap = self.unreported_gaps.iter().find(|gap| gap.prev > last)?;
+        Some(gap.detected_at + self.limits.timeout)
     }
 
     /// Pops the first Append if it connects to log index `last`. Clears the buffer if the term has
@@ -235,7 +250,7 @@ impl PendingAppends {
             return None;
         }
 
-        let (&prev, _) = self.held.first_key_value()?;
+        let (&prev, _) = self.appends.first_key_value()?;
         if prev > last {
             return None;
         }
@@ -250,8 +265,8 @@ impl PendingAppends {
             return None;
         }
 
-        let (&prev, first) = self.held.first_key_value()?;
-        if prev <= last || now.since(first.arrived) < self.limits.timeout {
+        let (&prev, first) = self.appends.first_key_value()?;
+        if prev <= last || now.since(first.arrived_at) < self.limits.timeout {
             return None;
         }
         self.remove(prev)
@@ -259,12 +274,12 @@ impl PendingAppends {
 
     /// Whether the buffer is empty.
     pub fn is_empty(&self) -> bool {
-        self.held.is_empty()
+        self.appends.is_empty()
     }
 
     /// Number of buffered Appends.
     pub fn len(&self) -> usize {
-        self.held.len()
+        self.appends.len()
     }
 
     /// Number of buffered entries.
@@ -279,27 +294,27 @@ impl PendingAppends {
 
     /// When the gap between log index `last` and the first Append becomes overdue, if there is one.
     pub fn next_overdue(&self, last: LogIndex) -> Option<Instant> {
-        let (&prev, first) = self.held.first_key_value()?;
+        let (&prev, first) = self.appends.first_key_value()?;
         if prev <= last {
             return None;
         }
-        Some(first.arrived + self.limits.timeout)
+        Some(first.arrived_at + self.limits.timeout)
     }
 
     /// Drops all Appends.
     pub fn clear(&mut self) {
-        self.held.clear();
-        self.unreported.clear();
+        self.appends.clear();
+        self.unreported_gaps.clear();
         self.entries = 0;
         self.bytes = 0;
     }
 
     fn remove(&mut self, prev: LogIndex) -> Option<Append> {
-        let Held { append, .. } = self.held.remove(&prev)?;
+        let BufferedAppend { append, .. } = self.appends.remove(&prev)?;
         self.entries -= append.entries.0.len();
         self.bytes -= append.encoded_len();
-        if self.held.is_empty() {
-            self.unreported.clear();
+        if self.appends.is_empty() {
+            self.unreported_gaps.clear();
         }
         Some(append)
     }
@@ -314,8 +329,8 @@ mod tests {
     #[test]
     fn releases_in_order_once_the_gap_is_closed() {
         let mut held = PendingAppends::new(PendingAppendLimits::default());
-        assert!(held.hold(Instant::ZERO, 1, append(6, 2)));
-        assert!(held.hold(Instant::ZERO, 1, append(4, 2)));
+        assert!(held.insert(Instant::ZERO, 1, append(6, 2)));
+        assert!(held.insert(Instant::ZERO, 1, append(4, 2)));
         assert_eq!(held.take_ready(1, 3), None);
         assert_eq!(held.take_ready(1, 4).map(|a| a.prev), Some(4));
         assert_eq!(held.take_ready(1, 4), None);
@@ -328,7 +343,7 @@ mod tests {
     fn a_gap_is_overdue_at_the_limit_and_not_before() {
         let timeout = PendingAppendLimits::default().timeout;
         let mut held = PendingAppends::new(PendingAppendLimits::default());
-        held.hold(Instant::ZERO, 1, append(6, 1));
+        held.insert(Instant::ZERO, 1, append(6, 1));
         assert_eq!(held.next_overdue(5), Some(Instant::ZERO + timeout));
         assert_eq!(
             held.next_overdue(6),
@@ -346,7 +361,7 @@ mod tests {
     #[test]
     fn a_new_term_drops_the_appends_of_the_old() {
         let mut held = PendingAppends::new(PendingAppendLimits::default());
-        held.hold(Instant::ZERO, 1, append(6, 1));
+        held.insert(Instant::ZERO, 1, append(6, 1));
         assert_eq!(held.take_ready(2, 9), None);
         assert!(held.is_empty());
     }
@@ -358,22 +373,28 @@ mod tests {
             entries_max: 5,
             ..PendingAppendLimits::default()
         });
-        assert!(held.hold(Instant::ZERO, 1, append(1, 2)));
-        assert!(held.hold(Instant::ZERO, 1, append(3, 2)));
-        assert!(!held.hold(Instant::ZERO, 1, append(5, 1)), "a third Append");
+        assert!(held.insert(Instant::ZERO, 1, append(1, 2)));
+        assert!(held.insert(Instant::ZERO, 1, append(3, 2)));
+        assert!(
+            !held.insert(Instant::ZERO, 1, append(5, 1)),
+            "a third Append"
+        );
 
         assert!(
-            held.hold(Instant::ZERO, 1, append(3, 3)),
+            held.insert(Instant::ZERO, 1, append(3, 3)),
             "the longer replaces the shorter"
         );
         assert_eq!((held.len(), held.entries), (2, 5));
         assert!(
-            held.hold(Instant::ZERO, 1, append(3, 1)),
+            held.insert(Instant::ZERO, 1, append(3, 1)),
             "contains nothing new"
         );
         assert_eq!((held.len(), held.entries), (2, 5));
 
-        assert!(!held.hold(Instant::ZERO, 1, append(1, 3)), "a sixth entry");
+        assert!(
+            !held.insert(Instant::ZERO, 1, append(1, 3)),
+            "a sixth entry"
+        );
         assert_eq!(
             held.take_ready(1, 9).map(|first| first.last()),
             Some(4),
@@ -393,7 +414,7 @@ mod tests {
                 ..PendingAppendLimits::default()
             });
             assert_eq!(
-                (held.hold(Instant::ZERO, 1, append(1, 2)), held.is_empty()),
+                (held.insert(Instant::ZERO, 1, append(1, 2)), held.is_empty()),
                 (fits, !fits)
             );
         }
@@ -403,10 +424,10 @@ mod tests {
     fn each_gap_is_new_once_and_is_listed_until_it_is_closed() {
         let mut held = PendingAppends::new(PendingAppendLimits::default());
         for prev in [4, 6, 10, 14, 12] {
-            held.hold(Instant::ZERO, 1, append(prev, 2));
+            held.insert(Instant::ZERO, 1, append(prev, 2));
         }
 
-        let due = held.next_new_gap(2).unwrap();
+        let due = held.next_gap_deadline(2).unwrap();
         let gaps = [(2, 4), (8, 10)].map(|(hint, index)| Reject {
             index,
             hint,
@@ -418,7 +439,7 @@ mod tests {
         );
         assert!(held.gaps(due, 1, (2, 1)).eq(gaps) && held.gaps(due, 2, (2, 1)).eq([]));
 
-        held.hold(due, 1, append(8, 2));
+        held.insert(due, 1, append(8, 2));
         assert!(held.gaps(due, 1, (2, 1)).eq([gaps[0]]));
     }
 

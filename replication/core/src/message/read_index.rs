@@ -73,17 +73,17 @@ impl ReadRound {
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let round = nonzero(from.number()?);
-        let commit = from.number()?;
+        let round = nonzero(from.term_or_index()?);
+        let commit = from.term_or_index()?;
 
         let mut replies = Vec::new();
         for _ in 0..from.u8()? {
             replies.push(ReadIndex {
                 node: NodeId(from.u16()?),
                 process: from.u32()?,
-                query: from.number()?,
-                index: from.number()?,
-                time: Instant::from_nanos(from.number()?),
+                query: from.term_or_index()?,
+                index: from.term_or_index()?,
+                time: Instant::from_nanos(from.term_or_index()?),
             });
         }
         Ok(Self {
@@ -104,8 +104,8 @@ impl ReadAck {
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let round = nonzero(from.number()?);
-        let number = nonzero(from.number()?);
+        let round = nonzero(from.term_or_index()?);
+        let number = nonzero(from.term_or_index()?);
         let needs_entry = from.bool()?;
         if needs_entry && number.is_none() {
             return Err(MessageError::BadValue("flag"));

@@ -27,12 +27,12 @@ pub struct RepairReply {
     /// The request being answered.
     pub fetch: RepairFetch,
     /// The result.
-    pub holding: Holding,
+    pub offer: RepairOffer,
 }
 
 /// What a node can offer for a [`RepairFetch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Holding {
+pub enum RepairOffer {
     /// Up to [`PIECE_LEN`] bytes of WAL records, from the requested offset.
     Records(Bytes),
     /// A snapshot covering the entry. The node offers to take one if the requester lost a snapshot,
@@ -61,8 +61,8 @@ impl RepairFetch {
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         Ok(Self {
             poll: from.u64()?,
-            index: from.number()?,
-            term: from.number()?,
+            index: from.term_or_index()?,
+            term: from.term_or_index()?,
             offset: from.u32()?,
             ends_snapshot: from.bool()?,
         })
@@ -72,15 +72,15 @@ impl RepairFetch {
 impl RepairReply {
     pub(super) fn emit(&self, to: &mut Writer) {
         self.fetch.emit(to);
-        match &self.holding {
-            Holding::Records(bytes) => {
+        match &self.offer {
+            RepairOffer::Records(bytes) => {
                 to.u8(0);
                 to.u32(bytes.len() as u32);
                 to.bytes(bytes);
             }
-            Holding::Compacted => to.u8(1),
-            Holding::Unreadable => to.u8(2),
-            Holding::Absent {
+            RepairOffer::Compacted => to.u8(1),
+            RepairOffer::Unreadable => to.u8(2),
+            RepairOffer::Absent {
                 last_term,
                 has_leader,
             } => {
@@ -98,17 +98,20 @@ impl RepairReply {
         let fetch = RepairFetch::parse(from)?;
         let holding = match from.u8()? {
             0 => {
-                let len = from.count(PIECE_LEN, 1, "length of records")?;
-                Holding::Records(message.slice_ref(from.slice(len)?))
+                let len = from.list_len(PIECE_LEN, 1, "length of records")?;
+                RepairOffer::Records(message.slice_ref(from.slice(len)?))
             }
-            1 => Holding::Compacted,
-            2 => Holding::Unreadable,
-            3 => Holding::Absent {
-                last_term: from.number()?,
+            1 => RepairOffer::Compacted,
+            2 => RepairOffer::Unreadable,
+            3 => RepairOffer::Absent {
+                last_term: from.term_or_index()?,
                 has_leader: from.bool()?,
             },
             _ => return Err(MessageError::BadValue("holding")),
         };
-        Ok(Self { fetch, holding })
+        Ok(Self {
+            fetch,
+            offer: holding,
+        })
     }
 }

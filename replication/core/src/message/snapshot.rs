@@ -40,7 +40,7 @@ pub struct SnapshotMissing {
     /// Bytes written of a snapshot in progress. The receiver waits while this grows.
     pub written: u64,
     /// Whether a suitable snapshot is in progress, so the receiver should retry shortly.
-    pub soon: bool,
+    pub is_in_progress: bool,
 }
 
 /// The leader has compacted entries that the receiver needs.
@@ -65,7 +65,7 @@ impl Hold {
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         Ok(Self {
-            after: from.number()?.checked_sub(1),
+            after: from.term_or_index()?.checked_sub(1),
         })
     }
 }
@@ -91,8 +91,8 @@ impl SnapshotFetch {
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let fetch = Self {
             id: from.u64()?,
-            min: from.number()?,
-            first: from.number()?,
+            min: from.term_or_index()?,
+            first: from.term_or_index()?,
             count: from.u32()?,
         };
         if fetch.count > CHUNKS_MAX {
@@ -124,7 +124,7 @@ impl SnapshotChunk {
             return Err(MessageError::BadValue("snapshot"));
         }
 
-        let number = from.number()?;
+        let number = from.term_or_index()?;
         let checksum = from.u64()?;
         let len = from.u32()? as usize;
         if len > CHUNK_LEN {
@@ -146,14 +146,14 @@ impl SnapshotMissing {
     pub(super) fn emit(&self, to: &mut Writer) {
         to.u64(self.id);
         to.u64(self.written);
-        to.u8(u8::from(self.soon));
+        to.u8(u8::from(self.is_in_progress));
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         Ok(Self {
             id: from.u64()?,
-            written: from.number()?,
-            soon: from.bool()?,
+            written: from.term_or_index()?,
+            is_in_progress: from.bool()?,
         })
     }
 }

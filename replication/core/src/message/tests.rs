@@ -193,8 +193,8 @@ prop_compose! {
             nonce: if session.is_none() { nonce } else { 0 },
             body_len: 0,
             key,
-            only_reads,
-            operates,
+            key_is_read_only: only_reads,
+            key_is_operator: operates,
             ..RequestHead::NONE
         }
     }
@@ -268,7 +268,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                 format: crate::Format::new(clock as u8 % 64 + 1).unwrap(),
                 fingerprint: clock.rotate_left(3),
                 heartbeat,
-                of_copy,
+                answers_unicast_copy: of_copy,
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
                 disk_size: (heartbeat && commit % 2 == 1).then_some(commit),
@@ -317,7 +317,7 @@ fn any_message() -> impl Strategy<Value = Message> {
         })
     });
     let body = (any_head(), 0..3 * PIECE_LEN, 0..4u32).prop_map(|(head, len, number)| {
-        Piece::of(
+        Piece::from_body(
             RequestHead {
                 body_len: len as u32,
                 ..head
@@ -365,7 +365,10 @@ fn any_message() -> impl Strategy<Value = Message> {
         prop::collection::vec((any::<u32>(), number()), 0..=STARTS_MAX).prop_map(|starts| {
             let starts = starts
                 .into_iter()
-                .map(|(process, loaded)| Start { process, loaded })
+                .map(|(process, loaded)| Start {
+                    process,
+                    last_loaded_batch: loaded,
+                })
                 .collect();
             Message::MembersQuery(MembersQuery { starts })
         }),
@@ -379,8 +382,8 @@ fn any_message() -> impl Strategy<Value = Message> {
                     index,
                     replies,
                     state,
-                    is_of_tables: build % 2 == 1,
-                    program: BuildInfo { version, build },
+                    is_table_hash: build % 2 == 1,
+                    build_info: BuildInfo { version, build },
                 })
             }
         ),
@@ -447,7 +450,11 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
             })
         });
     let missing = (any::<u64>(), number(), any::<bool>()).prop_map(|(id, written, soon)| {
-        Message::SnapshotMissing(SnapshotMissing { id, written, soon })
+        Message::SnapshotMissing(SnapshotMissing {
+            id,
+            written,
+            is_in_progress: soon,
+        })
     });
     prop_oneof![
         chunk,
@@ -491,8 +498,12 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
                 Message::ReadAck(ReadAck { round, query })
             }),
         repair_fetch().prop_map(Message::RepairFetch),
-        (repair_fetch(), holding())
-            .prop_map(|(fetch, holding)| Message::RepairReply(RepairReply { fetch, holding })),
+        (repair_fetch(), holding()).prop_map(|(fetch, holding)| Message::RepairReply(
+            RepairReply {
+                fetch,
+                offer: holding
+            }
+        )),
         (any::<u64>(), any::<std::net::IpAddr>(), any::<bool>()).prop_map(
             |(proof, ip, has_group)| {
                 let at = Address::new(ip, 7400);
@@ -503,7 +514,7 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
                 };
                 let name = crate::membership::HostName::parse(&b"node"[..proof as usize % 4]);
                 Message::Located(Located {
-                    proof,
+                    nonce: proof,
                     addresses,
                     name,
                 })
@@ -560,12 +571,13 @@ fn repair_fetch() -> impl Strategy<Value = RepairFetch> {
     )
 }
 
-fn holding() -> impl Strategy<Value = Holding> {
+fn holding() -> impl Strategy<Value = RepairOffer> {
     prop_oneof![
-        prop::collection::vec(any::<u8>(), 0..99).prop_map(|bytes| Holding::Records(bytes.into())),
-        Just(Holding::Compacted),
-        Just(Holding::Unreadable),
-        (0..NUMBER_MAX, any::<bool>()).prop_map(|(last_term, has_leader)| Holding::Absent {
+        prop::collection::vec(any::<u8>(), 0..99)
+            .prop_map(|bytes| RepairOffer::Records(bytes.into())),
+        Just(RepairOffer::Compacted),
+        Just(RepairOffer::Unreadable),
+        (0..NUMBER_MAX, any::<bool>()).prop_map(|(last_term, has_leader)| RepairOffer::Absent {
             last_term,
             has_leader
         }),

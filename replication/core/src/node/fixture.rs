@@ -86,7 +86,7 @@ impl Parts {
             &mut replica,
             &mut out,
         );
-        peers.follow_membership(&mut Context::new(START, replica.raft(), &mut out));
+        peers.sync_membership(&mut Context::new(START, replica.raft(), &mut out));
         while out.pop().is_some() {}
 
         let mut snapshots = Snapshots::new(START, &config, None);
@@ -189,7 +189,9 @@ impl Parts {
 
     pub(super) fn write_batch(&mut self) {
         let limit = self.replica.compaction_limit(self.execution.applied());
-        let compacted = self.snapshots.compaction(limit, self.replica.raft().log());
+        let compacted = self
+            .snapshots
+            .advance_compaction(limit, self.replica.raft().log());
         self.replica
             .persist(compacted, self.snapshots.wal_mut(), &mut self.out);
     }
@@ -200,8 +202,8 @@ impl Parts {
         let Some(Output::Persist(batch)) = self.outputs().pop() else {
             panic!("no batch is written")
         };
-        if let Some((index, term)) = self.replica.persisted_up_to(batch.number, &mut self.out) {
-            self.step(|raft| raft.persisted_up_to(index, term));
+        if let Some((index, term)) = self.replica.mark_persisted(batch.number, &mut self.out) {
+            self.step(|raft| raft.mark_persisted(index, term));
         }
         self.replica.release_promises(true, &mut self.out);
     }
@@ -212,7 +214,7 @@ impl Parts {
             .commit_by_notice(self.replica.raft().log().last());
         self.execution.dispatch(
             LogIndex::MAX,
-            self.snapshots.kept(),
+            self.snapshots.fetchable(),
             &mut self.bodies,
             &mut Context::new(START, self.replica.raft(), &mut self.out),
         );
@@ -325,7 +327,7 @@ pub(super) fn addresses(id: u16) -> Addresses {
 
 /// The voters 1, 2 and 3.
 pub(super) fn group() -> Membership {
-    Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))))
+    Membership::from_voters((1..=3).map(|id| (member(id), addresses(id))))
 }
 
 /// The settings of an initialized cluster.

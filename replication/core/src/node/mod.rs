@@ -103,7 +103,7 @@ use r2p2::server::Via;
 use r2p2::wire::Mark;
 use r2p2::{Address, Instant};
 
-use self::admin::changes::{Change, Changes};
+use self::admin::changes::{Change, ChangePlanner};
 use self::admin::report::Report;
 use self::context::context;
 use self::handlers::{
@@ -149,7 +149,7 @@ pub use snapshots::{
 };
 
 /// If a request waited this long in the socket, the group may already have executed it.
-const STALE_AFTER: Duration = Duration::from_millis(20);
+const STALE_REQUEST_AGE: Duration = Duration::from_millis(20);
 
 /// A member of a replication group.
 ///
@@ -211,7 +211,7 @@ impl Node {
         let config = &Arc::new(config);
         let mut out = Outbox::new(config);
         let mut restoration = Restoration::new(now, config, stored.clone())?;
-        restoration.read(now, wal)?;
+        restoration.read_wal(now, wal)?;
 
         let is_complete = restoration.needed().is_none();
         let (restored, state) = if is_complete {
@@ -222,7 +222,7 @@ impl Node {
                 (restored, State::Running)
             }
         } else {
-            let interim = restoration.interim();
+            let interim = restoration.placeholder();
             let repair = Repair::new(config, restoration, &mut out)?;
             (interim, State::Repairing(Box::new(repair)))
         };
@@ -245,7 +245,7 @@ impl Node {
 
             let has_work = mem::take(&mut self.parts.has_work);
             if !has_work {
-                let Deadline { at, reason } = self.deadline();
+                let Deadline { at, reason } = self.next_deadline();
                 return Output::Timeout(at, reason);
             }
             self.process_batch(now);
@@ -262,18 +262,18 @@ impl Node {
     }
 
     /// Prepares for a slow-path input. Returns `false` if the node has stopped.
-    fn accept_input(&mut self, now: Instant) -> bool {
+    fn begin_slow_path_input(&mut self, now: Instant) -> bool {
         self.parts.leave_fast_path();
-        self.accept_routine_input(now)
+        self.begin_input(now)
     }
 
     /// Prepares for an input that may stay on the fast path. Returns `false` if the node has
     /// stopped.
     ///
     /// On a steady node, it is up to the handler to flag any resulting work.
-    fn accept_routine_input(&mut self, now: Instant) -> bool {
+    fn begin_input(&mut self, now: Instant) -> bool {
         self.parts.now = now;
-        self.parts.has_work |= self.parts.steady.is_none();
+        self.parts.has_work |= self.parts.steady_deadline.is_none();
         !self.is_stopped()
     }
 
@@ -301,17 +301,17 @@ impl Node {
         }
         // The fast path can't change this deadline, so it is cached while the node is steady.
         if became_steady && !parts.has_work {
-            self.parts.steady = Some(self.slow_path_deadline());
+            self.parts.steady_deadline = Some(self.slow_path_deadline());
         }
     }
 
-    fn deadline(&self) -> Deadline {
+    fn next_deadline(&self) -> Deadline {
         let slow_path = self
             .parts
-            .steady
+            .steady_deadline
             .unwrap_or_else(|| self.slow_path_deadline());
         let reassembly = self.parts.intake.server().next_timeout();
-        let deadline = slow_path.or(reassembly, "expire incomplete requests");
+        let deadline = slow_path.or_earlier(reassembly, "expire incomplete requests");
         timeouts::fast_path_deadline(&self.parts, deadline)
     }
 
@@ -323,19 +323,19 @@ impl Node {
             State::Unreplicated => unreplicated::next_timeout(&self.parts),
             State::Repairing(repair) => repairing::next_timeout(&self.parts, repair),
         };
-        self.parts.with_local_reads(deadline)
+        self.parts.with_local_read_deadline(deadline)
     }
 
     /// Handles expired timers. Call this when the last [`Output::Timeout`] elapses.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if !self.accept_input(now) {
+        if !self.begin_slow_path_input(now) {
             return;
         }
 
         self.parts.intake.handle_timeout(now);
 
         match self.state {
-            State::Running => timeouts::handle(&mut self.parts),
+            State::Running => timeouts::handle_timeout(&mut self.parts),
             State::Unreplicated => unreplicated::handle_timeout(&mut self.parts),
             State::Repairing(_) => repairing::handle_timeout(&mut self.parts),
         }
@@ -354,11 +354,11 @@ impl Node {
         from: Address,
         packet: &[u8],
     ) {
-        if !self.accept_routine_input(now) {
+        if !self.begin_input(now) {
             return;
         }
 
-        if now >= arrived + STALE_AFTER {
+        if now >= arrived + STALE_REQUEST_AGE {
             self.parts.follower.mark_lagging(now);
         }
         self.parts.has_work = true;
@@ -394,7 +394,7 @@ impl Node {
         }
 
         let is_sent_to_all_nodes = via == Via::Group || parts.config.unicast;
-        if is_sent_to_all_nodes && (is_new || Intake::is_part_for_log(packet)) {
+        if is_sent_to_all_nodes && (is_new || Intake::is_fragment_for_log(packet)) {
             parts.out.counters_mut().client_packets_for_all += 1;
             if let Some(leader) = &mut parts.leader {
                 leader.record_client_packet();
@@ -409,13 +409,13 @@ impl Node {
     pub fn can_bodies_wait(&self, now: Instant) -> bool {
         self.parts.follower.expects_append(now)
             && self.consensus().other_leader().is_some()
-            && self.parts.bodies.missing() == 0
+            && self.parts.bodies.missing_count() == 0
             && self.parts.intake.server().reassembler().held_messages() == 0
     }
 
     /// Handles a datagram from another node or the aggregator.
     pub fn handle_peer_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
-        if !self.accept_routine_input(now) {
+        if !self.begin_input(now) {
             return;
         }
 
@@ -452,7 +452,7 @@ impl Node {
             }
             (Received::RosterUpdate, _) => {
                 parts.leave_fast_path();
-                parts.advance();
+                parts.process_raft_output();
             }
             (Received::Nothing | Received::PeerHelloAck, _) => parts.leave_fast_path(),
             (Received::Own, _) => {}
@@ -469,11 +469,14 @@ impl Node {
         }
 
         let parts = &mut self.parts;
-        if !parts.peers.accepts_exit(member, boot_id, &mut parts.out) {
+        if !parts
+            .peers
+            .should_accept_exit(member, boot_id, &mut parts.out)
+        {
             return;
         }
 
-        if self.accept_input(now) {
+        if self.begin_slow_path_input(now) {
             elections::handle_exit(&mut self.parts, member);
         }
     }
@@ -487,7 +490,7 @@ impl Node {
     /// [`LocalReply`](crate::applier::LocalReply) from the applier, whichever comes first. If the
     /// node stops, the driver must fail all pending reads.
     pub fn read_locally(&mut self, now: Instant, read: LocalRead) {
-        if self.accept_routine_input(now) {
+        if self.begin_input(now) {
             self.parts.read_locally(read);
         }
     }
@@ -501,7 +504,7 @@ impl Node {
 
     /// Records that the applier has finished a local read.
     pub fn handle_local_read_finished(&mut self, now: Instant, id: LocalReadId) {
-        if self.accept_routine_input(now) {
+        if self.begin_input(now) {
             self.parts.local_reads.finish(id);
             self.parts.advance_local_reads();
         }
@@ -511,7 +514,7 @@ impl Node {
 impl Node {
     /// Starts an election immediately. Intended for tests and benchmarks.
     pub fn campaign(&mut self, now: Instant) {
-        if self.repair().is_none() && self.accept_input(now) {
+        if self.active_repair().is_none() && self.begin_slow_path_input(now) {
             self.parts.step(Consensus::campaign);
         }
     }
@@ -524,10 +527,10 @@ impl Node {
     /// Returns `true` once the hash is stored, or if it can't be. Retry for a short while, draining
     /// the outputs after each call, and then call [`Self::resign`].
     pub fn store_last_hash(&mut self) -> bool {
-        if !self.parts.config.durable || self.repair().is_some() {
+        if !self.parts.config.durable || self.active_repair().is_some() {
             return true;
         }
-        if !self.accept_input(self.parts.now) {
+        if !self.begin_slow_path_input(self.parts.now) {
             return true;
         }
 
@@ -562,7 +565,7 @@ impl Node {
 impl Node {
     /// Records that all batches up to `number` are persisted. See [`crate::storage`].
     pub fn handle_persisted(&mut self, now: Instant, number: u64) {
-        if self.accept_routine_input(now) {
+        if self.begin_input(now) {
             self.parts.has_work = true;
             replication::handle_persisted(&mut self.parts, number);
         }
@@ -584,7 +587,7 @@ impl Node {
     /// Like [`Self::handle_applied`], but for progress made at `applied_at` and [reported
     /// later](Self::awaits_applied).
     pub fn handle_applied_at(&mut self, now: Instant, applied_at: Instant, index: LogIndex) {
-        if index <= self.applied() || !self.accept_routine_input(now) {
+        if index <= self.applied() || !self.begin_input(now) {
             return;
         }
 
@@ -609,7 +612,7 @@ impl Node {
         sent_at: Instant,
         executed: ExecutedReads,
     ) {
-        if self.accept_routine_input(now) {
+        if self.begin_input(now) {
             direct_reads::handle_executed(&mut self.parts, sent_at, executed);
         }
     }
@@ -620,7 +623,7 @@ impl Node {
     /// the next input. It must still wake it for a new state hash, a service panic or an
     /// [urgent](ApplyReport::is_urgent_after) report.
     pub fn awaits_applied(&self) -> bool {
-        self.parts.steady.is_none()
+        self.parts.steady_deadline.is_none()
             || (matches!(self.state, State::Running) && replication::awaits_applied(&self.parts))
     }
 
@@ -633,7 +636,9 @@ impl Node {
         parts.intake.quota_mut().set_used(report.table_usage);
 
         let previous = parts.time.set_apply_report(report);
-        if report.is_urgent_after(&previous) || (report != previous && parts.steady.is_none()) {
+        if report.is_urgent_after(&previous)
+            || (report != previous && parts.steady_deadline.is_none())
+        {
             parts.leave_fast_path();
         }
     }
@@ -659,7 +664,7 @@ impl Node {
 
     /// Handles a result of [`Applier::take_digest`](crate::applier::Applier::take_digest).
     pub fn handle_digest(&mut self, now: Instant, digest: StateDigest) {
-        if self.accept_input(now) {
+        if self.begin_slow_path_input(now) {
             snapshot_store::handle_digest(&mut self.parts, digest);
         }
     }
@@ -670,7 +675,7 @@ impl Node {
     /// [`Work::Snapshot`]: crate::applier::Work::Snapshot
     /// [`Work::Install`]: crate::applier::Work::Install
     pub fn handle_snapshot_store(&mut self, now: Instant, event: SnapshotStoreEvent) {
-        if !self.accept_input(now) {
+        if !self.begin_slow_path_input(now) {
             return;
         }
 
@@ -678,7 +683,9 @@ impl Node {
             State::Repairing(repair) => {
                 repairing::handle_snapshot_store(&mut self.parts, repair, event)
             }
-            State::Running | State::Unreplicated => snapshot_store::handle(&mut self.parts, event),
+            State::Running | State::Unreplicated => {
+                snapshot_store::handle_event(&mut self.parts, event)
+            }
         }
     }
 }
@@ -700,7 +707,7 @@ impl Node {
             }
             // With an incomplete log, we could miss that the operator's key was revoked.
             Ok(AdminMessage::Command(AdminCommand::Chunk(_) | AdminCommand::Entries(_), _))
-                if self.repair().is_some() =>
+                if self.active_repair().is_some() =>
             {
                 let text = "this node is repairing its data; choose another one";
                 AdminReply::refused(RefusalReason::Busy, text).encode()
@@ -716,9 +723,9 @@ impl Node {
             Ok(AdminMessage::Command(command, precondition)) => {
                 let result = self
                     .changes(now)
-                    .command(&command, precondition)
+                    .plan_command(&command, precondition)
                     .and_then(|change| self.apply_change(change));
-                let reply = self.changes(now).reply(result);
+                let reply = self.changes(now).build_reply(result);
                 let node = self.me().node();
                 tracing::info!(%node, from = %request.from, ?command, ?reply, "admin");
                 reply.encode()
@@ -755,7 +762,7 @@ impl Node {
     /// Instead of removing itself, a leader transfers leadership and returns
     /// [`CommandError::NotNow`]. Repeat the command on the new leader.
     pub fn remove(&mut self, now: Instant, node: NodeId) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.remove(node))
+        self.decide_and_apply(now, |changes| changes.remove(node))
     }
 
     /// Makes this node the sole member of a new cluster after a majority was lost for good.
@@ -767,7 +774,7 @@ impl Node {
     ///
     /// Returns [`CommandError::NotLost`] if the group has a known leader.
     pub fn recover(&mut self, now: Instant) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.recover())
+        self.decide_and_apply(now, |changes| changes.recover())
     }
 
     /// Transfers leadership to the voter `to`, or by default to the one with the longest log.
@@ -776,7 +783,7 @@ impl Node {
         now: Instant,
         to: Option<NodeId>,
     ) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.transfer(to))
+        self.decide_and_apply(now, |changes| changes.transfer_leadership(to))
     }
 
     /// Changes a cluster-wide setting.
@@ -786,17 +793,17 @@ impl Node {
         name: &str,
         value: u64,
     ) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.set(name, value))
+        self.decide_and_apply(now, |changes| changes.change_setting(name, value))
     }
 
     /// Sets the cluster's quota in bytes. `None` restores the default.
     pub fn set_quota(&mut self, now: Instant, bytes: Option<u64>) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.set_quota(bytes))
+        self.decide_and_apply(now, |changes| changes.set_quota(bytes))
     }
 
     /// Pins the active service version, even once all members run a newer build.
     pub fn hold_upgrade(&mut self, now: Instant) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.hold_upgrade())
+        self.decide_and_apply(now, |changes| changes.hold_upgrade())
     }
 
     /// Undoes [`Self::hold_upgrade`].
@@ -812,7 +819,7 @@ impl Node {
         now: Instant,
         without: &[NodeId],
     ) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.release_upgrade(without))
+        self.decide_and_apply(now, |changes| changes.release_upgrade(without))
     }
 
     /// Makes all nodes skip an operation that panics the service.
@@ -829,12 +836,12 @@ impl Node {
         index: LogIndex,
         position: u8,
     ) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.skip(index, position))
+        self.decide_and_apply(now, |changes| changes.skip_operation(index, position))
     }
 
     /// Confirms that the members' wall clocks are correct after a jump.
     pub fn accept_time(&mut self, now: Instant) {
-        _ = self.change(now, |_| Ok(Change::AcceptTime));
+        _ = self.decide_and_apply(now, |_| Ok(Change::AcceptTime));
     }
 
     /// Resolves a [dispute](StatusReport::disputed_at) between replicas in favor of the leader.
@@ -856,20 +863,20 @@ impl Node {
 
     /// Describes the data that was unreadable at startup and hasn't been repaired yet.
     pub fn lost_data(&self) -> Option<String> {
-        self.repair().and_then(Repair::lost_data)
+        self.active_repair().and_then(Repair::lost_data)
     }
 
-    fn changes(&mut self, now: Instant) -> Changes<'_> {
+    fn changes(&mut self, now: Instant) -> ChangePlanner<'_> {
         // Even a rejected command may have requested a WAL read.
         self.parts.now = now;
         self.parts.has_work = true;
         self.parts.changes()
     }
 
-    fn change(
+    fn decide_and_apply(
         &mut self,
         now: Instant,
-        decide: impl FnOnce(Changes<'_>) -> Result<Change, CommandError>,
+        decide: impl FnOnce(ChangePlanner<'_>) -> Result<Change, CommandError>,
     ) -> Result<(), CommandError> {
         let change = decide(self.changes(now))?;
         self.apply_change(change)?;
@@ -918,10 +925,10 @@ impl Node {
     }
 
     /// Returns how many more bytes of disk space are needed to receive a required snapshot.
-    pub fn missing_for_snapshot(&self) -> u64 {
+    pub fn snapshot_space_shortfall(&self) -> u64 {
         self.parts
             .transfer
-            .missing_space(self.parts.snapshots.disk())
+            .space_shortfall(self.parts.snapshots.disk())
     }
 
     /// Sets the configured or resolved addresses of `node`.
@@ -1012,7 +1019,7 @@ impl Node {
 
     /// Whether this node has heard from `member`, and so rejects any process that claims its id
     /// with a different boot id.
-    pub fn has_heard(&self, member: MemberId) -> bool {
+    pub fn has_heard_from(&self, member: MemberId) -> bool {
         self.parts.peers.boot_id(member).is_some()
     }
 
@@ -1022,7 +1029,7 @@ impl Node {
     /// This is the case if no leader is known, a member was never heard from, or this node leads
     /// and a follower is silent.
     pub fn has_unreachable_member(&self, now: Instant) -> bool {
-        self.report().misses_a_member(now)
+        self.report().has_unreachable_member(now)
     }
 
     /// Whether the node has stopped.
@@ -1045,7 +1052,7 @@ impl Node {
     /// During a repair the node neither votes nor executes, and [`Self::consensus`] has an empty
     /// log.
     pub fn damaged_at(&self) -> Option<LogIndex> {
-        self.repair().map(Repair::position)
+        self.active_repair().map(Repair::needed_index)
     }
 
     /// Returns the requests that have no log entry yet.
@@ -1056,8 +1063,11 @@ impl Node {
     /// Returns the number of requests queued for ordering, or 0 if this node isn't the leader.
     ///
     /// The count may include requests whose bodies have since been dropped.
-    pub fn pending(&self) -> usize {
-        self.parts.leader.as_ref().map_or(0, Leader::pending)
+    pub fn pending_requests(&self) -> usize {
+        self.parts
+            .leader
+            .as_ref()
+            .map_or(0, Leader::pending_requests)
     }
 
     /// Returns the index of the last applied entry.
@@ -1078,19 +1088,21 @@ impl Node {
 
     /// Returns the stored snapshots in index order, except any that may hold a diverged state.
     pub fn snapshots(&self) -> impl Iterator<Item = SnapshotInfo> {
-        self.parts.execution.trusted(self.parts.snapshots.kept())
+        self.parts
+            .execution
+            .trusted_snapshots(self.parts.snapshots.fetchable())
     }
 
     /// Whether the node is on the fast path, which implies that its role, the membership and the
     /// members' addresses are unchanged.
     pub fn is_steady(&self) -> bool {
-        self.parts.steady.is_some()
+        self.parts.steady_deadline.is_some()
     }
 
     /// Returns the load signal to [stamp](r2p2::wire::stamp) on replies: the geometric mean of
     /// recent socket delays, encoded in 6 bits.
     pub fn load(&self) -> Mark {
-        self.parts.load.reported()
+        self.parts.load.reported_load()
     }
 
     /// Returns the counters accumulated since startup.
@@ -1123,10 +1135,10 @@ impl Node {
     }
 
     fn report(&self) -> Report<'_> {
-        self.parts.report(self.repair())
+        self.parts.report(self.active_repair())
     }
 
-    fn repair(&self) -> Option<&Repair> {
+    fn active_repair(&self) -> Option<&Repair> {
         match &self.state {
             State::Repairing(repair) => Some(repair),
             State::Running | State::Unreplicated => None,
@@ -1153,7 +1165,7 @@ impl Node {
             return Ok(());
         }
 
-        if let Some(repair) = self.repair() {
+        if let Some(repair) = self.active_repair() {
             repair.check()?;
         }
         self.parts.check()

@@ -7,7 +7,7 @@ use crate::config::{Mode, NodeConfig};
 use crate::consensus::{Consensus, Role};
 use crate::id::Term;
 use crate::message::{AppendEntry, Message};
-use crate::node::admin::changes::Changes;
+use crate::node::admin::changes::ChangePlanner;
 use crate::node::admin::entries::EntrySource;
 use crate::node::admin::report::Report;
 use crate::node::context::context;
@@ -45,7 +45,7 @@ pub(super) struct Parts {
     /// Whether the next poll has a batch of inputs to process.
     pub(super) has_work: bool,
     /// `Some` while the node is on the fast path, caching the earliest slow-path timer.
-    pub(super) steady: Option<Deadline>,
+    pub(super) steady_deadline: Option<Deadline>,
     is_log_complete: bool,
     pub(super) follower: Follower,
     pub(super) time: Timekeeper,
@@ -87,7 +87,7 @@ impl Parts {
         let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
         let start = Start {
             process: config.process(),
-            loaded: stored.number,
+            last_loaded_batch: stored.number,
         };
         let starts: Starts = if config.durable {
             stored.starts.iter().chain([start]).collect()
@@ -110,7 +110,7 @@ impl Parts {
             next_tick: now + config.timing.tick,
             // A durable node's first output is the batch that records its start.
             has_work: config.durable || snapshot.is_some(),
-            steady: None,
+            steady_deadline: None,
             is_log_complete,
             follower: Follower::new(config),
             time: Timekeeper::new(config),
@@ -133,9 +133,9 @@ impl Parts {
         };
 
         for info in &stored.damaged_snapshots {
-            parts.snapshots.replace(*info, &mut parts.out);
+            parts.snapshots.replace_damaged(*info, &mut parts.out);
         }
-        parts.init(stored, wal);
+        parts.load_stored_state(stored, wal);
         parts
     }
 
@@ -151,11 +151,11 @@ impl Parts {
         self.replica.resume(log);
         self.is_log_complete = true;
         self.has_work = true;
-        self.init(stored, wal);
+        self.load_stored_state(stored, wal);
     }
 
     /// Loads the stored snapshot, state hashes, settings and membership into the parts.
-    fn init(&mut self, stored: Stored, wal: WalTracker) {
+    fn load_stored_state(&mut self, stored: Stored, wal: WalTracker) {
         if let Some((info, _)) = &stored.snapshot
             && stored.log.is_replaced_by((info.index, info.term))
         {
@@ -177,10 +177,10 @@ impl Parts {
         }
 
         self.peers
-            .follow_request_max(self.replica.raft().settings());
+            .update_message_limit(self.replica.raft().settings());
         self.intake
-            .follow_settings(self.peers.cluster(), self.replica.raft().settings());
-        self.follow_membership();
+            .apply_settings(self.peers.cluster(), self.replica.raft().settings());
+        self.handle_membership_change();
     }
 }
 
@@ -193,7 +193,7 @@ impl Parts {
     /// cause non-routine work.
     pub(super) fn leave_fast_path(&mut self) {
         self.has_work = true;
-        self.steady = None;
+        self.steady_deadline = None;
     }
 
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) {
@@ -202,7 +202,7 @@ impl Parts {
             "Raft is never stepped with an incomplete log"
         );
         self.replica.step(step);
-        self.advance();
+        self.process_raft_output();
     }
 
     /// Proposes entries and returns whether Raft accepted them, which it won't during a leadership
@@ -210,17 +210,17 @@ impl Parts {
     pub(super) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
         let is_accepted = self.replica.propose(entries);
         assert!(
-            !is_accepted || self.replica.is_term_safe(),
+            !is_accepted || self.replica.is_term_persisted(),
             "a leader proposes only in a persisted term"
         );
         if is_accepted {
-            self.advance();
+            self.process_raft_output();
         }
         is_accepted
     }
 
     /// Processes Raft's output: new entries, messages, and changes of settings, role or membership.
-    pub(super) fn advance(&mut self) {
+    pub(super) fn process_raft_output(&mut self) {
         let mut messages = self.replica.store(
             self.now,
             &mut self.bodies,
@@ -233,9 +233,9 @@ impl Parts {
                 self.handle_duty(duty);
             }
         }
-        self.replica.reuse(messages);
+        self.replica.recycle_messages(messages);
 
-        if self.steady.is_none() || self.replica.has_changed() {
+        if self.steady_deadline.is_none() || self.replica.has_pending_change() {
             self.propagate_changes();
         }
     }
@@ -266,23 +266,23 @@ impl Parts {
 
     /// Tells the other parts about changes of settings, role or membership.
     fn propagate_changes(&mut self) {
-        if self.steady.is_some() {
+        if self.steady_deadline.is_some() {
             self.leave_fast_path();
         }
 
-        self.peers.follow_settings(&mut self.replica, &mut self.out);
+        self.peers.adopt_settings(&mut self.replica, &mut self.out);
         self.intake
-            .follow_settings(self.peers.cluster(), self.replica.raft().settings());
+            .apply_settings(self.peers.cluster(), self.replica.raft().settings());
         if let Some(previous) = self.replica.take_role_change(&mut self.out) {
-            self.follow_role(previous);
+            self.handle_role_change(previous);
         }
         if self.replica.take_membership_change() || self.peers.is_outdated(self.raft()) {
-            self.follow_membership();
+            self.handle_membership_change();
         }
     }
 
     /// Resets per-term state, and drops or creates the [`Leader`].
-    fn follow_role(&mut self, previous: (Term, Role)) {
+    fn handle_role_change(&mut self, previous: (Term, Role)) {
         let (previous_term, _) = previous;
         let now = self.now;
         let raft = self.replica.raft();
@@ -290,11 +290,11 @@ impl Parts {
 
         self.election.on_role_change(previous, context!(self));
         self.follower.reset();
-        self.bodies.forget_missing();
+        self.bodies.cancel_fetches();
         self.reads.restart_queries();
         verify!(
             self.follower.is_reset()
-                && self.bodies.missing() == 0
+                && self.bodies.missing_count() == 0
                 && !self.reads.depends_on_leader(),
             "no state from the previous leader, nor any query to it, outlives its term"
         );
@@ -319,15 +319,14 @@ impl Parts {
                 &self.peers,
                 &self.bodies,
             ));
-            leader.set_halted(self.execution.halted().is_some());
+            leader.set_halted(self.execution.halted_at().is_some());
             if let Some(suspected) = self.election.suspected_leader() {
-                leader.inherit_from(suspected, raft.log(), self.out.cluster());
+                leader.inherit_replies_from(suspected, raft.log(), self.out.cluster());
             }
         }
 
         self.sync_holds();
-        self.intake
-            .set_acknowledging(self.acknowledges_handshakes());
+        self.intake.set_acknowledging(self.should_ack_handshakes());
     }
 
     /// Tells the leader which snapshot each follower is downloading, so it doesn't demand a newer
@@ -336,15 +335,15 @@ impl Parts {
         let Some(leader) = &mut self.leader else {
             return;
         };
-        for (member, index) in self.snapshots.disk().holds() {
-            leader.handle_receiving(member, index, self.replica.raft());
+        for (member, index) in self.snapshots.disk().requested_holds() {
+            leader.handle_snapshot_download(member, index, self.replica.raft());
         }
     }
 
     /// Updates the peers, the leader, and the gateways and routers after a membership change.
-    fn follow_membership(&mut self) {
+    fn handle_membership_change(&mut self) {
         self.intake.forwarders_mut().announce_now(self.now);
-        let has_changed = self.peers.follow_membership(context!(self));
+        let has_changed = self.peers.sync_membership(context!(self));
         if !has_changed {
             return;
         }
@@ -352,15 +351,14 @@ impl Parts {
         if let Some(leader) = &mut self.leader {
             leader.set_members(self.now, self.peers.members(), self.replica.raft());
         }
-        self.intake
-            .set_acknowledging(self.acknowledges_handshakes());
+        self.intake.set_acknowledging(self.should_ack_handshakes());
     }
 
     /// Whether this node acknowledges the first packet of a sessionless multi-packet request.
     ///
     /// Exactly one node must send that acknowledgement, so only a leader that has recently heard
     /// from a quorum does (docs/internals/protocol/wire.md#multi-packet-messages).
-    pub(super) fn acknowledges_handshakes(&self) -> bool {
+    pub(super) fn should_ack_handshakes(&self) -> bool {
         let is_unrivalled = |leader: &Leader| leader.is_unrivalled(self.now, self.raft());
         self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)
     }
@@ -400,13 +398,13 @@ impl Parts {
         let readable = self.check_readable();
         self.local_reads
             .advance(readable, &self.execution, context!(self));
-        if let Some(deadline) = self.steady {
-            self.steady = Some(self.with_local_reads(deadline));
+        if let Some(deadline) = self.steady_deadline {
+            self.steady_deadline = Some(self.with_local_read_deadline(deadline));
         }
     }
 
-    pub(super) fn with_local_reads(&self, deadline: Deadline) -> Deadline {
-        deadline.or(self.local_reads.next_deadline(), "time out a local read")
+    pub(super) fn with_local_read_deadline(&self, deadline: Deadline) -> Deadline {
+        deadline.or_earlier(self.local_reads.next_deadline(), "time out a local read")
     }
 
     fn check_readable(&self) -> Result<(), Unavailable> {
@@ -419,8 +417,8 @@ impl Parts {
 }
 
 impl Parts {
-    pub(super) fn changes(&self) -> Changes<'_> {
-        Changes {
+    pub(super) fn changes(&self) -> ChangePlanner<'_> {
+        ChangePlanner {
             now: self.now,
             config: &self.config,
             replica: &self.replica,
@@ -444,18 +442,18 @@ impl Parts {
     pub(super) fn report<'a>(&'a self, repair: Option<&'a Repair>) -> Report<'a> {
         let snapshot = self
             .execution
-            .trusted(self.snapshots.restorable())
+            .trusted_snapshots(self.snapshots.restorable())
             .last()
             .map_or(0, |info| info.index);
         let disk = self.snapshots.disk();
-        let missing_space = DiskShortage::find(
-            self.transfer.missing_space(disk),
-            self.snapshots.missing_for_file(),
-            disk.missing_for_others(),
+        let missing_space = DiskShortage::most_serious(
+            self.transfer.space_shortfall(disk),
+            self.snapshots.shortfall_for_file(),
+            disk.shortfall_for_readers(),
         );
 
         Report {
-            snapshot,
+            snapshot_index: snapshot,
             missing_space,
             repair,
             config: &self.config,

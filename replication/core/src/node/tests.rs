@@ -24,7 +24,7 @@ use crate::node::output::{Destination, Output};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::service::Class;
 use crate::snapshot::{
-    MemorySnapshotStore, Reader, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
+    ChunkRequester, MemorySnapshotStore, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
     SnapshotStoreWork,
 };
 use crate::storage::MemoryWal;
@@ -144,7 +144,7 @@ fn a_chunk_is_not_sent_if_the_state_has_diverged_while_it_was_read() {
     core.node.handle_snapshot_store(
         core.now,
         SnapshotStoreEvent::Read {
-            to: Reader::Peer(NodeId(3)),
+            to: ChunkRequester::Peer(NodeId(3)),
             info,
             chunk,
         },
@@ -298,7 +298,7 @@ fn the_wal_is_compacted_only_up_to_its_last_record() {
 /// A paused member acknowledges to a former leader that has never heard from it. Found by swarm
 /// seed 352452260824.
 #[test]
-fn a_steady_node_stores_a_new_process_at_once_even_if_it_ignores_its_message() {
+fn a_steady_node_stores_a_new_process_immediately_even_if_it_ignores_its_message() {
     let mut core = Core::new(&[2], 2);
     assert!(core.node.is_steady());
     core.receive(3, 1, &Message::AppendAck(AppendAck::default()));
@@ -493,13 +493,16 @@ fn a_fetched_sessionless_write_is_not_ordered_twice() {
             2,
             2,
             &Message::Bodies(Bodies {
-                found: vec![Piece::of(head, &body, 0)],
+                found: vec![Piece::from_body(head, &body, 0)],
                 missing: Vec::new(),
             }),
         );
 
         assert_eq!(
-            (core.node.counters().bodies_fetched, core.node.pending()),
+            (
+                core.node.counters().bodies_fetched,
+                core.node.pending_requests()
+            ),
             (1, pending)
         );
     }
@@ -674,7 +677,7 @@ impl Core {
 
     /// The only voter, which has campaigned for term 2. Node 2 is its learner.
     fn leading_a_learner(terms: &[Term]) -> Self {
-        let mut membership = Membership::of_voters([(member(1), addresses(1))]);
+        let mut membership = Membership::from_voters([(member(1), addresses(1))]);
         let learner = Member {
             role: MemberRole::Learner { promote: false },
             addresses: addresses(2),
@@ -772,15 +775,15 @@ impl Core {
             version: 1,
             replies: 1,
             state: None,
-            is_of_tables: false,
+            is_table_hash: false,
         };
         self.node.handle_digest(self.now, own);
 
         let program = BuildInfo {
             build,
-            ..self.node.parts.config.program()
+            ..self.node.parts.config.build_info()
         };
-        let other = Message::StateHash(StateDigest { replies: 2, ..own }.comparable(program));
+        let other = Message::StateHash(StateDigest { replies: 2, ..own }.to_comparable(program));
         for from in [2, 3] {
             self.receive(from, 2, &other);
         }
@@ -793,7 +796,7 @@ impl Core {
         self.node.handle_snapshot_store(
             self.now,
             SnapshotStoreEvent::Sealed {
-                sealed: Sealed::Whole(info),
+                sealed: Sealed::Complete(info),
                 meta,
             },
         );

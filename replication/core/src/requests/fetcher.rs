@@ -39,7 +39,7 @@ pub struct FetchLimits {
 
 impl FetchLimits {
     fn backoff(&self, attempts: usize) -> Duration {
-        (self.retry_min * (1 << attempts.min(ROUNDS_MAX))).min(self.retry_max)
+        (self.retry_min * (1 << attempts.min(ATTEMPTS_MAX))).min(self.retry_max)
     }
 }
 
@@ -57,7 +57,7 @@ impl Default for FetchLimits {
 
 /// Attempts per piece before we give up (more in large groups), since every node that had the body
 /// may have failed. The leader's retransmitted Append restarts the fetch if necessary.
-const ROUNDS_MAX: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 
 /// Attempts after which a piece's backoff is put down to an outage. Fewer are normal if the nearest
 /// peer is missing the body or the round trip is long.
@@ -71,7 +71,7 @@ const TIMEOUT_FACTOR_MAX: usize = 16;
 
 /// How long to deprioritize a peer that was missing a body, as it's often missing the next ones
 /// too.
-const PASSED_OVER_FOR: Duration = Duration::from_millis(500);
+const DEPRIORITIZE_DURATION: Duration = Duration::from_millis(500);
 
 /// Bytes charged to the congestion window for a body known only from ForwardIds.
 const ASSUMED_LEN: usize = 1024;
@@ -135,7 +135,7 @@ pub enum Fetched {
 #[derive(Debug)]
 pub struct Fetcher {
     limits: FetchLimits,
-    wanted: DigestMap<Wanted>,
+    pending: DigestMap<PendingBody>,
     delayed: BTreeMap<Deadline, Digest>,
     /// Bodies waiting for window space, in log order, because a missing body blocks all later
     /// entries and peers only keep bodies for a limited time.
@@ -145,7 +145,7 @@ pub struct Fetcher {
     /// slot forever.
     retries: BTreeMap<Deadline, PieceId>,
     flow: Flow,
-    sources: BTreeMap<MemberId, Source>,
+    paths: BTreeMap<MemberId, PeerPath>,
     tickets: Tickets,
     rng: SmallRng,
 }
@@ -190,33 +190,33 @@ struct Priority {
 }
 
 #[derive(Debug)]
-struct Wanted {
+struct PendingBody {
     index: LogIndex,
-    due: Deadline,
+    first_attempt_due: Deadline,
     /// For a body known only from ForwardIds, `None` until the first piece arrives.
     len: Option<usize>,
     ask_first: Option<MemberId>,
     holder: Option<Holder>,
-    next: u32,
-    arrived: BTreeMap<u32, Bytes>,
+    next_piece: u32,
+    received_pieces: BTreeMap<u32, Bytes>,
 }
 
 /// The peer that sent the latest piece, and so must have the whole body.
 #[derive(Clone, Copy, Debug)]
 struct Holder {
     peer: MemberId,
-    heard: Instant,
+    last_heard_at: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     peer: MemberId,
-    sent: Instant,
+    sent_at: Instant,
 }
 
 #[derive(Debug)]
 struct PieceRequest {
-    due: Deadline,
+    retry_due: Deadline,
     /// Bytes charged to the congestion window.
     len: usize,
     attempts: Vec<Attempt>,
@@ -226,10 +226,10 @@ struct PieceRequest {
 }
 
 #[derive(Debug)]
-struct Source {
+struct PeerPath {
     round_trip: RoundTrip,
     delay: PathDelay,
-    passed_over_until: Instant,
+    deprioritized_until: Instant,
 }
 
 impl Fetcher {
@@ -237,20 +237,20 @@ impl Fetcher {
     pub fn new(limits: FetchLimits, seed: u64) -> Self {
         Self {
             limits,
-            wanted: digest_map(),
+            pending: digest_map(),
             delayed: BTreeMap::new(),
             waiting: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             retries: BTreeMap::new(),
             flow: Flow::new(FLOW_BYTES_MAX),
-            sources: BTreeMap::new(),
+            paths: BTreeMap::new(),
             tickets: Tickets::default(),
             rng: SmallRng::seed_from_u64(seed),
         }
     }
 
     /// Schedules a fetch. Returns `false` if too many bodies are already missing.
-    pub fn want(&mut self, now: Instant, missing: Missing) -> bool {
+    pub fn schedule(&mut self, now: Instant, missing: Missing) -> bool {
         let Missing {
             identity,
             index,
@@ -258,7 +258,7 @@ impl Fetcher {
             ask_first,
         } = missing;
 
-        if let Some(wanted) = self.wanted.get_mut(&identity) {
+        if let Some(wanted) = self.pending.get_mut(&identity) {
             // The index may change the body's priority.
             let was_waiting = self.waiting.remove(&wanted.priority()).is_some();
             wanted.index = wanted.index.max(index);
@@ -267,7 +267,7 @@ impl Fetcher {
             }
             return true;
         }
-        if self.wanted.len() >= self.limits.wanted_max {
+        if self.pending.len() >= self.limits.wanted_max {
             return false;
         }
 
@@ -277,51 +277,51 @@ impl Fetcher {
         let due = self.tickets.deadline(now + delay);
         self.delayed.insert(due, identity);
 
-        let wanted = Wanted {
+        let wanted = PendingBody {
             index,
-            due,
+            first_attempt_due: due,
             len,
             ask_first,
             holder: None,
-            next: 0,
-            arrived: BTreeMap::new(),
+            next_piece: 0,
+            received_pieces: BTreeMap::new(),
         };
-        self.wanted.insert(identity, wanted);
+        self.pending.insert(identity, wanted);
         true
     }
 
     /// Stops fetching a body. Returns whether it was being fetched.
-    pub fn done(&mut self, identity: &Digest) -> bool {
+    pub fn remove(&mut self, identity: &Digest) -> bool {
         // Fast path: this runs for every request, and bodies are rarely missing.
-        if self.wanted.is_empty() {
+        if self.pending.is_empty() {
             return false;
         }
-        let Some(wanted) = self.wanted.remove(identity) else {
+        let Some(wanted) = self.pending.remove(identity) else {
             return false;
         };
 
-        self.delayed.remove(&wanted.due);
+        self.delayed.remove(&wanted.first_attempt_due);
         self.waiting.remove(&wanted.priority());
-        for number in 0..wanted.next {
+        for number in 0..wanted.next_piece {
             if let Some(request) = self.in_flight.remove(&PieceId::new(*identity, number)) {
-                self.retries.remove(&request.due);
-                self.flow.forget(request.len);
+                self.retries.remove(&request.retry_due);
+                self.flow.release(request.len);
             }
         }
         true
     }
 
     /// Handles a piece from a peer, updating the congestion window and the peer's timeout.
-    pub fn received(&mut self, now: Instant, from: MemberId, piece: Piece) -> Fetched {
+    pub fn handle_piece(&mut self, now: Instant, from: MemberId, piece: Piece) -> Fetched {
         let identity = piece.head.identity;
         let len = piece.head.body_len as usize;
-        let Some(wanted) = self.wanted.get(&identity) else {
+        let Some(wanted) = self.pending.get(&identity) else {
             return Fetched::Unwanted;
         };
 
         if piece.is_whole() {
             self.complete_request(now, from, PieceId::new(identity, 0));
-            self.done(&identity);
+            self.remove(&identity);
             return Fetched::Whole(piece.bytes);
         }
 
@@ -334,7 +334,7 @@ impl Fetcher {
             return Fetched::Unwanted;
         }
 
-        let Some(wanted) = self.wanted.get_mut(&identity) else {
+        let Some(wanted) = self.pending.get_mut(&identity) else {
             return Fetched::Unwanted;
         };
         let was_len_unknown = wanted.len.replace(len).is_none();
@@ -345,16 +345,16 @@ impl Fetcher {
 
         wanted.holder = Some(Holder {
             peer: from,
-            heard: now,
+            last_heard_at: now,
         });
-        wanted.arrived.insert(piece.number, piece.bytes);
-        if wanted.arrived.len() < wanted.pieces() {
+        wanted.received_pieces.insert(piece.number, piece.bytes);
+        if wanted.received_pieces.len() < wanted.piece_count() {
             return Fetched::Part;
         }
 
-        let pieces: Vec<&[u8]> = wanted.arrived.values().map(AsRef::as_ref).collect();
+        let pieces: Vec<&[u8]> = wanted.received_pieces.values().map(AsRef::as_ref).collect();
         let body = pieces.concat().into();
-        self.done(&identity);
+        self.remove(&identity);
         Fetched::Whole(body)
     }
 
@@ -364,26 +364,27 @@ impl Fetcher {
         let Some(request) = self.in_flight.remove(&piece) else {
             return false;
         };
-        self.retries.remove(&request.due);
+        self.retries.remove(&request.retry_due);
 
         let mut attempts = request
             .attempts
             .iter()
             .filter(|attempt| attempt.peer == from);
-        let (Some(&attempt), Some(source)) = (attempts.next(), self.sources.get_mut(&from)) else {
-            self.flow.forget(request.len);
+        let (Some(&attempt), Some(source)) = (attempts.next(), self.paths.get_mut(&from)) else {
+            self.flow.release(request.len);
             return true;
         };
 
-        let rtt = now.since(attempt.sent);
+        let rtt = now.since(attempt.sent_at);
         let was_retransmitted = attempts.next().is_some();
-        source.round_trip.answered(rtt, was_retransmitted);
+        source.round_trip.on_reply(rtt, was_retransmitted);
         let queueing = if was_retransmitted {
-            Queueing::Begun
+            Queueing::Building
         } else {
             Queueing::observe(&mut source.delay, now, rtt)
         };
-        self.flow.arrived(now, attempt.sent, request.len, queueing);
+        self.flow
+            .on_delivered(now, attempt.sent_at, request.len, queueing);
 
         let peer_timeout = source.round_trip.timeout();
         self.detect_losses(now, piece, attempt);
@@ -396,30 +397,33 @@ impl Fetcher {
     /// Peers answer in order, so an earlier piece that's still missing a quarter of a round trip
     /// later is lost, as in RACK (RFC 8985). Waiting for its timeout could take far longer.
     fn detect_losses(&mut self, now: Instant, piece: PieceId, answered: Attempt) {
-        let due = now + now.since(answered.sent) / 4;
+        let due = now + now.since(answered.sent_at) / 4;
         let first = PieceId::new(piece.identity, 0);
 
         for (id, request) in self.in_flight.range_mut(first..piece) {
             let is_overtaken = request
                 .attempts
                 .last()
-                .is_some_and(|last| last.peer == answered.peer && last.sent <= answered.sent);
-            if !is_overtaken || due >= request.due.at {
+                .is_some_and(|last| last.peer == answered.peer && last.sent_at <= answered.sent_at);
+            if !is_overtaken || due >= request.retry_due.at {
                 continue;
             }
 
-            self.retries.remove(&request.due);
-            request.due = self.tickets.deadline(due);
+            self.retries.remove(&request.retry_due);
+            request.retry_due = self.tickets.deadline(due);
             // The peer is responsive, so don't back off its timeout.
             request.timeout = None;
-            self.retries.insert(request.due, *id);
-            self.flow.lost(now, answered.sent, request.len);
+            self.retries.insert(request.retry_due, *id);
+            self.flow.on_lost(now, answered.sent_at, request.len);
         }
     }
 
     /// Cuts short the backoff that a body's pieces built up during an outage.
     fn reset_backoff(&mut self, identity: Digest, peer_timeout: Duration) {
-        let timeout_factor = self.wanted.get(&identity).map_or(1, Wanted::timeout_factor);
+        let timeout_factor = self
+            .pending
+            .get(&identity)
+            .map_or(1, PendingBody::timeout_factor);
         let backoff = self.limits.backoff(1).saturating_mul(timeout_factor);
         let timeout = backoff.max(peer_timeout);
 
@@ -430,13 +434,13 @@ impl Fetcher {
             }
 
             // Keep two attempts, so that a reply is still recognized as ambiguous.
-            let last_sent = request.attempts[count - 1].sent;
+            let last_sent = request.attempts[count - 1].sent_at;
             request.attempts.drain(..count - 2);
 
-            let due = request.due.at.min(last_sent + timeout);
-            self.retries.remove(&request.due);
-            request.due = self.tickets.deadline(due);
-            self.retries.insert(request.due, *id);
+            let due = request.retry_due.at.min(last_sent + timeout);
+            self.retries.remove(&request.retry_due);
+            request.retry_due = self.tickets.deadline(due);
+            self.retries.insert(request.retry_due, *id);
         }
     }
 
@@ -445,16 +449,16 @@ impl Fetcher {
     /// Returns `true` if the fetch is abandoned instead, because `from` is the follower that
     /// reported the request in ForwardIds. Any follower that still has it will report it again.
     pub fn handle_not_found(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
-        let Some(wanted) = self.wanted.get_mut(identity) else {
+        let Some(wanted) = self.pending.get_mut(identity) else {
             return false;
         };
         if wanted.ask_first == Some(from) {
-            return self.done(identity);
+            return self.remove(identity);
         }
 
         wanted.holder.take_if(|holder| holder.peer == from);
-        if let Some(source) = self.sources.get_mut(&from) {
-            source.passed_over_until = now + PASSED_OVER_FOR;
+        if let Some(source) = self.paths.get_mut(&from) {
+            source.deprioritized_until = now + DEPRIORITIZE_DURATION;
         }
 
         let is_large = wanted.timeout_factor() > 1;
@@ -474,42 +478,45 @@ impl Fetcher {
             let due = match request.attempts.len() {
                 1..=IMMEDIATE_RETRIES_MAX => now,
                 // No large reply is in flight, so the backoff for a small body is enough.
-                attempts if is_large => request.due.at.min(now + self.limits.backoff(attempts - 1)),
+                attempts if is_large => request
+                    .retry_due
+                    .at
+                    .min(now + self.limits.backoff(attempts - 1)),
                 _ => continue,
             };
-            self.retries.remove(&request.due);
-            request.due = self.tickets.deadline(due);
-            self.retries.insert(request.due, *id);
+            self.retries.remove(&request.retry_due);
+            request.retry_due = self.tickets.deadline(due);
+            self.retries.insert(request.retry_due, *id);
         }
         false
     }
 
     /// Whether this body is being fetched.
-    pub fn wants(&self, identity: &Digest) -> bool {
-        self.wanted.contains_key(identity)
+    pub fn is_fetching(&self, identity: &Digest) -> bool {
+        self.pending.contains_key(identity)
     }
 
     /// Stops fetching all bodies.
     pub fn clear(&mut self) {
         let in_flight_bytes = self.in_flight.values().map(|request| request.len).sum();
-        self.flow.forget(in_flight_bytes);
+        self.flow.release(in_flight_bytes);
 
-        self.wanted.clear();
+        self.pending.clear();
         self.delayed.clear();
         self.waiting.clear();
         self.in_flight.clear();
         self.retries.clear();
     }
 
-    /// When to call [`Fetcher::ask`] next.
+    /// When to call [`Fetcher::poll_fetches`] next.
     pub fn next_due(&self) -> Option<Instant> {
         let retry = self.retries.first_key_value().map(|(due, _)| due.at);
         let delayed = self.delayed.first_key_value().map(|(due, _)| due.at);
         let waiting = self
             .waiting
             .first_key_value()
-            .and_then(|(_, identity)| self.wanted.get(identity))
-            .map(|wanted| wanted.due.at);
+            .and_then(|(_, identity)| self.pending.get(identity))
+            .map(|wanted| wanted.first_attempt_due.at);
 
         // First attempts need space in the window, but retries don't.
         let first_attempt = delayed.into_iter().chain(waiting).min();
@@ -520,13 +527,13 @@ impl Fetcher {
     }
 
     /// Returns the Fetch messages to send now, each with its destination.
-    pub fn ask(&mut self, now: Instant, peers: &[MemberId]) -> Vec<(MemberId, Fetch)> {
+    pub fn poll_fetches(&mut self, now: Instant, peers: &[MemberId]) -> Vec<(MemberId, Fetch)> {
         if peers.is_empty() {
             // The caller will report any body that it still needs as missing again.
             self.clear();
             return Vec::new();
         }
-        if self.wanted.is_empty() {
+        if self.pending.is_empty() {
             return Vec::new();
         }
 
@@ -537,7 +544,7 @@ impl Fetcher {
             && entry.key().at <= now
         {
             let identity = entry.remove();
-            if let Some(wanted) = self.wanted.get(&identity) {
+            if let Some(wanted) = self.pending.get(&identity) {
                 self.waiting.insert(wanted.priority(), identity);
             }
         }
@@ -568,25 +575,25 @@ impl Fetcher {
         peers: &[MemberId],
         preferred: usize,
     ) -> Option<(MemberId, FetchItem)> {
-        let wanted = self.wanted.get_mut(&id.identity)?;
+        let wanted = self.pending.get_mut(&id.identity)?;
         let request = self.in_flight.get_mut(&id)?;
         let last = request.attempts.last().copied();
 
         if let Some(last) = last
             && let Some(timeout) = request.timeout
-            && let Some(source) = self.sources.get_mut(&last.peer)
+            && let Some(source) = self.paths.get_mut(&last.peer)
         {
-            source.round_trip.timed_out(timeout);
+            source.round_trip.on_timeout(timeout);
             // Before the first reply, the timeout may be shorter than the round trip. Treating that
             // as a loss would end slow start.
             let base_rtt = source.delay.base();
-            if base_rtt.is_some_and(|rtt| now.since(last.sent) > rtt) {
-                self.flow.lost(now, last.sent, request.len);
+            if base_rtt.is_some_and(|rtt| now.since(last.sent_at) > rtt) {
+                self.flow.on_lost(now, last.sent_at, request.len);
             }
         }
 
-        if request.attempts.len() >= wanted.rounds_max(peers.len()) {
-            self.done(&id.identity);
+        if request.attempts.len() >= wanted.attempts_max(peers.len()) {
+            self.remove(&id.identity);
             return None;
         }
 
@@ -594,7 +601,7 @@ impl Fetcher {
             // A holder that stayed silent for a whole timeout may have failed.
             wanted
                 .holder
-                .take_if(|holder| holder.peer == last.peer && holder.heard <= last.sent);
+                .take_if(|holder| holder.peer == last.peer && holder.last_heard_at <= last.sent_at);
         }
         let reporter = wanted.ask_first.filter(|_| last.is_none());
         let holder = wanted.holder.map(|holder| holder.peer);
@@ -603,7 +610,7 @@ impl Fetcher {
             _ => next_peer(peers, preferred, last.map(|last| last.peer)),
         };
 
-        let timeout = match self.sources.get(&peer) {
+        let timeout = match self.paths.get(&peer) {
             Some(source) => source.round_trip.timeout(),
             None => self.limits.retry_min,
         };
@@ -611,10 +618,10 @@ impl Fetcher {
         let interval = backoff.saturating_mul(wanted.timeout_factor()).max(timeout);
         let jitter = interval.mul_f64(self.rng.random_range(0.0..0.5));
 
-        request.attempts.push(Attempt { peer, sent: now });
+        request.attempts.push(Attempt { peer, sent_at: now });
         request.timeout = Some(timeout);
-        request.due = self.tickets.deadline(now + interval + jitter);
-        self.retries.insert(request.due, id);
+        request.retry_due = self.tickets.deadline(now + interval + jitter);
+        self.retries.insert(request.retry_due, id);
 
         let item = FetchItem {
             index: wanted.index,
@@ -632,16 +639,19 @@ impl Fetcher {
             retry_max,
             ..
         } = self.limits;
-        self.sources.retain(|member, _| peers.contains(member));
+        self.paths.retain(|member, _| peers.contains(member));
 
-        let new_source = || Source {
+        let new_source = || PeerPath {
             round_trip: RoundTrip::new(retry_min, retry_min, retry_max),
             delay: PathDelay::default(),
-            passed_over_until: Instant::ZERO,
+            deprioritized_until: Instant::ZERO,
         };
         let rank = |peer: &MemberId| {
-            let source = self.sources.entry(*peer).or_insert_with(new_source);
-            (now < source.passed_over_until, source.round_trip.timeout())
+            let source = self.paths.entry(*peer).or_insert_with(new_source);
+            (
+                now < source.deprioritized_until,
+                source.round_trip.timeout(),
+            )
         };
         let ranks: Vec<_> = peers.iter().map(rank).collect();
 
@@ -654,7 +664,7 @@ impl Fetcher {
 
     /// Number of missing bodies.
     pub fn len(&self) -> usize {
-        self.wanted.len()
+        self.pending.len()
     }
 
     /// Number of pieces in flight.
@@ -664,12 +674,13 @@ impl Fetcher {
 
     /// Whether no body is missing.
     pub fn is_empty(&self) -> bool {
-        self.wanted.is_empty()
+        self.pending.is_empty()
     }
 
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_sound = |(id, request): (&PieceId, &PieceRequest)| {
-            self.wanted.contains_key(&id.identity) && self.retries.get(&request.due) == Some(id)
+            self.pending.contains_key(&id.identity)
+                && self.retries.get(&request.retry_due) == Some(id)
         };
         invariant!(
             self.in_flight.iter().all(is_sound),
@@ -695,38 +706,42 @@ impl Fetcher {
 
         let first = self.waiting.first_entry()?;
         let identity = *first.get();
-        let wanted = self.wanted.get_mut(&identity)?;
-        let id = PieceId::new(identity, wanted.next);
-        let len = Piece::range(wanted.len.unwrap_or(ASSUMED_LEN), wanted.next).len();
-        wanted.next += 1;
-        if wanted.next as usize >= wanted.pieces() {
+        let wanted = self.pending.get_mut(&identity)?;
+        let id = PieceId::new(identity, wanted.next_piece);
+        let len = Piece::range(wanted.len.unwrap_or(ASSUMED_LEN), wanted.next_piece).len();
+        wanted.next_piece += 1;
+        if wanted.next_piece as usize >= wanted.piece_count() {
             first.remove();
         }
 
         let request = PieceRequest {
             // `start_attempt` sets the real deadline.
-            due: Deadline { at: now, ticket: 0 },
+            retry_due: Deadline { at: now, ticket: 0 },
             len: HEAD_LEN + len,
             attempts: Vec::new(),
             timeout: None,
         };
-        self.flow.sent(now, request.len);
+        self.flow.on_sent(now, request.len);
         self.in_flight.insert(id, request);
         Some(id)
     }
 }
 
-impl Wanted {
+impl PendingBody {
     /// Number of pieces, or 1 while the length is unknown.
-    fn pieces(&self) -> usize {
+    fn piece_count(&self) -> usize {
         self.len.unwrap_or(0).div_ceil(PIECE_LEN).max(1)
     }
 
     /// Attempts allowed per piece. We try harder once other pieces have arrived, because giving up
     /// would discard them.
-    fn rounds_max(&self, peers: usize) -> usize {
-        let per_peer = if self.arrived.is_empty() { 1 } else { 3 };
-        ROUNDS_MAX.max(peers * per_peer)
+    fn attempts_max(&self, peers: usize) -> usize {
+        let per_peer = if self.received_pieces.is_empty() {
+            1
+        } else {
+            3
+        };
+        ATTEMPTS_MAX.max(peers * per_peer)
     }
 
     fn timeout_factor(&self) -> u32 {
@@ -737,7 +752,7 @@ impl Wanted {
     fn priority(&self) -> Priority {
         Priority {
             log_position: self.index.checked_sub(1).unwrap_or(LogIndex::MAX),
-            ticket: self.due.ticket,
+            ticket: self.first_attempt_due.ticket,
         }
     }
 }
@@ -760,21 +775,21 @@ mod tests {
     #[test]
     fn without_peers_nothing_is_fetched() {
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
-        assert!(fetcher.want(Instant::ZERO, missing(1, 0)));
+        assert!(fetcher.schedule(Instant::ZERO, missing(1, 0)));
         assert!(fetcher.next_due().is_some());
-        assert!(fetcher.ask(Instant::FAR_FUTURE, &[]).is_empty());
+        assert!(fetcher.poll_fetches(Instant::FAR_FUTURE, &[]).is_empty());
         assert_eq!((fetcher.next_due(), fetcher.len()), (None, 0));
     }
 
     #[test]
     fn asks_a_peer_after_a_delay_and_then_another_peer() {
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
-        assert!(fetcher.want(Instant::ZERO, missing(1, 9)));
-        assert!(fetcher.ask(Instant::ZERO, &peers()).is_empty());
+        assert!(fetcher.schedule(Instant::ZERO, missing(1, 9)));
+        assert!(fetcher.poll_fetches(Instant::ZERO, &peers()).is_empty());
 
         let due = fetcher.next_due().unwrap();
         assert_eq!(due, Instant::ZERO + FetchLimits::default().timeout);
-        let first = fetcher.ask(due, &peers());
+        let first = fetcher.poll_fetches(due, &peers());
         assert_eq!(first.len(), 1);
         assert_eq!(
             first[0].1.items,
@@ -786,22 +801,22 @@ mod tests {
         );
 
         let due = fetcher.next_due().unwrap();
-        let second = fetcher.ask(due, &peers());
+        let second = fetcher.poll_fetches(due, &peers());
         assert_ne!(first[0].0, second[0].0);
 
-        assert!(fetcher.done(&Digest(1)));
+        assert!(fetcher.remove(&Digest(1)));
         assert_eq!(fetcher.next_due(), None);
         assert!(fetcher.is_empty());
     }
 
     #[test]
-    fn a_negative_answer_makes_it_ask_the_next_peer_at_once() {
+    fn a_negative_answer_makes_it_ask_the_next_peer_immediately() {
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
-        fetcher.want(Instant::ZERO, missing(1, 9));
+        fetcher.schedule(Instant::ZERO, missing(1, 9));
         let now = fetcher.next_due().unwrap();
-        let first = fetcher.ask(now, &peers())[0].0;
+        let first = fetcher.poll_fetches(now, &peers())[0].0;
         fetcher.handle_not_found(now, first, &Digest(1));
-        assert_ne!(fetcher.ask(now, &peers())[0].0, first);
+        assert_ne!(fetcher.poll_fetches(now, &peers())[0].0, first);
     }
 
     #[test]
@@ -815,16 +830,16 @@ mod tests {
             body_len: body.len() as u32,
             ..RequestHead::NONE
         };
-        fetcher.want(now, Missing::from_forward_ids(Digest(1), peer));
+        fetcher.schedule(now, Missing::from_forward_ids(Digest(1), peer));
 
         let mut exchange = |numbers: &[u32]| {
             let asked = fetcher
-                .ask(now, &peers())
+                .poll_fetches(now, &peers())
                 .into_iter()
                 .flat_map(|(_, fetch)| fetch.items);
-            let results = numbers
-                .iter()
-                .map(|number| fetcher.received(now, peer, Piece::of(head, &body, *number)));
+            let results = numbers.iter().map(|number| {
+                fetcher.handle_piece(now, peer, Piece::from_body(head, &body, *number))
+            });
             (
                 asked.map(|item| item.piece).collect::<Vec<_>>(),
                 results.collect::<Vec<_>>(),
@@ -855,16 +870,20 @@ mod tests {
             body_len: body.len() as u32,
             ..RequestHead::NONE
         };
-        fetcher.want(Instant::ZERO, Missing::from_entry(&head, 1));
+        fetcher.schedule(Instant::ZERO, Missing::from_entry(&head, 1));
 
         let asked = fetcher.next_due().unwrap();
         let round_trip = Duration::from_millis(8);
-        assert!(fetcher.ask(asked, peer)[0].1.items.len() > 1);
-        fetcher.received(asked + round_trip, peer[0], Piece::of(head, &body, 1));
+        assert!(fetcher.poll_fetches(asked, peer)[0].1.items.len() > 1);
+        fetcher.handle_piece(
+            asked + round_trip,
+            peer[0],
+            Piece::from_body(head, &body, 1),
+        );
 
         let mut asks_for_first = |at| {
             let mut items = fetcher
-                .ask(at, peer)
+                .poll_fetches(at, peer)
                 .into_iter()
                 .flat_map(|(_, fetch)| fetch.items);
             items.any(|item| item.piece == 0)
@@ -885,7 +904,7 @@ mod tests {
             body_len: body.len() as u32,
             ..RequestHead::NONE
         };
-        fetcher.want(Instant::ZERO, Missing::from_entry(&head, 1));
+        fetcher.schedule(Instant::ZERO, Missing::from_entry(&head, 1));
 
         let mut asked = Instant::ZERO;
         while fetcher.in_flight.is_empty()
@@ -895,15 +914,16 @@ mod tests {
                 .any(|request| request.attempts.len() < 6)
         {
             asked = fetcher.next_due().unwrap();
-            fetcher.ask(asked, peer);
+            fetcher.poll_fetches(asked, peer);
         }
 
-        fetcher.received(
+        fetcher.handle_piece(
             asked + Duration::from_millis(1),
             peer[0],
-            Piece::of(head, &body, 0),
+            Piece::from_body(head, &body, 0),
         );
-        let is_soon = |request: &PieceRequest| request.due.at < asked + Duration::from_millis(150);
+        let is_soon =
+            |request: &PieceRequest| request.retry_due.at < asked + Duration::from_millis(150);
         assert!(fetcher.in_flight() > 0 && fetcher.in_flight.values().all(is_soon));
     }
 
@@ -946,11 +966,11 @@ mod tests {
         };
         let mut fetcher = Fetcher::new(limits, 1);
         for id in 1..=3 {
-            fetcher.want(Instant::ZERO, missing(id, 0));
+            fetcher.schedule(Instant::ZERO, missing(id, 0));
         }
 
         let asked: usize = fetcher
-            .ask(Instant::ZERO, &peers())
+            .poll_fetches(Instant::ZERO, &peers())
             .iter()
             .map(|(_, fetch)| fetch.items.len())
             .sum();
@@ -960,11 +980,11 @@ mod tests {
             .next_due()
             .expect("a body in flight is requested again although another waits");
         assert!(retry > Instant::ZERO);
-        assert!(!fetcher.ask(retry, &peers()).is_empty());
+        assert!(!fetcher.poll_fetches(retry, &peers()).is_empty());
 
-        fetcher.done(&Digest(1));
+        fetcher.remove(&Digest(1));
         assert_eq!(fetcher.next_due(), Some(Instant::ZERO));
-        assert_eq!(fetcher.ask(Instant::ZERO, &peers()).len(), 1);
+        assert_eq!(fetcher.poll_fetches(Instant::ZERO, &peers()).len(), 1);
     }
 
     /// Entries later in the log cannot be accepted before earlier ones.
@@ -977,17 +997,17 @@ mod tests {
         };
         let mut fetcher = Fetcher::new(limits, 1);
         for (id, index) in [(1, 0), (5, 0), (2, 8), (3, 7), (4, 9)] {
-            fetcher.want(Instant::ZERO, missing(id, index));
+            fetcher.schedule(Instant::ZERO, missing(id, index));
         }
 
         let mut next = || {
-            let fetches = fetcher.ask(Instant::ZERO, &peers());
+            let fetches = fetcher.poll_fetches(Instant::ZERO, &peers());
             let asked = fetches.first()?.1.items[0].identity;
             // The index of a waiting body becomes known.
             if asked == Digest(3) {
-                fetcher.want(Instant::ZERO, missing(1, 10));
+                fetcher.schedule(Instant::ZERO, missing(1, 10));
             }
-            fetcher.done(&asked);
+            fetcher.remove(&asked);
             Some(asked.0)
         };
 
@@ -1005,14 +1025,14 @@ mod tests {
             ..FetchLimits::default()
         };
         let mut fetcher = Fetcher::new(limits, 1);
-        fetcher.want(Instant::ZERO, missing(1, 0));
-        fetcher.want(Instant::ZERO, missing(2, 0));
+        fetcher.schedule(Instant::ZERO, missing(1, 0));
+        fetcher.schedule(Instant::ZERO, missing(2, 0));
 
         let mut asked = Vec::new();
         while let Some(due) = fetcher.next_due() {
             asked.extend(
                 fetcher
-                    .ask(due, &peers())
+                    .poll_fetches(due, &peers())
                     .into_iter()
                     .flat_map(|(_, fetch)| fetch.items),
             );
@@ -1024,7 +1044,7 @@ mod tests {
                 .iter()
                 .filter(|item| item.identity == Digest(id))
                 .count();
-            assert_eq!(rounds, ROUNDS_MAX);
+            assert_eq!(rounds, ATTEMPTS_MAX);
         }
     }
 
@@ -1037,10 +1057,13 @@ mod tests {
             },
             1,
         );
-        assert!(fetcher.want(Instant::ZERO, missing(1, 0)));
-        assert!(fetcher.want(Instant::ZERO, missing(2, 0)));
-        assert!(!fetcher.want(Instant::ZERO, missing(3, 0)));
-        assert!(fetcher.want(Instant::ZERO, missing(2, 0)), "already wanted");
+        assert!(fetcher.schedule(Instant::ZERO, missing(1, 0)));
+        assert!(fetcher.schedule(Instant::ZERO, missing(2, 0)));
+        assert!(!fetcher.schedule(Instant::ZERO, missing(3, 0)));
+        assert!(
+            fetcher.schedule(Instant::ZERO, missing(2, 0)),
+            "already wanted"
+        );
     }
 
     #[test]
@@ -1057,7 +1080,7 @@ mod tests {
                 len: Some(PIECE_LEN - HEAD_LEN),
                 ..missing(id, id as u64)
             };
-            fetcher.want(Instant::ZERO, body);
+            fetcher.schedule(Instant::ZERO, body);
         }
 
         let round_trip = Duration::from_millis(60);
@@ -1065,13 +1088,13 @@ mod tests {
         let flights = [0, 1, 2].map(|round| {
             let now = Instant::ZERO + round_trip * round;
             let items: Vec<FetchItem> = fetcher
-                .ask(now, &[peer])
+                .poll_fetches(now, &[peer])
                 .into_iter()
                 .flat_map(|(_, fetch)| fetch.items)
                 .collect();
             assert_eq!(fetcher.next_due() > Some(now + round_trip), round > 0);
             for item in &items {
-                fetcher.received(now + round_trip, peer, whole(item.identity));
+                fetcher.handle_piece(now + round_trip, peer, whole(item.identity));
             }
             items.len()
         });
@@ -1089,14 +1112,14 @@ mod tests {
         );
         let [near, far] = peers();
 
-        fetcher.want(Instant::ZERO, Missing::from_forward_ids(Digest(0), far));
-        fetcher.ask(Instant::ZERO, &peers());
+        fetcher.schedule(Instant::ZERO, Missing::from_forward_ids(Digest(0), far));
+        fetcher.poll_fetches(Instant::ZERO, &peers());
         let now = Instant::ZERO + Duration::from_millis(60);
-        fetcher.received(now, far, whole(Digest(0)));
+        fetcher.handle_piece(now, far, whole(Digest(0)));
 
         for id in 1..20 {
-            fetcher.want(now, missing(id, 0));
-            assert_eq!(fetcher.ask(now, &peers())[0].0, near);
+            fetcher.schedule(now, missing(id, 0));
+            assert_eq!(fetcher.poll_fetches(now, &peers())[0].0, near);
         }
     }
 
@@ -1115,15 +1138,19 @@ mod tests {
 
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
         let mut now = Instant::ZERO;
-        fetcher.want(now, Missing::from_entry(&head, 1));
+        fetcher.schedule(now, Missing::from_entry(&head, 1));
 
         while let Some(due) = fetcher.next_due() {
             now = now.max(due);
-            for (peer, fetch) in fetcher.ask(now, &peers) {
+            for (peer, fetch) in fetcher.poll_fetches(now, &peers) {
                 for item in fetch.items {
                     match answer(peer.node().0, item.piece) {
                         Some(true) => {
-                            match fetcher.received(now, peer, Piece::of(head, &body, item.piece)) {
+                            match fetcher.handle_piece(
+                                now,
+                                peer,
+                                Piece::from_body(head, &body, item.piece),
+                            ) {
                                 Fetched::Whole(whole) => return whole == body,
                                 Fetched::Part | Fetched::Unwanted => {}
                             }
@@ -1148,7 +1175,7 @@ mod tests {
     }
 
     fn whole(identity: Digest) -> Piece {
-        Piece::of(
+        Piece::from_body(
             RequestHead {
                 identity,
                 ..RequestHead::NONE

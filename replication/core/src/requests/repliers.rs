@@ -43,14 +43,14 @@ pub enum ReplierChoice {
 pub struct Repliers {
     choice: ReplierChoice,
     /// Preferred while the group is idle, because its reply would arrive first.
-    first: NodeId,
+    idle_replier: NodeId,
     /// Hard limit on the operations per queue (B in the protocol).
     queue_max: usize,
     /// Limit on the operations per queue, derived from the service's speed.
     work_max: usize,
     queues: Vec<Queue>,
-    in_step: usize,
-    chosen: u64,
+    in_step_followers: usize,
+    choice_count: u64,
     run: Option<Run>,
     rng: SmallRng,
 }
@@ -61,7 +61,7 @@ struct Run {
     client: Address,
     node: NodeId,
     len: usize,
-    until: Instant,
+    expires_at: Instant,
 }
 
 /// A longer gap ends a run, because the client may have timed out on that very replier.
@@ -73,18 +73,18 @@ const RUN_MAX: usize = 8;
 #[derive(Debug)]
 struct Queue {
     node: NodeId,
-    owed: VecDeque<Owed>,
+    owed: VecDeque<OwedReply>,
     operations: usize,
     /// Like `operations`, but each entry's writes count only once.
     weight: usize,
     applied: LogIndex,
-    answered_until: Instant,
+    presumed_empty_until: Instant,
     last_chosen: u64,
     window: Window,
     bound: usize,
     /// The entry whose latency is being measured, one per round trip.
     sample: Option<Sample>,
-    reported: usize,
+    applied_since_sample: usize,
     /// Delay from ordering to commit.
     commit_delay: PathDelay,
     /// Delay from commit to the node's applied report.
@@ -94,7 +94,7 @@ struct Queue {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Owed {
+struct OwedReply {
     index: LogIndex,
     operations: u8,
     weight: u8,
@@ -104,8 +104,8 @@ struct Owed {
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     index: LogIndex,
-    ordered: Option<Instant>,
-    committed: Option<Instant>,
+    ordered_at: Option<Instant>,
+    committed_at: Option<Instant>,
 }
 
 impl Queue {
@@ -117,7 +117,7 @@ impl Queue {
             operations: 0,
             weight: 0,
             applied: 0,
-            answered_until: Instant::ZERO,
+            presumed_empty_until: Instant::ZERO,
             last_chosen: 0,
             window: Window::new(WindowLimits {
                 unit: min,
@@ -127,7 +127,7 @@ impl Queue {
             }),
             bound: min,
             sample: None,
-            reported: 0,
+            applied_since_sample: 0,
             commit_delay: PathDelay::default(),
             report_delay: PathDelay::default(),
             is_late: false,
@@ -139,15 +139,15 @@ impl Queue {
         (is_within_bound && self.operations < operations_max) || mutated!(QueueUnbounded)
     }
 
-    fn len(&self, now: Instant) -> usize {
-        if now < self.answered_until {
+    fn estimated_len(&self, now: Instant) -> usize {
+        if now < self.presumed_empty_until {
             0
         } else {
             self.operations
         }
     }
 
-    fn remove(&mut self, owed: Owed) {
+    fn remove(&mut self, owed: OwedReply) {
         self.operations -= usize::from(owed.operations);
         self.weight -= usize::from(owed.weight);
     }
@@ -157,13 +157,13 @@ impl Queue {
         let Some(sample) = &mut self.sample else {
             return;
         };
-        let ordered_at = *sample.ordered.get_or_insert(now);
+        let ordered_at = *sample.ordered_at.get_or_insert(now);
         if self.operations >= self.bound {
             // Called for its side effect, which tells the window that it's fully used.
             self.window.admits(now, self.operations, 1);
         }
         if sample.index <= commit {
-            sample.committed.get_or_insert(now);
+            sample.committed_at.get_or_insert(now);
         }
         if sample.index > self.applied {
             return;
@@ -171,7 +171,7 @@ impl Queue {
 
         // An entry may have to wait for a running fsync before its own starts, so delays of up to
         // twice the base delay count as the base delay.
-        let committed_at = sample.committed.unwrap_or(now);
+        let committed_at = sample.committed_at.unwrap_or(now);
         let raw_delay = committed_at.since(ordered_at);
         let base = self.commit_delay.base().unwrap_or_default();
         let to_commit = if raw_delay <= base {
@@ -187,11 +187,11 @@ impl Queue {
 
         let in_flight = InFlight {
             sent: ordered_at,
-            cost: std::mem::take(&mut self.reported).min(self.bound),
+            cost: std::mem::take(&mut self.applied_since_sample).min(self.bound),
             total: self.bound,
         };
         let queueing = commit_queueing.max(report_queueing);
-        queueing.adapt(&mut self.window, now, in_flight);
+        queueing.adjust_window(&mut self.window, now, in_flight);
         self.bound = self.window.size();
         self.sample = None;
     }
@@ -213,12 +213,12 @@ impl Repliers {
             .collect();
         Self {
             choice,
-            first: leader,
+            idle_replier: leader,
             queue_max,
             work_max: usize::MAX,
             queues,
-            in_step: 0,
-            chosen: 0,
+            in_step_followers: 0,
+            choice_count: 0,
             run: None,
             rng: SmallRng::seed_from_u64(seed),
         }
@@ -229,26 +229,26 @@ impl Repliers {
     pub fn set_nodes(&mut self, nodes: &[NodeId]) {
         self.queues.retain(|queue| nodes.contains(&queue.node));
         for node in nodes {
-            if self.queue(*node).is_none() {
+            if self.queue_mut(*node).is_none() {
                 self.queues.push(Queue::new(*node, self.queue_max));
             }
         }
     }
 
     /// The preferred replier while the group is idle.
-    pub fn first(&self) -> NodeId {
-        self.first
+    pub fn idle_replier(&self) -> NodeId {
+        self.idle_replier
     }
 
     /// Sets the preferred replier for an idle group.
-    pub fn set_first(&mut self, node: NodeId) {
-        self.first = node;
+    pub fn set_idle_replier(&mut self, node: NodeId) {
+        self.idle_replier = node;
     }
 
     /// Chooses the next entry's replier among the `eligible` nodes whose queue isn't full.
     ///
-    /// The default policy picks the shortest queue. Ties go to [`Self::first`] if all are empty,
-    /// and otherwise to the least recently chosen node.
+    /// The default policy picks the shortest queue. Ties go to [`Self::idle_replier`] if all are
+    /// empty, and otherwise to the least recently chosen node.
     ///
     /// `writer` is the client's address for a write, or `None` for a read. Under load, up to
     /// `RUN_MAX` consecutive writes from one client share a replier, so that their replies can be
@@ -264,9 +264,9 @@ impl Repliers {
         let is_idle = self
             .queues
             .iter()
-            .all(|queue| queue.len(now) == 0 || !eligible(queue.node));
+            .all(|queue| queue.estimated_len(now) == 0 || !eligible(queue.node));
         let run = self.run.filter(|run| {
-            !is_idle && Some(run.client) == writer && run.len < RUN_MAX && now <= run.until
+            !is_idle && Some(run.client) == writer && run.len < RUN_MAX && now <= run.expires_at
         });
 
         let picked = match self.choice {
@@ -283,8 +283,8 @@ impl Repliers {
                         .iter_mut()
                         .filter(|queue| is_available(queue))
                         .min_by_key(|queue| {
-                            let yields_to_first = is_idle && queue.node != self.first;
-                            (queue.len(now), yields_to_first, queue.last_chosen)
+                            let yields_to_first = is_idle && queue.node != self.idle_replier;
+                            (queue.estimated_len(now), yields_to_first, queue.last_chosen)
                         })?,
                 }
             }
@@ -302,8 +302,8 @@ impl Repliers {
             }
         };
 
-        self.chosen += 1;
-        picked.last_chosen = self.chosen;
+        self.choice_count += 1;
+        picked.last_chosen = self.choice_count;
 
         let node = picked.node;
         let len = match run {
@@ -314,7 +314,7 @@ impl Repliers {
             client,
             node,
             len,
-            until: now + RUN_GAP_MAX,
+            expires_at: now + RUN_GAP_MAX,
         });
         Some(node)
     }
@@ -327,7 +327,7 @@ impl Repliers {
     ///
     /// A node that reports late gets one request at a time while others have capacity, so that
     /// replies don't pile up on its link.
-    pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    pub fn choose_round_robin(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
         let picked = self
             .queues
@@ -335,8 +335,8 @@ impl Repliers {
             .filter(|queue| queue.has_capacity(work_max) && eligible(queue.node))
             .min_by_key(|queue| (queue.is_late && queue.operations > 0, queue.last_chosen))?;
 
-        self.chosen += 1;
-        picked.last_chosen = self.chosen;
+        self.choice_count += 1;
+        picked.last_chosen = self.choice_count;
         self.run = None;
         Some(picked.node)
     }
@@ -350,7 +350,7 @@ impl Repliers {
             run.len += usize::from(operations - 1);
         }
 
-        let Some(queue) = self.queue(replier) else {
+        let Some(queue) = self.queue_mut(replier) else {
             return;
         };
         if index <= queue.applied {
@@ -359,19 +359,19 @@ impl Repliers {
 
         // Each read weighs one, and all writes together weigh one.
         let weight = operations.min(reads + 1);
-        queue.owed.push_back(Owed {
+        queue.owed.push_back(OwedReply {
             index,
             operations,
             weight,
             has_reads: reads > 0,
         });
-        queue.answered_until = Instant::ZERO;
+        queue.presumed_empty_until = Instant::ZERO;
         queue.operations += usize::from(operations);
         queue.weight += usize::from(weight);
         queue.sample.get_or_insert(Sample {
             index,
-            ordered: None,
-            committed: None,
+            ordered_at: None,
+            committed_at: None,
         });
     }
 
@@ -379,8 +379,8 @@ impl Repliers {
     /// in-step followers.
     pub fn measure(&mut self, now: Instant, commit: LogIndex, in_step: usize) {
         // If the number changed, a different majority commits now, and it may be farther away.
-        if self.in_step != in_step {
-            self.in_step = in_step;
+        if self.in_step_followers != in_step {
+            self.in_step_followers = in_step;
             for queue in &mut self.queues {
                 queue.commit_delay = PathDelay::default();
                 queue.report_delay = PathDelay::default();
@@ -420,15 +420,15 @@ impl Repliers {
     }
 
     /// Records that `node` has acknowledged up to `matched`. Ignored unless it's the [idle
-    /// replier](Self::first).
+    /// replier](Self::idle_replier).
     ///
     /// Some followers execute an entry right after acknowledging it, but we only learn that from
     /// their next acknowledgement, expected by `due`. If the node owes just one entry, without
     /// reads, we presume it answered until then. Otherwise it would look busy, and a single
     /// client's next write would always go elsewhere.
-    pub fn acknowledged(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
-        let is_idle_replier = node == self.first;
-        let Some(queue) = self.queue(node) else {
+    pub fn handle_ack(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
+        let is_idle_replier = node == self.idle_replier;
+        let Some(queue) = self.queue_mut(node) else {
             return;
         };
         if !is_idle_replier || queue.owed.len() != 1 {
@@ -436,14 +436,14 @@ impl Repliers {
         }
 
         let owed = queue.owed[0];
-        if owed.index <= matched && !owed.has_reads && queue.answered_until == Instant::ZERO {
-            queue.answered_until = due;
+        if owed.index <= matched && !owed.has_reads && queue.presumed_empty_until == Instant::ZERO {
+            queue.presumed_empty_until = due;
         }
     }
 
     /// Records that `node` has applied everything up to `index`.
-    pub fn applied(&mut self, now: Instant, node: NodeId, index: LogIndex) {
-        let Some(queue) = self.queue(node) else {
+    pub fn handle_applied(&mut self, now: Instant, node: NodeId, index: LogIndex) {
+        let Some(queue) = self.queue_mut(node) else {
             return;
         };
 
@@ -453,7 +453,7 @@ impl Repliers {
         {
             queue.owed.pop_front();
             queue.remove(owed);
-            queue.reported += usize::from(owed.operations);
+            queue.applied_since_sample += usize::from(owed.operations);
         }
         // We don't know the commit index here, so pass 0.
         queue.measure(now, 0);
@@ -468,7 +468,12 @@ impl Repliers {
     }
 
     /// Whether a node other than `me` owes a reply for an entry in `notified + 1..=commit`.
-    pub fn others_owe(&self, me: NodeId, notified: LogIndex, commit: LogIndex) -> bool {
+    pub fn is_reply_owed_by_others(
+        &self,
+        me: NodeId,
+        notified: LogIndex,
+        commit: LogIndex,
+    ) -> bool {
         let owes = |queue: &Queue| {
             let position = queue.owed.partition_point(|owed| owed.index <= notified);
             let next = queue.owed.get(position);
@@ -479,7 +484,7 @@ impl Repliers {
             .any(|queue| queue.node != me && owes(queue))
     }
 
-    fn queue(&mut self, node: NodeId) -> Option<&mut Queue> {
+    fn queue_mut(&mut self, node: NodeId) -> Option<&mut Queue> {
         self.queues.iter_mut().find(|queue| queue.node == node)
     }
 }
@@ -525,7 +530,7 @@ mod tests {
         repliers.announce(NodeId(2), 1, 1, 1);
         repliers.announce(NodeId(3), 2, 2, 2);
         assert_eq!(
-            [(); 4].map(|()| repliers.choose_in_turn(|_| true).unwrap().0),
+            [(); 4].map(|()| repliers.choose_round_robin(|_| true).unwrap().0),
             [1, 2, 1, 2]
         );
     }
@@ -533,14 +538,14 @@ mod tests {
     #[test]
     fn an_idle_group_answers_from_its_first_node() {
         let mut repliers = jbsq(4);
-        repliers.set_first(NodeId(2));
+        repliers.set_idle_replier(NodeId(2));
         for index in 1..=3 {
             assert_eq!(
                 repliers.choose(Instant::ZERO, None, |_| true),
                 Some(NodeId(2))
             );
             repliers.announce(NodeId(2), index, 1, 1);
-            repliers.applied(Instant::ZERO, NodeId(2), index);
+            repliers.handle_applied(Instant::ZERO, NodeId(2), index);
         }
     }
 
@@ -551,9 +556,9 @@ mod tests {
             [(0, 1, 8, 2), (0, 1, 9, 1), (0, 0, 8, 1), (1, 1, 8, 1)]
         {
             let mut repliers = jbsq(4);
-            repliers.set_first(NodeId(2));
+            repliers.set_idle_replier(NodeId(2));
             repliers.announce(NodeId(2), 1, 1, reads);
-            repliers.acknowledged(NodeId(2), matched, due);
+            repliers.handle_ack(NodeId(2), matched, due);
             assert_eq!(
                 repliers.choose(Instant::from_nanos(now), None, |_| true),
                 Some(NodeId(chosen))
@@ -621,8 +626,8 @@ mod tests {
             "the queue of n3 is full"
         );
 
-        repliers.applied(Instant::ZERO, NodeId(3), 2);
-        repliers.set_first(NodeId(2));
+        repliers.handle_applied(Instant::ZERO, NodeId(3), 2);
+        repliers.set_idle_replier(NodeId(2));
         assert_eq!(
             repliers.choose(Instant::ZERO, writer, |_| true),
             Some(NodeId(2)),
@@ -643,10 +648,10 @@ mod tests {
         }
         assert_eq!(repliers.choose(Instant::ZERO, None, only_two), None);
 
-        repliers.applied(Instant::ZERO, NodeId(2), 4);
+        repliers.handle_applied(Instant::ZERO, NodeId(2), 4);
         assert_eq!(repliers.choose(Instant::ZERO, None, only_two), None);
 
-        repliers.applied(Instant::ZERO, NodeId(2), 5);
+        repliers.handle_applied(Instant::ZERO, NodeId(2), 5);
         assert_eq!(
             repliers.choose(Instant::ZERO, None, only_two),
             Some(NodeId(2))
@@ -693,7 +698,7 @@ mod tests {
             let now = Instant::ZERO + Duration::from_millis(millis as u64);
             let commit = millis.checked_sub(commit_ms).map_or(0, |then| lasts[then]);
             applied = commit.min(applied + rate);
-            repliers.applied(now, node, applied);
+            repliers.handle_applied(now, node, applied);
             while repliers
                 .choose(Instant::ZERO, None, |other| other == node)
                 .is_some()

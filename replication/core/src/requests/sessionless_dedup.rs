@@ -17,9 +17,9 @@ use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::log::entry::Entry;
 
 /// How long a follower expects the client's datagram for a read whose entry arrived first.
-const OVERTAKEN_FOR: Duration = Duration::from_millis(100);
+const LATE_COPY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of such reads. An evicted one may be executed again.
-const OVERTAKEN_MAX: usize = 4096;
+const LATE_COPIES_MAX: usize = 4096;
 
 /// Limits of a [`SessionlessDedup`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,24 +50,24 @@ impl Default for SessionlessDedupLimits {
 pub struct SessionlessDedup {
     limits: SessionlessDedupLimits,
     /// Maps each write to its position among its host's requests.
-    known: DigestMap<u64>,
+    write_numbers: DigestMap<u64>,
     oldest_first: VecDeque<OrderedWrite>,
     hosts: BTreeMap<IpAddr, Host>,
-    overtaken: DigestMap<Instant>,
-    overtaken_oldest_first: VecDeque<OvertakenRead>,
+    expected_copies: DigestMap<Instant>,
+    expected_oldest_first: VecDeque<ExpectedCopy>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct OrderedWrite {
-    at: Instant,
+    ordered_at: Instant,
     client: Address,
     identity: Digest,
     number: u64,
 }
 
 #[derive(Debug)]
-struct OvertakenRead {
-    at: Instant,
+struct ExpectedCopy {
+    ordered_at: Instant,
     identity: Digest,
 }
 
@@ -82,16 +82,16 @@ impl SessionlessDedup {
     pub fn new(limits: SessionlessDedupLimits) -> Self {
         Self {
             limits,
-            known: digest_map(),
+            write_numbers: digest_map(),
             oldest_first: VecDeque::new(),
             hosts: BTreeMap::new(),
-            overtaken: digest_map(),
-            overtaken_oldest_first: VecDeque::new(),
+            expected_copies: digest_map(),
+            expected_oldest_first: VecDeque::new(),
         }
     }
 
     /// Records a newly ordered sessionless request. Reads are only counted.
-    pub fn ordered(&mut self, now: Instant, entry: &Entry) {
+    pub fn record_ordered(&mut self, now: Instant, entry: &Entry) {
         if !entry.read_only {
             self.remember(now, entry.request.client, entry.request.identity);
         } else if let Some(host) = self.hosts.get_mut(&entry.request.client.ip()) {
@@ -106,9 +106,9 @@ impl SessionlessDedup {
         host.remembered += 1;
 
         let number = host.requests;
-        self.known.insert(identity, number);
+        self.write_numbers.insert(identity, number);
         self.oldest_first.push_back(OrderedWrite {
-            at: now,
+            ordered_at: now,
             client,
             identity,
             number,
@@ -123,7 +123,7 @@ impl SessionlessDedup {
             return false;
         }
 
-        let Some(&number) = self.known.get(identity) else {
+        let Some(&number) = self.write_numbers.get(identity) else {
             return false;
         };
         let is_recent = self.is_recent(client, number);
@@ -134,28 +134,30 @@ impl SessionlessDedup {
     /// treat the late datagram as new and have it ordered again.
     pub fn expect_copy(&mut self, now: Instant, identity: Digest) {
         // Evict the oldest read, but keep its map entry if it was recorded again since.
-        if self.overtaken_oldest_first.len() == OVERTAKEN_MAX
-            && let Some(oldest) = self.overtaken_oldest_first.pop_front()
-            && self.overtaken.get(&oldest.identity) == Some(&oldest.at)
+        if self.expected_oldest_first.len() == LATE_COPIES_MAX
+            && let Some(oldest) = self.expected_oldest_first.pop_front()
+            && self.expected_copies.get(&oldest.identity) == Some(&oldest.ordered_at)
         {
-            self.overtaken.remove(&oldest.identity);
+            self.expected_copies.remove(&oldest.identity);
         }
 
-        self.overtaken.insert(identity, now);
-        self.overtaken_oldest_first
-            .push_back(OvertakenRead { at: now, identity });
+        self.expected_copies.insert(identity, now);
+        self.expected_oldest_first.push_back(ExpectedCopy {
+            ordered_at: now,
+            identity,
+        });
     }
 
     /// Consumes a matching [`Self::expect_copy`], and returns whether there was one.
     pub fn take_expected(&mut self, now: Instant, identity: &Digest) -> bool {
-        self.overtaken
+        self.expected_copies
             .remove(identity)
-            .is_some_and(|recorded_at| now.since(recorded_at) < OVERTAKEN_FOR)
+            .is_some_and(|recorded_at| now.since(recorded_at) < LATE_COPY_TIMEOUT)
     }
 
     /// Forgets a request whose entry was overwritten, so that it can be ordered again.
     pub fn withdraw(&mut self, identity: &Digest) {
-        self.known.remove(identity);
+        self.write_numbers.remove(identity);
     }
 
     /// Iterates over the client, identity and age of up to `count` of the newest writes, oldest
@@ -170,10 +172,10 @@ impl SessionlessDedup {
             .iter()
             .skip(skipped)
             .filter(|write| {
-                self.known.get(&write.identity) == Some(&write.number)
+                self.write_numbers.get(&write.identity) == Some(&write.number)
                     && self.is_recent(write.client, write.number)
             })
-            .map(move |write| (write.client, write.identity, now.since(write.at)))
+            .map(move |write| (write.client, write.identity, now.since(write.ordered_at)))
     }
 
     /// Number of writes remembered.
@@ -197,14 +199,14 @@ impl SessionlessDedup {
     fn evict(&mut self, now: Instant) {
         while let Some(&write) = self.oldest_first.front() {
             let is_within_limits = self.oldest_first.len() <= self.limits.count_max
-                && now.since(write.at) < self.limits.age_max;
+                && now.since(write.ordered_at) < self.limits.age_max;
             if is_within_limits {
                 return;
             }
 
             self.oldest_first.pop_front();
-            if self.known.get(&write.identity) == Some(&write.number) {
-                self.known.remove(&write.identity);
+            if self.write_numbers.get(&write.identity) == Some(&write.number) {
+                self.write_numbers.remove(&write.identity);
             }
 
             let ip = write.client.ip();
@@ -295,14 +297,14 @@ mod tests {
     #[test]
     fn one_copy_of_an_overtaken_read_is_expected_within_the_limits() {
         let mut dedup = SessionlessDedup::new(SessionlessDedupLimits::default());
-        for id in 0..=OVERTAKEN_MAX as u128 {
+        for id in 0..=LATE_COPIES_MAX as u128 {
             dedup.expect_copy(Instant::ZERO, Digest(id));
         }
         assert_eq!(
             [0, 1, 1].map(|id| dedup.take_expected(Instant::ZERO, &Digest(id))),
             [false, true, false]
         );
-        assert!(!dedup.take_expected(Instant::ZERO + OVERTAKEN_FOR, &Digest(2)));
+        assert!(!dedup.take_expected(Instant::ZERO + LATE_COPY_TIMEOUT, &Digest(2)));
     }
 
     #[test]

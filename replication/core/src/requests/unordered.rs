@@ -12,7 +12,7 @@ use crate::log::entry::RequestHead;
 
 /// How many times a follower sends a body to one leader before it stops reporting the request. The
 /// second copy covers a lost datagram without waiting for the client's timeout.
-const SENT_MAX: u8 = 2;
+const SENDS_MAX: u8 = 2;
 
 /// Grace period after the client's deadline, because the request's entry or a ForwardIds for it may
 /// still be in flight.
@@ -44,9 +44,9 @@ impl Default for UnorderedLimits {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Arrival {
     /// When the first packet reached the socket.
-    pub began: Instant,
+    pub began_at: Instant,
     /// When the request became complete.
-    pub queued: Instant,
+    pub queued_at: Instant,
     /// When the client will have given up at the latest, or [`Instant::FAR_FUTURE`].
     pub deadline: Instant,
     /// Whether the client has recently seen network congestion.
@@ -57,8 +57,8 @@ impl Arrival {
     /// An arrival without a deadline, for a request that didn't come directly from its client.
     pub const fn at(now: Instant) -> Self {
         Self {
-            began: now,
-            queued: now,
+            began_at: now,
+            queued_at: now,
             deadline: Instant::FAR_FUTURE,
             is_link_full: false,
         }
@@ -73,7 +73,7 @@ pub struct Waiting {
     /// The request's body.
     pub body: Bytes,
     /// When the request entered the set.
-    pub at: Instant,
+    pub inserted_at: Instant,
     /// Timing of the first copy.
     pub arrival: Arrival,
     /// Serial number of this insertion. Reinserting the request gives it a new one.
@@ -86,16 +86,16 @@ pub struct Waiting {
     /// Whether a pending Append refers to the request, which will then execute even if its client
     /// has given up.
     is_referenced: bool,
-    /// Times we've sent the body to the leader of term `sent_in` since the client's last copy.
-    sent: u8,
-    sent_in: Term,
+    /// Times we've sent the body to the leader of term `send_term` since the client's last copy.
+    send_count: u8,
+    send_term: Term,
 }
 
 impl Waiting {
     /// Whether the leader of `term` has fetched the body so often that reporting it again is
     /// pointless.
     pub fn is_delivered(&self, term: Term) -> bool {
-        self.sent_in == term && self.sent >= SENT_MAX
+        self.send_term == term && self.send_count >= SENDS_MAX
     }
 }
 
@@ -108,7 +108,7 @@ pub struct UnorderedSet {
     by_identity: DigestMap<Handle>,
     counts: Shares,
     bytes: Shares,
-    stays: u64,
+    last_serial: u64,
 }
 
 /// The unordered set is full.
@@ -124,7 +124,7 @@ impl UnorderedSet {
             by_identity: digest_map(),
             counts: Shares::default(),
             bytes: Shares::default(),
-            stays: 0,
+            last_serial: 0,
         }
     }
 
@@ -153,7 +153,7 @@ impl UnorderedSet {
             replaced.is_none(),
             "the caller has checked that the request is not in the set"
         );
-        Ok(self.stays)
+        Ok(self.last_serial)
     }
 
     /// Reinserts a request at the front after its entry was overwritten. Bypasses the limits, since
@@ -184,22 +184,28 @@ impl UnorderedSet {
     }
 
     #[inline(always)]
-    fn admit(&mut self, at: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Waiting {
-        self.stays += 1;
+    fn admit(
+        &mut self,
+        inserted_at: Instant,
+        arrival: Arrival,
+        head: &RequestHead,
+        body: Bytes,
+    ) -> Waiting {
+        self.last_serial += 1;
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
 
         Waiting {
             head: *head,
             body,
-            at,
+            inserted_at,
             arrival,
-            serial: self.stays,
+            serial: self.last_serial,
             is_ordered: false,
             is_retransmitted: false,
             is_referenced: false,
-            sent: 0,
-            sent_in: 0,
+            send_count: 0,
+            send_term: 0,
         }
     }
 
@@ -210,7 +216,7 @@ impl UnorderedSet {
         };
 
         // The client is still waiting for a reply, so report the request to the leader again.
-        waiting.sent = 0;
+        waiting.send_count = 0;
         waiting.is_retransmitted = true;
 
         // Since the first copy, the client may have moved or given up on other operations.
@@ -235,12 +241,12 @@ impl UnorderedSet {
             return;
         };
 
-        waiting.sent = if waiting.sent_in == term {
-            waiting.sent.saturating_add(1)
+        waiting.send_count = if waiting.send_term == term {
+            waiting.send_count.saturating_add(1)
         } else {
             1
         };
-        waiting.sent_in = term;
+        waiting.send_term = term;
     }
 
     /// Whether the request is in the set.
@@ -304,7 +310,7 @@ impl UnorderedSet {
         let mut expired = 0;
         while let Some(oldest) = self.oldest() {
             let is_wanted = now < oldest.arrival.deadline + DEADLINE_GRACE || oldest.is_referenced;
-            if now.since(oldest.at) < age_max && is_wanted {
+            if now.since(oldest.inserted_at) < age_max && is_wanted {
                 break;
             }
 
@@ -410,7 +416,7 @@ mod tests {
 
         let first = set.take(&Digest(1)).unwrap();
         insert(&mut set, 5, 5).unwrap();
-        set.put_back(first.at, first.head, first.body);
+        set.put_back(first.inserted_at, first.head, first.body);
         assert_eq!(order(&set), [1, 2, 3, 4, 5]);
 
         set.take(&Digest(2));

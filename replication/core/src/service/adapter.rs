@@ -20,18 +20,20 @@ use bytes::Bytes;
 
 use super::BoxError;
 use super::codec::{
-    DecodeError, decode, decode_first, decode_request, encode, encode_append, encode_into,
+    DecodeError, decode, decode_prefix, decode_request, encode, encode_append, encode_reply,
 };
 use super::idempotency::{FrozenKeys, IdempotencyTable};
 use super::parallel::Filter;
-use super::schema::{Mapping, NewVariants, Rules, compare, decode_older, encode_older, is_older};
+use super::schema::{
+    Mapping, NewVariants, Rules, compare, decode_older, encode_older, uses_only_old_variants,
+};
 use super::version::Schemas;
 use super::{
     Class, ClientId, Context, Descriptor, Machine, Metrics, Partitions, QueryContext, Reply,
     Service, SessionEnd, SnapshotView, StateMachine, Versions,
 };
 use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED};
-use crate::service::table::{self, Entered, Summary, scope};
+use crate::service::table::{self, LayoutsGuard, Summary, scope};
 
 /// Adapts a [`Service`] to a [`StateMachine`] by decoding requests and encoding replies.
 ///
@@ -39,16 +41,16 @@ use crate::service::table::{self, Entered, Summary, scope};
 /// [idempotency key](super::with_key) runs only once, even if several clients with the same client
 /// key send it.
 #[derive(Debug, Default)]
-pub struct Typed<S>(pub S, IdempotencyTable, Active);
+pub struct Typed<S>(pub S, IdempotencyTable, ActiveVersion);
 
 /// How the active version relates to the one this binary implements.
 #[derive(Debug, Default)]
-enum Active {
+enum ActiveVersion {
     /// Not set yet: the service is in its initial state, or runs without a log.
     #[default]
-    None,
+    Unset,
     Own,
-    Older(Arc<Older>),
+    Older(Arc<OlderVersion>),
     /// A version before the migration. The previous service owns the state and the idempotency keys
     /// until then.
     Previous(Box<dyn Machine>),
@@ -56,17 +58,18 @@ enum Active {
 
 /// The differences between this binary's schemas and those of an older, compatible version.
 #[derive(Debug, Default)]
-struct Older {
+struct OlderVersion {
     requests: Mapping,
     state: Mapping,
     tables: Arc<table::ActiveLayouts>,
 }
 
-const COMPATIBLE: &str = "the caller checked that this build is compatible with the version";
+const COMPATIBILITY_CHECKED: &str =
+    "the caller checked that this build is compatible with the version";
 
 impl<S: Service> Typed<S> {
     pub(super) fn new(service: S) -> Self {
-        Self(service, IdempotencyTable::default(), Active::None)
+        Self(service, IdempotencyTable::default(), ActiveVersion::Unset)
     }
 
     /// Decodes a [snapshot](StateMachine::snapshot) of the service's own version.
@@ -74,14 +77,14 @@ impl<S: Service> Typed<S> {
     /// # Errors
     /// Fails if the bytes are not such a snapshot.
     pub fn from_snapshot(snapshot: &[u8]) -> Result<Self, DecodeError> {
-        decode(snapshot).map(|(keys, service)| Self(service, keys, Active::Own))
+        decode(snapshot).map(|(keys, service)| Self(service, keys, ActiveVersion::Own))
     }
 
     /// Returns the wrapped service, or `None` if its [migration](Service::migration) hasn't run
     /// yet.
     pub fn current(&self) -> Option<&S> {
         match self.2 {
-            Active::Previous(_) => None,
+            ActiveVersion::Previous(_) => None,
             _ => Some(&self.0),
         }
     }
@@ -93,25 +96,25 @@ impl<S: Service> Typed<S> {
     /// Decodes a request and its idempotency key, unless it is malformed or unknown to the active
     /// version.
     #[inline]
-    fn decode_known<'a>(&self, request: &'a [u8]) -> Option<(S::Request, Option<&'a str>)> {
+    fn decode_known_request<'a>(&self, request: &'a [u8]) -> Option<(S::Request, Option<&'a str>)> {
         match &self.2 {
-            Active::Older(older) if !older.knows::<S>(request) => None,
+            ActiveVersion::Older(older) if !older.knows_request::<S>(request) => None,
             _ => decode_request(request),
         }
     }
 
     /// Determines how the `active` version relates to this binary's, for a version that needs no
     /// migration.
-    fn compare_with(active: &Descriptor) -> Active {
+    fn compare_with(active: &Descriptor) -> ActiveVersion {
         match active.version() {
-            0 => Active::None,
-            version if version >= S::VERSION => Active::Own,
+            0 => ActiveVersion::Unset,
+            version if version >= S::VERSION => ActiveVersion::Own,
             _ => {
-                let own = Descriptor::of::<S>(active.name()).expect(COMPATIBLE);
+                let own = Descriptor::of::<S>(active.name()).expect(COMPATIBILITY_CHECKED);
                 if let Some(warning) = own.default_warning(active) {
                     tracing::warn!("{warning}");
                 }
-                Active::Older(Arc::new(Older::of::<S>(active)))
+                ActiveVersion::Older(Arc::new(OlderVersion::of::<S>(active)))
             }
         }
     }
@@ -121,14 +124,14 @@ impl<S: Service> Typed<S> {
         let Some(partitions) = self.0.partitions() else {
             return;
         };
-        let Active::Older(older) = &self.2 else {
+        let ActiveVersion::Older(older) = &self.2 else {
             partitions.restrict(None);
             return;
         };
 
         let tables = &older.tables;
         let older = Arc::clone(older);
-        let is_known = Arc::new(move |request: &[u8]| older.knows::<S>(request));
+        let is_known = Arc::new(move |request: &[u8]| older.knows_request::<S>(request));
         partitions.restrict(Some(Filter::new(is_known, tables)));
     }
 
@@ -145,7 +148,7 @@ impl<S: Service> Typed<S> {
 
         // The previous service may itself be newer than the active version.
         previous.upgrade(versions.own(), context)?;
-        let _layouts = self.2.enter();
+        let _layouts = self.2.enter_layouts();
         (self.0, self.1) = migration.run(previous, context);
 
         // Cached replies are only usable if the new types can still decode them and their requests.
@@ -165,7 +168,7 @@ impl<S: Service> Typed<S> {
 
     /// Appends the service's state to `buffer`, in the active version's layout.
     fn encode_state(&self, mut buffer: Vec<u8>) -> Result<Vec<u8>, String> {
-        let Active::Older(older) = &self.2 else {
+        let ActiveVersion::Older(older) = &self.2 else {
             encode_append(&mut buffer, &self.0);
             return Ok(buffer);
         };
@@ -179,11 +182,11 @@ impl<S: Service> Typed<S> {
     }
 }
 
-impl Active {
+impl ActiveVersion {
     /// Makes tables on this thread encode rows in the active version's layout, until the guard is
     /// dropped.
     #[inline]
-    fn enter(&self) -> Option<Entered> {
+    fn enter_layouts(&self) -> Option<LayoutsGuard> {
         if let Self::Older(older) = self {
             Some(older.tables.enter())
         } else {
@@ -192,15 +195,16 @@ impl Active {
     }
 }
 
-impl Older {
+impl OlderVersion {
     fn of<S: Service>(version: &Descriptor) -> Self {
         let Some(old) = version.schemas() else {
             return Self::default();
         };
 
-        let (new, tables) = Schemas::with_tables::<S>().expect(COMPATIBLE);
-        let requests = compare(old.request(), new.request(), Rules::Message).expect(COMPATIBLE);
-        let state = compare(old.state(), new.state(), Rules::State).expect(COMPATIBLE);
+        let (new, tables) = Schemas::with_tables::<S>().expect(COMPATIBILITY_CHECKED);
+        let requests =
+            compare(old.request(), new.request(), Rules::Message).expect(COMPATIBILITY_CHECKED);
+        let state = compare(old.state(), new.state(), Rules::State).expect(COMPATIBILITY_CHECKED);
 
         let layouts = table::ActiveLayouts::new([old.state(), new.state()], &state, &tables);
         Self {
@@ -211,14 +215,14 @@ impl Older {
     }
 
     /// Whether `request` uses only enum variants that exist in the older version.
-    fn knows<S: Service>(&self, request: &[u8]) -> bool {
+    fn knows_request<S: Service>(&self, request: &[u8]) -> bool {
         if self.requests.added().is_none() {
             return true;
         }
 
-        // Decode first, because `is_older` doesn't limit nesting.
+        // Decode first, because `uses_only_old_variants` doesn't limit nesting.
         let is_known = decode_request::<S::Request>(request).is_some()
-            && is_older::<S::Request>(request, &self.requests);
+            && uses_only_old_variants::<S::Request>(request, &self.requests);
         is_known || mutated!(UnknownRequestExecuted)
     }
 }
@@ -258,21 +262,21 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
-        if let Active::Previous(previous) = &self.2 {
+        if let ActiveVersion::Previous(previous) = &self.2 {
             return previous.repeat_reply(request, context, reply);
         }
-        let Some((_, Some(key))) = self.decode_known(request) else {
+        let Some((_, Some(key))) = self.decode_known_request(request) else {
             return false;
         };
-        self.1.repeat(context, key, request, reply)
+        self.1.repeat_reply(context, key, request, reply)
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        if let Active::Previous(previous) = &mut self.2 {
+        if let ActiveVersion::Previous(previous) = &mut self.2 {
             previous.apply(request, context, reply);
             return;
         }
-        let Some((value, key)) = self.decode_known(request) else {
+        let Some((value, key)) = self.decode_known_request(request) else {
             refuse_unknown(context, reply);
             return;
         };
@@ -280,57 +284,57 @@ impl<S: Service> StateMachine for Typed<S> {
         // If this idempotency key has been used before, answer from the cache.
         if let Some(key) = key {
             self.1.expire(context.now());
-            if self.1.repeat(context, key, request, reply) {
+            if self.1.repeat_reply(context, key, request, reply) {
                 return;
             }
         }
 
-        let _layouts = self.2.enter();
-        encode_into(&self.0.apply(value, &mut context.with_events()), reply);
+        let _layouts = self.2.enter_layouts();
+        encode_reply(&self.0.apply(value, &mut context.with_events()), reply);
         if let Some(key) = key {
             self.1.record(context, key, request, reply);
         }
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        if let Active::Previous(previous) = &self.2 {
+        if let ActiveVersion::Previous(previous) = &self.2 {
             previous.query(request, context, reply);
             return;
         }
-        match self.decode_known(request) {
-            Some((request, _)) => read(&self.0, request, context, reply),
+        match self.decode_known_request(request) {
+            Some((request, _)) => execute_read(&self.0, request, context, reply),
             None => refuse_unknown(context, reply),
         }
     }
 
     fn prefetch(&self, request: &Bytes) {
-        if let Active::Previous(previous) = &self.2 {
+        if let ActiveVersion::Previous(previous) = &self.2 {
             previous.prefetch(request);
-        } else if let Some((request, _)) = self.decode_known(request) {
+        } else if let Some((request, _)) = self.decode_known_request(request) {
             self.0.prefetch(&request);
         }
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        let _layouts = self.2.enter();
+        let _layouts = self.2.enter_layouts();
         match &mut self.2 {
-            Active::Previous(previous) => previous.timer(id, context),
+            ActiveVersion::Previous(previous) => previous.timer(id, context),
             _ => self.0.timer(id, &mut context.with_events()),
         }
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        let _layouts = self.2.enter();
+        let _layouts = self.2.enter_layouts();
         match &mut self.2 {
-            Active::Previous(previous) => previous.session_opened(client, context),
+            ActiveVersion::Previous(previous) => previous.session_opened(client, context),
             _ => self.0.session_opened(client, &mut context.with_events()),
         }
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        let _layouts = self.2.enter();
+        let _layouts = self.2.enter_layouts();
         match &mut self.2 {
-            Active::Previous(previous) => previous.session_closed(client, reason, context),
+            ActiveVersion::Previous(previous) => previous.session_closed(client, reason, context),
             _ => self
                 .0
                 .session_closed(client, reason, &mut context.with_events()),
@@ -340,7 +344,7 @@ impl<S: Service> StateMachine for Typed<S> {
     /// Returns `None` while an older version is active, because the new fields differ between
     /// replicas until the upgrade.
     fn state_hash(&self) -> Option<u64> {
-        if !matches!(self.2, Active::None | Active::Own) {
+        if !matches!(self.2, ActiveVersion::Unset | ActiveVersion::Own) {
             return None;
         }
         self.0
@@ -350,7 +354,7 @@ impl<S: Service> StateMachine for Typed<S> {
 
     fn metrics(&self, metrics: &mut Metrics) {
         match &self.2 {
-            Active::Previous(previous) => previous.metrics(metrics),
+            ActiveVersion::Previous(previous) => previous.metrics(metrics),
             _ => self.0.metrics(metrics),
         }
     }
@@ -360,13 +364,13 @@ impl<S: Service> StateMachine for Typed<S> {
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let has_tables = || Schemas::of::<S>().is_ok_and(|schemas| schemas.state().has_tables());
         match &self.2 {
-            Active::Previous(previous) => previous.tables(is_needed),
+            ActiveVersion::Previous(previous) => previous.tables(is_needed),
             _ if !has_tables() => None,
             _ if !is_needed && self.0.state_hash().is_some() => None,
-            Active::Older(older) => scope::inspect(|| {
+            ActiveVersion::Older(older) => scope::inspect(|| {
                 encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
             }),
-            Active::None | Active::Own => {
+            ActiveVersion::Unset | ActiveVersion::Own => {
                 scope::inspect(|| postcard::experimental::serialized_size(&self.0))
             }
         }
@@ -374,7 +378,7 @@ impl<S: Service> StateMachine for Typed<S> {
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         match &mut self.2 {
-            Active::Previous(previous) => previous.partitions(),
+            ActiveVersion::Previous(previous) => previous.partitions(),
             _ => self.0.partitions(),
         }
     }
@@ -383,7 +387,7 @@ impl<S: Service> StateMachine for Typed<S> {
     /// represent the state.
     fn snapshot(&self) -> Vec<u8> {
         let mut snapshot = Vec::new();
-        let result = if let Active::Previous(previous) = &self.2 {
+        let result = if let ActiveVersion::Previous(previous) = &self.2 {
             previous
                 .view()
                 .write(&mut snapshot)
@@ -398,7 +402,7 @@ impl<S: Service> StateMachine for Typed<S> {
 
     fn view(&self) -> Box<dyn SnapshotView> {
         match &self.2 {
-            Active::Previous(previous) => previous.view(),
+            ActiveVersion::Previous(previous) => previous.view(),
             _ => Box::new(TypedView {
                 keys: self.1.freeze(),
                 state: self.encode_state(Vec::new()),
@@ -407,18 +411,18 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
-        if let Active::Previous(previous) = &mut self.2 {
+        if let ActiveVersion::Previous(previous) = &mut self.2 {
             return Ok(previous.restore_from(&mut snapshot)?);
         }
 
-        let (keys, state) = decode_first(snapshot)?;
-        let _layouts = self.2.enter();
+        let (keys, state) = decode_prefix(snapshot)?;
+        let _layouts = self.2.enter_layouts();
         let restored = match &self.2 {
-            Active::Older(older) => decode_older(state, &older.state),
+            ActiveVersion::Older(older) => decode_older(state, &older.state),
             _ => decode(state).map_err(String::from),
         };
 
-        self.0 = restored.map_err(scope::explain)?;
+        self.0 = restored.map_err(scope::take_saved_error)?;
         self.1 = keys;
         self.restrict_workers();
         Ok(())
@@ -428,49 +432,53 @@ impl<S: Service> StateMachine for Typed<S> {
         Versions::of::<S>(name)
     }
 
-    fn follow(&mut self, active: &Descriptor) {
+    fn set_active_version(&mut self, active: &Descriptor) {
         if let Some(migration) = S::migration()
             && (1..=migration.version()).contains(&active.version())
         {
             let mut previous = migration.initial();
-            previous.follow(active);
-            self.2 = Active::Previous(previous);
+            previous.set_active_version(active);
+            self.2 = ActiveVersion::Previous(previous);
             return;
         }
 
-        let is_initial = matches!(self.2, Active::None);
+        let is_initial = matches!(self.2, ActiveVersion::Unset);
         self.2 = Self::compare_with(active);
 
         // Re-encode the initial rows, which were written before the active version was known.
-        if is_initial && matches!(&self.2, Active::Older(older) if older.tables.differs()) {
-            let _layouts = self.2.enter();
+        if is_initial
+            && matches!(&self.2, ActiveVersion::Older(older) if older.tables.differs_from_own())
+        {
+            let _layouts = self.2.enter_layouts();
             self.0 = decode(&encode(&self.0)).expect("a service can decode its own state");
         }
         self.restrict_workers();
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
-        if let Active::Previous(previous) = &mut self.2
+        if let ActiveVersion::Previous(previous) = &mut self.2
             && to.version() <= previous.version()
         {
             return Ok(previous.upgrade(to, context)?);
         }
 
         match std::mem::replace(&mut self.2, Self::compare_with(to)) {
-            Active::Previous(previous) => self.migrate(previous, to.name(), context)?,
+            ActiveVersion::Previous(previous) => self.migrate(previous, to.name(), context)?,
             // Reset the fields that the new version adds, by encoding the state without them and
             // decoding it again. They differ between replicas, because each has been writing to
             // them since its own restart.
-            Active::Older(older) if older.state.added().is_some() && !mutated!(NewFieldsKept) => {
+            ActiveVersion::Older(older)
+                if older.state.added().is_some() && !mutated!(NewFieldsKept) =>
+            {
                 let (state, tables) = scope::collect(|| {
                     encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
                 });
-                let new_tables = Older::of::<S>(to).tables;
-                let _layouts = Arc::new(older.tables.change_to(&new_tables)).enter();
+                let new_tables = OlderVersion::of::<S>(to).tables;
+                let _layouts = Arc::new(older.tables.for_upgrade_to(&new_tables)).enter();
                 self.0 = scope::provide(tables, || decode_older(&state?, &older.state))
-                    .map_err(scope::explain)?;
+                    .map_err(scope::take_saved_error)?;
             }
-            Active::None | Active::Own | Active::Older(_) => {}
+            ActiveVersion::Unset | ActiveVersion::Own | ActiveVersion::Older(_) => {}
         }
 
         self.restrict_workers();
@@ -497,15 +505,15 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
 /// The failure must not be a refusal, which promises that the request never runs: another leader
 /// may still log a retransmission as a write.
 #[inline]
-pub(super) fn read<S: Service>(
+pub(super) fn execute_read<S: Service>(
     service: &S,
     request: S::Request,
     context: &QueryContext,
     reply: &mut Reply,
 ) {
     match S::classify(&request) {
-        Class::Read => encode_into(&service.query(request, context), reply),
-        Class::Write => reply.fail_as_write(MISCLASSIFIED),
+        Class::Read => encode_reply(&service.query(request, context), reply),
+        Class::Write => reply.fail_misclassified(MISCLASSIFIED),
     }
 }
 

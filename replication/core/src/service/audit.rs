@@ -4,8 +4,8 @@
 use std::cell::{Cell, RefCell};
 
 thread_local! {
-    static IS_ON: Cell<bool> = const { Cell::new(false) };
-    static FOUND: RefCell<Option<Mistake>> = const { RefCell::new(None) };
+    static IS_ENABLED: Cell<bool> = const { Cell::new(false) };
+    static FIRST_MISTAKE: RefCell<Option<Mistake>> = const { RefCell::new(None) };
 }
 
 /// A service bug that affects all replicas alike, so comparing them can't reveal it.
@@ -25,21 +25,21 @@ pub fn audited<R>(call: impl FnOnce() -> R) -> (R, Option<Mistake>) {
     struct DisableOnDrop;
     impl Drop for DisableOnDrop {
         fn drop(&mut self) {
-            IS_ON.set(false);
+            IS_ENABLED.set(false);
         }
     }
 
-    FOUND.set(None);
-    IS_ON.set(true);
+    FIRST_MISTAKE.set(None);
+    IS_ENABLED.set(true);
     let _guard = DisableOnDrop;
-    (call(), FOUND.take())
+    (call(), FIRST_MISTAKE.take())
 }
 
 #[inline]
-pub(crate) fn is_on() -> bool {
-    IS_ON.get()
+pub(crate) fn is_enabled() -> bool {
+    IS_ENABLED.get()
 }
 
 pub(crate) fn report(mistake: Mistake) {
-    FOUND.with_borrow_mut(|found| _ = found.get_or_insert(mistake));
+    FIRST_MISTAKE.with_borrow_mut(|found| _ = found.get_or_insert(mistake));
 }

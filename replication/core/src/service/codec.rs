@@ -23,7 +23,7 @@ impl<T: Serialize + DeserializeOwned + 'static> Message for T {}
 /// # Panics
 /// Panics if the type's `Serialize` implementation fails. Derived implementations never do.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
-    postcard::to_allocvec(value).expect(SERIALIZES).into()
+    postcard::to_allocvec(value).expect(SERIALIZE_FAILED).into()
 }
 
 /// Returns the encoded size of a value in bytes, without allocating.
@@ -33,10 +33,10 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
 /// # Panics
 /// Same as [`encode`].
 pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
-    postcard::experimental::serialized_size(value).expect(SERIALIZES)
+    postcard::experimental::serialized_size(value).expect(SERIALIZE_FAILED)
 }
 
-const SERIALIZES: &str = "the Serialize implementation of this type returned an error";
+const SERIALIZE_FAILED: &str = "the Serialize implementation of this type returned an error";
 
 pub(crate) fn encode_append<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
     struct Append<'a>(&'a mut Vec<u8>);
@@ -59,11 +59,11 @@ pub(crate) fn encode_append<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
         }
     }
 
-    postcard::serialize_with_flavor(value, Append(bytes)).expect(SERIALIZES)
+    postcard::serialize_with_flavor(value, Append(bytes)).expect(SERIALIZE_FAILED)
 }
 
 /// Encodes a reply, without allocating if it is small.
-pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
+pub(super) fn encode_reply<T: Serialize>(value: &T, reply: &mut Reply) {
     // Each nesting level takes at least one byte, so a value that fits this buffer can't be too
     // deep.
     match postcard::to_slice(value, &mut [0; NESTING_MAX]) {
@@ -112,7 +112,7 @@ impl From<DecodeError> for String {
 /// assert!(decode::<u8>(&[1, 2]).is_err());
 /// ```
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    reject_trailing(decode_first(bytes))
+    reject_trailing(decode_prefix(bytes))
 }
 
 /// Decodes a request, reply or event.
@@ -120,8 +120,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 /// # Errors
 /// Same as [`decode`], but also fails if the value is nested deeper than [`NESTING_MAX`] levels.
 pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let decoded =
-        nesting::take(bytes).map_err(|error| explain(error, bytes, std::any::type_name::<T>()));
+    let decoded = nesting::decode_limited(bytes)
+        .map_err(|error| describe_error(error, bytes, std::any::type_name::<T>()));
     reject_trailing(decoded)
 }
 
@@ -139,7 +139,7 @@ fn reject_trailing<T>(decoded: Result<(T, &[u8]), String>) -> Result<T, DecodeEr
 /// Decodes a request and its optional trailing idempotency key, or returns `None` if it is
 /// malformed.
 pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
-    let (request, rest) = nesting::take(bytes).ok()?;
+    let (request, rest) = nesting::decode_limited(bytes).ok()?;
     if rest.is_empty() {
         return Some((request, None));
     }
@@ -154,13 +154,13 @@ pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&s
     Some((request, Some(key)))
 }
 
-pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
+pub(super) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
     postcard::take_from_bytes(bytes)
-        .map_err(|error| explain(error, bytes, std::any::type_name::<T>()))
+        .map_err(|error| describe_error(error, bytes, std::any::type_name::<T>()))
 }
 
 #[cold]
-fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
+fn describe_error(error: postcard::Error, bytes: &[u8], name: &str) -> String {
     let reason = match error {
         // Postcard discards the messages of custom errors.
         postcard::Error::SerdeDeCustom => {

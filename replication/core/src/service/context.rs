@@ -474,7 +474,7 @@ impl QueryContext {
 /// for this: those events end with the session, so a client that crashes loses them.
 #[derive(Debug)]
 pub struct Context<'a, E = ()> {
-    at: QueryContext,
+    query_context: QueryContext,
     effects: &'a mut Effects,
     /// The previous state of each timer changed in the current transaction, if there is one.
     saved_timers: Option<&'a mut Vec<SavedTimer>>,
@@ -490,15 +490,15 @@ pub struct Effects {
     pub messages: Vec<(ClientId, Bytes)>,
     #[doc(hidden)]
     pub tokens: PartitionTokens,
-    ids: u32,
+    ids_generated: u32,
 }
 
 impl<'a, E> Context<'a, E> {
     #[doc(hidden)]
     pub fn new(at: QueryContext, effects: &'a mut Effects) -> Self {
-        effects.ids = 0;
+        effects.ids_generated = 0;
         Self {
-            at,
+            query_context: at,
             effects,
             saved_timers: None,
             event: PhantomData,
@@ -523,13 +523,13 @@ impl<'a, E> Context<'a, E> {
     /// assert_eq!(outbox.len(), 2);
     /// ```
     pub fn new_id(&mut self) -> u128 {
-        let counter = self.effects.ids;
-        self.effects.ids = counter.wrapping_add(1);
+        let counter = self.effects.ids_generated;
+        self.effects.ids_generated = counter.wrapping_add(1);
 
         // From the top: token (53 bits), partition (7), counter (32) and random bits (36). The
         // first three make the id unique, unless a wrong clock makes tokens repeat.
         u128::from(self.token()) << 75
-            | u128::from(self.at.partition.ordinal) << 68
+            | u128::from(self.query_context.partition.ordinal) << 68
             | u128::from(counter) << 36
             | u128::from(self.seed() >> 28)
     }
@@ -537,7 +537,7 @@ impl<'a, E> Context<'a, E> {
     /// Lowers [`reply_max`](QueryContext::reply_max), for wrappers that add to the reply.
     #[doc(hidden)]
     pub fn set_reply_max(&mut self, bytes: usize) {
-        self.at = self.at.with_reply_max(bytes);
+        self.query_context = self.query_context.with_reply_max(bytes);
     }
 
     pub(super) const fn tokens_mut(&mut self) -> &mut PartitionTokens {
@@ -545,13 +545,13 @@ impl<'a, E> Context<'a, E> {
     }
 
     pub(super) const fn replace_scope(&mut self, scope: PartitionScope) -> PartitionScope {
-        std::mem::replace(&mut self.at.partition, scope)
+        std::mem::replace(&mut self.query_context.partition, scope)
     }
 
     /// Reborrows the context with a different event type, for example to call an embedded service.
     pub fn with_events<F>(&mut self) -> Context<'_, F> {
         Context {
-            at: self.at,
+            query_context: self.query_context,
             effects: self.effects,
             saved_timers: self.saved_timers.as_deref_mut(),
             event: PhantomData,
@@ -590,7 +590,7 @@ impl<'a, E> Context<'a, E> {
     ) -> Result<T, Error> {
         // When auditing, capture the state so that we can check the rollback.
         let capture = |state: &S| scope::collect(|| postcard::to_allocvec(state));
-        let state_before = audit::is_on().then(|| capture(state));
+        let state_before = audit::is_enabled().then(|| capture(state));
 
         let message_count = self.effects.messages.len();
         let undo_log = UndoLog::begin();
@@ -618,7 +618,7 @@ impl<'a, E> Context<'a, E> {
         if let Some((old_fields, old_tables)) = state_before {
             let (fields, tables) = capture(state);
             let mut pairs = old_tables.iter().zip(&tables);
-            if fields != old_fields || !pairs.all(|(old, new)| ByteTable::is(old, new)) {
+            if fields != old_fields || !pairs.all(|(old, new)| ByteTable::ptr_eq(old, new)) {
                 audit::report(Mistake::NotUndone);
             }
         }
@@ -653,7 +653,7 @@ impl<'a, E> Context<'a, E> {
 
     pub(crate) fn set_any_timer(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
         self.save_timer(id);
-        let earliest = self.at.now + Duration::from_nanos(1);
+        let earliest = self.query_context.now + Duration::from_nanos(1);
         self.effects.timers.set(id, at.max(earliest))
     }
 
@@ -695,7 +695,7 @@ impl<E> Deref for Context<'_, E> {
     type Target = QueryContext;
 
     fn deref(&self) -> &QueryContext {
-        &self.at
+        &self.query_context
     }
 }
 

@@ -78,16 +78,16 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
 pub(super) struct IdempotencyTable {
     /// Keyed by a serial number, oldest first.
     executed: BTreeMap<u64, Arc<CachedWrite>>,
-    owners: BTreeMap<u32, Share>,
+    owners: BTreeMap<u32, OwnerIndex>,
     bytes: usize,
 }
 
-/// An index of one owner's writes in `IdempotencyTable::executed`. Never empty.
+/// An index of one owner's writes in `IdempotencyTable::writes`. Never empty.
 #[derive(Clone, Debug, Default)]
-struct Share {
+struct OwnerIndex {
     by_key: BTreeMap<String, u64>,
     /// Oldest first.
-    numbers: VecDeque<u64>,
+    serials: VecDeque<u64>,
     bytes: usize,
 }
 
@@ -117,21 +117,21 @@ impl IdempotencyTable {
         while let Some((_, oldest)) = self.executed.first_key_value()
             && now.since(oldest.at) >= KEY_EXPIRY
         {
-            self.forget_oldest_of(oldest.owner);
+            self.evict_oldest_of(oldest.owner);
         }
     }
 
     /// Writes the reply cached under `key`, or a refusal if it was for a different request. Returns
     /// `false` if the key is unknown.
-    pub(super) fn repeat(
+    pub(super) fn repeat_reply(
         &self,
         context: &QueryContext,
         key: &str,
         request: &[u8],
         reply: &mut Reply,
     ) -> bool {
-        let (key, request_digest) = identify(context, key, request);
-        let share = self.owners.get(&owner(context));
+        let (key, request_digest) = key_and_digest(context, key, request);
+        let share = self.owners.get(&owner_of(context));
         let Some(number) = share.and_then(|share| share.by_key.get(key)) else {
             return false;
         };
@@ -164,9 +164,9 @@ impl IdempotencyTable {
         } else {
             (reply.failed(), reply.as_bytes().to_vec())
         };
-        let (key, request_digest) = identify(context, key, request);
+        let (key, request_digest) = key_and_digest(context, key, request);
         self.push(CachedWrite {
-            owner: owner(context),
+            owner: owner_of(context),
             key: key.to_owned(),
             at: context.now(),
             request: request_digest,
@@ -175,13 +175,14 @@ impl IdempotencyTable {
         });
 
         while self.executed.len() > KEYS_MAX {
-            self.shrink_largest(|share| share.numbers.len());
+            self.evict_from_largest_owner(|share| share.serials.len());
         }
         while self.bytes > KEY_BYTES_MAX && self.executed.len() > 1 {
-            self.shrink_largest(|share| share.bytes);
+            self.evict_from_largest_owner(|share| share.bytes);
         }
 
-        let totals = |(len, bytes), share: &Share| (len + share.numbers.len(), bytes + share.bytes);
+        let totals =
+            |(len, bytes), share: &OwnerIndex| (len + share.serials.len(), bytes + share.bytes);
         verify!(
             self.owners.values().fold((0, 0), totals) == (self.executed.len(), self.bytes),
             "each remembered write counts for one client key"
@@ -213,7 +214,7 @@ impl IdempotencyTable {
 
         let share = self.owners.entry(executed.owner).or_default();
         share.by_key.insert(executed.key.clone(), number);
-        share.numbers.push_back(number);
+        share.serials.push_back(number);
         share.bytes += executed.size();
         self.bytes += executed.size();
         self.executed.insert(number, Arc::new(executed));
@@ -221,24 +222,24 @@ impl IdempotencyTable {
 
     /// Evicts the oldest write of the owner with the largest `size`, breaking ties by age. Never
     /// evicts the newest write, which is the most likely to be retried.
-    fn shrink_largest(&mut self, size: fn(&Share) -> usize) {
+    fn evict_from_largest_owner(&mut self, size: fn(&OwnerIndex) -> usize) {
         let newest = self.executed.keys().next_back();
         let candidates = self
             .owners
             .iter()
-            .filter(|(_, share)| share.numbers.front() != newest);
+            .filter(|(_, share)| share.serials.front() != newest);
         let largest =
-            candidates.max_by_key(|(_, share)| (size(share), Reverse(share.numbers.front())));
+            candidates.max_by_key(|(_, share)| (size(share), Reverse(share.serials.front())));
         if let Some((&owner, _)) = largest {
-            self.forget_oldest_of(owner);
+            self.evict_oldest_of(owner);
         }
     }
 
-    fn forget_oldest_of(&mut self, owner: u32) {
+    fn evict_oldest_of(&mut self, owner: u32) {
         let Some(share) = self.owners.get_mut(&owner) else {
             return;
         };
-        let Some(number) = share.numbers.pop_front() else {
+        let Some(number) = share.serials.pop_front() else {
             return;
         };
         let Some(oldest) = self.executed.remove(&number) else {
@@ -248,7 +249,7 @@ impl IdempotencyTable {
         share.by_key.remove(&oldest.key);
         share.bytes -= oldest.size();
         self.bytes -= oldest.size();
-        if share.numbers.is_empty() {
+        if share.serials.is_empty() {
             self.owners.remove(&owner);
         }
     }
@@ -256,12 +257,12 @@ impl IdempotencyTable {
 
 /// Returns the caller's client key without the bits that change on secret rotation, so that users
 /// of the cluster's key file keep their idempotency keys.
-fn owner(context: &QueryContext) -> u32 {
+fn owner_of(context: &QueryContext) -> u32 {
     ClientKey::number(0, context.caller.key)
 }
 
 /// Returns the key without its session prefix, and the digest that a retry must match.
-fn identify<'a>(context: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u128) {
+fn key_and_digest<'a>(context: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u128) {
     let unprefixed = key.strip_prefix(KEY_OF_SESSION);
 
     // A prefixed key is bound to its session by including the client id in the digest.
@@ -328,7 +329,7 @@ mod tests {
         let mut reply = Reply::new(KEY_BYTES_MAX);
         table.expire(now);
         table
-            .repeat(&by(7, now), key, request, &mut reply)
+            .repeat_reply(&by(7, now), key, request, &mut reply)
             .then(|| reply.as_bytes().to_vec())
     }
 
@@ -360,7 +361,7 @@ mod tests {
 
         let status = |key: &str, request: &[u8]| {
             let mut reply = reply(b"");
-            table.repeat(&context, key, request, &mut reply);
+            table.repeat_reply(&context, key, request, &mut reply);
             [reply.is_repeated(), reply.failed(), reply.refused()]
         };
         assert_eq!(status("good", b"buy"), [true, false, false]);
@@ -378,7 +379,7 @@ mod tests {
 
         for (session, expected) in [(1, "held"), (2, KEY_REUSED)] {
             let mut reply = reply(b"");
-            assert!(table.repeat(&within(session), &key, b"claim", &mut reply));
+            assert!(table.repeat_reply(&within(session), &key, b"claim", &mut reply));
             assert_eq!(reply.as_bytes(), expected.as_bytes());
         }
         assert_eq!(
@@ -393,7 +394,7 @@ mod tests {
         let mut table = IdempotencyTable::default();
         table.record(&by(7, now), "0", b"buy", &reply(b"bought"));
         let mut table: IdempotencyTable = decode(&encode(&table)).unwrap();
-        assert!(!table.repeat(&by(8, now), "0", b"buy", &mut reply(b"")));
+        assert!(!table.repeat_reply(&by(8, now), "0", b"buy", &mut reply(b"")));
 
         for number in 0..=KEYS_MAX {
             table.record(&by(8, now), &number.to_string(), b"", &reply(b"x"));
@@ -407,7 +408,7 @@ mod tests {
 
         assert_eq!(repeated(&mut table, now, "0", b"buy").unwrap(), b"bought");
         assert!(
-            table.repeat(
+            table.repeat_reply(
                 &by(ClientKey::number(2, 7), now),
                 "0",
                 b"buy",

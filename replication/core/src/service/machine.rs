@@ -28,11 +28,11 @@ pub trait Machine: Any + Send {
     /// Fails if no node could run the service, for example because a type can't be encoded.
     fn versions(&self, name: &str) -> Result<Versions, String>;
 
-    /// See [`StateMachine::follow`].
+    /// See [`StateMachine::set_active_version`].
     ///
     /// # Panics
     /// May panic for a version that fails [`Versions::check`].
-    fn follow(&mut self, active: &Descriptor);
+    fn set_active_version(&mut self, active: &Descriptor);
 
     /// Upgrades the state to the newer version `to`, which must have passed [`Versions::check`].
     ///
@@ -151,8 +151,8 @@ impl<M: StateMachine> Machine for Adapter<M> {
         Ok(M::versions(name)?.with_engine(&self.0.engine()))
     }
 
-    fn follow(&mut self, active: &Descriptor) {
-        self.0.follow(active);
+    fn set_active_version(&mut self, active: &Descriptor) {
+        self.0.set_active_version(active);
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 const NODE_LABELS: [&str; 2] = ["group", "node"];
 
-const NODE_PREFIX: &str = "hovercraft_";
+const RESERVED_PREFIX: &str = "hovercraft_";
 
 /// Collects the gauges and counters of a service for one Prometheus scrape.
 ///
@@ -122,7 +122,7 @@ impl Metrics {
             NODE_LABELS.contains(&name) || self.labels.iter().any(|label| label.name == name);
         if is_taken || name.starts_with("__") || !is_identifier(name) {
             self.error
-                .get_or_insert_with(|| InvalidMetric::Label(shorten(name)));
+                .get_or_insert_with(|| InvalidMetric::Label(truncate_name(name)));
         }
 
         self.labels.push(Label {
@@ -185,8 +185,8 @@ impl Metrics {
         help: &str,
         value: f64,
     ) -> Result<(), InvalidMetric> {
-        if !is_identifier(name) || name.starts_with(NODE_PREFIX) {
-            return Err(InvalidMetric::Name(shorten(name)));
+        if !is_identifier(name) || name.starts_with(RESERVED_PREFIX) {
+            return Err(InvalidMetric::Name(truncate_name(name)));
         }
 
         let labels = format_labels(
@@ -217,11 +217,11 @@ impl Metrics {
             .entry(name.to_owned())
             .or_insert_with(new_family);
         if family.kind != kind {
-            return Err(InvalidMetric::MixedTypes(shorten(name)));
+            return Err(InvalidMetric::MixedTypes(truncate_name(name)));
         }
 
         match family.values.insert(labels, value) {
-            Some(_) => Err(InvalidMetric::Duplicate(shorten(name))),
+            Some(_) => Err(InvalidMetric::Duplicate(truncate_name(name))),
             None => Ok(()),
         }
     }
@@ -321,7 +321,7 @@ fn format_labels<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> String
 }
 
 /// Truncates a name for an error message, since it may come from client data.
-fn shorten(name: &str) -> String {
+fn truncate_name(name: &str) -> String {
     name.chars().take(100).collect()
 }
 

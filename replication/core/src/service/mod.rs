@@ -308,7 +308,7 @@ pub trait StateMachine: Send + 'static {
     /// If your snapshot format has changed, remember the version and keep writing the old format
     /// until [`upgrade`](Self::upgrade) is called, so that nodes can still be rolled back to the
     /// old binary.
-    fn follow(&mut self, active: &Descriptor) {
+    fn set_active_version(&mut self, active: &Descriptor) {
         let _ = active;
     }
 

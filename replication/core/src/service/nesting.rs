@@ -23,12 +23,14 @@ pub(super) const TOO_DEEP: Error = Error::NotYetImplemented;
 
 /// Decodes a value of at most [`NESTING_MAX`] levels, and returns it with the remaining bytes.
 #[inline]
-pub(super) fn take<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'de [u8]), Error> {
+pub(super) fn decode_limited<'de, T: Deserialize<'de>>(
+    bytes: &'de [u8],
+) -> Result<(T, &'de [u8]), Error> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
-    let value = T::deserialize(Reader {
-        from: &mut from,
-        levels: Levels(NESTING_MAX),
-        len: bytes.len(),
+    let value = T::deserialize(DepthLimited {
+        inner: &mut from,
+        depth_budget: DepthBudget(NESTING_MAX),
+        input_len: bytes.len(),
     })?;
     Ok((value, from.finalize()?))
 }
@@ -36,31 +38,31 @@ pub(super) fn take<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'d
 /// Whether `value` exceeds [`NESTING_MAX`]. The check stops at the limit, so it can't overflow the
 /// stack.
 pub(super) fn is_too_deep<T: Serialize>(value: &T) -> bool {
-    value.serialize(Levels(NESTING_MAX)) == Err(TOO_DEEP)
+    value.serialize(DepthBudget(NESTING_MAX)) == Err(TOO_DEEP)
 }
 
 /// The remaining nesting budget. Doubles as a serializer that only checks the depth.
 #[derive(Clone, Copy)]
-struct Levels(usize);
+struct DepthBudget(usize);
 
-impl Levels {
+impl DepthBudget {
     #[inline]
-    fn enter(self) -> Result<Self, Error> {
+    fn descend(self) -> Result<Self, Error> {
         self.0.checked_sub(1).map(Self).ok_or(TOO_DEEP)
     }
 }
 
-struct Reader<'a, 'de> {
-    from: &'a mut postcard::Deserializer<'de, Slice<'de>>,
-    levels: Levels,
-    len: usize,
+struct DepthLimited<'a, 'de> {
+    inner: &'a mut postcard::Deserializer<'de, Slice<'de>>,
+    depth_budget: DepthBudget,
+    input_len: usize,
 }
 
-impl Reader<'_, '_> {
+impl DepthLimited<'_, '_> {
     #[inline]
-    fn enter(self) -> Result<Self, Error> {
+    fn descend(self) -> Result<Self, Error> {
         Ok(Self {
-            levels: self.levels.enter()?,
+            depth_budget: self.depth_budget.descend()?,
             ..self
         })
     }
@@ -70,12 +72,12 @@ macro_rules! forward {
     ($($method:ident)*) => {
         $(#[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            self.from.$method(visitor)
+            self.inner.$method(visitor)
         })*
     };
 }
 
-impl<'de> Deserializer<'de> for Reader<'_, 'de> {
+impl<'de> Deserializer<'de> for DepthLimited<'_, 'de> {
     type Error = Error;
 
     forward! {
@@ -109,8 +111,8 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let inner = self.enter()?;
-        if bool::deserialize(&mut *inner.from)? {
+        let inner = self.descend()?;
+        if bool::deserialize(&mut *inner.inner)? {
             visitor.visit_some(inner)
         } else {
             visitor.visit_none()
@@ -119,18 +121,18 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     #[inline]
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let remaining = usize::deserialize(&mut *self.from)?;
+        let remaining = usize::deserialize(&mut *self.inner)?;
         visitor.visit_seq(Elements {
-            reader: self.enter()?,
+            reader: self.descend()?,
             remaining,
         })
     }
 
     #[inline]
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let remaining = usize::deserialize(&mut *self.from)?;
+        let remaining = usize::deserialize(&mut *self.inner)?;
         visitor.visit_map(Elements {
-            reader: self.enter()?,
+            reader: self.descend()?,
             remaining,
         })
     }
@@ -174,22 +176,22 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_enum(self.enter()?)
+        visitor.visit_enum(self.descend()?)
     }
 }
 
-impl<'de> EnumAccess<'de> for Reader<'_, 'de> {
+impl<'de> EnumAccess<'de> for DepthLimited<'_, 'de> {
     type Error = Error;
     type Variant = Self;
 
     #[inline]
     fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Error> {
-        let index = u32::deserialize(&mut *self.from)?;
+        let index = u32::deserialize(&mut *self.inner)?;
         Ok((seed.deserialize(index.into_deserializer())?, self))
     }
 }
 
-impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
+impl<'de> VariantAccess<'de> for DepthLimited<'_, 'de> {
     type Error = Error;
 
     #[inline]
@@ -218,7 +220,7 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
 }
 
 struct Elements<'a, 'de> {
-    reader: Reader<'a, 'de>,
+    reader: DepthLimited<'a, 'de>,
     remaining: usize,
 }
 
@@ -240,7 +242,7 @@ impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
     /// Callers preallocate from this hint, so don't trust a count that the input is too short for.
     #[inline]
     fn size_hint(&self) -> Option<usize> {
-        if self.remaining > self.reader.len {
+        if self.remaining > self.reader.input_len {
             return None;
         }
         Some(self.remaining)
@@ -260,8 +262,8 @@ impl<'de> MapAccess<'de> for Elements<'_, 'de> {
 
     #[inline]
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
-        seed.deserialize(Reader {
-            from: &mut *self.reader.from,
+        seed.deserialize(DepthLimited {
+            inner: &mut *self.reader.inner,
             ..self.reader
         })
     }
@@ -281,7 +283,7 @@ macro_rules! ignore_primitives {
     };
 }
 
-impl Serializer for Levels {
+impl Serializer for DepthBudget {
     type Ok = ();
     type Error = Error;
     type SerializeSeq = Self;
@@ -309,11 +311,11 @@ impl Serializer for Levels {
     }
 
     fn serialize_none(self) -> Result<(), Error> {
-        self.enter().map(drop)
+        self.descend().map(drop)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
-        value.serialize(self.enter()?)
+        value.serialize(self.descend()?)
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -325,7 +327,7 @@ impl Serializer for Levels {
     }
 
     fn serialize_unit_variant(self, _: &str, _: u32, _: &str) -> Result<(), Error> {
-        self.enter().map(drop)
+        self.descend().map(drop)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -335,23 +337,23 @@ impl Serializer for Levels {
         _: &str,
         value: &T,
     ) -> Result<(), Error> {
-        value.serialize(self.enter()?)
+        value.serialize(self.descend()?)
     }
 
     fn serialize_tuple_variant(self, _: &str, _: u32, _: &str, _: usize) -> Result<Self, Error> {
-        self.enter()
+        self.descend()
     }
 
     fn serialize_struct_variant(self, _: &str, _: u32, _: &str, _: usize) -> Result<Self, Error> {
-        self.enter()
+        self.descend()
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
-        self.enter()
+        self.descend()
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<Self, Error> {
-        self.enter()
+        self.descend()
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
@@ -369,7 +371,7 @@ impl Serializer for Levels {
 
 macro_rules! impl_compound_serializers {
     ($($name:ident: $($method:ident($($key:ty)?))*;)*) => {
-        $(impl ser::$name for Levels {
+        $(impl ser::$name for DepthBudget {
             type Ok = ();
             type Error = Error;
 
@@ -453,7 +455,7 @@ mod tests {
             } else {
                 Ok((tree.clone(), &[][..]))
             };
-            prop_assert_eq!(take(&bytes), expected);
+            prop_assert_eq!(decode_limited(&bytes), expected);
             prop_assert_eq!(decode(&bytes), Ok(tree));
         }
 
@@ -461,12 +463,12 @@ mod tests {
         fn shallow_bytes_are_decoded_as_postcard_does(
             bytes in prop::collection::vec(0..8u8, 0..24),
         ) {
-            prop_assert_eq!(take::<Tree>(&bytes).ok(), postcard::take_from_bytes(&bytes).ok());
+            prop_assert_eq!(decode_limited::<Tree>(&bytes).ok(), postcard::take_from_bytes(&bytes).ok());
         }
     }
 
     #[test]
     fn a_long_chain_does_not_overflow_the_stack() {
-        assert_eq!(take::<Tree>(&vec![1; 1 << 20]), Err(TOO_DEEP));
+        assert_eq!(decode_limited::<Tree>(&vec![1; 1 << 20]), Err(TOO_DEEP));
     }
 }

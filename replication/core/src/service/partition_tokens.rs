@@ -17,21 +17,21 @@ pub struct PartitionTokens {
 impl PartitionTokens {
     /// Returns the offset for a write on `set`, and brings all its partitions up to that offset.
     #[inline]
-    pub(crate) fn for_write(&mut self, set: PartitionSet) -> u64 {
+    pub(crate) fn offset_for_write(&mut self, set: PartitionSet) -> u64 {
         if self.offsets.is_empty() {
             return 0;
         }
         let offset = self.highest_in(set);
-        self.raise(set, offset);
+        self.set_offsets(set, offset);
         offset
     }
 
     /// Returns the offset for a callback on `set`. A callback has no operation index of its own, so
     /// the partitions' later tokens shift by one.
-    pub(crate) fn for_callback(&mut self, set: PartitionSet) -> u64 {
+    pub(crate) fn offset_for_callback(&mut self, set: PartitionSet) -> u64 {
         self.offsets.resize(PARTITIONS_MAX, 0);
         let offset = self.highest_in(set);
-        self.raise(set, offset + u64::from(!mutated!(CallbacksShareToken)));
+        self.set_offsets(set, offset + u64::from(!mutated!(CallbacksShareToken)));
         offset
     }
 
@@ -67,7 +67,7 @@ impl PartitionTokens {
             .unwrap_or(0)
     }
 
-    fn raise(&mut self, set: PartitionSet, offset: u64) {
+    fn set_offsets(&mut self, set: PartitionSet, offset: u64) {
         for number in set.iter() {
             self.offsets[number as usize] = offset;
         }
@@ -91,9 +91,9 @@ mod tests {
             for ((partitions, is_write), count) in calls.into_iter().zip(1..) {
                 let set = PartitionSet(partitions);
                 let offset = if is_write {
-                    tokens.for_write(set)
+                    tokens.offset_for_write(set)
                 } else {
-                    tokens.for_callback(set)
+                    tokens.offset_for_callback(set)
                 };
                 let token = operation + offset;
                 operation += u64::from(is_write);

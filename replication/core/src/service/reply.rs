@@ -62,7 +62,7 @@ impl Reply {
         }
     }
 
-    pub(crate) fn fail_by_panic(&mut self, message: &str) {
+    pub(crate) fn fail_with_panic(&mut self, message: &str) {
         self.replace(Kind::Error, &format!("{QUERY_PANICKED}{message}"));
     }
 
@@ -92,7 +92,7 @@ impl Reply {
 
     /// Refuses to execute the request, replacing the reply with `reason`, truncated to the limit.
     ///
-    /// The client gets a `CallError` of kind `Refused` and may retry, so the state must be
+    /// The client gets a `CallError` of kind `AckRejection` and may retry, so the state must be
     /// unchanged. Every node must refuse with the same reason.
     pub fn refuse(&mut self, reason: &str) {
         self.replace(Kind::Refusal, reason);
@@ -104,12 +104,12 @@ impl Reply {
         self.kind == Kind::Refusal
     }
 
-    pub(super) fn fail_as_write(&mut self, message: &str) {
+    pub(super) fn fail_misclassified(&mut self, message: &str) {
         self.replace(Kind::Misclassified, message);
     }
 
     /// Whether a direct read must discard this reply and go through the log instead.
-    pub(crate) fn needs_entry(&self) -> bool {
+    pub(crate) fn needs_log_entry(&self) -> bool {
         matches!(self.kind, Kind::Refusal | Kind::Misclassified)
     }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::UnixTime;
 
 /// Allowance for clock skew, in microseconds.
-const LEAD_MARGIN: u64 = 1_000_000;
+const LEAD_MARGIN_US: u64 = 1_000_000;
 
 /// The part of a log written by one cluster.
 ///
@@ -43,7 +43,7 @@ impl Timeline {
     #[must_use]
     #[doc(hidden)]
     pub fn next(self, index: u64, now: Instant, date: UnixTime) -> Self {
-        let by_clock = micros(date).saturating_add(self.lead);
+        let by_clock = to_micros(date).saturating_add(self.lead);
         Self {
             first_index: index,
             first_token: by_clock.max(self.token(index)),
@@ -90,11 +90,14 @@ impl Timeline {
         self.first_index == index
     }
 
-    pub(crate) const fn beginning(&self) -> (u64, u64) {
+    pub(crate) const fn first_index_and_token(&self) -> (u64, u64) {
         (self.first_index, self.first_token)
     }
 
-    pub(crate) const fn with_beginning(self, (first_index, first_token): (u64, u64)) -> Self {
+    pub(crate) const fn with_first_index_and_token(
+        self,
+        (first_index, first_token): (u64, u64),
+    ) -> Self {
         Self {
             first_index,
             first_token,
@@ -113,12 +116,12 @@ impl Timeline {
     ///
     /// The next timeline starts at the wall clock plus `lead`, so this keeps its tokens above ours.
     pub(crate) fn with_raised_lead(self, index: u64, date: UnixTime) -> Option<Self> {
-        let lead = self.token(index).saturating_sub(micros(date));
+        let lead = self.token(index).saturating_sub(to_micros(date));
         if lead <= self.lead {
             return None;
         }
         Some(Self {
-            lead: lead.saturating_add(LEAD_MARGIN),
+            lead: lead.saturating_add(LEAD_MARGIN_US),
             ..self
         })
     }
@@ -147,7 +150,7 @@ impl Timeline {
     }
 }
 
-const fn micros(date: UnixTime) -> u64 {
+const fn to_micros(date: UnixTime) -> u64 {
     date.as_nanos() / 1000
 }
 

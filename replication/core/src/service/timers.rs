@@ -43,8 +43,8 @@ struct Pending {
     by_time: BTreeSet<(Instant, u64)>,
     by_id: BTreeMap<u64, Instant>,
     /// Partition masks of the multi-partition timers.
-    across: BTreeMap<(Instant, u64), u64>,
-    sum: u64,
+    partition_masks: BTreeMap<(Instant, u64), u64>,
+    hash_sum: u64,
 }
 
 #[derive(Debug)]
@@ -59,13 +59,13 @@ pub(super) struct SavedTimer {
 static NO_TIMERS: Pending = Pending {
     by_time: BTreeSet::new(),
     by_id: BTreeMap::new(),
-    across: BTreeMap::new(),
-    sum: 0,
+    partition_masks: BTreeMap::new(),
+    hash_sum: 0,
 };
 
 impl Timers {
     /// Creates an empty set limited to one partition's share of [`TIMERS_MAX`].
-    pub(crate) fn share(partitions: usize) -> Self {
+    pub(crate) fn per_partition(partitions: usize) -> Self {
         Self {
             reserved: TIMERS_MAX - TIMERS_MAX / partitions,
             ..Self::default()
@@ -92,28 +92,31 @@ impl Timers {
 
         let pending = self.pending.get_or_insert_default();
         if let Some(old_deadline) = pending.by_id.insert(id, at) {
-            pending.forget(id, old_deadline);
+            pending.unindex(id, old_deadline);
         }
         pending.by_time.insert((at, id));
-        pending.sum = pending.sum.wrapping_add(hash(id, at, 0));
+        pending.hash_sum = pending.hash_sum.wrapping_add(hash(id, at, 0));
         Ok(())
     }
 
     /// Turns the pending timer `id` into a multi-partition timer for the `partitions` mask, until
     /// it is set again.
-    pub(crate) fn widen(&mut self, id: u64, partitions: u64) {
+    pub(crate) fn set_partitions(&mut self, id: u64, partitions: u64) {
         let pending = self.pending.as_mut().expect("the timer is pending");
         let at = pending.by_id[&id];
-        let old_partitions = pending.across.insert((at, id), partitions).unwrap_or(0);
-        pending.sum = pending
-            .sum
+        let old_partitions = pending
+            .partition_masks
+            .insert((at, id), partitions)
+            .unwrap_or(0);
+        pending.hash_sum = pending
+            .hash_sum
             .wrapping_sub(hash(id, at, old_partitions))
             .wrapping_add(hash(id, at, partitions));
     }
 
     pub(super) fn save(&self, id: u64) -> SavedTimer {
         let at = self.get(id);
-        let partitions = at.and_then(|at| self.pending().across.get(&(at, id)).copied());
+        let partitions = at.and_then(|at| self.pending().partition_masks.get(&(at, id)).copied());
         SavedTimer { id, at, partitions }
     }
 
@@ -128,7 +131,7 @@ impl Timers {
         self.set(id, at)
             .expect("the timer was within the limit before");
         if let Some(partitions) = partitions {
-            self.widen(id, partitions);
+            self.set_partitions(id, partitions);
         }
     }
 
@@ -141,7 +144,7 @@ impl Timers {
             return false;
         };
 
-        pending.forget(id, at);
+        pending.unindex(id, at);
         if pending.by_id.is_empty() {
             self.pending = None;
         }
@@ -164,9 +167,9 @@ impl Timers {
         self.pending.as_ref()?.by_time.first().map(|(at, _)| *at)
     }
 
-    pub(crate) fn next_across(&self) -> Option<Instant> {
+    pub(crate) fn next_multi_partition(&self) -> Option<Instant> {
         self.pending()
-            .across
+            .partition_masks
             .first_key_value()
             .map(|((at, _), _)| *at)
     }
@@ -183,9 +186,9 @@ impl Timers {
     }
 
     /// Like [`Self::iter`], plus each timer's partition mask, which is 0 for an ordinary timer.
-    pub(crate) fn with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
+    pub(crate) fn iter_with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
         self.iter().map(|(at, id)| {
-            let partitions = self.pending().across.get(&(at, id)).copied();
+            let partitions = self.pending().partition_masks.get(&(at, id)).copied();
             (at, id, partitions.unwrap_or(0))
         })
     }
@@ -201,8 +204,8 @@ impl Timers {
         self.pending.is_none()
     }
 
-    pub(crate) fn hash(&self) -> u64 {
-        self.pending().sum
+    pub(crate) fn timer_hash(&self) -> u64 {
+        self.pending().hash_sum
     }
 
     /// Checks that the indexes and the running hash agree.
@@ -215,17 +218,17 @@ impl Timers {
         );
         invariant!(
             self.pending()
-                .across
+                .partition_masks
                 .keys()
                 .all(|timer| self.pending().by_time.contains(timer)),
             "only pending timers have partitions"
         );
 
         let hashes = self
-            .with_partitions()
+            .iter_with_partitions()
             .map(|(at, id, partitions)| hash(id, at, partitions));
         invariant!(
-            hashes.fold(0, u64::wrapping_add) == self.pending().sum,
+            hashes.fold(0, u64::wrapping_add) == self.pending().hash_sum,
             "the hash of the timers is that of their contents"
         );
         Ok(())
@@ -238,10 +241,10 @@ impl Timers {
 
 impl Pending {
     /// Removes a timer from everything except `by_id`.
-    fn forget(&mut self, id: u64, at: Instant) {
+    fn unindex(&mut self, id: u64, at: Instant) {
         self.by_time.remove(&(at, id));
-        let partitions = self.across.remove(&(at, id)).unwrap_or(0);
-        self.sum = self.sum.wrapping_sub(hash(id, at, partitions));
+        let partitions = self.partition_masks.remove(&(at, id)).unwrap_or(0);
+        self.hash_sum = self.hash_sum.wrapping_sub(hash(id, at, partitions));
     }
 }
 
@@ -292,12 +295,15 @@ mod tests {
             }
 
             let mut timers = narrow.clone();
-            timers.widen(2, 0b101);
+            timers.set_partitions(2, 0b101);
             assert_eq!(
-                timers.with_partitions().collect::<Vec<_>>(),
+                timers.iter_with_partitions().collect::<Vec<_>>(),
                 [(at(5), 2, 0b101), (at(5), 3, 0)]
             );
-            assert!(timers.next_across() == Some(at(5)) && timers.hash() != narrow.hash());
+            assert!(
+                timers.next_multi_partition() == Some(at(5))
+                    && timers.timer_hash() != narrow.timer_hash()
+            );
             assert_eq!(timers.check(), Ok(()));
 
             end(&mut timers);

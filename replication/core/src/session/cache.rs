@@ -13,11 +13,12 @@ use r2p2::{Handle, OrderedSlab, Shares};
 use super::fields::{FieldReader, write_body, write_u64s};
 use super::{CachedReply, EVICTION_SCAN_MAX, RunRef, SnapshotError};
 use crate::id::LogIndex;
-use crate::log::settings::REPLY_COST;
+use crate::log::settings::REPLY_OVERHEAD;
 use crate::mixing::{mix, mix_bytes};
 use crate::small_bytes::SmallBytes;
 
-const _: () = assert!(size_of::<Run>() + size_of::<RunRef>() + 3 * size_of::<u32>() <= REPLY_COST);
+const _: () =
+    assert!(size_of::<Run>() + size_of::<RunRef>() + 3 * size_of::<u32>() <= REPLY_OVERHEAD);
 
 /// Size of each reply's header in a run: seq offset (u16), status (u8) and body length (u32).
 const HEAD_LEN: usize = 7;
@@ -32,11 +33,11 @@ const REPLY_HASH_TAG: u64 = 3;
 pub(super) struct ReplyCache {
     runs: OrderedSlab<Run>,
     /// The run still being appended to, whose bytes are in `buffer`.
-    open: Option<Handle>,
+    open_run: Option<Handle>,
     buffer: Vec<u8>,
     len: usize,
     bytes: Shares,
-    sum: u64,
+    hash_sum: u64,
     hasher: BodyHasher,
 }
 
@@ -67,14 +68,14 @@ impl BodyHasher {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Written {
+pub(super) struct ExecutedWrite {
     pub(super) client: u64,
     pub(super) seq: u64,
     pub(super) index: LogIndex,
     pub(super) status: Option<ReplyStatus>,
 }
 
-impl Written {
+impl ExecutedWrite {
     #[inline(always)]
     fn hash(&self, body_hash: u64) -> u64 {
         mix(&[
@@ -94,11 +95,11 @@ struct Run {
     client: u64,
     index: LogIndex,
     /// The seq that the replies' offsets are relative to.
-    base: u64,
-    sum: u64,
+    base_seq: u64,
+    hash_sum: u64,
     /// The session's client key.
     owner: u32,
-    last: u16,
+    last_offset: u16,
     count: u16,
     replies: SmallBytes,
 }
@@ -108,30 +109,30 @@ impl ReplyCache {
     #[inline(always)]
     pub(super) fn push(
         &mut self,
-        write: Written,
+        write: ExecutedWrite,
         owner: u32,
         body: &[u8],
     ) -> (u64, Option<Handle>) {
         let hash = write.hash(self.hasher.hash(body));
-        self.bytes.add(owner, cost(body));
-        self.sum = self.sum.wrapping_add(hash);
+        self.bytes.add(owner, charged_bytes(body));
+        self.hash_sum = self.hash_sum.wrapping_add(hash);
         self.len += 1;
 
         // Extend the open run if the reply belongs to the same entry and fits.
         let mut new_run = None;
-        let offset = if let Some(run) = self.open.map(|open| self.runs.get_mut(open))
+        let offset = if let Some(run) = self.open_run.map(|open| self.runs.get_mut(open))
             && run.index == write.index
             && run.client == write.client
             && self.buffer.len() + HEAD_LEN + body.len() <= RUN_BYTES_MAX
-            && let Some(Ok(offset)) = write.seq.checked_sub(run.base).map(u16::try_from)
-            && offset > run.last
+            && let Some(Ok(offset)) = write.seq.checked_sub(run.base_seq).map(u16::try_from)
+            && offset > run.last_offset
         {
-            run.sum = run.sum.wrapping_add(hash);
-            run.last = offset;
+            run.hash_sum = run.hash_sum.wrapping_add(hash);
+            run.last_offset = offset;
             run.count += 1;
             offset
         } else {
-            new_run = Some(self.begin(write, owner, hash));
+            new_run = Some(self.begin_run(write, owner, hash));
             0
         };
 
@@ -145,24 +146,26 @@ impl ReplyCache {
     }
 
     #[inline(never)]
-    fn begin(&mut self, write: Written, owner: u32, sum: u64) -> Handle {
-        self.close();
+    fn begin_run(&mut self, write: ExecutedWrite, owner: u32, sum: u64) -> Handle {
+        self.close_run();
         let run = Run {
             client: write.client,
             index: write.index,
-            base: write.seq,
-            sum,
+            base_seq: write.seq,
+            hash_sum: sum,
             owner,
-            last: 0,
+            last_offset: 0,
             count: 1,
             replies: SmallBytes::new(&[]),
         };
-        *self.open.insert(self.runs.push_back(run))
+        *self.open_run.insert(self.runs.push_back(run))
     }
 
     /// Moves the open run out of `buffer` into an allocation of its exact size.
-    fn close(&mut self) {
-        let Some(open) = self.open.take() else { return };
+    fn close_run(&mut self) {
+        let Some(open) = self.open_run.take() else {
+            return;
+        };
         // An oversized run takes over the buffer, to avoid copying it.
         self.runs.get_mut(open).replies = match self.buffer.len() {
             ..=RUN_BYTES_MAX => SmallBytes::new(&self.buffer),
@@ -176,25 +179,28 @@ impl ReplyCache {
     #[inline]
     pub(super) fn trim(&mut self, handle: Handle, seq: u64) -> Option<u64> {
         let run = self.runs.get(handle);
-        if seq < run.base + u64::from(run.last) {
+        if seq < run.base_seq + u64::from(run.last_offset) {
             return Some(self.trim_part(handle, seq));
         }
 
         let len = self.bytes_of(handle).len();
         let Run {
-            owner, count, sum, ..
+            owner,
+            count,
+            hash_sum: sum,
+            ..
         } = self.runs.remove(handle);
-        if self.open.take_if(|open| *open == handle).is_some() {
+        if self.open_run.take_if(|open| *open == handle).is_some() {
             self.buffer.clear();
             self.buffer.shrink_to(2 * RUN_BYTES_MAX);
         }
-        self.forget(owner, count, len, sum);
+        self.deduct_from_totals(owner, count, len, sum);
         None
     }
 
     /// Like [`trim`](Self::trim), for a run in which some replies remain.
     fn trim_part(&mut self, handle: Handle, seq: u64) -> u64 {
-        self.close();
+        self.close_run();
 
         let mut count = 0;
         let mut len = 0;
@@ -212,27 +218,27 @@ impl ReplyCache {
 
         let run = self.runs.get_mut(handle);
         run.count -= count;
-        run.sum = run.sum.wrapping_sub(sum);
+        run.hash_sum = run.hash_sum.wrapping_sub(sum);
         run.replies = SmallBytes::new(&run.replies[len..]);
         let owner = run.owner;
-        self.forget(owner, count, len, sum);
+        self.deduct_from_totals(owner, count, len, sum);
         first_remaining
     }
 
-    fn forget(&mut self, owner: u32, count: u16, len: usize, sum: u64) {
+    fn deduct_from_totals(&mut self, owner: u32, count: u16, len: usize, sum: u64) {
         let count = usize::from(count);
         self.bytes
-            .remove(owner, len + count * (REPLY_COST - HEAD_LEN));
-        self.sum = self.sum.wrapping_sub(sum);
+            .remove(owner, len + count * (REPLY_OVERHEAD - HEAD_LEN));
+        self.hash_sum = self.hash_sum.wrapping_sub(sum);
         self.len -= count;
     }
 
     pub(super) fn get(&self, handle: Handle, seq: u64) -> Option<CachedReply> {
         let run = self.runs.get(handle);
-        if seq > run.base + u64::from(run.last) {
+        if seq > run.base_seq + u64::from(run.last_offset) {
             return None;
         }
-        let (Written { index, status, .. }, body) = self
+        let (ExecutedWrite { index, status, .. }, body) = self
             .replies_of(handle)
             .find(|(write, _)| write.seq == seq)?;
         let body = match &run.replies {
@@ -246,11 +252,14 @@ impl ReplyCache {
         })
     }
 
-    pub(super) fn replies_of(&self, handle: Handle) -> impl Iterator<Item = (Written, &[u8])> {
+    pub(super) fn replies_of(
+        &self,
+        handle: Handle,
+    ) -> impl Iterator<Item = (ExecutedWrite, &[u8])> {
         let &Run {
             client,
             index,
-            base,
+            base_seq: base,
             ..
         } = self.runs.get(handle);
         let mut rest = self.bytes_of(handle);
@@ -260,7 +269,7 @@ impl ReplyCache {
             let (body, tail) = tail.split_at(u32::from_le_bytes(len) as usize);
             rest = tail;
 
-            let write = Written {
+            let write = ExecutedWrite {
                 client,
                 seq: base + u64::from(u16::from_le_bytes([offset_low, offset_high])),
                 index,
@@ -271,7 +280,7 @@ impl ReplyCache {
     }
 
     fn bytes_of(&self, handle: Handle) -> &[u8] {
-        if self.open == Some(handle) {
+        if self.open_run == Some(handle) {
             &self.buffer
         } else {
             &self.runs.get(handle).replies
@@ -291,7 +300,7 @@ impl ReplyCache {
     ///
     /// So that no key can displace another, we prefer an old reply from a *heavy* key, which uses
     /// at least the average amount of memory (docs/internals/protocol/keys.md).
-    pub(super) fn victim(&self, owner: u32) -> Option<Handle> {
+    pub(super) fn eviction_victim(&self, owner: u32) -> Option<Handle> {
         let mut scanned_replies = 0;
         for handle in self.runs.handles() {
             if scanned_replies >= EVICTION_SCAN_MAX {
@@ -320,11 +329,11 @@ impl ReplyCache {
         self.bytes.total()
     }
 
-    pub(super) fn sum(&self) -> u64 {
-        self.sum
+    pub(super) fn hash_sum(&self) -> u64 {
+        self.hash_sum
     }
 
-    fn replies(&self) -> impl Iterator<Item = (Written, &[u8])> {
+    fn replies(&self) -> impl Iterator<Item = (ExecutedWrite, &[u8])> {
         self.runs
             .handles()
             .flat_map(|handle| self.replies_of(handle))
@@ -355,18 +364,18 @@ impl ReplyCache {
                 );
                 run_len += 1;
                 run_sum = run_sum.wrapping_add(write.hash(mix_bytes(body)));
-                bytes += cost(body);
+                bytes += charged_bytes(body);
             }
 
             let is_consistent = run_len == usize::from(run.count)
-                && run_sum == run.sum
-                && last == Some(run.base + u64::from(run.last));
+                && run_sum == run.hash_sum
+                && last == Some(run.base_seq + u64::from(run.last_offset));
             invariant!(is_consistent, "a run describes its replies");
             len += run_len;
             sum = sum.wrapping_add(run_sum);
         }
         invariant!(
-            (len, bytes, sum) == (self.len, self.bytes(), self.sum),
+            (len, bytes, sum) == (self.len, self.bytes(), self.hash_sum),
             "the hash and the size of the reply cache are those of its contents"
         );
         invariant!(
@@ -378,17 +387,19 @@ impl ReplyCache {
 }
 
 #[inline]
-pub(super) fn cost(body: &[u8]) -> usize {
-    body.len() + REPLY_COST
+pub(super) fn charged_bytes(body: &[u8]) -> usize {
+    body.len() + REPLY_OVERHEAD
 }
 
-pub(super) fn parse_reply(from: &mut FieldReader<'_>) -> Result<(Written, Vec<u8>), SnapshotError> {
+pub(super) fn parse_reply(
+    from: &mut FieldReader<'_>,
+) -> Result<(ExecutedWrite, Vec<u8>), SnapshotError> {
     let client = from.u64()?;
     let seq = from.u64()?;
     let index = from.u64()?;
     let status =
         status_from(from.u8()?).ok_or(SnapshotError::Damaged("a reply has an unknown status"))?;
-    let write = Written {
+    let write = ExecutedWrite {
         client,
         seq,
         index,
@@ -429,7 +440,7 @@ mod tests {
 
     /// Consecutive replies for the same key share an entry.
     fn push(cache: &mut ReplyCache, owner: u32, len: usize) -> Option<Handle> {
-        let write = Written {
+        let write = ExecutedWrite {
             client: owner.into(),
             seq: cache.len() as u64,
             index: 1,
@@ -443,14 +454,17 @@ mod tests {
         let mut cache = ReplyCache::default();
         let light = push(&mut cache, 1, 0);
         let heavy = push(&mut cache, 2, 100_000);
-        assert_eq!([1, 2].map(|owner| cache.victim(owner)), [heavy; 2]);
+        assert_eq!([1, 2].map(|owner| cache.eviction_victim(owner)), [heavy; 2]);
 
         cache.trim(heavy.unwrap(), 1);
         for _ in 1..EVICTION_SCAN_MAX {
             push(&mut cache, 1, 0);
         }
         push(&mut cache, 2, 100_000);
-        assert_eq!([1, 2].map(|owner| cache.victim(owner)), [light, None]);
+        assert_eq!(
+            [1, 2].map(|owner| cache.eviction_victim(owner)),
+            [light, None]
+        );
         assert_eq!(cache.check(), Ok(()));
     }
 
@@ -467,10 +481,10 @@ mod tests {
         );
         assert_eq!(
             (cache.bytes(), cache.check()),
-            (57 + 2 * REPLY_COST, Ok(()))
+            (57 + 2 * REPLY_OVERHEAD, Ok(()))
         );
         assert_eq!(
-            (cache.trim(run, 2), cache.bytes(), cache.sum()),
+            (cache.trim(run, 2), cache.bytes(), cache.hash_sum()),
             (None, 0, 0)
         );
     }

@@ -63,7 +63,10 @@ impl Change {
 
 impl Compatibility {
     /// Checks an encoded ClientHello against the `active` version, describing any incompatibility.
-    pub(crate) fn of(client_hello: &[u8], active: &Descriptor) -> (Self, Option<String>) {
+    pub(crate) fn from_client_hello(
+        client_hello: &[u8],
+        active: &Descriptor,
+    ) -> (Self, Option<String>) {
         if client_hello.is_empty() || mutated!(ClientHelloIgnored) {
             return (Self::default(), None);
         }
@@ -94,7 +97,7 @@ impl Compatibility {
 
     /// The compatibility after an upgrade to `new`, or `None` if the fingerprint isn't enough to
     /// tell and the client must open a new session.
-    pub(super) fn after(self, change: Change, new: &Descriptor) -> Option<Self> {
+    pub(super) fn after_upgrade(self, change: Change, new: &Descriptor) -> Option<Self> {
         // A client without schemas was only checked by service name, which never changes.
         if self.fingerprint == 0 || change == Change::Same {
             return Some(self);

@@ -7,8 +7,8 @@
 mod admission;
 mod cache;
 mod compatibility;
+mod custom_expiries;
 pub(crate) mod fields;
-mod own_expiries;
 mod owners;
 mod snapshot_error;
 #[cfg(test)]
@@ -24,18 +24,18 @@ use r2p2::{Address, Handle, Instant, OrderedSlab};
 
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
-pub use crate::log::settings::{REPLY_COST, SessionLimits};
+pub use crate::log::settings::{REPLY_OVERHEAD, SessionLimits};
 use crate::mixing::mix;
 use crate::service::{Caller, ClientId, Descriptor, SessionEnd};
 pub use admission::{Admission, CachedReply, Lookup, Remembered};
-use cache::{ReplyCache, Written, cost};
+use cache::{ExecutedWrite, ReplyCache, charged_bytes};
 use compatibility::Change;
 pub(crate) use compatibility::Compatibility;
+use custom_expiries::CustomExpiries;
 use fields::{FieldReader, write_u64s};
-use own_expiries::OwnExpiries;
 use owners::Owners;
 pub use snapshot_error::SnapshotError;
-use window::{Place, Window};
+use window::{SeqPosition, Window};
 
 const EVICTION_SCAN_MAX: usize = 64;
 
@@ -77,9 +77,9 @@ pub struct SessionTable {
     /// Least recently used first.
     sessions: OrderedSlab<SessionState>,
     cache: ReplyCache,
-    own_expiries: OwnExpiries,
+    custom_expiries: CustomExpiries,
     ended: VecDeque<(u64, SessionEnd)>,
-    sum: u64,
+    hash_sum: u64,
     counters: SessionCounters,
 }
 
@@ -87,14 +87,14 @@ pub struct SessionTable {
 struct SessionState {
     /// The session id.
     client: u64,
-    used_index: LogIndex,
-    used_time: Instant,
+    last_used_index: LogIndex,
+    last_used_at: Instant,
     /// The client key that opened the session.
     owner: u32,
     address: Address,
-    opened: Instant,
+    opened_at: Instant,
     /// The client's own timeout, or zero to use the cluster's.
-    own_expiry: Duration,
+    custom_timeout: Duration,
     window: Window,
     /// The refused seqs in `window`, so that a refusal evicted from the cache isn't mistaken for an
     /// executed write. Rarely needed.
@@ -133,9 +133,9 @@ impl SessionTable {
             anonymous: BTreeSet::new(),
             sessions: OrderedSlab::default(),
             cache: ReplyCache::default(),
-            own_expiries: OwnExpiries::default(),
+            custom_expiries: CustomExpiries::default(),
             ended: VecDeque::new(),
-            sum: 0,
+            hash_sum: 0,
             counters: SessionCounters::default(),
         }
     }
@@ -154,18 +154,18 @@ impl SessionTable {
     fn expire(&mut self) {
         // Apart from those with their own timeout, sessions expire in LRU order.
         while let Some(handle) = self.sessions.front() {
-            let idle_time = self.time.since(self.sessions.get(handle).used_time);
+            let idle_time = self.time.since(self.sessions.get(handle).last_used_at);
             if idle_time < self.limits.session_expiry {
                 break;
             }
-            self.end(handle, SessionEnd::Expired);
+            self.remove_session(handle, SessionEnd::Expired);
             self.counters.expired += 1;
         }
 
-        if self.own_expiries.may_be_due(self.time) {
-            let expiry_of = |client| own_deadline(&self.by_client, &self.sessions, client);
-            for client in self.own_expiries.take_expired(self.time, expiry_of) {
-                self.end(self.by_client[&client], SessionEnd::Expired);
+        if self.custom_expiries.may_be_due(self.time) {
+            let expiry_of = |client| custom_expiry(&self.by_client, &self.sessions, client);
+            for client in self.custom_expiries.take_expired(self.time, expiry_of) {
+                self.remove_session(self.by_client[&client], SessionEnd::Expired);
                 self.counters.expired += 1;
             }
         }
@@ -185,10 +185,10 @@ impl SessionTable {
         );
 
         while self.sessions.len() >= self.limits.sessions_max {
-            let Some(victim) = self.victim(owner) else {
+            let Some(victim) = self.eviction_victim(owner) else {
                 break;
             };
-            self.end(victim, SessionEnd::Evicted);
+            self.remove_session(victim, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
 
@@ -198,7 +198,7 @@ impl SessionTable {
             time: self.time,
         };
         let session = SessionState::new((index, owner), used, address, self.time, window);
-        self.sum = self.sum.wrapping_add(session.hash);
+        self.hash_sum = self.hash_sum.wrapping_add(session.hash);
         self.by_client
             .insert(index, self.sessions.push_back(session));
         self.owners.insert(owner, index);
@@ -219,19 +219,19 @@ impl SessionTable {
     ) -> u64 {
         let client = self.open(index, time, address, owner);
         if !terms.expiry.is_zero() && !mutated!(OwnExpiryIgnored) {
-            self.set_own_expiry(client, terms.expiry.max(SessionTerms::EXPIRY_MIN));
+            self.set_custom_timeout(client, terms.expiry.max(SessionTerms::EXPIRY_MIN));
         }
         if terms.is_anonymous {
             self.anonymous.insert(client);
-            self.sum = self.sum.wrapping_add(anonymous_hash(client));
+            self.hash_sum = self.hash_sum.wrapping_add(anonymous_hash(client));
         }
         client
     }
 
     pub(crate) fn set_compatibility(&mut self, client: u64, compatibility: Compatibility) {
         let session = self.sessions.get_mut(self.by_client[&client]);
-        self.sum = self
-            .sum
+        self.hash_sum = self
+            .hash_sum
             .wrapping_sub(session.compatibility.hash(client))
             .wrapping_add(compatibility.hash(client));
         session.compatibility = compatibility;
@@ -256,9 +256,9 @@ impl SessionTable {
             let before = self.sessions.get(handle).compatibility;
             let after = *verdicts
                 .entry(before)
-                .or_insert_with(|| before.after(change, new));
+                .or_insert_with(|| before.after_upgrade(change, new));
             let Some(compatibility) = after else {
-                self.end(handle, SessionEnd::Evicted);
+                self.remove_session(handle, SessionEnd::Evicted);
                 continue;
             };
 
@@ -270,15 +270,15 @@ impl SessionTable {
         newly_compatible
     }
 
-    fn set_own_expiry(&mut self, client: u64, own_expiry: Duration) {
+    fn set_custom_timeout(&mut self, client: u64, own_expiry: Duration) {
         let session = self.sessions.get_mut(self.by_client[&client]);
-        session.own_expiry = own_expiry;
-        session.rehash(&mut self.sum);
+        session.custom_timeout = own_expiry;
+        session.rehash(&mut self.hash_sum);
 
-        self.own_expiries
-            .insert(client, session.used_time + own_expiry);
-        self.own_expiries.prune(self.sessions.len(), |client| {
-            own_deadline(&self.by_client, &self.sessions, client)
+        self.custom_expiries
+            .insert(client, session.last_used_at + own_expiry);
+        self.custom_expiries.prune(self.sessions.len(), |client| {
+            custom_expiry(&self.by_client, &self.sessions, client)
         });
     }
 
@@ -287,15 +287,15 @@ impl SessionTable {
     /// The victim comes from a key with the most sessions, preferably `owner`, so that no key can
     /// push out one that has fewer (docs/internals/protocol/keys.md). It is that key's least
     /// recently used session, or its oldest if the bounded search finds none.
-    fn victim(&self, owner: u32) -> Option<Handle> {
-        let (highest_count, fallback) = self.owners.most()?;
+    fn eviction_victim(&self, owner: u32) -> Option<Handle> {
+        let (highest_count, fallback) = self.owners.busiest()?;
         let mut candidates = self.sessions.iter().take(EVICTION_SCAN_MAX);
 
         let client = if self.owners.count(owner) >= highest_count {
             // The new session would put this key in the lead.
             match candidates.find(|session| session.owner == owner) {
                 Some(session) => session.client,
-                None => self.owners.first(owner)?,
+                None => self.owners.oldest_session(owner)?,
             }
         } else {
             candidates
@@ -344,19 +344,21 @@ impl SessionTable {
     #[inline(always)]
     pub(crate) fn admit_in(&mut self, handle: Handle, seq: u64, read_only: bool) -> Admission {
         let session = self.sessions.get_mut(handle);
-        match session.window.place(seq) {
-            Place::Below => {
+        match session.window.locate(seq) {
+            SeqPosition::Below => {
                 guard!("seq-below-window");
                 Admission::BelowWindow
             }
-            Place::Above => {
+            SeqPosition::Above => {
                 guard!("seq-above-window");
                 Admission::AboveWindow
             }
-            Place::Inside if guard!("write-already-executed", session.window.contains(seq)) => {
-                Admission::Duplicate(self.remembered(handle, seq))
+            SeqPosition::Inside
+                if guard!("write-already-executed", session.window.contains(seq)) =>
+            {
+                Admission::Duplicate(self.remembered_outcome(handle, seq))
             }
-            Place::Inside => {
+            SeqPosition::Inside => {
                 // What looks like a read may be a write in an incompatible client's version.
                 let is_compatible = !guard!(
                     "request-of-unfit-client",
@@ -364,7 +366,9 @@ impl SessionTable {
                 );
                 if !read_only || !is_compatible || mutated!(ReadChangesState) {
                     session.window.insert(seq);
-                    self.sum = self.sum.wrapping_add(executed_hash(session.client, seq));
+                    self.hash_sum = self
+                        .hash_sum
+                        .wrapping_add(executed_hash(session.client, seq));
                 }
                 if is_compatible {
                     Admission::Execute
@@ -415,7 +419,7 @@ impl SessionTable {
             "({client}, {seq}) has not been admitted"
         );
         verify!(
-            session.cached(seq, &self.cache).is_none(),
+            session.cached_reply(seq, &self.cache).is_none(),
             "the reply to ({client}, {seq}) is recorded once"
         );
 
@@ -424,15 +428,15 @@ impl SessionTable {
             self.sessions
                 .get_mut(handle)
                 .mark_refused(seq, self.limits.seq_window);
-            self.sum = self.sum.wrapping_add(refused_hash(client, seq));
+            self.hash_sum = self.hash_sum.wrapping_add(refused_hash(client, seq));
         }
 
-        let is_full = self.cache.bytes() + cost(body) > self.limits.cache_bytes_max;
-        if is_full && !self.evict_for(owner, cost(body)) {
+        let is_full = self.cache.bytes() + charged_bytes(body) > self.limits.cache_bytes_max;
+        if is_full && !self.evict_for(owner, charged_bytes(body)) {
             return None;
         }
 
-        let write = Written {
+        let write = ExecutedWrite {
             client,
             seq,
             index,
@@ -447,7 +451,7 @@ impl SessionTable {
     fn evict_for(&mut self, owner: u32, cost: usize) -> bool {
         while self.cache.bytes() + cost > self.limits.cache_bytes_max {
             self.counters.replies_evicted += 1;
-            match self.cache.victim(owner) {
+            match self.cache.eviction_victim(owner) {
                 Some(run) if cost <= self.limits.cache_bytes_max => self.evict_reply(run),
                 _ => return false,
             }
@@ -457,7 +461,12 @@ impl SessionTable {
 
     /// Caches a reply and returns its hash. Replies must be added in log order.
     #[inline(always)]
-    fn cache_reply(&mut self, (session, owner): (Handle, u32), write: Written, body: &[u8]) -> u64 {
+    fn cache_reply(
+        &mut self,
+        (session, owner): (Handle, u32),
+        write: ExecutedWrite,
+        body: &[u8],
+    ) -> u64 {
         let (hash, new_run) = self.cache.push(write, owner, body);
         if let Some(run) = new_run {
             self.sessions.get_mut(session).insert_run(write.seq, run);
@@ -467,7 +476,7 @@ impl SessionTable {
 
     /// Evicts the first reply in `run`. Its write still counts as executed.
     fn evict_reply(&mut self, run: Handle) {
-        let (Written { client, seq, .. }, _) =
+        let (ExecutedWrite { client, seq, .. }, _) =
             self.cache.replies_of(run).next().expect("no run is empty");
         let session = self.sessions.get_mut(self.by_client[&client]);
         let position = session
@@ -478,9 +487,9 @@ impl SessionTable {
     }
 
     #[cold]
-    fn remembered(&self, handle: Handle, seq: u64) -> Remembered {
+    fn remembered_outcome(&self, handle: Handle, seq: u64) -> Remembered {
         let session = self.sessions.get(handle);
-        if let Some(reply) = session.cached(seq, &self.cache) {
+        if let Some(reply) = session.cached_reply(seq, &self.cache) {
             Remembered::Reply(reply)
         } else if session.is_refused(seq) {
             Remembered::Refused
@@ -511,21 +520,21 @@ impl SessionTable {
         let Some(&handle) = self.by_client.get(&client) else {
             return false;
         };
-        self.end(handle, reason);
+        self.remove_session(handle, reason);
         true
     }
 
     /// Closes all sessions, oldest first.
     pub fn end_all(&mut self) {
         while let Some((_, &handle)) = self.by_client.first_key_value() {
-            self.end(handle, SessionEnd::Evicted);
+            self.remove_session(handle, SessionEnd::Evicted);
         }
     }
 
     /// Closes all sessions of client key `owner`, oldest first.
     pub fn revoke(&mut self, owner: u32) {
-        while let Some(client) = self.owners.first(owner) {
-            self.end(self.by_client[&client], SessionEnd::Evicted);
+        while let Some(client) = self.owners.oldest_session(owner) {
+            self.remove_session(self.by_client[&client], SessionEnd::Evicted);
         }
     }
 
@@ -548,12 +557,12 @@ impl SessionTable {
     /// The log time at which the next session expires, unless it is used again.
     pub fn next_expiry(&mut self) -> Option<Instant> {
         let custom_expiry = self
-            .own_expiries
-            .next(|client| own_deadline(&self.by_client, &self.sessions, client));
+            .custom_expiries
+            .next_expiry(|client| custom_expiry(&self.by_client, &self.sessions, client));
         let default_expiry = self
             .sessions
             .front()
-            .map(|handle| self.sessions.get(handle).used_time + self.limits.session_expiry);
+            .map(|handle| self.sessions.get(handle).last_used_at + self.limits.session_expiry);
         custom_expiry.into_iter().chain(default_expiry).min()
     }
 
@@ -565,8 +574,8 @@ impl SessionTable {
         };
         let window = &self.sessions.get(handle).window;
         if window.contains(seq) {
-            Lookup::Executed(self.remembered(handle, seq))
-        } else if window.place(seq) == Place::Below {
+            Lookup::Executed(self.remembered_outcome(handle, seq))
+        } else if window.locate(seq) == SeqPosition::Below {
             Lookup::BelowWindow
         } else {
             Lookup::NotExecuted
@@ -581,7 +590,7 @@ impl SessionTable {
 
         let session = self.sessions.get(handle);
         request.seq >= request.first_unacked
-            && session.window.place(request.seq) == Place::Inside
+            && session.window.locate(request.seq) == SeqPosition::Inside
             && !session.window.contains(request.seq)
             && session.compatibility.is_compatible()
     }
@@ -593,7 +602,8 @@ impl SessionTable {
             .map(|session| session.client)
             .filter(|client| !self.is_anonymous(*client));
         // A keyless client only gets a session in a cluster without keys.
-        let is_operator = request.operates || (request.key == 0 && request.session.is_some());
+        let is_operator =
+            request.key_is_operator || (request.key == 0 && request.session.is_some());
         Caller {
             client: client.map(ClientId),
             key: request.key,
@@ -633,7 +643,7 @@ impl SessionTable {
     #[must_use]
     pub fn hash(&self) -> u64 {
         mix(&[
-            self.sum.wrapping_add(self.cache.sum()),
+            self.hash_sum.wrapping_add(self.cache.hash_sum()),
             self.time.as_nanos(),
             self.sessions.len() as u64,
             self.cache.len() as u64,
@@ -693,7 +703,7 @@ impl SessionTable {
             let Some(least_recently_used) = self.sessions.front() else {
                 break;
             };
-            self.end(least_recently_used, SessionEnd::Evicted);
+            self.remove_session(least_recently_used, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
 
@@ -733,25 +743,25 @@ impl SessionTable {
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let session = self.sessions.get_mut(handle);
         verify!(
-            session.used_index <= index,
+            session.last_used_index <= index,
             "entry {index} does not precede entry {}",
-            session.used_index
+            session.last_used_index
         );
 
         let client = session.client;
-        session.used_index = index;
-        session.used_time = self.time;
+        session.last_used_index = index;
+        session.last_used_at = self.time;
         session.address = address;
 
         session.window.advance(first_unacked, |seq| {
-            self.sum = self.sum.wrapping_sub(executed_hash(client, seq));
+            self.hash_sum = self.hash_sum.wrapping_sub(executed_hash(client, seq));
         });
         if let Some(refused) = &mut session.refused {
             refused.advance(first_unacked, |seq| {
-                self.sum = self.sum.wrapping_sub(refused_hash(client, seq))
+                self.hash_sum = self.hash_sum.wrapping_sub(refused_hash(client, seq))
             });
         }
-        session.rehash(&mut self.sum);
+        session.rehash(&mut self.hash_sum);
 
         while let Some(oldest) = session.runs.front()
             && oldest.first_seq < first_unacked
@@ -762,18 +772,18 @@ impl SessionTable {
     }
 
     /// Removes a session and its cached replies, and queues the notification for the service.
-    fn end(&mut self, handle: Handle, reason: SessionEnd) {
+    fn remove_session(&mut self, handle: Handle, reason: SessionEnd) {
         let session = self.sessions.remove(handle);
         if self.anonymous.remove(&session.client) {
-            self.sum = self.sum.wrapping_sub(anonymous_hash(session.client));
+            self.hash_sum = self.hash_sum.wrapping_sub(anonymous_hash(session.client));
         } else if !session.compatibility.is_hidden() {
             self.ended.push_back((session.client, reason));
         }
 
         self.by_client.remove(&session.client);
         self.owners.remove(session.owner, session.client);
-        self.sum = self
-            .sum
+        self.hash_sum = self
+            .hash_sum
             .wrapping_sub(session.hash)
             .wrapping_sub(session.compatibility.hash(session.client))
             .wrapping_sub(session.seqs_hash());
@@ -812,11 +822,11 @@ impl SessionTable {
             to.write_all(&session.address.to_bytes())?;
 
             let terms = SessionTerms {
-                expiry: session.own_expiry,
+                expiry: session.custom_timeout,
                 is_anonymous: self.anonymous.contains(&session.client),
             };
-            write_u64s(to, [session.opened.as_nanos(), session.used_index])?;
-            write_u64s(to, [session.used_time.as_nanos(), terms.to_word()])?;
+            write_u64s(to, [session.opened_at.as_nanos(), session.last_used_index])?;
+            write_u64s(to, [session.last_used_at.as_nanos(), terms.to_word()])?;
             session.compatibility.write(to)?;
 
             write_u64s(to, [session.window.first(), session.window.len()])?;
@@ -864,7 +874,7 @@ impl SessionTable {
         }
 
         // The hash catches any remaining inconsistency.
-        table.sum = table.sum_from_scratch();
+        table.hash_sum = table.recompute_hash_sum();
         if from.u64()? != table.hash() {
             return Err(SnapshotError::Damaged(
                 "the session table does not match its saved hash",
@@ -930,7 +940,7 @@ impl SessionTable {
         }
         self.owners.insert(owner, client);
         if !own_expiry.is_zero() {
-            self.set_own_expiry(client, own_expiry);
+            self.set_custom_timeout(client, own_expiry);
         }
         if is_anonymous {
             self.anonymous.insert(client);
@@ -946,13 +956,13 @@ impl SessionTable {
         restored: &mut BTreeSet<(u64, u64)>,
     ) -> Result<LogIndex, SnapshotError> {
         let (write, body) = cache::parse_reply(from)?;
-        let Written {
+        let ExecutedWrite {
             client, seq, index, ..
         } = write;
         if index < previous_index.max(1) {
             return Err(SnapshotError::Damaged("a reply is out of order"));
         }
-        if self.cache.bytes() + cost(&body) > self.limits.cache_bytes_max {
+        if self.cache.bytes() + charged_bytes(&body) > self.limits.cache_bytes_max {
             return Err(SnapshotError::Damaged("the replies exceed cache_bytes_max"));
         }
 
@@ -991,7 +1001,7 @@ impl SessionTable {
         let is_ordered = self
             .sessions
             .iter()
-            .map(|session| session.used_time)
+            .map(|session| session.last_used_at)
             .is_sorted();
         invariant!(is_ordered, "the sessions are ordered by their last use");
 
@@ -1009,7 +1019,7 @@ impl SessionTable {
         );
 
         invariant!(
-            self.sum == self.sum_from_scratch(),
+            self.hash_sum == self.recompute_hash_sum(),
             "the hash of the session table is that of its contents"
         );
         self.owners.check(self.len())?;
@@ -1023,8 +1033,8 @@ impl SessionTable {
         let own_deadlines = self
             .by_client
             .keys()
-            .filter_map(|id| Some((*id, own_deadline(&self.by_client, &self.sessions, *id)?)));
-        self.own_expiries.check(own_deadlines)?;
+            .filter_map(|id| Some((*id, custom_expiry(&self.by_client, &self.sessions, *id)?)));
+        self.custom_expiries.check(own_deadlines)?;
         self.sessions
             .iter()
             .try_for_each(|session| self.check_session(session))
@@ -1070,7 +1080,7 @@ impl SessionTable {
                 found == (Some((*client, first_seq)), *owner),
                 "a session lists its own replies"
             );
-            for Written { seq, status, .. } in writes {
+            for ExecutedWrite { seq, status, .. } in writes {
                 invariant!(
                     session.is_refused(seq) == (status == Some(ReplyStatus::Refused)),
                     "a refusal outlasts its reply"
@@ -1080,7 +1090,7 @@ impl SessionTable {
         Ok(())
     }
 
-    fn sum_from_scratch(&self) -> u64 {
+    fn recompute_hash_sum(&self) -> u64 {
         let sessions = self.sessions.iter().map(|session| {
             session
                 .compute_hash()
@@ -1102,12 +1112,12 @@ impl SessionState {
     ) -> Self {
         let mut session = Self {
             client,
-            used_index: used.index,
-            used_time: used.time,
+            last_used_index: used.index,
+            last_used_at: used.time,
             owner,
             address,
-            opened,
-            own_expiry: Duration::ZERO,
+            opened_at: opened,
+            custom_timeout: Duration::ZERO,
             window,
             refused: None,
             runs: VecDeque::new(),
@@ -1167,7 +1177,7 @@ impl SessionState {
     }
 
     /// Looks up the cached reply to `seq`. A miss scans fewer than `seq_window` runs.
-    fn cached(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
+    fn cached_reply(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
         let end = self.runs.partition_point(|run| run.first_seq <= seq);
         self.runs
             .range(..end)
@@ -1215,14 +1225,14 @@ impl SessionState {
 
     fn compute_hash(&self) -> u64 {
         let address = self.address.word();
-        let lifetime = self.opened.as_nanos().rotate_left(16)
-            ^ (self.own_expiry.as_nanos() as u64).rotate_left(40);
+        let lifetime = self.opened_at.as_nanos().rotate_left(16)
+            ^ (self.custom_timeout.as_nanos() as u64).rotate_left(40);
         let origin = address ^ lifetime ^ u64::from(self.owner).rotate_left(48);
         mix(&[
             SESSION_HASH_TAG,
             self.client,
-            self.used_index,
-            self.used_time.as_nanos(),
+            self.last_used_index,
+            self.last_used_at.as_nanos(),
             self.window.first(),
             origin,
         ])
@@ -1236,7 +1246,9 @@ fn read_window(from: &mut FieldReader<'_>, width: u64) -> Result<Window, Snapsho
     let mut previous = None;
     for _ in 0..from.u64()? {
         let seq = from.u64()?;
-        if previous.is_some_and(|previous| seq <= previous) || window.place(seq) != Place::Inside {
+        if previous.is_some_and(|previous| seq <= previous)
+            || window.locate(seq) != SeqPosition::Inside
+        {
             return Err(SnapshotError::Damaged(
                 "an executed seq is out of order or outside the window",
             ));
@@ -1248,16 +1260,16 @@ fn read_window(from: &mut FieldReader<'_>, width: u64) -> Result<Window, Snapsho
 }
 
 /// When an open session with its own timeout will expire, unless it is used again.
-fn own_deadline(
+fn custom_expiry(
     by_client: &BTreeMap<u64, Handle>,
     sessions: &OrderedSlab<SessionState>,
     client: u64,
 ) -> Option<Instant> {
     let session = sessions.get(*by_client.get(&client)?);
-    if session.own_expiry.is_zero() {
+    if session.custom_timeout.is_zero() {
         return None;
     }
-    Some(session.used_time + session.own_expiry)
+    Some(session.last_used_at + session.custom_timeout)
 }
 
 /// Whether executing `earlier` can prevent `later` from being executed.

@@ -52,12 +52,12 @@ impl Owners {
         Ok(())
     }
 
-    pub(super) fn first(&self, owner: u32) -> Option<u64> {
+    pub(super) fn oldest_session(&self, owner: u32) -> Option<u64> {
         self.sessions.get(&owner)?.first().copied()
     }
 
     /// The highest session count of any key, and that key's oldest session.
-    pub(super) fn most(&self) -> Option<(usize, u64)> {
+    pub(super) fn busiest(&self) -> Option<(usize, u64)> {
         let (count, owner) = self.by_count.last()?;
         Some((*count, *self.sessions.get(owner)?.first()?))
     }

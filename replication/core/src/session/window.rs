@@ -3,14 +3,14 @@
 pub(super) struct Window {
     first: u64,
     width: u64,
-    executed: u64,
+    executed_count: u64,
     /// A ring of bits. Its size is a power of two, at least `width`, so a seq's position doesn't
     /// depend on `first`.
     words: Box<[u64]>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Place {
+pub(super) enum SeqPosition {
     Below,
     Inside,
     Above,
@@ -25,7 +25,7 @@ impl Window {
         Self {
             first: 0,
             width,
-            executed: 0,
+            executed_count: 0,
             words: vec![0; bits / 64].into(),
         }
     }
@@ -34,41 +34,41 @@ impl Window {
         self.first
     }
 
-    pub(super) const fn place(&self, seq: u64) -> Place {
+    pub(super) const fn locate(&self, seq: u64) -> SeqPosition {
         if seq < self.first {
-            Place::Below
+            SeqPosition::Below
         } else if seq - self.first < self.width {
-            Place::Inside
+            SeqPosition::Inside
         } else {
-            Place::Above
+            SeqPosition::Above
         }
     }
 
     #[inline(always)]
     pub(super) fn contains(&self, seq: u64) -> bool {
-        let (word, bit) = self.bit(seq);
-        self.place(seq) == Place::Inside && self.words[word] & bit != 0
+        let (word, bit) = self.word_and_mask(seq);
+        self.locate(seq) == SeqPosition::Inside && self.words[word] & bit != 0
     }
 
     /// `seq` must be inside the window and not yet present.
     #[inline(always)]
     pub(super) fn insert(&mut self, seq: u64) {
         verify!(
-            self.place(seq) == Place::Inside && !self.contains(seq),
+            self.locate(seq) == SeqPosition::Inside && !self.contains(seq),
             "seq {seq} is new and inside the window"
         );
-        let (word, bit) = self.bit(seq);
+        let (word, bit) = self.word_and_mask(seq);
         self.words[word] |= bit;
-        self.executed += 1;
+        self.executed_count += 1;
     }
 
     /// Slides the window forward to `first`, passing the seqs that drop out to `forget` in order.
     pub(super) fn advance(&mut self, first: u64, mut forget: impl FnMut(u64)) {
-        while self.first < first && self.executed > 0 {
-            let (word, bit) = self.bit(self.first);
+        while self.first < first && self.executed_count > 0 {
+            let (word, bit) = self.word_and_mask(self.first);
             if self.words[word] & bit != 0 {
                 self.words[word] &= !bit;
-                self.executed -= 1;
+                self.executed_count -= 1;
                 forget(self.first);
             }
             self.first += 1;
@@ -79,11 +79,11 @@ impl Window {
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> {
         let seqs = (0..self.width).map_while(|offset| self.first.checked_add(offset));
         seqs.filter(|&seq| self.contains(seq))
-            .take(self.executed as usize)
+            .take(self.executed_count as usize)
     }
 
     pub(super) const fn len(&self) -> u64 {
-        self.executed
+        self.executed_count
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
@@ -93,14 +93,14 @@ impl Window {
             .map(|word| u64::from(word.count_ones()))
             .sum();
         invariant!(
-            bits == self.executed,
+            bits == self.executed_count,
             "a window has one bit for each executed seq"
         );
         Ok(())
     }
 
     #[inline(always)]
-    fn bit(&self, seq: u64) -> (usize, u64) {
+    fn word_and_mask(&self, seq: u64) -> (usize, u64) {
         let position = seq as usize & (self.words.len() * 64 - 1);
         (position / 64, 1 << (position % 64))
     }
@@ -118,15 +118,20 @@ mod tests {
     fn at_the_limit_and_one_past_it() {
         let mut window = Window::new(3);
         assert_eq!(
-            [0, 2, 3].map(|seq| window.place(seq)),
-            [Place::Inside, Place::Inside, Place::Above]
+            [0, 2, 3].map(|seq| window.locate(seq)),
+            [SeqPosition::Inside, SeqPosition::Inside, SeqPosition::Above]
         );
 
         window.insert(2);
         window.advance(2, |_| panic!("0 and 1 were not executed"));
         assert_eq!(
-            [1, 2, 4, 5].map(|seq| window.place(seq)),
-            [Place::Below, Place::Inside, Place::Inside, Place::Above]
+            [1, 2, 4, 5].map(|seq| window.locate(seq)),
+            [
+                SeqPosition::Below,
+                SeqPosition::Inside,
+                SeqPosition::Inside,
+                SeqPosition::Above
+            ]
         );
         assert!(window.contains(2));
 
@@ -142,7 +147,7 @@ mod tests {
         let mut forgotten = Vec::new();
         window.advance(u64::MAX, |seq| forgotten.push(seq));
         assert_eq!(forgotten, [1023]);
-        assert_eq!(window.place(u64::MAX), Place::Inside);
+        assert_eq!(window.locate(u64::MAX), SeqPosition::Inside);
         window.insert(u64::MAX);
         assert_eq!(window.iter().collect::<Vec<_>>(), [u64::MAX]);
         window.advance(u64::MAX, |_| panic!("the window did not move"));
@@ -166,7 +171,7 @@ mod tests {
                     prop_assert!(forgotten.into_iter().eq(std::mem::replace(&mut model, kept)));
                 } else {
                     let seq = window.first() + by;
-                    prop_assert_eq!(window.place(seq) == Place::Inside, by < width);
+                    prop_assert_eq!(window.locate(seq) == SeqPosition::Inside, by < width);
                     prop_assert_eq!(window.contains(seq), model.contains(&seq));
                     if by < width && model.insert(seq) {
                         window.insert(seq);

@@ -127,7 +127,7 @@ impl SnapshotStore for MemorySnapshotStore {
 
         let mut state = ChunkReader::new(info, read_chunk);
         let meta = state
-            .meta()
+            .read_meta()
             .map_err(|error| StorageError::Damaged(format!("snapshot {id:016x}: {error}")))?;
         Ok(Some(Opened {
             info,
@@ -148,7 +148,7 @@ impl SnapshotStore for MemorySnapshotStore {
 
     fn receive(&mut self, chunk: &Chunk) -> Result<Received, StorageError> {
         let Some(Incoming { reception, chunks }) = &mut self.receiving else {
-            return Ok(Received::Refused(Refusal::NothingBegun));
+            return Ok(Received::Refused(Refusal::NotReceiving));
         };
 
         let received = reception.validate(chunk);
@@ -165,15 +165,15 @@ impl SnapshotStore for MemorySnapshotStore {
         Some(self.receiving.as_ref()?.reception.info())
     }
 
-    fn missing(&self, from: u64) -> Option<u64> {
-        self.receiving.as_ref()?.reception.missing(from)
+    fn next_missing(&self, from: u64) -> Option<u64> {
+        self.receiving.as_ref()?.reception.next_missing(from)
     }
 
     fn seal(&mut self) -> Result<Sealed, StorageError> {
         let Some(incoming) = self.receiving.take() else {
-            return Ok(Sealed::NothingBegun);
+            return Ok(Sealed::NotReceiving);
         };
-        if let Some(missing) = incoming.reception.missing(0) {
+        if let Some(missing) = incoming.reception.next_missing(0) {
             self.receiving = Some(incoming);
             return Ok(Sealed::Missing(missing));
         }
@@ -188,7 +188,7 @@ impl SnapshotStore for MemorySnapshotStore {
         }
 
         self.insert(info, incoming.chunks.into_values().collect());
-        Ok(Sealed::Whole(info))
+        Ok(Sealed::Complete(info))
     }
 
     fn abandon(&mut self) -> Result<(), StorageError> {

@@ -36,12 +36,13 @@ use bytes::Bytes;
 use crate::id::{LogIndex, Term};
 use crate::storage::error::StorageError;
 
-pub use crate::storage::snapshot_info::{CHUNK_LEN, SnapshotInfo, chunks_of};
+pub use crate::storage::snapshot_info::{CHUNK_LEN, SnapshotInfo, chunk_count};
 pub use memory::MemorySnapshotStore;
 pub use stream::chunk_checksum;
 pub use window::ChunkWindow;
 pub use work::{
-    Reader, SCRUB_STEP_CHUNKS, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted, save_snapshot,
+    ChunkRequester, SCRUB_STEP_CHUNKS, SnapshotRequest, SnapshotStoreEvent, SnapshotStoreWork,
+    save_snapshot,
 };
 
 /// A part of a snapshot's stream.
@@ -100,7 +101,7 @@ pub enum Received {
     /// The chunk was stored.
     New,
     /// The chunk was a duplicate.
-    Known,
+    Duplicate,
     /// The chunk was refused.
     Refused(Refusal),
 }
@@ -109,7 +110,7 @@ pub enum Received {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
     /// No snapshot is being received.
-    NothingBegun,
+    NotReceiving,
     /// The chunk's number or length is wrong, the snapshot is too large, or the chunk is too far
     /// past the first gap.
     Mismatch,
@@ -121,13 +122,13 @@ pub enum Refusal {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sealed {
     /// The snapshot is complete and stored.
-    Whole(SnapshotInfo),
+    Complete(SnapshotInfo),
     /// This is the first missing chunk. Reception continues.
     Missing(u64),
     /// The chunks don't hash to the expected id or contain malformed tables, and were discarded.
     Invalid,
     /// No snapshot is being received.
-    NothingBegun,
+    NotReceiving,
 }
 
 /// Stores snapshots. See the [module documentation](self) for the contract.
@@ -170,7 +171,7 @@ pub trait SnapshotStore: Send {
     fn receiving(&self) -> Option<SnapshotInfo>;
 
     /// The first chunk at or after `from` that hasn't been received.
-    fn missing(&self, from: u64) -> Option<u64>;
+    fn next_missing(&self, from: u64) -> Option<u64>;
 
     /// Adds the received snapshot to the store, if it's complete and matches its id.
     fn seal(&mut self) -> Result<Sealed, StorageError>;

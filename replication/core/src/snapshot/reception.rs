@@ -41,7 +41,7 @@ impl Reception {
         }
 
         if self.contains(number) {
-            return Received::Known;
+            return Received::Duplicate;
         }
         if chunk_checksum(number, &chunk.bytes) != chunk.checksum {
             return Received::Refused(Refusal::Checksum);
@@ -66,7 +66,7 @@ impl Reception {
     }
 
     /// The first missing chunk at or after `from`.
-    pub fn missing(&self, from: u64) -> Option<u64> {
+    pub fn next_missing(&self, from: u64) -> Option<u64> {
         if self.count == self.info.chunks() {
             return None;
         }
@@ -128,7 +128,7 @@ mod tests {
                 }
                 for from in [0, number, chunks - 1, chunks] {
                     let missing = (from..chunks).find(|number| !model.contains(number));
-                    prop_assert_eq!(reception.missing(from), missing);
+                    prop_assert_eq!(reception.next_missing(from), missing);
                 }
             }
         }

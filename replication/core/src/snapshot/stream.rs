@@ -142,8 +142,8 @@ impl Write for ChunkWriter<'_> {
 /// Reassembles a snapshot's stream, verifying each chunk and finally the id.
 pub struct ChunkReader<F> {
     info: SnapshotInfo,
-    read: F,
-    next: u64,
+    read_chunk: F,
+    next_number: u64,
     bytes: Bytes,
     /// `None` once the id has been verified.
     hasher: Option<SnapshotHasher>,
@@ -155,15 +155,15 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> ChunkReader<F> {
         let hasher = Some(SnapshotHasher::new(info.index, info.term));
         Self {
             info,
-            read,
-            next: 0,
+            read_chunk: read,
+            next_number: 0,
             bytes: Bytes::new(),
             hasher,
         }
     }
 
     /// Reads the metadata. Must be called first.
-    pub fn meta(&mut self) -> io::Result<Bytes> {
+    pub fn read_meta(&mut self) -> io::Result<Bytes> {
         let mut len = [0; 4];
         self.read_exact(&mut len)?;
         let len = u32::from_be_bytes(len) as usize;
@@ -177,27 +177,27 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> ChunkReader<F> {
     }
 
     /// Loads and verifies the next chunk. After the last one, also verifies the snapshot's id.
-    fn next_chunk(&mut self) -> io::Result<()> {
+    fn load_next_chunk(&mut self) -> io::Result<()> {
         let Chunk {
             number,
             checksum,
             bytes,
-        } = (self.read)(self.next)?;
-        if number != self.next
+        } = (self.read_chunk)(self.next_number)?;
+        if number != self.next_number
             || bytes.len() != self.info.chunk_len(number)
             || chunk_checksum(number, &bytes) != checksum
         {
             return Err(damaged(&format!(
                 "chunk {} does not match its checksum",
-                self.next
+                self.next_number
             )));
         }
 
-        self.next += 1;
+        self.next_number += 1;
         if let Some(hasher) = &mut self.hasher {
             hasher.add(checksum);
         }
-        if self.next == self.info.chunks()
+        if self.next_number == self.info.chunks()
             && let Some(hasher) = self.hasher.take()
             && hasher.finish(self.info.len) != self.info.id
         {
@@ -212,8 +212,8 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> ChunkReader<F> {
 
 impl<F: FnMut(u64) -> io::Result<Chunk>> Read for ChunkReader<F> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if self.bytes.is_empty() && self.next < self.info.chunks() {
-            self.next_chunk()?;
+        if self.bytes.is_empty() && self.next_number < self.info.chunks() {
+            self.load_next_chunk()?;
         }
 
         let len = buf.len().min(self.bytes.len());
@@ -267,7 +267,7 @@ mod tests {
 
         let is_read = |info| {
             ChunkReader::new(info, |number: u64| Ok(kept[number as usize].clone()))
-                .meta()
+                .read_meta()
                 .is_ok()
         };
         assert_eq!([own, other].map(is_read), [true, false]);

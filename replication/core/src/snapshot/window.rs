@@ -9,7 +9,7 @@ use crate::flow::{Flow, Queueing};
 
 /// Reordering tolerance, on top of a quarter of the round trip, before an overtaken chunk counts as
 /// lost.
-const REORDERING: Duration = Duration::from_millis(1);
+const REORDER_TOLERANCE: Duration = Duration::from_millis(1);
 
 /// Chunks are requested in batches of at least this many, or a quarter of the window if that's
 /// less.
@@ -17,7 +17,7 @@ const BATCH_MIN: usize = 16;
 
 /// Windows below this many chunks tolerate rare losses, which would otherwise end slow start far
 /// too early: at 1% datagram loss, after about 17 chunks.
-const TOLERANT_BELOW: usize = 64;
+const SMALL_WINDOW_CHUNKS: usize = 64;
 
 /// Arrivals needed per lost chunk for the loss to count as rare.
 const ARRIVALS_PER_RARE_LOSS: usize = 8;
@@ -31,7 +31,7 @@ pub struct ChunkWindow {
     /// Outstanding requests by chunk number.
     requests: BTreeMap<u64, ChunkRequest>,
     /// Outstanding chunk numbers by request `seq`.
-    order: BTreeMap<u64, u64>,
+    chunks_by_seq: BTreeMap<u64, u64>,
     last_seq: u64,
     /// Requests for chunks below this number count as retransmissions.
     first_unrequested: u64,
@@ -44,7 +44,7 @@ pub struct ChunkWindow {
 
 #[derive(Clone, Copy, Debug)]
 struct ChunkRequest {
-    sent: Instant,
+    sent_at: Instant,
     seq: u64,
     is_retransmitted: bool,
 }
@@ -56,7 +56,7 @@ impl ChunkWindow {
             flow: Flow::new(chunks_max.max(1).saturating_mul(CHUNK_LEN)),
             path: PathDelay::default(),
             requests: BTreeMap::new(),
-            order: BTreeMap::new(),
+            chunks_by_seq: BTreeMap::new(),
             last_seq: 0,
             first_unrequested: 0,
             highest_answered_seq: 0,
@@ -94,7 +94,7 @@ impl ChunkWindow {
     }
 
     /// Whether this chunk is in flight.
-    pub fn awaits(&self, number: u64) -> bool {
+    pub fn is_in_flight(&self, number: u64) -> bool {
         self.requests.contains_key(&number)
     }
 
@@ -109,24 +109,24 @@ impl ChunkWindow {
     }
 
     /// Records a request for a chunk.
-    pub fn ask(&mut self, now: Instant, number: u64) {
-        if self.awaits(number) {
+    pub fn on_requested(&mut self, now: Instant, number: u64) {
+        if self.is_in_flight(number) {
             return;
         }
 
         self.last_seq += 1;
         let request = ChunkRequest {
-            sent: now,
+            sent_at: now,
             seq: self.last_seq,
             is_retransmitted: number < self.first_unrequested,
         };
         self.requests.insert(number, request);
-        self.order.insert(request.seq, number);
+        self.chunks_by_seq.insert(request.seq, number);
         self.first_unrequested = self.first_unrequested.max(number.saturating_add(1));
-        self.flow.sent(now, CHUNK_LEN);
+        self.flow.on_sent(now, CHUNK_LEN);
 
         verify!(
-            self.order.len() == self.requests.len(),
+            self.chunks_by_seq.len() == self.requests.len(),
             "each chunk in flight has one sequence number"
         );
         let bytes_in_flight = self.requests.len() * CHUNK_LEN;
@@ -138,22 +138,23 @@ impl ChunkWindow {
 
     /// Records a chunk's arrival. Returns its round-trip time if it was in flight and requested
     /// only once.
-    pub fn arrived(&mut self, now: Instant, number: u64) -> Option<Duration> {
+    pub fn on_received(&mut self, now: Instant, number: u64) -> Option<Duration> {
         let request = self.requests.remove(&number)?;
-        self.order.remove(&request.seq);
-        self.loss_tokens = (self.loss_tokens + 1).min(TOLERANT_BELOW);
+        self.chunks_by_seq.remove(&request.seq);
+        self.loss_tokens = (self.loss_tokens + 1).min(SMALL_WINDOW_CHUNKS);
 
         // After a retransmission, the chunk may answer the earlier request. Use its delay anyway
         // unless it's implausibly short, because a timeout retransmits the whole window.
-        let elapsed = now.since(request.sent);
+        let elapsed = now.since(request.sent_at);
         let is_plausible =
             !request.is_retransmitted || self.path.base().is_some_and(|base| elapsed >= base);
         let queueing = if is_plausible {
             Queueing::observe(&mut self.path, now, elapsed)
         } else {
-            Queueing::Begun
+            Queueing::Building
         };
-        self.flow.arrived(now, request.sent, CHUNK_LEN, queueing);
+        self.flow
+            .on_delivered(now, request.sent_at, CHUNK_LEN, queueing);
 
         let sample = if request.is_retransmitted {
             None
@@ -170,8 +171,8 @@ impl ChunkWindow {
     /// Drops a chunk from the window without a sample, because it came from an earlier source.
     pub fn forget(&mut self, number: u64) {
         if let Some(request) = self.requests.remove(&number) {
-            self.order.remove(&request.seq);
-            self.flow.forget(CHUNK_LEN);
+            self.chunks_by_seq.remove(&request.seq);
+            self.flow.release(CHUNK_LEN);
         }
     }
 
@@ -179,9 +180,9 @@ impl ChunkWindow {
     /// passed. Returns their numbers.
     pub fn take_overtaken(&mut self, now: Instant) -> Vec<u64> {
         let answered_seq = self.highest_answered_seq;
-        let tolerance = self.round_trip * 5 / 4 + REORDERING;
+        let tolerance = self.round_trip * 5 / 4 + REORDER_TOLERANCE;
         self.take_lost(now, |request| {
-            request.seq < answered_seq && now.since(request.sent) > tolerance
+            request.seq < answered_seq && now.since(request.sent_at) > tolerance
         })
     }
 
@@ -199,23 +200,23 @@ impl ChunkWindow {
     /// Removes requests, oldest first, while `is_lost` holds, and returns their chunk numbers.
     fn take_lost(&mut self, now: Instant, is_lost: impl Fn(&ChunkRequest) -> bool) -> Vec<u64> {
         let mut lost = Vec::new();
-        while let Some(oldest) = self.order.first_entry()
+        while let Some(oldest) = self.chunks_by_seq.first_entry()
             && let Some(&request) = self.requests.get(oldest.get())
             && is_lost(&request)
         {
             let number = oldest.remove();
             self.requests.remove(&number);
 
-            let is_window_small = self.flow.size() < TOLERANT_BELOW * CHUNK_LEN;
+            let is_window_small = self.flow.size() < SMALL_WINDOW_CHUNKS * CHUNK_LEN;
             if is_window_small && self.loss_tokens >= ARRIVALS_PER_RARE_LOSS {
                 self.loss_tokens -= ARRIVALS_PER_RARE_LOSS;
             } else if self.path.base().is_some() {
                 // Shrink only after the first sample: until then, the timeout may just be too
                 // short.
-                self.flow.lost(now, request.sent, CHUNK_LEN);
+                self.flow.on_lost(now, request.sent_at, CHUNK_LEN);
             }
 
-            self.flow.forget(CHUNK_LEN);
+            self.flow.release(CHUNK_LEN);
             lost.push(number);
         }
         lost
@@ -238,11 +239,11 @@ mod tests {
             let numbers = next..next + window.available() as u64;
             next = numbers.end;
             for number in numbers.clone() {
-                window.ask(at(sent), number);
+                window.on_requested(at(sent), number);
             }
             assert_eq!(window.available(), 0);
             numbers
-                .filter_map(|number| window.arrived(at(sent + 60), number))
+                .filter_map(|number| window.on_received(at(sent + 60), number))
                 .count()
         });
         assert_eq!(flights, [8, 16, 32, 50, 50]);
@@ -252,17 +253,20 @@ mod tests {
     fn only_an_overtaken_chunk_is_lost_and_its_second_copy_measures_nothing() {
         let mut window = ChunkWindow::new(50);
         for number in 0..3 {
-            window.ask(at(0), number);
+            window.on_requested(at(0), number);
         }
-        assert_eq!(window.arrived(at(40), 1), Some(Duration::from_millis(40)));
+        assert_eq!(
+            window.on_received(at(40), 1),
+            Some(Duration::from_millis(40))
+        );
         assert_eq!(
             [51, 52].map(|millis| window.take_overtaken(at(millis))),
             [vec![], vec![0]]
         );
 
-        window.ask(at(52), 0);
+        window.on_requested(at(52), 0);
         assert_eq!(
-            (window.arrived(at(53), 0), window.take_all(at(99))),
+            (window.on_received(at(53), 0), window.take_all(at(99))),
             (None, vec![2])
         );
     }
@@ -272,9 +276,9 @@ mod tests {
         for changes_source in [false, true] {
             let mut window = ChunkWindow::new(1024);
             for number in 0..2 {
-                window.ask(at(0), number);
+                window.on_requested(at(0), number);
             }
-            window.arrived(at(40), 0);
+            window.on_received(at(40), 0);
             window.mark_requested_below(1000);
 
             let lost = if changes_source {
@@ -286,10 +290,10 @@ mod tests {
 
             let room = window.available();
             for number in 1..=room as u64 {
-                window.ask(at(200), number);
+                window.on_requested(at(200), number);
             }
             for number in 2..=room as u64 {
-                window.arrived(at(240), number);
+                window.on_received(at(240), number);
             }
             assert_eq!(window.take_overtaken(at(252)), [1]);
             assert!(window.available() > room, "{changes_source}");
@@ -301,7 +305,7 @@ mod tests {
         let mut window = ChunkWindow::new(50);
         let room = window.available();
         for number in 0..room as u64 {
-            window.ask(at(0), number);
+            window.on_requested(at(0), number);
         }
         assert_eq!(
             (window.take_all(at(32)).len(), window.available()),
@@ -313,11 +317,11 @@ mod tests {
     fn a_chunk_of_an_earlier_source_measures_nothing() {
         let mut window = ChunkWindow::new(50);
         let room = window.available();
-        window.ask(at(0), 0);
+        window.on_requested(at(0), 0);
         window.forget(0);
         assert_eq!(
             (
-                window.arrived(at(1), 0),
+                window.on_received(at(1), 0),
                 window.available(),
                 window.take_all(at(9))
             ),

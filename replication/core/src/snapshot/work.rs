@@ -18,7 +18,7 @@ pub const SCRUB_STEP_CHUNKS: u64 = (SCRUB_STEP_BYTES / CHUNK_LEN) as u64;
 
 /// Who requested a snapshot chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reader {
+pub enum ChunkRequester {
     /// Another node.
     Peer(NodeId),
     /// An admin client downloading a backup.
@@ -39,17 +39,17 @@ pub enum Reader {
 /// Taking and installing snapshots are [`crate::applier::Work`], to order them with execution.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotStoreWork {
-    /// Read a chunk. Results in [`SnapshotStoreEvent::Read`], [`SnapshotStoreEvent::NotHere`] or
+    /// Read a chunk. Results in [`SnapshotStoreEvent::Read`], [`SnapshotStoreEvent::NotFound`] or
     /// [`SnapshotStoreEvent::Unreadable`].
     Read {
         /// The requester.
-        to: Reader,
+        to: ChunkRequester,
         /// Id of the snapshot.
         id: u64,
         /// Number of the chunk.
         number: u64,
     },
-    /// Call [`SnapshotStore::begin`]. No result.
+    /// Call [`SnapshotStore::start_next_job`]. No result.
     Begin(SnapshotInfo),
     /// Store a received chunk. Results in [`SnapshotStoreEvent::Received`].
     Receive(Chunk),
@@ -110,16 +110,16 @@ pub enum SnapshotStoreEvent {
     /// A chunk was read.
     Read {
         /// The requester.
-        to: Reader,
+        to: ChunkRequester,
         /// The chunk's snapshot.
         info: SnapshotInfo,
         /// The chunk.
         chunk: Chunk,
     },
     /// There is no such snapshot or chunk.
-    NotHere {
+    NotFound {
         /// The requester.
-        to: Reader,
+        to: ChunkRequester,
         /// Id of the snapshot.
         id: u64,
         /// Number of the chunk.
@@ -128,7 +128,7 @@ pub enum SnapshotStoreEvent {
     /// Reading a chunk failed.
     Unreadable {
         /// The requester.
-        to: Reader,
+        to: ChunkRequester,
         /// Id of the snapshot.
         id: u64,
         /// The reason.
@@ -176,7 +176,7 @@ impl SnapshotStoreEvent {
 
 /// Request to take a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SnapshotWanted {
+pub struct SnapshotRequest {
     /// Index of the last entry to include.
     pub index: LogIndex,
     /// Term of that entry.
@@ -185,10 +185,10 @@ pub struct SnapshotWanted {
     pub meta: Bytes,
 }
 
-/// Saves `state`, the state at [`SnapshotWanted::index`], as a snapshot. Any error is fatal.
+/// Saves `state`, the state at [`SnapshotRequest::index`], as a snapshot. Any error is fatal.
 pub fn save_snapshot(
     snapshot_store: &mut dyn SnapshotStore,
-    wanted: &SnapshotWanted,
+    wanted: &SnapshotRequest,
     state: Box<dyn SnapshotView>,
 ) -> Result<SnapshotStoreEvent, StorageError> {
     match snapshot_store.put(wanted.index, wanted.term, &wanted.meta, state) {

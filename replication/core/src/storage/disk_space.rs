@@ -36,14 +36,14 @@ impl DiskSpace {
     }
 
     /// Additional space needed to write `bytes` and stay above the floor.
-    pub fn missing_for(self, bytes: u64) -> u64 {
+    pub fn shortfall_for(self, bytes: u64) -> u64 {
         self.floor()
             .saturating_add(bytes)
             .saturating_sub(self.available)
     }
 
     /// Additional space needed to write `bytes` and stay above the reserve.
-    pub fn missing_above_reserve(self, bytes: u64) -> u64 {
+    pub fn reserve_shortfall_for(self, bytes: u64) -> u64 {
         self.reserve()
             .saturating_add(bytes)
             .saturating_sub(self.available)

@@ -174,10 +174,10 @@ fn classify(text: String, error: io::Error) -> StorageError {
 /// An embedding application can cause this at any time, so it must never be treated as damage.
 pub fn is_out_of_descriptors(error: &io::Error) -> bool {
     /// `ENFILE` and `EMFILE` on Linux and macOS, which have no stable `ErrorKind`.
-    const CODES: [i32; 2] = [23, 24];
+    const OPEN_FILES_ERRNOS: [i32; 2] = [23, 24];
     error
         .raw_os_error()
-        .is_some_and(|code| CODES.contains(&code))
+        .is_some_and(|code| OPEN_FILES_ERRNOS.contains(&code))
 }
 
 /// Extracts a [`StorageError::OpenFiles`] that a snapshot reader wrapped in `error`.

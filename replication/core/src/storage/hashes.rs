@@ -21,9 +21,9 @@ pub struct StateHash {
     /// differs from `program`'s.
     pub state: Option<u64>,
     /// Whether `state` is the library's hash of the tables rather than the service's own.
-    pub is_of_tables: bool,
+    pub is_table_hash: bool,
     /// The service version and build that computed the hashes.
-    pub program: BuildInfo,
+    pub build_info: BuildInfo,
 }
 
 impl StateHash {
@@ -41,7 +41,7 @@ impl StateHash {
 
     /// Returns `state` if it was computed the same way as `other`'s.
     pub(crate) fn comparable_state(&self, other: &Self) -> Option<u64> {
-        if self.is_of_tables != other.is_of_tables {
+        if self.is_table_hash != other.is_table_hash {
             return None;
         }
         self.state

@@ -105,7 +105,7 @@ pub struct Persist {
     pub compacted: Option<(LogIndex, Term)>,
     /// Set when the WAL is damaged, to keep this and later batches apart from earlier ones. Once
     /// the earlier records are compacted, a restart never reads those batches. Not stored.
-    pub starts_afresh: bool,
+    pub isolates_damage: bool,
     /// Hints that a checkpoint was taken since the previous batch, so a restart needs few of the
     /// earlier records. The storage may index them to avoid reading them at startup. Not stored.
     pub follows_checkpoint: bool,

@@ -52,7 +52,7 @@ impl SnapshotInfo {
 
     /// Number of chunks.
     pub fn chunks(&self) -> u64 {
-        chunks_of(self.len)
+        chunk_count(self.len)
     }
 
     /// Length of a chunk in bytes, or 0 if it's out of range.
@@ -63,6 +63,6 @@ impl SnapshotInfo {
 }
 
 /// Number of chunks in a stream of `len` bytes.
-pub fn chunks_of(len: u64) -> u64 {
+pub fn chunk_count(len: u64) -> u64 {
     len.div_ceil(CHUNK_LEN as u64)
 }

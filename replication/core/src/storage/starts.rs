@@ -15,7 +15,7 @@ pub struct Start {
     /// The process's random id.
     pub process: u32,
     /// Number of the last batch that the process found at startup, or 0.
-    pub loaded: u64,
+    pub last_loaded_batch: u64,
 }
 
 /// A node's most recent starts, oldest first. Empty without a disk.
@@ -54,13 +54,18 @@ impl Starts {
     /// contains process 7's batches 11 to 13, but not its batch 14 or anyone else's batch 12.
     /// Batches from before the oldest recorded start are assumed to match.
     pub fn has_batch(&self, process: u32, number: u64) -> bool {
-        let last_loaded = self.0.back().map_or(0, |newest| newest.loaded);
+        let last_loaded = self.0.back().map_or(0, |newest| newest.last_loaded_batch);
         if number > last_loaded {
             return false;
         }
 
         // The batch was written by the last process that started before it.
-        let Some(writer) = self.0.iter().rev().find(|start| start.loaded < number) else {
+        let Some(writer) = self
+            .0
+            .iter()
+            .rev()
+            .find(|start| start.last_loaded_batch < number)
+        else {
             return true;
         };
         !guard!("batch-of-other-process", writer.process != process)
@@ -83,7 +88,10 @@ mod tests {
 
     fn starts(all: impl IntoIterator<Item = (u32, u64)>) -> Starts {
         all.into_iter()
-            .map(|(process, loaded)| Start { process, loaded })
+            .map(|(process, loaded)| Start {
+                process,
+                last_loaded_batch: loaded,
+            })
             .collect()
     }
 
@@ -109,7 +117,7 @@ mod tests {
         assert!(!starts.has_batch(99, 1));
         starts.push(Start {
             process: 50,
-            loaded: 50,
+            last_loaded_batch: 50,
         });
         assert_eq!(starts.iter().len(), STARTS_MAX);
         assert_eq!(

@@ -11,7 +11,7 @@ pub struct Terms {
 
 impl Terms {
     /// Creates an empty sequence after `base`.
-    pub fn after(base: (LogIndex, Term)) -> Self {
+    pub fn starting_after(base: (LogIndex, Term)) -> Self {
         Self {
             base,
             runs: Vec::new(),
@@ -118,7 +118,7 @@ impl Terms {
         };
         if index == self.last || self.is_replaced_by((index, term)) {
             guard!("wal-tail-diverges-from-snapshot", index < self.last);
-            *self = Self::after((index, term));
+            *self = Self::starting_after((index, term));
         } else {
             self.base = (index, term);
             // Keep the run that contains the first remaining entry.
@@ -176,7 +176,7 @@ mod tests {
         let mut terms = Terms::default();
         terms.put(1, [1, 1, 1]);
         terms.compact((2, 2));
-        assert_eq!(terms, Terms::after((2, 2)));
+        assert_eq!(terms, Terms::starting_after((2, 2)));
     }
 
     proptest! {
@@ -212,7 +212,7 @@ mod tests {
                     list.extend(new);
                 }
 
-                let mut plain = Terms::after((base, list[0]));
+                let mut plain = Terms::starting_after((base, list[0]));
                 plain.put(base + 1, list[1..].iter().copied());
                 prop_assert_eq!(&terms, &plain);
                 for index in 0..=terms.last() + 1 {

@@ -74,16 +74,17 @@ impl MemoryWal {
     /// Removes the records from `first` on.
     pub fn truncate(&mut self, first: LogIndex) {
         self.terms.truncate(first);
-        self.records.truncate(self.retained());
+        self.records.truncate(self.retained_len());
     }
 
     /// Removes records as described for [`Terms::compact`].
     pub fn put_compacted(&mut self, compacted: (LogIndex, Term)) {
         self.terms.compact(compacted);
-        self.records.drain(..self.records.len() - self.retained());
+        self.records
+            .drain(..self.records.len() - self.retained_len());
     }
 
-    fn retained(&self) -> usize {
+    fn retained_len(&self) -> usize {
         let (base, _) = self.terms.base();
         (self.terms.last() - base) as usize
     }

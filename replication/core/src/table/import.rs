@@ -4,11 +4,11 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::pieces::PieceWriter;
 use super::record::{Record, StoredTable, write_pieces};
-use super::saved::Saved;
+use super::saved::Checkpoint;
 use super::{TableId, stream};
 use crate::service::table::file::TableFile;
 use crate::service::table::layers::Totals;
-use crate::snapshot::SnapshotWanted;
+use crate::snapshot::SnapshotRequest;
 use crate::storage::StorageError;
 
 const BATCH_BYTES: usize = 8 << 20;
@@ -17,14 +17,14 @@ const BATCH_BYTES: usize = 8 << 20;
 /// the file and dropping the import removes it.
 pub(super) struct Import {
     file: Arc<TableFile>,
-    buffer: BytesMut,
+    unparsed: BytesMut,
     tables_left: Option<u32>,
     tables: Vec<StoredTable>,
     rows_left: u64,
     last_key: Option<Bytes>,
     batch: Vec<Row>,
     batch_bytes: usize,
-    rest: PieceWriter,
+    trailing_state: PieceWriter,
 }
 
 struct Row {
@@ -37,20 +37,20 @@ impl Import {
     pub(super) fn new(file: Arc<TableFile>) -> Self {
         Self {
             file,
-            buffer: BytesMut::new(),
+            unparsed: BytesMut::new(),
             tables_left: None,
             tables: Vec::new(),
             rows_left: 0,
             last_key: None,
             batch: Vec::new(),
             batch_bytes: 0,
-            rest: PieceWriter::default(),
+            trailing_state: PieceWriter::default(),
         }
     }
 
     /// Imports the next bytes of an untrusted state that [has tables](stream::has_tables).
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
-        self.buffer.extend_from_slice(bytes);
+        self.unparsed.extend_from_slice(bytes);
         while self.parse_item()? {
             if self.batch_bytes >= BATCH_BYTES {
                 self.flush()?;
@@ -58,7 +58,7 @@ impl Import {
         }
 
         if self.has_all_tables() {
-            self.push_rest()?;
+            self.push_trailing_state()?;
         }
         Ok(())
     }
@@ -68,17 +68,17 @@ impl Import {
     }
 
     /// Buffers the state that follows the tables, and commits its pieces in batches.
-    fn push_rest(&mut self) -> Result<(), StorageError> {
+    fn push_trailing_state(&mut self) -> Result<(), StorageError> {
         if !self.batch.is_empty() {
             self.flush()?;
         }
 
-        self.rest.push(&self.buffer.split());
-        if self.rest.new_bytes() < BATCH_BYTES {
+        self.trailing_state.push(&self.unparsed.split());
+        if self.trailing_state.new_bytes() < BATCH_BYTES {
             return Ok(());
         }
 
-        let pieces = self.rest.take_new();
+        let pieces = self.trailing_state.take_new();
         self.file
             .engine()
             .commit(&mut |batch| write_pieces(batch, pieces.clone()))
@@ -87,7 +87,7 @@ impl Import {
     /// Parses the header, a table's length or a row. Returns `false` if more input is needed or the
     /// tables have ended.
     fn parse_item(&mut self) -> Result<bool, StorageError> {
-        let mut rest = &self.buffer[..];
+        let mut rest = &self.unparsed[..];
         if self.tables_left.is_none() {
             let Ok(_version) = rest.try_get_u16() else {
                 return Ok(false);
@@ -136,7 +136,7 @@ impl Import {
             return Ok(false);
         }
 
-        self.buffer.advance(self.buffer.len() - rest.len());
+        self.unparsed.advance(self.unparsed.len() - rest.len());
         Ok(true)
     }
 
@@ -160,19 +160,19 @@ impl Import {
     pub(super) fn finish(
         self,
         owner: u64,
-        wanted: &SnapshotWanted,
-    ) -> Result<Arc<Saved>, StorageError> {
+        wanted: &SnapshotRequest,
+    ) -> Result<Arc<Checkpoint>, StorageError> {
         if !self.has_all_tables() {
             return Err(StorageError::Damaged(
                 "the snapshot ends within its tables".to_owned(),
             ));
         }
 
-        let pieces = self.rest.finish();
+        let pieces = self.trailing_state.finish();
         let record = Record::new(owner, wanted, self.tables, self.file.last_id(), &pieces);
         self.file
             .engine()
             .commit(&mut |batch| record.write(batch, &pieces))?;
-        Ok(Saved::new(self.file, record))
+        Ok(Checkpoint::new(self.file, record))
     }
 }

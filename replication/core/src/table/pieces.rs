@@ -29,7 +29,7 @@ pub(super) struct PieceWriter {
     len: u64,
     new: BTreeMap<PieceHash, Bytes>,
     new_bytes: usize,
-    uncut: Vec<u8>,
+    pending_input: Vec<u8>,
 }
 
 pub(super) struct Pieces {
@@ -53,13 +53,13 @@ impl PieceWriter {
 
     pub(super) fn push(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let space = PIECE_LEN.end - self.uncut.len();
+            let space = PIECE_LEN.end - self.pending_input.len();
             let (head, rest) = bytes.split_at(bytes.len().min(space));
-            self.uncut.extend_from_slice(head);
+            self.pending_input.extend_from_slice(head);
             bytes = rest;
 
-            if self.uncut.len() == PIECE_LEN.end {
-                self.cut();
+            if self.pending_input.len() == PIECE_LEN.end {
+                self.cut_piece();
             }
         }
     }
@@ -78,8 +78,8 @@ impl PieceWriter {
     }
 
     pub(super) fn finish(mut self) -> Pieces {
-        while !self.uncut.is_empty() {
-            self.cut();
+        while !self.pending_input.is_empty() {
+            self.cut_piece();
         }
 
         let mut changes = self.take_new();
@@ -94,9 +94,9 @@ impl PieceWriter {
     }
 
     /// Cuts one piece off the buffered input, and queues it unless it is already stored.
-    fn cut(&mut self) {
-        let len = first_piece_len(&self.uncut);
-        let piece = &self.uncut[..len];
+    fn cut_piece(&mut self) {
+        let len = first_piece_len(&self.pending_input);
+        let piece = &self.pending_input[..len];
         let hash = SipHasher13::new().hash(piece).as_bytes();
         self.hashes.push(hash);
         self.len += len as u64;
@@ -108,7 +108,7 @@ impl PieceWriter {
                 self.new_bytes += len;
             }
         }
-        self.uncut.drain(..len);
+        self.pending_input.drain(..len);
     }
 }
 

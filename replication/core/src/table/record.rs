@@ -10,12 +10,12 @@ use super::{Batch, TableId, TableSize, Version};
 use crate::id::{LogIndex, Term};
 use crate::service::table::layers::Totals;
 use crate::service::{decode, encode};
-use crate::snapshot::{SnapshotInfo, SnapshotWanted};
+use crate::snapshot::{SnapshotInfo, SnapshotRequest};
 use crate::storage::StorageError;
 
-const TABLE: TableId = 0;
+const METADATA_TABLE: TableId = 0;
 /// The record's key. It can't collide with a piece, whose keys are longer.
-const KEY: &[u8] = b"checkpoint";
+const RECORD_KEY: &[u8] = b"checkpoint";
 /// Stored as the record's first field.
 const FORMAT: u16 = 2;
 
@@ -43,7 +43,7 @@ pub(super) struct StoredTable {
 impl Record {
     pub(super) fn new(
         owner: u64,
-        wanted: &SnapshotWanted,
+        wanted: &SnapshotRequest,
         tables: Vec<StoredTable>,
         last_id: TableId,
         pieces: &Pieces,
@@ -68,7 +68,7 @@ impl Record {
             + pieces.distinct * size_of::<PieceHash>() as u64
             + encoded.len() as u64;
         let metadata_size = TableSize {
-            id: TABLE,
+            id: METADATA_TABLE,
             len: pieces.distinct + 1,
             bytes,
         };
@@ -80,13 +80,13 @@ impl Record {
         batch.retain(&Vec::from_iter(sizes.chain([metadata_size])));
 
         let mut changes = pieces.changes.clone();
-        changes.insert(KEY.to_vec(), Some(encoded));
+        changes.insert(RECORD_KEY.to_vec(), Some(encoded));
         write_pieces(batch, changes)
     }
 
     /// Loads the file's checkpoint record, if it has one, and checks its format and owner.
     pub(super) fn read(version: &dyn Version, owner: u64) -> Result<Option<Self>, StorageError> {
-        let Some(bytes) = version.get(TABLE, KEY)? else {
+        let Some(bytes) = version.get(METADATA_TABLE, RECORD_KEY)? else {
             return Ok(None);
         };
         if let Ok((found, _)) = postcard::take_from_bytes::<u16>(&bytes)
@@ -121,7 +121,7 @@ impl Record {
     ) -> Result<Bytes, StorageError> {
         let missing = || StorageError::Damaged("a part of its checkpoint is missing".into());
         version
-            .get(TABLE, &self.pieces[position])?
+            .get(METADATA_TABLE, &self.pieces[position])?
             .ok_or_else(missing)
     }
 
@@ -148,8 +148,8 @@ impl Record {
         }
     }
 
-    pub(super) fn wanted(&self) -> SnapshotWanted {
-        SnapshotWanted {
+    pub(super) fn wanted(&self) -> SnapshotRequest {
+        SnapshotRequest {
             index: self.index,
             term: self.term,
             meta: self.meta.clone().into(),
@@ -165,5 +165,5 @@ pub(super) fn write_pieces(
     batch: &mut dyn Batch,
     changes: BTreeMap<Vec<u8>, Option<Bytes>>,
 ) -> Result<(), StorageError> {
-    batch.write(TABLE, &mut changes.into_iter())
+    batch.write(METADATA_TABLE, &mut changes.into_iter())
 }

@@ -10,12 +10,12 @@ use crate::service::table::layers::Layers;
 
 /// A checkpoint and its file. Deliberately holds no `Version`, which would stop compactions from
 /// freeing replaced data.
-pub(super) struct Saved {
+pub(super) struct Checkpoint {
     record: Record,
     file: Arc<TableFile>,
 }
 
-impl Saved {
+impl Checkpoint {
     /// `record` must be the file's last commit. From now on, closing the file doesn't delete it.
     pub(super) fn new(file: Arc<TableFile>, record: Record) -> Arc<Self> {
         file.set_obsolete(false);
@@ -34,7 +34,7 @@ impl Saved {
     pub(super) fn tables(&self) -> Vec<ByteTable> {
         let open = |table: &StoredTable| {
             let base = Base::new(&self.file, table.id);
-            ByteTable::of(Layers::stored(base, table.totals))
+            ByteTable::from_layers(Layers::on_disk(base, table.totals))
         };
         self.record.tables().iter().map(open).collect()
     }
@@ -45,18 +45,18 @@ impl Saved {
 pub(crate) struct PieceReader {
     /// Declared first so that it's dropped before the file.
     version: Arc<dyn Version>,
-    saved: Arc<Saved>,
-    next: usize,
+    checkpoint: Arc<Checkpoint>,
+    next_piece: usize,
     piece: Bytes,
 }
 
 impl PieceReader {
     /// `saved` must be the latest checkpoint in its file.
-    pub(super) fn new(saved: Arc<Saved>) -> Self {
+    pub(super) fn new(saved: Arc<Checkpoint>) -> Self {
         Self {
             version: saved.file().engine().version(),
-            saved,
-            next: 0,
+            checkpoint: saved,
+            next_piece: 0,
             piece: Bytes::new(),
         }
     }
@@ -64,11 +64,12 @@ impl PieceReader {
 
 impl Read for PieceReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let record = self.saved.record();
-        if self.piece.is_empty() && self.next < record.pieces().len() {
-            let piece = record.piece(&*self.version, self.next);
-            self.piece = piece.map_err(|error| io::Error::other(self.saved.file().fail(&error)))?;
-            self.next += 1;
+        let record = self.checkpoint.record();
+        if self.piece.is_empty() && self.next_piece < record.pieces().len() {
+            let piece = record.piece(&*self.version, self.next_piece);
+            self.piece = piece
+                .map_err(|error| io::Error::other(self.checkpoint.file().record_failure(&error)))?;
+            self.next_piece += 1;
         }
 
         let len = buf.len().min(self.piece.len());

@@ -11,7 +11,7 @@ use crate::service::SnapshotView;
 use crate::snapshot::reception::Reception;
 use crate::snapshot::stream::{ChunkReader, META_MAX, SnapshotHasher};
 use crate::snapshot::{
-    Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, SnapshotWanted,
+    Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotRequest, SnapshotStore,
 };
 use crate::storage::{StorageError, wrapped_open_files};
 
@@ -28,8 +28,8 @@ pub struct DurableSnapshotStore {
 
 struct Incoming {
     reception: Reception,
-    waiting: BTreeMap<u64, Chunk>,
-    next: u64,
+    unparsed_chunks: BTreeMap<u64, Chunk>,
+    next_chunk: u64,
     hasher: SnapshotHasher,
     target: Target,
 }
@@ -57,9 +57,9 @@ impl DurableSnapshotStore {
 
     /// Imports the buffered chunks up to the first gap, or hands them to the file store if the
     /// snapshot has no tables.
-    fn parse(&mut self, mut incoming: Incoming) -> Result<(), StorageError> {
-        while let Some(chunk) = incoming.waiting.get(&incoming.next).cloned() {
-            incoming.next += 1;
+    fn parse_chunks(&mut self, mut incoming: Incoming) -> Result<(), StorageError> {
+        while let Some(chunk) = incoming.unparsed_chunks.get(&incoming.next_chunk).cloned() {
+            incoming.next_chunk += 1;
             incoming.hasher.add(chunk.checksum);
 
             let pushed = match &mut incoming.target {
@@ -67,7 +67,7 @@ impl DurableSnapshotStore {
                 Target::Tables { import, .. } => import.push(&chunk.bytes),
                 Target::Unknown(prefix) => {
                     prefix.extend_from_slice(&chunk.bytes);
-                    let is_last_chunk = incoming.next == incoming.reception.info().chunks();
+                    let is_last_chunk = incoming.next_chunk == incoming.reception.info().chunks();
                     // The format version after the metadata tells whether there are tables.
                     let parts =
                         split_meta(prefix).filter(|(_, state)| state.len() >= size_of::<u16>());
@@ -92,7 +92,7 @@ impl DurableSnapshotStore {
                 Err(StorageError::Damaged(_)) => incoming.target = Target::Malformed,
                 pushed => pushed?,
             }
-            incoming.waiting = incoming.waiting.split_off(&incoming.next);
+            incoming.unparsed_chunks = incoming.unparsed_chunks.split_off(&incoming.next_chunk);
         }
 
         self.incoming = Some(incoming);
@@ -101,7 +101,7 @@ impl DurableSnapshotStore {
 
     fn hand_over_to_files(&mut self, incoming: &Incoming) -> Result<(), StorageError> {
         self.files.begin(incoming.reception.info())?;
-        for chunk in incoming.waiting.values() {
+        for chunk in incoming.unparsed_chunks.values() {
             self.files.receive(chunk)?;
         }
         Ok(())
@@ -158,7 +158,7 @@ impl SnapshotStore for DurableSnapshotStore {
             view.chunk(number).map_err(io::Error::other)
         });
 
-        let meta = state.meta().map_err(|error| {
+        let meta = state.read_meta().map_err(|error| {
             wrapped_open_files(&error)
                 .cloned()
                 .unwrap_or_else(|| StorageError::Damaged(error.to_string()))
@@ -178,8 +178,8 @@ impl SnapshotStore for DurableSnapshotStore {
         self.abandon()?;
         self.incoming = Some(Incoming {
             reception: Reception::new(info),
-            waiting: BTreeMap::new(),
-            next: 0,
+            unparsed_chunks: BTreeMap::new(),
+            next_chunk: 0,
             hasher: SnapshotHasher::new(info.index, info.term),
             target: Target::Unknown(Vec::new()),
         });
@@ -191,7 +191,7 @@ impl SnapshotStore for DurableSnapshotStore {
             return self.files.receive(chunk);
         };
 
-        let received = if chunk.number < incoming.next + EARLY_CHUNKS_MAX {
+        let received = if chunk.number < incoming.next_chunk + EARLY_CHUNKS_MAX {
             incoming.reception.validate(chunk)
         } else {
             Received::Refused(Refusal::Mismatch)
@@ -199,10 +199,10 @@ impl SnapshotStore for DurableSnapshotStore {
 
         if received == Received::New {
             incoming.reception.insert(chunk.number);
-            incoming.waiting.insert(chunk.number, chunk.clone());
+            incoming.unparsed_chunks.insert(chunk.number, chunk.clone());
         }
 
-        self.parse(incoming)?;
+        self.parse_chunks(incoming)?;
         Ok(received)
     }
 
@@ -213,15 +213,15 @@ impl SnapshotStore for DurableSnapshotStore {
         }
     }
 
-    fn missing(&self, from: u64) -> Option<u64> {
+    fn next_missing(&self, from: u64) -> Option<u64> {
         match &self.incoming {
-            Some(incoming) => incoming.reception.missing(from),
-            None => self.files.missing(from),
+            Some(incoming) => incoming.reception.next_missing(from),
+            None => self.files.next_missing(from),
         }
     }
 
     fn seal(&mut self) -> Result<Sealed, StorageError> {
-        if let Some(first) = self.missing(0) {
+        if let Some(first) = self.next_missing(0) {
             return Ok(Sealed::Missing(first));
         }
         let Some(incoming) = self.incoming.take() else {
@@ -237,13 +237,13 @@ impl SnapshotStore for DurableSnapshotStore {
             return Ok(Sealed::Invalid);
         };
 
-        let wanted = SnapshotWanted {
+        let wanted = SnapshotRequest {
             index: info.index,
             term: info.term,
             meta,
         };
         match self.store.finish_import(*import, &wanted, info.id) {
-            Ok(()) => Ok(Sealed::Whole(info)),
+            Ok(()) => Ok(Sealed::Complete(info)),
             Err(StorageError::Damaged(_)) => Ok(Sealed::Invalid),
             Err(error) => Err(error),
         }

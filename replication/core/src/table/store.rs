@@ -8,14 +8,14 @@ use bytes::Bytes;
 use super::import::Import;
 use super::pieces::PieceWriter;
 use super::record::{Record, StoredTable};
-use super::saved::{PieceReader, Saved};
+use super::saved::{Checkpoint, PieceReader};
 use super::stream::Image;
 use super::view::{Export, Step, View};
 use super::{Batch, ByteTable, EngineFiles, TableId};
 use crate::panics::{catch, lock};
 use crate::service::table::bytewise::WeakTable;
 use crate::service::table::file::{Base, Directory, TableFile};
-use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent, SnapshotWanted};
+use crate::snapshot::{SnapshotInfo, SnapshotRequest, SnapshotStoreEvent};
 use crate::storage::StorageError;
 
 const COPIED_ROWS_MAX: usize = 256;
@@ -33,7 +33,7 @@ pub struct Store {
     /// Never held while waiting for the disk.
     state: Mutex<State>,
     /// Held during a commit, so that the replica's state can't be replaced meanwhile.
-    committing: Mutex<()>,
+    commit_lock: Mutex<()>,
     /// The applier only needs this lock to install a snapshot.
     views: Mutex<Views>,
 }
@@ -54,15 +54,15 @@ struct Placement<'a> {
 
 #[derive(Default)]
 struct State {
-    saved: Option<Arc<Saved>>,
+    newest_checkpoint: Option<Arc<Checkpoint>>,
     /// The file for the next checkpoint, or `None` if it must create one.
-    live: Option<Arc<TableFile>>,
+    live_file: Option<Arc<TableFile>>,
     /// The service's tables that are stored in the live file.
     tables: BTreeMap<TableId, WeakTable>,
     /// Incremented whenever the whole state is replaced, such as by a snapshot.
     generation: u64,
-    last_number: u64,
-    leftovers: Vec<u64>,
+    last_file_number: u64,
+    leftover_files: Vec<u64>,
 }
 
 impl Store {
@@ -77,18 +77,21 @@ impl Store {
         let directory = Arc::new(Directory {
             files,
             failure: OnceLock::new(),
-            setting_aside: Mutex::default(),
+            set_aside_lock: Mutex::default(),
         });
         let mut state = State {
-            last_number: numbers.last().copied().unwrap_or(0),
+            last_file_number: numbers.last().copied().unwrap_or(0),
             ..State::default()
         };
 
-        let index_of =
-            |saved: &Option<Arc<Saved>>| saved.as_ref().map(|saved| saved.record().info().index);
+        let index_of = |saved: &Option<Arc<Checkpoint>>| {
+            saved.as_ref().map(|saved| saved.record().info().index)
+        };
         for &number in &numbers {
             match Self::load(&directory, number, owner) {
-                Ok(found) if index_of(&found) >= index_of(&state.saved) => state.saved = found,
+                Ok(found) if index_of(&found) >= index_of(&state.newest_checkpoint) => {
+                    state.newest_checkpoint = found
+                }
                 Ok(_) => {}
                 Err(error @ StorageError::Damaged(_)) => {
                     tracing::warn!(
@@ -101,15 +104,15 @@ impl Store {
             }
         }
 
-        if let Some(saved) = &state.saved {
+        if let Some(saved) = &state.newest_checkpoint {
             numbers.retain(|number| *number != saved.file().number());
         }
-        state.leftovers = numbers;
+        state.leftover_files = numbers;
         Ok(Arc::new(Self {
             directory,
             owner,
             state: state.into(),
-            committing: Mutex::default(),
+            commit_lock: Mutex::default(),
             views: Mutex::default(),
         }))
     }
@@ -119,7 +122,7 @@ impl Store {
         directory: &Arc<Directory>,
         number: u64,
         owner: u64,
-    ) -> Result<Option<Arc<Saved>>, StorageError> {
+    ) -> Result<Option<Arc<Checkpoint>>, StorageError> {
         let file = TableFile::open(directory, number)?;
         // An import can't be resumed after a restart, and the next one needs the space.
         file.set_obsolete(file.engine().is_unfinished_import());
@@ -129,15 +132,15 @@ impl Store {
             return Ok(None);
         };
 
-        file.reserve(record.last_id());
+        file.reserve_ids_through(record.last_id());
         record.check_pieces(&*version)?;
-        Ok(Some(Saved::new(file, record)))
+        Ok(Some(Checkpoint::new(file, record)))
     }
 
     /// The newest checkpoint and its metadata.
     pub fn checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
         self.state()
-            .saved
+            .newest_checkpoint
             .as_ref()
             .map(|saved| (saved.record().info(), saved.record().wanted().meta))
     }
@@ -161,7 +164,7 @@ impl Store {
     /// Frees disk space at startup by removing superseded files and
     /// [reclaiming](super::Engine::reclaim) garbage.
     pub fn reclaim(&self) -> Result<(), StorageError> {
-        let Some(saved) = self.state().saved.clone() else {
+        let Some(saved) = self.state().newest_checkpoint.clone() else {
             return Ok(());
         };
         self.remove_leftovers()?;
@@ -172,7 +175,7 @@ impl Store {
     /// Whether recent reads have waited for the disk.
     pub fn is_cold(&self) -> bool {
         self.state()
-            .live
+            .live_file
             .as_ref()
             .is_some_and(|file| file.engine().is_cold())
     }
@@ -186,24 +189,24 @@ impl Store {
     /// tables.
     pub(crate) fn commit(
         &self,
-        wanted: &SnapshotWanted,
+        wanted: &SnapshotRequest,
         generation: u64,
         write_rest: impl FnOnce(&mut dyn Write) -> io::Result<Vec<Image>>,
     ) -> Result<Option<SnapshotInfo>, StorageError> {
         self.check()?;
-        let _committing = lock(&self.committing);
+        let _committing = lock(&self.commit_lock);
         if self.generation() != generation {
             guard!("checkpoint-of-replaced-state");
             return Ok(None);
         }
 
         // Only pieces that are already in the live file can be reused.
-        let live = self.state().live.clone();
-        let is_in_live = |saved: &Arc<Saved>| {
+        let live = self.state().live_file.clone();
+        let is_in_live = |saved: &Arc<Checkpoint>| {
             live.as_ref()
                 .is_some_and(|live| Arc::ptr_eq(saved.file(), live))
         };
-        let previous = self.state().saved.clone().filter(is_in_live);
+        let previous = self.state().newest_checkpoint.clone().filter(is_in_live);
         let stored_pieces = previous
             .as_ref()
             .map_or(&[][..], |saved| saved.record().pieces());
@@ -247,22 +250,22 @@ impl Store {
             Err(error @ StorageError::Full(_)) => return Err(error),
             // Another thread may have found damage and renamed the file. Report that instead of a
             // missing path, so that the node repairs itself.
-            Err(error) => return Err(file.fail(&error)),
+            Err(error) => return Err(file.record_failure(&error)),
         }
 
         // The changes are now on disk, so the live tables can drop them from memory.
         for Placement { image, id, .. } in &placements {
             image
-                .origin
+                .live
                 .write()
                 .rebase(&image.copy.read(), Base::new(&file, *id));
         }
 
-        let saved = Saved::new(file, record);
+        let saved = Checkpoint::new(file, record);
         let tables = placements
             .iter()
-            .map(|placement| (placement.id, placement.image.origin.downgrade()));
-        self.adopt(&saved, tables.collect());
+            .map(|placement| (placement.id, placement.image.live.downgrade()));
+        self.set_current_checkpoint(&saved, tables.collect());
 
         self.remove_leftovers()?;
         Ok(Some(saved.record().info()))
@@ -271,12 +274,12 @@ impl Store {
     /// Makes `file` the live file, and assigns each table an id in it.
     fn place_tables<'a>(&self, file: &Arc<TableFile>, images: &'a [Image]) -> Vec<Placement<'a>> {
         let mut state = self.state();
-        state.live = Some(Arc::clone(file));
+        state.live_file = Some(Arc::clone(file));
 
         let mut unused = BTreeSet::from_iter(state.tables.keys().copied());
         let mut placements = Vec::with_capacity(images.len());
         for image in images {
-            let stored_id = image.origin.read().base().and_then(|base| base.id_in(file));
+            let stored_id = image.live.read().base().and_then(|base| base.id_in(file));
             let (id, is_new) = match stored_id {
                 Some(id) if unused.remove(&id) => (id, false),
                 _ => (file.new_id(), true),
@@ -317,11 +320,15 @@ impl Store {
         }
     }
 
-    fn adopt(&self, saved: &Arc<Saved>, tables: BTreeMap<TableId, WeakTable>) {
+    fn set_current_checkpoint(
+        &self,
+        saved: &Arc<Checkpoint>,
+        tables: BTreeMap<TableId, WeakTable>,
+    ) {
         let mut state = self.state();
         // Hold on to the old handles, so that no file is closed under the lock.
-        let _old_live = state.live.replace(Arc::clone(saved.file()));
-        let old_saved = state.saved.replace(Arc::clone(saved));
+        let _old_live = state.live_file.replace(Arc::clone(saved.file()));
+        let old_saved = state.newest_checkpoint.replace(Arc::clone(saved));
         state.tables = tables;
         drop(state);
 
@@ -334,11 +341,13 @@ impl Store {
 
     /// Checks the next part of the tables for damage, and returns whether that completed a pass.
     pub fn scrub(&self) -> Result<bool, StorageError> {
-        let file = match &self.state().saved {
+        let file = match &self.state().newest_checkpoint {
             Some(saved) => Arc::clone(saved.file()),
             None => return Ok(true),
         };
-        file.engine().scrub().map_err(|error| file.fail(&error))
+        file.engine()
+            .scrub()
+            .map_err(|error| file.record_failure(&error))
     }
 
     pub(crate) fn generation(&self) -> u64 {
@@ -354,15 +363,15 @@ impl Store {
     /// Switches to the view `id`, or failing that the newest checkpoint. Returns its tables and a
     /// reader for the rest of the state.
     pub(crate) fn resume(&self, id: u64) -> Result<(Vec<ByteTable>, PieceReader), StorageError> {
-        let _committing = lock(&self.committing);
-        let newest = self.state().saved.clone();
+        let _committing = lock(&self.commit_lock);
+        let newest = self.state().newest_checkpoint.clone();
         let saved = self
             .with_view(id, |view| Arc::clone(view.saved()))
             .or(newest.clone());
         self.check()?;
         let saved = saved.expect("the core only resumes from an existing checkpoint");
 
-        let is_overwritten = |newest: &Arc<Saved>| {
+        let is_overwritten = |newest: &Arc<Checkpoint>| {
             Arc::ptr_eq(newest.file(), saved.file())
                 && newest.record().info().index > saved.record().info().index
         };
@@ -375,27 +384,27 @@ impl Store {
         let ids = saved.record().tables().iter().map(|table| table.id);
         self.state().generation += 1;
         let handles = ids.zip(tables.iter().map(ByteTable::downgrade)).collect();
-        self.adopt(&saved, handles);
+        self.set_current_checkpoint(&saved, handles);
         Ok((tables, PieceReader::new(saved)))
     }
 
     /// Abandons the live file because a snapshot file is replacing the state. The next checkpoint
     /// starts a new one.
     pub(crate) fn detach(&self) {
-        let _committing = lock(&self.committing);
+        let _committing = lock(&self.commit_lock);
         let mut state = self.state();
         state.generation += 1;
         state.tables = BTreeMap::new();
         // Close the file only after releasing the lock.
-        let _old_live = state.live.take();
+        let _old_live = state.live_file.take();
         drop(state);
     }
 
     /// Creates a table file, which is deleted on close unless a checkpoint is committed to it.
     fn create_file(&self) -> Result<Arc<TableFile>, StorageError> {
         let mut state = self.state();
-        state.last_number += 1;
-        let number = state.last_number;
+        state.last_file_number += 1;
+        let number = state.last_file_number;
         drop(state);
 
         let file = TableFile::open(&self.directory, number)
@@ -406,13 +415,13 @@ impl Store {
 
     fn remove_leftovers(&self) -> Result<(), StorageError> {
         let files = &self.directory.files;
-        let leftovers = std::mem::take(&mut self.state().leftovers);
+        let leftovers = std::mem::take(&mut self.state().leftover_files);
         for number in leftovers {
             files.remove(number)?;
         }
 
         // If this process set a file aside as damaged, it is about to stop and must keep that file.
-        let _setting_aside = lock(&self.directory.setting_aside);
+        let _setting_aside = lock(&self.directory.set_aside_lock);
         self.check()?;
         files.remove_set_aside()
     }
@@ -450,8 +459,8 @@ impl Store {
     }
 
     fn begin_export(&self) -> Result<Box<Export>, StorageError> {
-        let _committing = lock(&self.committing);
-        let saved = self.state().saved.clone();
+        let _committing = lock(&self.commit_lock);
+        let saved = self.state().newest_checkpoint.clone();
         let saved = saved.expect("the core only exports an existing checkpoint");
         self.check()?;
         Ok(Export::new(saved))
@@ -479,7 +488,7 @@ impl Store {
             .extract_if(.., |view| is_removed(&view.info()))
             .collect();
 
-        let current = self.state().saved.clone();
+        let current = self.state().newest_checkpoint.clone();
         for view in &removed {
             let file = view.saved().file();
             let is_current = current
@@ -494,7 +503,7 @@ impl Store {
     /// Starts an import into a new file. Checkpoints of the current state continue meanwhile.
     pub(super) fn begin_import(&self) -> Result<Import, StorageError> {
         // Files without a checkpoint would otherwise pile up while the node fails to catch up.
-        if self.state().saved.is_some() {
+        if self.state().newest_checkpoint.is_some() {
             self.remove_leftovers()?;
         }
         self.create_file().map(Import::new)
@@ -504,7 +513,7 @@ impl Store {
     pub(super) fn finish_import(
         &self,
         import: Import,
-        wanted: &SnapshotWanted,
+        wanted: &SnapshotRequest,
         id: u64,
     ) -> Result<(), StorageError> {
         if self.with_view(id, |_| ()).is_some() {
@@ -527,7 +536,7 @@ impl Store {
     /// Fails if the backup is damaged or the disk fails, leaving no partial data behind.
     pub fn restore(
         &self,
-        wanted: &SnapshotWanted,
+        wanted: &SnapshotRequest,
         state: &mut dyn Read,
     ) -> Result<SnapshotInfo, StorageError> {
         let mut import = self.begin_import()?;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 
 use super::{ByteTable, Store};
-use crate::restore::{RestoreError, array, read_exactly};
+use crate::restore::{RestoreError, read_array, read_exactly};
 use crate::service::table::layers::Totals;
 use crate::service::table::layout::ROWS_CHECKED;
 use crate::session::SnapshotError;
@@ -42,7 +42,7 @@ pub fn peek_tables(backup: &mut Opened) -> Result<bool, StorageError> {
 }
 
 /// The header that precedes the tables, or nothing if there are none.
-pub(super) fn head(tables: usize) -> Vec<u8> {
+pub(super) fn encode_header(tables: usize) -> Vec<u8> {
     if tables == 0 {
         return Vec::new();
     }
@@ -53,7 +53,7 @@ pub(super) fn len_prefix(part: &[u8]) -> [u8; 4] {
     (part.len() as u32).to_be_bytes()
 }
 
-pub(super) fn len_of(totals: Totals) -> u64 {
+pub(super) fn encoded_len(totals: Totals) -> u64 {
     // The row count takes 8 bytes, and so do each row's two length prefixes.
     8 + 8 * totals.len + totals.bytes
 }
@@ -76,25 +76,25 @@ pub(crate) enum Destination {
     Disk(Arc<Store>),
     /// A trial load, to test whether a build can read the snapshot. Only each table's first rows
     /// are kept; the rest are just hashed.
-    Nowhere,
+    TrialLoad,
 }
 
 /// A frozen copy of a table, which another thread can save.
 pub(crate) struct Image {
-    pub(super) origin: ByteTable,
+    pub(super) live: ByteTable,
     pub(super) copy: ByteTable,
 }
 
 impl Image {
-    pub(crate) fn of(origin: ByteTable) -> Self {
-        let copy = ByteTable::of(origin.read().share());
-        Self { origin, copy }
+    pub(crate) fn freeze(origin: ByteTable) -> Self {
+        let copy = ByteTable::from_layers(origin.read().share());
+        Self { live: origin, copy }
     }
 }
 
 /// Encodes `tables`. Unwinds if their file can't be read.
 pub(crate) fn write(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
-    to.write_all(&head(tables.len()))?;
+    to.write_all(&encode_header(tables.len()))?;
     for Image { copy, .. } in tables {
         to.write_all(&copy.len().to_be_bytes())?;
         for part in copy.iter().flat_map(<[Bytes; 2]>::from) {
@@ -111,7 +111,7 @@ pub(crate) fn read(
     destination: &Destination,
 ) -> Result<Vec<ByteTable>, RestoreError> {
     let mut tables = Vec::new();
-    for _ in 0..u32::from_be_bytes(array(from)?) {
+    for _ in 0..u32::from_be_bytes(read_array(from)?) {
         tables.push(read_table(from, destination)?);
     }
     Ok(tables)
@@ -122,14 +122,14 @@ fn read_table(from: &mut dyn Read, destination: &Destination) -> Result<ByteTabl
     let mut totals = Totals::default();
     let mut last_key = None;
 
-    for _ in 0..u64::from_be_bytes(array(from)?) {
+    for _ in 0..u64::from_be_bytes(read_array(from)?) {
         let mut read_field =
-            || array(from).and_then(|len| read_exactly(from, u32::from_be_bytes(len).into()));
+            || read_array(from).and_then(|len| read_exactly(from, u32::from_be_bytes(len).into()));
         let key = read_field()?;
         let value = read_field()?;
 
         match destination {
-            Destination::Nowhere => {
+            Destination::TrialLoad => {
                 totals.add(&key, &value);
                 if totals.len <= ROWS_CHECKED as u64 {
                     table.set(&key, &value);
@@ -144,7 +144,7 @@ fn read_table(from: &mut dyn Read, destination: &Destination) -> Result<ByteTabl
         }
     }
 
-    if matches!(destination, Destination::Nowhere) {
+    if matches!(destination, Destination::TrialLoad) {
         table.write().set_totals(totals);
     }
     Ok(table)
@@ -154,7 +154,7 @@ fn read_table(from: &mut dyn Read, destination: &Destination) -> Result<ByteTabl
 /// kept.
 pub(crate) fn recounter(tables: &[ByteTable], destination: &Destination) -> impl FnOnce() + use<> {
     let trial_tables = match destination {
-        Destination::Nowhere => tables.iter().map(ByteTable::downgrade).collect(),
+        Destination::TrialLoad => tables.iter().map(ByteTable::downgrade).collect(),
         Destination::Memory | Destination::Disk(_) => Vec::new(),
     };
     move || {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::saved::Saved;
+use super::saved::Checkpoint;
 use super::{Scan, Version, stream};
 use crate::service::table::layers::Totals;
 use crate::snapshot::stream::SnapshotHasher;
@@ -19,7 +19,7 @@ use crate::storage::StorageError;
 /// 1 MiB. Smaller snapshots are split into about 64 blocks of at least one chunk.
 const BLOCK_CHUNKS_MAX: u64 = 128;
 /// Blocks cached for retransmissions and concurrent readers.
-const BLOCKS_KEPT: usize = 6;
+const CACHED_BLOCKS_MAX: usize = 6;
 const SEEK_POINTS_MAX: u64 = 4096;
 /// Blocks per [`Export`] step. Peers' chunk reads wait while a step runs.
 const STEP_BLOCKS: usize = 4;
@@ -45,7 +45,7 @@ pub(super) struct View {
     info: SnapshotInfo,
     /// Declared before `saved` so that it's dropped before the file.
     version: Arc<dyn Version>,
-    saved: Arc<Saved>,
+    saved: Arc<Checkpoint>,
     /// Ascending, and roughly evenly spaced.
     seek_points: Vec<SeekPoint>,
     /// Most recently generated first.
@@ -54,16 +54,16 @@ pub(super) struct View {
 
 impl View {
     /// `saved` must be the last commit of its file, with no other commit in progress.
-    pub(super) fn new(saved: Arc<Saved>, id: u64) -> Self {
+    pub(super) fn new(saved: Arc<Checkpoint>, id: u64) -> Self {
         let record = saved.record();
         let tables_len: u64 = record
             .tables()
             .iter()
-            .map(|table| stream::len_of(table.totals))
+            .map(|table| stream::encoded_len(table.totals))
             .sum();
         let info = SnapshotInfo {
             id,
-            len: head(&saved).len() as u64 + tables_len + record.state_len(),
+            len: encode_header(&saved).len() as u64 + tables_len + record.state_len(),
             ..record.info()
         };
 
@@ -91,23 +91,23 @@ impl View {
         self.info
     }
 
-    pub(super) fn saved(&self) -> &Arc<Saved> {
+    pub(super) fn saved(&self) -> &Arc<Checkpoint> {
         &self.saved
     }
 
     /// Returns a chunk of the snapshot, generating its block if it isn't cached. Errors are fatal.
     pub(super) fn chunk(&mut self, number: u64) -> Result<Chunk, StorageError> {
-        let block_number = number / self.block_chunks();
+        let block_number = number / self.chunks_per_block();
         let cached = self
             .blocks
             .iter()
             .find(|block| block.number == block_number);
         let block = match cached {
             Some(cached) => cached.bytes.clone(),
-            None => self.make_block(block_number, |_, _, _| ())?,
+            None => self.generate_block(block_number, |_, _, _| ())?,
         };
 
-        let start = (number % self.block_chunks()) as usize * CHUNK_LEN;
+        let start = (number % self.chunks_per_block()) as usize * CHUNK_LEN;
         let bytes = block.slice(start..start + self.info.chunk_len(number));
         Ok(Chunk {
             number,
@@ -116,18 +116,18 @@ impl View {
         })
     }
 
-    fn block_chunks(&self) -> u64 {
+    fn chunks_per_block(&self) -> u64 {
         (self.info.chunks() / 64).clamp(1, BLOCK_CHUNKS_MAX)
     }
 
     /// Generates and caches a block. Calls `visit_row` with the table's position, the key and the
     /// value of each row that starts in it.
-    fn make_block(
+    fn generate_block(
         &mut self,
         number: u64,
         mut visit_row: impl FnMut(usize, &[u8], &[u8]),
     ) -> Result<Bytes, StorageError> {
-        let block_len = self.block_chunks() * CHUNK_LEN as u64;
+        let block_len = self.chunks_per_block() * CHUNK_LEN as u64;
         let range = number * block_len..self.info.len.min((number + 1) * block_len);
         let from = self.seek(range.start).clone();
 
@@ -137,7 +137,7 @@ impl View {
         let mut offset = from.offset;
         let mut next_block_start = None;
 
-        let walked = walk(&self.saved, &*self.version, &from, &mut |item| {
+        let walked = visit_items(&self.saved, &*self.version, &from, &mut |item| {
             let start = offset;
             if seek_points
                 .last()
@@ -162,7 +162,7 @@ impl View {
             }
             true
         });
-        walked.map_err(|error| self.saved.file().fail(&error))?;
+        walked.map_err(|error| self.saved.file().record_failure(&error))?;
 
         // Exactly the last block must reach the end of the stream.
         let is_last = range.end == self.info.len;
@@ -173,7 +173,7 @@ impl View {
         }
 
         let bytes = Bytes::from(bytes);
-        self.blocks.truncate(BLOCKS_KEPT - 1);
+        self.blocks.truncate(CACHED_BLOCKS_MAX - 1);
         self.blocks.push_front(Block {
             number,
             bytes: bytes.clone(),
@@ -196,7 +196,7 @@ impl View {
     }
 
     fn totals_mismatch(&self) -> StorageError {
-        self.saved.file().fail(&StorageError::Damaged(
+        self.saved.file().record_failure(&StorageError::Damaged(
             "its rows do not match their recorded hash and count".to_owned(),
         ))
     }
@@ -209,13 +209,13 @@ fn overlap<'a>(part: &'a [u8], offset: u64, range: &Range<u64>) -> &'a [u8] {
 }
 
 /// The snapshot's metadata, followed by the tables' header.
-fn head(saved: &Saved) -> Vec<u8> {
+fn encode_header(saved: &Checkpoint) -> Vec<u8> {
     let meta = saved.record().wanted().meta;
     let tables = saved.record().tables().len();
     [
         &(meta.len() as u32).to_be_bytes()[..],
         &meta,
-        &stream::head(tables),
+        &stream::encode_header(tables),
     ]
     .concat()
 }
@@ -247,14 +247,14 @@ impl<'a> Item<'a> {
 }
 
 /// Passes the items starting at `from` to `visit`, until it returns `false`.
-fn walk(
-    saved: &Saved,
+fn visit_items(
+    saved: &Checkpoint,
     version: &dyn Version,
     from: &SeekPoint,
     visit: &mut dyn FnMut(Item<'_>) -> bool,
 ) -> Result<(), StorageError> {
     let record = saved.record();
-    if from.section == 0 && !visit(Item::raw(0, &[&head(saved)])) {
+    if from.section == 0 && !visit(Item::raw(0, &[&encode_header(saved)])) {
         return Ok(());
     }
 
@@ -271,16 +271,20 @@ fn walk(
         }
 
         let mut wants_more = true;
-        version.scan(table.id, Scan::from(first_key), &mut |key, value| {
-            let Some(value) = value else { return true };
-            let [key_len, value_len] = [key, value].map(stream::len_prefix);
-            wants_more = visit(Item {
-                section,
-                row: Some((key, value)),
-                parts: &[&key_len, key, &value_len, value],
-            });
-            wants_more
-        })?;
+        version.scan(
+            table.id,
+            Scan::ascending_from(first_key),
+            &mut |key, value| {
+                let Some(value) = value else { return true };
+                let [key_len, value_len] = [key, value].map(stream::len_prefix);
+                wants_more = visit(Item {
+                    section,
+                    row: Some((key, value)),
+                    parts: &[&key_len, key, &value_len, value],
+                });
+                wants_more
+            },
+        )?;
         if !wants_more {
             return Ok(());
         }
@@ -314,7 +318,7 @@ pub(super) enum Step {
 }
 
 impl Export {
-    pub(super) fn new(saved: Arc<Saved>) -> Box<Self> {
+    pub(super) fn new(saved: Arc<Checkpoint>) -> Box<Self> {
         let totals = vec![Totals::default(); saved.record().tables().len()];
         let view = View::new(saved, 0);
         Box::new(Self {
@@ -328,8 +332,8 @@ impl Export {
     /// Hashes the next few blocks. Errors are fatal to the node.
     pub(super) fn step(mut self: Box<Self>) -> Result<Step, StorageError> {
         for _ in 0..STEP_BLOCKS {
-            let number = self.next_chunk / self.view.block_chunks();
-            let block = self.view.make_block(number, |table, key, value| {
+            let number = self.next_chunk / self.view.chunks_per_block();
+            let block = self.view.generate_block(number, |table, key, value| {
                 self.totals[table].add(key, value);
             })?;
 

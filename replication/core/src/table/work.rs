@@ -1,6 +1,6 @@
 use super::Store;
 use crate::snapshot::{
-    Reader, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
+    ChunkRequester, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
 };
 use crate::storage::{StorageError, Stored, Wal};
 
@@ -29,7 +29,7 @@ pub fn execute_work(
             return Ok(Some(SnapshotStoreEvent::TablesScrubbed(completed_pass)));
         }
         SnapshotStoreWork::Read { to, id, number } => {
-            Ok(Some(read(snapshot_store, to, id, number)))
+            Ok(Some(read_chunk(snapshot_store, to, id, number)))
         }
         SnapshotStoreWork::Begin(info) => match snapshot_store.begin(info) {
             Err(StorageError::Full(_)) => Ok(Some(SnapshotStoreEvent::NotReceived(info))),
@@ -111,19 +111,19 @@ pub fn load_newest(
     Ok(())
 }
 
-fn read(
+fn read_chunk(
     snapshot_store: &mut dyn SnapshotStore,
-    to: Reader,
+    to: ChunkRequester,
     id: u64,
     number: u64,
 ) -> SnapshotStoreEvent {
     let Some(info) = snapshot_store.list().into_iter().find(|info| info.id == id) else {
-        return SnapshotStoreEvent::NotHere { to, id, number };
+        return SnapshotStoreEvent::NotFound { to, id, number };
     };
 
     match snapshot_store.read(id, number) {
         Ok(Some(chunk)) => SnapshotStoreEvent::Read { to, info, chunk },
-        Ok(None) => SnapshotStoreEvent::NotHere { to, id, number },
+        Ok(None) => SnapshotStoreEvent::NotFound { to, id, number },
         Err(error) => SnapshotStoreEvent::Unreadable { to, id, error },
     }
 }
@@ -131,8 +131,8 @@ fn read(
 fn seal(snapshot_store: &mut dyn SnapshotStore) -> Result<SnapshotStoreEvent, StorageError> {
     let sealed = snapshot_store.seal()?;
     let meta = match sealed {
-        Sealed::Whole(info) => snapshot_store.open(info.id)?.map(|opened| opened.meta),
-        Sealed::Missing(_) | Sealed::Invalid | Sealed::NothingBegun => None,
+        Sealed::Complete(info) => snapshot_store.open(info.id)?.map(|opened| opened.meta),
+        Sealed::Missing(_) | Sealed::Invalid | Sealed::NotReceiving => None,
     };
     Ok(SnapshotStoreEvent::Sealed { sealed, meta })
 }

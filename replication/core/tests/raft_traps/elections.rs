@@ -145,7 +145,7 @@ fn a_reset_replaces_the_election_timeout_that_was_set() {
 
 /// Nodes would then time out together, so we must randomize only once per role or term.
 #[test]
-fn a_fresh_draw_per_tick_bunches_nodes_at_the_minimum() {
+fn a_new_random_timeout_per_tick_bunches_nodes_at_the_minimum() {
     const MIN: usize = 100;
     const MAX: usize = 1100;
     let mut random = random(1);

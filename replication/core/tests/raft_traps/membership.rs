@@ -8,7 +8,7 @@ use crate::helpers::*;
 /// Otherwise it stays leader, and panics on the next acknowledgement or disk report that would
 /// commit something.
 #[test]
-fn a_leader_that_has_removed_itself_must_step_down_at_once() {
+fn a_leader_that_has_removed_itself_must_step_down_immediately() {
     let excluded = || {
         let mut leader = leader_of(&[1, 2, 3]);
         acknowledge_all(&mut leader);

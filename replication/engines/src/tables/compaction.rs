@@ -20,7 +20,7 @@ use hovercraft_core::storage::{DiskSpace, StorageError};
 
 use super::directory::Purpose;
 use super::file::{Direction, FileWriter, SortedFile};
-use super::runs::{Merged, Run, Runs};
+use super::runs::{MergeIterator, Run, Runs};
 use super::tree::Tree;
 
 const SIMILAR_RUNS_MIN: usize = 10;
@@ -29,18 +29,18 @@ const GROWTH_MIN: u64 = 5;
 /// At this many runs, we merge even dissimilar ones. Above it, commits wait.
 const RUNS_MAX: usize = 32;
 
-const MERGED_AT: u64 = 150;
-const DELAYED_AT: u64 = 170;
-const GARBAGE_IGNORED: u64 = 256 << 10;
+const FULL_MERGE_AMPLIFICATION_PERCENT: u64 = 150;
+const THROTTLE_AMPLIFICATION_PERCENT: u64 = 170;
+const NEGLIGIBLE_GARBAGE_BYTES: u64 = 256 << 10;
 
-const STEP_BYTES_MIN: u64 = 64 << 10;
+const STEP_OUTPUT_BYTES_MIN: u64 = 64 << 10;
 
-const UNCHECKED_MAX: u32 = 255;
+const UNCHECKED_TOMBSTONES_MAX: u32 = 255;
 
 /// Total weight as a percentage of the live weight; 0 if that is unknown or there is nothing to
 /// merge.
-fn amplification(runs: &Runs) -> u64 {
-    let all = runs.weight().saturating_sub(GARBAGE_IGNORED);
+fn amplification_percent(runs: &Runs) -> u64 {
+    let all = runs.weight().saturating_sub(NEGLIGIBLE_GARBAGE_BYTES);
     match &runs.live {
         Some(live) if runs.runs.len() > 1 => all * 100 / live.weight.max(1),
         _ => 0,
@@ -63,19 +63,19 @@ fn garbage(runs: &Runs) -> u64 {
     runs.weight().saturating_sub(runs.live_weight())
 }
 
-pub(super) fn crowds_disk(runs: &Runs, space: DiskSpace) -> bool {
+pub(super) fn has_excess_garbage(runs: &Runs, space: DiskSpace) -> bool {
     runs.runs.len() > 1 && garbage(runs) > garbage_max(space)
 }
 
 /// Returns how many compaction steps a commit must wait for. This grows with the backlog, for
 /// gradual backpressure.
-pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
+pub(super) fn steps_before_commit(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
     if space.available < space.reserve() {
         return u64::MAX;
     }
 
     let mut steps_for_space = 0;
-    if crowds_disk(runs, space) {
+    if has_excess_garbage(runs, space) {
         // At this pace, all files are merged before commits add another `tolerated` bytes. Narrowed
         // merges take several passes, so we also scale with the garbage.
         let tolerated = garbage_max(space) as f64;
@@ -83,22 +83,23 @@ pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
         steps_for_space = (pace * garbage(runs) as f64 / tolerated) as u64;
     }
 
-    let excess_percent = amplification(runs).saturating_sub(DELAYED_AT);
+    let excess_percent = amplification_percent(runs).saturating_sub(THROTTLE_AMPLIFICATION_PERCENT);
     let steps_for_garbage = excess_percent.div_ceil(4).min(8);
     let steps_for_runs = runs.runs.len().saturating_sub(RUNS_MAX) as u64;
     steps_for_space.max(steps_for_garbage).max(steps_for_runs)
 }
 
 /// Picks consecutive runs to merge, avoiding the `busy` ids (pinned or already being merged).
-pub(super) fn choose(runs: &Runs, busy: &[u64], space: DiskSpace) -> Option<Range<usize>> {
+pub(super) fn choose_window(runs: &Runs, busy: &[u64], space: DiskSpace) -> Option<Range<usize>> {
     let count = runs.runs.len();
-    let needs_full_merge = amplification(runs) > MERGED_AT || crowds_disk(runs, space);
+    let needs_full_merge = amplification_percent(runs) > FULL_MERGE_AMPLIFICATION_PERCENT
+        || has_excess_garbage(runs, space);
     if needs_full_merge {
         if busy.is_empty() {
             return Some(0..count);
         }
         // Let the other merges finish first, or the runs would never all be free.
-        if count < RUNS_MAX && !is_bottom_busy(runs, busy) {
+        if count < RUNS_MAX && !is_oldest_run_busy(runs, busy) {
             return None;
         }
     }
@@ -127,12 +128,12 @@ pub(super) fn choose(runs: &Runs, busy: &[u64], space: DiskSpace) -> Option<Rang
     {
         return Some(cheapest);
     }
-    slowing_scans(runs, busy)
+    choose_tombstone_window(runs, busy)
 }
 
 /// Picks the newest runs if scans have wasted more on their tombstones than a merge costs.
-fn slowing_scans(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
-    let mut cost = GARBAGE_IGNORED;
+fn choose_tombstone_window(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
+    let mut cost = NEGLIGIBLE_GARBAGE_BYTES;
     let mut wasted = 0;
     let mut window = None;
     for (position, run) in runs.runs.iter().enumerate() {
@@ -166,7 +167,7 @@ pub(super) fn working_space(runs: &Runs, window: Range<usize>, file_bytes: u64) 
 
 /// Trims the heavier end of `window` until it fits `budget` or is down to two runs. Each such merge
 /// reduces the run count, so the whole window fits eventually.
-pub(super) fn narrow(
+pub(super) fn narrow_window(
     runs: &Runs,
     mut window: Range<usize>,
     file_bytes: u64,
@@ -182,7 +183,7 @@ pub(super) fn narrow(
     window
 }
 
-fn is_bottom_busy(runs: &Runs, busy: &[u64]) -> bool {
+fn is_oldest_run_busy(runs: &Runs, busy: &[u64]) -> bool {
     runs.runs.last().is_some_and(|run| busy.contains(&run.id))
 }
 
@@ -190,7 +191,7 @@ fn is_bottom_busy(runs: &Runs, busy: &[u64]) -> bool {
 pub(super) struct Merge {
     inputs: Vec<u64>,
     output: u64,
-    entries: Merged,
+    entries: MergeIterator,
     working_space: u64,
 }
 
@@ -206,7 +207,8 @@ impl Merge {
             let all_keys = (Bound::Unbounded, Bound::Unbounded);
             run.entries(all_keys, Direction::Forward, SortedFile::all_entries)
         };
-        let entries = Merged::new(inputs.iter().map(entries_of).collect(), Direction::Forward)?;
+        let entries =
+            MergeIterator::new(inputs.iter().map(entries_of).collect(), Direction::Forward)?;
         Ok(Self {
             inputs: inputs.iter().map(|run| run.id).collect(),
             output,
@@ -227,7 +229,7 @@ impl Merge {
         self.inputs.iter().any(|id| runs.contains(id))
     }
 
-    pub(super) fn runs(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn run_ids(&self) -> impl Iterator<Item = u64> {
         self.inputs.iter().copied().chain([self.output])
     }
 
@@ -237,8 +239,8 @@ impl Merge {
         let live = tree.newest().live.clone();
         let file_bytes = tree.file_bytes();
         let output_weight_max = file_bytes
-            .min(tree.directory().usable(Purpose::Working) / 2)
-            .max(STEP_BYTES_MIN.min(file_bytes));
+            .min(tree.directory().usable_bytes(Purpose::Working) / 2)
+            .max(STEP_OUTPUT_BYTES_MIN.min(file_bytes));
         let input_weight_max = 4 * file_bytes;
         let is_table_live = |key: &[u8]| {
             let prefix = key.first_chunk().expect("every key starts with a table id");
@@ -247,7 +249,7 @@ impl Merge {
                 .is_none_or(|live| live.tables.binary_search(&table).is_ok())
         };
         let mut tombstones =
-            Tombstones::above(tree.newest().older_than(&Vec::from_iter(self.runs())));
+            TombstoneFilter::new(tree.newest().older_than(&Vec::from_iter(self.run_ids())));
 
         let mut writer = None::<FileWriter>;
         let mut input_weight = 0;
@@ -282,7 +284,7 @@ impl Merge {
 
         let file = writer.map(FileWriter::finish).transpose()?;
         if let Some(file) = &file {
-            tree.charge(file.info().len);
+            tree.charge_credit(file.info().len);
         }
 
         tree.update(|runs| {
@@ -296,12 +298,12 @@ impl Merge {
     fn trim_inputs(&self, runs: &mut Vec<Run>, last_key: Option<&[u8]>, is_complete: bool) {
         for run in runs.iter_mut().filter(|run| self.inputs.contains(&run.id)) {
             if let Some(last_key) = last_key
-                && last_key > &run.moved[..]
+                && last_key > &run.merged_through[..]
             {
-                run.moved = last_key.to_vec();
+                run.merged_through = last_key.to_vec();
             }
             run.files
-                .retain(|file| !is_complete && file.info().last_key > run.moved);
+                .retain(|file| !is_complete && file.info().last_key > run.merged_through);
         }
         runs.retain(|run| !run.files.is_empty());
     }
@@ -325,14 +327,14 @@ impl Merge {
 ///
 /// Confirming a Bloom filter hit costs a disk read. Needed tombstones tend to cluster, so each one
 /// found doubles the number of following tombstones that are kept without a lookup.
-struct Tombstones {
+struct TombstoneFilter {
     older: Runs,
     unchecked_left: u32,
     backoff: u32,
 }
 
-impl Tombstones {
-    fn above(older: Runs) -> Self {
+impl TombstoneFilter {
+    fn new(older: Runs) -> Self {
         Self {
             older,
             unchecked_left: 0,
@@ -349,7 +351,7 @@ impl Tombstones {
         let is_needed = self.older.has_value(key)?;
         if is_needed {
             self.unchecked_left = self.backoff;
-            self.backoff = (2 * self.backoff + 1).min(UNCHECKED_MAX);
+            self.backoff = (2 * self.backoff + 1).min(UNCHECKED_TOMBSTONES_MAX);
         } else {
             self.backoff = 0;
         }

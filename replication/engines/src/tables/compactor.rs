@@ -18,11 +18,13 @@ const READ_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) fn run(tree: &Tree) {
     let mut compactor = Compactor::default();
     while !tree.is_closing() {
-        tree.await_credit(|| compaction::crowds_disk(&tree.newest(), tree.directory().space()));
+        tree.await_credit(|| {
+            compaction::has_excess_garbage(&tree.newest(), tree.directory().space())
+        });
         tree.begin_step();
         match compactor.step(tree) {
             Ok(true) => tree.count_step(),
-            Ok(false) | Err(StorageError::Full(_)) => tree.rest(compactor.is_paused()),
+            Ok(false) | Err(StorageError::Full(_)) => tree.wait_for_work(compactor.is_paused()),
             Err(error) => {
                 tree.fail(error);
                 return;
@@ -47,7 +49,7 @@ impl Compactor {
 
     /// Starts a merge if needed and advances the next one. Returns `false` if none can run.
     fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
-        self.find_views(tree);
+        self.update_views(tree);
         let runs = tree.newest();
         let space = tree.directory().space();
         let pinned = self.pinned_runs(&runs, space);
@@ -59,15 +61,15 @@ impl Compactor {
             self.merges.clear();
         }
 
-        let merging = self.merges.iter().flat_map(Merge::runs);
+        let merging = self.merges.iter().flat_map(Merge::run_ids);
         let busy: Vec<_> = merging.chain(pinned.iter().copied()).collect();
-        if let Some(candidate) = compaction::choose(&runs, &busy, space) {
+        if let Some(candidate) = compaction::choose_window(&runs, &busy, space) {
             let file_bytes = tree.file_bytes();
             let budget_left = budget.saturating_sub(self.working_space());
-            let window = compaction::narrow(&runs, candidate, file_bytes, budget_left);
+            let window = compaction::narrow_window(&runs, candidate, file_bytes, budget_left);
             let needed = compaction::working_space(&runs, window.clone(), file_bytes);
             if needed <= budget_left || self.merges.is_empty() {
-                let output = tree.directory().new_number();
+                let output = tree.directory().allocate_number();
                 self.merges
                     .push_front(Merge::new(&runs, window, output, needed)?);
             }
@@ -95,10 +97,10 @@ impl Compactor {
 
     /// Records the replaced versions that are still in use. If space is tight, first waits briefly
     /// for ordinary reads to release them.
-    fn find_views(&mut self, tree: &Tree) {
+    fn update_views(&mut self, tree: &Tree) {
         let replaced = tree.take_replaced();
         let is_used = |version: &Weak<Runs>| version.strong_count() > 0;
-        if !fits_copy(tree.directory().space(), tree.newest().weight()) {
+        if !has_space_for(tree.directory().space(), tree.newest().weight()) {
             for _ in 0..READ_POLLS_MAX {
                 if !replaced.iter().any(is_used) {
                     break;
@@ -128,7 +130,7 @@ impl Compactor {
 
         let pinned_weight: u64 = pinned.clone().map(Run::weight).sum();
         let copy_bytes = pinned_weight.min(runs.live_weight());
-        if fits_copy(space, copy_bytes) {
+        if has_space_for(space, copy_bytes) {
             Vec::new()
         } else {
             pinned.map(|run| run.id).collect()
@@ -137,6 +139,6 @@ impl Compactor {
 }
 
 /// Whether `bytes` more stay clear of the reserve, below which the node drops its views.
-fn fits_copy(space: DiskSpace, bytes: u64) -> bool {
+fn has_space_for(space: DiskSpace, bytes: u64) -> bool {
     space.available >= space.reserve() + space.floor() + bytes
 }

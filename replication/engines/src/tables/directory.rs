@@ -24,7 +24,7 @@ const OPEN_FILES_MAX: usize = 400;
 
 /// We retry because a worker of a node that just stopped may still hold the lock.
 const LOCK_ATTEMPTS_MAX: u32 = 500;
-const LOCK_PAUSE: Duration = Duration::from_millis(10);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Bytes left for the WAL, which must write in order to free space. Smaller than the ballast, so
 /// that a node starting on a full disk can still merge.
@@ -76,7 +76,11 @@ impl Directory {
         };
         directory.lock(is_read_only)?;
 
-        let last_number = directory.numbers()?.into_iter().max().unwrap_or(0);
+        let last_number = directory
+            .list_file_numbers()?
+            .into_iter()
+            .max()
+            .unwrap_or(0);
         directory.last_number.store(last_number, Ordering::Relaxed);
         Ok(directory)
     }
@@ -97,7 +101,7 @@ impl Directory {
             if error.kind() != ErrorKind::WouldBlock {
                 return Err(io_error(error));
             }
-            thread::park_timeout(LOCK_PAUSE);
+            thread::park_timeout(LOCK_RETRY_INTERVAL);
         }
         Err(StorageError::InUse(self.path.clone()))
     }
@@ -122,7 +126,7 @@ impl Directory {
         self.path.join(format!("{number:010}{SUFFIX}"))
     }
 
-    pub(super) fn numbers(&self) -> Result<Vec<u64>, StorageError> {
+    pub(super) fn list_file_numbers(&self) -> Result<Vec<u64>, StorageError> {
         let names = files()
             .list(&self.path)
             .map_err(|error| io_error_at(&self.path, error))?;
@@ -137,7 +141,7 @@ impl Directory {
         Ok(names.iter().filter_map(parse_number).collect())
     }
 
-    pub(super) fn new_number(&self) -> u64 {
+    pub(super) fn allocate_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
@@ -153,7 +157,7 @@ impl Directory {
         })
     }
 
-    pub(super) fn usable(&self, purpose: Purpose) -> u64 {
+    pub(super) fn usable_bytes(&self, purpose: Purpose) -> u64 {
         let space = self.space();
         let reserved = match purpose {
             Purpose::Working => WAL_MARGIN_MAX.min(space.floor() / 16),
@@ -163,7 +167,7 @@ impl Directory {
     }
 
     pub(super) fn check_space(&self, bytes: u64, purpose: Purpose) -> Result<(), StorageError> {
-        if self.usable(purpose) < bytes {
+        if self.usable_bytes(purpose) < bytes {
             self.activity.count_full_disk();
             let detail = format!(
                 "there is no space for the tables in {}",
@@ -175,11 +179,11 @@ impl Directory {
     }
 
     /// Counts `bytes` as working space before they are written.
-    pub(super) fn claim(&self, bytes: u64) {
+    pub(super) fn claim_working_space(&self, bytes: u64) {
         self.change_working_space(|used| used + bytes);
     }
 
-    pub(super) fn release(&self, bytes: u64) {
+    pub(super) fn release_working_space(&self, bytes: u64) {
         self.change_working_space(|used| used.saturating_sub(bytes));
     }
 
@@ -198,7 +202,7 @@ impl Directory {
     }
 
     /// Runs a write operation and converts its error. Tests inject faults here.
-    pub(super) fn writing<T>(
+    pub(super) fn try_write<T>(
         &self,
         write: impl FnOnce() -> lsm_tree::Result<T>,
     ) -> Result<T, StorageError> {
@@ -214,18 +218,18 @@ impl Directory {
     /// intact; after other errors, either may be on disk.
     pub(super) fn put_manifest(&self, bytes: &[u8]) -> Result<(), StorageError> {
         let len = (bytes.len() as u64).next_multiple_of(PAGE);
-        self.claim(len);
+        self.claim_working_space(len);
         let result = self.replace_manifest(bytes);
-        self.release(len);
+        self.release_working_space(len);
         result
     }
 
     fn replace_manifest(&self, bytes: &[u8]) -> Result<(), StorageError> {
         let next = self.path.join(NEXT_MANIFEST);
-        let mut file = self.writing(|| Ok(File::create(&next)?))?;
-        self.writing(|| Ok(file.write_all(bytes)?))?;
-        self.writing(|| Ok(file.sync_all()?))?;
-        self.writing(|| Ok(fs::rename(&next, self.manifest_path())?))?;
+        let mut file = self.try_write(|| Ok(File::create(&next)?))?;
+        self.try_write(|| Ok(file.write_all(bytes)?))?;
+        self.try_write(|| Ok(file.sync_all()?))?;
+        self.try_write(|| Ok(fs::rename(&next, self.manifest_path())?))?;
 
         self.activity.count_written(bytes.len() as u64);
         self.sync()
@@ -234,13 +238,15 @@ impl Directory {
 
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         // Lets tests inject a fault.
-        self.writing(|| Ok(()))?;
+        self.try_write(|| Ok(()))?;
         files().sync_directory(&self.path)
     }
 }
 
 /// Maps `lsm-tree` errors to [`StorageError`], including its panics on unparsable files.
-pub(super) fn guarded<T>(read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
+pub(super) fn catch_read_errors<T>(
+    read: impl FnOnce() -> lsm_tree::Result<T>,
+) -> Result<T, StorageError> {
     let damaged = |what: &str| StorageError::Damaged(what.to_owned());
     catch_unwind(AssertUnwindSafe(read))
         .map_err(|_| damaged("it cannot be parsed"))?

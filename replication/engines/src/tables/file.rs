@@ -22,11 +22,11 @@ use lsm_tree::table::filter::standard_bloom;
 use lsm_tree::{Checksum, InternalValue, Metrics, SeqNo, Slice, Table, ValueType};
 use serde::{Deserialize, Serialize};
 
-use super::directory::{Directory, Purpose, guarded};
+use super::directory::{Directory, Purpose, catch_read_errors};
 
 /// Key bytes beyond this are stored with the value, because the format limits keys to 64 KiB and
 /// long ones bloat the index.
-const LONG_KEY: usize = 1024;
+const LONG_KEY_LEN: usize = 1024;
 
 /// Approximate stored bytes per entry, beyond key and value.
 pub(super) const ENTRY_OVERHEAD: u64 = 16;
@@ -40,7 +40,7 @@ const PADDING_MAX: u64 = 4096;
 const FOOTER_LEN: u64 = 512;
 
 /// Bytes between syncs and free-space checks, so that a WAL sync never waits for a whole file.
-const SYNCED_EVERY: u64 = 256 << 10;
+const SYNC_INTERVAL_BYTES: u64 = 256 << 10;
 
 pub(super) struct Entry {
     pub(super) key: Slice,
@@ -64,7 +64,7 @@ pub(super) enum Direction {
     Reverse,
 }
 
-pub(super) fn joined(start: &[u8], end: &[u8]) -> Slice {
+pub(super) fn concat(start: &[u8], end: &[u8]) -> Slice {
     [start, end].concat().into()
 }
 
@@ -115,15 +115,15 @@ impl SortedFile {
         self.is_obsolete.store(is_obsolete, Ordering::Relaxed);
     }
 
-    /// Looks up `key`, which must be within the file's key range. `hash` is its [`hash_of`].
+    /// Looks up `key`, which must be within the file's key range. `hash` is its [`bloom_hash`].
     pub(super) fn get(
         self: &Arc<Self>,
         key: &[u8],
         hash: u64,
     ) -> Result<Option<Entry>, StorageError> {
-        if key.len() < LONG_KEY {
+        if key.len() < LONG_KEY_LEN {
             let loads_before = self.metrics.data_block_load_count();
-            match self.call(|| self.table()?.get(key, SeqNo::MAX, hash))? {
+            match self.try_read(|| self.table()?.get(key, SeqNo::MAX, hash))? {
                 Some(item) => return self.decode(item).map(Some),
                 // No data block was loaded, so the filter or index ruled the key out.
                 None if self.metrics.data_block_load_count() == loads_before => return Ok(None),
@@ -150,49 +150,51 @@ impl SortedFile {
         direction: Direction,
     ) -> Result<Entries, StorageError> {
         let seqnos = &self.info.seqnos;
-        let table = self.call(|| self.table())?;
+        let table = self.try_read(|| self.table())?;
         let (Bound::Included(key) | Bound::Excluded(key)) = &start else {
             return Ok(match direction {
-                Direction::Forward => self.checked(Box::new(table.iter()), seqnos.start, direction),
+                Direction::Forward => {
+                    self.decode_consecutive(Box::new(table.iter()), seqnos.start, direction)
+                }
                 Direction::Reverse => {
-                    self.checked(Box::new(table.iter().rev()), seqnos.end - 1, direction)
+                    self.decode_consecutive(Box::new(table.iter().rev()), seqnos.end - 1, direction)
                 }
             });
         };
 
         // A forward scan needs the stored keys from `split_key` up, a reverse scan those below it.
         let split_key: Slice = match direction {
-            Direction::Forward => key[..key.len().min(LONG_KEY)].into(),
-            Direction::Reverse if key.len() < LONG_KEY => joined(key, &[0]),
-            Direction::Reverse => joined(&key[..LONG_KEY], &[0xff; 8]),
+            Direction::Forward => key[..key.len().min(LONG_KEY_LEN)].into(),
+            Direction::Reverse if key.len() < LONG_KEY_LEN => concat(key, &[0]),
+            Direction::Reverse => concat(&key[..LONG_KEY_LEN], &[0xff; 8]),
         };
         let mut below = table.range(..split_key.clone()).rev();
         let mut above = table.range(split_key..);
 
         // Take the expected sequence number from the entry on the other side of the split.
         // Otherwise, a misplaced block right there could hide entries.
-        let neighbor = self.call(|| match direction {
+        let neighbor = self.try_read(|| match direction {
             Direction::Forward => below.next().transpose(),
             Direction::Reverse => above.next().transpose(),
         })?;
-        let neighbor = neighbor.map(|item| self.seqno_of(&item)).transpose()?;
+        let neighbor = neighbor.map(|item| self.check_seqno(&item)).transpose()?;
 
         Ok(match direction {
             Direction::Forward => {
                 let first_seqno = neighbor.map_or(seqnos.start, |seqno| seqno + 1);
-                self.checked(Box::new(above), first_seqno, direction)
+                self.decode_consecutive(Box::new(above), first_seqno, direction)
             }
             Direction::Reverse => {
                 let first_seqno = neighbor.unwrap_or(seqnos.end) - 1;
-                self.checked(Box::new(below), first_seqno, direction)
+                self.decode_consecutive(Box::new(below), first_seqno, direction)
             }
         })
     }
 
     /// Scans the whole file, bypassing the block cache.
     pub(super) fn all_entries(self: &Arc<Self>) -> Result<Entries, StorageError> {
-        let scanner = self.call(|| self.table()?.scan())?;
-        Ok(self.checked(
+        let scanner = self.try_read(|| self.table()?.scan())?;
+        Ok(self.decode_consecutive(
             Box::new(scanner),
             self.info.seqnos.start,
             Direction::Forward,
@@ -200,7 +202,7 @@ impl SortedFile {
     }
 
     /// Decodes `items` and skips the padding, checking that the sequence numbers are consecutive.
-    fn checked(
+    fn decode_consecutive(
         self: &Arc<Self>,
         mut items: Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>,
         mut next_seqno: SeqNo,
@@ -211,7 +213,7 @@ impl SortedFile {
             if !file.info.seqnos.contains(&next_seqno) {
                 return None;
             }
-            let item = match file.call(|| items.next().transpose()) {
+            let item = match file.try_read(|| items.next().transpose()) {
                 Ok(item) => item,
                 Err(error) => return Some(Err(error)),
             };
@@ -223,23 +225,23 @@ impl SortedFile {
             };
             Some(match item {
                 Some(item) if item.key.seqno == expected => file.decode(item),
-                _ => Err(file.foreign()),
+                _ => Err(file.misplaced_block_error()),
             })
         });
         Box::new(entries.filter(|entry| !matches!(entry, Ok(entry) if *entry.key == *PADDING_KEY)))
     }
 
-    fn seqno_of(&self, item: &InternalValue) -> Result<SeqNo, StorageError> {
+    fn check_seqno(&self, item: &InternalValue) -> Result<SeqNo, StorageError> {
         if !self.info.seqnos.contains(&item.key.seqno) {
-            return Err(self.foreign());
+            return Err(self.misplaced_block_error());
         }
         Ok(item.key.seqno)
     }
 
     fn decode(&self, item: InternalValue) -> Result<Entry, StorageError> {
-        self.seqno_of(&item)?;
+        self.check_seqno(&item)?;
 
-        if item.key.user_key.len() < LONG_KEY {
+        if item.key.user_key.len() < LONG_KEY_LEN {
             let value = if item.is_tombstone() {
                 None
             } else {
@@ -256,11 +258,11 @@ impl SortedFile {
             let (suffix_len, rest) = item.value.split_first_chunk()?;
             let (suffix, rest) = rest.split_at_checked(u32::from_be_bytes(*suffix_len) as usize)?;
             Some(Entry {
-                key: joined(&item.key.user_key[..LONG_KEY], suffix),
+                key: concat(&item.key.user_key[..LONG_KEY_LEN], suffix),
                 value: rest.split_first().map(|(_marker, value)| value.into()),
             })
         };
-        decode_long().ok_or_else(|| self.foreign())
+        decode_long().ok_or_else(|| self.misplaced_block_error())
     }
 
     /// Opens and validates the file on first use.
@@ -306,8 +308,8 @@ impl SortedFile {
         Ok(crc32fast::hash(&footer))
     }
 
-    fn call<T>(&self, read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
-        guarded(read).map_err(|error| match error {
+    fn try_read<T>(&self, read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
+        catch_read_errors(read).map_err(|error| match error {
             StorageError::Damaged(what) => {
                 StorageError::Damaged(format!("{}: {what}", self.path().display()))
             }
@@ -315,7 +317,7 @@ impl SortedFile {
         })
     }
 
-    fn foreign(&self) -> StorageError {
+    fn misplaced_block_error(&self) -> StorageError {
         StorageError::Damaged(format!(
             "{} contains a misplaced block",
             self.path().display()
@@ -333,12 +335,13 @@ impl Drop for SortedFile {
         if *self.is_obsolete.get_mut() {
             // If this fails, the next startup cleans up.
             _ = fs::remove_file(self.path());
-            self.directory.release(self.info.len.next_multiple_of(PAGE));
+            self.directory
+                .release_working_space(self.info.len.next_multiple_of(PAGE));
         }
     }
 }
 
-pub(super) fn hash_of(key: &[u8]) -> u64 {
+pub(super) fn bloom_hash(key: &[u8]) -> u64 {
     standard_bloom::Builder::get_hash(key)
 }
 
@@ -347,7 +350,7 @@ pub(super) fn hash_of(key: &[u8]) -> u64 {
 /// A long key is truncated, with the sequence number appended to preserve the order. The stored
 /// value then holds the suffix length, the suffix and, unless deleted, a marker byte and the value.
 fn encode(Entry { key, value }: Entry, seqno: SeqNo) -> InternalValue {
-    let Some((prefix, suffix)) = key.split_at_checked(LONG_KEY) else {
+    let Some((prefix, suffix)) = key.split_at_checked(LONG_KEY_LEN) else {
         let kind = if value.is_some() {
             ValueType::Value
         } else {
@@ -361,7 +364,7 @@ fn encode(Entry { key, value }: Entry, seqno: SeqNo) -> InternalValue {
     if let Some(value) = &value {
         stored.extend([&[1], &value[..]].concat());
     }
-    let truncated = joined(prefix, &seqno.to_be_bytes());
+    let truncated = concat(prefix, &seqno.to_be_bytes());
     InternalValue::from_components(truncated, stored, seqno, ValueType::Value)
 }
 
@@ -374,7 +377,7 @@ pub(super) struct FileWriter {
     /// Dropped after the descriptors, so that an unfinished file's space is freed immediately.
     file: SortedFile,
     purpose: Purpose,
-    check_at: u64,
+    next_sync_weight: u64,
 }
 
 impl FileWriter {
@@ -385,29 +388,29 @@ impl FileWriter {
         // 42 bits encode in six bytes, and still make collisions between files unlikely.
         let first_seqno = (entropy::random_u64() >> 23) + 1;
         let info = FileInfo {
-            number: directory.new_number(),
+            number: directory.allocate_number(),
             seqnos: first_seqno..first_seqno + 1,
             ..FileInfo::default()
         };
         let file = SortedFile::new(directory, info);
         file.set_obsolete(true);
 
-        let writer = directory.writing(|| Writer::new(file.path(), file.info.number, 0))?;
+        let writer = directory.try_write(|| Writer::new(file.path(), file.info.number, 0))?;
         // Partitioned blocks live only in the cache, so memory use doesn't grow with the data.
         let mut writer = writer.use_partitioned_index().use_partitioned_filter();
         let padding = Entry {
             key: PADDING_KEY.into(),
             value: Some(vec![0; (first_seqno % PADDING_MAX) as usize].into()),
         };
-        directory.writing(|| writer.write(encode(padding, first_seqno)))?;
+        directory.try_write(|| writer.write(encode(padding, first_seqno)))?;
 
-        let handle = directory.writing(|| Ok(fs::File::open(file.path())?))?;
+        let handle = directory.try_write(|| Ok(fs::File::open(file.path())?))?;
         Ok(Self {
             writer,
             handle,
             file,
             purpose,
-            check_at: 0,
+            next_sync_weight: 0,
         })
     }
 
@@ -432,24 +435,24 @@ impl FileWriter {
         entry.key[..].clone_into(&mut info.last_key);
         info.weight += entry.weight();
 
-        if info.weight >= self.check_at {
+        if info.weight >= self.next_sync_weight {
             // Leave room for the index and filter, which exceed `ENTRY_OVERHEAD` with large keys.
-            let claimed = (info.weight + SYNCED_EVERY) / 4 * 5;
+            let claimed = (info.weight + SYNC_INTERVAL_BYTES) / 4 * 5;
             let written = self.handle.metadata().map_err(io_error)?.len();
             directory.check_space(claimed.saturating_sub(written), self.purpose)?;
             if self.purpose == Purpose::Working {
-                directory.claim(claimed - info.len);
+                directory.claim_working_space(claimed - info.len);
                 info.len = claimed;
             }
             if !is_first {
-                directory.writing(|| Ok(self.handle.sync_data()?))?;
+                directory.try_write(|| Ok(self.handle.sync_data()?))?;
             }
-            self.check_at = info.weight + SYNCED_EVERY;
+            self.next_sync_weight = info.weight + SYNC_INTERVAL_BYTES;
         }
 
         let seqno = info.seqnos.end;
         info.seqnos.end += 1;
-        directory.writing(|| self.writer.write(encode(entry, seqno)))
+        directory.try_write(|| self.writer.write(encode(entry, seqno)))
     }
 
     /// Syncs the file and its directory entry. The file must not be empty.
@@ -460,15 +463,15 @@ impl FileWriter {
         let path = file.path();
         let (written, len) = file
             .directory
-            .writing(|| Ok((writer.finish()?, fs::metadata(path)?.len())))?;
+            .try_write(|| Ok((writer.finish()?, fs::metadata(path)?.len())))?;
 
         let unused = file.info.len.saturating_sub(len.next_multiple_of(PAGE));
-        file.directory.release(unused);
+        file.directory.release_working_space(unused);
 
         let (_, checksum) = written.expect("the file has an entry");
         file.info.checksum = checksum.into_u128();
         file.info.len = len;
-        file.info.footer = file.directory.writing(|| file.footer_checksum())?;
+        file.info.footer = file.directory.try_write(|| file.footer_checksum())?;
         file.directory.activity().count_written(len);
         Ok(Arc::new(file))
     }

@@ -49,8 +49,8 @@ use self::tree::Tree;
 pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
 
 /// An SSD serves at least this many reads in parallel.
-const READERS: usize = 8;
-const PREFETCHES_MAX: usize = 1024;
+const PREFETCH_THREADS: usize = 8;
+const PREFETCH_QUEUE_CAPACITY: usize = 1024;
 
 struct Prefetch {
     runs: Arc<Runs>,
@@ -62,7 +62,7 @@ pub(super) struct Lsm {
     tree: Arc<Tree>,
     compactor: Option<JoinHandle<()>>,
     scrub: Mutex<Scrub>,
-    readers: OnceLock<Sender<Prefetch>>,
+    prefetch_queue: OnceLock<Sender<Prefetch>>,
 }
 
 impl Lsm {
@@ -100,7 +100,7 @@ impl Lsm {
             tree,
             compactor,
             scrub: Mutex::default(),
-            readers: OnceLock::new(),
+            prefetch_queue: OnceLock::new(),
         })
     }
 }
@@ -115,10 +115,10 @@ impl Engine for Lsm {
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let tree = &*self.tree;
-        let commit_bytes = tree.commit_bytes();
+        let commit_bytes = tree.last_commit_bytes();
         tree.await_compaction(|steps_done| {
             let space = tree.directory().space();
-            steps_done >= compaction::debt(&tree.newest(), space, commit_bytes)
+            steps_done >= compaction::steps_before_commit(&tree.newest(), space, commit_bytes)
         });
         tree.commit(write)
     }
@@ -132,12 +132,12 @@ impl Engine for Lsm {
         // Merging a large tree is slow, so wait only until the WAL has space to grow.
         self.tree.await_compaction(|_| {
             let space = self.tree.directory().space();
-            space.missing_for(space.floor() / 2) == 0
+            space.shortfall_for(space.floor() / 2) == 0
         });
     }
 
     fn scrub(&self) -> Result<bool, StorageError> {
-        self.tree.check()?;
+        self.tree.check_not_failed()?;
         self.scrub
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -149,9 +149,9 @@ impl Engine for Lsm {
     }
 
     fn prefetch(&self, table: TableId, key: &[u8]) {
-        let readers = self.readers.get_or_init(spawn_readers);
+        let readers = self.prefetch_queue.get_or_init(spawn_prefetch_threads);
         let runs = self.tree.newest();
-        let Some(lookup) = runs.announce(table, key) else {
+        let Some(lookup) = runs.register_prefetch(table, key) else {
             return;
         };
 
@@ -178,7 +178,7 @@ impl fmt::Debug for Lsm {
 
 fn remove_unlisted_files(directory: &Directory, runs: &Runs) -> Result<(), StorageError> {
     let listed = BTreeSet::from_iter(runs.files().map(|file| file.info().number));
-    for number in directory.numbers()? {
+    for number in directory.list_file_numbers()? {
         if !listed.contains(&number) {
             let path = directory.file_path(number);
             fs::remove_file(&path).map_err(|error| io_error_at(&path, error))?;
@@ -188,12 +188,12 @@ fn remove_unlisted_files(directory: &Directory, runs: &Runs) -> Result<(), Stora
 }
 
 /// Read errors are ignored, because the real read repeats the lookup.
-fn spawn_readers() -> Sender<Prefetch> {
-    let (sender, receiver) = bounded::<Prefetch>(PREFETCHES_MAX);
-    for receiver in std::iter::repeat_n(receiver, READERS) {
+fn spawn_prefetch_threads() -> Sender<Prefetch> {
+    let (sender, receiver) = bounded::<Prefetch>(PREFETCH_QUEUE_CAPACITY);
+    for receiver in std::iter::repeat_n(receiver, PREFETCH_THREADS) {
         let serve_lookups = move || {
             for Prefetch { runs, lookup } in receiver {
-                _ = runs.look_up(&lookup);
+                _ = runs.resolve_prefetch(&lookup);
             }
         };
         _ = thread::Builder::new()

@@ -35,12 +35,12 @@ impl Prefetched {
             hash,
             result: OnceLock::new(),
         });
-        *slot(slots, hash) = Some(Arc::clone(&lookup));
+        *lock_slot(slots, hash) = Some(Arc::clone(&lookup));
         lookup
     }
 
     pub(super) fn get(&self, key: &[u8], hash: u64) -> Option<Arc<Lookup>> {
-        slot(self.0.get()?, hash)
+        lock_slot(self.0.get()?, hash)
             .clone()
             .filter(|lookup| lookup.key == key)
     }
@@ -53,7 +53,7 @@ impl Clone for Prefetched {
     }
 }
 
-fn slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
+fn lock_slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
     slots[hash as usize % SLOTS]
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
@@ -61,7 +61,7 @@ fn slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
 
 impl Lookup {
     /// Calls `find` at most once across threads, and returns the shared result.
-    pub(super) fn run<E>(
+    pub(super) fn get_or_find<E>(
         &self,
         find: impl FnOnce(&[u8], u64) -> Result<Option<Bytes>, E>,
     ) -> Option<Option<Bytes>> {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::directory::Directory;
 use super::file::{
-    Direction, ENTRY_OVERHEAD, Entries, Entry, FileInfo, SortedFile, hash_of, joined,
+    Direction, ENTRY_OVERHEAD, Entries, Entry, FileInfo, SortedFile, bloom_hash, concat,
 };
 use super::prefetched::{Lookup, Prefetched};
 
@@ -23,7 +23,7 @@ const FORMAT: u16 = 1;
 
 /// Cost of scanning a tombstone relative to merging it. It is higher because a scan also reads the
 /// old value, and blocks requests.
-const SCAN_COST: u64 = 4;
+const TOMBSTONE_SCAN_COST_FACTOR: u64 = 4;
 
 /// Non-overlapping files in key order.
 #[derive(Clone)]
@@ -31,7 +31,7 @@ pub(super) struct Run {
     /// Stable while merges change the files. Not persisted.
     pub(super) id: u64,
     /// A merge has moved the keys up to this one to another run.
-    pub(super) moved: Vec<u8>,
+    pub(super) merged_through: Vec<u8>,
     pub(super) files: Vec<Arc<SortedFile>>,
     /// See [`Run::wasted`]. Shared across versions.
     wasted: Arc<AtomicU64>,
@@ -41,7 +41,7 @@ impl Run {
     pub(super) fn new(id: u64, files: Vec<Arc<SortedFile>>) -> Self {
         Self {
             id,
-            moved: Vec::new(),
+            merged_through: Vec::new(),
             files,
             wasted: Arc::default(),
         }
@@ -66,8 +66,10 @@ impl Run {
         let (lower, upper) = keys;
         // Skip the keys that a merge has already moved to another run.
         let lower = match &lower {
-            Bound::Included(key) | Bound::Excluded(key) if key[..] > self.moved[..] => lower,
-            _ => Bound::Excluded(self.moved[..].into()),
+            Bound::Included(key) | Bound::Excluded(key) if key[..] > self.merged_through[..] => {
+                lower
+            }
+            _ => Bound::Excluded(self.merged_through[..].into()),
         };
         let from_lower = (lower, Bound::Unbounded);
         let to_upper = (Bound::Unbounded, upper);
@@ -168,13 +170,16 @@ impl Runs {
 
         let Manifest { live, runs, .. } =
             postcard::from_bytes(bytes).map_err(|_| damaged("cannot be parsed"))?;
-        let load_run = |ManifestRun { moved, files }| {
+        let load_run = |ManifestRun {
+                            moved: merged_through,
+                            files,
+                        }| {
             let files = files
                 .into_iter()
                 .map(|info| Arc::new(SortedFile::new(directory, info)));
             Run {
-                moved,
-                ..Run::new(directory.new_number(), files.collect())
+                merged_through,
+                ..Run::new(directory.allocate_number(), files.collect())
             }
         };
         let runs = Self {
@@ -204,9 +209,9 @@ impl Runs {
         }
     }
 
-    pub(super) fn manifest(&self) -> Vec<u8> {
+    pub(super) fn encode_manifest(&self) -> Vec<u8> {
         let to_manifest_run = |run: &Run| ManifestRun {
-            moved: run.moved.clone(),
+            moved: run.merged_through.clone(),
             files: run.files.iter().map(|file| file.info().clone()).collect(),
         };
         let manifest = Manifest {
@@ -243,20 +248,20 @@ impl Runs {
     }
 
     pub(super) fn has_value(&self, key: &[u8]) -> Result<bool, StorageError> {
-        Ok(self.find(key, hash_of(key))?.is_some())
+        Ok(self.find(key, bloom_hash(key))?.is_some())
     }
 
     /// Registers a prefetch of `key`, unless no file's range covers it.
-    pub(super) fn announce(&self, table: TableId, key: &[u8]) -> Option<Arc<Lookup>> {
+    pub(super) fn register_prefetch(&self, table: TableId, key: &[u8]) -> Option<Arc<Lookup>> {
         let key = prefixed(table, key);
         self.candidates(&key).next()?;
-        let hash = hash_of(&key);
+        let hash = bloom_hash(&key);
         Some(self.prefetched.insert(key, hash))
     }
 
     /// Runs or awaits a prefetch. Returns `None` if it failed or the value is too large to cache.
-    pub(super) fn look_up(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
-        lookup.run(|key, hash| self.timed_find(key, hash))
+    pub(super) fn resolve_prefetch(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
+        lookup.get_or_find(|key, hash| self.timed_find(key, hash))
     }
 
     fn timed_find(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, StorageError> {
@@ -267,7 +272,7 @@ impl Runs {
     fn candidates(&self, key: &[u8]) -> impl Iterator<Item = &Arc<SortedFile>> {
         self.runs
             .iter()
-            .filter(move |run| key > &run.moved[..])
+            .filter(move |run| key > &run.merged_through[..])
             .filter_map(move |run| {
                 let position = run
                     .files
@@ -292,16 +297,16 @@ impl Runs {
 pub(super) const PREFIX_LEN: usize = size_of::<TableId>();
 
 pub(super) fn prefixed(table: TableId, key: &[u8]) -> Slice {
-    joined(&table.to_be_bytes(), key)
+    concat(&table.to_be_bytes(), key)
 }
 
 impl Version for Runs {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let key = prefixed(table, key);
-        let hash = hash_of(&key);
+        let hash = bloom_hash(&key);
 
         if let Some(lookup) = self.prefetched.get(&key, hash)
-            && let Some(value) = self.look_up(&lookup)
+            && let Some(value) = self.resolve_prefetch(&lookup)
         {
             return Ok(value);
         }
@@ -330,15 +335,17 @@ impl Version for Runs {
         let entries_of = |run: &Run| {
             let start = match (direction, &lower) {
                 (Direction::Reverse, _) => upper.clone(),
-                (_, Bound::Included(key) | Bound::Excluded(key)) if key[..] < run.moved[..] => {
-                    Bound::Excluded(run.moved[..].into())
+                (_, Bound::Included(key) | Bound::Excluded(key))
+                    if key[..] < run.merged_through[..] =>
+                {
+                    Bound::Excluded(run.merged_through[..].into())
                 }
                 _ => lower.clone(),
             };
             let open = move |file: &Arc<SortedFile>| file.entries_from(start.clone(), direction);
             run.entries((lower.clone(), upper.clone()), direction, open)
         };
-        let mut merged = Merged::new(self.runs.iter().map(entries_of).collect(), direction)?;
+        let mut merged = MergeIterator::new(self.runs.iter().map(entries_of).collect(), direction)?;
 
         while let Some(Entry { key, value }) = merged.next()? {
             if value.is_none() {
@@ -346,7 +353,7 @@ impl Version for Runs {
                 let weight = key.len() as u64 + ENTRY_OVERHEAD;
                 self.runs[merged.oldest_source]
                     .wasted
-                    .fetch_add(weight * SCAN_COST, Relaxed);
+                    .fetch_add(weight * TOMBSTONE_SCAN_COST_FACTOR, Relaxed);
             }
             if !each(&key[PREFIX_LEN..], value.as_deref()) {
                 break;
@@ -357,7 +364,7 @@ impl Version for Runs {
 }
 
 /// A k-way merge that yields the newest entry for each key.
-pub(super) struct Merged {
+pub(super) struct MergeIterator {
     /// Newest run first.
     sources: Vec<Entries>,
     heads: BinaryHeap<Head>,
@@ -373,7 +380,7 @@ struct Head {
     direction: Direction,
 }
 
-impl Merged {
+impl MergeIterator {
     pub(super) fn new(sources: Vec<Entries>, direction: Direction) -> Result<Self, StorageError> {
         let mut merged = Self {
             heads: BinaryHeap::with_capacity(sources.len()),

@@ -9,16 +9,16 @@ use hovercraft_core::storage::{StorageError, io_error_at, is_out_of_descriptors}
 use hovercraft_platform::file::drop_cache;
 use lsm_tree::checksum::ChecksummedWriter;
 
-use super::directory::guarded;
+use super::directory::catch_read_errors;
 use super::tree::Tree;
 
 #[derive(Default)]
 pub(super) struct Scrub {
-    remaining: Option<Remaining>,
+    remaining: Option<RemainingFiles>,
     partial: Option<PartialFile>,
 }
 
-struct Remaining {
+struct RemainingFiles {
     next: u64,
     last: u64,
 }
@@ -33,7 +33,7 @@ impl Scrub {
     /// Verifies the next [`SCRUB_STEP_BYTES`], and returns whether the pass is complete.
     pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         let runs = tree.newest();
-        let Remaining { next, last } = self.remaining.get_or_insert_with(|| Remaining {
+        let RemainingFiles { next, last } = self.remaining.get_or_insert_with(|| RemainingFiles {
             next: 0,
             last: runs
                 .files()
@@ -49,7 +49,7 @@ impl Scrub {
                 .min_by_key(|file| file.info().number);
             let Some(file) = next_file else {
                 *self = Self::default();
-                tree.with_manifest(check_manifest)?;
+                tree.with_manifest(repair_manifest_if_damaged)?;
                 return Ok(true);
             };
 
@@ -62,7 +62,7 @@ impl Scrub {
             // Whole steps keep offsets page-aligned, so that the OS can evict the cached pages.
             let mut bytes = vec![0; (info.len - offset).min(SCRUB_STEP_BYTES as u64) as usize];
             let end = offset + bytes.len() as u64;
-            let result = guarded(|| {
+            let result = catch_read_errors(|| {
                 let file = File::open(&path)?;
                 drop_cache(&file, offset..offset + SCRUB_STEP_BYTES as u64);
                 file.read_exact_at(&mut bytes, offset)?;
@@ -97,7 +97,7 @@ impl Scrub {
 }
 
 /// Rewrites the manifest if the copy on disk differs from `expected`.
-fn check_manifest(tree: &Tree, expected: &[u8]) -> Result<(), StorageError> {
+fn repair_manifest_if_damaged(tree: &Tree, expected: &[u8]) -> Result<(), StorageError> {
     let path = tree.directory().manifest_path();
     let mut found = Vec::new();
     let read = File::open(&path).and_then(|mut file| {

@@ -16,28 +16,28 @@ use super::runs::{Live, PREFIX_LEN, Run, Runs, prefixed};
 
 /// Target number of files for the live data. They are kept small because a merge needs free space
 /// for one file per run.
-const FILES_PER_DATA: u64 = 256;
+const TARGET_FILE_COUNT: u64 = 256;
 /// Caps the file size, so that two runs can always be merged within half the disk's floor.
 const LARGE_FILES_PER_FLOOR: u64 = 8;
 /// Caps the minimum file size, so that a small disk usually merges all runs in one pass.
 const SMALL_FILES_PER_FLOOR: u64 = 32;
 
 /// The compactor has to poll while idle or blocked, because other processes use disk space too.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes that compaction may write per committed byte while reads are waiting on the disk.
 /// Otherwise a large merge would hog it for minutes.
 const CREDIT_PER_BYTE: i64 = 4;
-const CREDIT_PER_PAUSE: i64 = 1 << 20;
+const CREDIT_PER_POLL: i64 = 1 << 20;
 
 pub(super) struct Tree {
     directory: Arc<Directory>,
     file_bytes: RangeInclusive<u64>,
     newest: RwLock<Arc<Runs>>,
-    updating: Mutex<()>,
+    update_lock: Mutex<()>,
     /// Versions replaced since the compactor last checked.
     replaced: Mutex<Vec<Weak<Runs>>>,
     progress: Mutex<Progress>,
-    changed: Condvar,
+    progress_changed: Condvar,
     failure: OnceLock<StorageError>,
     is_closing: AtomicBool,
 }
@@ -51,7 +51,7 @@ struct Progress {
     is_requested: bool,
     /// Write budget in bytes; see [`CREDIT_PER_BYTE`]. A step may overdraw it.
     credit: i64,
-    is_awaited: bool,
+    has_waiter: bool,
     is_committing: bool,
     /// Size of the last commit, as an estimate for the next.
     commit_bytes: u64,
@@ -75,13 +75,13 @@ impl Tree {
             newest: RwLock::new(Arc::new(runs)),
             directory,
             file_bytes,
-            updating: Mutex::default(),
+            update_lock: Mutex::default(),
             replaced: Mutex::default(),
             progress: Mutex::new(Progress {
                 is_compacting: !is_read_only,
                 ..Progress::default()
             }),
-            changed: Condvar::new(),
+            progress_changed: Condvar::new(),
             failure: OnceLock::new(),
             is_closing: AtomicBool::new(false),
         }
@@ -104,10 +104,10 @@ impl Tree {
         let floor = self.directory.space().floor();
         let smallest = (floor / SMALL_FILES_PER_FLOOR).min(*self.file_bytes.start());
         let largest = (floor / LARGE_FILES_PER_FLOOR).min(*self.file_bytes.end());
-        (self.newest().live_weight() / FILES_PER_DATA).clamp(smallest, largest)
+        (self.newest().live_weight() / TARGET_FILE_COUNT).clamp(smallest, largest)
     }
 
-    pub(super) fn commit_bytes(&self) -> u64 {
+    pub(super) fn last_commit_bytes(&self) -> u64 {
         self.progress().commit_bytes
     }
 
@@ -115,7 +115,7 @@ impl Tree {
         &self,
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        self.check()?;
+        self.check_not_failed()?;
 
         self.update_progress(|progress| {
             progress.is_committing = true;
@@ -172,7 +172,7 @@ impl Tree {
                 {
                     only_run.files.extend(files);
                 } else {
-                    let run = Run::new(self.directory.new_number(), files);
+                    let run = Run::new(self.directory.allocate_number(), files);
                     runs.runs.insert(0, run);
                 }
             }
@@ -185,7 +185,7 @@ impl Tree {
         std::mem::take(&mut self.replaced.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(super) fn check(&self) -> Result<(), StorageError> {
+    pub(super) fn check_not_failed(&self) -> Result<(), StorageError> {
         match self.failure.get() {
             Some(error) => Err(error.clone()),
             None => Ok(()),
@@ -194,14 +194,17 @@ impl Tree {
 
     /// Publishes a new version with `change` applied, once its manifest is durable.
     pub(super) fn update(&self, change: impl FnOnce(&mut Runs)) -> Result<(), StorageError> {
-        let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
-        self.check()?;
+        let _updating = self
+            .update_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        self.check_not_failed()?;
 
         let before = self.newest();
         let mut after = Runs::clone(&self.newest());
         change(&mut after);
 
-        let result = self.directory.put_manifest(&after.manifest());
+        let result = self.directory.put_manifest(&after.encode_manifest());
         if let Err(StorageError::Full(_)) = result {
             return result;
         }
@@ -234,9 +237,12 @@ impl Tree {
         &self,
         check: fn(&Self, &[u8]) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
-        self.check()?;
-        check(self, &self.newest().manifest())
+        let _updating = self
+            .update_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        self.check_not_failed()?;
+        check(self, &self.newest().encode_manifest())
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -245,7 +251,7 @@ impl Tree {
 
     fn update_progress(&self, change: impl FnOnce(&mut Progress)) {
         change(&mut self.progress());
-        self.changed.notify_all();
+        self.progress_changed.notify_all();
     }
 
     /// Waits until compaction stalls, or `is_enough` accepts the number of steps since this call.
@@ -254,19 +260,19 @@ impl Tree {
         // The pin or space shortage that paused compaction may be gone by now.
         progress.request_compaction();
         let initial_steps = progress.steps;
-        progress.is_awaited = true;
-        self.changed.notify_all();
+        progress.has_waiter = true;
+        self.progress_changed.notify_all();
 
         while progress.is_compacting
             && self.failure.get().is_none()
             && !is_enough(progress.steps - initial_steps)
         {
             progress = self
-                .changed
+                .progress_changed
                 .wait(progress)
                 .unwrap_or_else(PoisonError::into_inner);
         }
-        progress.is_awaited = false;
+        progress.has_waiter = false;
     }
 
     pub(super) fn begin_step(&self) {
@@ -281,7 +287,7 @@ impl Tree {
     }
 
     /// Idles until there may be work again. A paused compactor keeps its working space.
-    pub(super) fn rest(&self, is_paused: bool) {
+    pub(super) fn wait_for_work(&self, is_paused: bool) {
         self.update_progress(|progress| {
             progress.is_compacting = progress.is_requested;
             if !progress.is_requested && !progress.is_committing && !is_paused {
@@ -290,9 +296,9 @@ impl Tree {
         });
 
         let is_idle = |progress: &mut Progress| !progress.is_requested && !self.is_closing();
-        let wait = self
-            .changed
-            .wait_timeout_while(self.progress(), PAUSE, is_idle);
+        let wait =
+            self.progress_changed
+                .wait_timeout_while(self.progress(), POLL_INTERVAL, is_idle);
         drop(wait);
     }
 
@@ -308,20 +314,20 @@ impl Tree {
     pub(super) fn await_credit(&self, is_urgent: impl Fn() -> bool) {
         let mut progress = self.progress();
         while progress.credit < 0
-            && !progress.is_awaited
-            && self.directory.activity().was_cold_within(PAUSE)
+            && !progress.has_waiter
+            && self.directory.activity().was_cold_within(POLL_INTERVAL)
             && !is_urgent()
             && !self.is_closing()
         {
             (progress, _) = self
-                .changed
-                .wait_timeout(progress, PAUSE)
+                .progress_changed
+                .wait_timeout(progress, POLL_INTERVAL)
                 .unwrap_or_else(PoisonError::into_inner);
-            progress.credit += CREDIT_PER_PAUSE;
+            progress.credit += CREDIT_PER_POLL;
         }
     }
 
-    pub(super) fn charge(&self, len: u64) {
+    pub(super) fn charge_credit(&self, len: u64) {
         let mut progress = self.progress();
         // Debt from unthrottled steps doesn't accumulate.
         progress.credit = progress.credit.max(0) - len as i64;
@@ -336,7 +342,7 @@ impl Tree {
     #[cfg(test)]
     pub(super) fn observe(&self, timeout: Duration, is_pending: impl Fn() -> bool) {
         drop(
-            self.changed
+            self.progress_changed
                 .wait_timeout_while(self.progress(), timeout, |_| is_pending()),
         );
     }

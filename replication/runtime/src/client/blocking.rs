@@ -41,7 +41,7 @@ impl<S: Interface> Client<S> {
     /// executed anyway.
     pub fn call(&mut self, request: &S::Request) -> Result<S::Reply, CallError> {
         let ticket = self.pipelined.submit(request)?;
-        self.pipelined.finish(ticket)
+        self.pipelined.wait_for_reply(ticket)
     }
 
     /// Returns the log position of this client's latest reply, or the default if there is none yet.
@@ -128,7 +128,7 @@ impl<S: Service> Client<S> {
         request: &S::Request,
     ) -> Result<S::Reply, CallError> {
         let ticket = self.pipelined.submit_idempotent(key, request)?;
-        self.pipelined.finish(ticket)
+        self.pipelined.wait_for_reply(ticket)
     }
 }
 
@@ -142,6 +142,6 @@ impl Client<Bytes> {
     /// As for [`call`](Self::call).
     pub fn call_as(&mut self, class: Class, request: &[u8]) -> Result<Bytes, CallError> {
         let ticket = self.pipelined.submit_as(class, request)?;
-        self.pipelined.finish(ticket)
+        self.pipelined.wait_for_reply(ticket)
     }
 }

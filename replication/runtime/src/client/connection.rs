@@ -26,7 +26,7 @@ use crate::metrics::telemetry::ClientTracer;
 
 const RECEIVE_BUDGET: usize = 256;
 
-const CLOSE_STEP: Duration = Duration::from_millis(5);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 const SOCKET: SocketId = SocketId(0);
 
@@ -42,10 +42,10 @@ pub struct Connection {
     /// `None` if authentication is off or doesn't use a client key.
     key: Option<ClientKey>,
     /// When the next timer of the endpoint or the key fires.
-    timeout: Instant,
+    next_timer_at: Instant,
     /// Whether the only outstanding request is still unsent, so that no reply can be waiting and
     /// the socket needn't be read.
-    expects_nothing: bool,
+    can_skip_receive: bool,
     received: ReceiveBatch,
     transmit: TransmitBatch,
     completed: Vec<Completion>,
@@ -94,8 +94,8 @@ impl Connection {
             network_changes,
             key: None,
             clock,
-            timeout: Instant::FAR_FUTURE,
-            expects_nothing: false,
+            next_timer_at: Instant::FAR_FUTURE,
+            can_skip_receive: false,
             received: ReceiveBatch::new(),
             transmit: TransmitBatch::new(),
             completed: Vec::new(),
@@ -117,11 +117,11 @@ impl Connection {
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
         let now = self.clock.now();
-        self.follow_key(now);
+        self.update_key(now);
         let ticket = self.core.submit_since(now, now - waited, class, body)?;
-        self.expects_nothing = self.core.outstanding() == 1;
+        self.can_skip_receive = self.core.outstanding() == 1;
         if let Some(tracer) = &mut self.tracer {
-            tracer.submitted(ticket, class);
+            tracer.on_submitted(ticket, class);
         }
         Ok(ticket)
     }
@@ -138,7 +138,10 @@ impl Connection {
     }
 
     /// Cancels `tickets` and returns all uncollected completions, even if the socket has failed.
-    pub fn give_up(&mut self, tickets: impl IntoIterator<Item = Ticket>) -> Vec<Completion> {
+    pub fn cancel_and_collect(
+        &mut self,
+        tickets: impl IntoIterator<Item = Ticket>,
+    ) -> Vec<Completion> {
         for ticket in tickets {
             self.cancel(ticket);
         }
@@ -203,7 +206,7 @@ impl Connection {
                 // Flush to acknowledge the event. If a timer is due, also read the socket: a slow
                 // application may take longer to work through its events than the session lasts, so
                 // the replies to session updates can't wait until the queue is empty.
-                if self.clock.now() >= self.timeout {
+                if self.clock.now() >= self.next_timer_at {
                     while self.turn()? {}
                 } else {
                     self.flush()?;
@@ -224,7 +227,7 @@ impl Connection {
 
     /// Blocks until there is input, a wakeup or a timer to handle, but not past `deadline`.
     fn sleep_until(&mut self, deadline: Instant) -> io::Result<Wake> {
-        let deadline = deadline.min(self.timeout);
+        let deadline = deadline.min(self.next_timer_at);
         self.datapath.inner_mut().wait(Some(deadline))
     }
 
@@ -255,7 +258,7 @@ impl Connection {
         let deadline = self.clock.now() + timeout;
         self.begin_close();
         while self.core.core().is_updating() && self.clock.now() < deadline {
-            self.next_event(deadline.since(self.clock.now()).min(CLOSE_STEP))?;
+            self.next_event(deadline.since(self.clock.now()).min(CLOSE_POLL_INTERVAL))?;
         }
         Ok(())
     }
@@ -263,7 +266,7 @@ impl Connection {
     /// Does I/O without blocking, and returns all completed operations.
     pub fn poll(&mut self) -> io::Result<Vec<Completion>> {
         // Edge-triggered event loops rely on the socket being drained.
-        self.expects_nothing = false;
+        self.can_skip_receive = false;
         while self.turn()? {}
         Ok(std::mem::take(&mut self.completed))
     }
@@ -271,7 +274,7 @@ impl Connection {
     /// Sends all submitted requests.
     pub fn flush(&mut self) -> io::Result<()> {
         let now = self.clock.now();
-        self.drain(now)
+        self.drain_outputs(now)
     }
 
     /// Returns the protocol state machine.
@@ -312,7 +315,7 @@ impl Connection {
     /// Returns how soon an external event loop must call `poll`, even if nothing arrives.
     pub fn poll_after(&self) -> Duration {
         if self.completed.is_empty() {
-            self.timeout.since(self.clock.now())
+            self.next_timer_at.since(self.clock.now())
         } else {
             Duration::ZERO
         }
@@ -322,7 +325,7 @@ impl Connection {
     fn turn(&mut self) -> io::Result<bool> {
         // Skipping the read gets the request out one system call sooner. The next turn picks up
         // anything that has arrived.
-        let budget = if self.expects_nothing && self.clock.now() < self.timeout {
+        let budget = if self.can_skip_receive && self.clock.now() < self.next_timer_at {
             0
         } else {
             RECEIVE_BUDGET
@@ -342,11 +345,11 @@ impl Connection {
         self.received.clear();
 
         // Drain the socket before handling timeouts, so that a queued reply doesn't count as late.
-        if budget > 0 && !may_have_more && now >= self.timeout {
+        if budget > 0 && !may_have_more && now >= self.next_timer_at {
             self.core.handle_timeout(now);
         }
 
-        if let Some(frontend) = self.network_changes.follow(now, &mut self.core)
+        if let Some(frontend) = self.network_changes.refresh(now, &mut self.core)
             && let Some(protector) = self.datapath.protector_mut()
         {
             protector.set_frontend(frontend);
@@ -355,23 +358,23 @@ impl Connection {
             }
         }
 
-        self.drain(now)?;
+        self.drain_outputs(now)?;
         Ok(may_have_more)
     }
 
     /// Checks for key expiry or replacement, and switches keys when it's time.
-    fn follow_key(&mut self, now: Instant) {
+    fn update_key(&mut self, now: Instant) {
         if let Some(key) = &mut self.key
-            && let Some(new_protector) = key.follow(now, &mut self.core)
+            && let Some(new_protector) = key.update(now, &mut self.core)
             && let Some(protector) = self.datapath.protector_mut()
         {
             *protector = new_protector;
         }
     }
 
-    fn drain(&mut self, now: Instant) -> io::Result<()> {
-        self.expects_nothing = false;
-        self.follow_key(now);
+    fn drain_outputs(&mut self, now: Instant) -> io::Result<()> {
+        self.can_skip_receive = false;
+        self.update_key(now);
 
         loop {
             match self.core.poll_output(now) {
@@ -390,15 +393,15 @@ impl Connection {
                 }
                 EndpointOutput::Done(completion) => {
                     if let Some(tracer) = &mut self.tracer {
-                        tracer.completed(now, self.core.core().cluster(), &completion);
+                        tracer.on_completed(now, self.core.core().cluster(), &completion);
                     }
                     self.completed.push(completion);
                 }
                 EndpointOutput::Timeout(deadline, _) => {
-                    self.timeout = self
+                    self.next_timer_at = self
                         .key
                         .as_ref()
-                        .map_or(deadline, |key| deadline.min(key.due()));
+                        .map_or(deadline, |key| deadline.min(key.next_deadline()));
                     return self.datapath.transmit(&mut self.transmit);
                 }
             }

@@ -10,7 +10,7 @@ use r2p2_seal::PacketProtector;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::keys::{KeyError, KeyWatch, Keys};
 
-const INTERVAL: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A client's authentication key. The file is checked only while the client is in use, since there
 /// is no background thread.
@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct ClientKey {
     watch: KeyWatch,
     keys: Keys,
-    next: Option<Keys>,
+    replacement: Option<Keys>,
     /// Progress of the switch to the replacement keys.
     change: KeyChange,
     has_expired: bool,
@@ -41,14 +41,14 @@ impl ClientKey {
         let key = Self {
             watch,
             keys,
-            next: None,
+            replacement: None,
             change: KeyChange::default(),
             has_expired: false,
             keeps_session: options.keeps_session,
             frontend,
             next_check: Instant::ZERO,
         };
-        key.warn();
+        key.log_pending_warning();
         Ok(Some((key, protector)))
     }
 
@@ -59,17 +59,17 @@ impl ClientKey {
         }
     }
 
-    /// When [`follow`](Self::follow) must be called next, even if nothing else happens.
-    pub(super) fn due(&self) -> Instant {
-        self.change.due()
+    /// When [`update`](Self::update) must be called next, even if nothing else happens.
+    pub(super) fn next_deadline(&self) -> Instant {
+        self.change.next_deadline()
     }
 
     /// Tells `core` about expiry or replacement of the key. Returns a new protector if a new key
     /// takes effect now.
-    pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
+    pub(super) fn update(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         if now >= self.next_check {
-            self.next_check = now + INTERVAL;
-            self.check();
+            self.next_check = now + CHECK_INTERVAL;
+            self.check_file_and_expiry();
         }
 
         let protector = self.try_switch(now, core);
@@ -80,16 +80,21 @@ impl ClientKey {
     }
 
     /// Reloads the key file if it has changed, and checks whether the current key has expired.
-    fn check(&mut self) {
+    fn check_file_and_expiry(&mut self) {
         if let Some((keys, _)) = self.watch.reload_if_changed(|keys| keys.client(None)) {
-            self.next = Some(keys);
+            self.replacement = Some(keys);
         }
         self.has_expired = self.keys.check_expiry().is_err();
-        self.warn();
+        self.log_pending_warning();
     }
 
-    fn warn(&self) {
-        if let Some(warning) = self.next.as_ref().unwrap_or(&self.keys).take_warning() {
+    fn log_pending_warning(&self) {
+        if let Some(warning) = self
+            .replacement
+            .as_ref()
+            .unwrap_or(&self.keys)
+            .take_daily_expiry_warning()
+        {
             tracing::warn!("{warning}");
         }
     }
@@ -98,15 +103,16 @@ impl ClientKey {
     /// operations in flight still need the old key.
     fn try_switch(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         // A session belongs to a client key id, so it survives the switch if that stays the same.
-        let is_same_client_key = self.next.as_ref()?.client_key_id() == self.keys.client_key_id();
+        let is_same_client_key =
+            self.replacement.as_ref()?.client_key_id() == self.keys.client_key_id();
         let can_switch = is_same_client_key
             || self.has_expired
-            || self.change.is_drained(now, core, self.keeps_session);
+            || self.change.poll_drained(now, core, self.keeps_session);
         if !can_switch {
             return None;
         }
 
-        self.keys = self.next.take()?;
+        self.keys = self.replacement.take()?;
         self.change = KeyChange::default();
         self.has_expired = false;
         core.end_key_change(is_same_client_key);

@@ -15,16 +15,16 @@ use r2p2::{Address, Instant};
 use hovercraft_config::ClientOptions;
 use hovercraft_config::names::{Names, host};
 
-const INTERVAL: Duration = Duration::from_millis(500);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct NetworkChanges {
     names: Names,
     /// Nodes configured by address rather than by host name.
-    fixed: Vec<Address>,
+    fixed_addresses: Vec<Address>,
     attachment: Option<Attachment>,
     lookup: Option<JoinHandle<Resolved>>,
-    next: Instant,
+    next_refresh_at: Instant,
 }
 
 #[derive(Debug)]
@@ -46,18 +46,18 @@ impl NetworkChanges {
         let attachment = Attachment::new(&options.group, socket, Some(options.ttl))?;
         Ok(Self {
             names,
-            fixed,
+            fixed_addresses: fixed,
             attachment,
             lookup: None,
-            next: Instant::ZERO,
+            next_refresh_at: Instant::ZERO,
         })
     }
 
     /// Refreshes the multicast interface and host names if requests are failing, and passes the
     /// addresses from a finished lookup to `core`. Returns the frontend's address if that lookup
     /// found one.
-    pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<Address> {
-        if now >= self.next {
+    pub(super) fn refresh(&mut self, now: Instant, core: &mut Endpoint) -> Option<Address> {
+        if now >= self.next_refresh_at {
             self.refresh_if_failing(now, core);
         }
 
@@ -78,9 +78,9 @@ impl NetworkChanges {
             return;
         }
 
-        self.next = now + INTERVAL;
+        self.next_refresh_at = now + REFRESH_INTERVAL_MIN;
         if let Some(attachment) = &mut self.attachment {
-            attachment.renew();
+            attachment.reattach_if_changed();
         }
         if has_timed_out && self.lookup.is_none() {
             self.start_lookup(core);
@@ -94,9 +94,9 @@ impl NetworkChanges {
             return;
         }
 
-        let member_names = self.names.others(core.member_names());
+        let member_names = self.names.filter_unconfigured(core.member_names());
         let names = self.names.clone();
-        let mut seeds = self.fixed.clone();
+        let mut seeds = self.fixed_addresses.clone();
         let resolve = move || {
             let found = names.look_up();
             seeds.extend(found.nodes.values().flatten().map(|node| node.requests));

@@ -121,7 +121,7 @@ impl<S: Interface> PipelinedClient<S> {
     }
 
     /// Waits for `ticket`, which must be the only operation in flight.
-    pub(super) fn finish(&mut self, ticket: Ticket) -> Result<S::Reply, CallError> {
+    pub(super) fn wait_for_reply(&mut self, ticket: Ticket) -> Result<S::Reply, CallError> {
         let find_outcome = |completed: Vec<r2p2::client::Completion>| {
             completed
                 .into_iter()
@@ -139,7 +139,8 @@ impl<S: Interface> PipelinedClient<S> {
                     return self.connection.result(outcome).and_then(decode_reply::<S>);
                 }
                 Err(error) => {
-                    let Some(outcome) = find_outcome(self.connection.give_up([ticket])) else {
+                    let Some(outcome) = find_outcome(self.connection.cancel_and_collect([ticket]))
+                    else {
                         continue;
                     };
                     let reason = format!("the client's socket has failed: {error}");
@@ -153,7 +154,10 @@ impl<S: Interface> PipelinedClient<S> {
     }
 
     /// Converts raw completions into the application's, with decoded replies.
-    fn decode(&mut self, completed: Vec<r2p2::client::Completion>) -> Vec<Completion<S::Reply>> {
+    fn decode_completions(
+        &mut self,
+        completed: Vec<r2p2::client::Completion>,
+    ) -> Vec<Completion<S::Reply>> {
         let decode = |completion: r2p2::client::Completion| {
             let ticket = completion.ticket;
             let result = if !self.cancelled.is_empty() && self.cancelled.remove(&ticket) {
@@ -183,7 +187,7 @@ impl<S: Interface> PipelinedClient<S> {
     /// Fails on a socket error. Operations in flight stay in flight.
     pub fn wait(&mut self, timeout: Duration) -> io::Result<Vec<Completion<S::Reply>>> {
         let completed = self.connection.wait(timeout)?;
-        Ok(self.decode(completed))
+        Ok(self.decode_completions(completed))
     }
 
     /// Waits up to `timeout` for an event from the service.
@@ -231,7 +235,7 @@ impl<S: Interface> PipelinedClient<S> {
     /// Fails on a socket error.
     pub fn poll(&mut self) -> io::Result<Vec<Completion<S::Reply>>> {
         let completed = self.connection.poll()?;
-        Ok(self.decode(completed))
+        Ok(self.decode_completions(completed))
     }
 
     /// Sends all submitted requests.

@@ -17,7 +17,7 @@ pub use counters::{
 };
 
 /// Prefixes each name in `values` with its component, as `component.name`.
-pub fn of_part(
+pub fn with_prefix(
     component: &'static str,
     values: impl Iterator<Item = (&'static str, u64)>,
 ) -> impl Iterator<Item = (String, u64)> {

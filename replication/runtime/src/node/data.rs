@@ -12,13 +12,13 @@ use super::error::StartError;
 use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{DiskStorage, DiskWal, Tables};
 
-pub(super) struct Data {
+pub(super) struct LoadedData {
     pub(super) stored: Stored,
     pub(super) snapshot_store: Box<dyn SnapshotStore>,
-    pub(super) durable: Option<Durable>,
+    pub(super) durable: Option<DurableStorage>,
 }
 
-pub(super) struct Durable {
+pub(super) struct DurableStorage {
     pub(super) wal: DiskWal,
     pub(super) tables: Tables,
 }
@@ -29,9 +29,9 @@ pub(super) fn load(
     config: &ClusterConfig,
     node: NodeId,
     loaded: Option<(DiskStorage, Stored)>,
-) -> Result<(Data, Option<DiskStorage>), StartError> {
+) -> Result<(LoadedData, Option<DiskStorage>), StartError> {
     let Some((mut wal, mut stored)) = loaded else {
-        let data = Data {
+        let data = LoadedData {
             stored: Stored::default(),
             snapshot_store: Box::new(MemorySnapshotStore::new()),
             durable: None,
@@ -52,7 +52,7 @@ pub(super) fn load(
         .snapshot
         .as_ref()
         .is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term)));
-    if !frees_wal && wal.space().is_some_and(|space| space.missing_for(0) > 0) {
+    if !frees_wal && wal.space().is_some_and(|space| space.shortfall_for(0) > 0) {
         // Report any damage that kept compaction from freeing space.
         tables.store().scrub()?;
         return Err(StorageError::Full("the free space is below the floor".into()).into());
@@ -63,10 +63,10 @@ pub(super) fn load(
     tracing::info!(%node, entries, snapshot, "loaded the stored log");
 
     let snapshot_store = DurableSnapshotStore::new(snapshot_store, tables.store());
-    let data = Data {
+    let data = LoadedData {
         stored,
         snapshot_store: Box::new(snapshot_store),
-        durable: Some(Durable {
+        durable: Some(DurableStorage {
             wal: wal.wal(),
             tables,
         }),

@@ -25,7 +25,7 @@ use crate::storage::DiskStorage;
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The parts of a node that exist before its identity is known.
-pub struct Parts {
+pub struct DriverParts {
     /// The cluster configuration.
     pub config: ClusterConfig,
     /// The service, in its initial state.
@@ -70,11 +70,11 @@ impl Driver {
     /// Loads the node's data and starts all threads except the network thread. `store` is a durable
     /// node's open WAL and its contents.
     pub fn new(
-        parts: Parts,
+        parts: DriverParts,
         startup: Startup,
         store: Option<(DiskStorage, Stored)>,
     ) -> Result<Self, StartError> {
-        let Parts {
+        let DriverParts {
             config,
             service,
             versions,
@@ -128,7 +128,7 @@ impl Driver {
         // Peers wait on this thread's votes and acknowledgements.
         minimize_wake_latency(realtime);
 
-        let result = self.turns();
+        let result = self.run_turns();
         if let Err(error) = &result {
             tracing::error!(
                             node = %self.group.me().node(), %error,
@@ -140,14 +140,14 @@ impl Driver {
 
     /// Runs turns until shutdown is complete. Each turn receives datagrams, lets the group handle
     /// them, and then waits for more.
-    fn turns(&mut self) -> Result<(), RunError> {
-        while !self.may_stop()? {
+    fn run_turns(&mut self) -> Result<(), RunError> {
+        while !self.advance_shutdown()? {
             let process = &mut self.process;
             let group = &mut self.group;
 
             // Poll for peer exits before reading the sockets, but deliver them after the packets,
             // so that everything a peer sent is handled before its exit.
-            let exited_peers = process.ended_peers();
+            let exited_peers = process.take_exited_peers();
             let unread = process.receive(!exited_peers.is_empty(), !group.is_leader())?;
             let received_at = process.received_at();
             group.deliver(
@@ -177,7 +177,7 @@ impl Driver {
     ///
     /// The node first persists a hash of its latest results, to verify the replay after a restart,
     /// and then hands over leadership.
-    fn may_stop(&mut self) -> Result<bool, RunError> {
+    fn advance_shutdown(&mut self) -> Result<bool, RunError> {
         if !self.stopper.is_requested() {
             return Ok(false);
         }

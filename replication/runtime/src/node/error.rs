@@ -199,7 +199,7 @@ mod tests {
     /// The supervisor doesn't restart after an incompatibility, so disk errors must not count as
     /// one.
     #[test]
-    fn a_snapshot_of_a_later_program_is_an_incompatibility_and_a_damaged_one_is_not() {
+    fn a_snapshot_of_a_later_build_is_an_incompatibility_and_a_damaged_one_is_not() {
         for (error, is_incompatible) in [
             (
                 RestoreError::from(Incompatibility::TooOld { has: 1, needed: 2 }),

@@ -8,15 +8,19 @@ use hovercraft_core::storage::StorageError;
 use r2p2_udp::Waker;
 
 #[derive(Default)]
-pub(super) struct Failure {
+pub(super) struct ThreadFailure {
     has_failed: AtomicBool,
     /// `None` before a failure, after a panic, or once taken.
     error: Mutex<Option<StorageError>>,
 }
 
-impl Failure {
+impl ThreadFailure {
     /// Runs `work`. On an error or panic, records it and wakes the network thread.
-    pub(super) fn watch(&self, waker: &Waker, work: impl FnOnce() -> Result<(), StorageError>) {
+    pub(super) fn run_and_record(
+        &self,
+        waker: &Waker,
+        work: impl FnOnce() -> Result<(), StorageError>,
+    ) {
         let _guard = PanicGuard {
             failure: self,
             waker,
@@ -50,7 +54,7 @@ impl Failure {
 }
 
 struct PanicGuard<'a> {
-    failure: &'a Failure,
+    failure: &'a ThreadFailure,
     waker: &'a Waker,
 }
 

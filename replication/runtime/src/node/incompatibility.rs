@@ -31,7 +31,7 @@ pub enum DataIncompatibility {
 
 impl DataIncompatibility {
     /// Checks that `versions` can execute all the `stored` versions, which are listed oldest first.
-    pub fn find(versions: &Versions, stored: &[Arc<Descriptor>]) -> Result<(), Self> {
+    pub fn check(versions: &Versions, stored: &[Arc<Descriptor>]) -> Result<(), Self> {
         let Some((latest, earlier_versions)) = stored.split_last() else {
             return Ok(());
         };

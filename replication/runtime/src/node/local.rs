@@ -32,9 +32,9 @@ const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A handle for reading an in-process node's replica, without the network.
 ///
-/// Create it once, and pass a clone in [`Parts`](super::Parts) on every start. Calls fail while no
-/// node is running. The futures work on any executor, because the node's threads enforce the
-/// deadlines, and dropping one cancels its call.
+/// Create it once, and pass a clone in [`DriverParts`](super::DriverParts) on every start. Calls
+/// fail while no node is running. The futures work on any executor, because the node's threads
+/// enforce the deadlines, and dropping one cancels its call.
 #[derive(Clone, Default)]
 pub struct LocalReplica(Arc<Shared>);
 
@@ -48,7 +48,7 @@ struct Shared {
 #[derive(Default)]
 struct State {
     /// `None` while no node is running.
-    network: Option<Waker>,
+    network_waker: Option<Waker>,
     next_id: u64,
     /// One entry per live future.
     calls: BTreeMap<LocalReadId, Call>,
@@ -61,19 +61,19 @@ struct State {
 /// concern reads that the core has admitted.
 #[derive(Default)]
 struct Inbox {
-    submitted: BTreeMap<LocalReadId, Submitted>,
+    submitted: BTreeMap<LocalReadId, SubmittedRead>,
     cancelled: BTreeSet<LocalReadId>,
     finished: Vec<LocalReadId>,
-    wants_status: bool,
+    is_status_requested: bool,
 }
 
-struct Submitted {
+struct SubmittedRead {
     query: LocalQuery,
     after: Position,
 }
 
 enum Query {
-    Service(Submitted),
+    Service(SubmittedRead),
     Status,
 }
 
@@ -104,7 +104,7 @@ impl LocalReplica {
     /// Fails if the replica can't be read, doesn't reach `after` within the client timeout, or
     /// fails the request.
     pub async fn read(&self, request: Bytes, after: Position) -> Result<Bytes, CallError> {
-        let query = Query::Service(Submitted {
+        let query = Query::Service(SubmittedRead {
             query: LocalQuery::Request(request),
             after,
         });
@@ -125,7 +125,7 @@ impl LocalReplica {
     /// Fails if the replica can't be read, or the service is busy, panics or produces invalid
     /// metrics.
     pub async fn service_metrics(&self) -> Result<Metrics, LocalReadError> {
-        let query = Query::Service(Submitted {
+        let query = Query::Service(SubmittedRead {
             query: LocalQuery::Metrics,
             after: Position::default(),
         });
@@ -173,9 +173,9 @@ impl LocalReplica {
     }
 
     /// Registers a call and wakes the network thread to handle it.
-    fn submit(&self, query: Query) -> Result<Pending<'_>, LocalReadError> {
+    fn submit(&self, query: Query) -> Result<PendingCall<'_>, LocalReadError> {
         let mut state = self.lock();
-        if state.network.is_none() {
+        if state.network_waker.is_none() {
             return Err(LocalReadError::Unavailable(Unavailable::NotRunning));
         }
 
@@ -190,18 +190,18 @@ impl LocalReplica {
         );
         match query {
             Query::Service(read) => _ = state.inbox.submitted.insert(id, read),
-            Query::Status => state.inbox.wants_status = true,
+            Query::Status => state.inbox.is_status_requested = true,
         }
 
         self.wake_network(state);
-        Ok(Pending { replica: self, id })
+        Ok(PendingCall { replica: self, id })
     }
 
     /// Attaches a starting node. `network` wakes its network thread, and `timeout` applies to
     /// reads.
     pub(super) fn attach(&self, network: Waker, timeout: Duration) -> Attachment {
         let mut state = self.lock();
-        state.network = Some(network);
+        state.network_waker = Some(network);
         state.inbox = Inbox::default();
         Attachment {
             replica: self.clone(),
@@ -225,7 +225,7 @@ impl LocalReplica {
         for reply in applier.take_local_replies() {
             state.inbox.finished.push(reply.id);
             if let Some(call) = state.calls.get_mut(&reply.id) {
-                wakers.extend(call.end(reply.result.map(Answer::Service)));
+                wakers.extend(call.complete(reply.result.map(Answer::Service)));
             }
         }
 
@@ -246,7 +246,7 @@ impl LocalReplica {
     /// Flags the inbox as non-empty, releases the lock, and only then wakes the network thread.
     fn wake_network(&self, state: MutexGuard<'_, State>) {
         self.0.has_events.store(true, Ordering::Release);
-        let network = state.network.clone();
+        let network = state.network_waker.clone();
         drop(state);
         if let Some(network) = network {
             network.wake();
@@ -272,7 +272,7 @@ impl fmt::Debug for LocalReplica {
 
 impl Call {
     /// Stores the result unless there already is one, and returns the caller's waker.
-    fn end(&mut self, result: Result<Answer, LocalReadError>) -> Option<task::Waker> {
+    fn complete(&mut self, result: Result<Answer, LocalReadError>) -> Option<task::Waker> {
         let Self::Waiting { waker, .. } = self else {
             return None;
         };
@@ -283,12 +283,12 @@ impl Call {
 }
 
 /// The caller's side of a call. Dropping it cancels the call.
-struct Pending<'a> {
+struct PendingCall<'a> {
     replica: &'a LocalReplica,
     id: LocalReadId,
 }
 
-impl Pending<'_> {
+impl PendingCall<'_> {
     fn poll(&self, context: &task::Context<'_>) -> Poll<Result<Answer, LocalReadError>> {
         let mut state = self.replica.lock();
         if let Some(Call::Waiting { waker, .. }) = state.calls.get_mut(&self.id) {
@@ -303,7 +303,7 @@ impl Pending<'_> {
     }
 }
 
-impl Drop for Pending<'_> {
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
         let mut state = self.replica.lock();
         let call = state.calls.remove(&self.id);
@@ -352,7 +352,7 @@ impl Attachment {
         for id in inbox.finished {
             node.handle_local_read_finished(now, id);
         }
-        for (id, Submitted { query, after }) in inbox.submitted {
+        for (id, SubmittedRead { query, after }) in inbox.submitted {
             let timeout = if query == LocalQuery::Metrics {
                 METRICS_TIMEOUT
             } else {
@@ -369,7 +369,7 @@ impl Attachment {
                 },
             );
         }
-        inbox.wants_status
+        inbox.is_status_requested
     }
 
     /// Fails the read with `error`, unless it has already completed.
@@ -379,7 +379,7 @@ impl Attachment {
             .lock()
             .calls
             .get_mut(&id)
-            .and_then(|call| call.end(Err(error)));
+            .and_then(|call| call.complete(Err(error)));
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -398,7 +398,7 @@ impl Attachment {
             )
         });
         let wakers: Vec<_> = waiting
-            .filter_map(|call| call.end(Ok(Answer::Status(Box::new(status.clone())))))
+            .filter_map(|call| call.complete(Ok(Answer::Status(Box::new(status.clone())))))
             .collect();
 
         drop(state);
@@ -410,12 +410,12 @@ impl Drop for Attachment {
     fn drop(&mut self) {
         let stopped = || Err(LocalReadError::Unavailable(Unavailable::NotRunning));
         let mut state = self.replica.lock();
-        state.network = None;
+        state.network_waker = None;
         state.inbox = Inbox::default();
         let wakers: Vec<_> = state
             .calls
             .values_mut()
-            .filter_map(|call| call.end(stopped()))
+            .filter_map(|call| call.complete(stopped()))
             .collect();
 
         drop(state);

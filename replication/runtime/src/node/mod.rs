@@ -43,7 +43,7 @@ use std::thread;
 pub use hovercraft_core::consensus::Role;
 
 pub use block_on::block_on;
-pub use driver::{Driver, Parts};
+pub use driver::{Driver, DriverParts};
 pub use error::{RunError, StartError};
 pub use incompatibility::DataIncompatibility;
 pub use local::LocalReplica;
@@ -54,11 +54,13 @@ pub use stopper::Stopper;
 
 /// Stack size for service threads, in bytes. Serde recurses once per nesting level of the state,
 /// which is unbounded. Untouched pages cost nothing.
-const SERVICE_STACK: usize = 64 << 20;
+const SERVICE_STACK_SIZE: usize = 64 << 20;
 
 /// Returns a builder for a thread that runs service code.
 pub fn service_thread(name: String) -> thread::Builder {
-    thread::Builder::new().name(name).stack_size(SERVICE_STACK)
+    thread::Builder::new()
+        .name(name)
+        .stack_size(SERVICE_STACK_SIZE)
 }
 
 /// Opens a datapath with one loopback socket.

@@ -34,7 +34,7 @@ pub enum Unready {
 #[derive(Debug)]
 struct Shared {
     clock: Clock,
-    leads: AtomicBool,
+    is_leader: AtomicBool,
     turns: AtomicU64,
     /// In nanoseconds of `clock`, or 0 if not ready.
     ready_until: AtomicU64,
@@ -47,18 +47,18 @@ struct Shared {
 struct State {
     role: Role,
     /// Starts at 1, and increments on each role change.
-    number: u64,
+    role_changes: u64,
     unready: Unready,
     has_ended: bool,
     /// Keyed by [`Waiter`] id.
     wakers: BTreeMap<u64, Waker>,
-    waiters: u64,
+    last_waiter_id: u64,
 }
 
 impl State {
     fn set_role(&mut self, role: Role) {
         if role != self.role {
-            self.number += 1;
+            self.role_changes += 1;
         }
         self.role = role;
     }
@@ -113,7 +113,7 @@ impl Publisher {
     }
 
     /// Sets the reason to report whenever the node isn't ready.
-    pub fn explain(&mut self, unready: Unready) {
+    pub fn set_unready_reason(&mut self, unready: Unready) {
         if unready != self.unready
             && let Some(mut state) = self.shared.try_lock()
         {
@@ -127,7 +127,7 @@ impl Publisher {
     #[cold]
     fn publish_role(&mut self, role: Role) {
         self.shared
-            .leads
+            .is_leader
             .store(role == Role::Leader, Ordering::Relaxed);
 
         let Some(mut state) = self.shared.try_lock() else {
@@ -157,7 +157,7 @@ impl Publisher {
 
 impl Drop for Publisher {
     fn drop(&mut self) {
-        self.shared.leads.store(false, Ordering::Relaxed);
+        self.shared.is_leader.store(false, Ordering::Relaxed);
         self.shared.ready_until.store(0, Ordering::SeqCst);
 
         let mut state = self.shared.lock();
@@ -175,15 +175,15 @@ impl Default for RoleWatch {
     fn default() -> Self {
         let state = State {
             role: Role::Follower,
-            number: 1,
+            role_changes: 1,
             unready: Unready::Lagging,
             has_ended: false,
             wakers: BTreeMap::new(),
-            waiters: 0,
+            last_waiter_id: 0,
         };
         Self(Arc::new(Shared {
             clock: Clock::new(),
-            leads: AtomicBool::new(false),
+            is_leader: AtomicBool::new(false),
             turns: AtomicU64::new(0),
             ready_until: AtomicU64::new(0),
             is_ready_awaited: AtomicBool::new(false),
@@ -215,7 +215,7 @@ impl RoleWatch {
 
     /// Returns whether the node believes that it's the leader.
     pub fn is_leader(&self) -> bool {
-        self.0.leads.load(Ordering::Relaxed)
+        self.0.is_leader.load(Ordering::Relaxed)
     }
 
     /// Returns the total number of network loop turns.
@@ -265,7 +265,7 @@ impl RoleWatch {
     pub fn role_changes(&self) -> RoleChanges {
         RoleChanges {
             waiter: Waiter::new(&self.0),
-            seen: 0,
+            seen_changes: 0,
         }
     }
 }
@@ -280,10 +280,10 @@ struct Waiter {
 impl Waiter {
     fn new(shared: &Arc<Shared>) -> Self {
         let mut state = shared.lock();
-        state.waiters += 1;
+        state.last_waiter_id += 1;
         Self {
             shared: Arc::clone(shared),
-            id: state.waiters,
+            id: state.last_waiter_id,
         }
     }
 
@@ -320,7 +320,7 @@ impl Drop for Waiter {
 pub struct RoleChanges {
     waiter: Waiter,
     /// The role change count when a role was last returned.
-    seen: u64,
+    seen_changes: u64,
 }
 
 impl RoleChanges {
@@ -339,10 +339,10 @@ impl RoleChanges {
             if state.has_ended {
                 return Some(None);
             }
-            if self.seen == state.number {
+            if self.seen_changes == state.role_changes {
                 return None;
             }
-            self.seen = state.number;
+            self.seen_changes = state.role_changes;
             Some(Some(state.role))
         })
     }
@@ -469,7 +469,7 @@ mod tests {
         assert_eq!(role_watch.unready(), Some(Unready::Lagging));
 
         publisher.publish(Role::Follower, None);
-        publisher.explain(Unready::Waiting);
+        publisher.set_unready_reason(Unready::Waiting);
         assert_eq!(role_watch.unready(), Some(Unready::Waiting));
     }
 

@@ -20,7 +20,7 @@ use hovercraft_core::storage::{StorageError, io_error};
 use crate::storage::{Safety, create_directory, data_in, sync_directory};
 
 /// Hidden, so that it doesn't count as node data.
-const MARK: &str = ".old-copy";
+const MARKER_FILE: &str = ".old-copy";
 
 // Keywords in the marker's first line. See `parse_mark`.
 const DAMAGED: &str = "damaged";
@@ -43,7 +43,7 @@ impl StaleStoreMark {
     }
 
     /// Writes or removes the marker if the core's verdict on the store has changed.
-    pub(crate) fn follow(&mut self, node: &Node) {
+    pub(crate) fn sync_with(&mut self, node: &Node) {
         let stale_store = node.stale_store();
         let Some(directory) = &self.directory else {
             return;
@@ -54,20 +54,20 @@ impl StaleStoreMark {
 
         self.written = stale_store;
         let result = match stale_store {
-            Some(stale_store) => set(directory, node.me(), stale_store),
+            Some(stale_store) => mark_stale(directory, node.me(), stale_store),
             None => remove(directory),
         };
         if let Err(error) = result {
             tracing::warn!(
                             node = %node.me().node(), %error,
-                            "cannot write to {}", directory.join(MARK).display()
+                            "cannot write to {}", directory.join(MARKER_FILE).display()
             );
         }
     }
 }
 
 /// Marks the store in `directory` as stale, with a line for [`read`] and one for operators.
-fn set(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
+fn mark_stale(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
     let (evidence, finding) = match proof {
         StaleStore::RolledBack { stored, .. } => {
             (stored.to_string(), format!("had stored batch {stored}"))
@@ -81,24 +81,24 @@ fn set(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
         me.incarnation().0,
         witness.0,
     );
-    write(directory, &text)
+    write_marker(directory, &text)
 }
 
 /// Marks the data in `directory` as damaged, for incarnation `of` and all earlier ones.
-pub fn set_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(), StorageError> {
+pub fn mark_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(), StorageError> {
     let text = format!(
         "{of} {DAMAGED}\nThe data in this directory is damaged. The node is setting it aside."
     );
-    write(directory, &text).map_err(io_error)
+    write_marker(directory, &text).map_err(io_error)
 }
 
-fn write(directory: &Path, text: &str) -> io::Result<()> {
+fn write_marker(directory: &Path, text: &str) -> io::Result<()> {
     // Write and rename, because startup treats an incomplete marker as damage.
-    let temporary = directory.join(format!("{MARK}.new"));
+    let temporary = directory.join(format!("{MARKER_FILE}.new"));
     let mut file = File::create(&temporary)?;
     writeln!(file, "{text}")?;
     file.sync_all()?;
-    fs::rename(temporary, directory.join(MARK))?;
+    fs::rename(temporary, directory.join(MARKER_FILE))?;
     File::open(directory)?.sync_all()
 }
 
@@ -106,13 +106,17 @@ fn write(directory: &Path, text: &str) -> io::Result<()> {
 ///
 /// Returns the data's incarnation and the proof that it's stale. Damaged data has no proof.
 pub fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)>, StorageError> {
-    let bytes = match fs::read(directory.join(MARK)) {
+    let bytes = match fs::read(directory.join(MARKER_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         bytes => bytes.map_err(io_error)?,
     };
 
-    let damaged =
-        || StorageError::Damaged(format!("{} cannot be read", directory.join(MARK).display()));
+    let damaged = || {
+        StorageError::Damaged(format!(
+            "{} cannot be read",
+            directory.join(MARKER_FILE).display()
+        ))
+    };
     parse_mark(&String::from_utf8_lossy(&bytes))
         .map(Some)
         .ok_or_else(damaged)
@@ -140,7 +144,7 @@ fn parse_mark(text: &str) -> Option<(Incarnation, Option<StaleStore>)> {
 
 /// Removes the marker from `directory`.
 pub fn remove(directory: &Path) -> io::Result<()> {
-    fs::remove_file(directory.join(MARK))?;
+    fs::remove_file(directory.join(MARKER_FILE))?;
     File::open(directory)?.sync_all()
 }
 
@@ -157,7 +161,7 @@ pub fn set_aside(
 
     let path_for_attempt = |attempt: u32| {
         directory.join(format!(
-            "{ASIDE}{}{}",
+            "{SET_ASIDE_PREFIX}{}{}",
             of.0,
             "-again".repeat(attempt as usize)
         ))
@@ -177,7 +181,7 @@ pub fn set_aside(
     Ok(aside)
 }
 
-const ASIDE: &str = hovercraft_storage::directory::STALE_STORE;
+const SET_ASIDE_PREFIX: &str = hovercraft_storage::directory::STALE_STORE;
 
 #[cfg(test)]
 mod tests {
@@ -199,11 +203,11 @@ mod tests {
             },
             StaleStore::Superseded { by: NodeId(3) },
         ] {
-            set(&directory, MemberId::new(NodeId(1), Incarnation(2)), proof).unwrap();
+            mark_stale(&directory, MemberId::new(NodeId(1), Incarnation(2)), proof).unwrap();
             assert_eq!(read(&directory), Ok(Some((Incarnation(2), Some(proof)))));
         }
 
-        set_damaged(&directory, Incarnation(2)).unwrap();
+        mark_damaged(&directory, Incarnation(2)).unwrap();
         assert_eq!(read(&directory), Ok(Some((Incarnation(2), None))));
 
         for content in ["first", "second"] {
@@ -222,7 +226,7 @@ mod tests {
 
         remove(&directory).unwrap();
         assert_eq!(read(&directory), Ok(None));
-        fs::write(directory.join(MARK), "1 2").unwrap();
+        fs::write(directory.join(MARKER_FILE), "1 2").unwrap();
         assert!(matches!(read(&directory), Err(StorageError::Damaged(_))));
         fs::remove_dir_all(&directory).unwrap();
     }

@@ -12,7 +12,7 @@ use hovercraft_core::service::Versions;
 use super::error::StartError;
 
 /// Hidden, so that it doesn't count as node data.
-const STAMP: &str = ".program";
+const STAMP_FILE: &str = ".program";
 
 /// A file in a durable node's data directory that records the last build found compatible with the
 /// data, so that restarting it can skip the check.
@@ -43,7 +43,7 @@ impl Stamp {
             hovercraft_platform::process::build_id()
         );
         Ok(Some(Self {
-            path: config.node_dir(node)?.join(STAMP),
+            path: config.node_dir(node)?.join(STAMP_FILE),
             text,
         }))
     }
@@ -67,17 +67,17 @@ impl Stamp {
             file.write_all(self.text.as_bytes())
         };
         if !self.is_present() {
-            self.report(write());
+            self.warn_on_error(write());
         }
     }
 
     /// Forces the check on the next start, after the node has stored an incompatible service
     /// version.
     pub(crate) fn remove(&self) {
-        self.report(fs::remove_file(&self.path));
+        self.warn_on_error(fs::remove_file(&self.path));
     }
 
-    fn report(&self, result: io::Result<()>) {
+    fn warn_on_error(&self, result: io::Result<()>) {
         if let Err(error) = result
             && error.kind() != ErrorKind::NotFound
         {

@@ -12,7 +12,7 @@ use crate::metrics::TableCounters;
 /// A read this slow probably waited for the disk.
 const SLOW_READ: Duration = Duration::from_micros(40);
 /// How long prefetching stays worthwhile after a slow read, since more are likely to follow.
-const COLD_FOR: Duration = Duration::from_millis(20);
+const COLD_PERIOD: Duration = Duration::from_millis(20);
 
 /// I/O statistics and the cache size, shared by all files and threads of a node's tables.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl Activity {
         if now.since(started_at) >= SLOW_READ {
             self.slow_reads.fetch_add(1, Ordering::Relaxed);
             self.cold_until
-                .store((now + COLD_FOR).as_nanos(), Ordering::Relaxed);
+                .store((now + COLD_PERIOD).as_nanos(), Ordering::Relaxed);
         }
         result
     }

@@ -30,9 +30,9 @@ struct OsFileSystem;
 /// Unlocks explicitly on drop. Closing isn't enough, because a child process shares the lock until
 /// its `exec`.
 #[derive(Debug)]
-struct Locked(fs::File);
+struct DirectoryLock(fs::File);
 
-impl Drop for Locked {
+impl Drop for DirectoryLock {
     fn drop(&mut self) {
         _ = self.0.unlock();
     }
@@ -114,7 +114,7 @@ impl FileSystem for OsFileSystem {
         let directory = fs::File::open(path).map_err(io_error)?;
         // SAFETY: the descriptor is open.
         if unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
-            Ok(Box::new(Locked(directory)))
+            Ok(Box::new(DirectoryLock(directory)))
         } else {
             Err(StorageError::InUse(path.to_owned()))
         }

@@ -42,7 +42,7 @@ pub fn describe_full_disk(directory: &Path) -> String {
             missing => {
                 format!(
                     ": {} bytes are missing to the floor, and {missing} to the reserve.",
-                    space.missing_for(0)
+                    space.shortfall_for(0)
                 )
             }
         };

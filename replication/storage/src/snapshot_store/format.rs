@@ -37,7 +37,7 @@ pub fn file_name(info: &SnapshotInfo) -> String {
     format!("{:020}-{:016x}{SUFFIX}", info.index, info.id)
 }
 
-pub(super) fn header(index: LogIndex, term: Term) -> Vec<u8> {
+pub(super) fn encode_header(index: LogIndex, term: Term) -> Vec<u8> {
     let mut to = Vec::with_capacity(HEADER_LEN);
     to.put_slice(MAGIC);
     to.put_u16(VERSION);
@@ -55,7 +55,7 @@ pub(super) fn header(index: LogIndex, term: Term) -> Vec<u8> {
     to
 }
 
-pub(super) fn trailer(info: &SnapshotInfo) -> [u8; TRAILER_LEN] {
+pub(super) fn encode_trailer(info: &SnapshotInfo) -> [u8; TRAILER_LEN] {
     let mut bytes = [0; TRAILER_LEN];
     let encoded_info = info.emit();
     bytes[..SnapshotInfo::LEN].copy_from_slice(&encoded_info);
@@ -101,7 +101,7 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
     }
 
     let info = SnapshotInfo::parse(encoded_info);
-    if header(info.index, info.term) != head {
+    if encode_header(info.index, info.term) != head {
         return Err(damaged("has a header and trailer from different snapshots"));
     }
     let expected_len = info

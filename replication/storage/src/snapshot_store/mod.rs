@@ -25,15 +25,16 @@ use hovercraft_core::snapshot::{
 use hovercraft_core::storage::{StorageError, io_error};
 
 use self::format::{
-    CHECKSUM_LEN, HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, read_error, trailer,
+    CHECKSUM_LEN, HEADER_LEN, SLOT_LEN, SUFFIX, encode_header, encode_trailer, identify,
+    read_chunk, read_error,
 };
 pub use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
-use self::writer::{GradualWriter, SYNC_EVERY};
+use self::writer::{GradualWriter, SYNC_INTERVAL_BYTES};
 use crate::Safety;
 use crate::directory::{create_directory, is_volume_metadata, lock, names_in, parent};
 use crate::space::{check_growth, check_reserve};
 
-const TAKING: &str = "taking.part";
+const TAKING_FILE: &str = "taking.part";
 /// File name of a partly received snapshot.
 pub const RECEIVING: &str = "receiving.part";
 
@@ -43,17 +44,17 @@ pub struct FileSnapshotStore {
     files: Files,
     path: PathBuf,
     safety: Safety,
-    kept: Vec<SnapshotInfo>,
+    snapshots: Vec<SnapshotInfo>,
     /// Files with a bad name, header or trailer. Kept until the node has another state to rely on.
     damaged: Vec<String>,
-    reading: Option<Reading>,
+    last_read: Option<OpenSnapshot>,
     receiving: Option<Receiving>,
     /// Keep a partial download on disk, so that another process can resume it.
     keeps_partial: bool,
 }
 
 #[derive(Debug)]
-struct Reading {
+struct OpenSnapshot {
     info: SnapshotInfo,
     file: Box<dyn File>,
 }
@@ -72,7 +73,7 @@ impl FileSnapshotStore {
     /// [`remove_before`](SnapshotStore::remove_before) deletes them. Chunks are verified only when
     /// read. A snapshot from a newer release is an error.
     pub fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
-        Self::open_removing(&[TAKING, RECEIVING], files, path, safety)
+        Self::open_removing(&[TAKING_FILE, RECEIVING], files, path, safety)
     }
 
     /// Opens the store after deleting the temporary files named in `unfinished`.
@@ -127,21 +128,21 @@ impl FileSnapshotStore {
         should_resume: bool,
     ) -> Result<Self, StorageError> {
         let unfinished: &[&str] = if should_resume {
-            &[TAKING]
+            &[TAKING_FILE]
         } else {
-            &[TAKING, RECEIVING]
+            &[TAKING_FILE, RECEIVING]
         };
         let snapshot_store = Self::open_removing(unfinished, files, path, Safety::Synced)?;
 
         Ok(Self {
             damaged: Vec::new(),
-            receiving: snapshot_store.find_partial(),
+            receiving: snapshot_store.recover_partial_download(),
             keeps_partial: true,
             ..snapshot_store
         })
     }
 
-    fn find_partial(&self) -> Option<Receiving> {
+    fn recover_partial_download(&self) -> Option<Receiving> {
         let path = self.path.join(RECEIVING);
         let info = identify(&self.files, &path).ok()?;
         let file = self.files.open(&path, Access::Write).ok()?;
@@ -186,9 +187,9 @@ impl FileSnapshotStore {
             files: Arc::clone(files),
             path: path.to_owned(),
             safety,
-            kept,
+            snapshots: kept,
             damaged: Vec::new(),
-            reading: None,
+            last_read: None,
             receiving: None,
             keeps_partial: false,
         }
@@ -206,23 +207,23 @@ impl FileSnapshotStore {
         meta: &[u8],
         state: Box<dyn SnapshotView>,
     ) -> Result<SnapshotInfo, StorageError> {
-        let path = self.path.join(TAKING);
-        let mut writer = GradualWriter::new(self.create(TAKING)?, &self.files, &self.path);
-        writer.put(&header(index, term))?;
+        let path = self.path.join(TAKING_FILE);
+        let mut writer = GradualWriter::new(self.create(TAKING_FILE)?, &self.files, &self.path);
+        writer.put(&encode_header(index, term))?;
         let info = write_chunks(index, term, meta, state, &mut |chunk| {
             writer.put(&chunk.bytes)?;
             writer.put(&chunk.checksum.to_be_bytes())
         })?;
-        writer.put(&trailer(&info))?;
+        writer.put(&encode_trailer(&info))?;
         writer.flush()?;
 
         let file = writer.file;
-        self.keep(&path, &*file, info)?;
+        self.install_file(&path, &*file, info)?;
         Ok(info)
     }
 
     /// Renames a complete file into place, replacing any earlier, possibly damaged, copy.
-    fn keep(
+    fn install_file(
         &mut self,
         path: &Path,
         file: &dyn File,
@@ -250,8 +251,8 @@ impl FileSnapshotStore {
         self.damaged
             .retain(|name| !guard!("snapshot-file-replaces-damaged", *name == file_name(&info)));
         self.remove_damaged();
-        self.kept.push(info);
-        self.kept.sort_by_key(|info| (info.index, info.id));
+        self.snapshots.push(info);
+        self.snapshots.sort_by_key(|info| (info.index, info.id));
         Ok(())
     }
 
@@ -276,21 +277,21 @@ impl FileSnapshotStore {
     }
 
     fn find(&self, id: u64) -> Option<SnapshotInfo> {
-        self.kept.iter().copied().find(|info| info.id == id)
+        self.snapshots.iter().copied().find(|info| info.id == id)
     }
 
     fn close(&mut self, info: &SnapshotInfo) {
-        self.reading.take_if(|reading| reading.info == *info);
+        self.last_read.take_if(|reading| reading.info == *info);
     }
 
-    fn remove_kept(&mut self, info: SnapshotInfo) -> Result<(), StorageError> {
+    fn remove_snapshot(&mut self, info: SnapshotInfo) -> Result<(), StorageError> {
         self.close(&info);
         self.discard(&file_name(&info))?;
-        self.kept.retain(|kept| *kept != info);
+        self.snapshots.retain(|kept| *kept != info);
         Ok(())
     }
 
-    fn file(&self, info: &SnapshotInfo) -> Result<Box<dyn File>, StorageError> {
+    fn open_file(&self, info: &SnapshotInfo) -> Result<Box<dyn File>, StorageError> {
         let path = self.path.join(file_name(info));
         self.files
             .open(&path, Access::Read)
@@ -320,7 +321,7 @@ impl FileSnapshotStore {
         Ok(hasher.finish(info.len) == info.id)
     }
 
-    fn receive_into(receiving: &mut Receiving, chunk: &Chunk) -> Result<(), StorageError> {
+    fn write_received_chunk(receiving: &mut Receiving, chunk: &Chunk) -> Result<(), StorageError> {
         let offset = HEADER_LEN as u64 + chunk.number * SLOT_LEN;
         let mut bytes = Vec::with_capacity(chunk.bytes.len() + CHECKSUM_LEN);
         bytes.put_slice(&chunk.bytes);
@@ -331,7 +332,7 @@ impl FileSnapshotStore {
             .map_err(io_error)?;
 
         receiving.unsynced += bytes.len();
-        if receiving.unsynced >= SYNC_EVERY {
+        if receiving.unsynced >= SYNC_INTERVAL_BYTES {
             receiving.unsynced = 0;
             receiving.file.sync_data().map_err(io_error)?;
         }
@@ -348,8 +349,8 @@ impl FileSnapshotStore {
 
         let info = receiving.reception.info();
         write_trailer(&*receiving.file, &info).map_err(io_error)?;
-        self.keep(&self.path.join(RECEIVING), &*receiving.file, info)?;
-        Ok(Sealed::Whole(info))
+        self.install_file(&self.path.join(RECEIVING), &*receiving.file, info)?;
+        Ok(Sealed::Complete(info))
     }
 
     fn discard(&self, name: &str) -> Result<(), StorageError> {
@@ -363,7 +364,7 @@ impl FileSnapshotStore {
 fn write_trailer(file: &dyn File, info: &SnapshotInfo) -> io::Result<()> {
     let checksums_len = CHECKSUM_LEN as u64 * info.chunks();
     let offset = info.len.saturating_add(HEADER_LEN as u64 + checksums_len);
-    file.write_all_at(&trailer(info), offset)
+    file.write_all_at(&encode_trailer(info), offset)
 }
 
 fn identify_named(files: &Files, file: &Path) -> Result<SnapshotInfo, StorageError> {
@@ -377,7 +378,11 @@ fn identify_named(files: &Files, file: &Path) -> Result<SnapshotInfo, StorageErr
     Ok(info)
 }
 
-fn checked_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> Result<Chunk, StorageError> {
+fn read_verified_chunk(
+    file: &dyn File,
+    info: &SnapshotInfo,
+    number: u64,
+) -> Result<Chunk, StorageError> {
     let chunk = read_chunk(file, info, number).map_err(|error| read_error(info, error))?;
     if chunk_checksum(number, &chunk.bytes) == chunk.checksum || mutated!(ChunkUnchecked) {
         return Ok(chunk);
@@ -399,12 +404,12 @@ impl SnapshotStore for FileSnapshotStore {
         state: Box<dyn SnapshotView>,
     ) -> Result<SnapshotInfo, StorageError> {
         self.write_file(index, term, meta, state).inspect_err(|_| {
-            _ = self.discard(TAKING);
+            _ = self.discard(TAKING_FILE);
         })
     }
 
     fn list(&self) -> Vec<SnapshotInfo> {
-        self.kept.clone()
+        self.snapshots.clone()
     }
 
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError> {
@@ -412,12 +417,12 @@ impl SnapshotStore for FileSnapshotStore {
             return Ok(None);
         };
 
-        let file = match self.reading.take().filter(|reading| reading.info == info) {
+        let file = match self.last_read.take().filter(|reading| reading.info == info) {
             Some(reading) => reading.file,
-            None => self.file(&info)?,
+            None => self.open_file(&info)?,
         };
-        let chunk = checked_chunk(&*file, &info, number)?;
-        self.reading = Some(Reading { info, file });
+        let chunk = read_verified_chunk(&*file, &info, number)?;
+        self.last_read = Some(OpenSnapshot { info, file });
         Ok(Some(chunk))
     }
 
@@ -427,7 +432,7 @@ impl SnapshotStore for FileSnapshotStore {
         };
 
         // Reopen, because a cached handle would hide that the file was unlinked.
-        let file = self.file(&info)?;
+        let file = self.open_file(&info)?;
         let start = first.min(info.chunks());
         let end = first.saturating_add(count).min(info.chunks());
         // The extra slot covers the pages shared with the header and trailer.
@@ -437,7 +442,7 @@ impl SnapshotStore for FileSnapshotStore {
             identify_named(&self.files, &self.path_of(&info))?;
         }
         for number in start..end {
-            checked_chunk(&*file, &info, number)?;
+            read_verified_chunk(&*file, &info, number)?;
         }
         Ok(())
     }
@@ -446,9 +451,11 @@ impl SnapshotStore for FileSnapshotStore {
         let Some(info) = self.find(id) else {
             return Ok(None);
         };
-        let file = self.file(&info)?;
+        let file = self.open_file(&info)?;
         let mut state = ChunkReader::new(info, move |number| read_chunk(&*file, &info, number));
-        let meta = state.meta().map_err(|error| read_error(&info, error))?;
+        let meta = state
+            .read_meta()
+            .map_err(|error| read_error(&info, error))?;
         Ok(Some(Opened {
             info,
             meta,
@@ -468,7 +475,7 @@ impl SnapshotStore for FileSnapshotStore {
         }
 
         let file = self.create(RECEIVING)?;
-        let mut result = file.write_all_at(&header(info.index, info.term), 0);
+        let mut result = file.write_all_at(&encode_header(info.index, info.term), 0);
         if result.is_ok() && self.keeps_partial {
             // The trailer tells a later process which snapshot this is.
             result = write_trailer(&*file, &info);
@@ -488,12 +495,14 @@ impl SnapshotStore for FileSnapshotStore {
 
     fn receive(&mut self, chunk: &Chunk) -> Result<Received, StorageError> {
         let Some(receiving) = &mut self.receiving else {
-            return Ok(Received::Refused(Refusal::NothingBegun));
+            return Ok(Received::Refused(Refusal::NotReceiving));
         };
         let received = receiving.reception.validate(chunk);
         if received == Received::New {
             let space_check = check_growth(&self.files, &self.path, chunk.bytes.len() as u64);
-            if let Err(error) = space_check.and_then(|()| Self::receive_into(receiving, chunk)) {
+            if let Err(error) =
+                space_check.and_then(|()| Self::write_received_chunk(receiving, chunk))
+            {
                 _ = self.abandon();
                 return Err(error);
             }
@@ -508,17 +517,17 @@ impl SnapshotStore for FileSnapshotStore {
             .map(|receiving| receiving.reception.info())
     }
 
-    fn missing(&self, from: u64) -> Option<u64> {
+    fn next_missing(&self, from: u64) -> Option<u64> {
         self.receiving
             .as_ref()
-            .and_then(|receiving| receiving.reception.missing(from))
+            .and_then(|receiving| receiving.reception.next_missing(from))
     }
 
     fn seal(&mut self) -> Result<Sealed, StorageError> {
         let Some(receiving) = self.receiving.take() else {
-            return Ok(Sealed::NothingBegun);
+            return Ok(Sealed::NotReceiving);
         };
-        if let Some(missing) = receiving.reception.missing(0) {
+        if let Some(missing) = receiving.reception.next_missing(0) {
             guard!("snapshot-file-incomplete");
             self.receiving = Some(receiving);
             return Ok(Sealed::Missing(missing));
@@ -541,13 +550,18 @@ impl SnapshotStore for FileSnapshotStore {
         let Some(info) = self.find(id) else {
             return Ok(());
         };
-        self.remove_kept(info)?;
+        self.remove_snapshot(info)?;
         self.sync_directory()
     }
 
     fn remove_before(&mut self, index: LogIndex) -> Result<(), StorageError> {
-        while let Some(info) = self.kept.first().copied().filter(|info| info.index < index) {
-            self.remove_kept(info)?;
+        while let Some(info) = self
+            .snapshots
+            .first()
+            .copied()
+            .filter(|info| info.index < index)
+        {
+            self.remove_snapshot(info)?;
         }
         self.remove_damaged();
         Ok(())

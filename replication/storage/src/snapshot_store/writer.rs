@@ -11,7 +11,7 @@ use crate::space::check_growth;
 
 /// Bytes between syncs, regardless of the sync policy. A sync waits for all dirty data on the file
 /// system, so the WAL would otherwise stall behind a whole snapshot.
-pub(super) const SYNC_EVERY: usize = 256 << 10;
+pub(super) const SYNC_INTERVAL_BYTES: usize = 256 << 10;
 const BUFFER_LEN: usize = 64 << 10;
 
 pub(super) struct GradualWriter<'a> {
@@ -59,7 +59,7 @@ impl<'a> GradualWriter<'a> {
         self.unsynced += self.buffer.len();
         self.buffer.clear();
 
-        if self.unsynced >= SYNC_EVERY {
+        if self.unsynced >= SYNC_INTERVAL_BYTES {
             self.unsynced = 0;
             self.file.sync_data().map_err(io_error)?;
         }

@@ -55,8 +55,8 @@ use crate::config::derive;
 use crate::contents::Contents;
 use crate::cursor::Cursor;
 use crate::directory::{
-    SNAPSHOTS, create_directory, lock, manifest_path, names_in, remove_file, remove_segment,
-    segment_path, segments_in, spare_path,
+    SNAPSHOTS, create_directory, list_segments, lock, manifest_path, names_in, remove_file,
+    remove_segment, segment_path, spare_path,
 };
 use crate::index::{Extent, IndexWriter};
 use crate::manifest::{Manifest, ManifestKey, SafePoint};
@@ -79,31 +79,31 @@ pub struct DiskStorage {
     config: StoreConfig,
     identity: Identity,
     manifest: Manifest,
-    secret: u64,
+    salt_secret: u64,
     /// The revision and `safe` last written to the manifest.
-    recorded_revision: u32,
-    recorded_safe: u64,
+    manifest_revision: u32,
+    manifest_persisted_before: u64,
     /// `None` until loaded.
     current: Option<Segment>,
-    number: u64,
-    highest: LogIndex,
+    current_segment_number: u64,
+    current_highest_index: LogIndex,
     sealed: VecDeque<SealedSegment>,
-    prepared: Option<Task<Box<dyn File>>>,
-    removing: Option<Task<()>>,
-    bookmarking: Option<Task<()>>,
+    preallocation_task: Option<Task<Box<dyn File>>>,
+    removal_task: Option<Task<()>>,
+    bookmark_task: Option<Task<()>>,
     /// Offset of the last batch, if the next sync must write a bookmark.
     bookmark_due: Option<u64>,
     /// Next batch number. Differs from the core's numbering, because we write batches of our own.
-    next: u64,
-    safe: u64,
+    next_batch: u64,
+    persisted_before: u64,
     /// The value of `safe` that is recorded on disk, which may lag.
-    known_safe: u64,
+    wal_persisted_before: u64,
     has_failed: bool,
     contents: Contents,
     /// Offset at which a recent revision must be repeated in a summary.
     summary_due: Option<u64>,
     /// End offset of the last revision in the current segment, or 0.
-    revised_at: u64,
+    last_revision_end: u64,
     index: IndexWriter,
     /// Declared last, so that it outlives the database's open files.
     _lock: Box<dyn Debug + Send>,
@@ -113,19 +113,19 @@ pub struct DiskStorage {
 struct SealedSegment {
     number: u64,
     /// Highest log index, not counting entries that were later replaced.
-    highest: LogIndex,
+    highest_index: LogIndex,
 }
 
 struct WalEnd {
     salt: u64,
-    at: u64,
+    offset: u64,
     /// A partial record, or complete ones after a gap, follow the last batch.
     is_torn: bool,
     /// Bytes after the last batch to zero, since they may hold dropped batches.
-    leftover: u64,
+    bytes_to_zero: u64,
     /// First batch that the manifest doesn't record as persisted.
-    safe: u64,
-    unlisted: Vec<u64>,
+    manifest_persisted_before: u64,
+    unlisted_segments: Vec<u64>,
     has_bookmark: bool,
     has_gap: bool,
 }
@@ -190,12 +190,12 @@ impl DiskStorage {
         node: NodeId,
     ) -> Result<Option<(Identity, Stored, DiskWal)>, StorageError> {
         let config = StoreConfig::new(Arc::clone(files), Safety::Written, 0);
-        let open_copy = |manifest: &Path| Manifest::copy(files, manifest);
+        let open_copy = |manifest: &Path| Manifest::open_copy(files, manifest);
         let Some(mut store) = Self::open_with(path, group, node, &config, open_copy)? else {
             return Ok(None);
         };
 
-        store.read_wal()?;
+        store.replay_wal()?;
         Ok(Some((
             store.identity.clone(),
             store.contents.stored().clone(),
@@ -221,9 +221,9 @@ impl DiskStorage {
 
         let has_name = |name: &str| names.iter().any(|found| found == name);
         let has_manifest = has_name(crate::directory::MANIFEST);
-        let segments = segments_in(files, path)?;
+        let segments = list_segments(files, path)?;
         if !has_manifest && segments.is_empty() {
-            return Err(match old_version(files, path)? {
+            return Err(match detect_old_format(files, path)? {
                 Some(found) => StorageError::Version {
                     found,
                     known: record::VERSION,
@@ -244,7 +244,8 @@ impl DiskStorage {
         // There is no identity. If a process died while creating the store, the WAL holds at most
         // its first batch.
         let is_incomplete = segments.is_empty()
-            || (segments == [FIRST_SEGMENT] && !is_used(files, path, FIRST_SEGMENT, None)?);
+            || (segments == [FIRST_SEGMENT]
+                && !has_later_batches(files, path, FIRST_SEGMENT, None)?);
         let identity_lost = || {
             StorageError::Damaged(
                 "the store's manifest, which contains its identity, is missing".to_owned(),
@@ -299,7 +300,7 @@ impl DiskStorage {
         // A segment without the manifest's directory would count as corruption.
         files.sync_directory(path)?;
 
-        for number in segments_in(files, path)? {
+        for number in list_segments(files, path)? {
             remove_segment(files, path, number)?;
         }
 
@@ -312,29 +313,32 @@ impl DiskStorage {
         files.sync_directory(path)?;
 
         let safe_point = SafePoint {
-            next: store.next,
+            next: store.next_batch,
             summary: store.contents.summary(false),
         };
-        store
-            .manifest
-            .initialize(&store.identity, FIRST_SEGMENT, store.secret, &safe_point)?;
+        store.manifest.initialize(
+            &store.identity,
+            FIRST_SEGMENT,
+            store.salt_secret,
+            &safe_point,
+        )?;
         files.sync_directory(&manifest_path(path))?;
         Ok(store)
     }
 
     /// Replays and checks the WAL without modifying any file.
-    fn read_wal(&mut self) -> Result<WalEnd, StorageError> {
+    fn replay_wal(&mut self) -> Result<WalEnd, StorageError> {
         assert!(self.current.is_none(), "a store is loaded only once");
         let first = self.manifest.number(ManifestKey::First)?;
         let last = self.manifest.number(ManifestKey::Last)?;
-        let safe_point = self.manifest.safe()?;
-        self.secret = self.manifest.number(ManifestKey::Secret)?;
+        let safe_point = self.manifest.safe_point()?;
+        self.salt_secret = self.manifest.number(ManifestKey::Secret)?;
 
         let safe = safe_point.next;
         let mut replay = Replay::new(safe_point);
-        let bookmarked = self.follow_bookmark(first..=last, &mut replay);
+        let bookmarked = self.resume_from_bookmark(first..=last, &mut replay);
         for number in bookmarked.map_or(first, |extent| extent.header.number)..last {
-            self.read_sealed(number, bookmarked, &mut replay)?;
+            self.replay_sealed_segment(number, bookmarked, &mut replay)?;
         }
 
         let missing = || {
@@ -345,9 +349,10 @@ impl DiskStorage {
         let (header, mut cursor) = self
             .open_segment(last, bookmarked, SegmentRole::Last)?
             .ok_or_else(missing)?;
-        let mut end = self.read_records(&header, &mut cursor, 0, &mut replay)?;
+        let mut end = self.replay_records(&header, &mut cursor, 0, &mut replay)?;
         let remainder = scan_remainder(&mut cursor, header.salt, end)?;
-        if end <= SEGMENT_HEADER_LEN as u64 && remainder.written == 0 && header.first == 0 {
+        if end <= SEGMENT_HEADER_LEN as u64 && remainder.batches_end == 0 && header.first_batch == 0
+        {
             guard!("wal-last-segment-blank");
             cursor.check_readable_from(0)?;
             return Err(missing());
@@ -355,11 +360,16 @@ impl DiskStorage {
 
         // If the replay stopped short of a persisted batch, continue past the corruption. The first
         // batch always counts, because it is persisted before the segment is listed.
-        let known_safe = safe.max(header.first + 1).max(remainder.claimed_safe);
-        let has_gap = guard!("wal-safe-batch-missing-at-end", known_safe > replay.next());
+        let known_safe = safe
+            .max(header.first_batch + 1)
+            .max(remainder.claimed_persisted_before);
+        let has_gap = guard!(
+            "wal-safe-batch-missing-at-end",
+            known_safe > replay.next_batch()
+        );
         if has_gap {
             let mut cursor = Cursor::open(self.files(), &self.path, last, end..u64::MAX)?;
-            end = self.read_records(&header, &mut cursor, known_safe, &mut replay)?;
+            end = self.replay_records(&header, &mut cursor, known_safe, &mut replay)?;
         }
 
         // An unreadable page must not be mistaken for a torn write.
@@ -367,14 +377,14 @@ impl DiskStorage {
         let mut tail = Cursor::open(self.files(), &self.path, last, end..u64::MAX)?;
         let has_record_header = tail.record_end(header.salt)? > end;
         let has_invalid_record =
-            !tail.is_header_blank()? && tail.take(header.salt, |_| true)?.is_none();
-        let unlisted = self.unlisted(first, last)?;
+            !tail.is_header_blank()? && tail.read_record_if(header.salt, |_| true)?.is_none();
+        let unlisted = self.find_unlisted_segments(first, last)?;
 
         let (contents, next) = replay.finish(known_safe)?;
         self.contents = contents;
-        self.next = next;
-        self.number = last;
-        self.replace_from(self.log().last() + 1);
+        self.next_batch = next;
+        self.current_segment_number = last;
+        self.forget_entries_from(self.log().last() + 1);
         self.index.publish(end, &self.contents.stored().log);
 
         // Work out how much to zero, so that dropped batches never reappear. That includes the
@@ -386,7 +396,7 @@ impl DiskStorage {
             _ if guard!("wal-torn-batch", has_invalid_record) => end + RECORD_HEADER_LEN as u64,
             _ => end,
         };
-        let has_dropped_batch = remainder.written > self.next;
+        let has_dropped_batch = remainder.batches_end > self.next_batch;
         let leftover = if guard!("wal-whole-batch-behind-end", has_dropped_batch) {
             u64::MAX
         } else {
@@ -395,18 +405,18 @@ impl DiskStorage {
 
         Ok(WalEnd {
             salt: header.salt,
-            at: end,
+            offset: end,
             is_torn: (has_record_header && has_invalid_record) || has_dropped_batch,
-            leftover,
-            safe,
-            unlisted,
+            bytes_to_zero: leftover,
+            manifest_persisted_before: safe,
+            unlisted_segments: unlisted,
             has_bookmark: bookmarked.is_some(),
             has_gap,
         })
     }
 
     /// Replays a sealed segment, treating a missing file as lost batches.
-    fn read_sealed(
+    fn replay_sealed_segment(
         &mut self,
         number: u64,
         bookmarked: Option<Extent>,
@@ -414,13 +424,13 @@ impl DiskStorage {
     ) -> Result<(), StorageError> {
         let end = match self.open_segment(number, bookmarked, SegmentRole::Sealed)? {
             Some((header, mut cursor)) => {
-                self.read_records(&header, &mut cursor, u64::MAX, replay)?
+                self.replay_records(&header, &mut cursor, u64::MAX, replay)?
             }
             None => {
                 tracing::warn!(segment = number, "a WAL segment is missing");
                 let header = SegmentHeader {
                     number,
-                    first: 0,
+                    first_batch: 0,
                     boot_id: self.identity.boot_id,
                     salt: 0,
                 };
@@ -431,14 +441,14 @@ impl DiskStorage {
 
         self.sealed.push_back(SealedSegment {
             number,
-            highest: std::mem::take(&mut self.highest),
+            highest_index: std::mem::take(&mut self.current_highest_index),
         });
         self.index.publish(end, &Terms::default());
         Ok(())
     }
 
     /// Adopts the bookmark if it matches `segments`, and returns where to resume the replay.
-    fn follow_bookmark(
+    fn resume_from_bookmark(
         &mut self,
         segments: RangeInclusive<u64>,
         replay: &mut Replay,
@@ -455,12 +465,12 @@ impl DiskStorage {
         }
 
         // Without syncs, a power loss may keep the bookmark but lose the batches before it.
-        let offsets = bookmark.last_at..end;
+        let offsets = bookmark.last_batch_offset..end;
         let mut cursor = Cursor::open(self.files(), &self.path, header.number, offsets).ok()?;
         let is_bookmarked_batch =
-            |number: u64| number.wrapping_add(1) == bookmark.next && covers_first;
+            |number: u64| number.wrapping_add(1) == bookmark.next_batch && covers_first;
         if cursor
-            .take(header.salt, is_bookmarked_batch)
+            .read_record_if(header.salt, is_bookmarked_batch)
             .ok()?
             .is_none()
         {
@@ -468,16 +478,20 @@ impl DiskStorage {
             return None;
         }
 
-        for BookmarkedSegment { extent, highest } in bookmark.segments {
+        for BookmarkedSegment {
+            extent,
+            highest_index: highest,
+        } in bookmark.segments
+        {
             self.index.add_segment(extent.header, extent.end);
             self.sealed.push_back(SealedSegment {
                 number: extent.header.number,
-                highest,
+                highest_index: highest,
             });
         }
         self.index.set_points(bookmark.points);
-        self.highest = last.highest;
-        replay.skip_to(bookmark.next, &bookmark.summary);
+        self.current_highest_index = last.highest_index;
+        replay.skip_to(bookmark.next_batch, &bookmark.summary);
         Some(last.extent)
     }
 
@@ -512,13 +526,13 @@ impl DiskStorage {
             Some(extent) => extent.header,
             None => self.read_header(number, &mut cursor)?,
         };
-        self.index.add_segment(header, cursor.at());
+        self.index.add_segment(header, cursor.offset());
         Ok(Some((header, cursor)))
     }
 
     /// Reads a segment's header, reconstructing it if it is corrupt.
     fn read_header(&self, number: u64, cursor: &mut Cursor) -> Result<SegmentHeader, StorageError> {
-        let bytes = cursor.header()?;
+        let bytes = cursor.read_segment_header()?;
         let boot_id = self.identity.boot_id;
         if SegmentHeader::is_intact(&bytes) {
             return SegmentHeader::parse(&bytes, number, boot_id);
@@ -527,39 +541,39 @@ impl DiskStorage {
         guard!("wal-header-damaged");
         Ok(SegmentHeader {
             number,
-            first: 0,
+            first_batch: 0,
             boot_id,
-            salt: derive(self.secret, number),
+            salt: derive(self.salt_secret, number),
         })
     }
 
     /// Replays records, and returns the offset for the next batch. A missing batch below `safe` is
     /// skipped as corrupt; any other ends the replay.
-    fn read_records(
+    fn replay_records(
         &mut self,
         header: &SegmentHeader,
         cursor: &mut Cursor,
         safe: u64,
         replay: &mut Replay,
     ) -> Result<u64, StorageError> {
-        let mut end = cursor.at();
+        let mut end = cursor.offset();
         loop {
-            let next = replay.next().max(header.first);
-            let record = match cursor.take(header.salt, |number| number == next)? {
-                None if next < safe => cursor.find(header.salt)?,
+            let next = replay.next_batch().max(header.first_batch);
+            let record = match cursor.read_record_if(header.salt, |number| number == next)? {
+                None if next < safe => cursor.find_next_record(header.salt)?,
                 record => record,
             };
             let Some(record) = record else { return Ok(end) };
 
             let is_marker = record.number == SAFETY_MARKER;
-            let position = record.place();
+            let position = record.sequence_position();
             let len = record.len() as u64;
             if guard!("wal-record-out-of-order", position < next) || (is_marker && position == next)
             {
                 continue;
             }
             let payload = record.payload()?;
-            let offsets = cursor.at() - len..cursor.at();
+            let offsets = cursor.offset() - len..cursor.offset();
 
             if position > next {
                 tracing::warn!(
@@ -568,7 +582,7 @@ impl DiskStorage {
                     last = position - 1,
                     "WAL batches are missing or do not match their checksums"
                 );
-                self.index.interrupt();
+                self.index.force_next_point();
             }
 
             if is_marker {
@@ -583,17 +597,17 @@ impl DiskStorage {
         }
     }
 
-    fn read_all(&mut self) -> Result<Stored, StorageError> {
+    fn recover(&mut self) -> Result<Stored, StorageError> {
         let WalEnd {
             salt,
-            at,
+            offset: at,
             is_torn,
-            leftover,
-            safe,
-            unlisted,
+            bytes_to_zero: leftover,
+            manifest_persisted_before: safe,
+            unlisted_segments: unlisted,
             has_bookmark,
             has_gap,
-        } = self.read_wal()?;
+        } = self.replay_wal()?;
 
         // A stale bookmark may cover lost batches, whose numbers and offsets we will reuse.
         if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
@@ -601,9 +615,9 @@ impl DiskStorage {
             remove_file(self.files(), &bookmark_path(&self.path))?;
         }
 
-        self.safe = self.next;
-        self.known_safe = self.next;
-        if self.safe > safe {
+        self.persisted_before = self.next_batch;
+        self.wal_persisted_before = self.next_batch;
+        if self.persisted_before > safe {
             self.record_safe_point()?;
         }
 
@@ -614,19 +628,19 @@ impl DiskStorage {
         if has_gap {
             self.manifest.sync()?;
         } else {
-            self.manifest.persist()?;
+            self.manifest.sync_if_required()?;
         }
         guard!(
             "wal-recovery-unsynced",
             has_gap && self.safety() == Safety::Written
         );
-        self.mark_recorded();
+        self.note_manifest_is_current();
 
         // Batches at the end may have been lost.
-        self.index.interrupt();
+        self.index.force_next_point();
         if is_torn {
             tracing::warn!(
-                number = self.next,
+                number = self.next_batch,
                 last = self.log().last(),
                 "dropped an incomplete or damaged end of the WAL that was not recorded as \
                  persisted, as a crash during a write leaves behind. Other members will reject \
@@ -635,7 +649,7 @@ impl DiskStorage {
         }
 
         let current = Segment::resume(
-            &segment_path(&self.path, self.number),
+            &segment_path(&self.path, self.current_segment_number),
             salt,
             at,
             leftover,
@@ -665,9 +679,14 @@ impl DiskStorage {
 
     /// Whether the last segment holds a batch that we haven't loaded, at or after `at`.
     fn has_batch_from(&self, at: u64, salt: u64) -> Result<bool, StorageError> {
-        let mut cursor = Cursor::open(self.files(), &self.path, self.number, at..u64::MAX)?;
-        while let Some(record) = cursor.find(salt)? {
-            if record.number.wrapping_add(1) > self.next {
+        let mut cursor = Cursor::open(
+            self.files(),
+            &self.path,
+            self.current_segment_number,
+            at..u64::MAX,
+        )?;
+        while let Some(record) = cursor.find_next_record(salt)? {
+            if record.number.wrapping_add(1) > self.next_batch {
                 return Ok(true);
             }
         }
@@ -676,13 +695,13 @@ impl DiskStorage {
 
     /// Returns the segment files outside `first..=last`, which were being removed or prepared.
     /// Fails if a later one holds data.
-    fn unlisted(&self, first: u64, last: u64) -> Result<Vec<u64>, StorageError> {
-        let mut numbers = segments_in(self.files(), &self.path)?;
+    fn find_unlisted_segments(&self, first: u64, last: u64) -> Result<Vec<u64>, StorageError> {
+        let mut numbers = list_segments(self.files(), &self.path)?;
         numbers.retain(|number| !(first..=last).contains(number));
 
         let boot_id = Some(self.identity.boot_id);
         for &number in &numbers {
-            if number > last && is_used(self.files(), &self.path, number, boot_id)? {
+            if number > last && has_later_batches(self.files(), &self.path, number, boot_id)? {
                 guard!("wal-unregistered-segment");
                 return Err(StorageError::Damaged(format!(
                     "segment {number} contains batches, but the manifest does not include it"
@@ -706,24 +725,24 @@ impl DiskStorage {
             config: config.for_disk(path),
             identity,
             manifest,
-            secret: config.secret(),
-            recorded_revision: 0,
-            recorded_safe: 0,
+            salt_secret: config.salt_secret(),
+            manifest_revision: 0,
+            manifest_persisted_before: 0,
             current: None,
-            number: 0,
-            highest: 0,
+            current_segment_number: 0,
+            current_highest_index: 0,
             sealed: VecDeque::new(),
-            prepared: None,
-            removing: None,
-            bookmarking: None,
+            preallocation_task: None,
+            removal_task: None,
+            bookmark_task: None,
             bookmark_due: None,
-            next: 0,
-            safe: 0,
-            known_safe: 0,
+            next_batch: 0,
+            persisted_before: 0,
+            wal_persisted_before: 0,
             has_failed: false,
             contents: Contents::default(),
             summary_due: None,
-            revised_at: 0,
+            last_revision_end: 0,
             index: IndexWriter::default(),
             _lock: lock,
         }
@@ -773,27 +792,27 @@ impl DiskStorage {
 
     /// Returns a payload that changes nothing: a summary if one is pending, or else just the
     /// position.
-    fn mark(&self) -> Payload<'static> {
+    fn marker_payload(&self) -> Payload<'static> {
         if self.summary_due.is_some() {
             self.contents.summary(false)
         } else {
-            self.contents.mark()
+            self.contents.position_marker()
         }
     }
 
     fn record_safe_point(&mut self) -> Result<(), StorageError> {
         verify!(
-            self.safe == self.next,
+            self.persisted_before == self.next_batch,
             "the manifest summarizes only persisted batches"
         );
-        self.mark_recorded();
+        self.note_manifest_is_current();
         self.manifest
-            .put_safe(self.safe, &self.contents.summary(false))
+            .put_safe_point(self.persisted_before, &self.contents.summary(false))
     }
 
-    fn mark_recorded(&mut self) {
-        self.recorded_revision = self.contents.position().revision;
-        self.recorded_safe = self.safe;
+    fn note_manifest_is_current(&mut self) {
+        self.manifest_revision = self.contents.position().revision;
+        self.manifest_persisted_before = self.persisted_before;
     }
 
     fn is_summary_due(&mut self) -> bool {
@@ -802,17 +821,17 @@ impl DiskStorage {
     }
 
     /// Buffers a batch that repeats the state, so that a recent revision is stored twice.
-    fn put_mark(&mut self) -> Result<(), StorageError> {
-        let payload = self.mark();
-        let number = self.next;
-        let safe = self.safe;
+    fn append_summary(&mut self) -> Result<(), StorageError> {
+        let payload = self.marker_payload();
+        let number = self.next_batch;
+        let safe = self.persisted_before;
         let offset = self.current_mut().len();
-        self.current_mut().put(number, safe, &payload)?;
-        self.next = number + 1;
-        self.known_safe = safe;
+        self.current_mut().append(number, safe, &payload)?;
+        self.next_batch = number + 1;
+        self.wal_persisted_before = safe;
 
         // Repeat the summary if this one is still too close to the latest revision.
-        let min_offset = self.revised_at + SUMMARY_DISTANCE;
+        let min_offset = self.last_revision_end + SUMMARY_DISTANCE;
         if self.summary_due.is_some() && offset < min_offset {
             self.summary_due = Some(min_offset);
         } else {
@@ -823,14 +842,16 @@ impl DiskStorage {
 
     /// Writes a safety marker if all batches are persisted and no record says so yet.
     fn write_marker(&mut self) -> Result<(), StorageError> {
-        if self.known_safe == self.safe || self.safe != self.next {
+        if self.wal_persisted_before == self.persisted_before
+            || self.persisted_before != self.next_batch
+        {
             return Ok(());
         }
 
-        let safe = self.safe;
-        let marker = self.mark();
-        self.known_safe = safe;
-        self.current_mut().mark(safe, &marker)
+        let safe = self.persisted_before;
+        let marker = self.marker_payload();
+        self.wal_persisted_before = safe;
+        self.current_mut().write_safety_marker(safe, &marker)
     }
 
     /// Records the end of the WAL in the manifest, where it survives the loss of the WAL's last
@@ -839,10 +860,16 @@ impl DiskStorage {
     /// Without syncs, only revisions are recorded. The manifest then reaches the disk before the
     /// WAL, so recording every batch would make each power loss look like corruption.
     fn record_end(&mut self) -> Result<(), StorageError> {
-        let has_new_revision = self.recorded_revision != self.contents.position().revision;
-        let has_new_batches = self.safety() == Safety::Synced && self.recorded_safe < self.safe;
+        let has_new_revision = self.manifest_revision != self.contents.position().revision;
+        let has_new_batches = self.safety() == Safety::Synced
+            && self.manifest_persisted_before < self.persisted_before;
         let is_stale = has_new_revision || has_new_batches;
-        if is_stale && !guard!("wal-register-before-sync", self.safe != self.next) {
+        if is_stale
+            && !guard!(
+                "wal-register-before-sync",
+                self.persisted_before != self.next_batch
+            )
+        {
             self.record_safe_point()?;
         }
         Ok(())
@@ -850,7 +877,7 @@ impl DiskStorage {
 
     /// Creates and persists a segment that starts with a summary.
     fn new_segment(&mut self, number: u64) -> Result<(SegmentHeader, Segment), StorageError> {
-        let file = match self.prepared.take().map(Task::join) {
+        let file = match self.preallocation_task.take().map(Task::join) {
             // Preallocation is only an optimization, and the disk may have space again.
             None | Some(Err(StorageError::Full(_))) => segment::prepare(
                 &segment_path(&self.path, number),
@@ -863,20 +890,24 @@ impl DiskStorage {
 
         let header = SegmentHeader {
             number,
-            first: self.next,
+            first_batch: self.next_batch,
             boot_id: self.identity.boot_id,
-            salt: derive(self.secret, number),
+            salt: derive(self.salt_secret, number),
         };
         let mut segment = Segment::begin(file, &header, &self.config)?;
-        segment.put(self.next, self.next, &self.contents.summary(true))?;
+        segment.append(
+            self.next_batch,
+            self.next_batch,
+            &self.contents.summary(true),
+        )?;
         segment.persist()?;
         if self.safety() == Safety::Synced && !mutated!(SegmentNameUnsynced) {
             self.files().sync_directory(&self.path)?;
         }
 
-        self.next += 1;
-        self.safe = self.next;
-        self.known_safe = self.next;
+        self.next_batch += 1;
+        self.persisted_before = self.next_batch;
+        self.wal_persisted_before = self.next_batch;
         Ok((header, segment))
     }
 
@@ -885,25 +916,26 @@ impl DiskStorage {
         self.publish();
         self.adapt_to_free_space()?;
 
-        let (header, segment) = self.new_segment(self.number + 1)?;
+        let (header, segment) = self.new_segment(self.current_segment_number + 1)?;
         verify!(
             segment.is_persisted() && self.current_mut().is_persisted(),
             "the manifest lists only persisted segments"
         );
 
-        self.manifest.put(ManifestKey::Last, self.number + 1)?;
+        self.manifest
+            .put(ManifestKey::Last, self.current_segment_number + 1)?;
         self.index.add_segment(header, segment.len());
         self.current = Some(segment);
         self.sealed.push_back(SealedSegment {
-            number: self.number,
-            highest: self.highest,
+            number: self.current_segment_number,
+            highest_index: self.current_highest_index,
         });
 
         // The earlier segments may be removed right away, leaving only one copy of the summary.
         self.summary_due = Some(SUMMARY_DISTANCE);
-        self.revised_at = 0;
-        self.number += 1;
-        self.highest = 0;
+        self.last_revision_end = 0;
+        self.current_segment_number += 1;
+        self.current_highest_index = 0;
         Ok(())
     }
 
@@ -923,15 +955,18 @@ impl DiskStorage {
         let highest_indexes = self
             .sealed
             .iter()
-            .map(|sealed| sealed.highest)
-            .chain([self.highest]);
+            .map(|sealed| sealed.highest_index)
+            .chain([self.current_highest_index]);
         let segments = extents
             .into_iter()
             .zip(highest_indexes)
-            .map(|(extent, highest)| BookmarkedSegment { extent, highest });
+            .map(|(extent, highest)| BookmarkedSegment {
+                extent,
+                highest_index: highest,
+            });
         let bookmark = Bookmark {
-            next: self.next,
-            last_at,
+            next_batch: self.next_batch,
+            last_batch_offset: last_at,
             segments: segments.collect(),
             points,
             summary,
@@ -940,7 +975,7 @@ impl DiskStorage {
         let files = Arc::clone(self.files());
         let path = self.path.clone();
         let boot_id = self.identity.boot_id;
-        let previous_write = self.bookmarking.take();
+        let previous_write = self.bookmark_task.take();
         let write = move || {
             if let Some(previous_write) = previous_write {
                 _ = previous_write.join();
@@ -948,17 +983,17 @@ impl DiskStorage {
             // Failure only slows the next startup.
             bookmark.write(&files, &path, boot_id).map_err(io_error)
         };
-        self.bookmarking = Some(Task::spawn(self.files(), write)?);
+        self.bookmark_task = Some(Task::spawn(self.files(), write)?);
         Ok(())
     }
 
     /// Removes fully compacted segments in the background. All batches must be persisted.
     fn remove_compacted(&mut self) -> Result<(), StorageError> {
-        if self.removing.as_ref().is_some_and(Task::is_finished) {
-            await_removal(self.removing.take())?;
+        if self.removal_task.as_ref().is_some_and(Task::is_finished) {
+            await_removal(self.removal_task.take())?;
         }
         verify!(
-            self.safe == self.next,
+            self.persisted_before == self.next_batch,
             "only a persisted compaction removes a segment"
         );
 
@@ -966,7 +1001,7 @@ impl DiskStorage {
         let count = self
             .sealed
             .iter()
-            .take_while(|sealed| !guard!("wal-segment-still-needed", sealed.highest > base))
+            .take_while(|sealed| !guard!("wal-segment-still-needed", sealed.highest_index > base))
             .count();
         if count == 0 {
             return Ok(());
@@ -981,17 +1016,17 @@ impl DiskStorage {
         let first = self
             .sealed
             .front()
-            .map_or(self.number, |sealed| sealed.number);
+            .map_or(self.current_segment_number, |sealed| sealed.number);
         verify!(
             self.index
                 .index()
-                .ends()
+                .first_and_last_segments()
                 .is_some_and(|(oldest, _)| oldest.header.number == first),
             "readers see exactly the remaining segments"
         );
 
         // Chain onto any earlier removal, because an idle node has no later sync to retry from.
-        let previous_removal = self.removing.take();
+        let previous_removal = self.removal_task.take();
         let path = self.path.clone();
         let manifest = self.manifest.clone();
         let config = self.config.clone();
@@ -999,7 +1034,7 @@ impl DiskStorage {
             await_removal(previous_removal)?;
             remove_segments(&path, &manifest, &numbers, &config)
         };
-        self.removing = Some(Task::spawn(self.files(), removal)?);
+        self.removal_task = Some(Task::spawn(self.files(), removal)?);
         Ok(())
     }
 
@@ -1022,13 +1057,13 @@ impl DiskStorage {
         }
         self.sync_all()?;
 
-        await_removal(self.removing.take())?;
+        await_removal(self.removal_task.take())?;
 
         // If every entry is compacted, roll over so that the current segment can be removed too.
-        if self.highest > 0 && self.log().last() == entry.0 {
+        if self.current_highest_index > 0 && self.log().last() == entry.0 {
             self.roll_segment()?;
             self.sync_all()?;
-            await_removal(self.removing.take())?;
+            await_removal(self.removal_task.take())?;
         }
 
         self.write_marker()?;
@@ -1038,25 +1073,27 @@ impl DiskStorage {
     }
 
     /// Preallocates the next segment once this one is half full, so that no write has to wait.
-    fn prepare_next(&mut self) -> Result<(), StorageError> {
-        if self.prepared.is_some() || self.current_mut().len() < self.config.segment_bytes() / 2 {
+    fn preallocate_next_segment(&mut self) -> Result<(), StorageError> {
+        if self.preallocation_task.is_some()
+            || self.current_mut().len() < self.config.segment_bytes() / 2
+        {
             return Ok(());
         }
 
-        let path = segment_path(&self.path, self.number + 1);
+        let path = segment_path(&self.path, self.current_segment_number + 1);
         let spare = spare_path(&self.path);
         let len = segment::file_len(&self.config);
         let config = self.config.clone();
         let directory = self.path.clone();
         let prepare = move || {
-            let len = if space::can_spare(config.files(), &directory, len) {
+            let len = if space::can_preallocate(config.files(), &directory, len) {
                 len
             } else {
                 0
             };
             segment::prepare(&path, &spare, len, &config)
         };
-        self.prepared = Some(Task::spawn(self.files(), prepare)?);
+        self.preallocation_task = Some(Task::spawn(self.files(), prepare)?);
         Ok(())
     }
 
@@ -1068,26 +1105,26 @@ impl DiskStorage {
 
     /// Buffers `batch`, first starting a new segment or repeating the summary if necessary.
     fn write_batch(&mut self, batch: &Persist) -> Result<(), StorageError> {
-        if batch.starts_afresh || self.current_mut().len() >= self.config.segment_bytes() {
+        if batch.isolates_damage || self.current_mut().len() >= self.config.segment_bytes() {
             self.roll_segment()?;
         }
         if guard!("wal-revision-stored-once", self.is_summary_due()) {
-            self.put_mark()?;
+            self.append_summary()?;
         }
 
         let payload = self.contents.payload(batch);
-        let number = self.next;
-        let safe = self.safe;
+        let number = self.next_batch;
+        let safe = self.persisted_before;
         let offset = self.current_mut().len();
-        self.current_mut().put(number, safe, &payload)?;
-        self.known_safe = safe;
-        self.next += 1;
+        self.current_mut().append(number, safe, &payload)?;
+        self.wal_persisted_before = safe;
+        self.next_batch += 1;
 
         self.apply(batch, offset);
         if batch.follows_checkpoint || self.bookmark_due.is_some() {
             self.bookmark_due = Some(offset);
         }
-        self.prepare_next()
+        self.preallocate_next_segment()
     }
 
     /// Updates the in-memory state for a batch just written at `offset`.
@@ -1096,12 +1133,12 @@ impl DiskStorage {
         let revision = self.contents.position().revision;
         self.contents.apply(batch);
         if self.contents.position().revision != revision {
-            self.revised_at = end;
+            self.last_revision_end = end;
             self.summary_due.get_or_insert(end + SUMMARY_DISTANCE);
         }
 
         if batch.compacted.is_some() || batch.is_truncation() {
-            self.replace_from(self.log().last() + 1);
+            self.forget_entries_from(self.log().last() + 1);
         }
         self.index_records(batch, offset..end);
     }
@@ -1112,24 +1149,24 @@ impl DiskStorage {
             return;
         }
         if !guard!("wal-repair-replaces-nothing", batch.is_repair) {
-            self.replace_from(batch.first);
+            self.forget_entries_from(batch.first);
         }
         let last = batch.first + (batch.records.len() as u64 - 1);
-        self.highest = self.highest.max(last);
+        self.current_highest_index = self.current_highest_index.max(last);
     }
 
     /// Stops replaced entries from pinning their segments, since the log may never reach those
     /// indexes again.
-    fn replace_from(&mut self, first: LogIndex) {
+    fn forget_entries_from(&mut self, first: LogIndex) {
         for sealed in &mut self.sealed {
-            sealed.highest = sealed.highest.min(first - 1);
+            sealed.highest_index = sealed.highest_index.min(first - 1);
         }
-        self.highest = self.highest.min(first - 1);
+        self.current_highest_index = self.current_highest_index.min(first - 1);
     }
 
     fn sync_all(&mut self) -> Result<(), StorageError> {
         self.current_mut().persist()?;
-        self.safe = self.next;
+        self.persisted_before = self.next_batch;
         self.publish();
         self.remove_compacted()?;
         self.write_bookmark()
@@ -1162,15 +1199,15 @@ impl Storage for DiskStorage {
     }
 
     fn load(&mut self) -> Result<Stored, StorageError> {
-        self.read_all()
+        self.recover()
     }
 }
 
 impl Drop for DiskStorage {
     fn drop(&mut self) {
         // Wait for background jobs, so that the next process finds no half-written files.
-        _ = self.prepared.take().map(Task::join);
-        _ = self.removing.take().map(Task::join);
+        _ = self.preallocation_task.take().map(Task::join);
+        _ = self.removal_task.take().map(Task::join);
 
         if self.current.is_some()
             && !std::thread::panicking()
@@ -1184,17 +1221,17 @@ impl Drop for DiskStorage {
                     "the store was not closed cleanly; the next start treats it like a crash"
                 );
             }
-            _ = self.removing.take().map(Task::join);
+            _ = self.removal_task.take().map(Task::join);
         }
-        _ = self.bookmarking.take().map(Task::join);
+        _ = self.bookmark_task.take().map(Task::join);
     }
 }
 
 /// What follows the last batch that could be replayed in sequence.
 struct Remainder {
-    claimed_safe: u64,
+    claimed_persisted_before: u64,
     /// One past the highest batch number, or 0 if there are no batches.
-    written: u64,
+    batches_end: u64,
 }
 
 /// Scans the records after `replay_end`, up to the high-water mark.
@@ -1207,19 +1244,19 @@ fn scan_remainder(
     if let Some(mark) = high_water::read(cursor.file(), salt)
         && !guard!("wal-high-water-before-end", mark < replay_end)
     {
-        cursor.limit(mark);
+        cursor.limit_to(mark);
     }
 
     let mut claimed_safe = 0;
     let mut written = 0;
-    while let Some(record) = cursor.find(salt)? {
-        claimed_safe = claimed_safe.max(record.safe);
+    while let Some(record) = cursor.find_next_record(salt)? {
+        claimed_safe = claimed_safe.max(record.persisted_before);
         // A safety marker's number wraps to 0, so it doesn't count.
         written = written.max(record.number.wrapping_add(1));
     }
     Ok(Remainder {
-        claimed_safe,
-        written,
+        claimed_persisted_before: claimed_safe,
+        batches_end: written,
     })
 }
 
@@ -1244,7 +1281,7 @@ fn remove_segments(
     let file = segment_path(path, *last);
     let size = files.open(&file, Access::Read).and_then(|file| file.size());
     let is_reusable = size.is_ok_and(|size| size / 2 <= segment::file_len(config));
-    if is_reusable && space::can_spare(files, path, config.segment_bytes()) {
+    if is_reusable && space::can_preallocate(files, path, config.segment_bytes()) {
         files.rename(&file, &spare_path(path)).map_err(io_error)
     } else {
         remove_segment(files, path, *last)
@@ -1257,23 +1294,23 @@ fn await_removal(removing: Option<Task<()>>) -> Result<(), StorageError> {
 
 /// Whether an unlisted segment holds more than its first batch. With `boot_id`, files from other
 /// stores don't count.
-fn is_used(
+fn has_later_batches(
     files: &Files,
     path: &Path,
     number: u64,
     boot_id: Option<u64>,
 ) -> Result<bool, StorageError> {
     let mut cursor = Cursor::open(files, path, number, 0..u64::MAX)?;
-    let bytes = cursor.header()?;
+    let bytes = cursor.read_segment_header()?;
     let boot_id = boot_id
-        .or_else(|| SegmentHeader::boot_id_in(&bytes))
+        .or_else(|| SegmentHeader::peek_boot_id(&bytes))
         .unwrap_or(0);
     let Ok(header) = SegmentHeader::parse(&bytes, number, boot_id) else {
         return Ok(false);
     };
 
-    while let Some(record) = cursor.find(header.salt)? {
-        if record.number > header.first {
+    while let Some(record) = cursor.find_next_record(header.salt)? {
+        if record.number > header.first_batch {
             return Ok(true);
         }
     }
@@ -1281,7 +1318,7 @@ fn is_used(
 }
 
 /// Recognizes formats 1 and 2 by their file names, which changed in format 3.
-fn old_version(files: &Files, path: &Path) -> Result<Option<u16>, StorageError> {
+fn detect_old_format(files: &Files, path: &Path) -> Result<Option<u16>, StorageError> {
     let names = names_in(files, path)?;
     if names.iter().any(|name| name.starts_with("journal-")) {
         Ok(Some(2))

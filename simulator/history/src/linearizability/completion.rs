@@ -12,7 +12,7 @@ use crate::Operation;
 ///
 /// The earliest such point is never worse than a later one, so no backtracking is needed. The
 /// caller must still verify the result.
-pub(super) fn complete<M: Model>(
+pub(super) fn insert_omitted_reads<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     order: &[usize],
 ) -> Vec<usize> {

@@ -12,18 +12,18 @@ const CONCURRENT_SHOWN_MAX: usize = 16;
 const VALUE_BYTES_MAX: usize = 160;
 
 /// Lists the operation that no order explains, along with its neighbours in time.
-pub(super) fn around<M: Model>(
+pub(super) fn format_failure<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     stuck: &Stuck<M::State>,
 ) -> String {
-    let culprit = operations[stuck.at];
+    let culprit = operations[stuck.culprit];
     let culprit_end = culprit.ret.unwrap_or(culprit.call);
 
     let mut before = Vec::new();
     let mut concurrent = Vec::new();
     let mut unknown = Vec::new();
     for (index, operation) in operations.iter().enumerate() {
-        if index == stuck.at || stuck.because.contains(&index) {
+        if index == stuck.culprit || stuck.conflicts.contains(&index) {
             continue;
         }
         match operation.ret {
@@ -59,8 +59,8 @@ pub(super) fn around<M: Model>(
     append_section("before:", &before, EARLIER_SHOWN_MAX);
     append_section("concurrent:", &concurrent, CONCURRENT_SHOWN_MAX);
     append_section("never answered:", &unknown, CONCURRENT_SHOWN_MAX);
-    append_section("no order explains:", &[stuck.at], 1);
-    append_section("together with:", &stuck.because, CONCURRENT_SHOWN_MAX);
+    append_section("no order explains:", &[stuck.culprit], 1);
+    append_section("together with:", &stuck.conflicts, CONCURRENT_SHOWN_MAX);
 
     if let Some((first, rest)) = stuck.states.split_first() {
         _ = write!(
@@ -171,10 +171,10 @@ mod tests {
         states: &[u32],
     ) -> String {
         let stuck = Stuck {
-            at,
-            because: because.to_vec(),
+            culprit: at,
+            conflicts: because.to_vec(),
             states: states.to_vec(),
         };
-        around::<Register>(&operations.iter().collect::<Vec<_>>(), &stuck)
+        format_failure::<Register>(&operations.iter().collect::<Vec<_>>(), &stuck)
     }
 }

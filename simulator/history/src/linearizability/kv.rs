@@ -233,14 +233,14 @@ fn find_impossible_page(operations: &[&Operation<Op, Ret>]) -> Option<Violation>
         .iter()
         .position(|operation| !has_possible_page(operation))?;
     let stuck = Stuck {
-        at,
-        because: Vec::new(),
+        culprit: at,
+        conflicts: Vec::new(),
         states: Vec::new(),
     };
     Some(Violation {
         key: None,
         operations: operations.len(),
-        excerpt: excerpt::around::<MapModel>(operations, &stuck),
+        excerpt: excerpt::format_failure::<MapModel>(operations, &stuck),
     })
 }
 
@@ -482,7 +482,7 @@ fn has_possible_shape(scan: &Op, page: &Page) -> bool {
 struct Partition {
     operations: Vec<Operation<KeyOp, Ret>>,
     /// The index in the whole history of each operation, or of the scan it was derived from.
-    sources: Vec<usize>,
+    source_indices: Vec<usize>,
 }
 
 impl Partition {
@@ -544,7 +544,7 @@ impl Partition {
         let access = |&position: &usize| {
             let Operation { input, output, .. } = &self.operations[position];
             Access {
-                index: self.sources[position],
+                index: self.source_indices[position],
                 is_read: KeyModel::observes_only(input, output.as_ref()),
             }
         };
@@ -565,7 +565,7 @@ impl Partition {
             input,
             output,
         });
-        self.sources.push(source);
+        self.source_indices.push(source);
     }
 }
 

@@ -50,7 +50,7 @@ pub trait Model {
     /// If `ret` is `None`, any reply is acceptable and this must return a state.
     fn step(state: &Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> Option<Self::State>;
 
-    /// Like [`Model::step`], but in place. Override this if cloning the state is expensive.
+    /// Like [`Model::move_cursor`], but in place. Override this if cloning the state is expensive.
     ///
     /// Returns `false` if the reply is impossible, which leaves `state` unspecified.
     fn step_in_place(state: &mut Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> bool {
@@ -251,7 +251,8 @@ pub fn check_in_order<M: Model>(
     budget: u64,
 ) -> Report {
     let operations: Vec<_> = history.operations().collect();
-    let order = completion::complete::<M>(&operations, &history.indices(order));
+    let order =
+        completion::insert_omitted_reads::<M>(&operations, &history.operation_indices(order));
     if certificate::replay::<M>(&operations, &order).is_err() {
         return check::<M>(history, budget);
     }
@@ -276,7 +277,7 @@ fn check_partition<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     budget: u64,
 ) -> PartitionReport {
-    let search::Found { outcome, explored } = search::search::<M>(operations, budget);
+    let search::SearchResult { outcome, explored } = search::search::<M>(operations, budget);
     let mut order = Vec::new();
     let verdict = match outcome {
         search::Outcome::Order(found) => {
@@ -289,13 +290,13 @@ fn check_partition<M: Model>(
         search::Outcome::Stuck(stuck) => Verdict::NotLinearizable(Violation {
             key: key.cloned(),
             operations: operations.len(),
-            excerpt: excerpt::around::<M>(operations, &stuck),
+            excerpt: excerpt::format_failure::<M>(operations, &stuck),
         }),
         search::Outcome::OutOfBudget(stuck) => Verdict::Undecided(Undecided {
             key: key.cloned(),
             operations: operations.len(),
             explored,
-            excerpt: excerpt::around::<M>(operations, &stuck),
+            excerpt: excerpt::format_failure::<M>(operations, &stuck),
         }),
     };
 

@@ -36,7 +36,7 @@ use crate::Operation;
 
 pub(super) const STATES_MAX: usize = 4;
 
-pub(super) struct Found<S> {
+pub(super) struct SearchResult<S> {
     pub(super) outcome: Outcome<S>,
     pub(super) explored: u64,
 }
@@ -51,8 +51,8 @@ pub(super) enum Outcome<S> {
 
 pub(super) struct Stuck<S> {
     /// The operation that no valid order can include.
-    pub(super) at: usize,
-    pub(super) because: Vec<usize>,
+    pub(super) culprit: usize,
+    pub(super) conflicts: Vec<usize>,
     /// A sample of the states reachable before it, if the state caused the failure.
     pub(super) states: Vec<S>,
 }
@@ -61,16 +61,20 @@ pub(super) struct Stuck<S> {
 pub(super) fn search<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     budget: u64,
-) -> Found<M::State> {
+) -> SearchResult<M::State> {
     let sequence = Sequence::<M>::new(operations);
-    if let Some(zones::Contradiction { at, because }) = zones::contradiction(&sequence) {
+    if let Some(zones::Contradiction {
+        culprit: at,
+        conflicts: because,
+    }) = zones::find_contradiction(&sequence)
+    {
         let because = because.into_iter().map(|index| index as usize).collect();
         let stuck = Stuck {
-            at: at as usize,
-            because,
+            culprit: at as usize,
+            conflicts: because,
             states: Vec::new(),
         };
-        return Found {
+        return SearchResult {
             outcome: Outcome::Stuck(stuck),
             explored: 0,
         };
@@ -78,7 +82,7 @@ pub(super) fn search<M: Model>(
 
     let mut search = Search::new(&sequence);
     let outcome = search.run(budget);
-    Found {
+    SearchResult {
         outcome,
         explored: search.explored,
     }
@@ -90,7 +94,7 @@ struct Frame<S> {
     awaited: u32,
     /// Configurations to try, fewest steps first.
     nodes: VecDeque<Node<S>>,
-    next: Attempt,
+    next_attempt: Attempt,
 }
 
 #[derive(Clone, Copy)]
@@ -130,12 +134,12 @@ struct Search<'t, 'a, M: Model> {
     sequence: &'t Sequence<'a, M>,
     cursor: Cursor,
     /// Visited configurations, by event, `placed` and state.
-    found: HashMap<(u32, Bits, M::State), Merits>,
+    visited: HashMap<(u32, Bits, M::State), Merits>,
     /// The steps of all candidate orders, which share their prefixes.
     steps: Vec<Step>,
     explored: u64,
     /// The furthest event reached but not passed.
-    deepest: u32,
+    deepest_event: u32,
     deepest_states: Vec<M::State>,
     /// An operation that needs a state which the return at `deepest` would destroy.
     deepest_starved: Option<u32>,
@@ -169,16 +173,16 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     fn new(sequence: &'t Sequence<'a, M>) -> Self {
         let cursor = Cursor {
             event: 0,
-            in_flight: vec![NONE; sequence.slots],
+            in_flight: vec![NONE; sequence.slot_count],
             unknown_calls: 0,
         };
         Self {
             sequence,
             cursor,
-            found: HashMap::new(),
+            visited: HashMap::new(),
             steps: Vec::new(),
             explored: 0,
-            deepest: 0,
+            deepest_event: 0,
             deepest_states: Vec::new(),
             deepest_starved: None,
         }
@@ -194,15 +198,17 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 match self.advance(event, node) {
                     Progress::Blocked(frame) => frames.push(frame),
                     Progress::Dominated => {}
-                    Progress::Finished { trace } => return Outcome::Order(self.order(trace)),
+                    Progress::Finished { trace } => {
+                        return Outcome::Order(self.reconstruct_order(trace));
+                    }
                 }
             }
 
             let Some(frame) = frames.last_mut() else {
-                return Outcome::Stuck(self.stuck());
+                return Outcome::Stuck(self.describe_failure());
             };
             if self.explored > budget {
-                return Outcome::OutOfBudget(self.stuck());
+                return Outcome::OutOfBudget(self.describe_failure());
             }
 
             self.cursor.move_to(frame.event, self.sequence);
@@ -214,24 +220,24 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             let event = frame.event;
             let awaited = frame.awaited;
             let awaited_bit = self.sequence.item(awaited).bit;
-            let is_awaited_placed =
-                node.placed.contains(awaited_bit) || node.merit.seen.contains(awaited_bit);
+            let is_awaited_placed = node.placed_writes.contains(awaited_bit)
+                || node.merit.placed_reads.contains(awaited_bit);
             if is_awaited_placed {
                 to_advance = frame.nodes.pop_front().map(|node| (event, node));
                 continue;
             }
 
-            match frame.next {
+            match frame.next_attempt {
                 Attempt::Place => {
-                    frame.next = Attempt::Hide;
+                    frame.next_attempt = Attempt::Hide;
                     to_advance = self.place(awaited, node).map(|node| (event, node));
                 }
                 Attempt::Hide => {
-                    frame.next = Attempt::Expand;
+                    frame.next_attempt = Attempt::Expand;
                     to_advance = self.hide(awaited, node).map(|node| (event, node));
                 }
                 Attempt::Expand => {
-                    frame.next = Attempt::Place;
+                    frame.next_attempt = Attempt::Place;
                     if let Some(node) = frame.nodes.pop_front() {
                         self.expand(awaited, &node, &mut frame.nodes);
                     }
@@ -250,20 +256,21 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 Some(Event::UnknownCall) => {}
                 Some(&Event::Call(index)) => {
                     let item = self.sequence.item(index);
-                    if item.observes && self.is_legal(item, &node.state) {
-                        node.merit.seen.insert(item.bit);
+                    if item.is_read && self.is_legal(item, &node.state) {
+                        node.merit.placed_reads.insert(item.bit);
                         self.push_step(&mut node, index, Position::End);
                     }
                 }
                 Some(&Event::Return(index)) => {
                     let bit = self.sequence.item(index).bit;
-                    let was_placed = node.placed.remove(bit) || node.merit.seen.remove(bit);
+                    let was_placed =
+                        node.placed_writes.remove(bit) || node.merit.placed_reads.remove(bit);
                     if was_placed {
                         continue;
                     }
 
                     self.cursor.move_to(event, self.sequence);
-                    if !self.visit(&mut node) {
+                    if !self.mark_visited(&mut node) {
                         return Progress::Dominated;
                     }
                     self.record_deepest(event, &node.state);
@@ -271,12 +278,14 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                         event,
                         awaited: index,
                         nodes: VecDeque::from([node]),
-                        next: Attempt::Place,
+                        next_attempt: Attempt::Place,
                     });
                 }
             }
         }
-        Progress::Finished { trace: node.trace }
+        Progress::Finished {
+            trace: node.last_step,
+        }
     }
 
     /// Queues every new configuration reachable by placing one more operation before `awaited`.
@@ -287,24 +296,25 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         nodes: &mut VecDeque<Node<M::State>>,
     ) {
         let sequence = self.sequence;
-        let can_go_next =
-            |item: &Item<'_, M>| !item.overwrites || node.merit.freedom != Freedom::Unseen;
+        let can_go_next = |item: &Item<'_, M>| {
+            !item.is_blind_write || node.merit.freedom != Freedom::NoBlindWrite
+        };
 
         let mut candidates: Vec<u32> = self
             .cursor
-            .operations()
+            .in_flight_operations()
             .filter(|&index| index != awaited)
             .collect();
         // An operation that returned earlier probably executed earlier.
-        candidates.sort_unstable_by_key(|&index| sequence.item(index).end);
+        candidates.sort_unstable_by_key(|&index| sequence.item(index).return_event);
         for index in candidates {
             let item = sequence.item(index);
             // Reads are placed as soon as they're legal, so an unplaced one isn't legal here.
-            if item.observes || node.placed.contains(item.bit) || !can_go_next(item) {
+            if item.is_read || node.placed_writes.contains(item.bit) || !can_go_next(item) {
                 continue;
             }
             if let Some(mut child) = self.place(index, node)
-                && self.visit(&mut child)
+                && self.mark_visited(&mut child)
             {
                 nodes.push_back(child);
             }
@@ -312,13 +322,14 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
 
         for bit in 0..self.cursor.unknown_calls {
             // Identical operations with an unknown outcome are used in invocation order.
-            let duplicate = sequence.equal_before[bit as usize];
-            let has_unused_duplicate = duplicate != NONE && !node.merit.used.contains(duplicate);
-            if node.merit.used.contains(bit) || has_unused_duplicate {
+            let duplicate = sequence.previous_duplicate[bit as usize];
+            let has_unused_duplicate =
+                duplicate != NONE && !node.merit.placed_unknowns.contains(duplicate);
+            if node.merit.placed_unknowns.contains(bit) || has_unused_duplicate {
                 continue;
             }
 
-            let index = sequence.unknown[bit as usize];
+            let index = sequence.unknown_operations[bit as usize];
             let item = sequence.item(index);
             if !can_go_next(item) {
                 continue;
@@ -326,8 +337,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
 
             // A no-op is useless, unless it's a blind write that others can hide behind.
             if let Some(mut child) = self.place(index, node)
-                && (item.overwrites || child.state != node.state)
-                && self.visit(&mut child)
+                && (item.is_blind_write || child.state != node.state)
+                && self.mark_visited(&mut child)
             {
                 nodes.push_back(child);
             }
@@ -338,35 +349,35 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     /// the write can't go next.
     fn place(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
         let item = self.sequence.item(index);
-        if item.observes || (item.overwrites && node.merit.freedom == Freedom::Unseen) {
+        if item.is_read || (item.is_blind_write && node.merit.freedom == Freedom::NoBlindWrite) {
             return None;
         }
 
         let state = M::step(&node.state, item.op, item.ret)?;
         let mut child = Node {
             state,
-            placed: node.placed.clone(),
+            placed_writes: node.placed_writes.clone(),
             merit: node.merit.clone(),
-            trace: node.trace,
+            last_step: node.last_step,
         };
-        if item.unknown {
-            child.merit.used.insert(item.bit);
+        if item.is_unknown {
+            child.merit.placed_unknowns.insert(item.bit);
         } else {
-            child.placed.insert(item.bit);
+            child.placed_writes.insert(item.bit);
         }
         self.push_step(&mut child, index, Position::End);
 
-        child.merit.freedom = Freedom::Started;
-        if item.overwrites {
-            child.merit.hidden_before = self.cursor.event;
-            child.merit.freedom = Freedom::Unseen;
+        child.merit.freedom = Freedom::NoHiding;
+        if item.is_blind_write {
+            child.merit.hideable_before = self.cursor.event;
+            child.merit.freedom = Freedom::NoBlindWrite;
         }
         self.place_reads(&mut child);
 
         // Don't leave a state for good while an operation still needs it.
-        if let Some(&need) = self.sequence.needed.get(&node.state)
+        if let Some(&need) = self.sequence.state_ids.get(&node.state)
             && child.state != node.state
-            && self.starves(need, &node.state, &child)
+            && self.check_starvation(need, &node.state, &child)
         {
             return None;
         }
@@ -376,14 +387,14 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     fn place_reads(&mut self, node: &mut Node<M::State>) {
         for bit in 0..self.cursor.in_flight.len() {
             let index = self.cursor.in_flight[bit];
-            if index == NONE || node.merit.seen.contains(bit as u32) {
+            if index == NONE || node.merit.placed_reads.contains(bit as u32) {
                 continue;
             }
 
             let item = self.sequence.item(index);
-            if item.observes && self.is_legal(item, &node.state) {
-                node.merit.seen.insert(bit as u32);
-                node.merit.freedom = Freedom::Started;
+            if item.is_read && self.is_legal(item, &node.state) {
+                node.merit.placed_reads.insert(bit as u32);
+                node.merit.freedom = Freedom::NoHiding;
                 self.push_step(node, index, Position::End);
             }
         }
@@ -394,20 +405,22 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     fn hide(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
         let item = self.sequence.item(index);
         let can_hide = node.merit.freedom == Freedom::All
-            && item.overwrites
-            && item.call < node.merit.hidden_before;
+            && item.is_blind_write
+            && item.call_event < node.merit.hideable_before;
         if !can_hide {
             return None;
         }
 
         let mut child = node.clone();
-        child.placed.insert(item.bit);
+        child.placed_writes.insert(item.bit);
         self.push_step(&mut child, index, Position::Hidden);
 
         // The hidden write's state is overwritten immediately, so no operation may depend on it.
-        if item.leaves != NONE && self.sequence.needed.get(&child.state) != Some(&item.leaves) {
+        if item.produced_state != NONE
+            && self.sequence.state_ids.get(&child.state) != Some(&item.produced_state)
+        {
             let state = M::step(&node.state, item.op, item.ret)?;
-            if self.starves(item.leaves, &state, &child) {
+            if self.check_starvation(item.produced_state, &state, &child) {
                 return None;
             }
         }
@@ -416,9 +429,9 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
 
     /// Returns whether [`Self::find_starved`] finds an operation, and saves it for the failure
     /// report.
-    fn starves(&mut self, state_id: u32, state: &M::State, node: &Node<M::State>) -> bool {
+    fn check_starvation(&mut self, state_id: u32, state: &M::State, node: &Node<M::State>) -> bool {
         let starved = self.find_starved(state_id, state, node);
-        if self.cursor.event == self.deepest && self.deepest_starved.is_none() {
+        if self.cursor.event == self.deepest_event && self.deepest_starved.is_none() {
             self.deepest_starved = starved;
         }
         starved.is_some()
@@ -436,15 +449,25 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
 
         let is_unplaced = |index: u32| self.is_unplaced(index, node);
-        let unplaced_in_flight = || self.cursor.operations().filter(|&index| is_unplaced(index));
+        let unplaced_in_flight = || {
+            self.cursor
+                .in_flight_operations()
+                .filter(|&index| is_unplaced(index))
+        };
 
         let starved = match sequence.events[need.last_needed as usize] {
             Event::Call(index) if need.last_needed >= event => index,
-            _ => unplaced_in_flight().find(|&index| sequence.item(index).needs == state_id)?,
+            _ => {
+                unplaced_in_flight().find(|&index| sequence.item(index).needed_state == state_id)?
+            }
         };
 
-        let can_restore = unplaced_in_flight().any(|index| sequence.item(index).leaves == state_id)
-            || need.unknown.iter().any(|&index| is_unplaced(index))
+        let can_restore = unplaced_in_flight()
+            .any(|index| sequence.item(index).produced_state == state_id)
+            || need
+                .unknown_producers
+                .iter()
+                .any(|&index| is_unplaced(index))
             || sequence
                 .wildcards
                 .iter()
@@ -454,15 +477,17 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
 
     fn is_unplaced(&self, index: u32, node: &Node<M::State>) -> bool {
         let item = self.sequence.item(index);
-        if item.call >= self.cursor.event {
+        if item.call_event >= self.cursor.event {
             return true;
         }
-        if item.unknown {
-            return !node.merit.used.contains(item.bit);
+        if item.is_unknown {
+            return !node.merit.placed_unknowns.contains(item.bit);
         }
 
         let is_in_flight = self.cursor.in_flight[item.bit as usize] == index;
-        is_in_flight && !node.placed.contains(item.bit) && !node.merit.seen.contains(item.bit)
+        is_in_flight
+            && !node.placed_writes.contains(item.bit)
+            && !node.merit.placed_reads.contains(item.bit)
     }
 
     /// Returns whether a read can give its recorded reply in `state`.
@@ -480,33 +505,37 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         let step_id = self.steps.len() as u32;
         assert!(step_id < NONE, "steps are numbered with 32 bits");
         self.steps.push(Step {
-            previous: node.trace,
+            previous: node.last_step,
             index,
             position,
         });
-        node.trace = step_id;
+        node.last_step = step_id;
     }
 
     /// Records `node` as visited at the cursor, or returns `false` if an equal or better
     /// configuration already was.
-    fn visit(&mut self, node: &mut Node<M::State>) -> bool {
+    fn mark_visited(&mut self, node: &mut Node<M::State>) -> bool {
         // Lower `hidden_before` to just after the last write that can still be hidden, so that more
         // configurations compare equal.
         let mut hidden_before = 0;
-        for index in self.cursor.operations() {
+        for index in self.cursor.in_flight_operations() {
             let item = self.sequence.item(index);
-            let can_hide = item.overwrites
-                && item.call < node.merit.hidden_before
-                && !node.placed.contains(item.bit);
+            let can_hide = item.is_blind_write
+                && item.call_event < node.merit.hideable_before
+                && !node.placed_writes.contains(item.bit);
             if can_hide {
-                hidden_before = hidden_before.max(item.call + 1);
+                hidden_before = hidden_before.max(item.call_event + 1);
             }
         }
-        node.merit.hidden_before = hidden_before;
+        node.merit.hideable_before = hidden_before;
 
         self.explored += 1;
-        let key = (self.cursor.event, node.placed.clone(), node.state.clone());
-        if let Some(merits) = self.found.get_mut(&key) {
+        let key = (
+            self.cursor.event,
+            node.placed_writes.clone(),
+            node.state.clone(),
+        );
+        if let Some(merits) = self.visited.get_mut(&key) {
             return merits.insert(&node.merit);
         }
 
@@ -514,19 +543,19 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             first: node.merit.clone(),
             more: Vec::new(),
         };
-        self.found.insert(key, merits);
+        self.visited.insert(key, merits);
         true
     }
 
     /// Tracks the furthest event reached and a sample of its states, for the failure report.
     fn record_deepest(&mut self, event: u32, state: &M::State) {
-        if event > self.deepest {
-            self.deepest = event;
+        if event > self.deepest_event {
+            self.deepest_event = event;
             self.deepest_states.clear();
             self.deepest_starved = None;
         }
 
-        if event == self.deepest
+        if event == self.deepest_event
             && self.deepest_states.len() < STATES_MAX
             && !self.deepest_states.contains(state)
         {
@@ -534,8 +563,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
-    fn stuck(&mut self) -> Stuck<M::State> {
-        let awaited = match self.sequence.events.get(self.deepest as usize) {
+    fn describe_failure(&mut self) -> Stuck<M::State> {
+        let awaited = match self.sequence.events.get(self.deepest_event as usize) {
             Some(&(Event::Call(index) | Event::Return(index))) => index as usize,
             Some(Event::UnknownCall) | None => 0,
         };
@@ -543,19 +572,19 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         let states = mem::take(&mut self.deepest_states);
         match self.deepest_starved {
             Some(starved) => Stuck {
-                at: starved as usize,
-                because: vec![awaited],
+                culprit: starved as usize,
+                conflicts: vec![awaited],
                 states,
             },
             None => Stuck {
-                at: awaited,
-                because: Vec::new(),
+                culprit: awaited,
+                conflicts: Vec::new(),
                 states,
             },
         }
     }
 
-    fn order(&self, mut trace: u32) -> Vec<usize> {
+    fn reconstruct_order(&self, mut trace: u32) -> Vec<usize> {
         let mut steps = Vec::new();
         while trace != NONE {
             let step = self.steps[trace as usize];
@@ -576,7 +605,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 continue;
             }
 
-            if self.sequence.item(step.index).overwrites {
+            if self.sequence.item(step.index).is_blind_write {
                 last_overwrite = Some(groups.len());
             }
             groups.push((index, Vec::new()));

@@ -14,13 +14,13 @@ pub(super) struct Sequence<'a, M: Model> {
     pub(super) items: Vec<Item<'a, M>>,
     pub(super) events: Vec<Event>,
     /// Operations with an unknown outcome, in invocation order.
-    pub(super) unknown: Vec<u32>,
+    pub(super) unknown_operations: Vec<u32>,
     /// For each of `unknown`, the position of the previous one with the same input, or `NONE`.
-    pub(super) equal_before: Vec<u32>,
+    pub(super) previous_duplicate: Vec<u32>,
     /// Peak number of operations in flight, excluding unknown outcomes.
-    pub(super) slots: usize,
+    pub(super) slot_count: usize,
     /// The index in `needs` of each state that some operation needs.
-    pub(super) needed: HashMap<M::State, u32>,
+    pub(super) state_ids: HashMap<M::State, u32>,
     pub(super) needs: Vec<Need>,
     /// In invocation order.
     pub(super) wildcards: Vec<Wildcard<M::State>>,
@@ -37,29 +37,29 @@ pub(super) struct Wildcard<S> {
 pub(super) struct Need {
     /// The last invocation of an operation that needs it.
     pub(super) last_needed: u32,
-    pub(super) producers: usize,
+    pub(super) producer_count: usize,
     pub(super) first_produced: u32,
     pub(super) last_produced: u32,
-    pub(super) unknown: Vec<u32>,
+    pub(super) unknown_producers: Vec<u32>,
 }
 
 pub(super) struct Item<'a, M: Model> {
     pub(super) op: &'a M::Op,
     pub(super) ret: Option<&'a M::Ret>,
-    pub(super) call: u32,
+    pub(super) call_event: u32,
     /// The return event, or `NONE` if the outcome is unknown.
-    pub(super) end: u32,
+    pub(super) return_event: u32,
     /// Its position in the search's bit sets: an in-flight slot, or an index into
-    /// [`Sequence::unknown`].
+    /// [`Sequence::unknown_operations`].
     pub(super) bit: u32,
-    pub(super) unknown: bool,
-    pub(super) observes: bool,
-    pub(super) overwrites: bool,
+    pub(super) is_unknown: bool,
+    pub(super) is_read: bool,
+    pub(super) is_blind_write: bool,
     /// Index in `Sequence::needs` of the one state that allows its reply, or `NONE`.
-    pub(super) needs: u32,
+    pub(super) needed_state: u32,
     /// Index in `Sequence::needs` of the one state it produces, or `NONE` if it isn't unique or
     /// isn't needed.
-    pub(super) leaves: u32,
+    pub(super) produced_state: u32,
 }
 
 impl<'a, M: Model> Item<'a, M> {
@@ -70,14 +70,14 @@ impl<'a, M: Model> Item<'a, M> {
         Self {
             op,
             ret,
-            call: 0,
-            end: NONE,
+            call_event: 0,
+            return_event: NONE,
             bit: 0,
-            unknown: operation.ret.is_none(),
-            observes,
-            overwrites: !observes && M::overwrites(op, ret),
-            needs: NONE,
-            leaves: NONE,
+            is_unknown: operation.ret.is_none(),
+            is_read: observes,
+            is_blind_write: !observes && M::overwrites(op, ret),
+            needed_state: NONE,
+            produced_state: NONE,
         }
     }
 }
@@ -115,7 +115,7 @@ impl<'a, M: Model> Sequence<'a, M> {
             match operation.ret {
                 Some(end) => edges.extend([call, (end, Edge::Return, index)]),
                 // A read without a reply constrains nothing.
-                None if item.observes => {}
+                None if item.is_read => {}
                 None => edges.push(call),
             }
             items.push(item);
@@ -131,8 +131,8 @@ impl<'a, M: Model> Sequence<'a, M> {
         for (event, (_, edge, index)) in (0_u32..).zip(edges) {
             let item = &mut items[index as usize];
             match edge {
-                Edge::Call if item.unknown => {
-                    item.call = event;
+                Edge::Call if item.is_unknown => {
+                    item.call_event = event;
                     item.bit = unknown.len() as u32;
                     unknown.push(index);
                     let duplicate = latest_with_input.insert(item.op, item.bit);
@@ -140,13 +140,13 @@ impl<'a, M: Model> Sequence<'a, M> {
                     events.push(Event::UnknownCall);
                 }
                 Edge::Call => {
-                    item.call = event;
+                    item.call_event = event;
                     item.bit = free_slots.pop().unwrap_or(slots);
                     slots = slots.max(item.bit + 1);
                     events.push(Event::Call(index));
                 }
                 Edge::Return => {
-                    item.end = event;
+                    item.return_event = event;
                     free_slots.push(item.bit);
                     events.push(Event::Return(index));
                 }
@@ -156,58 +156,58 @@ impl<'a, M: Model> Sequence<'a, M> {
         let mut sequence = Self {
             items,
             events,
-            unknown,
-            equal_before,
-            slots: slots as usize,
-            needed: HashMap::new(),
+            unknown_operations: unknown,
+            previous_duplicate: equal_before,
+            slot_count: slots as usize,
+            state_ids: HashMap::new(),
             needs: Vec::new(),
             wildcards: Vec::new(),
         };
-        sequence.find_needs();
-        sequence.find_producers();
+        sequence.index_needed_states();
+        sequence.index_producers();
         sequence
     }
 
     /// Assigns an id to each state that some operation needs, and records when it's last needed.
-    fn find_needs(&mut self) {
+    fn index_needed_states(&mut self) {
         for item in &mut self.items {
             let Some(state) = item.ret.and_then(|ret| M::needs(item.op, ret)) else {
                 continue;
             };
 
             let next_id = self.needs.len() as u32;
-            item.needs = *self.needed.entry(state).or_insert(next_id);
-            if item.needs == next_id {
+            item.needed_state = *self.state_ids.entry(state).or_insert(next_id);
+            if item.needed_state == next_id {
                 self.needs.push(Need {
                     last_needed: 0,
-                    producers: 0,
+                    producer_count: 0,
                     first_produced: NONE,
                     last_produced: 0,
-                    unknown: Vec::new(),
+                    unknown_producers: Vec::new(),
                 });
             }
 
-            let need = &mut self.needs[item.needs as usize];
-            need.last_needed = need.last_needed.max(item.call);
+            let need = &mut self.needs[item.needed_state as usize];
+            need.last_needed = need.last_needed.max(item.call_event);
         }
     }
 
-    fn find_producers(&mut self) {
+    fn index_producers(&mut self) {
         for (index, item) in (0_u32..).zip(&mut self.items) {
             match M::leaves(item.op, item.ret) {
                 Leaves::Unchanged => {}
                 Leaves::Only(state) => {
-                    let Some(&state_id) = self.needed.get(&state) else {
+                    let Some(&state_id) = self.state_ids.get(&state) else {
                         continue;
                     };
-                    item.leaves = state_id;
+                    item.produced_state = state_id;
 
                     let need = &mut self.needs[state_id as usize];
-                    need.producers += 1;
-                    need.first_produced = need.first_produced.min(item.call);
-                    need.last_produced = need.last_produced.max(item.call);
-                    if item.unknown {
-                        need.unknown.push(index);
+                    need.producer_count += 1;
+                    need.first_produced = need.first_produced.min(item.call_event);
+                    need.last_produced = need.last_produced.max(item.call_event);
+                    if item.is_unknown {
+                        need.unknown_producers.push(index);
                     }
                 }
                 Leaves::Among(can_produce) => self.wildcards.push(Wildcard { index, can_produce }),
@@ -215,7 +215,7 @@ impl<'a, M: Model> Sequence<'a, M> {
         }
 
         self.wildcards
-            .sort_unstable_by_key(|wildcard| self.items[wildcard.index as usize].call);
+            .sort_unstable_by_key(|wildcard| self.items[wildcard.index as usize].call_event);
     }
 
     #[expect(
@@ -223,7 +223,7 @@ impl<'a, M: Model> Sequence<'a, M> {
         reason = "callers treat each state independently of the others"
     )]
     pub(super) fn needed_states(&self) -> impl Iterator<Item = (&M::State, &u32)> {
-        self.needed.iter()
+        self.state_ids.iter()
     }
 
     pub(super) fn item(&self, index: u32) -> &Item<'a, M> {

@@ -232,7 +232,7 @@ fn running_out_of_budget_is_undecided() {
 fn a_report_counts_operations() {
     let mut history: History<_, _> = [write(1, 0, 1), unknown_write(2, 2)].into_iter().collect();
     let refused = history.call(9, at(3), Some(9));
-    history.not_executed(refused);
+    history.record_not_executed(refused);
     let report = check::<Register>(&history, BUDGET_DEFAULT);
     assert_eq!(report.operations, 2);
     assert_eq!(report.unknown, 1);
@@ -493,7 +493,7 @@ proptest! {
             !Busy::observes_only(input, output.as_ref())
         });
 
-        let completed = completion::complete::<Busy>(&operations, &order);
+        let completed = completion::insert_omitted_reads::<Busy>(&operations, &order);
         prop_assert_eq!(certificate::replay::<Busy>(&operations, &completed).is_ok(), expected);
     }
 }

@@ -13,36 +13,36 @@ use super::sequence::{NONE, Sequence};
 struct Zone {
     from: u32,
     to: u32,
-    state: u32,
+    state_id: u32,
     /// The operation that returned at `from`, or `NONE` for the initial state.
-    first: u32,
+    first_returned: u32,
     /// The operation that was invoked at `to`.
-    last: u32,
+    last_invoked: u32,
 }
 
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Contradiction {
-    pub(super) at: u32,
-    pub(super) because: Vec<u32>,
+    pub(super) culprit: u32,
+    pub(super) conflicts: Vec<u32>,
 }
 
 impl Zone {
     /// Reports that `others` conflict with this zone's first and last operations.
-    fn contradicts(&self, others: impl IntoIterator<Item = u32>) -> Contradiction {
-        let mut because: Vec<_> = others.into_iter().chain([self.first]).collect();
-        because.retain(|&index| index != NONE && index != self.last);
-        because.sort_unstable();
-        because.dedup();
+    fn conflict_with(&self, others: impl IntoIterator<Item = u32>) -> Contradiction {
+        let mut conflicts: Vec<_> = others.into_iter().chain([self.first_returned]).collect();
+        conflicts.retain(|&index| index != NONE && index != self.last_invoked);
+        conflicts.sort_unstable();
+        conflicts.dedup();
         Contradiction {
-            at: self.last,
-            because,
+            culprit: self.last_invoked,
+            conflicts,
         }
     }
 }
 
 /// Looks for a direct contradiction. Finding none doesn't prove that the history is linearizable.
-pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Contradiction> {
-    let initial_state = sequence.needed.get(&M::init()).copied();
+pub(super) fn find_contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Contradiction> {
+    let initial_state = sequence.state_ids.get(&M::init()).copied();
 
     // A state that a wildcard might produce can appear at any time, so it proves nothing.
     let mut is_predictable = vec![true; sequence.needs.len()];
@@ -55,15 +55,15 @@ pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Cont
 
     // Look for an operation that needs a state before anything could have produced it.
     for (index, item) in (0_u32..).zip(&sequence.items) {
-        if item.needs == NONE || !is_predictable[item.needs as usize] {
+        if item.needed_state == NONE || !is_predictable[item.needed_state as usize] {
             continue;
         }
-        let is_produced_in_time = initial_state == Some(item.needs)
-            || sequence.needs[item.needs as usize].first_produced < item.end;
+        let is_produced_in_time = initial_state == Some(item.needed_state)
+            || sequence.needs[item.needed_state as usize].first_produced < item.return_event;
         if !is_produced_in_time {
             return Some(Contradiction {
-                at: index,
-                because: Vec::new(),
+                culprit: index,
+                conflicts: Vec::new(),
             });
         }
     }
@@ -71,7 +71,7 @@ pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Cont
     // If two zones overlap, the system would have been in two states at once.
     let zones = find_zones(sequence, initial_state, &is_predictable);
     if let Some([earlier, later]) = zones.windows(2).find(|pair| pair[1].from < pair[0].to) {
-        return Some(earlier.contradicts([later.first, later.last]));
+        return Some(earlier.conflict_with([later.first_returned, later.last_invoked]));
     }
 
     find_conflict_within_zone(sequence, &zones)
@@ -83,18 +83,18 @@ fn find_conflict_within_zone<M: Model>(
     zones: &[Zone],
 ) -> Option<Contradiction> {
     for (index, item) in (0_u32..).zip(&sequence.items) {
-        if item.end == NONE {
+        if item.return_event == NONE {
             continue;
         }
-        let zones_started = zones.partition_point(|zone| zone.from <= item.call);
+        let zones_started = zones.partition_point(|zone| zone.from <= item.call_event);
         let Some(zone) = zones[..zones_started].last() else {
             continue;
         };
 
-        let needs_other_state = item.needs != NONE && item.needs != zone.state;
-        let writes_other_state = item.overwrites && item.leaves != zone.state;
-        if item.end < zone.to && (needs_other_state || writes_other_state) {
-            return Some(zone.contradicts([index]));
+        let needs_other_state = item.needed_state != NONE && item.needed_state != zone.state_id;
+        let writes_other_state = item.is_blind_write && item.produced_state != zone.state_id;
+        if item.return_event < zone.to && (needs_other_state || writes_other_state) {
+            return Some(zone.conflict_with([index]));
         }
     }
     None
@@ -110,16 +110,16 @@ fn find_zones<M: Model>(
     let mut zones = Vec::new();
     for (state_id, need) in (0_u32..).zip(&sequence.needs) {
         let is_initial = initial_state == Some(state_id);
-        let occurs_once = need.producers + usize::from(is_initial) <= 1;
+        let occurs_once = need.producer_count + usize::from(is_initial) <= 1;
         let mut zone = Zone {
             from: NONE,
             to: 0,
-            state: NONE,
-            first: NONE,
-            last: NONE,
+            state_id: NONE,
+            first_returned: NONE,
+            last_invoked: NONE,
         };
         if is_predictable[state_id as usize] && occurs_once {
-            zone.state = state_id;
+            zone.state_id = state_id;
             if is_initial {
                 zone.from = 0;
             }
@@ -128,23 +128,23 @@ fn find_zones<M: Model>(
     }
 
     for (index, item) in (0_u32..).zip(&sequence.items) {
-        for state_id in [item.needs, item.leaves] {
+        for state_id in [item.needed_state, item.produced_state] {
             if state_id == NONE {
                 continue;
             }
             let zone = &mut zones[state_id as usize];
-            if item.end < zone.from {
-                zone.from = item.end;
-                zone.first = index;
+            if item.return_event < zone.from {
+                zone.from = item.return_event;
+                zone.first_returned = index;
             }
-            if item.call >= zone.to {
-                zone.to = item.call;
-                zone.last = index;
+            if item.call_event >= zone.to {
+                zone.to = item.call_event;
+                zone.last_invoked = index;
             }
         }
     }
 
-    zones.retain(|zone| zone.state != NONE && zone.from < zone.to);
+    zones.retain(|zone| zone.state_id != NONE && zone.from < zone.to);
     zones.sort_unstable_by_key(|zone| zone.from);
     zones
 }
@@ -155,11 +155,11 @@ mod tests {
     use super::*;
 
     fn culprit(operations: &[RegisterOperation]) -> Option<u32> {
-        found(operations).map(|contradiction| contradiction.at)
+        found(operations).map(|contradiction| contradiction.culprit)
     }
 
     fn found(operations: &[RegisterOperation]) -> Option<Contradiction> {
-        contradiction(&Sequence::<Register>::new(
+        find_contradiction(&Sequence::<Register>::new(
             &operations.iter().collect::<Vec<_>>(),
         ))
     }
@@ -207,8 +207,8 @@ mod tests {
         assert_eq!(
             found(&operations),
             Some(Contradiction {
-                at: 2,
-                because: vec![0, 1]
+                culprit: 2,
+                conflicts: vec![0, 1]
             })
         );
         assert_eq!(

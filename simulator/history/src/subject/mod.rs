@@ -31,20 +31,20 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     /// Returns the service in `machine`, or `None` if its state hasn't been migrated from the
     /// previous service yet.
     #[doc(hidden)]
-    fn of(machine: &Self::Machine) -> Option<&Self>;
+    fn from_machine(machine: &Self::Machine) -> Option<&Self>;
 
     #[doc(hidden)]
     fn encode(request: Self::Request) -> Bytes;
 
     #[doc(hidden)]
-    fn request(bytes: &Bytes) -> Option<Self::Request>;
+    fn decode_request(bytes: &Bytes) -> Option<Self::Request>;
 
     #[doc(hidden)]
-    fn reply(bytes: &Bytes) -> Option<Self::Reply>;
+    fn decode_reply(bytes: &Bytes) -> Option<Self::Reply>;
 
     /// Generates a random request, or explains why the type doesn't allow it.
     #[doc(hidden)]
-    fn draw(rng: &mut SmallRng) -> Result<Self::Request, String>;
+    fn random_request(rng: &mut SmallRng) -> Result<Self::Request, String>;
 
     /// Formats a message briefly, as do `reply_text` and `event_text`.
     #[doc(hidden)]
@@ -74,7 +74,7 @@ impl<S: Service> Subject<Valuewise> for S {
 
     const IS_TYPED: bool = true;
 
-    fn of(machine: &Self::Machine) -> Option<&S> {
+    fn from_machine(machine: &Self::Machine) -> Option<&S> {
         machine.current()
     }
 
@@ -82,16 +82,16 @@ impl<S: Service> Subject<Valuewise> for S {
         encode(&request)
     }
 
-    fn request(bytes: &Bytes) -> Option<<S as Service>::Request> {
+    fn decode_request(bytes: &Bytes) -> Option<<S as Service>::Request> {
         decode(bytes).ok()
     }
 
-    fn reply(bytes: &Bytes) -> Option<<S as Service>::Reply> {
+    fn decode_reply(bytes: &Bytes) -> Option<<S as Service>::Reply> {
         decode(bytes).ok()
     }
 
-    fn draw(rng: &mut SmallRng) -> Result<<S as Service>::Request, String> {
-        random::value(rng)
+    fn random_request(rng: &mut SmallRng) -> Result<<S as Service>::Request, String> {
+        random::generate(rng)
     }
 
     fn request_text(bytes: &[u8]) -> String {
@@ -131,7 +131,7 @@ impl<M: StateMachine> Subject<Bytewise> for M {
 
     const IS_TYPED: bool = false;
 
-    fn of(machine: &M) -> Option<&M> {
+    fn from_machine(machine: &M) -> Option<&M> {
         Some(machine)
     }
 
@@ -139,15 +139,15 @@ impl<M: StateMachine> Subject<Bytewise> for M {
         request
     }
 
-    fn request(bytes: &Bytes) -> Option<Bytes> {
+    fn decode_request(bytes: &Bytes) -> Option<Bytes> {
         Some(bytes.clone())
     }
 
-    fn reply(bytes: &Bytes) -> Option<Bytes> {
+    fn decode_reply(bytes: &Bytes) -> Option<Bytes> {
         Some(bytes.clone())
     }
 
-    fn draw(rng: &mut SmallRng) -> Result<Bytes, String> {
+    fn random_request(rng: &mut SmallRng) -> Result<Bytes, String> {
         let len = rng.random_range(0..=RANDOM_REQUEST_LEN_MAX);
         Ok((0..len).map(|_| rng.random::<u8>()).collect())
     }
@@ -179,7 +179,7 @@ impl<M: StateMachine> Subject<Bytewise> for M {
 
 fn format_message<T: Message>(bytes: &[u8]) -> String {
     match decode::<T>(bytes) {
-        Ok(value) => Value::of(&value).short(),
+        Ok(value) => Value::of(&value).to_short_string(),
         Err(_) => format_hex(bytes),
     }
 }

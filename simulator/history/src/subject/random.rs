@@ -21,7 +21,7 @@ const RECURSION_LIMIT: u32 = 40;
 const ATTEMPTS: u32 = 100;
 
 /// Generates a value, retrying because a type may reject some values of its fields.
-pub(super) fn value<T: DeserializeOwned>(rng: &mut SmallRng) -> Result<T, String> {
+pub(super) fn generate<T: DeserializeOwned>(rng: &mut SmallRng) -> Result<T, String> {
     let mut last_error = String::new();
     for _ in 0..ATTEMPTS {
         match T::deserialize(Random { rng, depth: 0 }) {
@@ -317,11 +317,11 @@ mod tests {
     }
 
     #[test]
-    fn every_variant_is_drawn_and_survives_the_encoding() {
+    fn every_variant_is_generated_and_survives_the_encoding() {
         let rng = &mut SmallRng::seed_from_u64(1);
         let mut kinds = BTreeSet::new();
         for _ in 0..200 {
-            let order: Order = value(rng).unwrap();
+            let order: Order = generate(rng).unwrap();
             kinds.insert(kind(&order));
             assert_eq!(
                 hovercraft_core::service::decode(&hovercraft_core::service::encode(&order)),
@@ -332,9 +332,10 @@ mod tests {
     }
 
     #[test]
-    fn maps_tuples_and_numbers_are_drawn() {
+    fn maps_tuples_and_numbers_are_generated() {
         let rng = &mut SmallRng::seed_from_u64(1);
-        let drawn: Vec<BTreeMap<(u8, bool), f64>> = (0..20).map(|_| value(rng).unwrap()).collect();
+        let drawn: Vec<BTreeMap<(u8, bool), f64>> =
+            (0..20).map(|_| generate(rng).unwrap()).collect();
         assert!(drawn.iter().any(|map| map.len() > 1));
     }
 
@@ -343,7 +344,7 @@ mod tests {
         #[derive(Debug, Deserialize)]
         enum Never {}
 
-        let error = value::<Never>(&mut SmallRng::seed_from_u64(1)).unwrap_err();
+        let error = generate::<Never>(&mut SmallRng::seed_from_u64(1)).unwrap_err();
         assert!(error.contains("no values"), "{error}");
     }
 }

@@ -28,7 +28,7 @@ pub struct Difference {
     /// What each value contains at `path`.
     pub found: [String; 2],
     /// Whether only the order of the items differs.
-    pub is_order: bool,
+    pub is_reordering: bool,
 }
 
 const MESSAGE_CHARS_MAX: usize = 300;
@@ -37,12 +37,12 @@ impl Value {
     /// Converts a value. A serialization error becomes a leaf.
     pub fn of<T: Serialize + ?Sized>(value: &T) -> Self {
         value
-            .serialize(Tree)
+            .serialize(TreeSerializer)
             .unwrap_or_else(|error| Self::Leaf(format!("<{error}>")))
     }
 
     /// Formats the value, truncated to fit in a message.
-    pub fn short(&self) -> String {
+    pub fn to_short_string(&self) -> String {
         shorten(&self.to_string())
     }
 
@@ -102,14 +102,14 @@ impl Value {
     fn mismatch(&self, other: &Self, path: &str) -> Difference {
         Difference {
             path: path.to_owned(),
-            found: [self.short(), other.short()],
-            is_order: false,
+            found: [self.to_short_string(), other.to_short_string()],
+            is_reordering: false,
         }
     }
 
     fn reordered(&self, other: &Self, path: &str) -> Difference {
         Difference {
-            is_order: true,
+            is_reordering: true,
             ..self.mismatch(other, path)
         }
     }
@@ -127,16 +127,16 @@ pub fn shorten(text: &str) -> String {
 fn diff_keys(left: &[Entry<'_>], right: &[Entry<'_>], path: &str) -> Option<Difference> {
     let nothing = "nothing".to_owned();
     let (key, found) = if let Some((key, value)) = first_missing(left, right) {
-        (key, [value.short(), nothing])
+        (key, [value.to_short_string(), nothing])
     } else {
         let (key, value) = first_missing(right, left)?;
-        (key, [nothing, value.short()])
+        (key, [nothing, value.to_short_string()])
     };
 
     Some(Difference {
         path: format!("{path}[{}]", shorten(key)),
         found,
-        is_order: false,
+        is_reordering: false,
     })
 }
 
@@ -204,7 +204,7 @@ fn write_delimited<T>(
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Tree;
+struct TreeSerializer;
 
 type Result<T = Value> = std::result::Result<T, Error>;
 
@@ -220,7 +220,7 @@ macro_rules! serialize_scalars {
     };
 }
 
-impl Serializer for Tree {
+impl Serializer for TreeSerializer {
     type Ok = Value;
     type Error = Error;
     type SerializeSeq = ItemsBuilder;
@@ -356,7 +356,7 @@ macro_rules! impl_serialize_items {
             type Error = Error;
 
             fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
-                self.items.push(value.serialize(Tree)?);
+                self.items.push(value.serialize(TreeSerializer)?);
                 Ok(())
             }
 
@@ -387,7 +387,7 @@ impl ser::SerializeMap for MapBuilder {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
-        self.key = Some(key.serialize(Tree)?);
+        self.key = Some(key.serialize(TreeSerializer)?);
         Ok(())
     }
 
@@ -396,7 +396,7 @@ impl ser::SerializeMap for MapBuilder {
             .key
             .take()
             .ok_or_else(|| ser::Error::custom("a map has a value without a key"))?;
-        self.entries.push((key, value.serialize(Tree)?));
+        self.entries.push((key, value.serialize(TreeSerializer)?));
         Ok(())
     }
 
@@ -421,7 +421,7 @@ macro_rules! impl_serialize_struct {
                 name: &'static str,
                 value: &T,
             ) -> Result<()> {
-                self.fields.push((name, value.serialize(Tree)?));
+                self.fields.push((name, value.serialize(TreeSerializer)?));
                 Ok(())
             }
 
@@ -479,7 +479,10 @@ mod tests {
         };
         assert_eq!(Value::of(&book).to_string(), format!("{book:?}"));
         assert_eq!(
-            Value::of(&"x".repeat(1000)).short().chars().count(),
+            Value::of(&"x".repeat(1000))
+                .to_short_string()
+                .chars()
+                .count(),
             MESSAGE_CHARS_MAX + 1
         );
     }
@@ -494,7 +497,7 @@ mod tests {
             let mut other = book.clone();
             change(&mut other);
             let found = Value::of(&book).difference(&Value::of(&other)).unwrap();
-            (found.path, found.found.join(" / "), found.is_order)
+            (found.path, found.found.join(" / "), found.is_reordering)
         };
         let case =
             |path: &str, found: &str, is_order| (path.to_owned(), found.to_owned(), is_order);
@@ -532,6 +535,6 @@ mod tests {
             )
         };
         let found = map([1, 2]).difference(&map([2, 1])).unwrap();
-        assert!(found.is_order && found.path.is_empty(), "{found:?}");
+        assert!(found.is_reordering && found.path.is_empty(), "{found:?}");
     }
 }

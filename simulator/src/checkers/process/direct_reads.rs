@@ -15,7 +15,7 @@ use crate::checkers::recent::Recent;
 use crate::checkers::violation::Result;
 
 /// Number of queries, read indexes and entries to remember: four times the leader's window.
-const KEPT_MAX: usize = 1 << 14;
+const REMEMBERED_MAX: usize = 1 << 14;
 
 /// The direct reads of one process.
 #[derive(Debug)]
@@ -23,12 +23,12 @@ pub struct DirectReads {
     node: NodeId,
     process: u32,
     /// Our own queries, by number.
-    sent: Recent<u64, SentQuery, KEPT_MAX>,
+    sent_queries: Recent<u64, SentQuery, REMEMBERED_MAX>,
     /// Followers' queries, by term, node, process and number.
-    received: Recent<(Term, NodeId, u32, u64), ReceivedQuery, KEPT_MAX>,
-    grants: VecDeque<Grant>,
-    led: Leadership,
-    dispatched: LogIndex,
+    received: Recent<(Term, NodeId, u32, u64), ReceivedQuery, REMEMBERED_MAX>,
+    received_grants: VecDeque<Grant>,
+    leadership: Leadership,
+    last_dispatched: LogIndex,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +74,7 @@ impl Leadership {
     }
 
     /// Returns whether the leader may execute its own `read` after entry `dispatched`.
-    fn allows(&self, read: &DirectRead, dispatched: LogIndex) -> bool {
+    fn can_serve(&self, read: &DirectRead, dispatched: LogIndex) -> bool {
         let proposals_before_read = self
             .proposals
             .partition_point(|(proposed_at, _)| *proposed_at < read.received);
@@ -94,17 +94,17 @@ impl DirectReads {
         Self {
             node: config.me.node(),
             process: config.process(),
-            sent: Recent::default(),
+            sent_queries: Recent::default(),
             received: Recent::default(),
-            grants: VecDeque::new(),
-            led: Leadership::default(),
-            dispatched: 0,
+            received_grants: VecDeque::new(),
+            leadership: Leadership::default(),
+            last_dispatched: 0,
         }
     }
 
     /// Records the queries and confirmation rounds that the node sends, and checks the read indexes
     /// that it grants.
-    pub fn sends(
+    pub fn check_sent(
         &mut self,
         now: Instant,
         node: &Node,
@@ -114,10 +114,11 @@ impl DirectReads {
         match message {
             Message::ReadAck(ack) => {
                 if let Some(query) = ack.query {
-                    self.sent.get_or_insert_with(query.number, || SentQuery {
-                        at: now,
-                        needs_entry: query.needs_entry,
-                    });
+                    self.sent_queries
+                        .get_or_insert_with(query.number, || SentQuery {
+                            at: now,
+                            needs_entry: query.needs_entry,
+                        });
                 }
                 let rule = "a process with a stale store must not confirm a term \
                             (docs/internals/protocol/normal-case.md#direct-reads)";
@@ -125,12 +126,12 @@ impl DirectReads {
                     format!("sent {ack:?}")
                 })
             }
-            Message::ReadRound(message) if envelope.term == self.led.term => {
+            Message::ReadRound(message) if envelope.term == self.leadership.term => {
                 if let Some(round) = message.round
-                    && round > self.led.last_round
+                    && round > self.leadership.last_round
                 {
-                    self.led.last_round = round;
-                    push_bounded(&mut self.led.open_rounds, (now, round));
+                    self.leadership.last_round = round;
+                    push_bounded(&mut self.leadership.open_rounds, (now, round));
                 }
 
                 for reply in &message.replies {
@@ -145,10 +146,10 @@ impl DirectReads {
     /// Checks that a granted read index is recent enough, and that a quorum confirmed the term
     /// after the query arrived.
     fn check_reply(&self, node: &Node, reply: &ReadIndex) -> Result {
-        let key = (self.led.term, reply.node, reply.process, reply.query);
+        let key = (self.leadership.term, reply.node, reply.process, reply.query);
         let query = self.received.get(&key);
         let describe = || {
-            let confirmations = &self.led.confirmations;
+            let confirmations = &self.leadership.confirmations;
             format!("answered {query:?} with {reply:?}; confirmations: {confirmations:?}")
         };
 
@@ -158,7 +159,7 @@ impl DirectReads {
         require(is_up_to_date, node, rule, describe)?;
 
         let is_confirmed =
-            query.is_some_and(|query| self.led.has_quorum(node, query.from, query.round));
+            query.is_some_and(|query| self.leadership.has_quorum(node, query.from, query.round));
         let rule = "a quorum must confirm the term after each read index query \
         (docs/internals/protocol/normal-case.md#direct-reads)";
         require(is_confirmed, node, rule, describe)
@@ -168,9 +169,13 @@ impl DirectReads {
     /// follower receives.
     pub fn on_receive(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
         match message {
-            Message::ReadAck(ack) if envelope.term == self.led.term => {
+            Message::ReadAck(ack) if envelope.term == self.leadership.term => {
                 if let Some(round) = ack.round {
-                    let confirmed = self.led.confirmations.entry(envelope.from).or_default();
+                    let confirmed = self
+                        .leadership
+                        .confirmations
+                        .entry(envelope.from)
+                        .or_default();
                     *confirmed = round.max(*confirmed);
                 }
                 if let Some(query) = ack.query {
@@ -184,7 +189,7 @@ impl DirectReads {
                     self.received.get_or_insert_with(key, || ReceivedQuery {
                         from: envelope.from,
                         index: if query.needs_entry { last + 1 } else { last },
-                        round: self.led.last_round + 1,
+                        round: self.leadership.last_round + 1,
                     });
                 }
             }
@@ -192,13 +197,13 @@ impl DirectReads {
                 let is_mine =
                     |reply: &&ReadIndex| reply.node == self.node && reply.process == self.process;
                 if let Some(reply) = message.replies.iter().find(is_mine)
-                    && let Some(&query) = self.sent.get(&reply.query)
+                    && let Some(&query) = self.sent_queries.get(&reply.query)
                 {
                     let grant = Grant {
                         query,
                         index: reply.index,
                     };
-                    push_bounded(&mut self.grants, grant);
+                    push_bounded(&mut self.received_grants, grant);
                 }
             }
             _ => {}
@@ -206,37 +211,37 @@ impl DirectReads {
     }
 
     /// Records an entry that this process proposed as leader of `term`.
-    pub fn proposed(&mut self, now: Instant, index: LogIndex, term: Term) {
-        if term != self.led.term {
-            self.led = Leadership {
+    pub fn record_proposal(&mut self, now: Instant, index: LogIndex, term: Term) {
+        if term != self.leadership.term {
+            self.leadership = Leadership {
                 term,
                 ..Leadership::default()
             };
         }
-        push_bounded(&mut self.led.proposals, (now, index));
+        push_bounded(&mut self.leadership.proposals, (now, index));
     }
 
     /// Closes the rounds that have reached a quorum, whether through a confirmation or a membership
     /// change.
     pub fn count_confirmations(&mut self, now: Instant, node: &Node) {
-        while let Some(&(started, round)) = self.led.open_rounds.front()
-            && self.led.has_quorum(node, node.me(), round)
+        while let Some(&(started, round)) = self.leadership.open_rounds.front()
+            && self.leadership.has_quorum(node, node.me(), round)
         {
-            self.led.confirmed_at = self.led.confirmed_at.max(Some(started));
-            self.led.open_rounds.pop_front();
+            self.leadership.confirmed_at = self.leadership.confirmed_at.max(Some(started));
+            self.leadership.open_rounds.pop_front();
         }
 
         if node.membership().is_quorum(|id| id == node.me()) {
-            self.led.confirmed_at = Some(now);
+            self.leadership.confirmed_at = Some(now);
         }
     }
 
     /// Tracks the entries dispatched to the applier, and checks each direct read among the work.
-    pub fn gives_work(&mut self, node: &Node, work: &Work) -> Result {
+    pub fn check_work(&mut self, node: &Node, work: &Work) -> Result {
         match work {
-            Work::Apply(committed) => self.dispatched = committed.index,
-            Work::Install(info) => self.dispatched = info.index,
-            Work::Reset => self.dispatched = 0,
+            Work::Apply(committed) => self.last_dispatched = committed.index,
+            Work::Install(info) => self.last_dispatched = info.index,
+            Work::Reset => self.last_dispatched = 0,
             Work::Query(read) => return self.check_read(node, read),
             _ => {}
         }
@@ -247,11 +252,11 @@ impl DirectReads {
     fn check_read(&self, node: &Node, read: &DirectRead) -> Result {
         let covers_read = |Grant { query, index }: &Grant| {
             query.at >= read.received
-                && *index <= self.dispatched
+                && *index <= self.last_dispatched
                 && (query.needs_entry || read.leader_time.is_some())
         };
-        let is_allowed =
-            self.led.allows(read, self.dispatched) || self.grants.iter().rev().any(covers_read);
+        let is_allowed = self.leadership.can_serve(read, self.last_dispatched)
+            || self.received_grants.iter().rev().any(covers_read);
 
         let rule = "a direct read needs a read index confirmed after it arrived \
             (docs/internals/protocol/normal-case.md#direct-reads)";
@@ -260,16 +265,16 @@ impl DirectReads {
                 "executed a read received at {:?} after entry {}; its last read index is {:?}, and \
                  it was last confirmed as leader at {:?}",
                 read.received,
-                self.dispatched,
-                self.grants.back(),
-                self.led.confirmed_at
+                self.last_dispatched,
+                self.received_grants.back(),
+                self.leadership.confirmed_at
             )
         })
     }
 }
 
 fn push_bounded<T>(queue: &mut VecDeque<T>, item: T) {
-    if queue.len() == KEPT_MAX {
+    if queue.len() == REMEMBERED_MAX {
         queue.pop_front();
     }
     queue.push_back(item);

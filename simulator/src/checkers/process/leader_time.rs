@@ -19,16 +19,16 @@ pub struct LeaderTime {
     /// Longest leaderless period that counts towards log time.
     leaderless_max: Duration,
     /// Log time as of the last heartbeat, or when this process stepped down.
-    heard: Option<Reading>,
-    elected: Option<Reading>,
+    last_reading: Option<Reading>,
+    election_reading: Option<Reading>,
 }
 
 /// In `term`, the log time was `time` when the local clock read `at`.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     term: Term,
-    time: Instant,
-    at: Instant,
+    log_time: Instant,
+    local_time: Instant,
 }
 
 impl LeaderTime {
@@ -36,55 +36,66 @@ impl LeaderTime {
     pub fn new(config: &NodeConfig) -> Self {
         Self {
             leaderless_max: config.timing.leaderless_max,
-            heard: None,
-            elected: None,
+            last_reading: None,
+            election_reading: None,
         }
     }
 
     /// Records the log time in a heartbeat from the current leader.
-    pub fn accepted(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) {
+    pub fn on_accepted(
+        &mut self,
+        now: Instant,
+        node: &Node,
+        envelope: &Envelope,
+        message: &Message,
+    ) {
         if let Message::Heartbeat(heartbeat) = message
             && node.consensus().other_leader() == Some(envelope.from)
         {
-            self.heard = Some(Reading {
+            self.last_reading = Some(Reading {
                 term: envelope.term,
-                time: heartbeat.time,
-                at: now,
+                log_time: heartbeat.time,
+                local_time: now,
             });
         }
     }
 
     /// Computes the log time from which a newly elected leader must continue. `last_inherited` is
     /// the index of the last entry from earlier terms.
-    pub fn leads(&mut self, now: Instant, node: &Node, last_inherited: LogIndex) {
+    pub fn on_elected(&mut self, now: Instant, node: &Node, last_inherited: LogIndex) {
         let log = node.consensus().log();
         let last_reading = self
-            .heard
+            .last_reading
             .filter(|reading| Some(reading.term) >= log.term_at(last_inherited));
         let extrapolated = last_reading.map_or(Instant::ZERO, |reading| {
-            reading.time + now.since(reading.at).min(self.leaderless_max)
+            reading.log_time + now.since(reading.local_time).min(self.leaderless_max)
         });
 
-        self.elected = Some(Reading {
+        self.election_reading = Some(Reading {
             term: node.consensus().term(),
-            time: extrapolated.max(log.time_at(last_inherited)),
-            at: now,
+            log_time: extrapolated.max(log.time_at(last_inherited)),
+            local_time: now,
         });
     }
 
     /// Records that the process is no longer leader. A no-op if it wasn't.
-    pub fn steps_down(&mut self, now: Instant) {
-        if let Some(Reading { term, time, at }) = self.elected.take() {
-            self.heard = Some(Reading {
+    pub fn on_step_down(&mut self, now: Instant) {
+        if let Some(Reading {
+            term,
+            log_time: time,
+            local_time: at,
+        }) = self.election_reading.take()
+        {
+            self.last_reading = Some(Reading {
                 term,
-                time: time + now.since(at),
-                at: now,
+                log_time: time + now.since(at),
+                local_time: now,
             });
         }
     }
 
     /// Checks the log time in a proposed entry.
-    pub fn proposes(&self, now: Instant, node: &Node, entry: &Entry) -> Result {
+    pub fn check_proposal(&self, now: Instant, node: &Node, entry: &Entry) -> Result {
         let has_no_time = entry.kind == EntryKind::TermStart && entry.time == Instant::ZERO;
         if has_no_time {
             Ok(())
@@ -94,7 +105,7 @@ impl LeaderTime {
     }
 
     /// Checks the log time in an outgoing heartbeat, ignoring other messages.
-    pub fn sends(
+    pub fn check_sent(
         &self,
         now: Instant,
         node: &Node,
@@ -111,9 +122,9 @@ impl LeaderTime {
 
     /// Checks that `time` is the log time at the election plus the time elapsed since.
     fn check_time(&self, now: Instant, node: &Node, time: Instant) -> Result {
-        let expected = self
-            .elected
-            .map_or(time, |elected| elected.time + now.since(elected.at));
+        let expected = self.election_reading.map_or(time, |elected| {
+            elected.log_time + now.since(elected.local_time)
+        });
         let rule = "log time must continue from the last heartbeat, counting at most 1 s without \
         a leader (docs/internals/protocol/sessions.md)";
         require(time == expected, node, rule, || {

@@ -34,7 +34,7 @@ use crate::flight::message;
 #[derive(Debug)]
 pub struct ProcessCheckers {
     is_replicated: bool,
-    leads: Option<Leadership>,
+    leadership: Option<Leadership>,
     statements: Statements,
     time: LeaderTime,
     proposals: Proposals,
@@ -46,7 +46,7 @@ pub struct ProcessCheckers {
 #[derive(Clone, Copy, Debug)]
 struct Leadership {
     term: Term,
-    checked: LogIndex,
+    last_checked: LogIndex,
 }
 
 impl ProcessCheckers {
@@ -54,7 +54,7 @@ impl ProcessCheckers {
     pub fn new(config: &NodeConfig, stored: &Stored) -> Self {
         Self {
             is_replicated: config.mode != Mode::Unreplicated,
-            leads: None,
+            leadership: None,
             statements: Statements::new(stored),
             time: LeaderTime::new(config),
             proposals: Proposals::new(config),
@@ -66,7 +66,7 @@ impl ProcessCheckers {
 
     /// Returns whether messages of this [kind](crate::Flight::what) need to be parsed for
     /// [`Self::receive`].
-    pub fn inspects(what: &str) -> bool {
+    pub fn should_inspect(what: &str) -> bool {
         matches!(
             what,
             "append_ack"
@@ -91,10 +91,10 @@ impl ProcessCheckers {
         (envelope, message): &(Envelope, Message),
         deliver: impl FnOnce(&mut Node),
     ) -> Result {
-        self.statements.receives(node, envelope, message);
-        self.restart.receives(now, node, envelope, message);
+        self.statements.on_receive(node, envelope, message);
+        self.restart.on_receive(now, node, envelope, message);
 
-        let ignored_before = ignored(node);
+        let ignored_before = ignored_message_count(node);
         let commit_before = node.consensus().commit();
         deliver(node);
         self.observe(now, node)?;
@@ -113,27 +113,28 @@ impl ProcessCheckers {
         self.reads.on_receive(node, envelope, message);
 
         let is_from_peer = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;
-        let is_ignored =
-            ignored(node) > ignored_before || node.is_stopped() || node.stale_store().is_some();
+        let is_ignored = ignored_message_count(node) > ignored_before
+            || node.is_stopped()
+            || node.stale_store().is_some();
         if is_ignored || !is_from_peer {
             return Ok(());
         }
 
         if envelope.term == node.consensus().term() {
-            self.time.accepted(now, node, envelope, message);
-            self.proposals.accepted(now, envelope, message);
+            self.time.on_accepted(now, node, envelope, message);
+            self.proposals.on_accepted(now, envelope, message);
         }
-        self.witness.accepted(node, envelope, message)
+        self.witness.check_accepted(node, envelope, message)
     }
 
     /// Records that the node's write batches up to `number` are durable.
-    pub fn persisted(&mut self, now: Instant, number: u64) {
-        self.statements.persisted(number);
-        self.restart.persisted(now);
+    pub fn on_persisted(&mut self, now: Instant, number: u64) {
+        self.statements.on_persisted(number);
+        self.restart.on_persisted(now);
     }
 
     /// Records that the node's next step executes an operator command.
-    pub fn commanded(&mut self) {
+    pub fn on_command(&mut self) {
         self.proposals.set_commanded(true);
     }
 
@@ -147,9 +148,9 @@ impl ProcessCheckers {
 
         let raft = node.consensus();
         let led_term = raft.is_leader().then(|| raft.term());
-        if led_term != self.leads.map(|leadership| leadership.term) {
-            self.time.steps_down(now);
-            self.leads = None;
+        if led_term != self.leadership.map(|leadership| leadership.term) {
+            self.time.on_step_down(now);
+            self.leadership = None;
             if let Some(term) = led_term {
                 self.become_leader(now, node, term)?;
             }
@@ -167,31 +168,32 @@ impl ProcessCheckers {
             .rfind(|index| log.term_at(*index) != Some(term))
             .unwrap_or(0);
 
-        self.leads = Some(Leadership {
+        self.leadership = Some(Leadership {
             term,
-            checked: last_inherited,
+            last_checked: last_inherited,
         });
-        self.statements.leads(term);
-        self.time.leads(now, node, last_inherited);
-        self.proposals.leads(now);
-        self.restart.leads(node)
+        self.statements.on_elected(term);
+        self.time.on_elected(now, node, last_inherited);
+        self.proposals.on_elected(now);
+        self.restart.check_elected(node)
     }
 
     /// Checks the entries that the node has proposed since the last call, if it's the leader.
     fn check_proposals(&mut self, now: Instant, node: &Node) -> Result {
-        let Some(leadership) = &mut self.leads else {
+        let Some(leadership) = &mut self.leadership else {
             return Ok(());
         };
 
         let log = node.consensus().log();
-        let last_checked = std::mem::replace(&mut leadership.checked, log.last());
+        let last_checked = std::mem::replace(&mut leadership.last_checked, log.last());
         for index in last_checked + 1..=log.last() {
-            self.reads.proposed(now, index, leadership.term);
+            self.reads.record_proposal(now, index, leadership.term);
             let Some(record) = log.get(index) else {
                 continue;
             };
-            self.time.proposes(now, node, &record.entry)?;
-            self.proposals.proposes(now, node, index, &record.entry)?;
+            self.time.check_proposal(now, node, &record.entry)?;
+            self.proposals
+                .check_proposal(now, node, index, &record.entry)?;
         }
 
         self.reads.count_confirmations(now, node);
@@ -199,7 +201,7 @@ impl ProcessCheckers {
     }
 
     /// Checks a node's output, given its `applied` index and what's `stored` on its disk.
-    pub fn output(
+    pub fn check_output(
         &mut self,
         now: Instant,
         node: &Node,
@@ -211,37 +213,37 @@ impl ProcessCheckers {
         }
 
         self.observe(now, node)?;
-        self.restart.executed(applied);
+        self.restart.on_applied(applied);
 
         match output {
             Output::Peers { to, packet } => {
                 let Some((envelope, message)) = message(packet) else {
                     return Ok(());
                 };
-                self.sends(now, node, stored, *to, &envelope, &message)
+                self.check_sent(now, node, stored, *to, &envelope, &message)
             }
-            Output::Apply(work) => self.gives_work(node, work),
+            Output::Apply(work) => self.check_work(node, work),
             Output::Persist(batch) => {
-                self.witness.persists(batch);
-                self.statements.persists(node, batch)
+                self.witness.on_write(batch);
+                self.statements.check_batch(node, batch)
             }
             Output::Admin(_) => {
-                self.commanded();
+                self.on_command();
                 Ok(())
             }
             Output::Timeout(due, _) => {
-                self.statements.settled(node)?;
+                self.statements.check_idle(node)?;
                 if *due > now {
                     self.witness
-                        .settled(now, node, self.statements.promised())?;
+                        .check_idle(now, node, self.statements.last_promise())?;
                 }
-                self.restart.settled(node)
+                self.restart.check_idle(node)
             }
             _ => Ok(()),
         }
     }
 
-    fn sends(
+    fn check_sent(
         &mut self,
         now: Instant,
         node: &Node,
@@ -250,25 +252,25 @@ impl ProcessCheckers {
         envelope: &Envelope,
         message: &Message,
     ) -> Result {
-        self.statements.sends(node, to, envelope, message)?;
+        self.statements.check_sent(node, to, envelope, message)?;
         if let Some(stored) = stored {
             self.statements
                 .check_against_disk(node, stored, to, message)?;
         }
-        self.time.sends(now, node, envelope, message)?;
-        self.reads.sends(now, node, envelope, message)?;
-        self.witness.sends(to, envelope);
-        self.restart.sends(node, envelope, message)
+        self.time.check_sent(now, node, envelope, message)?;
+        self.reads.check_sent(now, node, envelope, message)?;
+        self.witness.on_send(to, envelope);
+        self.restart.check_sent(node, envelope, message)
     }
 
-    fn gives_work(&mut self, node: &Node, work: &Work) -> Result {
-        self.reads.gives_work(node, work)?;
-        self.restart.gives_work(node, work)
+    fn check_work(&mut self, node: &Node, work: &Work) -> Result {
+        self.reads.check_work(node, work)?;
+        self.restart.check_work(node, work)
     }
 }
 
 /// Returns how many peer messages a node has ignored.
-fn ignored(node: &Node) -> u64 {
+fn ignored_message_count(node: &Node) -> u64 {
     let counters = node.counters();
     counters.peer_messages_ignored_other_group
         + counters.peer_messages_ignored_other_cluster

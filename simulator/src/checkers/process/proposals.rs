@@ -18,8 +18,8 @@ use crate::checkers::violation::Result;
 pub struct Proposals {
     election_timeout: Duration,
     replier_timeout: Duration,
-    fingerprint: u64,
-    elected: Instant,
+    service_fingerprint: u64,
+    elected_at: Instant,
     followers: BTreeMap<MemberId, Follower>,
     is_commanded: bool,
 }
@@ -38,16 +38,16 @@ impl Proposals {
         Self {
             election_timeout: config.timing.election_min(),
             replier_timeout: config.timing.fresh,
-            fingerprint: config.service.own().fingerprint(),
-            elected: Instant::ZERO,
+            service_fingerprint: config.service.own().fingerprint(),
+            elected_at: Instant::ZERO,
             followers: BTreeMap::new(),
             is_commanded: false,
         }
     }
 
     /// Records an election win, discarding earlier reports.
-    pub fn leads(&mut self, now: Instant) {
-        self.elected = now;
+    pub fn on_elected(&mut self, now: Instant) {
+        self.elected_at = now;
         self.followers.clear();
     }
 
@@ -57,7 +57,7 @@ impl Proposals {
     }
 
     /// Records a follower's acknowledgement from the current term.
-    pub fn accepted(&mut self, now: Instant, envelope: &Envelope, message: &Message) {
+    pub fn on_accepted(&mut self, now: Instant, envelope: &Envelope, message: &Message) {
         if !matches!(message, Message::AppendAck(_) | Message::Installed(_)) {
             return;
         }
@@ -74,11 +74,17 @@ impl Proposals {
 
     /// Checks that the leader had the acknowledgements that it needed to propose `entry` at
     /// `index`.
-    pub fn proposes(&self, now: Instant, node: &Node, index: LogIndex, entry: &Entry) -> Result {
+    pub fn check_proposal(
+        &self,
+        now: Instant,
+        node: &Node,
+        index: LogIndex,
+        entry: &Entry,
+    ) -> Result {
         let me = node.me();
         let log = node.consensus().log();
         let members = log.membership_at(index);
-        let is_reachable = |id| id == me || self.fresh(now, id).is_some();
+        let is_reachable = |id| id == me || self.recent_report(now, id).is_some();
         let describe = || {
             let followers = &self.followers;
             format!("proposed entry {index} at {now:?}; followers: {followers:?}")
@@ -98,7 +104,7 @@ impl Proposals {
             _ => {
                 // A new leader has no acknowledgements yet, so its votes count for one election
                 // timeout.
-                let is_new_leader = now.since(self.elected) <= self.election_timeout;
+                let is_new_leader = now.since(self.elected_at) <= self.election_timeout;
                 let rule = "a leader without a quorum must not order requests \
                         (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss)";
                 require(
@@ -123,7 +129,7 @@ impl Proposals {
     }
 
     /// Returns a follower's last report if it's at most an election timeout old.
-    fn fresh(&self, now: Instant, id: MemberId) -> Option<&Follower> {
+    fn recent_report(&self, now: Instant, id: MemberId) -> Option<&Follower> {
         self.followers
             .get(&id)
             .filter(|follower| now.since(follower.heard) <= self.election_timeout)
@@ -148,8 +154,8 @@ impl Proposals {
         let has_new_build = |id| {
             id == node.me()
                 || self
-                    .fresh(now, id)
-                    .is_some_and(|follower| follower.fingerprint == self.fingerprint)
+                    .recent_report(now, id)
+                    .is_some_and(|follower| follower.fingerprint == self.service_fingerprint)
         };
         // Only an operator can lift a hold or override silent members.
         let is_permitted = if self.is_commanded {
@@ -182,7 +188,7 @@ impl Proposals {
         let Some(&skipped) = after
             .skipped
             .keys()
-            .find(|entry| !before.skip(**entry).covers(after.skip(**entry)))
+            .find(|entry| !before.skip_at(**entry).contains(after.skip_at(**entry)))
         else {
             return Ok(());
         };

@@ -17,25 +17,25 @@ use r2p2::Instant;
 use super::rule::require;
 use crate::checkers::violation::Result;
 
-const FIRST_VOTE: &str = "a restarted node must wait for all PeerHelloAcks or an election timeout \
-before voting (docs/internals/protocol/restart.md)";
-const PEER_HELLO_ACK: &str = "a follower must not bypass its leader before that leader's \
+const FIRST_VOTE_RULE: &str = "a restarted node must wait for all PeerHelloAcks or an election \
+    timeout before voting (docs/internals/protocol/restart.md)";
+const PEER_HELLO_ACK_RULE: &str = "a follower must not bypass its leader before that leader's \
 PeerHelloAck (docs/internals/protocol/restart.md)";
-const SILENCE: &str = "a node must not expose its state until replay has reproduced the stored \
-hashes (docs/internals/protocol/divergence.md#replicas-that-differ)";
+const UNVERIFIED_STATE_RULE: &str = "a node must not expose its state until replay has reproduced \
+    the stored hashes (docs/internals/protocol/divergence.md#replicas-that-differ)";
 
 /// Checks that a restarted process doesn't vote, commit or use its state too early.
 #[derive(Debug)]
 pub struct Restart {
     election_timeout: Duration,
-    peer_hello_ack: PeerHelloAck,
+    expected_hello_ack: PeerHelloAck,
     accepted_by: BTreeSet<MemberId>,
     /// When the first write batch became durable, allowing the process to introduce itself.
-    introduced: Option<Instant>,
+    introduced_at: Option<Instant>,
     may_vote: bool,
-    committed_early: u64,
+    commits_without_notice: u64,
     /// Index and term of the last entry on disk at startup, until a leader overwrites it.
-    loaded: Option<(LogIndex, Term)>,
+    last_loaded: Option<(LogIndex, Term)>,
     /// Whether this is a new incarnation that hasn't executed its own admission yet.
     precedes_admission: bool,
     /// Index of the last stored hash, until the applier reaches it.
@@ -48,15 +48,15 @@ impl Restart {
         let last = stored.log.last();
         Self {
             election_timeout: config.timing.election_min(),
-            peer_hello_ack: PeerHelloAck {
+            expected_hello_ack: PeerHelloAck {
                 boot_id: config.boot_id,
                 process: config.process(),
             },
             accepted_by: BTreeSet::new(),
-            introduced: None,
+            introduced_at: None,
             may_vote: stored.number == 0,
-            committed_early: 0,
-            loaded: Some((last, stored.log.last_term())),
+            commits_without_notice: 0,
+            last_loaded: Some((last, stored.log.last_term())),
             precedes_admission: config.me.incarnation().0 > 1 && last == 0,
             unverified_until: stored
                 .hashes
@@ -67,21 +67,27 @@ impl Restart {
     }
 
     /// Records that a write batch has become durable.
-    pub fn persisted(&mut self, now: Instant) {
-        self.introduced.get_or_insert(now);
+    pub fn on_persisted(&mut self, now: Instant) {
+        self.introduced_at.get_or_insert(now);
     }
 
     /// Records a message before the node handles it, to decide when the process may start voting.
-    pub fn receives(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) {
+    pub fn on_receive(
+        &mut self,
+        now: Instant,
+        node: &Node,
+        envelope: &Envelope,
+        message: &Message,
+    ) {
         match message {
-            Message::PeerHelloAck(peer_hello_ack) if *peer_hello_ack == self.peer_hello_ack => {
+            Message::PeerHelloAck(peer_hello_ack) if *peer_hello_ack == self.expected_hello_ack => {
                 self.accepted_by.insert(envelope.from);
             }
             Message::Vote(_) | Message::VoteReply(_) => {
                 let is_accepted = |id: &MemberId| *id == node.me() || self.accepted_by.contains(id);
                 let all_accepted = node.membership().members.keys().all(is_accepted);
                 let has_waited = self
-                    .introduced
+                    .introduced_at
                     .is_some_and(|at| now.since(at) >= self.election_timeout);
                 self.may_vote |= all_accepted || has_waited;
             }
@@ -90,7 +96,7 @@ impl Restart {
     }
 
     /// Records that the applier has executed the log up to `applied`.
-    pub fn executed(&mut self, applied: LogIndex) {
+    pub fn on_applied(&mut self, applied: LogIndex) {
         self.unverified_until.take_if(|until| applied >= *until);
     }
 
@@ -100,7 +106,7 @@ impl Restart {
         let counters = node.counters();
         if node.damaged_at().is_none() {
             // Forget the loaded entry once a leader has overwritten it.
-            self.loaded
+            self.last_loaded
                 .take_if(|(last, term)| log.term_at(*last) != Some(*term));
             // An operator may discard damaged entries or accept a diverged state.
             self.unverified_until
@@ -109,44 +115,55 @@ impl Restart {
 
         let committed_early = counters.entries_committed_without_notice;
         let is_unchanged =
-            std::mem::replace(&mut self.committed_early, committed_early) == committed_early;
+            std::mem::replace(&mut self.commits_without_notice, committed_early) == committed_early;
         require(
             is_unchanged || self.is_accepted(node),
             node,
-            PEER_HELLO_ACK,
+            PEER_HELLO_ACK_RULE,
             || "committed without a notice".to_owned(),
         )
     }
 
     /// Checks that a new leader didn't count votes too soon after restarting.
-    pub fn leads(&self, node: &Node) -> Result {
+    pub fn check_elected(&self, node: &Node) -> Result {
         let is_alone = node.membership().is_quorum(|id| id == node.me());
-        require(self.may_vote || is_alone, node, FIRST_VOTE, || {
+        require(self.may_vote || is_alone, node, FIRST_VOTE_RULE, || {
             "counted votes".to_owned()
         })
     }
 
     /// Checks that the node doesn't grant a vote, acknowledge to the aggregator, or report its
     /// state too soon.
-    pub fn sends(&self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
+    pub fn check_sent(&self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         let describe = || format!("describe {message:?}");
         let is_verified = self.unverified_until.is_none();
         match message {
-            Message::VoteReply(reply) => {
-                require(self.may_vote || reply.reject, node, FIRST_VOTE, describe)
-            }
-            Message::StateHash(hash) => {
-                require(is_verified || hash.index == 0, node, SILENCE, describe)
-            }
+            Message::VoteReply(reply) => require(
+                self.may_vote || reply.reject,
+                node,
+                FIRST_VOTE_RULE,
+                describe,
+            ),
+            Message::StateHash(hash) => require(
+                is_verified || hash.index == 0,
+                node,
+                UNVERIFIED_STATE_RULE,
+                describe,
+            ),
             Message::AppendAck(ack) => {
                 let is_to_aggregator = ack.arm != 0 && envelope.term == node.consensus().term();
                 require(
                     !is_to_aggregator || self.is_accepted(node),
                     node,
-                    PEER_HELLO_ACK,
+                    PEER_HELLO_ACK_RULE,
                     describe,
                 )?;
-                require(is_verified || ack.fingerprint == 0, node, SILENCE, describe)
+                require(
+                    is_verified || ack.fingerprint == 0,
+                    node,
+                    UNVERIFIED_STATE_RULE,
+                    describe,
+                )
             }
             _ => Ok(()),
         }
@@ -154,7 +171,7 @@ impl Restart {
 
     /// Checks that work for the applier neither answers a request from before the restart nor uses
     /// state that replay hasn't verified yet.
-    pub fn gives_work(&mut self, node: &Node, work: &Work) -> Result {
+    pub fn check_work(&mut self, node: &Node, work: &Work) -> Result {
         let uses_state = match work {
             Work::Apply(committed) if self.precedes_admission => {
                 let is_admission = committed.entry.kind == EntryKind::Membership
@@ -171,7 +188,9 @@ impl Restart {
                 });
             }
             Work::Apply(committed) => {
-                let is_old = self.loaded.is_some_and(|(last, _)| committed.index <= last);
+                let is_old = self
+                    .last_loaded
+                    .is_some_and(|(last, _)| committed.index <= last);
                 let rule = "a node must not answer requests from before its restart \
                             (docs/internals/protocol/restart.md)";
                 return require(!is_old || committed.replayed, node, rule, || {
@@ -179,7 +198,7 @@ impl Restart {
                 });
             }
             Work::Install(info) => {
-                self.executed(info.index);
+                self.on_applied(info.index);
                 let membership = node.consensus().log().membership_at(info.index);
                 self.precedes_admission &= membership.get(node.me()).is_none();
                 false
@@ -189,16 +208,21 @@ impl Restart {
         };
 
         let is_verified = self.unverified_until.is_none();
-        require(!uses_state || is_verified, node, SILENCE, || {
-            format!("dispatched {work:?}")
-        })
+        require(
+            !uses_state || is_verified,
+            node,
+            UNVERIFIED_STATE_RULE,
+            || format!("dispatched {work:?}"),
+        )
     }
 
     /// Checks that an idle node doesn't report being ready before replay has reproduced the stored
     /// hashes.
-    pub fn settled(&self, node: &Node) -> Result {
+    pub fn check_idle(&self, node: &Node) -> Result {
         let holds = self.unverified_until.is_none() || node.ready_until().is_none();
-        require(holds, node, SILENCE, || "reported being ready".to_owned())
+        require(holds, node, UNVERIFIED_STATE_RULE, || {
+            "reported being ready".to_owned()
+        })
     }
 
     /// Returns whether the node's leader, if any, has accepted this process.

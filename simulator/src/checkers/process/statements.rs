@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use hovercraft_core::membership::MemberRole::{Learner, Voter};
-use hovercraft_core::message::{Append, Envelope, Holding, Message};
+use hovercraft_core::message::{Append, Envelope, Message, RepairOffer};
 use hovercraft_core::storage::{Persist, Stored, Terms};
 use hovercraft_core::{Destination, Membership, Node, NodeId, Term};
 
@@ -13,11 +13,11 @@ use super::rule::require;
 use crate::checkers::recent::Recent;
 use crate::checkers::violation::Result;
 
-const TRUTHFUL: &str =
+const TRUTHFUL_RULE: &str =
     "a message must agree with its sender's state (docs/internals/protocol/messages.md)";
-const PASSIVE: &str =
+const PASSIVE_RULE: &str =
     "a node with damaged or stale data must not make promises (docs/internals/protocol/restart.md)";
-const STORED: &str = "a message must report the last durable batch containing a promise \
+const STORED_BATCH_RULE: &str = "a message must report the last durable batch containing a promise \
 (docs/internals/protocol/restart.md)";
 
 /// Number of vote requests to remember. A vote waits behind at most 256 others.
@@ -28,19 +28,19 @@ const CANDIDATES_MAX: usize = 4096;
 /// A write batch contains a *promise* if it has a vote or entries.
 #[derive(Debug, Default)]
 pub struct Statements {
-    led: BTreeSet<Term>,
+    terms_led: BTreeSet<Term>,
     /// Term and candidate of the vote requests whose log was at least as up to date as ours.
     candidates: Recent<(Term, NodeId), (), CANDIDATES_MAX>,
     /// Numbers of the pending write batches that contain a promise.
-    promising: VecDeque<u64>,
-    durable: u64,
-    durable_promise: u64,
-    /// `durable_promise` when the node was last idle. All queued messages are newer.
+    pending_promises: VecDeque<u64>,
+    last_durable_batch: u64,
+    last_durable_promise_batch: u64,
+    /// `last_durable_promise_batch` when the node was last idle. All queued messages are newer.
     idle_promise: u64,
     /// Whether the node had damaged data or a stale store when it was last idle.
     was_passive: bool,
     /// The last term in which the node knew a leader, and so may have changed its log.
-    has_followed: Term,
+    last_term_with_leader: Term,
     /// Terms of the entries in the WAL, including pending batches.
     wal: Terms,
 }
@@ -55,16 +55,16 @@ impl Statements {
     }
 
     /// Records that the process leads a term.
-    pub fn leads(&mut self, term: Term) {
-        self.led.insert(term);
+    pub fn on_elected(&mut self, term: Term) {
+        self.terms_led.insert(term);
     }
 
     /// Records the candidate of an incoming vote request if its log is at least as up to date as
     /// the node's.
-    pub fn receives(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
+    pub fn on_receive(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
         if let Message::Vote(vote) = message
             && !vote.pre
-            && (vote.last_term, vote.last) >= node.consensus().last()
+            && (vote.last_term, vote.last) >= node.consensus().last_term_and_index()
         {
             self.candidates
                 .get_or_insert_with((envelope.term, envelope.from.node()), || ());
@@ -73,7 +73,7 @@ impl Statements {
 
     /// Applies a submitted write batch to the model of the WAL, and checks that the WAL and the
     /// node's log agree on the entry preceding the batch.
-    pub fn persists(&mut self, node: &Node, batch: &Persist) -> Result {
+    pub fn check_batch(&mut self, node: &Node, batch: &Persist) -> Result {
         if let Some(compacted) = batch.compacted {
             self.wal.compact(compacted);
         }
@@ -95,34 +95,34 @@ impl Statements {
         let has_promise =
             !batch.is_repair && (batch.hard_state.is_some() || !batch.records.is_empty());
         if has_promise {
-            self.promising.push_back(batch.number);
+            self.pending_promises.push_back(batch.number);
         }
         Ok(())
     }
 
     /// Records that the node's write batches up to `number` are durable.
-    pub fn persisted(&mut self, number: u64) {
-        self.durable = number;
-        while let Some(&batch) = self.promising.front()
+    pub fn on_persisted(&mut self, number: u64) {
+        self.last_durable_batch = number;
+        while let Some(&batch) = self.pending_promises.front()
             && batch <= number
         {
-            self.promising.pop_front();
-            self.durable_promise = batch;
+            self.pending_promises.pop_front();
+            self.last_durable_promise_batch = batch;
         }
     }
 
     /// Returns the number of the last durable batch that contains a promise.
-    pub fn promised(&self) -> u64 {
-        self.durable_promise
+    pub fn last_promise(&self) -> u64 {
+        self.last_durable_promise_batch
     }
 
     /// Records the state of an idle node, and checks that it reports being ready only if it can
     /// serve.
-    pub fn settled(&mut self, node: &Node) -> Result {
-        self.idle_promise = self.durable_promise;
+    pub fn check_idle(&mut self, node: &Node) -> Result {
+        self.idle_promise = self.last_durable_promise_batch;
         self.was_passive = is_passive(node);
         if node.consensus().leader().is_some() {
-            self.has_followed = node.consensus().term();
+            self.last_term_with_leader = node.consensus().term();
         }
 
         let has_serving_role = |members: &Membership| {
@@ -147,7 +147,7 @@ impl Statements {
     }
 
     /// Checks that an outgoing message is true, and that the node is entitled to send it.
-    pub fn sends(
+    pub fn check_sent(
         &self,
         node: &Node,
         to: Destination,
@@ -155,11 +155,11 @@ impl Statements {
         message: &Message,
     ) -> Result {
         let stored = envelope.stored;
-        let is_last_promise = (self.idle_promise..=self.durable).contains(&stored);
-        require(is_last_promise, node, STORED, || {
+        let is_last_promise = (self.idle_promise..=self.last_durable_batch).contains(&stored);
+        require(is_last_promise, node, STORED_BATCH_RULE, || {
             format!(
                 "reported batch {stored}; batch {} has a promise, and batch {} is durable",
-                self.idle_promise, self.durable
+                self.idle_promise, self.last_durable_batch
             )
         })?;
 
@@ -168,7 +168,7 @@ impl Statements {
         require(
             self.is_truthful(node, term, message),
             node,
-            TRUTHFUL,
+            TRUTHFUL_RULE,
             || {
                 let raft = node.consensus();
                 format!("sent {message:?} in term {term}, but its state is {raft:?}")
@@ -199,7 +199,7 @@ impl Statements {
         let rule = "only the leader of a term may send its entries and notices \
                     (docs/internals/protocol/messages.md)";
         require(
-            !is_leader_only || self.led.contains(&term),
+            !is_leader_only || self.terms_led.contains(&term),
             node,
             rule,
             describe,
@@ -213,7 +213,12 @@ impl Statements {
             _ => is_leader_only,
         };
         let has_stayed_passive = self.was_passive && is_passive(node);
-        require(!(is_promise && has_stayed_passive), node, PASSIVE, describe)?;
+        require(
+            !(is_promise && has_stayed_passive),
+            node,
+            PASSIVE_RULE,
+            describe,
+        )?;
 
         if let Message::VoteReply(reply) = message
             && let Destination::Peer {
@@ -263,12 +268,13 @@ impl Statements {
             }
             Message::Vote(vote) => {
                 // A slow disk may delay the request until its term already has a leader.
-                let had_leader =
-                    raft.leader().is_some() || self.has_followed == term || raft.last().0 == term;
+                let had_leader = raft.leader().is_some()
+                    || self.last_term_with_leader == term
+                    || raft.last_term_and_index().0 == term;
                 let is_candidate =
                     is_current && !vote.pre && !had_leader && raft.commit() <= vote.last;
                 is_committed(vote.commit, vote.commit_term)
-                    && (!is_candidate || (vote.last_term, vote.last) == raft.last())
+                    && (!is_candidate || (vote.last_term, vote.last) == raft.last_term_and_index())
             }
             Message::VoteReply(reply) => {
                 reply.commit == 0 || is_committed(reply.commit, reply.commit_term)
@@ -303,7 +309,9 @@ impl Statements {
                     )
                 })
             }
-            (Message::RepairReply(reply), _) if matches!(reply.holding, Holding::Absent { .. }) => {
+            (Message::RepairReply(reply), _)
+                if matches!(reply.offer, RepairOffer::Absent { .. }) =>
+            {
                 let index = reply.fetch.index;
                 let term = Some(reply.fetch.term);
                 // During a repair, the node may have dropped an outdated entry that is still on
@@ -314,7 +322,7 @@ impl Statements {
                     node.consensus().log().term_at(index)
                 };
                 let has_entry = term_in_log == term && stored.log.term_at(index) == term;
-                require(!has_entry, node, TRUTHFUL, || {
+                require(!has_entry, node, TRUTHFUL_RULE, || {
                     format!("reported entry {index} as absent")
                 })
             }

@@ -26,20 +26,20 @@ const ROUNDS: usize = 2;
 pub struct Witness {
     boot_ids: BTreeMap<MemberId, u64>,
     /// The latest batch that each member reported in an accepted message.
-    heard: Vec<PeerStorage>,
+    received_reports: Vec<PeerStorage>,
     /// The latest batch of each member that this node has written to its own disk.
-    written: Vec<PeerStorage>,
-    announced: u64,
+    written_reports: Vec<PeerStorage>,
+    last_announced_batch: u64,
     /// The node exchanges batch numbers at least once per round.
     round_len: Duration,
     round_end: Instant,
-    rounds: [Round; ROUNDS],
+    recent_rounds: [Round; ROUNDS],
 }
 
 /// What a node knew at the start of a round.
 #[derive(Debug, Default)]
 struct Round {
-    heard: Vec<PeerStorage>,
+    received_reports: Vec<PeerStorage>,
     /// Our last batch with a vote or entries.
     promised: u64,
 }
@@ -49,18 +49,23 @@ impl Witness {
     pub fn new(config: &NodeConfig, stored: &Stored) -> Self {
         Self {
             boot_ids: stored.boot_ids.iter().copied().collect(),
-            heard: stored.peers.clone(),
-            written: stored.peers.clone(),
-            announced: 0,
+            received_reports: stored.peers.clone(),
+            written_reports: stored.peers.clone(),
+            last_announced_batch: 0,
             round_len: config.timing.election_min() + config.timing.tick,
             round_end: Instant::ZERO,
-            rounds: Default::default(),
+            recent_rounds: Default::default(),
         }
     }
 
     /// Checks that the sender of an accepted message has kept its boot id and every batch that it
     /// reported earlier, and records its new report.
-    pub fn accepted(&mut self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
+    pub fn check_accepted(
+        &mut self,
+        node: &Node,
+        envelope: &Envelope,
+        message: &Message,
+    ) -> Result {
         let Envelope {
             from: member,
             boot_id,
@@ -70,7 +75,7 @@ impl Witness {
         } = *envelope;
 
         let known = self
-            .heard
+            .received_reports
             .iter()
             .copied()
             .find(|known| known.member == member && known.stored > 0);
@@ -95,20 +100,20 @@ impl Witness {
                 process,
                 stored,
             };
-            PeerStorage::update(&mut self.heard, &[report]);
+            PeerStorage::update(&mut self.received_reports, &[report]);
         }
         Ok(())
     }
 
     /// Records the peer reports in a write batch that the node submits.
-    pub fn persists(&mut self, batch: &Persist) {
-        PeerStorage::update(&mut self.written, &batch.peers);
+    pub fn on_write(&mut self, batch: &Persist) {
+        PeerStorage::update(&mut self.written_reports, &batch.peers);
     }
 
     /// Records the batch number in a message to the whole group.
-    pub fn sends(&mut self, to: Destination, envelope: &Envelope) {
+    pub fn on_send(&mut self, to: Destination, envelope: &Envelope) {
         if to == Destination::Group {
-            self.announced = self.announced.max(envelope.stored);
+            self.last_announced_batch = self.last_announced_batch.max(envelope.stored);
         }
     }
 
@@ -117,22 +122,22 @@ impl Witness {
     ///
     /// The node must be idle with no overdue timer. `promised` is its last durable batch with a
     /// vote or entries.
-    pub fn settled(&mut self, now: Instant, node: &Node, promised: u64) -> Result {
+    pub fn check_idle(&mut self, now: Instant, node: &Node, promised: u64) -> Result {
         if now < self.round_end {
             return Ok(());
         }
 
         self.round_end = now + self.round_len;
         let round = Round {
-            heard: self.heard.clone(),
+            received_reports: self.received_reports.clone(),
             promised,
         };
-        let oldest = std::mem::replace(&mut self.rounds[0], round);
-        self.rounds.rotate_left(1);
+        let oldest = std::mem::replace(&mut self.recent_rounds[0], round);
+        self.recent_rounds.rotate_left(1);
 
         let rule = "members must learn and persist each other's batch numbers within 300 ms \
         (docs/internals/protocol/restart.md)";
-        let lost = oldest.heard.iter().find(|report| {
+        let lost = oldest.received_reports.iter().find(|report| {
             node.membership().get(report.member).is_some() && !self.is_written(report)
         });
         require(lost.is_none(), node, rule, || {
@@ -142,7 +147,7 @@ impl Witness {
         // A leader announces through its heartbeats, and a former leader only starts announcing in
         // this round.
         let may_be_silent = node.counters().elections_won > 0 || node.consensus().term() == 0;
-        let has_announced = self.announced >= oldest.promised;
+        let has_announced = self.last_announced_batch >= oldest.promised;
         require(may_be_silent || has_announced, node, rule, || {
             format!("has not announced batch {}", oldest.promised)
         })
@@ -154,7 +159,7 @@ impl Witness {
             return true;
         }
 
-        self.written
+        self.written_reports
             .iter()
             .find(|written| written.member == report.member)
             .is_some_and(|written| {
@@ -168,9 +173,9 @@ impl Witness {
 fn has_batch(starts: &Starts, known: PeerStorage) -> bool {
     let writer = starts
         .iter()
-        .filter(|start| start.loaded < known.stored)
+        .filter(|start| start.last_loaded_batch < known.stored)
         .last();
     let newest = starts.iter().last();
-    newest.is_some_and(|newest| newest.loaded >= known.stored)
+    newest.is_some_and(|newest| newest.last_loaded_batch >= known.stored)
         && writer.is_none_or(|writer| writer.process == known.process)
 }

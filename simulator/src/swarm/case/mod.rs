@@ -52,10 +52,10 @@ impl Case {
                         let mode = MODES.into_iter().find(|mode| mode.name() == item);
                         overrides.set_mode(mode.ok_or_else(|| format!("{item} is not a mode"))?);
                     }
-                    "--without" => overrides.leave_out(features, item)?,
-                    "--with" => overrides.set(item)?,
-                    "--faults" if item == "none" => overrides.keep_none(),
-                    "--faults" => overrides.keep(item.parse()?),
+                    "--without" => overrides.disable(features, item)?,
+                    "--with" => overrides.set_quantity(item)?,
+                    "--faults" if item == "none" => overrides.skip_all_faults(),
+                    "--faults" => overrides.keep_fault(item.parse()?),
                     _ => return Err(format!("unknown option {option}")),
                 }
             }

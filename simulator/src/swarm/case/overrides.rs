@@ -17,11 +17,14 @@ use crate::world::ExitDetectionConfig;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Feature {
     pub(crate) name: &'static str,
-    leave_out: fn(&mut Options),
+    disable: fn(&mut Options),
 }
 
 const fn feature(name: &'static str, leave_out: fn(&mut Options)) -> Feature {
-    Feature { name, leave_out }
+    Feature {
+        name,
+        disable: leave_out,
+    }
 }
 
 pub(crate) const FEATURES: &[Feature] = &[
@@ -34,7 +37,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("pauses", |o| o.processes.pauses = false),
     feature("kills", |o| o.processes.kills = 0),
     feature("unreliable-ends", |o| {
-        o.processes.ends = ExitDetectionConfig::default()
+        o.processes.exit_detection = ExitDetectionConfig::default()
     }),
     feature("breaks", |o| o.processes.breaks = false),
     feature("joins", |o| o.operator.joins = false),
@@ -75,7 +78,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("tails", |o| o.partitions.tails = false),
     feature("power-losses", |o| o.disks.power_losses = false),
     feature("vote-rot", |o| o.disks.vote_rot = false),
-    feature("batches", |o| o.network.turn = None),
+    feature("batches", |o| o.network.read_interval = None),
     feature("closes", |o| o.sessions.closes = 0.0),
     feature("keep-alives", |o| o.sessions.own_expiry = None),
     feature("reminders", |o| o.workload.reminders = 0.0),
@@ -212,7 +215,7 @@ pub(crate) struct Quantity {
 }
 
 impl Quantity {
-    pub(crate) fn of(&self, options: &Options) -> u64 {
+    pub(crate) fn value_in(&self, options: &Options) -> u64 {
         (self.get)(options)
     }
 }
@@ -306,7 +309,7 @@ impl Overrides {
     /// Disables the feature `name`, failing if it is not in `known`. `all` disables every known
     /// feature, and `+name` re-enables one.
     /// Fails if the feature is not in `known`.
-    pub fn leave_out(&mut self, known: &[&'static str], name: &str) -> Result<(), String> {
+    pub fn disable(&mut self, known: &[&'static str], name: &str) -> Result<(), String> {
         if name == "all" {
             self.without.extend(known);
             return Ok(());
@@ -329,13 +332,13 @@ impl Overrides {
     }
 
     /// Returns whether the feature `name` is disabled.
-    pub fn leaves_out(&self, name: &str) -> bool {
+    pub fn is_disabled(&self, name: &str) -> bool {
         self.without.contains(name)
     }
 
     /// Sets a quantity given as `name=value`, failing if the name is unknown or the value is out of
     /// range.
-    pub fn set(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_quantity(&mut self, text: &str) -> Result<(), String> {
         let (name, value) = text
             .split_once('=')
             .ok_or_else(|| format!("expected name=value, not '{text}'"))?;
@@ -361,12 +364,12 @@ impl Overrides {
 
     /// Adds `fault` to the allowlist of temporary faults. Once there is an allowlist, all other
     /// faults are skipped.
-    pub fn keep(&mut self, fault: FaultId) {
+    pub fn keep_fault(&mut self, fault: FaultId) {
         self.faults.get_or_insert_default().insert(fault);
     }
 
-    /// Skips all temporary faults, except those passed to [`keep`](Self::keep) later.
-    pub fn keep_none(&mut self) {
+    /// Skips all temporary faults, except those passed to [`keep_fault`](Self::keep_fault) later.
+    pub fn skip_all_faults(&mut self) {
         self.faults = Some(BTreeSet::new());
     }
 
@@ -380,8 +383,8 @@ impl Overrides {
             options.set_mode(mode);
         }
         for feature in FEATURES {
-            if self.leaves_out(feature.name) {
-                (feature.leave_out)(&mut options);
+            if self.is_disabled(feature.name) {
+                (feature.disable)(&mut options);
             }
         }
         options.schedule.only = self.faults.clone();
@@ -408,7 +411,7 @@ impl Overrides {
         smaller
     }
 
-    pub(crate) fn only(&self, faults: BTreeSet<FaultId>) -> Self {
+    pub(crate) fn with_only_faults(&self, faults: BTreeSet<FaultId>) -> Self {
         Self {
             faults: Some(faults),
             ..self.clone()
@@ -473,7 +476,12 @@ mod tests {
         for (index, quantity) in QUANTITIES.iter().enumerate() {
             for seed in 0..50 {
                 let smaller = none.with(index, quantity.min).generate(seed);
-                assert_eq!(quantity.of(&smaller), quantity.min, "{}", quantity.name);
+                assert_eq!(
+                    quantity.value_in(&smaller),
+                    quantity.min,
+                    "{}",
+                    quantity.name
+                );
             }
         }
     }
@@ -481,7 +489,7 @@ mod tests {
     #[test]
     fn options_of_a_smaller_cluster_refer_only_to_its_nodes() {
         let mut overrides = Overrides::default();
-        overrides.set("nodes=2").unwrap();
+        overrides.set_quantity("nodes=2").unwrap();
         for seed in 0..200 {
             let options = overrides.generate(seed);
             assert!(
@@ -497,7 +505,7 @@ mod tests {
             );
         }
         overrides.set_mode(Mode::Unreplicated);
-        overrides.leave_out(&feature_names(), "router").unwrap();
+        overrides.disable(&feature_names(), "router").unwrap();
         assert_eq!(overrides.generate(1).cluster.nodes, 1);
     }
 }

@@ -10,7 +10,7 @@ use crate::World;
 
 /// How long damaged nodes get to recover unaided after the last fault, before the simulator
 /// restores their data.
-pub(crate) const HELP_AFTER: Duration = Duration::from_millis(500);
+pub(crate) const UNAIDED_RECOVERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Injects bit rot, either immediately on the running node `id`, or later on any number of disks,
 /// when they restart or receive a snapshot. Returns `None` if there was nothing to damage.
@@ -18,17 +18,17 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
     if rng.random_bool(0.6) {
         for id in 1..=world.hosts() {
             if rng.random_bool(0.7) {
-                world.host_mut(id).volume_mut().rot_while_stopped();
+                world.host_mut(id).volume_mut().corrupt_before_start();
             }
         }
         if rng.random_bool(0.5) {
             world
                 .host_mut(id)
                 .volume_mut()
-                .rot_after_start(rng.random());
+                .corrupt_after_start(rng.random());
         } else {
             for id in 1..=world.hosts() {
-                world.host_mut(id).volume_mut().rot_at_seal();
+                world.host_mut(id).volume_mut().corrupt_next_received();
             }
         }
         return Some(());
@@ -55,17 +55,18 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 /// one of them.
 pub(crate) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     let mut stuck_nodes = world.running();
-    stuck_nodes.retain(|id| world.leader().is_none() && is_lost(world, *id, affected));
+    stuck_nodes
+        .retain(|id| world.leader().is_none() && has_unrecoverable_damage(world, *id, affected));
 
     for id in stuck_nodes {
         world.node_mut(id).kill();
-        world.host_mut(id).volume_mut().return_lost_data();
+        world.host_mut(id).volume_mut().repair_at_next_start();
         world.node_mut(id).start();
     }
 }
 
 /// Returns whether node `id` has damaged data that no running node outside `affected` can supply.
-fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
+fn has_unrecoverable_damage(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
     let Some(node) = world.node(id) else {
         return false;
     };

@@ -10,8 +10,8 @@ use rand::{Rng, SeedableRng};
 use super::damage;
 use super::forger::Forger;
 use super::partitions::{
-    aggregator_pairs, around_leader, around_leader_and_clients, around_minority, between_all,
-    gateway_pairs, pairs, sides, with_operators,
+    aggregator_pairs, gateway_pairs, isolate_every_node, isolate_leader,
+    isolate_leader_with_clients, isolate_minority, random_node_pairs, random_split, with_operators,
 };
 use super::paths::PathFaults;
 use super::seals::{self, SealFaults};
@@ -42,7 +42,7 @@ const DATE_ERROR_MAX: i64 = 5_000_000_000;
 
 const STEP_DELAY_MAX: Duration = Duration::from_millis(300);
 /// Steps that a `SlowStep` fault can delay, repeated for weight. `None` means node startup.
-const STEPS: [Option<Step>; 10] = {
+const DELAYABLE_STEPS: [Option<Step>; 10] = {
     use Step::{Checkpoint, Install, Read, ReadWal, Receive, Seal, Take};
     [
         None,
@@ -61,8 +61,8 @@ const STEPS: [Option<Step>; 10] = {
 #[derive(Debug, Default)]
 pub(crate) struct Injector {
     /// Pending changes, keyed by time and a sequence number that breaks ties.
-    due: BTreeMap<(Instant, u64), FaultChange>,
-    changes: u64,
+    pending_changes: BTreeMap<(Instant, u64), FaultChange>,
+    last_sequence: u64,
     /// The links that each active partition blocks, as `(from, to)`.
     cuts: BTreeMap<FaultId, Vec<(Party, Party)>>,
     paused: BTreeMap<u16, FaultId>,
@@ -70,7 +70,7 @@ pub(crate) struct Injector {
     rollout: Option<Rollout>,
     backups: Backups,
     archiving: Option<Archiving>,
-    down: BTreeMap<FaultId, Vec<u16>>,
+    nodes_to_restart: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
     late_commands: LateCommands,
     /// The target of each active `SlowService` or `SnapshotStoreFull` fault.
@@ -85,7 +85,7 @@ pub(crate) struct Injector {
     wants_burst: bool,
 }
 
-const TAIL_STORED_WITHIN: Duration = Duration::from_millis(5);
+const TAIL_STORE_TIME: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy, Debug)]
 enum FaultChange {
@@ -112,7 +112,7 @@ impl Injector {
                 .set_distance(Party::Node(distant), one_way);
         }
         for id in 1..=world.hosts() {
-            world.host_mut(id).settings_mut().service_time = options.time_of_service();
+            world.host_mut(id).settings_mut().service_time = options.service_time();
         }
 
         let mut injector = Self {
@@ -152,8 +152,8 @@ impl Injector {
         std::mem::take(&mut self.wants_burst)
     }
 
-    pub(crate) fn next(&self) -> Instant {
-        self.due
+    pub(crate) fn next_change_at(&self) -> Instant {
+        self.pending_changes
             .first_key_value()
             .map_or(Instant::FAR_FUTURE, |((at, _), _)| *at)
     }
@@ -190,8 +190,8 @@ impl Injector {
         self.supervisor.act(world, &self.operator);
         self.service.act(options, world);
 
-        while self.next() <= world.now() {
-            let Some((_, change)) = self.due.pop_first() else {
+        while self.next_change_at() <= world.now() {
+            let Some((_, change)) = self.pending_changes.pop_first() else {
                 return;
             };
             match change {
@@ -219,7 +219,7 @@ impl Injector {
         };
 
         pairs.retain(|(from, _)| matches!(from, Party::Node(_)));
-        self.block(world);
+        self.sync_blocked_links(world);
         self.wants_burst = true;
     }
 
@@ -236,15 +236,16 @@ impl Injector {
         }
 
         pairs.retain(|(from, _)| !matches!(from, Party::Node(_)));
-        self.block(world);
+        self.sync_blocked_links(world);
         if options.processes.crashes {
             world.host_mut(tail.leader).volume_mut().crash_at_install();
         }
     }
 
     fn schedule(&mut self, at: Instant, change: FaultChange) {
-        self.changes += 1;
-        self.due.insert((at, self.changes), change);
+        self.last_sequence += 1;
+        self.pending_changes
+            .insert((at, self.last_sequence), change);
     }
 
     fn start_fault(&mut self, options: &Options, world: &mut World, fault: Fault) {
@@ -260,16 +261,16 @@ impl Injector {
         match fault.id.kind {
             FaultKind::Split | FaultKind::OneWay => {
                 let both_ways = fault.id.kind == FaultKind::Split;
-                let links = sides(options, world.hosts(), rng, both_ways);
-                self.cut(world, fault.id, with_operators(links, world, rng));
+                let links = random_split(options, world.hosts(), rng, both_ways);
+                self.start_partition(world, fault.id, with_operators(links, world, rng));
             }
             FaultKind::Partial => {
-                let links = pairs(world.hosts(), rng);
-                self.cut(world, fault.id, with_operators(links, world, rng));
+                let links = random_node_pairs(world.hosts(), rng);
+                self.start_partition(world, fault.id, with_operators(links, world, rng));
             }
             FaultKind::Isolation => {
-                let links = around_leader(world, rng);
-                self.cut(world, fault.id, with_operators(links, world, rng));
+                let links = isolate_leader(world, rng);
+                self.start_partition(world, fault.id, with_operators(links, world, rng));
                 if options.operator.leaves {
                     // The next leader will overwrite this membership entry.
                     self.operator.enqueue(Fault {
@@ -282,12 +283,12 @@ impl Injector {
                 }
             }
             FaultKind::Pause => {
-                let id = victim(world, rng).filter(|id| !self.paused.contains_key(id))?;
+                let id = pick_victim(world, rng).filter(|id| !self.paused.contains_key(id))?;
                 self.paused.insert(id, fault.id);
                 world.node_mut(id).pause();
             }
             FaultKind::Kill => {
-                let id = victim(world, rng)?;
+                let id = pick_victim(world, rng)?;
 
                 if options.changes_members() && !self.operator.can_spare(world, id) {
                     return None;
@@ -296,7 +297,7 @@ impl Injector {
                 world.node_mut(id).kill();
             }
             FaultKind::Break => {
-                let id = victim(world, rng)?;
+                let id = pick_victim(world, rng)?;
                 for other in world.running().into_iter().filter(|other| *other != id) {
                     if rng.random_bool(0.7) {
                         world.node_mut(other).break_connection(id);
@@ -304,17 +305,17 @@ impl Injector {
                 }
             }
             FaultKind::Jump => {
-                let party = clock_owner(options, world, rng)?;
+                let party = pick_clock_victim(options, world, rng)?;
                 world
                     .clocks_mut()
-                    .jump(party, up_to(options.clocks.jump_max, rng));
+                    .jump(party, random_duration(options.clocks.jump_max, rng));
             }
             FaultKind::Leap => leaps::inject(world, rng),
             FaultKind::LateCommand => {
-                let id = victim(world, rng)?;
+                let id = pick_victim(world, rng)?;
                 self.late_commands.withhold_any(world, id, rng);
                 match rng.random_range(0..8) {
-                    0 => late_commands::recover_beside_leader(world, id),
+                    0 => late_commands::recover_despite_leader(world, id),
                     // Makes the command stale without a change of term.
                     1 => settings::change_seed(world),
                     2 | 3 => {
@@ -326,14 +327,14 @@ impl Injector {
                 }
             }
             FaultKind::Stall => {
-                let party = clock_owner(options, world, rng)?;
+                let party = pick_clock_victim(options, world, rng)?;
                 world
                     .clocks_mut()
-                    .set_back(party, up_to(options.clocks.stall_max, rng));
+                    .set_back(party, random_duration(options.clocks.stall_max, rng));
             }
             FaultKind::Crash => {
-                let id = victim(world, rng)?;
-                self.down.insert(fault.id, vec![id]);
+                let id = pick_victim(world, rng)?;
+                self.nodes_to_restart.insert(fault.id, vec![id]);
                 if rng.random_bool(0.3) {
                     world.node_mut(id).resign();
                 }
@@ -341,14 +342,16 @@ impl Injector {
                     .host_mut(id)
                     .crash_after(rng.random_range(0..OUTPUTS_MAX));
             }
-            FaultKind::FileCrash => Traps::crash_soon(victim(world, rng)?, world, rng),
+            FaultKind::FileCrash => Traps::crash_soon(pick_victim(world, rng)?, world, rng),
             FaultKind::InstallCrash => {
-                let pairs = self.traps.leave_behind(victim(world, rng)?, world);
-                self.cut(world, fault.id, pairs);
+                let pairs = self
+                    .traps
+                    .arm_install_crashes(pick_victim(world, rng)?, world);
+                self.start_partition(world, fault.id, pairs);
             }
             FaultKind::FailedSync => {
-                let id = victim(world, rng)?;
-                self.down.insert(fault.id, vec![id]);
+                let id = pick_victim(world, rng)?;
+                self.nodes_to_restart.insert(fault.id, vec![id]);
                 world
                     .host_mut(id)
                     .volume_mut()
@@ -360,31 +363,33 @@ impl Injector {
                     world.node_mut(*id).kill();
                     world.host_mut(*id).volume_mut().lose_power();
                 }
-                self.down.insert(fault.id, all);
+                self.nodes_to_restart.insert(fault.id, all);
             }
             FaultKind::DiskFull => self.break_disk(world, rng, fault.id, DiskFault::Full),
             FaultKind::DiskFailure => self.break_disk(world, rng, fault.id, DiskFault::Broken),
             FaultKind::SlowDisks => slow_down_disks(world, rng)?,
             FaultKind::Setting => {
-                settings::change(options, world, rng)?;
+                settings::change_random_setting(options, world, rng)?;
                 // The change isn't committed yet, so the snapshot must not include it.
                 if options.operator.snapshot_commands {
                     ask_for_snapshots(world, rng);
                 }
             }
-            FaultKind::DamagedState => self.service.damage(world, victim(world, rng)?),
-            FaultKind::Laggards => self.cut(world, fault.id, around_minority(world, rng)),
+            FaultKind::DamagedState => self.service.damage(world, pick_victim(world, rng)?),
+            FaultKind::Laggards => {
+                self.start_partition(world, fault.id, isolate_minority(world, rng))
+            }
             FaultKind::Intrusion => intruder::act(options, world, rng)?,
             FaultKind::Snapshot => ask_for_snapshots(world, rng),
             FaultKind::SlowService => {
-                let id = victim(world, rng)?;
+                let id = pick_victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
                 world.host_mut(id).settings_mut().service_delay =
                     fault.lasts / (1 << rng.random_range(0..8));
             }
-            FaultKind::SlowApplications => world.cluster_mut().slow_applications(true),
+            FaultKind::SlowApplications => world.cluster_mut().set_slow_applications(true),
             FaultKind::SnapshotStoreFull => {
-                let id = victim(world, rng)?;
+                let id = pick_victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
                 world
                     .host_mut(id)
@@ -392,14 +397,14 @@ impl Injector {
                     .set_snapshot_store_full(true);
             }
             FaultKind::Squeeze => self.squeeze_disk(world, fault, rng)?,
-            FaultKind::BitRot => damage::flip_bit(world, victim(world, rng)?, rng)?,
+            FaultKind::BitRot => damage::flip_bit(world, pick_victim(world, rng)?, rng)?,
             FaultKind::VoteRot if options.changes_members() && rng.random() => {
                 self.operator.enqueue(fault)
             }
             FaultKind::VoteRot => {
                 for id in 1..=world.hosts() {
                     if rng.random() {
-                        world.host_mut(id).volume_mut().rot_at_vote();
+                        world.host_mut(id).volume_mut().corrupt_next_vote();
                     }
                 }
             }
@@ -410,7 +415,7 @@ impl Injector {
             }
             FaultKind::SlowStep => self.delay_step(options, world, fault, rng)?,
             FaultKind::Outage => {
-                self.cut(world, fault.id, between_all(world));
+                self.start_partition(world, fault.id, isolate_every_node(world));
                 world.tally_mut().count("outages");
                 // Otherwise log time keeps advancing until the leader resigns, by which time short
                 // sessions have expired.
@@ -431,23 +436,25 @@ impl Injector {
             }
             FaultKind::Forgery => self.forger.forge(world, options.security.keys, rng),
             FaultKind::Replay => world.network_mut().replay(rng),
-            FaultKind::ProtectorClock => self.seals.jump(world, fault.id, rng)?,
-            FaultKind::KeyReload => seals::reload(world, rng)?,
+            FaultKind::ProtectorClock => self.seals.jump_clocks(world, fault.id, rng)?,
+            FaultKind::KeyReload => seals::reload_keys(world, rng)?,
             FaultKind::Move | FaultKind::NoMulticast | FaultKind::Nat => {
-                let id = victim(world, rng)?;
+                let id = pick_victim(world, rng)?;
                 self.paths.start(options, world, fault.id, id, rng);
             }
             FaultKind::Straggler => {
-                let id = victim(world, rng)?;
+                let id = pick_victim(world, rng)?;
                 self.stragglers.start(world, fault.id, id, rng);
             }
             FaultKind::Filter => {
-                let id = victim(world, rng)?;
+                let id = pick_victim(world, rng)?;
                 self.stragglers.filter(world, fault.id, id, rng);
             }
             FaultKind::GatewayCrash => world.gateway_mut().kill(),
             FaultKind::GatewayPause => world.gateway_mut().pause(),
-            FaultKind::GatewayCut => self.cut(world, fault.id, gateway_pairs(world.hosts(), rng)),
+            FaultKind::GatewayCut => {
+                self.start_partition(world, fault.id, gateway_pairs(world.hosts(), rng))
+            }
             FaultKind::Join
             | FaultKind::Leave
             | FaultKind::Replace
@@ -456,7 +463,7 @@ impl Injector {
             | FaultKind::Restart
             | FaultKind::PowerLoss => self.operator.enqueue(fault),
             FaultKind::Backup => self.backups.begin(world, rng),
-            FaultKind::ArchiverDown => self.archiving.as_mut()?.disturb(world, rng),
+            FaultKind::ArchiverDown => self.archiving.as_mut()?.inject_fault(world, rng),
             FaultKind::AggCrash => {
                 for number in 0..world.config().aggregators {
                     world.aggregator_mut(number).kill();
@@ -472,7 +479,7 @@ impl Injector {
             FaultKind::AggCut => {
                 let number = rng.random_range(0..world.config().aggregators);
                 let links = aggregator_pairs(number, world.hosts(), rng);
-                self.cut(world, fault.id, links);
+                self.start_partition(world, fault.id, links);
             }
         }
         Some(())
@@ -480,7 +487,7 @@ impl Injector {
 
     /// Has another process use up most of the free space on a node's disk.
     fn squeeze_disk(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
-        let id = victim(world, rng)?;
+        let id = pick_victim(world, rng)?;
         // Half of the squeezes last until the operator frees the space.
         let until = if rng.random() {
             world.now() + fault.lasts.min(STEP_DELAY_MAX)
@@ -499,7 +506,7 @@ impl Injector {
                 .filter(|other| *other != id)
                 .map(|other| (Party::Node(other), Party::Node(id)))
                 .collect();
-            self.cut(world, fault.id, inbound);
+            self.start_partition(world, fault.id, inbound);
         }
         Some(())
     }
@@ -512,18 +519,18 @@ impl Injector {
         fault: Fault,
         rng: &mut SmallRng,
     ) -> Option<()> {
-        let Some(step) = STEPS[rng.random_range(0..STEPS.len())] else {
+        let Some(step) = DELAYABLE_STEPS[rng.random_range(0..DELAYABLE_STEPS.len())] else {
             return self.delay_startup(world, fault, rng);
         };
 
         // Delayed entries let the log catch up while a received snapshot is being verified.
         if step == Step::Seal && options.network.stragglers {
-            let id = victim(world, rng)?;
+            let id = pick_victim(world, rng)?;
             self.stragglers.start(world, fault.id, id, rng);
         }
 
         for id in 1..=world.hosts() {
-            let delay = up_to(STEP_DELAY_MAX.min(fault.lasts * 2), rng);
+            let delay = random_duration(STEP_DELAY_MAX.min(fault.lasts * 2), rng);
             world.host_mut(id).volume_mut().delay_next(step, delay);
         }
         Some(())
@@ -531,7 +538,7 @@ impl Injector {
 
     /// Restarts a durable node and pauses it until `fault` ends.
     fn delay_startup(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
-        let id = victim(world, rng)?;
+        let id = pick_victim(world, rng)?;
         if !world.config().node.durable || self.paused.contains_key(&id) {
             return None;
         }
@@ -551,16 +558,16 @@ impl Injector {
         fault: Fault,
         rng: &mut SmallRng,
     ) {
-        let mut pairs = around_leader_and_clients(world, rng);
+        let mut pairs = isolate_leader_with_clients(world, rng);
         // This follower stores the tail and then pauses, so its socket collects entries from both
         // leaders.
         let follower = rng.random_range(1..=world.hosts());
         if options.cluster.nodes > 3 && world.leader() != Some(follower) && rng.random() {
             pairs.retain(|(from, to)| ![*from, *to].contains(&Party::Node(follower)));
-            let pause_at = world.now() + (fault.lasts / 2).min(TAIL_STORED_WITHIN);
+            let pause_at = world.now() + (fault.lasts / 2).min(TAIL_STORE_TIME);
             self.schedule(pause_at, FaultChange::Pause(fault.id, follower));
         }
-        self.cut(world, fault.id, pairs);
+        self.start_partition(world, fault.id, pairs);
         self.wants_burst = world.leader().is_some();
 
         let compacts_early =
@@ -579,7 +586,7 @@ impl Injector {
         self.seals.end(world, id);
         self.stragglers.end(world, id);
         if self.cuts.remove(&id).is_some() {
-            self.block(world);
+            self.sync_blocked_links(world);
         }
 
         let paused_nodes: Vec<u16> = self
@@ -594,7 +601,7 @@ impl Injector {
         }
 
         match id.kind {
-            FaultKind::SlowApplications => world.cluster_mut().slow_applications(false),
+            FaultKind::SlowApplications => world.cluster_mut().set_slow_applications(false),
             FaultKind::ArchiverDown => {
                 if let Some(archiving) = &mut self.archiving {
                     archiving.start(world);
@@ -616,7 +623,7 @@ impl Injector {
                 .cluster_mut()
                 .set_disks(options.disks.speed.unwrap_or_default());
         }
-        for node in self.down.remove(&id).unwrap_or_default() {
+        for node in self.nodes_to_restart.remove(&id).unwrap_or_default() {
             world.disk_mut(node).set_fault(None);
             self.operator.restart(world, node);
         }
@@ -629,7 +636,7 @@ impl Injector {
         world.network_mut().set_config(NetworkConfig::default());
         world.clocks_mut().resume_stalled();
         if options.processes.slow_steps {
-            world.cluster_mut().slow_applications(false);
+            world.cluster_mut().set_slow_applications(false);
         }
         if let Some(disk) = options.disks.speed {
             world.cluster_mut().set_disks(disk);
@@ -639,7 +646,7 @@ impl Injector {
         if let Some(rollout) = &mut self.rollout {
             rollout.heal(world);
         }
-        self.due.clear();
+        self.pending_changes.clear();
 
         if world.config().aggregators > 0 {
             world.aggregator_mut(0).resume();
@@ -652,7 +659,7 @@ impl Injector {
         for id in 1..=world.hosts() {
             self.heal_host(options, world, id);
         }
-        world.cluster_mut().end_hangs();
+        world.cluster_mut().complete_pending_work();
 
         for client in 0..world.clients().count() {
             world.network_mut().set_nat(client, None);
@@ -691,11 +698,15 @@ impl Injector {
 
         // A worker with a pending crash may already have told the router that it's leaving, and a
         // real process always exits after that.
-        let is_stopping =
-            options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
+        let is_stopping = options.router().is_some()
+            && self
+                .nodes_to_restart
+                .values()
+                .flatten()
+                .any(|down| *down == id);
         // A background job may have hit the disk fault. The node would only stop later, when it
         // needs the job's result.
-        let has_failed = self.down.iter().any(|(fault, down)| {
+        let has_failed = self.nodes_to_restart.iter().any(|(fault, down)| {
             matches!(
                 fault.kind,
                 FaultKind::DiskFull | FaultKind::DiskFailure | FaultKind::FailedSync
@@ -715,18 +726,18 @@ impl Injector {
     }
 
     fn break_disk(&mut self, world: &mut World, rng: &mut SmallRng, id: FaultId, fault: DiskFault) {
-        if let Some(node) = victim(world, rng) {
-            self.down.insert(id, vec![node]);
+        if let Some(node) = pick_victim(world, rng) {
+            self.nodes_to_restart.insert(id, vec![node]);
             world.disk_mut(node).set_fault(Some(fault));
         }
     }
 
-    fn cut(&mut self, world: &mut World, id: FaultId, pairs: Vec<(Party, Party)>) {
+    fn start_partition(&mut self, world: &mut World, id: FaultId, pairs: Vec<(Party, Party)>) {
         self.cuts.insert(id, pairs);
-        self.block(world);
+        self.sync_blocked_links(world);
     }
 
-    fn block(&self, world: &mut World) {
+    fn sync_blocked_links(&self, world: &mut World) {
         world.network_mut().reconnect();
         for &(from, to) in self.cuts.values().flatten() {
             world.network_mut().block(from, to);
@@ -741,7 +752,7 @@ pub(crate) fn end_slow_steps(options: &Options, world: &mut World) {
         for id in 1..=world.hosts() {
             world.host_mut(id).volume_mut().remove_delays();
         }
-        world.cluster_mut().end_hangs();
+        world.cluster_mut().complete_pending_work();
     }
 }
 
@@ -756,7 +767,7 @@ fn slow_down_disks(world: &mut World, rng: &mut SmallRng) -> Option<()> {
     }
 
     // A single disk is either slower than the others, or so slow that it appears to hang.
-    let id = victim(world, rng)?;
+    let id = pick_victim(world, rng)?;
     if rng.random_bool(0.6) {
         latency *= 100;
     }
@@ -784,7 +795,7 @@ fn ask_for_snapshots(world: &mut World, rng: &mut SmallRng) {
 }
 
 /// Picks the leader half of the time, if there is one, and otherwise any running node.
-fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
+fn pick_victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
     let prefers_leader = rng.random_bool(0.5);
     let running = world.running();
     let index = rng.random_range(0..running.len().max(1));
@@ -797,15 +808,15 @@ fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
     }
 }
 
-fn clock_owner(options: &Options, world: &World, rng: &mut SmallRng) -> Option<Party> {
+fn pick_clock_victim(options: &Options, world: &World, rng: &mut SmallRng) -> Option<Party> {
     let clients = options.clients.count();
     if rng.random_bool(0.2) {
         return Some(Party::Client(rng.random_range(0..clients)));
     }
-    victim(world, rng).map(Party::Node)
+    pick_victim(world, rng).map(Party::Node)
 }
 
-fn up_to(max: Duration, rng: &mut SmallRng) -> Duration {
+fn random_duration(max: Duration, rng: &mut SmallRng) -> Duration {
     Duration::from_nanos(rng.random_range(0..=max.as_nanos() as u64))
 }
 

@@ -13,9 +13,9 @@ use crate::swarm::options::Options;
 use crate::{Registers, World, WorldConfig};
 
 /// Each write must be answered within this interval.
-const WRITE_EVERY: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// An increment that no client of the cluster under test uses.
-const STEP: u64 = 1_000;
+const INCREMENT: u64 = 1_000;
 
 /// A fault-free three-node cluster whose client keeps incrementing a register.
 pub(crate) struct Neighbour {
@@ -27,7 +27,7 @@ pub(crate) struct Neighbour {
 
 impl Neighbour {
     pub(crate) fn start(options: &Options) -> Option<Self> {
-        if !options.cluster.neighbour || !options.names_cluster() {
+        if !options.cluster.neighbour || !options.requires_cluster_id() {
             return None;
         }
 
@@ -39,7 +39,7 @@ impl Neighbour {
 
         let mut world = World::new(config, Registers::default);
         world.elect();
-        world.run_for(WRITE_EVERY);
+        world.run_for(WRITE_INTERVAL);
         Some(Self {
             head_start: world.now().since(Instant::ZERO),
             writes: 0,
@@ -61,10 +61,10 @@ impl Neighbour {
             other.report(Violation::ClustersMix { what });
         }
         self.writes += 1;
-        self.next_write_at = other.now() + WRITE_EVERY;
+        self.next_write_at = other.now() + WRITE_INTERVAL;
         self.world
             .client_mut(0)
-            .submit(Class::Write, Request::Add(0, STEP).encode());
+            .submit(Class::Write, Request::Add(0, INCREMENT).encode());
     }
 
     /// Describes any sign of interference: a violation, a stopped node, or a wrong or missing reply
@@ -81,7 +81,9 @@ impl Neighbour {
         let completion = self.world.client_mut(0).take_completions().pop();
         match completion.map(|(_, completion)| completion.outcome) {
             None if self.writes == 0 => None,
-            Some(Outcome::Ok(reply)) if decode_reply(&reply) == Some(self.writes * STEP) => None,
+            Some(Outcome::Ok(reply)) if decode_reply(&reply) == Some(self.writes * INCREMENT) => {
+                None
+            }
             other => Some(format!("write {} completed with {other:?}", self.writes)),
         }
     }

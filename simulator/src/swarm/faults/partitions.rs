@@ -8,7 +8,7 @@ use crate::swarm::options::Options;
 use crate::{Party, World};
 
 /// Splits the nodes and clients into two sides. About a third of the clients can reach both.
-pub(super) fn sides(
+pub(super) fn random_split(
     options: &Options,
     hosts: u16,
     rng: &mut SmallRng,
@@ -47,7 +47,7 @@ pub(super) fn with_operators(
     rng: &mut SmallRng,
 ) -> Vec<(Party, Party)> {
     for number in 0..world.config().operators {
-        let operator = Party::Client(world.clients().of_operator(number));
+        let operator = Party::Client(world.clients().operator_client(number));
         let candidates = [
             None,
             world.leader(),
@@ -70,13 +70,13 @@ pub(super) fn with_operators(
 }
 
 pub(super) fn aggregator_pairs(number: u16, hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    some_directions(
+    cut_random_directions(
         (1..=hosts).map(|id| (Party::Node(id), Party::Aggregator(number))),
         rng,
     )
 }
 
-pub(super) fn around_leader(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+pub(super) fn isolate_leader(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let mut inside: Vec<u16> = world.leader().into_iter().collect();
     if world.running().len() >= 5 {
         inside.push(rng.random_range(1..=world.hosts()));
@@ -95,7 +95,7 @@ pub(super) fn around_leader(world: &World, rng: &mut SmallRng) -> Vec<(Party, Pa
     pairs
 }
 
-pub(super) fn pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+pub(super) fn random_node_pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let mut pairs = Vec::new();
     for a in 1..=hosts {
         for b in a + 1..=hosts {
@@ -111,10 +111,10 @@ pub(super) fn pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
 }
 
 pub(super) fn gateway_pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    some_directions((1..=hosts).map(|id| (Party::Gateway, Party::Node(id))), rng)
+    cut_random_directions((1..=hosts).map(|id| (Party::Gateway, Party::Node(id))), rng)
 }
 
-fn some_directions(
+fn cut_random_directions(
     connections: impl Iterator<Item = (Party, Party)>,
     rng: &mut SmallRng,
 ) -> Vec<(Party, Party)> {
@@ -128,7 +128,7 @@ fn some_directions(
 }
 
 /// Isolates a minority, picked from the running followers with the highest ids.
-pub(super) fn around_minority(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+pub(super) fn isolate_minority(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let running = world.running();
     let followers = running
         .iter()
@@ -148,10 +148,13 @@ pub(super) fn around_minority(world: &World, rng: &mut SmallRng) -> Vec<(Party, 
     pairs
 }
 
-/// Like [`around_leader`], but clients, the gateway and aggregators can only reach the isolated
+/// Like [`isolate_leader`], but clients, the gateway and aggregators can only reach the isolated
 /// side.
-pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    let mut pairs = around_leader(world, rng);
+pub(super) fn isolate_leader_with_clients(
+    world: &World,
+    rng: &mut SmallRng,
+) -> Vec<(Party, Party)> {
+    let mut pairs = isolate_leader(world, rng);
     let Some(leader) = world.leader().map(Party::Node) else {
         return pairs;
     };
@@ -169,7 +172,7 @@ pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Ve
     pairs
 }
 
-pub(super) fn between_all(world: &World) -> Vec<(Party, Party)> {
+pub(super) fn isolate_every_node(world: &World) -> Vec<(Party, Party)> {
     let nodes = || (1..=world.hosts()).map(Party::Node);
     let senders = nodes().chain((0..world.config().aggregators).map(Party::Aggregator));
     senders

@@ -25,7 +25,7 @@ struct ClockJump {
 impl SealFaults {
     /// Advances all protectors' clocks, or shifts one in either direction. Half of the single
     /// shifts are permanent.
-    pub(super) fn jump(
+    pub(super) fn jump_clocks(
         &mut self,
         world: &mut World,
         id: FaultId,
@@ -62,7 +62,7 @@ impl SealFaults {
 }
 
 /// Makes a client or network role reload its key file, which replaces its packet protector.
-pub(super) fn reload(world: &mut World, rng: &mut SmallRng) -> Option<()> {
+pub(super) fn reload_keys(world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let mut parties = all_parties(world);
     parties.retain(|party| !matches!(party, Party::Node(_)));
     world.cluster_mut().reload_keys(*parties.choose(rng)?);

@@ -234,7 +234,7 @@ impl Stragglers {
             let mut held = held.borrow_mut();
             let verifying_index = held
                 .node
-                .and_then(|node| world.host(node).volume().sealed_index());
+                .and_then(|node| world.host(node).volume().sealing_index());
             match verifying_index {
                 Some(index) if !held.is_deaf && id.number.is_multiple_of(2) => {
                     held.is_deaf = true;

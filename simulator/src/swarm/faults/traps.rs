@@ -42,7 +42,11 @@ impl Traps {
 
     /// Makes every node crash when it installs a snapshot. Returns the links to block so that node
     /// `id` falls behind first.
-    pub(super) fn leave_behind(&mut self, id: u16, world: &mut World) -> Vec<(Party, Party)> {
+    pub(super) fn arm_install_crashes(
+        &mut self,
+        id: u16,
+        world: &mut World,
+    ) -> Vec<(Party, Party)> {
         self.arm_until(Instant::FAR_FUTURE, world);
         let others = (1..=world.hosts())
             .filter(|other| *other != id)

@@ -49,7 +49,7 @@ impl Backups {
     /// acknowledged write.
     fn start(&mut self, world: &mut World, from: Option<u16>) {
         self.required_index = if from.is_none() {
-            world.clients().acknowledged()
+            world.clients().highest_acknowledged()
         } else {
             0
         };
@@ -97,7 +97,7 @@ impl Backups {
                 }
                 other => format!("the backup of {from} cannot be opened: {other:?}"),
             },
-            Some(Err(error)) if is_exempt(&error) => {
+            Some(Err(error)) if is_explained_by_faults(&error) => {
                 self.start(world, None);
                 return;
             }
@@ -110,7 +110,7 @@ impl Backups {
 /// Returns whether injected faults can explain `error`, in which case the backup is retried.
 ///
 /// `Waiting` is like `NoReply`, except that a node outside the cluster answered.
-pub fn is_exempt(error: &BackupError) -> bool {
+pub fn is_explained_by_faults(error: &BackupError) -> bool {
     matches!(
         error,
         BackupError::NoLeader(_)

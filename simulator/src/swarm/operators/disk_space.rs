@@ -40,7 +40,11 @@ impl Supervisor {
 }
 
 /// Frees space on nodes that report a shortage, unless the cluster should make progress regardless.
-pub(crate) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clients_served: bool) {
+pub(crate) fn free_space_if_needed(
+    world: &mut World,
+    affected: &BTreeSet<u16>,
+    are_clients_served: bool,
+) {
     for id in 1..=world.hosts() {
         let needs_space = world.host(id).volume().is_squeezed()
             && (has_exited_on_full_disk(world, id) || reports_shortage(world, id));

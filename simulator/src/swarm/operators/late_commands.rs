@@ -98,7 +98,7 @@ impl Withheld {
 
 /// Sends `recover` to node `id` if it knows a leader. The precondition is current, so the leader is
 /// the only reason to refuse.
-pub(crate) fn recover_beside_leader(world: &mut World, id: u16) {
+pub(crate) fn recover_despite_leader(world: &mut World, id: u16) {
     let Some(node) = world.node(id) else { return };
     if node.consensus().leader().is_some() && !world.host(id).is_paused() {
         let precondition = node.members_report().precondition();
@@ -112,7 +112,7 @@ pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
     let leader = world.leader()?;
     let node = world.node(leader)?;
     let membership = node.consensus().membership();
-    let member = membership.of_node(NodeId(id)).map(|(member, _)| member);
+    let member = membership.member_of(NodeId(id)).map(|(member, _)| member);
     // Any process may claim an announced member.
     if member.is_some_and(|member| membership.boot_ids.get(&member) == Some(&UNCLAIMED)) {
         return None;
@@ -123,7 +123,7 @@ pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
         .or_else(|| membership.removed.get(&NodeId(id)).copied())?;
     let applicant = Applicant {
         boot_id: FORMER_BOOT_ID,
-        after: Incarnation(latest_incarnation.0.checked_sub(1)?),
+        last_incarnation: Incarnation(latest_incarnation.0.checked_sub(1)?),
         ..Applicant::announced(NodeId(id), world.host(id).addresses(), false)
     };
     let precondition = node.members_report().precondition();
@@ -147,7 +147,7 @@ fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Preconditio
         body: command.encode_with(seen),
     };
 
-    let has_effect = world.node_mut(id).call(|node, now| {
+    let has_effect = world.node_mut(id).with_node(|node, now| {
         let before = command_footprint(node);
         node.serve_admin(now, &request);
         command_footprint(node) != before

@@ -21,30 +21,30 @@ use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::recipes::{CommandResult, Next, Recipe, Restart};
+use super::recipes::{CommandResult, Recipe, RecipeAction, Restart};
 use crate::World;
 use crate::checkers::Violation;
 use crate::swarm::options::{Fault, FaultKind, Options, REPLACEABLE_MIN};
-use crate::swarm::terminal::{BRIEFLY, Purpose, Terminal, UNLIMITED};
+use crate::swarm::terminal::{Purpose, SHORT_TIMEOUT, Terminal, UNLIMITED};
 use crate::world::{DataCopy, Launch, Unmounted};
 
 /// Interval between steps. A finished command triggers the next step immediately.
-const ATTEMPT_EVERY: Duration = Duration::from_millis(2);
+const STEP_INTERVAL: Duration = Duration::from_millis(2);
 
-const REFUSED_WITHIN: Duration = Duration::from_millis(300);
+const REJECTION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long a power loss waits for all peers to record a later write batch from the node. Followers
 /// only report batches every 100 ms, so this often outlasts the fault phase.
-const WITNESSED_WITHIN: Duration = Duration::from_millis(400);
+const WITNESS_TIMEOUT: Duration = Duration::from_millis(400);
 
-const ANNOUNCED: f64 = 0.5;
+const ANNOUNCED_JOIN_SHARE: f64 = 0.5;
 
-const PLANNED: f64 = 0.4;
+const PLANNED_REPLACEMENT_SHARE: f64 = 0.4;
 
 /// Works through membership tasks in order.
 #[derive(Debug)]
 pub struct Operator {
-    waiting: VecDeque<Fault>,
+    queued_faults: VecDeque<Fault>,
     task: Option<Task>,
     terminal: Terminal<CommandResult>,
     recipe: Option<Recipe>,
@@ -53,17 +53,17 @@ pub struct Operator {
     launch: Launch,
     /// Nodes that a command may still add or remove, each with the time by which the command's last
     /// datagram will have arrived. Until then, even a failed command can take effect.
-    commanded: BTreeMap<u16, Instant>,
-    deaths: usize,
+    pending_changes: BTreeMap<u16, Instant>,
+    machine_failures: usize,
     /// The old data for [`Task::KeepCopy`], or `None` if it simulates a power loss.
-    copy: Option<DataCopy>,
+    saved_copy: Option<DataCopy>,
     unmounted: Option<Unmounted>,
     returns_volumes: bool,
-    attempt_at: Instant,
+    next_step_at: Instant,
     dead: BTreeSet<u16>,
-    healed: bool,
+    is_healed: bool,
     /// During an upgrade a node may refuse to start, which would block a `Recipe`.
-    upgrades: bool,
+    is_upgrading: bool,
     /// Set when upgrading diskless nodes, all of which have to be replaced.
     replaces_all: bool,
     /// Nodes with a lasting fault. The leader may be unable to overwrite their uncommitted entries.
@@ -111,22 +111,22 @@ enum Task {
 impl Default for Operator {
     fn default() -> Self {
         Self {
-            waiting: VecDeque::new(),
+            queued_faults: VecDeque::new(),
             task: None,
             terminal: Terminal::new(Purpose::Members),
             recipe: None,
             joining: None,
             launch: Launch::default(),
-            commanded: BTreeMap::new(),
-            deaths: 0,
-            copy: None,
+            pending_changes: BTreeMap::new(),
+            machine_failures: 0,
+            saved_copy: None,
             unmounted: None,
             returns_volumes: false,
-            attempt_at: Instant::ZERO,
+            next_step_at: Instant::ZERO,
             dead: BTreeSet::new(),
-            healed: false,
+            is_healed: false,
             replaces_all: false,
-            upgrades: false,
+            is_upgrading: false,
             affected: BTreeSet::new(),
         }
     }
@@ -142,7 +142,7 @@ impl Operator {
         // Without `--join`, a node won't replace a successor that had a different address.
         let returns_volumes = options.disks.is_durable() && !upgrades && !options.network.moves;
         Self {
-            upgrades,
+            is_upgrading: upgrades,
             launch,
             returns_volumes,
             replaces_all: upgrades && !options.disks.is_durable(),
@@ -153,14 +153,14 @@ impl Operator {
     /// Queues a task. `PowerLoss` and `VoteRot` are rare, so they jump the queue.
     pub fn enqueue(&mut self, fault: Fault) {
         match fault.id.kind {
-            FaultKind::PowerLoss | FaultKind::VoteRot => self.waiting.push_front(fault),
-            _ => self.waiting.push_back(fault),
+            FaultKind::PowerLoss | FaultKind::VoteRot => self.queued_faults.push_front(fault),
+            _ => self.queued_faults.push_back(fault),
         }
     }
 
     pub(crate) fn mark_dead(&mut self, id: u16) {
         self.dead.insert(id);
-        self.deaths += 1;
+        self.machine_failures += 1;
     }
 
     pub(super) fn is_dead(&self, id: u16) -> bool {
@@ -180,7 +180,7 @@ impl Operator {
                     | StopReason::OtherProcess { .. }
             )
         );
-        let can_return = world.host(id).member().is_some() && !world.host(id).is_gone();
+        let can_return = world.host(id).member().is_some() && !world.host(id).has_lost_state();
         can_return && !is_rejected && !self.is_dead(id) && !self.has_rolled_back(id)
     }
 
@@ -201,8 +201,9 @@ impl Operator {
             return false;
         };
 
-        let is_replaceable = members.of_node(NodeId(id)).is_some()
-            && (world.host(id).is_gone() || self.can_lose(world, members, Some(id)));
+        let is_replaceable = members.member_of(NodeId(id)).is_some()
+            && (world.host(id).has_lost_state()
+                || self.keeps_majority_without(world, members, Some(id)));
         if is_replaceable {
             self.task = self.start_admit(world, id, true);
         }
@@ -229,8 +230,8 @@ impl Operator {
 
     /// Ends the fault phase, after which only the current task is completed.
     pub(crate) fn heal(&mut self) {
-        self.healed = true;
-        self.waiting.clear();
+        self.is_healed = true;
+        self.queued_faults.clear();
         if let Some(recipe) = &mut self.recipe {
             recipe.shorten();
         }
@@ -265,31 +266,32 @@ impl Operator {
         let Some(members) = self.stable_membership(world) else {
             return false;
         };
-        self.can_lose(world, members, Some(id))
-            && clients_find(world, members, |other| {
-                other != id && !self.is_dead(other) && !self.commanded.contains_key(&other)
+        self.keeps_majority_without(world, members, Some(id))
+            && can_clients_reach(world, members, |other| {
+                other != id && !self.is_dead(other) && !self.pending_changes.contains_key(&other)
             })
     }
 
     /// Advances the current task or starts the next one.
     pub fn act(&mut self, world: &mut World) {
-        self.commanded.retain(|_, until| *until >= world.now());
+        self.pending_changes
+            .retain(|_, until| *until >= world.now());
         self.finish_join(world);
         let outcome = self.terminal.poll(world).map(|result| {
             result.unwrap_or_else(|error| {
-                judge_failure(world, &error);
+                report_unless_refused(world, &error);
                 false
             })
         });
-        if world.now() < self.attempt_at && outcome.is_none() {
+        if world.now() < self.next_step_at && outcome.is_none() {
             return;
         }
 
-        self.attempt_at = world.now() + ATTEMPT_EVERY;
+        self.next_step_at = world.now() + STEP_INTERVAL;
         if let Some(task) = self.task {
             self.task = self.advance(world, task, outcome);
-        } else if let Some(fault) = self.waiting.pop_front() {
-            self.task = self.begin(world, fault);
+        } else if let Some(fault) = self.queued_faults.pop_front() {
+            self.task = self.start_task(world, fault);
         }
     }
 
@@ -302,11 +304,13 @@ impl Operator {
                 batch,
                 epoch,
                 until,
-            } => match known_batch(world, id) {
+            } => match latest_witnessed_batch(world, id) {
                 Some(witnessed_batch) if witnessed_batch > batch => {
                     self.restore_copy(world, id, epoch, witnessed_batch)
                 }
-                _ if !self.healed || (self.copy.is_none() && world.now() < until) => Some(task),
+                _ if !self.is_healed || (self.saved_copy.is_none() && world.now() < until) => {
+                    Some(task)
+                }
                 _ => None,
             },
             Task::RollBack { id, member } if world.host(id).member() == Some(member) => {
@@ -336,7 +340,7 @@ impl Operator {
                 }
             }
             Task::WithholdVolume { id }
-                if self.joining.is_some() || self.commanded.contains_key(&id) =>
+                if self.joining.is_some() || self.pending_changes.contains_key(&id) =>
             {
                 Some(task)
             }
@@ -370,7 +374,7 @@ impl Operator {
         epoch: u64,
         witnessed_batch: u64,
     ) -> Option<Task> {
-        if let Some(copy) = self.copy.take() {
+        if let Some(copy) = self.saved_copy.take() {
             return self.roll_back(world, id, epoch, copy);
         }
 
@@ -387,16 +391,16 @@ impl Operator {
         if let Some(id) = self.joining.take_if(|id| !world.host(*id).is_starting()) {
             // A fault may have killed this host's previous process during the task.
             self.dead.remove(&id);
-            self.commanded.insert(id, world.last_arrival());
+            self.pending_changes.insert(id, world.last_arrival());
         }
     }
 
     fn follow_recipe(&mut self, world: &mut World, outcome: Option<bool>) -> Option<Task> {
         let mut recipe = self.recipe.take()?;
-        match recipe.act(world, &mut self.terminal, self.deaths, outcome) {
-            Next::Continue => {}
-            Next::Restart(id) => self.restart_for(&mut recipe, world, id),
-            Next::End => {
+        match recipe.act(world, &mut self.terminal, self.machine_failures, outcome) {
+            RecipeAction::Continue => {}
+            RecipeAction::Restart(id) => self.restart_for_recipe(&mut recipe, world, id),
+            RecipeAction::End => {
                 self.terminal.interrupt(world);
                 // A node may still have to join.
                 return self.joining.map(|_| Task::Admit);
@@ -406,7 +410,7 @@ impl Operator {
         Some(Task::FollowRecipe)
     }
 
-    fn restart_for(&mut self, recipe: &mut Recipe, world: &mut World, id: u16) {
+    fn restart_for_recipe(&mut self, recipe: &mut Recipe, world: &mut World, id: u16) {
         match recipe.check_stop(world, id, |world, member| self.is_alive(world, member)) {
             Some(Restart::WithData) => self.restart(world, id),
             Some(Restart::Empty { promote, speed }) => self.start_empty(world, id, promote, speed),
@@ -416,7 +420,7 @@ impl Operator {
     }
 
     fn start_recipe(&mut self, recipe: Recipe) -> Option<Task> {
-        if !self.commanded.is_empty() {
+        if !self.pending_changes.is_empty() {
             self.recipe = None;
             return None;
         }
@@ -427,7 +431,7 @@ impl Operator {
     /// Records that `cluster add` or `remove` has returned. `is_false_success` means that it
     /// reported a change that isn't committed.
     fn end_change(&mut self, world: &mut World, id: u16, is_false_success: bool) {
-        self.commanded.insert(id, world.last_arrival());
+        self.pending_changes.insert(id, world.last_arrival());
         if is_false_success {
             let members = &world.checkers().newest_membership().members;
             let what =
@@ -437,7 +441,7 @@ impl Operator {
     }
 
     /// Starts the task for `fault`, or returns `None` if that isn't possible right now.
-    fn begin(&mut self, world: &mut World, fault: Fault) -> Option<Task> {
+    fn start_task(&mut self, world: &mut World, fault: Fault) -> Option<Task> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         let members = self.stable_membership(world)?.clone();
         let ids: Vec<u16> = members.members.keys().map(|id| id.node().0).collect();
@@ -447,11 +451,13 @@ impl Operator {
             FaultKind::Join => {
                 let promote = rng.random_bool(0.8);
                 let is_free = |id: &u16| {
-                    !ids.contains(id) && !self.dead.contains(id) && !self.commanded.contains_key(id)
+                    !ids.contains(id)
+                        && !self.dead.contains(id)
+                        && !self.pending_changes.contains_key(id)
                 };
                 let free_hosts: Vec<u16> = (1..=world.hosts()).filter(is_free).collect();
                 let id = *free_hosts.get(rng.random_range(0..free_hosts.len().max(1)))?;
-                if rng.random_bool(ANNOUNCED) {
+                if rng.random_bool(ANNOUNCED_JOIN_SHARE) {
                     Some(self.start_add(world, id, promote))
                 } else {
                     self.start_admit(world, id, promote)
@@ -466,13 +472,16 @@ impl Operator {
             }
             FaultKind::Restart => {
                 let is_alive = |member| self.is_alive(world, member);
-                let recipe = Recipe::rolling_restart(world, &members, is_alive, self.deaths, rng);
+                let recipe =
+                    Recipe::rolling_restart(world, &members, is_alive, self.machine_failures, rng);
                 self.start_recipe(recipe)
             }
             FaultKind::Replace
-                if !self.upgrades && !self.dead.contains(&target) && rng.random_bool(PLANNED) =>
+                if !self.is_upgrading
+                    && !self.dead.contains(&target)
+                    && rng.random_bool(PLANNED_REPLACEMENT_SHARE) =>
             {
-                self.start_recipe(Recipe::replacement(target, self.deaths, rng))
+                self.start_recipe(Recipe::replacement(target, self.machine_failures, rng))
             }
             FaultKind::Replace => self.fail_machine(world, &members, target, rng),
             FaultKind::VoteRot => {
@@ -488,7 +497,7 @@ impl Operator {
                 // The target may be a learner or cut off, so any failure is acceptable.
                 self.terminal
                     .start(world, "transfer", Some(target), async move |operator| {
-                        let result = operator.transfer(Some(NodeId(target)), BRIEFLY).await;
+                        let result = operator.transfer(Some(NodeId(target)), SHORT_TIMEOUT).await;
                         Ok(result.is_ok())
                     });
                 Some(Task::Transfer)
@@ -505,7 +514,7 @@ impl Operator {
         id: u16,
         rng: &mut SmallRng,
     ) -> Option<Task> {
-        if self.dead.contains(&id) || !self.can_lose(world, members, Some(id)) {
+        if self.dead.contains(&id) || !self.keeps_majority_without(world, members, Some(id)) {
             return None;
         }
 
@@ -521,17 +530,17 @@ impl Operator {
             return Some(Task::WithholdVolume { id });
         }
 
-        let until = world.now() + REFUSED_WITHIN;
+        let until = world.now() + REJECTION_TIMEOUT;
         world.node_mut(id).kill();
         world.disk_mut(id).replace();
 
         // A peer only rejects a reused identity if it has heard from the first process, and a node
         // that started as the only voter elects itself without asking.
         let would_reject = |peer: u16| match world.node(peer) {
-            Some(node) => node.has_heard(member),
+            Some(node) => node.has_heard_from(member),
             None => {
                 let host = world.host(peer);
-                !host.is_starting() && (host.is_gone() || host.member().is_none())
+                !host.is_starting() && (host.has_lost_state() || host.member().is_none())
             }
         };
         let host = world.host(id);
@@ -561,11 +570,11 @@ impl Operator {
             return None;
         }
 
-        let until = world.now() + WITNESSED_WITHIN;
+        let until = world.now() + WITNESS_TIMEOUT;
         if kind == FaultKind::Rollback {
-            self.copy = Some(world.host(id).volume().copy());
+            self.saved_copy = Some(world.host(id).volume().copy());
         } else {
-            self.copy = None;
+            self.saved_copy = None;
             world.host_mut(id).volume_mut().write_back();
         }
         Some(Task::KeepCopy {
@@ -647,7 +656,7 @@ impl Operator {
                     .await
                     .map(|_| true)
             });
-        self.commanded.insert(id, Instant::FAR_FUTURE);
+        self.pending_changes.insert(id, Instant::FAR_FUTURE);
         Task::Add { id, promote }
     }
 
@@ -656,7 +665,7 @@ impl Operator {
             .start(world, "remove", Some(id), async move |operator| {
                 operator.remove(NodeId(id), UNLIMITED).await.map(|_| true)
             });
-        self.commanded.insert(id, Instant::FAR_FUTURE);
+        self.pending_changes.insert(id, Instant::FAR_FUTURE);
         Task::Remove { id, kills }
     }
 
@@ -666,23 +675,23 @@ impl Operator {
         let Ok(next) = members.without(NodeId(id)) else {
             return false;
         };
-        if self.commanded.contains_key(&id) {
+        if self.pending_changes.contains_key(&id) {
             return false;
         }
 
         let is_large_enough =
             !self.replaces_all || next.incoming().count() >= REPLACEABLE_MIN.into();
         is_large_enough
-            && self.can_lose(world, &next, None)
-            && clients_find(world, &next, |other| !self.is_dead(other))
-            && self.can_lose(world, members, None)
+            && self.keeps_majority_without(world, &next, None)
+            && can_clients_reach(world, &next, |other| !self.is_dead(other))
+            && self.keeps_majority_without(world, members, None)
     }
 
     fn is_alive(&self, world: &World, member: MemberId) -> bool {
         let id = member.node().0;
         let is_doomed = self.replaces_all && is_outdated(world, id);
         world.host(id).member() == Some(member)
-            && !world.host(id).is_gone()
+            && !world.host(id).has_lost_state()
             && !self.dead.contains(&id)
             && !self.has_rolled_back(id)
             && !is_doomed
@@ -690,8 +699,8 @@ impl Operator {
 
     /// Returns whether a majority is alive without node `id`, both now and after all pending
     /// promotions.
-    fn can_lose(&self, world: &World, members: &Membership, id: Option<u16>) -> bool {
-        let stays = |other: u16| Some(other) != id && !self.commanded.contains_key(&other);
+    fn keeps_majority_without(&self, world: &World, members: &Membership, id: Option<u16>) -> bool {
+        let stays = |other: u16| Some(other) != id && !self.pending_changes.contains_key(&other);
         let survives = |member: &MemberId| self.is_alive(world, *member) && stays(member.node().0);
         let survivors: BTreeSet<MemberId> =
             members.members.keys().copied().filter(survives).collect();
@@ -749,7 +758,7 @@ impl Operator {
 
 /// Reports `error`, unless it's a refusal that no retry can overcome. Nothing else may end a
 /// command that has no timeout.
-fn judge_failure(world: &mut World, error: &OperatorError) {
+fn report_unless_refused(world: &mut World, error: &OperatorError) {
     use RefusalReason::{Conflict, LastVoter, NoQuorum, Other, UnknownNode};
     let is_final = |reason| {
         matches!(
@@ -771,7 +780,7 @@ fn judge_failure(world: &mut World, error: &OperatorError) {
 }
 
 /// Returns the latest write batch of node `id` that all other members have recorded on disk.
-pub fn known_batch(world: &World, id: u16) -> Option<u64> {
+pub fn latest_witnessed_batch(world: &World, id: u16) -> Option<u64> {
     let member = world.host(id).member()?;
     let members = &world.nodes().members()?.members;
 
@@ -793,13 +802,13 @@ fn is_member(world: &World, id: u16) -> bool {
     world
         .checkers()
         .newest_membership()
-        .of_node(NodeId(id))
+        .member_of(NodeId(id))
         .is_some()
 }
 
 /// Returns whether every client that needs node addresses knows at least one remaining member that
 /// is alive. Its next reply tells it about the others.
-fn clients_find(world: &World, members: &Membership, is_alive: impl Fn(u16) -> bool) -> bool {
+fn can_clients_reach(world: &World, members: &Membership, is_alive: impl Fn(u16) -> bool) -> bool {
     // A leaving member stays in the membership until the change completes.
     let stays = |address: &Address| {
         let mut staying = members

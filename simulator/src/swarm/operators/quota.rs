@@ -24,7 +24,7 @@ impl QuotaOperator {
         let mut rng = stream(options.seed, "quota", 0);
         // A sessionless client isn't told about a refusal, so it would look like a lost request.
         let is_checkable =
-            options.cluster.mode != Mode::Unreplicated && options.without_sessions() == 0;
+            options.cluster.mode != Mode::Unreplicated && options.sessionless_clients() == 0;
         if options.service.tables.is_none() || !is_checkable || !rng.random_bool(RUN_SHARE) {
             return None;
         }

@@ -26,9 +26,9 @@ use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::World;
 use crate::checkers::Violation;
-use crate::swarm::terminal::{BRIEFLY, Terminal, UNLIMITED};
+use crate::swarm::terminal::{SHORT_TIMEOUT, Terminal, UNLIMITED};
 
-const RESIGNS_FOR: Duration = Duration::from_millis(20);
+const RESIGN_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Speedups for a joining node's startup clock. Low ones let `cluster wait` see every step.
 const JOIN_SPEEDS: [u32; 4] = [10, 10, 2, 1];
@@ -40,13 +40,13 @@ pub(super) type CommandResult = Result<bool, OperatorError>;
 
 #[derive(Debug)]
 pub(super) struct Recipe {
-    nodes: VecDeque<u16>,
+    remaining_nodes: VecDeque<u16>,
     step: Step,
     loses_data: bool,
     /// Whether to run `can-stop` and `wait` per node, rather than only a cluster-wide `wait`.
-    names_nodes: bool,
+    checks_each_node: bool,
     join_speed: u32,
-    deaths: usize,
+    machine_failures_at_start: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +65,7 @@ enum Step {
     },
 }
 
-pub(super) enum Next {
+pub(super) enum RecipeAction {
     Continue,
     /// Restart the node as [`Recipe::check_stop`] directs, then call [`Recipe::wait`].
     Restart(u16),
@@ -80,12 +80,12 @@ pub(super) enum Restart {
 impl Recipe {
     pub(super) fn replacement(id: u16, deaths: usize, rng: &mut SmallRng) -> Self {
         Self {
-            nodes: [id].into(),
+            remaining_nodes: [id].into(),
             step: Step::Start,
             loses_data: true,
-            names_nodes: true,
+            checks_each_node: true,
             join_speed: *JOIN_SPEEDS.choose(rng).expect("the list is not empty"),
-            deaths,
+            machine_failures_at_start: deaths,
         }
     }
 
@@ -104,9 +104,9 @@ impl Recipe {
         let names_nodes = !are_all_alive || members.voters().count() < 3 || rng.random_bool(0.3);
         let loses_data = !world.config().node.durable;
         Self {
-            nodes: nodes.into(),
+            remaining_nodes: nodes.into(),
             loses_data,
-            names_nodes,
+            checks_each_node: names_nodes,
             ..Self::replacement(0, deaths, rng)
         }
     }
@@ -114,7 +114,7 @@ impl Recipe {
     /// Drops all but two nodes, which still tests stopping one node right after waiting for
     /// another.
     pub(super) fn shorten(&mut self) {
-        self.nodes.truncate(2);
+        self.remaining_nodes.truncate(2);
     }
 
     /// Advances the recipe. `deaths` counts permanent machine failures. If a command has just
@@ -125,39 +125,43 @@ impl Recipe {
         terminal: &mut Terminal<CommandResult>,
         deaths: usize,
         outcome: Option<bool>,
-    ) -> Next {
-        if deaths > self.deaths {
-            return Next::End;
+    ) -> RecipeAction {
+        if deaths > self.machine_failures_at_start {
+            return RecipeAction::End;
         }
 
         match (self.step, outcome) {
-            (Step::Start, _) if self.names_nodes => return self.next_node(world, terminal),
+            (Step::Start, _) if self.checks_each_node => return self.next_node(world, terminal),
             (Step::Start, _) => self.wait(world, terminal, None),
             (Step::Stop { id, until }, _) if world.leader() != Some(id) || world.now() >= until => {
-                return Next::Restart(id);
+                return RecipeAction::Restart(id);
             }
             (Step::Stop { .. }, _) | (_, None) => {}
-            (_, Some(false)) => return Next::End,
+            (_, Some(false)) => return RecipeAction::End,
             (Step::CanStop { id }, Some(true)) => self.stop(world, id),
             (Step::Wait { started }, Some(true)) => {
                 self.check_ready(world, started);
                 return self.next_node(world, terminal);
             }
         }
-        Next::Continue
+        RecipeAction::Continue
     }
 
     /// Moves on to the next node, asking `cluster can-stop` first if the recipe checks each node.
-    fn next_node(&mut self, world: &mut World, terminal: &mut Terminal<CommandResult>) -> Next {
-        let Some(id) = self.nodes.pop_front() else {
-            return Next::End;
+    fn next_node(
+        &mut self,
+        world: &mut World,
+        terminal: &mut Terminal<CommandResult>,
+    ) -> RecipeAction {
+        let Some(id) = self.remaining_nodes.pop_front() else {
+            return RecipeAction::End;
         };
-        if self.names_nodes {
+        if self.checks_each_node {
             self.step = Step::CanStop { id };
             terminal.start(world, "can-stop", Some(id), async move |operator| {
                 // Don't mistake an unresponsive cluster for one that objects.
                 operator.overview(UNLIMITED).await?;
-                match operator.can_stop(NodeId(id), 2 * BRIEFLY).await {
+                match operator.can_stop(NodeId(id), 2 * SHORT_TIMEOUT).await {
                     Ok(verdict) => Ok(verdict.reasons.is_empty()),
                     // A fault may silence all nodes for longer than the timeout.
                     Err(OperatorError::NoReply { .. }) => Ok(false),
@@ -167,7 +171,7 @@ impl Recipe {
         } else {
             self.stop(world, id);
         }
-        Next::Continue
+        RecipeAction::Continue
     }
 
     fn stop(&mut self, world: &mut World, id: u16) {
@@ -176,7 +180,7 @@ impl Recipe {
         }
         self.step = Step::Stop {
             id,
-            until: world.now() + RESIGNS_FOR,
+            until: world.now() + RESIGN_TIMEOUT,
         };
     }
 
@@ -190,7 +194,11 @@ impl Recipe {
     ) -> Option<Restart> {
         let members = world.checkers().newest_membership().clone();
         if !members.is_quorum(|member| member.node().0 != id && is_alive(world, member)) {
-            let command = if self.names_nodes { "can-stop" } else { "wait" };
+            let command = if self.checks_each_node {
+                "can-stop"
+            } else {
+                "wait"
+            };
             let what = format!(
                 "`cluster {command}` lets n{id} stop, but no quorum of {:?} is left",
                 members.members
@@ -202,7 +210,7 @@ impl Recipe {
         world.tally_mut().count("nodes_stopped_by_recipes");
         if self.loses_data {
             let promote = members
-                .of_node(NodeId(id))
+                .member_of(NodeId(id))
                 .is_none_or(|(_, member)| member.role != PERMANENT_LEARNER);
             Some(Restart::Empty {
                 promote,
@@ -220,7 +228,7 @@ impl Recipe {
         started: Option<u16>,
     ) {
         self.step = Step::Wait { started };
-        let node = if self.names_nodes { started } else { None };
+        let node = if self.checks_each_node { started } else { None };
         terminal.start(world, "wait", node, async move |operator| {
             operator
                 .wait_ready(node.map(NodeId), UNLIMITED)
@@ -234,13 +242,13 @@ impl Recipe {
     fn check_ready(&self, world: &mut World, started: Option<u16>) {
         let members = world.checkers().newest_membership();
         let mut awaited: Vec<u16> = started.into_iter().collect();
-        if !self.names_nodes {
+        if !self.checks_each_node {
             awaited.extend(members.members.keys().map(|member| member.node().0));
         }
 
         let find_problem = |id: u16| {
             let member = match world.host(id).member() {
-                Some(member) if !world.host(id).is_gone() => members.get(member),
+                Some(member) if !world.host(id).has_lost_state() => members.get(member),
                 _ => None,
             };
             match member.map(|member| member.role) {

@@ -19,30 +19,30 @@ use crate::World;
 use crate::checkers::Violation;
 use crate::streams::stream;
 use crate::swarm::options::{Options, random_delay};
-use crate::swarm::terminal::{BRIEFLY, Purpose, Terminal};
+use crate::swarm::terminal::{Purpose, SHORT_TIMEOUT, Terminal};
 use crate::swarm::timing::POLL_INTERVAL;
 
-pub(super) const OLD: usize = 0;
-pub(super) const NEW: usize = 1;
+pub(super) const OLD_BINARY: usize = 0;
+pub(super) const NEW_BINARY: usize = 1;
 
 /// Probability that a step before the version change is a downgrade. Doubled when only one node is
 /// left to upgrade.
 const DOWNGRADE_SHARE: f64 = 0.3;
-const AT_ONCE: f64 = 0.25;
+const UPGRADE_ALL_SHARE: f64 = 0.25;
 
-const RELEASES: f64 = 0.4;
+const RELEASE_SHARE: f64 = 0.4;
 
 #[derive(Debug)]
 pub(crate) struct Rollout {
     rng: SmallRng,
-    pace: Duration,
-    step_at: Instant,
+    mean_step_interval: Duration,
+    next_step_at: Instant,
     /// The new binary's version, if higher than the old one's.
-    raised: Option<u32>,
-    is_proposed: bool,
+    new_version: Option<u32>,
+    is_version_proposed: bool,
     /// Whether the operator is holding the version change, or is about to.
-    holds: bool,
-    ready: Vec<MemberId>,
+    wants_hold: bool,
+    ever_upgraded: Vec<MemberId>,
     /// Nodes that `upgrade release` told the leader not to wait for, in any incarnation.
     excluded: Vec<NodeId>,
     /// A host that was deliberately downgraded, but hasn't started the old binary yet.
@@ -59,18 +59,19 @@ impl Rollout {
             return None;
         }
 
-        let [old, new] = [OLD, NEW].map(|number| world.programs()[number].versions().version());
+        let [old, new] =
+            [OLD_BINARY, NEW_BINARY].map(|number| world.programs()[number].versions().version());
         // Without downgrades, the version changes a third of the way through the faults.
         let pace = options.schedule.fault_time / (3 * u32::from(options.cluster.nodes + 1));
         let mut rng = stream(options.seed, "rollout", 0);
         Some(Self {
-            step_at: world.now() + pace + random_delay(&mut rng, pace),
+            next_step_at: world.now() + pace + random_delay(&mut rng, pace),
             rng,
-            pace,
-            raised: (new > old).then_some(new),
-            is_proposed: false,
-            holds: options.upgrade.holds,
-            ready: Vec::new(),
+            mean_step_interval: pace,
+            new_version: (new > old).then_some(new),
+            is_version_proposed: false,
+            wants_hold: options.upgrade.holds,
+            ever_upgraded: Vec::new(),
             excluded: Vec::new(),
             downgraded: None,
             may_downgrade: options.upgrade.downgrades,
@@ -82,8 +83,8 @@ impl Rollout {
     /// Ends the fault phase, after which the remaining nodes are upgraded without delay.
     pub(crate) fn heal(&mut self, world: &World) {
         self.is_healed = true;
-        self.holds = false;
-        self.step_at = world.now();
+        self.wants_hold = false;
+        self.next_step_at = world.now();
     }
 
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
@@ -92,15 +93,15 @@ impl Rollout {
         }
 
         let leader = world.node(world.leader()?)?;
-        let waiting: Vec<u16> = members(leader)
-            .filter(|id| !runs(world, *id, NEW))
+        let waiting: Vec<u16> = member_ids(leader)
+            .filter(|id| !is_running_binary(world, *id, NEW_BINARY))
             .collect();
         if !waiting.is_empty() {
             return Some(format!("the nodes {waiting:?} do not run the new binary"));
         }
 
         let version = self
-            .raised
+            .new_version
             .filter(|version| leader.service_version() != *version)?;
         Some(format!(
             "all members run the new binary, but version {version} is not active"
@@ -113,31 +114,35 @@ impl Rollout {
         self.terminal.poll(world);
         self.downgraded = self
             .downgraded
-            .filter(|id| world.host(*id).program() == NEW);
+            .filter(|id| world.host(*id).program() == NEW_BINARY);
 
         for id in 1..=world.hosts() {
             let host = world.host(id);
-            if matches!(host.stopped(), Some(StopReason::Incompatible(_))) && host.program() == OLD
+            if matches!(host.stopped(), Some(StopReason::Incompatible(_)))
+                && host.program() == OLD_BINARY
             {
-                install(options, world, operator, id, NEW);
-            } else if self.is_proposed && host.node().is_none() && self.downgraded != Some(id) {
+                install(options, world, operator, id, NEW_BINARY);
+            } else if self.is_version_proposed
+                && host.node().is_none()
+                && self.downgraded != Some(id)
+            {
                 // A node that joins and then refuses to run could cost the group its majority.
-                world.host_mut(id).settings_mut().program = NEW;
+                world.host_mut(id).settings_mut().program = NEW_BINARY;
             }
         }
 
         // A new cluster adopts its first leader's version, which must be the old one.
         let leader = world.leader().and_then(|id| world.node(id));
-        if world.now() < self.step_at || !leader.is_some_and(is_initialized) {
+        if world.now() < self.next_step_at || !leader.is_some_and(has_committed_initial_settings) {
             return;
         }
 
         let delay = if self.is_healed {
             POLL_INTERVAL
         } else {
-            random_delay(&mut self.rng, self.pace)
+            random_delay(&mut self.rng, self.mean_step_interval)
         };
-        self.step_at = world.now() + delay;
+        self.next_step_at = world.now() + delay;
         self.step(options, world, operator);
         // A new process queries DNS, which is up to date once the faults have ended.
         if self.is_healed && options.network.moves {
@@ -148,20 +153,20 @@ impl Rollout {
     /// Records which members run the new binary. When the version change first appears in a log,
     /// checks that it isn't held back or premature.
     fn observe(&mut self, world: &mut World) {
-        let Some(version) = self.raised else {
+        let Some(version) = self.new_version else {
             return;
         };
-        if self.is_proposed {
+        if self.is_version_proposed {
             return;
         }
 
         let hosts = || (1..=world.hosts()).map(|id| world.host(id));
         for member in hosts()
-            .filter(|host| host.program() == NEW)
+            .filter(|host| host.program() == NEW_BINARY)
             .filter_map(|host| host.member())
         {
-            if !self.ready.contains(&member) {
-                self.ready.push(member);
+            if !self.ever_upgraded.contains(&member) {
+                self.ever_upgraded.push(member);
             }
         }
 
@@ -171,8 +176,8 @@ impl Rollout {
         else {
             return;
         };
-        self.is_proposed = true;
-        if self.holds {
+        self.is_version_proposed = true;
+        if self.wants_hold {
             let what = format!(
                 "{:?} has version {version} in its log, although the operator holds it back",
                 node.me()
@@ -190,8 +195,9 @@ impl Rollout {
             return;
         };
 
-        let is_awaited =
-            |id: &&MemberId| !self.ready.contains(id) && !self.excluded.contains(&id.node());
+        let is_awaited = |id: &&MemberId| {
+            !self.ever_upgraded.contains(id) && !self.excluded.contains(&id.node())
+        };
         if let Some(&member) = log.membership_at(index).members.keys().find(is_awaited) {
             world.report(Violation::VersionTooEarly {
                 index,
@@ -207,9 +213,10 @@ impl Rollout {
         let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
             return;
         };
-        let members: Vec<u16> = members(leader).collect();
-        let (upgraded, waiting): (Vec<u16>, Vec<u16>) =
-            members.iter().partition(|id| runs(world, **id, NEW));
+        let members: Vec<u16> = member_ids(leader).collect();
+        let (upgraded, waiting): (Vec<u16>, Vec<u16>) = members
+            .iter()
+            .partition(|id| is_running_binary(world, **id, NEW_BINARY));
         let log = leader.consensus().log();
         let downgrade_share = if waiting.len() == 1 {
             2.0 * DOWNGRADE_SHARE
@@ -217,40 +224,41 @@ impl Rollout {
             DOWNGRADE_SHARE
         };
 
-        if self.holds && !log.settings_at(leader.consensus().commit()).is_upgrade_held {
+        if self.wants_hold && !log.settings_at(leader.consensus().commit()).is_upgrade_held {
             if !self.terminal.is_busy() {
                 self.terminal
                     .start(world, "upgrade hold", None, async |operator| {
-                        _ = operator.hold_upgrade(BRIEFLY).await
+                        _ = operator.hold_upgrade(SHORT_TIMEOUT).await
                     });
             }
-        } else if !self.holds && log.settings().is_upgrade_held {
+        } else if !self.wants_hold && log.settings().is_upgrade_held {
             self.release(world, Vec::new());
-        } else if self.holds && waiting.is_empty() && self.rng.random_bool(RELEASES) {
-            self.holds = false;
+        } else if self.wants_hold && waiting.is_empty() && self.rng.random_bool(RELEASE_SHARE) {
+            self.wants_hold = false;
         } else if !waiting.is_empty()
             && waiting.iter().all(|id| operator.is_dead(*id))
             && self.rng.random()
         {
-            self.holds = false;
+            self.wants_hold = false;
             self.release(world, waiting.into_iter().map(NodeId).collect());
         } else if self.may_downgrade
-            && (self.is_proposed || !self.is_healed && self.rng.random_bool(downgrade_share))
+            && (self.is_version_proposed
+                || !self.is_healed && self.rng.random_bool(downgrade_share))
         {
             let Some(&id) = upgraded.choose(&mut self.rng) else {
                 return;
             };
-            if install(options, world, operator, id, OLD) {
+            if install(options, world, operator, id, OLD_BINARY) {
                 // One refusal is enough; more would keep the new version from being used.
                 self.downgraded = Some(id);
-                self.may_downgrade = !self.is_proposed;
+                self.may_downgrade = !self.is_version_proposed;
             } else if self.is_healed {
                 // The group may be unable to lose a node until a dead member is replaced.
                 self.upgrade_one(options, world, operator, &waiting);
             }
         } else if options.upgrade.at_once
             && options.disks.is_durable()
-            && self.rng.random_bool(AT_ONCE)
+            && self.rng.random_bool(UPGRADE_ALL_SHARE)
         {
             self.upgrade_all(world, operator, members, &waiting);
         } else {
@@ -268,7 +276,7 @@ impl Rollout {
     ) {
         members.retain(|id| world.node(*id).is_some() && operator.may_restart(world, *id));
         // Restarts that upgrade nothing would repeat forever and prevent recovery.
-        if self.is_proposed || !members.iter().any(|id| waiting.contains(id)) {
+        if self.is_version_proposed || !members.iter().any(|id| waiting.contains(id)) {
             return;
         }
 
@@ -276,7 +284,7 @@ impl Rollout {
             world.node_mut(id).kill();
         }
         for id in members {
-            world.host_mut(id).settings_mut().program = NEW;
+            world.host_mut(id).settings_mut().program = NEW_BINARY;
             world.node_mut(id).start();
         }
     }
@@ -289,7 +297,7 @@ impl Rollout {
         self.excluded.extend(&without);
         self.terminal
             .start(world, "upgrade release", None, async move |operator| {
-                _ = operator.release_upgrade(&without, BRIEFLY).await;
+                _ = operator.release_upgrade(&without, SHORT_TIMEOUT).await;
             });
     }
 
@@ -305,7 +313,7 @@ impl Rollout {
             world
                 .host(*id)
                 .member()
-                .is_none_or(|member| !self.ready.contains(&member))
+                .is_none_or(|member| !self.ever_upgraded.contains(&member))
         };
         let untried: Vec<u16> = waiting
             .iter()
@@ -330,7 +338,7 @@ impl Rollout {
         let is_removed =
             operator.is_dead(id) && self.rng.random() && operator.remove_dead(world, id);
         if !is_removed {
-            install(options, world, operator, id, NEW);
+            install(options, world, operator, id, NEW_BINARY);
         }
     }
 }
@@ -344,7 +352,7 @@ fn install(
     id: u16,
     program: usize,
 ) -> bool {
-    if !options.disks.is_durable() || world.host(id).is_gone() {
+    if !options.disks.is_durable() || world.host(id).has_lost_state() {
         let is_replaced = operator.replace(world, id);
         if is_replaced {
             world.host_mut(id).settings_mut().program = program;
@@ -358,18 +366,18 @@ fn install(
     true
 }
 
-fn runs(world: &World, id: u16, program: usize) -> bool {
+fn is_running_binary(world: &World, id: u16, program: usize) -> bool {
     world.node(id).is_some() && world.host(id).program() == program
 }
 
-fn members(node: &Node) -> impl Iterator<Item = u16> {
+fn member_ids(node: &Node) -> impl Iterator<Item = u16> {
     node.membership()
         .members
         .keys()
         .map(|member| member.node().0)
 }
 
-fn is_initialized(node: &Node) -> bool {
+fn has_committed_initial_settings(node: &Node) -> bool {
     node.consensus()
         .log()
         .settings_at(node.consensus().commit())

@@ -23,7 +23,11 @@ const CACHE_LIMITS: [u64; 3] = [70_000, 200_000, 64 << 20];
 
 /// Issues a random settings command and checks its effect. Also gives a random host's next process
 /// session limits that differ from the log's.
-pub(crate) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
+pub(crate) fn change_random_setting(
+    options: &Options,
+    world: &mut World,
+    rng: &mut SmallRng,
+) -> Option<()> {
     // Until the initial settings are committed, any node's configuration could still win.
     let id = world.leader()?;
     let leader = world.node(id).filter(|node| node.cluster().is_complete())?;

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use super::random::Sampler;
 
-const SHARE: f64 = 0.7;
+const RUN_SHARE: f64 = 0.7;
 
 /// How clients form bundles. No other option depends on these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,7 +21,7 @@ pub struct Bundles {
 
 impl Bundles {
     pub(super) fn generate(sampler: Sampler) -> Option<Self> {
-        if !sampler.chance("bundles", SHARE) {
+        if !sampler.chance("bundles", RUN_SHARE) {
             return None;
         }
 
@@ -35,7 +35,7 @@ impl Bundles {
     }
 
     /// Multiplier for each client's operation count, since bundles need enough load to grow.
-    pub(crate) fn load(self) -> usize {
+    pub(crate) fn load_factor(self) -> usize {
         1 + self.burst / 16
     }
 }
@@ -52,7 +52,7 @@ impl fmt::Display for Bundles {
             f,
             "up to {operations_max} operations, from turns of up to {burst}; {} times the \
              operations, uniform {is_uniform}, service time at most {service_time_max:?}",
-            self.load()
+            self.load_factor()
         )
     }
 }

@@ -36,7 +36,7 @@ impl ClientOptions {
             direct_reads: sampler.chance("direct reads", 0.5),
             bundles: Bundles::generate(sampler),
             policy: if sampler.chance("odd policy", 0.1) {
-                *sampler.pick("policy", &POLICIES)
+                *sampler.pick("policy", &UNSUITABLE_POLICIES)
             } else {
                 None
             },
@@ -68,4 +68,4 @@ impl ClientOptions {
     }
 }
 
-const POLICIES: [Option<Policy>; 2] = [Some(Policy::Fixed), Some(Policy::LoadBalanced)];
+const UNSUITABLE_POLICIES: [Option<Policy>; 2] = [Some(Policy::Fixed), Some(Policy::LoadBalanced)];

@@ -31,7 +31,7 @@ impl ClockOptions {
             jump_max: if clients.plain > 0 {
                 Duration::ZERO
             } else {
-                *sampler.pick("jump", &JUMPS)
+                *sampler.pick("jump", &JUMP_LIMITS)
             },
             stall_max: if sampler.chance("stalls", 0.25) {
                 sampler.micros("stall", 1_000..=500_000)
@@ -61,7 +61,7 @@ impl ClockOptions {
 }
 
 /// Choices for `jump_max`. The largest exceeds every timeout.
-const JUMPS: [Duration; 6] = [
+const JUMP_LIMITS: [Duration; 6] = [
     Duration::ZERO,
     Duration::ZERO,
     Duration::ZERO,

@@ -24,7 +24,7 @@ pub struct ClusterOptions {
     /// How long a leader's disk or service may hang before it transfers leadership.
     pub stuck_after: Duration,
     /// Requests carry the cluster id. See
-    /// [`Options::names_cluster`](super::Options::names_cluster).
+    /// [`Options::requires_cluster_id`](super::Options::requires_cluster_id).
     pub cluster_ids: bool,
     /// A second cluster shares the multicast addresses. Requires `cluster_ids`.
     pub neighbour: bool,
@@ -42,7 +42,7 @@ impl ClusterOptions {
             mode: if is_routed(sampler) {
                 Mode::Unreplicated
             } else {
-                mode(sampler)
+                random_mode(sampler)
             },
             replier_choice: *sampler.pick(
                 "replier choice",
@@ -121,7 +121,7 @@ pub(super) fn has_changing_members(sampler: Sampler) -> bool {
     sampler.chance("members", 0.4)
 }
 
-fn mode(sampler: Sampler) -> Mode {
+fn random_mode(sampler: Sampler) -> Mode {
     match *sampler.pick("mode", &MODES) {
         // A separate stream, so that adding this mode didn't change other seeds.
         Mode::Hovercraft if sampler.chance("aggregator", 0.4) => Mode::HovercraftPlusPlus,

@@ -2,7 +2,7 @@ use std::fmt;
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use hovercraft_core::client::AROUND_GATEWAY_AFTER;
+use hovercraft_core::client::GATEWAY_BYPASS_TIMEOUTS;
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::{Choice, RouterConfig};
 use r2p2::client::Route;
@@ -47,7 +47,7 @@ impl FrontendOptions {
                 ..GatewayConfig::default()
             }),
             router: has_router.then(|| RouterConfig {
-                choice: *sampler.pick("router choice", &CHOICES),
+                choice: *sampler.pick("router choice", &WEIGHTED_ROUTER_CHOICES),
                 bound: sampler.range("router bound", 1..=3),
                 credit_deadline: Duration::from_millis(
                     *sampler.pick("router credit", &[20, 100, 1_000]),
@@ -77,7 +77,7 @@ impl FrontendOptions {
             config.client.timeout = ROUTED_TIMEOUT;
         } else if let Some(gateway) = &self.gateway {
             config.gateway = Some(gateway.clone());
-            config.client.unicast_after = AROUND_GATEWAY_AFTER;
+            config.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
         } else {
             return;
         }
@@ -125,7 +125,7 @@ impl FrontendOptions {
     }
 }
 
-const CHOICES: [Choice; 6] = {
+const WEIGHTED_ROUTER_CHOICES: [Choice; 6] = {
     let mut choices = [Choice::Jbsq; 6];
     choices[3] = Choice::ShortestQueue;
     choices[4] = Choice::RoundRobin;

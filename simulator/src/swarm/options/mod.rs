@@ -64,7 +64,7 @@ pub(super) use self::schedule::random_delay;
 pub(super) use self::sessions::ENOUGH_FOR_ALL_REPLIES;
 
 use self::random::percent;
-use self::schedule::FAULTS_MAX;
+use self::schedule::FAULTS_PER_KIND_MAX;
 use super::terminal::{TERMINALS, TERMINALS_WITH_ARCHIVER};
 use crate::WorldConfig;
 use crate::streams::stream;
@@ -72,7 +72,7 @@ use crate::streams::stream;
 /// The smallest group that survives replacing a voter.
 pub(super) const REPLACEABLE_MIN: u16 = 3;
 
-const LISTED_MAX: usize = 12;
+const LISTED_FAULTS_MAX: usize = 12;
 
 /// The options of a run.
 #[derive(Clone, PartialEq, Debug)]
@@ -276,7 +276,7 @@ impl Options {
         self.cluster.spares = 0;
         self.cluster.cluster_ids = false;
         self.disks.speed = None;
-        self.operator.leave_out_changes();
+        self.operator.disable_commands_needing_log();
         // Without a log, every copy of a request opens a session
         // (docs/internals/protocol/sessions.md). A client sends one copy and a gateway up to two,
         // and the extra sessions must not evict the one in use.
@@ -294,9 +294,9 @@ impl Options {
             TERMINALS
         };
         config.records_states = self.archives();
-        config.plain_clients = self.without_sessions();
-        config.node.sessionless_clients = !self.names_cluster();
-        config.client.needs_cluster = self.names_cluster();
+        config.plain_clients = self.sessionless_clients();
+        config.node.sessionless_clients = !self.requires_cluster_id();
+        config.client.needs_cluster = self.requires_cluster_id();
 
         // With `Fixed`, every copy of a read is direct, but only a log entry can reject a read that
         // the active version doesn't support.
@@ -347,14 +347,14 @@ impl Options {
     pub fn faults(&self) -> Vec<Fault> {
         let mut faults: Vec<Fault> = FaultKind::ALL
             .iter()
-            .flat_map(|kind| self.faults_of(*kind))
+            .flat_map(|kind| self.generate_faults(*kind))
             .collect();
-        faults.retain(|fault| self.schedule.keeps(fault.id));
+        faults.retain(|fault| self.schedule.allows(fault.id));
         faults.sort_by_key(|fault| (fault.at, fault.id));
         faults
     }
 
-    fn faults_of(&self, kind: FaultKind) -> Vec<Fault> {
+    fn generate_faults(&self, kind: FaultKind) -> Vec<Fault> {
         let ScheduleOptions {
             fault_time,
             fault_every,
@@ -408,7 +408,7 @@ impl Options {
 
     fn faults_max(&self, kind: FaultKind) -> u32 {
         let up_to = |count: u32, is_enabled: bool| if is_enabled { count } else { 0 };
-        let unlimited_if = |is_enabled: bool| up_to(FAULTS_MAX, is_enabled);
+        let unlimited_if = |is_enabled: bool| up_to(FAULTS_PER_KIND_MAX, is_enabled);
         match kind {
             FaultKind::Split => unlimited_if(self.partitions.splits),
             FaultKind::OneWay => unlimited_if(self.partitions.one_way),
@@ -521,7 +521,7 @@ impl Options {
     }
 
     /// Returns the number of sessionless clients. Behind a router, that's all of them.
-    pub fn without_sessions(&self) -> usize {
+    pub fn sessionless_clients(&self) -> usize {
         match self.router() {
             Some(_) => self.clients.count(),
             None => self.clients.plain,
@@ -529,7 +529,7 @@ impl Options {
     }
 
     /// Returns the service time per request during the fault phase.
-    pub fn time_of_service(&self) -> Duration {
+    pub fn service_time(&self) -> Duration {
         let time_max = self
             .clients
             .bundles
@@ -636,12 +636,12 @@ impl Options {
     /// Returns whether clocks leap during the faults. Never with sessionless clients, because nodes
     /// would forget requests that still have copies in flight.
     pub fn has_leaps(&self) -> bool {
-        self.clocks.leaps && self.without_sessions() == 0
+        self.clocks.leaps && self.sessionless_clients() == 0
     }
 
     /// Returns whether requests must carry the cluster id, which sessionless clients can't.
-    pub fn names_cluster(&self) -> bool {
-        self.cluster.cluster_ids && self.without_sessions() == 0
+    pub fn requires_cluster_id(&self) -> bool {
+        self.cluster.cluster_ids && self.sessionless_clients() == 0
     }
 
     /// Returns how many entries nodes keep in memory. Runs with install crashes keep few, so that
@@ -706,8 +706,11 @@ impl Options {
                 "upgrade-at-once",
                 self.upgrades() && self.upgrade.at_once && self.disks.is_durable(),
             ),
-            ("cluster-ids", self.names_cluster()),
-            ("neighbour", self.cluster.neighbour && self.names_cluster()),
+            ("cluster-ids", self.requires_cluster_id()),
+            (
+                "neighbour",
+                self.cluster.neighbour && self.requires_cluster_id(),
+            ),
             ("seals", self.security.seals),
             ("replays", self.security.seals && self.security.replays),
             (
@@ -723,7 +726,7 @@ impl Options {
             ("slow-services", self.service.slowdowns),
             ("service-time", !self.service.time.is_zero()),
             ("wrong-dates", self.clocks.wrong_dates),
-            ("batches", self.network.turn.is_some()),
+            ("batches", self.network.read_interval.is_some()),
             ("small-buffers", self.limits.small_buffers),
             ("closes", self.sessions.closes > 0.0),
             ("keep-alives", self.sessions.own_expiry.is_some()),
@@ -759,7 +762,7 @@ impl Options {
 
     fn describe_schedule(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let faults = self.faults();
-        if faults.len() > LISTED_MAX {
+        if faults.len() > LISTED_FAULTS_MAX {
             return writeln!(f, "schedule   {} faults", faults.len());
         }
         if faults.is_empty() {
@@ -806,7 +809,7 @@ mod tests {
     use crate::swarm::seeds::variation;
 
     #[test]
-    fn a_seed_always_draws_the_same_options() {
+    fn a_seed_always_generates_the_same_options() {
         assert_eq!(Options::generate(7), Options::generate(7));
         assert_ne!(
             Options::generate(7).to_string(),
@@ -829,7 +832,7 @@ mod tests {
     }
 
     #[test]
-    fn drawn_options_stay_within_the_guarantees_of_the_protocol() {
+    fn generated_options_stay_within_the_guarantees_of_the_protocol() {
         for seed in 0..2_000 {
             let options = Options::generate(seed);
             assert!((1..=9).contains(&options.cluster.nodes));

@@ -14,7 +14,7 @@ pub struct NetworkOptions {
     /// Nodes receive their own multicasts.
     pub loopback: bool,
     /// If set, nodes read datagrams in batches at this interval.
-    pub turn: Option<Duration>,
+    pub read_interval: Option<Duration>,
     /// Additional loss rate for each receiving node.
     pub receiver_loss: Vec<f64>,
     /// A slow node and its processing time per datagram.
@@ -45,11 +45,11 @@ impl NetworkOptions {
         };
 
         Self {
-            links: links(sampler),
+            links: random_links(sampler),
             unicast: sampler.chance("unicast", 0.3),
             // Rare, because each looped-back datagram costs a step only to be ignored.
             loopback: sampler.chance("loopback", 0.2),
-            turn: sampler
+            read_interval: sampler
                 .chance("batches", 0.4)
                 .then(|| sampler.micros("turn", 20..=500)),
             receiver_loss: (1..=nodes).map(loss_of).collect(),
@@ -87,7 +87,7 @@ impl NetworkOptions {
         config.unicast = self.unicast;
         config.loopback = self.loopback;
         config.client.remote = self.nats || self.multicast_failures;
-        if let Some(turn) = self.turn {
+        if let Some(turn) = self.read_interval {
             config.network.processing = turn;
             config.read_batch_max = 64;
         }
@@ -117,9 +117,9 @@ impl NetworkOptions {
     }
 }
 
-fn links(sampler: Sampler) -> NetworkConfig {
+fn random_links(sampler: Sampler) -> NetworkConfig {
     let mut network = NetworkConfig {
-        latency: latency(sampler),
+        latency: random_latency(sampler),
         in_order: sampler.chance("in order", 0.3),
         loss: sampler.share("loss", 0.2),
         duplicate: sampler.share("duplicate", 0.2),
@@ -148,7 +148,7 @@ fn links(sampler: Sampler) -> NetworkConfig {
     network
 }
 
-fn latency(sampler: Sampler) -> Latency {
+fn random_latency(sampler: Sampler) -> Latency {
     let min = sampler.micros("latency", 1..=50);
     match sampler.range("latency's shape", 0..10) {
         0 => Latency::Constant(min),

@@ -49,7 +49,7 @@ impl OperatorOptions {
         }
     }
 
-    pub(super) fn leave_out_changes(&mut self) {
+    pub(super) fn disable_commands_needing_log(&mut self) {
         self.joins = false;
         self.leaves = false;
         self.replaces = false;

@@ -20,7 +20,7 @@ pub struct ProcessOptions {
     /// Snapshot steps, WAL reads, node starts and client applications are sometimes slow.
     pub slow_steps: bool,
     /// How reliably nodes detect that a peer has exited.
-    pub ends: ExitDetectionConfig,
+    pub exit_detection: ExitDetectionConfig,
     /// Connections break although both processes are alive.
     pub breaks: bool,
     /// The initial members start at different times.
@@ -50,7 +50,7 @@ impl ProcessOptions {
             crashes: sampler.chance("crashes", 0.7),
             pauses: sampler.chance("pauses", 0.4),
             slow_steps: sampler.chance("slow steps", if needs_snapshots { 0.5 } else { 0.1 }),
-            ends: ExitDetectionConfig {
+            exit_detection: ExitDetectionConfig {
                 late: sampler.share("late ends", 1.0),
                 never: sampler.share("unknown ends", 1.0),
             },
@@ -67,7 +67,7 @@ impl ProcessOptions {
         disks: &DiskOptions,
         fault_time: Duration,
     ) {
-        config.exit_detection = self.ends;
+        config.exit_detection = self.exit_detection;
         if self.late_starts && cluster.is_replicated() {
             // A diskless initial member that dies during startup is lost to its group.
             let crashes = if disks.is_durable() {
@@ -87,8 +87,8 @@ impl ProcessOptions {
         writeln!(
             f,
             "exits      noticed late by {}, never by {}; connections break {}",
-            percent(self.ends.late),
-            percent(self.ends.never),
+            percent(self.exit_detection.late),
+            percent(self.exit_detection.never),
             self.breaks
         )
     }

@@ -13,7 +13,7 @@ use rand::rngs::SmallRng;
 use super::fault_kinds::{FaultId, LastingFault};
 use super::random::Sampler;
 
-pub(super) const FAULTS_MAX: u32 = 1_000;
+pub(super) const FAULTS_PER_KIND_MAX: u32 = 1_000;
 
 /// Duration and pace of the fault phase.
 #[derive(Clone, PartialEq, Debug)]
@@ -35,14 +35,14 @@ impl ScheduleOptions {
             fault_every: sampler.micros("fault every", 5_000..=150_000),
             only: None,
             lasting: if has_lasting_fault(sampler) {
-                *sampler.pick("lasting fault", &LASTING)
+                *sampler.pick("lasting fault", &WEIGHTED_LASTING_FAULTS)
             } else {
                 None
             },
         }
     }
 
-    pub(super) fn keeps(&self, id: FaultId) -> bool {
+    pub(super) fn allows(&self, id: FaultId) -> bool {
         self.only.as_ref().is_none_or(|only| only.contains(&id))
     }
 }
@@ -51,7 +51,7 @@ pub(super) fn has_lasting_fault(sampler: Sampler) -> bool {
     sampler.chance("lasting", 0.4)
 }
 
-const LASTING: [Option<LastingFault>; 7] = [
+const WEIGHTED_LASTING_FAULTS: [Option<LastingFault>; 7] = [
     Some(LastingFault::Deaf),
     Some(LastingFault::Deaf),
     Some(LastingFault::NoMulticast),

@@ -11,7 +11,7 @@ use crate::WorldConfig;
 pub(crate) const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 
 /// Longer than any run.
-const LONG: Duration = Duration::from_secs(600);
+const LONG_EXPIRY: Duration = Duration::from_secs(600);
 
 /// Session limits and lifetimes.
 #[derive(Clone, PartialEq, Debug)]
@@ -43,7 +43,7 @@ impl SessionOptions {
             expiry: if are_short {
                 sampler.micros("expiry", 20_000..=300_000)
             } else {
-                LONG
+                LONG_EXPIRY
             },
             // With fewer sessions than clients, they would evict each other forever.
             count_max: if sampler.chance("few sessions", 0.1) {
@@ -69,8 +69,8 @@ impl SessionOptions {
     }
 
     pub(super) fn short_expiry(&self) -> Option<Duration> {
-        let expiry = self.own_expiry.unwrap_or(LONG).min(self.expiry);
-        (expiry < LONG).then_some(expiry)
+        let expiry = self.own_expiry.unwrap_or(LONG_EXPIRY).min(self.expiry);
+        (expiry < LONG_EXPIRY).then_some(expiry)
     }
 
     pub(super) fn configure(&self, config: &mut WorldConfig) {

@@ -9,7 +9,7 @@ use hovercraft_core::config::SnapshotLimits;
 
 use super::random::Sampler;
 
-const SHARE: f64 = 0.25;
+const RUN_SHARE: f64 = 0.25;
 
 /// When durable nodes checkpoint their tables. No other option depends on these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,7 +22,7 @@ pub struct Tables {
 
 impl Tables {
     pub(super) fn generate(sampler: Sampler) -> Option<Self> {
-        if !sampler.chance("tables", SHARE) {
+        if !sampler.chance("tables", RUN_SHARE) {
             return None;
         }
 

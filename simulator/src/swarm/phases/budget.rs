@@ -19,24 +19,24 @@ use crate::world::{Sent, Traffic};
 /// Allowance for imprecise timers, and for timeouts that fire just before the reply arrives.
 const SLACK: f64 = 1.25;
 /// Interval of state hashes, and of announcements to a gateway or router.
-pub(super) const ANNOUNCED_EVERY: Duration = Duration::from_millis(250);
-const ASKED_EVERY: Duration = Duration::from_millis(100);
-const PROBED_EVERY: Duration = Duration::from_millis(400);
-const KEEP_ALIVES: u32 = 4;
+pub(super) const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(400);
+const KEEP_ALIVES_PER_EXPIRY: u32 = 4;
 /// Size of a message without payload: header, envelope and a dozen numbers.
-const SHORT_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 12 * 8;
-const MEMBER_LEN: usize = 64;
+const EMPTY_MESSAGE_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 12 * 8;
+const BYTES_PER_MEMBER: usize = 64;
 
-const IDLE_TICKS: u32 = 50;
+const IDLE_MEASUREMENT_TICKS: u32 = 50;
 /// Deadline for traffic to fall to the idle level. A follower may wait 7 s for a snapshot.
-const IDLE_WITHIN: Duration = Duration::from_secs(8);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Waits for traffic to fall to the idle level. `is_impaired` is as in [`Meter::check`].
 pub(super) fn await_idle(world: &mut World, is_impaired: bool) -> checkers::Result {
-    let end = world.now() + IDLE_WITHIN;
+    let end = world.now() + IDLE_TIMEOUT;
     loop {
         let meter = Meter::start(world);
-        world.run_for(world.config().node.timing.tick * IDLE_TICKS);
+        world.run_for(world.config().node.timing.tick * IDLE_MEASUREMENT_TICKS);
         let result = meter.check(world, "an idle cluster", &[], is_impaired);
         if result.is_ok() || world.now() >= end || world.observer().violation().is_some() {
             return result;
@@ -56,7 +56,7 @@ pub struct Meter {
     last: LogIndex,
     messages: u64,
     probes: Vec<u64>,
-    by_forward_ids: Vec<Lengths>,
+    forwarded_operations: Vec<Lengths>,
 }
 
 impl Meter {
@@ -67,16 +67,16 @@ impl Meter {
             sent: world.network().sent(),
             traffic: world.network().traffic().clone(),
             last: last_index(world),
-            messages: messages(world),
+            messages: events_sent(world),
             probes: probes(world).collect(),
-            by_forward_ids: Vec::new(),
+            forwarded_operations: Vec::new(),
         }
     }
 
     /// Budgets for a logged operation that was sent to only one node, so that the others fetch its
     /// body.
     pub(super) fn allow_forward_ids(&mut self, lengths: Lengths) {
-        self.by_forward_ids.push(lengths);
+        self.forwarded_operations.push(lengths);
     }
 
     pub(super) fn sent(&self, world: &World) -> Sent {
@@ -111,16 +111,16 @@ impl Meter {
         for &lengths in operations {
             work = work + prices.operation(lengths);
         }
-        for &lengths in &self.by_forward_ids {
+        for &lengths in &self.forwarded_operations {
             work = work + prices.forward_ids(lengths);
         }
         if prices.mode == Mode::Unreplicated || prices.members <= 1.0 {
             // Without followers, an entry's price doesn't cover the request that opens a session.
             let other_entries =
                 last_index(world).saturating_sub(self.last + operations.len() as u64);
-            work = work + prices.update() * other_entries as f64;
+            work = work + prices.session_update() * other_entries as f64;
         }
-        self.compare(world, what, work, &prices)
+        self.check_budget(world, what, work, &prices)
     }
 
     /// Fails if the traffic since the start exceeds the budget for one node sending another `count`
@@ -134,7 +134,7 @@ impl Meter {
     ) -> checkers::Result {
         let prices = Prices::of(world, true, self.probing_clients(world));
         let per_piece = prices.message(len) + prices.message(0) * 3.0;
-        self.compare(world, what, per_piece * count as f64, &prices)
+        self.check_budget(world, what, per_piece * count as f64, &prices)
     }
 
     fn probing_clients(&self, world: &World) -> usize {
@@ -145,21 +145,27 @@ impl Meter {
     }
 
     /// Returns the datagrams sent per kind, counting a multicast once per receiver.
-    fn kinds(&self, world: &World) -> impl Iterator<Item = (&'static str, u64)> {
+    fn sent_by_kind(&self, world: &World) -> impl Iterator<Item = (&'static str, u64)> {
         let kinds = world.network().traffic().iter().zip(self.traffic.iter());
         kinds.map(|((kind, now), (_, before))| (kind, now.sent - before.sent))
     }
 
-    fn compare(&self, world: &World, what: &str, work: Cost, prices: &Prices) -> checkers::Result {
+    fn check_budget(
+        &self,
+        world: &World,
+        what: &str,
+        work: Cost,
+        prices: &Prices,
+    ) -> checkers::Result {
         let time = world.now().since(self.since);
         let sent = self.sent(world);
         let entries = last_index(world).saturating_sub(self.last);
-        let messages = messages(world).saturating_sub(self.messages);
+        let messages = events_sent(world).saturating_sub(self.messages);
 
         // Budget only for the state hashes actually sent, so that an unused allowance can't hide
         // other traffic.
         let (_, hashes) = self
-            .kinds(world)
+            .sent_by_kind(world)
             .find(|(kind, _)| *kind == "state_hash")
             .expect("`Traffic` has this kind");
         let hashes = prices.message(0) * prices.hashes_max(time, entries).min(hashes as f64);
@@ -170,7 +176,7 @@ impl Meter {
             return Ok(());
         }
 
-        let kinds = self.kinds(world).filter(|(_, count)| *count > 0);
+        let kinds = self.sent_by_kind(world).filter(|(_, count)| *count > 0);
         let kinds: Vec<String> = kinds
             .map(|(kind, count)| format!("{count} {kind}"))
             .collect();
@@ -196,7 +202,7 @@ fn last_index(world: &World) -> LogIndex {
         .unwrap_or(0)
 }
 
-fn messages(world: &World) -> u64 {
+fn events_sent(world: &World) -> u64 {
     (1..=world.hosts())
         .filter_map(|id| world.applier(id))
         .map(|applier| applier.counters().messages_sent)
@@ -212,7 +218,7 @@ fn probes(world: &World) -> impl Iterator<Item = u64> {
 
 /// Returns how often a periodic timer can fire within `time`, given that clocks run up to 10% fast
 /// and it may fire at the very start.
-fn firings(time: Duration, every: Duration) -> f64 {
+fn firings_max(time: Duration, every: Duration) -> f64 {
     (1.1 * time.div_duration_f64(every)).ceil()
 }
 
@@ -265,8 +271,8 @@ struct Prices {
     frontends: f64,
     /// Replies per request: 2 if a direct copy may execute before the gateway's copy arrives.
     answers: f64,
-    clients: f64,
-    probing: f64,
+    session_clients: f64,
+    probing_clients: f64,
     own_expiry: Option<Duration>,
 }
 
@@ -335,22 +341,22 @@ impl Prices {
             to_nodes: frontends + 1.0 + if has_copies { receivers } else { 0.0 },
             frontends,
             answers: 1.0 + one_if(has_copies && config.gateway.is_some()),
-            clients: config.clients.saturating_sub(config.plain_clients) as f64,
-            probing: probing as f64,
+            session_clients: config.clients.saturating_sub(config.plain_clients) as f64,
+            probing_clients: probing as f64,
             own_expiry: config.client.session_expiry,
         }
     }
 
     fn message(&self, len: usize) -> Cost {
-        let datagrams = len.div_ceil(self.packet_max - SHORT_LEN).max(1);
+        let datagrams = len.div_ceil(self.packet_max - EMPTY_MESSAGE_LEN).max(1);
         Cost {
             datagrams: datagrams as f64,
-            bytes: (len + datagrams * (SHORT_LEN + self.seal_len)) as f64,
+            bytes: (len + datagrams * (EMPTY_MESSAGE_LEN + self.seal_len)) as f64,
         }
     }
 
-    fn list(&self) -> Cost {
-        self.message(MEMBER_LEN * self.members as usize)
+    fn member_list(&self) -> Cost {
+        self.message(BYTES_PER_MEMBER * self.members as usize)
     }
 
     /// One message with `len` bytes of entries from the leader to all followers, plus their
@@ -358,7 +364,7 @@ impl Prices {
     fn round(&self, len: usize) -> Cost {
         let direct = self.message(len) * self.to_group + self.message(0) * (self.running - 1.0);
         // The aggregator forwards an Append and announces its commit.
-        let aggregated = self.message(len) + self.list() * self.to_group;
+        let aggregated = self.message(len) + self.member_list() * self.to_group;
         match self.mode {
             Mode::Unreplicated => Cost::default(),
             Mode::Raft if len > 0 => direct + self.message(len) * (self.members - 1.0),
@@ -369,28 +375,29 @@ impl Prices {
 
     /// Heartbeats, announcements, elections and keep-alives within `time`.
     fn idle(&self, time: Duration) -> Cost {
-        let times = |every| firings(time, every);
+        let times = |every| firings_max(time, every);
         let others = self.members - 1.0;
-        let announcements = self.message(0) * others + self.list() * self.frontends;
+        let announcements = self.message(0) * others + self.member_list() * self.frontends;
         // A leaderless node asks for votes and the membership, and every member answers.
         let queries = (self.message(0) * 2.0 * others) * times(self.timing.election_min())
-            + (self.message(0) + self.list()) * others * times(ASKED_EVERY);
+            + (self.message(0) + self.member_list()) * others * times(QUERY_INTERVAL);
         let has_log = f64::from(u8::from(self.mode != Mode::Unreplicated));
         let keep_alives = self
             .own_expiry
-            .map_or(0.0, |expiry| times(expiry / KEEP_ALIVES));
+            .map_or(0.0, |expiry| times(expiry / KEEP_ALIVES_PER_EXPIRY));
 
         self.round(0) * times(self.timing.tick * Timing::HEARTBEAT_TICKS as u32)
-            + announcements * self.running * times(ANNOUNCED_EVERY)
+            + announcements * self.running * times(ANNOUNCE_INTERVAL)
             + queries * self.strays * has_log
-            + self.update() * self.clients * keep_alives
+            + self.session_update() * self.session_clients * keep_alives
     }
 
     /// Path probes within `time`. A client probes the group and each node, and each node replies
     /// with the membership.
     fn probes(&self, time: Duration) -> Cost {
-        let probes = self.message(0) * (1.0 + self.running) + self.list() * 2.0 * self.running;
-        probes * self.probing * firings(time, PROBED_EVERY)
+        let probes =
+            self.message(0) * (1.0 + self.running) + self.member_list() * 2.0 * self.running;
+        probes * self.probing_clients * firings_max(time, PROBE_INTERVAL)
     }
 
     /// Upper bound on the state hash datagrams that new entries add to the periodic ones in
@@ -403,9 +410,10 @@ impl Prices {
         // A node sends a hash after the first entry of each log time period, and after the last
         // entry before a pause, which may predate the measurement
         // (docs/internals/protocol/divergence.md#replicas-that-differ).
-        let new_hashes = (2.0 * firings(time, ANNOUNCED_EVERY) + 1.0).min(entries as f64 + 1.0);
+        let new_hashes =
+            (2.0 * firings_max(time, ANNOUNCE_INTERVAL) + 1.0).min(entries as f64 + 1.0);
         // A follower sends an empty hash to report that it has stored more.
-        let stored_reports = firings(time, self.timing.election_min());
+        let stored_reports = firings_max(time, self.timing.election_min());
         self.running * (new_hashes * (self.members - 1.0) + stored_reports * self.to_group)
     }
 
@@ -437,11 +445,11 @@ impl Prices {
     }
 
     fn event(&self) -> Cost {
-        self.message(self.packet_max - SHORT_LEN) + self.update()
+        self.message(self.packet_max - EMPTY_MESSAGE_LEN) + self.session_update()
     }
 
     /// One keep-alive or SACK, including its reply and FEEDBACK.
-    fn update(&self) -> Cost {
+    fn session_update(&self) -> Cost {
         self.message(0) * (self.to_nodes + (1.0 + self.frontends) * self.answers)
     }
 }

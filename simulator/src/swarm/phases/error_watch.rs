@@ -13,7 +13,7 @@ use crate::swarm::options::Options;
 /// A subscriber that keeps the current thread's first `error!` event.
 #[derive(Clone, Debug, Default)]
 pub struct ErrorWatch {
-    first: Arc<Mutex<Option<String>>>,
+    first_error: Arc<Mutex<Option<String>>>,
     /// Ignore divergence errors, because the run damages a replica on purpose.
     expects_divergence: bool,
 }
@@ -27,13 +27,13 @@ impl ErrorWatch {
     }
 
     /// Runs `f`, capturing this thread's events. Other subscribers don't see them.
-    pub fn over<T>(&self, f: impl FnOnce() -> T) -> T {
+    pub fn capture<T>(&self, f: impl FnOnce() -> T) -> T {
         tracing::subscriber::with_default(self.clone(), f)
     }
 
     /// Returns the first error, with its message and fields.
-    pub fn first(&self) -> Option<String> {
-        self.first
+    pub fn first_error(&self) -> Option<String> {
+        self.first_error
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
@@ -54,9 +54,12 @@ impl Subscriber for ErrorWatch {
             return;
         }
 
-        let mut first = self.first.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut first = self
+            .first_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         first.get_or_insert_with(|| {
-            let mut text = Text(event.metadata().target().to_owned());
+            let mut text = EventLine(event.metadata().target().to_owned());
             event.record(&mut text);
             text.0
         });
@@ -76,9 +79,9 @@ impl Subscriber for ErrorWatch {
     fn exit(&self, _: &Id) {}
 }
 
-struct Text(String);
+struct EventLine(String);
 
-impl Visit for Text {
+impl Visit for EventLine {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         _ = match field.name() {
             "message" => write!(self.0, ": {value:?}"),
@@ -94,16 +97,16 @@ mod tests {
     #[test]
     fn the_first_error_is_kept_with_its_fields() {
         let watch = ErrorWatch::default();
-        let result = watch.over(|| {
+        let result = watch.capture(|| {
             tracing::warn!("a warning");
-            assert_eq!(watch.first(), None);
+            assert_eq!(watch.first_error(), None);
             tracing::error!(index = 7, "first failure");
             tracing::error!("second failure");
             8
         });
         assert_eq!(result, 8);
         tracing::error!("outside the watched call");
-        let first = watch.first().unwrap();
+        let first = watch.first_error().unwrap();
         assert!(
             first.contains("first failure")
                 && first.contains("index=7")

@@ -36,7 +36,7 @@ use crate::recording::{Recording, RecordingConfig};
 use crate::world::Program;
 use crate::{World, WorldConfig, panics};
 
-const STRAGGLERS_ARRIVED: Duration = Duration::from_millis(200);
+const STRAGGLER_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// Extra phases that follow each clean run, on clusters of their own.
 ///
@@ -63,7 +63,7 @@ pub trait FurtherPhases: Sync {
     ) -> Option<Recording>;
 }
 
-const OPERATIONS_AFTER: usize = 3;
+const OPERATIONS_AFTER_FAULTS: usize = 3;
 
 const OPERATIONS_AFTER_UPGRADE: usize = 8;
 
@@ -91,12 +91,12 @@ pub(crate) fn run_plan(
         };
         let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
         let world = world.insert(observed_world(options, config, plan, &logs));
-        let unrecovered = watch.over(|| run_phases(options, world, workload, &watch));
+        let unrecovered = watch.capture(|| run_phases(options, world, workload, &watch));
         judge_run(options, world, workload, plan, &watch, unrecovered)
     });
 
     // A bug in the service explains any other failure, even a panic.
-    let service_bug = panics::catch(|| judge::found_in_logs(plan, &logs))
+    let service_bug = panics::catch(|| judge::explain_first_finding(plan, &logs))
         .ok()
         .flatten();
     let verdict = match service_bug {
@@ -124,7 +124,7 @@ pub(crate) fn run_plan(
         failovers: world.map_or(Vec::new(), |world| world.observer().failovers().to_vec()),
         time: world.map_or(Duration::ZERO, |world| world.now().since(Instant::ZERO)),
         operations: workload.map_or(0, Workload::executed_count),
-        answered: workload.map_or(0, |workload| workload.answered),
+        answered: workload.map_or(0, |workload| workload.successful_replies),
         exercised: panics::catch(|| Exercised::of(plan, &logs)).unwrap_or_default(),
         recent: world.map_or(Vec::new(), |world| {
             world.observer().recent().map(ToString::to_string).collect()
@@ -140,7 +140,7 @@ pub(crate) fn run_plan(
 
 /// Returns options and a plan that agree on whether the run has an upgrade.
 fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
-    let plan = plan.of_run(options);
+    let plan = plan.for_run(options);
     let old = if options.upgrades() {
         plan.old.clone()
     } else {
@@ -185,7 +185,7 @@ fn observed_world(
         let plan = plan.clone();
         let logs = logs.clone();
         let make = Box::new(move |id| Box::new(Observed::new(plan.clone(), age, &logs, id)) as _);
-        let program = Program::erased(
+        let program = Program::from_parts(
             make,
             build.versions().clone(),
             build.classifier(),
@@ -211,7 +211,7 @@ fn run_phases(
     run_faults(options, world, workload, &mut injector, watch);
     injector.heal(options, world);
 
-    workload.finish(world, OPERATIONS_AFTER);
+    workload.finish(world, OPERATIONS_AFTER_FAULTS);
     if let Some(what) = recover(options, world, workload, &mut injector, watch) {
         return Some(what);
     }
@@ -280,8 +280,8 @@ fn run_faults(
         workload.read_locally(world);
 
         let next = end
-            .min(injector.next())
-            .min(workload.next())
+            .min(injector.next_change_at())
+            .min(workload.next_action_at())
             .min(world.now() + POLL_INTERVAL);
         advance(world, next);
     }
@@ -303,10 +303,10 @@ fn recover(
         options.schedule.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
     let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
     let end = world.now() + bound;
-    let restore_data_at = world.now() + damage::HELP_AFTER;
+    let restore_data_at = world.now() + damage::UNAIDED_RECOVERY_TIMEOUT;
     // A router may still list a dead worker whose goodbye is in flight.
     let earliest_end = if options.router().is_some() {
-        world.now() + STRAGGLERS_ARRIVED
+        world.now() + STRAGGLER_DELAY_MAX
     } else {
         world.now()
     };
@@ -320,8 +320,8 @@ fn recover(
             damage::return_lost_data(world, injector.affected());
         }
         let are_clients_served =
-            workload.outstanding(options) == 0 && workload.next() == Instant::FAR_FUTURE;
-        disk_space::apply_remedy(world, injector.affected(), are_clients_served);
+            workload.outstanding(options) == 0 && workload.next_action_at() == Instant::FAR_FUTURE;
+        disk_space::free_space_if_needed(world, injector.affected(), are_clients_served);
 
         if let Some(what) = stable_leader.overdue_request(world, options.cluster.tick) {
             return Some(what);
@@ -330,7 +330,9 @@ fn recover(
         if (unrecovered.is_none() && world.now() >= earliest_end) || world.now() >= end {
             break;
         }
-        let next = end.min(workload.next()).min(world.now() + POLL_INTERVAL);
+        let next = end
+            .min(workload.next_action_at())
+            .min(world.now() + POLL_INTERVAL);
         advance(world, next);
     }
 
@@ -357,7 +359,7 @@ fn reasons_not_ready(world: &World) -> String {
 
 fn is_clean(world: &World, workload: &Workload, watch: &ErrorWatch) -> bool {
     world.observer().violation().is_none()
-        && watch.first().is_none()
+        && watch.first_error().is_none()
         && !workload.logs.have_failed()
 }
 
@@ -379,7 +381,7 @@ fn judge_run(
     if let Some(violation) = world.observer().violation() {
         return Verdict::Safety(violation.clone());
     }
-    if let Some(what) = watch.first() {
+    if let Some(what) = watch.first_error() {
         return Verdict::Safety(Violation::ErrorLogged { what });
     }
     if let Some(invalid_reply) = &workload.invalid_reply {

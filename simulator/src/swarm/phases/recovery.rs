@@ -40,7 +40,7 @@ impl StableLeader {
         }
 
         let oldest = node.unordered().in_arrival_order().next()?;
-        let waited = now.since(oldest.at.max(self.since));
+        let waited = now.since(oldest.inserted_at.max(self.since));
         if waited < WAIT_MAX.max(tick * WAIT_TICKS_MAX) {
             return None;
         }
@@ -58,7 +58,7 @@ pub(super) fn unfinished(
     injector: &Injector,
 ) -> Option<String> {
     let outstanding = workload.outstanding(options);
-    if outstanding > 0 || workload.next() < Instant::FAR_FUTURE {
+    if outstanding > 0 || workload.next_action_at() < Instant::FAR_FUTURE {
         return Some(format!("{outstanding} operations have not ended"));
     }
     if let Some(what) = unfinished_frontend(world) {

@@ -15,7 +15,7 @@ use r2p2::client::{Class, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
 
-use super::budget::{ANNOUNCED_EVERY, Meter};
+use super::budget::{ANNOUNCE_INTERVAL, Meter};
 use crate::streams::stream;
 use crate::swarm::options::{LastingFault, Options};
 use crate::swarm::service::operation::Operation;
@@ -30,14 +30,14 @@ const IDLE_TIME: Duration = Duration::from_millis(60);
 const DATE_ERROR_MAX: Duration = Duration::from_millis(200);
 
 /// Deadline for an operation. Generous, because a read may first go to a node that's gone.
-const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
-const SURVIVED_WITHIN: Duration = Duration::from_secs(1);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Deadline for the first operation after nodes have moved, and for a snapshot.
-const FOUND_WITHIN: Duration = Duration::from_secs(5);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-const AT_DEATH: usize = 3;
+const CLIENTS_DURING_FAILOVER: usize = 3;
 
 /// Runs the steady-state check. `affected` are the nodes with a lasting fault.
 pub(super) fn run(
@@ -65,8 +65,8 @@ pub(super) fn relearn_addresses(
     }
 
     let mut steady_state = SteadyStateCheck::new(options, world, workload, false);
-    world.run_for(ANSWERED_WITHIN);
-    for client in options.without_sessions()..world.clients().count() {
+    world.run_for(REPLY_TIMEOUT);
+    for client in options.sessionless_clients()..world.clients().count() {
         let is_sent = steady_state
             .workload
             .probe(world, client, Class::Write)
@@ -78,12 +78,16 @@ pub(super) fn relearn_addresses(
                 .network_mut()
                 .lose_when(move |flight| flight.to == Party::Client(client));
             let before = world.client(client).counters().timeouts;
-            world.run_until(FOUND_WITHIN, |world| {
+            world.run_until(RECOVERY_TIMEOUT, |world| {
                 world.client(client).counters().timeouts > before
             });
             world.network_mut().remove_rule(rule);
         }
-        if is_sent && steady_state.outcome(world, client, FOUND_WITHIN).is_none() {
+        if is_sent
+            && steady_state
+                .await_outcome(world, client, RECOVERY_TIMEOUT)
+                .is_none()
+        {
             return Err(format!(
                 "client {client} gets no reply after addresses have changed"
             ));
@@ -97,8 +101,8 @@ struct SteadyStateCheck<'a> {
     workload: &'a mut Workload,
     /// Whether there is no lasting fault.
     is_healthy: bool,
-    losing: Option<RetransmissionLoss>,
-    refused_before: u64,
+    retransmission_loss: Option<RetransmissionLoss>,
+    refused_feedback_at_start: u64,
 }
 
 struct RetransmissionLoss {
@@ -113,7 +117,7 @@ struct TrafficBaseline {
 }
 
 fn refused_feedback(world: &World) -> u64 {
-    world.tally().counted("feedback_refused")
+    world.tally().get("feedback_refused")
 }
 
 type Result = std::result::Result<(), String>;
@@ -129,8 +133,8 @@ impl<'a> SteadyStateCheck<'a> {
             options,
             workload,
             is_healthy,
-            losing: None,
-            refused_before: refused_feedback(world),
+            retransmission_loss: None,
+            refused_feedback_at_start: refused_feedback(world),
         }
     }
 
@@ -141,7 +145,7 @@ impl<'a> SteadyStateCheck<'a> {
             // A new gateway rejects FEEDBACK from a node with a wrong clock until that node
             // announces itself (docs/internals/protocol/keys.md).
             if self.options.security.seals && self.options.security.protector_clocks {
-                world.run_for(ANNOUNCED_EVERY);
+                world.run_for(ANNOUNCE_INTERVAL);
             }
             // A late packet of a large request holds a credit until its deadline.
             let is_free = |world: &mut World| {
@@ -154,8 +158,8 @@ impl<'a> SteadyStateCheck<'a> {
 
         // A node that lagged keeps old requests until they expire. If it became leader, it would
         // order them ahead of the check's requests.
-        let end = world.now() + self.options.limits.order_age_max * 4 + ANSWERED_WITHIN;
-        while let Some(id) = holds_requests(world)
+        let end = world.now() + self.options.limits.order_age_max * 4 + REPLY_TIMEOUT;
+        while let Some(id) = node_with_unordered_requests(world)
             && self.is_healthy
             && world.observer().violation().is_none()
         {
@@ -168,7 +172,9 @@ impl<'a> SteadyStateCheck<'a> {
         // A follower may still have to fetch a request that reached the leader through ForwardIds.
         // Keep that traffic out of the check.
         let has_followers = self.is_healthy && self.options.cluster.mode != Mode::Unreplicated;
-        if has_followers && lagging(world, |leader| leader.consensus().log().last()).is_some() {
+        if has_followers
+            && find_lagging_member(world, |leader| leader.consensus().log().last()).is_some()
+        {
             world.run_for(IDLE_TIME);
             await_followers(world)?;
             world.run_for(IDLE_TIME);
@@ -181,14 +187,14 @@ impl<'a> SteadyStateCheck<'a> {
     fn run(&mut self, world: &mut World) -> Result {
         self.quiesce(world)?;
 
-        let elections_before = elections(world);
+        let elections_before = election_counts(world);
         let baseline = TrafficBaseline {
             meter: Meter::start(world),
             operations: self.workload.operations.len(),
             setbacks: setbacks(world, self.is_healthy),
         };
         // The check's reads also release earlier direct reads that still wait for a read index.
-        let has_earlier_work = holds_direct_reads(world);
+        let has_earlier_work = has_pending_direct_reads(world);
 
         // In `raft` mode a sessionless client can't find the leader, because it never retries.
         let first = if self.options.cluster.mode == Mode::Raft {
@@ -197,11 +203,11 @@ impl<'a> SteadyStateCheck<'a> {
             0
         };
         for client in first..world.clients().count() {
-            self.call(world, client, Class::Write)?;
-            self.call(world, client, Class::Read)?;
+            self.check_operation(world, client, Class::Write)?;
+            self.check_operation(world, client, Class::Read)?;
         }
 
-        let new_elections: u64 = elections(world)
+        let new_elections: u64 = election_counts(world)
             .iter()
             .zip(elections_before)
             .map(|(now, before)| now.saturating_sub(before))
@@ -220,14 +226,14 @@ impl<'a> SteadyStateCheck<'a> {
         }
         self.check_date(world)?;
         // Timers and keep-alives create new work now and then.
-        if !world.run_until(ANSWERED_WITHIN, |world| no_leaks(world).is_ok()) {
-            return no_leaks(world);
+        if !world.run_until(REPLY_TIMEOUT, |world| check_no_leaks(world).is_ok()) {
+            return check_no_leaks(world);
         }
 
         // The quorum may need every follower.
         await_followers(world)?;
         if self.can_lose_leader(world) {
-            await_permission(world)?;
+            await_can_stop(world)?;
             self.lose_leader(world)?;
         }
         Ok(())
@@ -271,14 +277,14 @@ impl<'a> SteadyStateCheck<'a> {
 
     fn drop_retransmissions(&mut self, world: &mut World) {
         self.allow_retransmissions(world);
-        self.losing = Some(RetransmissionLoss {
+        self.retransmission_loss = Some(RetransmissionLoss {
             rule: lose_retransmissions(world),
             setbacks: setbacks(world, self.is_healthy),
         });
     }
 
     fn allow_retransmissions(&mut self, world: &mut World) {
-        if let Some(loss) = self.losing.take() {
+        if let Some(loss) = self.retransmission_loss.take() {
             world.network_mut().remove_rule(loss.rule);
         }
     }
@@ -289,7 +295,7 @@ impl<'a> SteadyStateCheck<'a> {
         self.workload.check_sessions(self.options, world);
         let previous_context = self.workload.sessions.last_context();
         let first_operation = self.workload.operations.len();
-        self.call(world, world.clients().count() - 1, Class::Write)?;
+        self.check_operation(world, world.clients().count() - 1, Class::Write)?;
         self.workload.check_sessions(self.options, world);
 
         // The service never sees a write from a client with another interface, or one answered by
@@ -319,7 +325,7 @@ impl<'a> SteadyStateCheck<'a> {
         clocks.sort_unstable();
 
         // A large jump in log time drags the agreed time along, and only an operator can undo that.
-        let ahead = context.wall_clock().since(clocks[0]) + ANSWERED_WITHIN;
+        let ahead = context.wall_clock().since(clocks[0]) + REPLY_TIMEOUT;
         if self.options.clocks.jump_max > CLOCK_JUMP_MAX && ahead > CLOCK_JUMP_MAX {
             return Ok(());
         }
@@ -328,7 +334,7 @@ impl<'a> SteadyStateCheck<'a> {
         let agreed = context.clock().zero + context.now().since(r2p2::Instant::ZERO);
         let waited = world
             .now()
-            .since(self.workload.operations[first_operation].call);
+            .since(self.workload.operations[first_operation].submitted_at);
         let behind_median = clocks[(clocks.len() - 1) / 2].since(agreed + waited);
         let ahead_of_median = agreed.since(clocks[clocks.len() / 2]);
         let error = behind_median.max(ahead_of_median);
@@ -341,14 +347,19 @@ impl<'a> SteadyStateCheck<'a> {
     }
 
     /// Runs one operation with retransmissions dropped, and fails unless it's answered in time.
-    fn call(&mut self, world: &mut World, client: usize, class: Class) -> Result {
+    fn check_operation(&mut self, world: &mut World, client: usize, class: Class) -> Result {
         let mut has_waited_for_dead_node = false;
         // Retry, because the session may have expired.
         for _ in 0..3 {
             self.drop_retransmissions(world);
             let lists_dead_node = lists_dead_node(world, client);
             let timeouts = world.client(client).counters().timeouts;
-            let what = || format!("without any fault, client {client} sent a {}", name(class));
+            let what = || {
+                format!(
+                    "without any fault, client {client} sent a {}",
+                    class_name(class)
+                )
+            };
             let submitted = self
                 .workload
                 .probe(world, client, class)
@@ -357,16 +368,17 @@ impl<'a> SteadyStateCheck<'a> {
                 return Ok(());
             }
 
-            match self.outcome(world, client, ANSWERED_WITHIN) {
+            match self.await_outcome(world, client, REPLY_TIMEOUT) {
                 // After a setback only a retransmission gets a reply, and that needs a session.
                 None | Some(Outcome::Unknown)
-                    if self.losing.is_none() && client < self.options.without_sessions() =>
+                    if self.retransmission_loss.is_none()
+                        && client < self.options.sessionless_clients() =>
                 {
                     return Ok(());
                 }
                 None => {
                     return Err(format!(
-                        "{} and got no reply within {ANSWERED_WITHIN:?}",
+                        "{} and got no reply within {REPLY_TIMEOUT:?}",
                         what()
                     ));
                 }
@@ -385,7 +397,7 @@ impl<'a> SteadyStateCheck<'a> {
                 // so credits only return at their deadline.
                 Some(Outcome::NotExecuted(NotExecuted::Dropped))
                     if self.options.security.protector_clocks
-                        && refused_feedback(world) > self.refused_before =>
+                        && refused_feedback(world) > self.refused_feedback_at_start =>
                 {
                     return Ok(());
                 }
@@ -412,7 +424,12 @@ impl<'a> SteadyStateCheck<'a> {
 
     /// Waits up to `limit` for the client's operation to complete. After a setback, allows
     /// retransmissions and waits again.
-    fn outcome(&mut self, world: &mut World, client: usize, limit: Duration) -> Option<Outcome> {
+    fn await_outcome(
+        &mut self,
+        world: &mut World,
+        client: usize,
+        limit: Duration,
+    ) -> Option<Outcome> {
         world.run_until(limit, |world| world.clients().has_completions_of(client));
 
         let is_set_back = |loss: &RetransmissionLoss| {
@@ -422,10 +439,10 @@ impl<'a> SteadyStateCheck<'a> {
                 .any(|(now, before)| now > before)
         };
         if !world.clients().has_completions_of(client)
-            && self.losing.as_ref().is_some_and(is_set_back)
+            && self.retransmission_loss.as_ref().is_some_and(is_set_back)
         {
             self.allow_retransmissions(world);
-            world.run_until(FOUND_WITHIN, |world| {
+            world.run_until(RECOVERY_TIMEOUT, |world| {
                 world.clients().has_completions_of(client)
             });
         }
@@ -462,7 +479,7 @@ impl<'a> SteadyStateCheck<'a> {
         // which replies the dead leader owed.
         let requests_survive = self.options.cluster.mode.is_spread()
             && self.options.limits.order_age_max >= Duration::from_secs(1)
-            && self.options.log_entries_max() > 2 * AT_DEATH;
+            && self.options.log_entries_max() > 2 * CLIENTS_DURING_FAILOVER;
         if requests_survive {
             self.drop_retransmissions(world);
         } else {
@@ -472,9 +489,9 @@ impl<'a> SteadyStateCheck<'a> {
         world
             .cluster_mut()
             .set_exit_detection(ExitDetectionConfig::default());
-        let clients = self.options.without_sessions()..world.clients().count();
+        let clients = self.options.sessionless_clients()..world.clients().count();
         let mut waiting = Vec::new();
-        for client in clients.take(AT_DEATH) {
+        for client in clients.take(CLIENTS_DURING_FAILOVER) {
             let submitted = self.workload.probe(world, client, Class::Write);
             if submitted.map_err(|error| format!("client {client} cannot send: {error}"))? {
                 waiting.push(client);
@@ -485,7 +502,7 @@ impl<'a> SteadyStateCheck<'a> {
         world.run_for(Duration::from_micros(after));
         world.node_mut(leader).kill();
         for client in waiting {
-            match self.outcome(world, client, SURVIVED_WITHIN) {
+            match self.await_outcome(world, client, FAILOVER_TIMEOUT) {
                 Some(
                     Outcome::Ok(_)
                     | Outcome::ServiceError(_)
@@ -496,7 +513,7 @@ impl<'a> SteadyStateCheck<'a> {
                 other => {
                     return Err(format!(
                         "client {client} sent a request {after} µs before the leader n{leader} \
-                         died, and its operation ended as {other:?} within {SURVIVED_WITHIN:?}"
+                         died, and its operation ended as {other:?} within {FAILOVER_TIMEOUT:?}"
                     ));
                 }
             }
@@ -504,12 +521,12 @@ impl<'a> SteadyStateCheck<'a> {
 
         world.run_for(IDLE_TIME);
         let last = world.clients().count() - 1;
-        self.call(world, last, Class::Read)?;
-        self.call(world, last, Class::Write)
+        self.check_operation(world, last, Class::Read)?;
+        self.check_operation(world, last, Class::Write)
     }
 }
 
-fn name(class: Class) -> &'static str {
+fn class_name(class: Class) -> &'static str {
     match class {
         Class::Read => "read",
         Class::Write => "write",
@@ -613,7 +630,7 @@ fn lists_dead_node(world: &World, client: usize) -> bool {
     (1..=world.hosts()).any(|id| is_listed(id) && world.node(id).is_none())
 }
 
-fn holds_requests(world: &World) -> Option<u16> {
+fn node_with_unordered_requests(world: &World) -> Option<u16> {
     (1..=world.hosts()).find(|id| {
         world
             .node(*id)
@@ -621,7 +638,7 @@ fn holds_requests(world: &World) -> Option<u16> {
     })
 }
 
-fn holds_direct_reads(world: &World) -> bool {
+fn has_pending_direct_reads(world: &World) -> bool {
     (1..=world.hosts())
         .filter_map(|id| world.node(id))
         .any(|node| queue_len(node, "direct reads") > 0)
@@ -644,11 +661,11 @@ fn await_followers(world: &mut World) -> Result {
     };
 
     let timeout = if world.leader().is_some_and(is_compacted) {
-        FOUND_WITHIN
+        RECOVERY_TIMEOUT
     } else {
-        ANSWERED_WITHIN
+        REPLY_TIMEOUT
     };
-    let behind = |world: &World| lagging(world, |leader| leader.consensus().commit());
+    let behind = |world: &World| find_lagging_member(world, |leader| leader.consensus().commit());
     world.run_until(timeout, |world| behind(world).is_none());
     match behind(world) {
         Some(id) => Err(format!("without any fault, n{id} does not catch up")),
@@ -657,7 +674,7 @@ fn await_followers(world: &mut World) -> Result {
 }
 
 /// Returns a running member whose log ends before `goal(leader)`.
-fn lagging(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
+fn find_lagging_member(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
     let leader = world.node(world.leader()?)?;
     let is_behind = |node: &Node| {
         leader.membership().get(node.me()).is_some() && node.consensus().log().last() < goal(leader)
@@ -665,7 +682,7 @@ fn lagging(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
     (1..=world.hosts()).find(|id| world.node(*id).is_some_and(is_behind))
 }
 
-fn no_leaks(world: &World) -> Result {
+fn check_no_leaks(world: &World) -> Result {
     const QUEUES: [&str; 4] = [
         "messages that wait for the disk",
         "entries with the applier",
@@ -697,7 +714,7 @@ fn no_leaks(world: &World) -> Result {
 }
 
 /// Counts each host's elections, excluding transfers, which a deaf or slow leader may still make.
-fn elections(world: &World) -> Vec<u64> {
+fn election_counts(world: &World) -> Vec<u64> {
     let count = |node: &Node| {
         node.counters()
             .elections_started
@@ -709,15 +726,15 @@ fn elections(world: &World) -> Vec<u64> {
 }
 
 /// Waits until `cluster can-stop` allows stopping the leader, as it must with healthy followers.
-fn await_permission(world: &mut World) -> Result {
-    let end = world.now() + FOUND_WITHIN;
+fn await_can_stop(world: &mut World) -> Result {
+    let end = world.now() + RECOVERY_TIMEOUT;
     while let Some(leader) = world.leader().and_then(|id| world.node(id)) {
         let status = |id| Some(world.node(id)?.status(world.local_now(Party::Node(id))));
         let overview = Overview::new(
             leader.members_report(),
             world.running().into_iter().filter_map(status).collect(),
         );
-        let reasons = overview.without(leader.me().node()).reasons;
+        let reasons = overview.stop_verdict(leader.me().node()).reasons;
         if reasons.is_empty() {
             break;
         }

@@ -12,16 +12,16 @@ use rand::seq::IndexedRandom;
 
 use crate::streams::stream;
 use crate::swarm::report::Report;
-use crate::swarm::seeds::{PARENT, VARIATIONS, seed_of, variation};
+use crate::swarm::seeds::{PARENT_MASK, VARIATIONS, seed_of, variation};
 
 /// Bounds on the number of runs in flight. The limit grows as runs finish, to use more CPUs.
-const AHEAD_MIN: u64 = 24;
-const AHEAD_MAX: u64 = 1024;
+const IN_FLIGHT_MIN: u64 = 24;
+const IN_FLIGHT_MAX: u64 = 1024;
 
-/// A coverage target: a nonzero counter, and whether it reached [`OFTEN`].
+/// A coverage target: a nonzero counter, and whether it reached [`FREQUENT_COUNT`].
 type Situation = (&'static str, bool);
 /// A single threshold, because more would only favor long runs.
-const OFTEN: u64 = 16;
+const FREQUENT_COUNT: u64 = 16;
 
 /// Picks the seeds of a swarm: fresh ones, and variations of those that reached rare situations.
 #[derive(Debug)]
@@ -30,17 +30,17 @@ pub struct Explorer {
     first: u64,
     /// Number and seed of the runs that may start.
     ready: VecDeque<(u64, u64)>,
-    planned: u64,
-    counted: u64,
+    next_to_plan: u64,
+    next_to_evaluate: u64,
     /// Runs that finished out of order, by number.
     ended: BTreeMap<u64, Finished>,
     reached: BTreeMap<Situation, Reached>,
-    varied: BTreeMap<u64, u64>,
+    variation_counts: BTreeMap<u64, u64>,
 }
 
 #[derive(Debug)]
 struct Finished {
-    kept: Kept,
+    parent: Parent,
     situations: Vec<Situation>,
 }
 
@@ -49,19 +49,19 @@ struct Reached {
     /// Runs that reached the situation, plus variations planned for it.
     runs: u64,
     /// The cheapest seed to vary that reaches the situation.
-    kept: Kept,
+    parent: Parent,
 }
 
 /// A parent seed, with its run's delivered datagrams as a measure of cost.
 #[derive(Clone, Copy, Debug)]
-struct Kept {
+struct Parent {
     seed: u64,
     datagrams: u64,
 }
 
-impl Kept {
+impl Parent {
     /// Returns the cost of one more variation, which grows with each one so far.
-    fn price(self, varied: &BTreeMap<u64, u64>) -> u64 {
+    fn variation_cost(self, varied: &BTreeMap<u64, u64>) -> u64 {
         (self.datagrams + 1_000) * (2 + varied.get(&self.seed).unwrap_or(&0))
     }
 }
@@ -73,11 +73,11 @@ impl Explorer {
             swarm,
             first,
             ready: VecDeque::new(),
-            planned: first,
-            counted: first,
+            next_to_plan: first,
+            next_to_evaluate: first,
             ended: BTreeMap::new(),
             reached: BTreeMap::new(),
-            varied: BTreeMap::new(),
+            variation_counts: BTreeMap::new(),
         };
         explorer.plan();
         explorer
@@ -94,26 +94,38 @@ impl Explorer {
             .tally
             .iter()
             .filter(|(_, count)| **count > 0)
-            .map(|(name, count)| (*name, *count >= OFTEN))
+            .map(|(name, count)| (*name, *count >= FREQUENT_COUNT))
             .collect();
-        let kept = Kept {
-            seed: report.seed & PARENT,
+        let kept = Parent {
+            seed: report.seed & PARENT_MASK,
             datagrams: report.delivered,
         };
-        self.ended.insert(number, Finished { kept, situations });
+        self.ended.insert(
+            number,
+            Finished {
+                parent: kept,
+                situations,
+            },
+        );
 
-        while let Some(Finished { kept, situations }) = self.ended.remove(&self.counted) {
+        while let Some(Finished {
+            parent: kept,
+            situations,
+        }) = self.ended.remove(&self.next_to_evaluate)
+        {
             for situation in situations {
-                let reached = self
-                    .reached
-                    .entry(situation)
-                    .or_insert(Reached { runs: 0, kept });
+                let reached = self.reached.entry(situation).or_insert(Reached {
+                    runs: 0,
+                    parent: kept,
+                });
                 reached.runs += 1;
-                if kept.price(&self.varied) < reached.kept.price(&self.varied) {
-                    reached.kept = kept;
+                if kept.variation_cost(&self.variation_counts)
+                    < reached.parent.variation_cost(&self.variation_counts)
+                {
+                    reached.parent = kept;
                 }
             }
-            self.counted += 1;
+            self.next_to_evaluate += 1;
             self.plan();
         }
     }
@@ -121,29 +133,31 @@ impl Explorer {
     /// Picks seeds until the limit on runs in flight is reached. Every second run is a variation,
     /// if possible.
     fn plan(&mut self) {
-        let ahead = (AHEAD_MIN + (self.counted - self.first) / 4).min(AHEAD_MAX);
-        while self.planned < self.counted + ahead {
-            let number = self.planned;
+        let ahead = (IN_FLIGHT_MIN + (self.next_to_evaluate - self.first) / 4).min(IN_FLIGHT_MAX);
+        while self.next_to_plan < self.next_to_evaluate + ahead {
+            let number = self.next_to_plan;
             let varied = if number % 2 == 1 {
                 self.vary(number)
             } else {
                 None
             };
-            let seed = varied.unwrap_or(seed_of(self.swarm, number) & PARENT);
+            let seed = varied.unwrap_or(seed_of(self.swarm, number) & PARENT_MASK);
             self.ready.push_back((number, seed));
-            self.planned += 1;
+            self.next_to_plan += 1;
         }
     }
 
     /// Returns a new variation of a seed that reached a rare situation, one that at most a tenth of
     /// all runs reach.
     fn vary(&mut self, number: u64) -> Option<u64> {
-        let evaluated_runs = self.counted - self.first;
+        let evaluated_runs = self.next_to_evaluate - self.first;
         let mut rare = Vec::new();
         for (situation, reached) in &self.reached {
             if reached.runs * 10 <= evaluated_runs {
                 // The large numerator keeps the integer weights precise.
-                let weight: u64 = (1 << 50) / reached.runs / reached.kept.price(&self.varied);
+                let weight: u64 = (1 << 50)
+                    / reached.runs
+                    / reached.parent.variation_cost(&self.variation_counts);
                 rare.push((*situation, weight));
             }
         }
@@ -153,12 +167,15 @@ impl Explorer {
 
         let reached = self.reached.get_mut(situation)?;
         reached.runs += 1;
-        let varied = self.varied.entry(reached.kept.seed).or_default();
+        let varied = self
+            .variation_counts
+            .entry(reached.parent.seed)
+            .or_default();
         *varied += 1;
         if *varied >= VARIATIONS {
             return None;
         }
-        Some(variation(reached.kept.seed, *varied))
+        Some(variation(reached.parent.seed, *varied))
     }
 }
 
@@ -193,8 +210,8 @@ mod tests {
         let seeds = seeds(1);
         let parents: Vec<u64> = seeds
             .iter()
-            .filter(|seed| **seed > PARENT)
-            .map(|seed| seed & PARENT)
+            .filter(|seed| **seed > PARENT_MASK)
+            .map(|seed| seed & PARENT_MASK)
             .collect();
         assert!(
             parents.len() >= 10 && parents.iter().all(|parent| *parent == seeds[2]),

@@ -49,8 +49,8 @@ pub fn shrink(
 ) -> Shrunk {
     let mut shrinker = Shrinker {
         simulation,
-        kind: report.verdict.kind(),
-        case: case.clone(),
+        verdict_kind: report.verdict.kind(),
+        smallest_case: case.clone(),
         report: report.clone(),
         progress: Progress { tried: 0, kept: 0 },
         is_stopped: !report.has_failed(),
@@ -60,14 +60,14 @@ pub fn shrink(
     while shrinker.round() {}
 
     Shrunk {
-        case: shrinker.case,
+        case: shrinker.smallest_case,
         report: shrinker.report,
         tried: shrinker.progress.tried,
         complete: !shrinker.is_stopped,
     }
 }
 
-const ATTEMPTS: u32 = 8;
+const FLAKY_ATTEMPTS: u32 = 8;
 
 /// Like [`shrink`], but runs the cases with `simulation`.
 ///
@@ -86,7 +86,7 @@ pub fn shrink_simulation(
         );
         !simulation.is_deterministic() && (is_reported_as_flaky || simulation.run(case) != *report)
     };
-    let attempts = if is_flaky() { ATTEMPTS } else { 1 };
+    let attempts = if is_flaky() { FLAKY_ATTEMPTS } else { 1 };
     let fails_again = |again: &Report| again.verdict.kind() == report.verdict.kind();
     shrink(
         simulation,
@@ -107,7 +107,7 @@ pub fn run_again<T>(
     let attempts = if simulation.is_deterministic() {
         1
     } else {
-        ATTEMPTS
+        FLAKY_ATTEMPTS
     };
     run_until(attempts, run, is_wanted)
 }
@@ -125,8 +125,8 @@ fn run_until<T>(attempts: u32, mut run: impl FnMut() -> T, is_wanted: impl Fn(&T
 
 struct Shrinker<'a, R, G> {
     simulation: &'a Simulation,
-    kind: VerdictKind,
-    case: Case,
+    verdict_kind: VerdictKind,
+    smallest_case: Case,
     report: Report,
     progress: Progress,
     is_stopped: bool,
@@ -138,41 +138,41 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
     /// Tries every reduction once. Returns whether any was kept.
     fn round(&mut self) -> bool {
         let kept = self.progress.kept;
-        self.end_sooner();
-        self.fewer_faults();
-        self.fewer_features();
-        self.smaller_quantities();
+        self.shorten_fault_phase();
+        self.remove_faults();
+        self.disable_features();
+        self.reduce_quantities();
         self.progress.kept > kept && !self.is_stopped
     }
 
     /// Runs `case`, and keeps it if it fails in the same way.
     fn try_case(&mut self, case: Case) -> bool {
         self.is_stopped = self.is_stopped || !(self.keep_going)(self.progress);
-        if self.is_stopped || case == self.case {
+        if self.is_stopped || case == self.smallest_case {
             return false;
         }
 
         self.progress.tried += 1;
         let report = (self.run)(&case);
-        if report.verdict.kind() != self.kind {
+        if report.verdict.kind() != self.verdict_kind {
             return false;
         }
 
         self.progress.kept += 1;
-        self.case = case;
+        self.smallest_case = case;
         self.report = report;
         true
     }
 
-    fn with(&self, quantity: usize, value: u64) -> Case {
+    fn with_quantity(&self, quantity: usize, value: u64) -> Case {
         Case {
-            seed: self.case.seed,
-            overrides: self.case.overrides.with(quantity, value),
+            seed: self.smallest_case.seed,
+            overrides: self.smallest_case.overrides.with(quantity, value),
         }
     }
 
     /// Ends the fault phase after the last fault, or at the time of the failure.
-    fn end_sooner(&mut self) {
+    fn shorten_fault_phase(&mut self) {
         let Some(quantity) = QUANTITIES
             .iter()
             .position(|quantity| quantity.name == "fault-time")
@@ -180,22 +180,23 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
             return;
         };
 
-        let options = self.case.options();
+        let options = self.smallest_case.options();
         let failed = self.report.time;
         // Add a microsecond, so that a fault at that very moment still happens.
         let micros = |at: Duration| at.as_micros() as u64 + 1;
         let last_fault_micros = options.faults().last().map_or(0, |fault| micros(fault.at));
         for value in [last_fault_micros, micros(failed)] {
-            if value >= QUANTITIES[quantity].min && value < QUANTITIES[quantity].of(&options) {
-                self.try_case(self.with(quantity, value));
+            if value >= QUANTITIES[quantity].min && value < QUANTITIES[quantity].value_in(&options)
+            {
+                self.try_case(self.with_quantity(quantity, value));
             }
         }
     }
 
     /// Tries to remove one chunk of faults at a time, and doubles the number of chunks whenever
     /// none can go.
-    fn fewer_faults(&mut self) {
-        let options = self.case.options();
+    fn remove_faults(&mut self) {
+        let options = self.smallest_case.options();
         let mut faults: Vec<FaultId> = options.faults().iter().map(|fault| fault.id).collect();
         let mut chunks = 1;
 
@@ -206,8 +207,8 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
                 remaining.drain(from..(from + chunk_len).min(faults.len()));
                 let only: BTreeSet<FaultId> = remaining.iter().copied().collect();
                 let case = Case {
-                    seed: self.case.seed,
-                    overrides: self.case.overrides.only(only),
+                    seed: self.smallest_case.seed,
+                    overrides: self.smallest_case.overrides.with_only_faults(only),
                 };
                 self.try_case(case).then_some(remaining)
             });
@@ -222,20 +223,20 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         }
     }
 
-    fn fewer_features(&mut self) {
+    fn disable_features(&mut self) {
         for feature in self.simulation.features() {
-            if let Some(smaller) = self.simulation.without(&self.case, feature) {
+            if let Some(smaller) = self.simulation.without(&self.smallest_case, feature) {
                 self.try_case(smaller);
             }
         }
     }
 
-    fn smaller_quantities(&mut self) {
+    fn reduce_quantities(&mut self) {
         for (index, quantity) in QUANTITIES.iter().enumerate() {
             // Bisect between `low` and the value in the best case so far.
             let mut low = quantity.min;
             loop {
-                let high = quantity.of(&self.case.options());
+                let high = quantity.value_in(&self.smallest_case.options());
                 if low >= high || self.is_stopped {
                     break;
                 }
@@ -246,7 +247,7 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
                 } else {
                     low + (high - low) / 2
                 };
-                if !self.try_case(self.with(index, candidate)) {
+                if !self.try_case(self.with_quantity(index, candidate)) {
                     // Above 1,000, a precision of a tenth is enough.
                     let skipped = if candidate > 1_000 {
                         (high - candidate) / 10

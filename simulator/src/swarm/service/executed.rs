@@ -47,7 +47,7 @@ impl Replica {
         self.program.unwrap_or(Age::New)
     }
 
-    pub(super) fn writes_like(self, other: Self) -> bool {
+    pub(super) fn has_same_snapshot_layout(self, other: Self) -> bool {
         self.program == other.program || self.shares_layout
     }
 }
@@ -79,7 +79,7 @@ pub(crate) enum Finding {
         found: [CallOutput; 2],
     },
     States {
-        at: Place,
+        at: CallPosition,
         by: [Replica; 2],
         found: [State; 2],
     },
@@ -100,7 +100,7 @@ pub(crate) enum Finding {
         message: String,
     },
     Unwritable {
-        at: Place,
+        at: CallPosition,
         by: Replica,
         error: String,
     },
@@ -157,23 +157,23 @@ impl Finding {
 }
 
 /// A call's entry index and ordinal within that entry. Timer and session callbacks come first.
-pub(crate) type Place = (LogIndex, u32);
+pub(crate) type CallPosition = (LogIndex, u32);
 
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) call: Call,
-    pub(crate) done: CallOutput,
-    pub(super) by: Replica,
+    pub(crate) output: CallOutput,
+    pub(super) first_replica: Replica,
 }
 
 /// The calls that the replicas of one log have executed.
 #[derive(Debug, Default)]
 pub struct Executed {
     /// Everything except reads.
-    pub(crate) calls: BTreeMap<Place, Record>,
+    pub(crate) calls: BTreeMap<CallPosition, Record>,
     /// Keyed by the last index that each read could see.
     pub(crate) reads: BTreeMap<LogIndex, Vec<Record>>,
-    pub(crate) states: BTreeMap<Place, State>,
+    pub(crate) states: BTreeMap<CallPosition, State>,
     /// Index and log time of the entries that panicked on purpose. They get skipped, along with
     /// their timers and session callbacks.
     pub(crate) skipped: BTreeMap<LogIndex, Instant>,
@@ -188,8 +188,8 @@ pub struct Executed {
     /// Where each request was executed, by any replica.
     indices: BTreeMap<Bytes, BTreeSet<LogIndex>>,
     /// Remaining snapshot budget in bytes. Each call adds [`COMPARED_BYTES_PER_CALL`].
-    credit: usize,
-    state_len: usize,
+    snapshot_budget: usize,
+    last_snapshot_len: usize,
     pub(crate) finding: Option<Finding>,
 }
 
@@ -197,7 +197,7 @@ pub struct Executed {
 pub(super) struct Progress {
     pub(super) replica: Replica,
     /// `None` before the first call, and after restoring a snapshot.
-    last: Option<Place>,
+    last: Option<CallPosition>,
     has_other_log: bool,
 }
 
@@ -210,7 +210,7 @@ impl Progress {
         }
     }
 
-    pub(super) fn restored(&mut self) {
+    pub(super) fn mark_restored(&mut self) {
         self.replica.is_restored = true;
         self.last = None;
     }
@@ -219,17 +219,19 @@ impl Progress {
 impl Executed {
     /// Returns each write with its context and reply, in log order.
     pub fn writes(&self) -> impl Iterator<Item = (&Bytes, QueryContext, &CallResult)> {
-        self.calls
-            .values()
-            .filter_map(|Record { call, done, .. }| match &call.action {
-                Action::Write(request) => Some((request, call.context, &done.answer)),
+        self.calls.values().filter_map(
+            |Record {
+                 call, output: done, ..
+             }| match &call.action {
+                Action::Write(request) => Some((request, call.context, &done.result)),
                 _ => None,
-            })
+            },
+        )
     }
 
     /// Records a call, or compares its result and state with those of the first replica to execute
     /// it. Returns whether this replica is the first.
-    pub(super) fn called(
+    pub(super) fn record_call(
         &mut self,
         progress: &mut Progress,
         call: &Call,
@@ -266,15 +268,15 @@ impl Executed {
 
             let record = Record {
                 call: call.clone(),
-                done: done.clone(),
-                by: replica,
+                output: done.clone(),
+                first_replica: replica,
             };
             self.calls.insert(position, record);
             self.keep_state(position, replica, state);
             return true;
         };
 
-        let by = [first.by, replica];
+        let by = [first.first_replica, replica];
         let versions = [first.call.context.version(), call.context.version()];
         let in_known_version = Call {
             context: call.context.with_version(versions[0]),
@@ -291,14 +293,14 @@ impl Executed {
                 by,
                 found: versions,
             });
-        } else if first.done != *done {
-            let found = [first.done.clone(), done.clone()];
+        } else if first.output != *done {
+            let found = [first.output.clone(), done.clone()];
             self.finding = Some(Finding::Results {
                 call: call.clone(),
                 by,
                 found,
             });
-        } else if replica.writes_like(first.by)
+        } else if replica.has_same_snapshot_layout(first.first_replica)
             && let Some(expected) = self.states.get(&position)
         {
             self.finding = match state() {
@@ -320,7 +322,7 @@ impl Executed {
 
     /// Records a deliberate panic, and discards the entry's earlier calls because they never take
     /// effect.
-    pub(super) fn halted(&mut self, call: &Call) {
+    pub(super) fn record_halt(&mut self, call: &Call) {
         if let Action::Write(request) = &call.action {
             self.refused.insert(request.clone());
         }
@@ -331,7 +333,7 @@ impl Executed {
         self.states.retain(|(at, _), _| *at != index);
     }
 
-    pub(super) fn upgraded(
+    pub(super) fn record_migration(
         &mut self,
         progress: &Progress,
         context: &QueryContext,
@@ -364,7 +366,7 @@ impl Executed {
         })
     }
 
-    pub(super) fn read(&mut self, progress: &Progress, call: Call, done: CallOutput) {
+    pub(super) fn record_read(&mut self, progress: &Progress, call: Call, done: CallOutput) {
         let index = call.context.index();
         self.track_request(&call, &done);
         if progress.has_other_log {
@@ -373,22 +375,22 @@ impl Executed {
 
         let reads = self.reads.entry(index).or_default();
         match reads.iter().find(|known| known.call == call) {
-            Some(known) if known.done != done => {
-                let by = [known.by, progress.replica];
-                let found = [known.done.clone(), done];
+            Some(known) if known.output != done => {
+                let by = [known.first_replica, progress.replica];
+                let found = [known.output.clone(), done];
                 self.finding
                     .get_or_insert(Finding::Results { call, by, found });
             }
             Some(_) => {}
             None => reads.push(Record {
                 call,
-                done,
-                by: progress.replica,
+                output: done,
+                first_replica: progress.replica,
             }),
         }
     }
 
-    pub(super) fn repeated(&mut self, request: &[u8], answer: CallResult) {
+    pub(super) fn record_repetition(&mut self, request: &[u8], answer: CallResult) {
         let request = Bytes::copy_from_slice(request);
         if matches!(answer, CallResult::Refused(_)) {
             self.refused.insert(request);
@@ -417,7 +419,7 @@ impl Executed {
         let (Action::Write(request) | Action::Read(request)) = &call.action else {
             return;
         };
-        if matches!(done.answer, CallResult::Refused(_)) {
+        if matches!(done.result, CallResult::Refused(_)) {
             self.refused.insert(request.clone());
         } else {
             self.indices
@@ -430,19 +432,19 @@ impl Executed {
     /// Saves the state after a call for later comparison, if the snapshot budget allows.
     fn keep_state(
         &mut self,
-        at: Place,
+        at: CallPosition,
         by: Replica,
         state: impl FnOnce() -> Result<State, String>,
     ) {
-        self.credit += COMPARED_BYTES_PER_CALL;
-        if self.credit < self.state_len {
+        self.snapshot_budget += COMPARED_BYTES_PER_CALL;
+        if self.snapshot_budget < self.last_snapshot_len {
             return;
         }
 
         match state() {
             Ok(state) => {
-                self.credit -= self.state_len;
-                self.state_len = state.service.len();
+                self.snapshot_budget -= self.last_snapshot_len;
+                self.last_snapshot_len = state.service.len();
                 self.states.insert(at, state);
             }
             Err(error) => {
@@ -478,7 +480,7 @@ impl Executed {
                 Action::Write(other) | Action::Read(other) => other == request,
                 _ => false,
             })
-            .map(|record| (&record.call, &record.done.answer))
+            .map(|record| (&record.call, &record.output.result))
     }
 }
 
@@ -498,7 +500,7 @@ impl Logs {
         }
     }
 
-    pub(super) fn join(&self) -> Log {
+    pub(super) fn log_for_new_replica(&self) -> Log {
         let mut all = lock(&self.all);
         if !self.is_shared || all.is_empty() {
             all.push(Log::default());

@@ -42,7 +42,9 @@ impl Exercised {
             if log.has_set_timer {
                 callbacks.entry(TIMER).or_default();
             }
-            for Record { call, done, .. } in log.calls.values().chain(log.reads.values().flatten())
+            for Record {
+                call, output: done, ..
+            } in log.calls.values().chain(log.reads.values().flatten())
             {
                 let callback = match &call.action {
                     Action::Timer(_) => TIMER,
@@ -50,7 +52,7 @@ impl Exercised {
                     Action::SessionClosed(_, SessionEnd::Expired) => SESSION_EXPIRED,
                     Action::SessionClosed(..) => SESSION_CLOSED,
                     Action::Write(request) | Action::Read(request) => {
-                        let is_executed = !matches!(done.answer, CallResult::Refused(_));
+                        let is_executed = !matches!(done.result, CallResult::Refused(_));
                         let flag = variant_of(request).and_then(|variant| has_run.get_mut(variant));
                         if let Some(has_run) = flag {
                             *has_run |= is_executed && call.context.version() >= first_version;

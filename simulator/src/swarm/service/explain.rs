@@ -8,18 +8,18 @@ use history::subject::{Difference, Value, shorten};
 use hovercraft_core::service::audit::Mistake;
 
 use super::age::Age;
-use super::executed::{Executed, Finding, Place, Record, Replica, State};
+use super::executed::{CallPosition, Executed, Finding, Record, Replica, State};
 use super::plan::Plan;
 use super::replay::ServiceCopy;
-use super::shortest::shortest;
+use super::shortest::shortest_reproduction;
 use crate::checkers::Violation;
 use crate::probe::{Action, Call, CallOutput, CallResult};
 
 /// Copies used to detect nondeterminism. Each has a 50% chance of iterating over two hash map items
 /// in the same order as the first.
-const COPIES: usize = 32;
+const NONDETERMINISM_PROBES: usize = 32;
 
-const CALLS_MAX: usize = 50;
+const LISTED_CALLS_MAX: usize = 50;
 
 pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     let mut violation = describe(plan, log, finding);
@@ -28,14 +28,14 @@ pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violati
     | Violation::NotDeterministic { what }
     | Violation::UpgradeUnsafe { what } = &mut violation
     {
-        what.extend(shortest(plan, log, finding));
+        what.extend(shortest_reproduction(plan, log, finding));
     }
     violation
 }
 
 fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     let index = finding.index().unwrap_or_default();
-    let texts_of = |call: &Call| plan.texts(call.context.version());
+    let texts_of = |call: &Call| plan.formatters(call.context.version());
     let old = plan.first_version();
     let new = plan.new.version();
     let mut what = String::new();
@@ -51,10 +51,10 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             _ = write!(
                 what,
                 "{name} does not hold after index {index}{}",
-                outcome(plan, call, done)
+                describe_outcome(plan, call, done)
             );
             if let Some(state) = state.as_deref().and_then(texts_of(call).state) {
-                _ = write!(what, "\n  state: {}", state.short());
+                _ = write!(what, "\n  state: {}", state.to_short_string());
             }
             Violation::InvariantBroken { what }
         }
@@ -63,7 +63,11 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             done,
             mistake: Mistake::KeyOrder(why),
         } => {
-            _ = write!(what, "at index {index}, {why}{}", outcome(plan, call, done));
+            _ = write!(
+                what,
+                "at index {index}, {why}{}",
+                describe_outcome(plan, call, done)
+            );
             Violation::InvariantBroken { what }
         }
         Finding::Audited {
@@ -85,8 +89,11 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
                 "{by} cannot write a snapshot after index {index}: {error}"
             );
             let record = log.calls.get(at);
-            if let Some(Record { call, done, .. }) = record {
-                what += &outcome(plan, call, done);
+            if let Some(Record {
+                call, output: done, ..
+            }) = record
+            {
+                what += &describe_outcome(plan, call, done);
             }
             let is_upgraded = record.is_none_or(|record| record.call.context.version() == new);
             if by.age() == Age::Old || is_upgraded {
@@ -138,7 +145,7 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
                  {new}{}\n  A migration and the defaults of new fields must be deterministic, \
                  like `apply`. The usual causes are the order of a HashMap or HashSet, random \
                  numbers, a clock, and global variables.",
-                difference_text(difference(plan.texts(new).state, known, found).as_ref())
+                difference_text(find_difference(plan.formatters(new).state, known, found).as_ref())
             );
             Violation::UpgradeUnsafe { what }
         }
@@ -157,7 +164,7 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
         Finding::Refused { call, done, by } => {
             let version = call.context.version();
             _ = match &call.action {
-                Action::Read(request) if !plan.build_of(version).knows(request) => {
+                Action::Read(request) if !plan.build_of(version).can_decode(request) => {
                     write!(
                         what,
                         "{by} received a write that version {version} does not know as a read"
@@ -165,15 +172,19 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
                 }
                 _ => write!(what, "{by} refused a request that version {version} knows"),
             };
-            _ = write!(what, ", at index {index}{}", outcome(plan, call, done));
+            _ = write!(
+                what,
+                ", at index {index}{}",
+                describe_outcome(plan, call, done)
+            );
             Violation::WrongVersion { what }
         }
     }
 }
 
-fn outcome(plan: &Plan, call: &Call, done: &CallOutput) -> String {
-    let texts = plan.texts(call.context.version());
-    format!("\n  {}\n  result: {}", texts.call(call), texts.done(done))
+fn describe_outcome(plan: &Plan, call: &Call, done: &CallOutput) -> String {
+    let texts = plan.formatters(call.context.version());
+    format!("\n  {}\n  result: {}", texts.call(call), texts.output(done))
 }
 
 fn describe_results(
@@ -184,10 +195,10 @@ fn describe_results(
     [known, found]: &[CallOutput; 2],
 ) -> Violation {
     let index = call.context.index();
-    let texts = plan.texts(call.context.version());
-    let difference = match (&known.answer, &found.answer) {
+    let texts = plan.formatters(call.context.version());
+    let difference = match (&known.result, &found.result) {
         (CallResult::Reply(known), CallResult::Reply(found)) => {
-            difference(texts.reply_value, known, found)
+            find_difference(texts.reply_value, known, found)
         }
         _ => None,
     };
@@ -196,11 +207,11 @@ fn describe_results(
     let mut what =
         format!("{one} and {other} have executed the same log, but differ at index {index}");
     _ = write!(what, "\n  {}", texts.call(call));
-    _ = write!(what, "\n  {one}: {}", texts.done(known));
-    _ = write!(what, "\n  {other}: {}", texts.done(found));
+    _ = write!(what, "\n  {one}: {}", texts.output(known));
+    _ = write!(what, "\n  {other}: {}", texts.output(found));
     what += &difference_text(difference.as_ref());
 
-    let first = first_difference(plan, log, (index, u32::MAX), by);
+    let first = first_nondeterministic_call(plan, log, (index, u32::MAX), by);
     let upgrade_cause = || cause_in_upgrade(plan, log, call, by, &[known, found]);
     with_cause(
         what,
@@ -214,7 +225,7 @@ fn describe_results(
 fn describe_states(
     plan: &Plan,
     log: &Executed,
-    at: Place,
+    at: CallPosition,
     by: [Replica; 2],
     [known, found]: &[State; 2],
 ) -> Violation {
@@ -223,23 +234,31 @@ fn describe_states(
         Some(Difference {
             path: "the timers".to_owned(),
             found: timers,
-            is_order: false,
+            is_reordering: false,
         })
     } else {
-        difference(
-            plan.texts(known.version).state,
+        find_difference(
+            plan.formatters(known.version).state,
             &known.service,
             &found.service,
         )
     };
-    let first = first_difference(plan, log, at, by);
+    let first = first_nondeterministic_call(plan, log, at, by);
     let at = first.unwrap_or(at);
 
     let [one, other] = by;
     let mut what =
         format!("{one} and {other} have executed the same log, but differ in their state");
-    if let Some(Record { call, done, .. }) = log.calls.get(&at) {
-        _ = write!(what, " after index {}{}", at.0, outcome(plan, call, done));
+    if let Some(Record {
+        call, output: done, ..
+    }) = log.calls.get(&at)
+    {
+        _ = write!(
+            what,
+            " after index {}{}",
+            at.0,
+            describe_outcome(plan, call, done)
+        );
     }
     what += &difference_text(difference.as_ref());
 
@@ -254,14 +273,14 @@ fn describe_states(
 }
 
 fn describe_not_undone(plan: &Plan, log: &Executed, call: &Call, done: &CallOutput) -> Violation {
-    let mut copy = copy_before(plan, log, call, Age::New);
+    let mut copy = replay_until(plan, log, call, Age::New);
     let before = copy.state();
     copy.call(call);
     let after = copy.state();
 
-    let texts = plan.texts(call.context.version());
+    let texts = plan.formatters(call.context.version());
     let change = match (before, after) {
-        (Ok(before), Ok(after)) => difference(texts.state, &before.service, &after.service),
+        (Ok(before), Ok(after)) => find_difference(texts.state, &before.service, &after.service),
         _ => None,
     };
     let what = format!(
@@ -269,7 +288,7 @@ fn describe_not_undone(plan: &Plan, log: &Executed, call: &Call, done: &CallOutp
          rows, timers and events are undone, and not the replacement of a whole table. Change \
          other fields after the last step that can fail, or keep them in a table.",
         call.context.index(),
-        outcome(plan, call, done),
+        describe_outcome(plan, call, done),
         difference_text(change.as_ref())
     );
     Violation::InvariantBroken { what }
@@ -290,7 +309,7 @@ fn with_cause(
         };
     }
 
-    let cause = if difference.is_some_and(|difference| difference.is_order) {
+    let cause = if difference.is_some_and(|difference| difference.is_reordering) {
         "Only the order differs. The usual cause is a HashMap or HashSet: use a BTreeMap or \
          BTreeSet."
     } else if copies_differ {
@@ -333,13 +352,13 @@ fn cause_in_upgrade(
 
     let old_build = plan.build(Age::Old);
     let is_unreadable = |done: &&CallOutput| {
-        let has_unreadable_reply = match &done.answer {
-            CallResult::Reply(reply) => (old_build.texts.reply_value)(reply).is_none(),
+        let has_unreadable_reply = match &done.result {
+            CallResult::Reply(reply) => (old_build.formatters.reply_value)(reply).is_none(),
             _ => false,
         };
         let mut events = done.messages.iter();
         has_unreadable_reply
-            || events.any(|(_, event)| (old_build.texts.event_value)(event).is_none())
+            || events.any(|(_, event)| (old_build.formatters.event_value)(event).is_none())
     };
 
     let when = format!("only when `Context::version` is at least {new}");
@@ -369,7 +388,7 @@ fn cause_in_upgrade(
 /// Returns whether binary `age` executes `call` differently after restoring its own snapshot.
 /// `call` precedes the version change.
 fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) -> bool {
-    let mut copy = copy_before(plan, log, call, age);
+    let mut copy = replay_until(plan, log, call, age);
     let restored = copy
         .state()
         .and_then(|state| ServiceCopy::restored(plan, age, &state));
@@ -378,7 +397,7 @@ fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) 
     })
 }
 
-fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> ServiceCopy<'a> {
+fn replay_until<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> ServiceCopy<'a> {
     let mut copy = ServiceCopy::new(plan, age);
     let earlier = log
         .calls
@@ -395,7 +414,12 @@ fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> Ser
 
 /// Returns the first call at which copies of the same binary disagree, replaying from the last
 /// recorded state before entry `end`.
-fn first_difference(plan: &Plan, log: &Executed, end: Place, by: [Replica; 2]) -> Option<Place> {
+fn first_nondeterministic_call(
+    plan: &Plan,
+    log: &Executed,
+    end: CallPosition,
+    by: [Replica; 2],
+) -> Option<CallPosition> {
     let start = log.states.range(..end).rfind(|(at, _)| at.0 < end.0);
     let first = start.map_or((0, 0), |((index, _), _)| (index + 1, 0));
     for &age in plan.ages() {
@@ -406,7 +430,10 @@ fn first_difference(plan: &Plan, log: &Executed, end: Place, by: [Replica; 2]) -
             Some((_, state)) => ServiceCopy::restored(plan, age, state),
             None => Ok(ServiceCopy::new(plan, age)),
         };
-        let Ok(mut copies) = (0..COPIES).map(new_copy).collect::<Result<Vec<_>, _>>() else {
+        let Ok(mut copies) = (0..NONDETERMINISM_PROBES)
+            .map(new_copy)
+            .collect::<Result<Vec<_>, _>>()
+        else {
             continue;
         };
 
@@ -427,7 +454,7 @@ fn first_difference(plan: &Plan, log: &Executed, end: Place, by: [Replica; 2]) -
 
 /// Finds the first difference between two encoded values, by structure if they decode, and
 /// otherwise by byte.
-fn difference(
+fn find_difference(
     decode: fn(&[u8]) -> Option<Value>,
     known: &Bytes,
     found: &Bytes,
@@ -455,7 +482,7 @@ fn difference(
     Some(Difference {
         path: format!("byte {offset}"),
         found: [hex_excerpt(known), hex_excerpt(found)],
-        is_order,
+        is_reordering: is_order,
     })
 }
 
@@ -463,7 +490,7 @@ fn difference_text(difference: Option<&Difference>) -> String {
     let Some(Difference {
         path,
         found: [one, other],
-        is_order,
+        is_reordering: is_order,
     }) = difference
     else {
         return String::new();
@@ -489,15 +516,20 @@ pub(super) fn last_calls(plan: &Plan, log: &Executed) -> Vec<String> {
         .and_then(Finding::index)
         .unwrap_or(u64::MAX);
 
-    let line = |((index, _), Record { call, done, .. }): (&Place, &Record)| {
+    let line = |(
+        (index, _),
+        Record {
+            call, output: done, ..
+        },
+    ): (&CallPosition, &Record)| {
         let version = call.context.version();
-        let texts = plan.texts(version);
+        let texts = plan.formatters(version);
         let suffix = plan.old.as_ref().map(|_| format!(", version {version}"));
         format!(
             "index {index}{}: {} -> {}",
             suffix.unwrap_or_default(),
             texts.call(call),
-            texts.done(done)
+            texts.output(done)
         )
     };
 
@@ -505,7 +537,7 @@ pub(super) fn last_calls(plan: &Plan, log: &Executed) -> Vec<String> {
         .calls
         .range(..=(end, u32::MAX))
         .rev()
-        .take(CALLS_MAX)
+        .take(LISTED_CALLS_MAX)
         .map(line)
         .collect();
     lines.reverse();

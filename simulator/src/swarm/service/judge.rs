@@ -34,7 +34,7 @@ use crate::swarm::operators::quota::QuotaOperator;
 use crate::swarm::options::Options;
 use crate::swarm::verdict::Verdict;
 
-pub(crate) fn found_in_logs(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> {
+pub(crate) fn explain_first_finding(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> {
     logs.all().iter().find_map(|log| {
         let log = lock(log);
         log.finding
@@ -44,7 +44,7 @@ pub(crate) fn found_in_logs(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> 
 }
 
 /// Replies up to this size fit in one packet, so they can't be a mix of two.
-const UNMIXED_MAX: usize = 1024;
+const SINGLE_PACKET_REPLY_MAX: usize = 1024;
 
 /// Returns the last calls of the log with a bug, or of the first log.
 pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
@@ -58,7 +58,7 @@ pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
 }
 
 /// Checks a finished run. For a service bug, stores it as the log's `finding` and returns `Clean`,
-/// leaving the report to [`found_in_logs`].
+/// leaving the report to [`explain_first_finding`].
 pub(crate) fn judge(
     options: &Options,
     plan: &Arc<Plan>,
@@ -77,7 +77,7 @@ pub(crate) fn judge(
     let executes_copies =
         options.cluster.mode == Mode::Unreplicated && options.network.links.duplicate > 0.0;
     let is_long = |operation: &Operation| match &operation.end {
-        Some((_, Outcome::Ok(reply))) => reply.len() > UNMIXED_MAX,
+        Some((_, Outcome::Ok(reply))) => reply.len() > SINGLE_PACKET_REPLY_MAX,
         _ => false,
     };
     let may_mix = |operation: &Operation| {
@@ -86,10 +86,10 @@ pub(crate) fn judge(
     let mut checked = operations
         .iter()
         .filter(|operation| operation.has_session || !may_mix(operation));
-    if let Some(what) = checked.find_map(|operation| wrong_reply(plan, &logs, operation)) {
+    if let Some(what) = checked.find_map(|operation| find_wrong_reply(plan, &logs, operation)) {
         return Verdict::Safety(Violation::InvalidReply { what });
     }
-    if let Some(what) = wrong_refusal(options, plan, &logs, operations) {
+    if let Some(what) = find_wrong_refusal(options, plan, &logs, operations) {
         return Verdict::Safety(Violation::InvalidReply { what });
     }
     if let Some(what) = logs.iter().find_map(|log| (plan.audit)(log)) {
@@ -110,10 +110,10 @@ pub(crate) fn judge(
     let [log] = &logs[..] else {
         return Verdict::Clean;
     };
-    if let Some(what) = executed_too_often(plan, log, operations) {
+    if let Some(what) = find_excess_execution(plan, log, operations) {
         return Verdict::Safety(Violation::InvalidReply { what });
     }
-    if let Some(what) = against_real_time(plan, operations) {
+    if let Some(what) = find_real_time_violation(plan, operations) {
         return Verdict::Safety(Violation::StaleReply { what });
     }
 
@@ -134,7 +134,7 @@ pub(crate) fn judge(
     undecided
 }
 
-fn wrong_reply(
+fn find_wrong_reply(
     plan: &Plan,
     logs: &[MutexGuard<'_, Executed>],
     operation: &Operation,
@@ -170,22 +170,22 @@ fn wrong_reply(
         return None;
     }
 
-    let received = plan.build(operation.age).texts.answer(&received);
+    let received = plan.build(operation.age).formatters.answer(&received);
     Some(format!(
         "client {} sent `{}` and received `{received}` for index {:?}, but no node has replied so \
          there",
         operation.client,
-        text(plan, operation),
+        request_text(plan, operation),
         operation.index
     ))
 }
 
-fn text(plan: &Plan, operation: &Operation) -> String {
+fn request_text(plan: &Plan, operation: &Operation) -> String {
     plan.build(operation.age).request_text(&operation.request)
 }
 
 /// Reports an unjustified refusal, or an execution by a version with a different interface.
-fn wrong_refusal(
+fn find_wrong_refusal(
     options: &Options,
     plan: &Plan,
     logs: &[MutexGuard<'_, Executed>],
@@ -203,7 +203,7 @@ fn wrong_refusal(
                 other
                     .end
                     .as_ref()
-                    .is_none_or(|(at, _)| *at >= operation.call)
+                    .is_none_or(|(at, _)| *at >= operation.submitted_at)
             })
     };
 
@@ -219,7 +219,7 @@ fn wrong_refusal(
             if is_justified {
                 return None;
             }
-            let request = text(plan, operation);
+            let request = request_text(plan, operation);
             return Some(format!(
                 "client {client} sent `{request}`, which the service knows, but it was refused: \
                                  {reason}"
@@ -235,7 +235,7 @@ fn wrong_refusal(
             .flat_map(|log| log.answers(index, request))
             .map(|(call, _)| call.context.version());
         let version = versions.find(|version| *version != plan.build(operation.age).version())?;
-        let request = text(plan, operation);
+        let request = request_text(plan, operation);
         Some(format!(
             "version {version} has executed `{request}` of client {client}, which has another \
              interface"
@@ -245,7 +245,7 @@ fn wrong_refusal(
 
 /// Reports a write that took effect more often than it was submitted, not counting refused
 /// submissions.
-fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> Option<String> {
+fn find_excess_execution(plan: &Plan, log: &Executed, operations: &[Operation]) -> Option<String> {
     // After an interface change, the same bytes are a different request in each version.
     let changes_interface = plan.changes_interface();
     let interface_version = |version: u32| {
@@ -272,10 +272,16 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
         }
     }
 
-    for ((index, _), Record { call, done, .. }) in &log.calls {
+    for (
+        (index, _),
+        Record {
+            call, output: done, ..
+        },
+    ) in &log.calls
+    {
         if let Action::Write(request) = &call.action
             && !submitted.contains_key(&(request, interface_version(call.context.version())))
-            && !matches!(done.answer, CallResult::Refused(_))
+            && !matches!(done.result, CallResult::Refused(_))
         {
             let request = plan.build_of(call.context.version()).request_text(request);
             return Some(format!(
@@ -310,7 +316,7 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
 }
 
 /// Reports two operations whose log order contradicts their real-time order.
-fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
+fn find_real_time_violation(plan: &Plan, operations: &[Operation]) -> Option<String> {
     // A read sees the write at its own index.
     let log_position = |operation: &Operation| Some((operation.index?, operation.is_read));
     let is_answered = |operation: &&Operation| matches!(operation.end, Some((_, Outcome::Ok(_))));
@@ -325,7 +331,7 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
             other
                 .end
                 .as_ref()
-                .is_some_and(|(at, _)| *at < operation.call)
+                .is_some_and(|(at, _)| *at < operation.submitted_at)
         };
         while let Some(other) = by_end_time.next_if(has_ended) {
             if latest.is_none_or(|latest| log_position(other) > log_position(latest)) {
@@ -337,7 +343,7 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
             log_position(latest) > log_position(operation) && operation.index.is_some()
         })?;
         let text = |operation: &Operation| {
-            let request = text(plan, operation);
+            let request = request_text(plan, operation);
             format!(
                 "`{request}` of client {} at index {:?}",
                 operation.client,

@@ -33,7 +33,7 @@ pub(crate) struct Observed {
     /// `None` for a [twin](crate::twin::Twin), which executes calls out of order.
     log: Option<Log>,
     progress: Progress,
-    made: RefCell<Vec<RecordedCall>>,
+    recorded_calls: RefCell<Vec<RecordedCall>>,
     is_damaged: bool,
     next_write_damages: Cell<bool>,
 }
@@ -48,13 +48,17 @@ impl Observed {
     pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
         let progress = Progress::new(plan.replica(node, age));
         let machine = plan.build(age).machine();
-        let log = if node > 0 { Some(logs.join()) } else { None };
+        let log = if node > 0 {
+            Some(logs.log_for_new_replica())
+        } else {
+            None
+        };
         Self {
             machine,
             plan,
             log,
             progress,
-            made: RefCell::default(),
+            recorded_calls: RefCell::default(),
             is_damaged: false,
             next_write_damages: Cell::new(false),
         }
@@ -69,7 +73,7 @@ impl Observed {
     }
 
     fn take_calls(&self) -> Vec<RecordedCall> {
-        self.made.take()
+        self.recorded_calls.take()
     }
 
     /// A no-op if the service has no state hash, since no replica could notice the damage.
@@ -78,7 +82,7 @@ impl Observed {
             .set(damages && self.machine.state_hash().is_some());
     }
 
-    fn call(&mut self, action: Action, context: &mut Context<'_>, reply: &mut Reply) {
+    fn execute_and_record(&mut self, action: Action, context: &mut Context<'_>, reply: &mut Reply) {
         let Some(log) = &self.log else {
             action.execute(&mut *self.machine, context, reply);
             return;
@@ -94,12 +98,12 @@ impl Observed {
             call.action.execute(&mut *self.machine, context, reply)
         });
         let done = CallOutput {
-            answer,
+            result: answer,
             messages: context.effects().messages[earlier_events..].to_vec(),
         };
 
         let state = || state_of(&*self.machine, context.effects(), context.version());
-        let is_first = lock(log).called(&mut self.progress, &call, &done, state);
+        let is_first = lock(log).record_call(&mut self.progress, &call, &done, state);
         self.check_refusal(log, &call, &done);
         // Once is enough, because other checks ensure that all replicas have this state.
         if is_first {
@@ -109,9 +113,9 @@ impl Observed {
 
         let next_timer = context.effects().timers.iter().next();
         let has_partitions = self.machine.partitions().is_some();
-        self.made.get_mut().push(RecordedCall {
+        self.recorded_calls.get_mut().push(RecordedCall {
             call,
-            done,
+            output: done,
             next_timer,
             has_partitions,
             expiry: None,
@@ -123,14 +127,14 @@ impl Observed {
     /// so that the refusal is cached.
     fn check_refusal(&self, log: &Log, call: &Call, done: &CallOutput) {
         let active = || self.plan.build_of(call.context.version());
-        let is_wrong = match (&done.answer, &call.action) {
+        let is_wrong = match (&done.result, &call.action) {
             (CallResult::Refused(reason), Action::Write(request)) => {
-                reason != KEY_REUSED && active().knows(request)
+                reason != KEY_REUSED && active().can_decode(request)
             }
             (CallResult::Refused(_), Action::Read(request)) => {
                 let new = &self.plan.new;
-                let is_new_write = new.knows(request) && new.class_of(request) == Class::Write;
-                active().knows(request) || (is_new_write && !self.plan.changes_interface())
+                let is_new_write = new.can_decode(request) && new.class_of(request) == Class::Write;
+                active().can_decode(request) || (is_new_write && !self.plan.changes_interface())
             }
             _ => false,
         };
@@ -184,15 +188,15 @@ impl Machine for Observed {
         self.machine.versions(name)
     }
 
-    fn follow(&mut self, active: &Descriptor) {
-        self.machine.follow(active);
+    fn set_active_version(&mut self, active: &Descriptor) {
+        self.machine.set_active_version(active);
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
         let migrated = migrate(&mut *self.machine, to, context);
         if let Some(log) = &self.log {
             let state = migrated.clone().and_then(|()| snapshot_of(&*self.machine));
-            lock(log).upgraded(&self.progress, context, state);
+            lock(log).record_migration(&self.progress, context, state);
         }
         migrated
     }
@@ -208,13 +212,13 @@ impl Machine for Observed {
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
         let is_repeated = self.machine.repeat_reply(request, context, reply);
         if is_repeated && let Some(log) = &self.log {
-            lock(log).repeated(request, CallResult::of(reply));
+            lock(log).record_repetition(request, CallResult::of(reply));
         }
         is_repeated
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        self.call(Action::Write(request.clone()), context, reply);
+        self.execute_and_record(Action::Write(request.clone()), context, reply);
         self.is_damaged |= self.next_write_damages.take();
     }
 
@@ -232,19 +236,19 @@ impl Machine for Observed {
         let query = || reporting_panics(log, &call, || self.machine.query(request, context, reply));
         let ((), expiry) = time_use::observe(query);
         let done = CallOutput {
-            answer: CallResult::of(reply),
+            result: CallResult::of(reply),
             messages: Vec::new(),
         };
 
         self.check_refusal(log, &call, &done);
-        self.made.borrow_mut().push(RecordedCall {
+        self.recorded_calls.borrow_mut().push(RecordedCall {
             call: call.clone(),
-            done: done.clone(),
+            output: done.clone(),
             next_timer: None,
             has_partitions: false,
             expiry,
         });
-        lock(log).read(&self.progress, call, done);
+        lock(log).record_read(&self.progress, call, done);
     }
 
     fn prefetch(&self, request: &Bytes) {
@@ -252,15 +256,15 @@ impl Machine for Observed {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        self.call(Action::Timer(id), context, &mut Reply::new(0));
+        self.execute_and_record(Action::Timer(id), context, &mut Reply::new(0));
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.call(Action::SessionOpened(client), context, &mut Reply::new(0));
+        self.execute_and_record(Action::SessionOpened(client), context, &mut Reply::new(0));
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.call(
+        self.execute_and_record(
             Action::SessionClosed(client, reason),
             context,
             &mut Reply::new(0),
@@ -296,13 +300,13 @@ impl Machine for Observed {
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
-        self.progress.restored();
+        self.progress.mark_restored();
         let mut is_damaged = [0];
         from.read_exact(&mut is_damaged)
             .map_err(|error| error.to_string())?;
         self.is_damaged = is_damaged != [0];
 
-        let mut source = Source {
+        let mut source = ErrorTrackingReader {
             from,
             has_failed: false,
         };
@@ -323,12 +327,12 @@ impl Machine for Observed {
 }
 
 /// Tracks read errors, which are the disk's fault rather than the service's.
-struct Source<'a> {
+struct ErrorTrackingReader<'a> {
     from: &'a mut dyn Read,
     has_failed: bool,
 }
 
-impl Read for Source<'_> {
+impl Read for ErrorTrackingReader<'_> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         self.from.read(to).inspect_err(|_| self.has_failed = true)
     }
@@ -381,10 +385,10 @@ pub(super) fn migrate(
 /// Records a service panic before resuming it, because only here do we know which call caused it.
 fn reporting_panics<R>(log: &Log, call: &Call, execute: impl FnOnce() -> R) -> R {
     catch_unwind(AssertUnwindSafe(execute)).unwrap_or_else(|panic| {
-        match panics::last() {
+        match panics::last_message() {
             // A disk failure, not a service bug.
             _ if panic.downcast_ref() == Some(&UNREADABLE) => {}
-            message if message.starts_with(PLANNED_PANIC) => lock(log).halted(call),
+            message if message.starts_with(PLANNED_PANIC) => lock(log).record_halt(call),
             message => {
                 _ = lock(log).finding.get_or_insert(Finding::Panicked {
                     call: call.clone(),

@@ -14,7 +14,7 @@ pub(crate) struct Operation {
     pub(crate) version: u32,
     pub(crate) is_read: bool,
     pub(crate) request: Bytes,
-    pub(crate) call: Instant,
+    pub(crate) submitted_at: Instant,
     /// `None` while in flight. A canceled operation has an unknown outcome.
     pub(crate) end: Option<(Instant, Outcome)>,
     /// Where the service executed it, according to the reply.

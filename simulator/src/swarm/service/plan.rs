@@ -35,7 +35,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn of<S: Subject<K>, K>(new: impl Fn() -> S + Send + Sync + 'static) -> Self {
-        let texts = Texts {
+        let texts = Formatters {
             request: S::request_text,
             reply: S::reply_text,
             event: S::event_text,
@@ -44,13 +44,13 @@ impl Plan {
             event_value: S::event_value,
         };
         let new = Build {
-            new: Arc::new(move || new().into_state_machine().into()),
+            new_machine: Arc::new(move || new().into_state_machine().into()),
             traced: Arc::default(),
-            decodes: S::IS_TYPED.then_some(|request| S::request(request).is_some()),
+            decodes: S::IS_TYPED.then_some(|request| S::decode_request(request).is_some()),
             random_request: random_request::<S, K>,
             clients: None,
             invariants: Vec::new(),
-            texts,
+            formatters: texts,
         };
 
         Self {
@@ -66,7 +66,7 @@ impl Plan {
         }
     }
 
-    pub(crate) fn of_run(&self, options: &Options) -> &Self {
+    pub(crate) fn for_run(&self, options: &Options) -> &Self {
         self.typed
             .iter()
             .find(|(schemas, _)| Some(*schemas) == options.service.schemas)
@@ -140,15 +140,15 @@ impl Plan {
             .is_some_and(|old| matches!(fit(old), Fit::Foreign(_)))
     }
 
-    pub(crate) fn texts(&self, version: u32) -> Texts {
-        let texts = self.build_of(version).texts;
+    pub(crate) fn formatters(&self, version: u32) -> Formatters {
+        let texts = self.build_of(version).formatters;
         // Only the new binary can name the new variants.
         if self.changes_interface() {
             texts
         } else {
-            Texts {
+            Formatters {
                 state: texts.state,
-                ..self.new.texts
+                ..self.new.formatters
             }
         }
     }
@@ -170,7 +170,7 @@ impl Plan {
 }
 
 fn random_request<S: Subject<K>, K>(rng: &mut SmallRng) -> Bytes {
-    let request = S::draw(rng).unwrap_or_else(|error| {
+    let request = S::random_request(rng).unwrap_or_else(|error| {
         panic!(
             "cannot generate random requests: {error}. Provide a generator with \
              `.requests(|rng, client| …)`"
@@ -181,7 +181,7 @@ fn random_request<S: Subject<K>, K>(rng: &mut SmallRng) -> Bytes {
 
 #[derive(Clone)]
 pub(crate) struct Build {
-    new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
+    new_machine: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
     /// Shared by all runs, because tracing the service's types is slow.
     traced: Arc<OnceLock<Traced>>,
     /// Checks whether a request decodes. `None` for a `StateMachine`, which decodes its own.
@@ -189,7 +189,7 @@ pub(crate) struct Build {
     random_request: fn(&mut SmallRng) -> Bytes,
     pub(crate) clients: Option<NewGenerator>,
     pub(crate) invariants: Vec<Invariant>,
-    pub(crate) texts: Texts,
+    pub(crate) formatters: Formatters,
 }
 
 struct Traced {
@@ -199,7 +199,7 @@ struct Traced {
 
 impl Build {
     pub(crate) fn machine(&self) -> Box<dyn Machine> {
-        (self.new)()
+        (self.new_machine)()
     }
 
     fn traced(&self) -> &Traced {
@@ -232,12 +232,12 @@ impl Build {
         self.decodes.is_some()
     }
 
-    pub(crate) fn knows(&self, request: &Bytes) -> bool {
+    pub(crate) fn can_decode(&self, request: &Bytes) -> bool {
         self.decodes.is_some_and(|decodes| decodes(request))
     }
 
     pub(crate) fn request_text(&self, request: &[u8]) -> String {
-        shorten(&(self.texts.request)(request))
+        shorten(&(self.formatters.request)(request))
     }
 
     pub(crate) fn generate_of_class(
@@ -247,7 +247,7 @@ impl Build {
         client: &mut SimulatedClient,
         generator: &mut Generator,
     ) -> Option<Bytes> {
-        (0..ATTEMPTS_MAX)
+        (0..GENERATION_ATTEMPTS_MAX)
             .map(|_| generator(rng, client))
             .find(|request| self.class_of(request) == class)
     }
@@ -275,7 +275,7 @@ pub(crate) struct Invariant {
 type Condition = dyn Fn(&dyn Machine) -> bool + Send + Sync;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Texts {
+pub(crate) struct Formatters {
     pub(crate) request: fn(&[u8]) -> String,
     pub(crate) reply: fn(&[u8]) -> String,
     pub(crate) event: fn(&[u8]) -> String,
@@ -341,9 +341,9 @@ impl SimulatedClient {
     }
 }
 
-const ATTEMPTS_MAX: u32 = 200;
+const GENERATION_ATTEMPTS_MAX: u32 = 200;
 
-impl Texts {
+impl Formatters {
     pub(super) fn call(&self, call: &Call) -> String {
         match &call.action {
             Action::Write(request) | Action::Read(request) => {
@@ -361,8 +361,8 @@ impl Texts {
         }
     }
 
-    pub(super) fn done(&self, done: &CallOutput) -> String {
-        let mut text = self.answer(&done.answer);
+    pub(super) fn output(&self, done: &CallOutput) -> String {
+        let mut text = self.answer(&done.result);
         for (client, message) in &done.messages {
             _ = write!(
                 text,

@@ -13,21 +13,21 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::age::Age;
-use super::executed::{Executed, Finding, Place, Record, Replica, State};
+use super::executed::{CallPosition, Executed, Finding, Record, Replica, State};
 use super::observed::{migrate, restore, snapshot_of, state_of};
 use super::plan::Plan;
 use crate::panics;
 use crate::probe::{Action, Call, CallOutput};
 
-const RESTORES: f64 = 0.1;
+const RESTORE_PROBABILITY: f64 = 0.1;
 
 pub(super) struct ServiceCopy<'a> {
     plan: &'a Plan,
-    me: Replica,
+    replica: Replica,
     machine: Box<dyn Machine>,
     effects: Effects,
-    version: u32,
-    index: LogIndex,
+    active_version: u32,
+    last_index: LogIndex,
 }
 
 impl<'a> ServiceCopy<'a> {
@@ -37,14 +37,14 @@ impl<'a> ServiceCopy<'a> {
 
     fn of_version(plan: &'a Plan, age: Age, version: u32) -> Self {
         let mut machine = plan.build(age).machine();
-        machine.follow(plan.build_of(version).versions().own());
+        machine.set_active_version(plan.build_of(version).versions().own());
         Self {
             plan,
-            me: plan.replica(0, age),
+            replica: plan.replica(0, age),
             machine,
             effects: Effects::default(),
-            version,
-            index: 0,
+            active_version: version,
+            last_index: 0,
         }
     }
 
@@ -53,12 +53,12 @@ impl<'a> ServiceCopy<'a> {
         restore(&mut *copy.machine, &mut &state.service[..])?;
         copy.effects.timers = state.timers.clone();
         copy.effects.tokens = state.tokens.clone();
-        copy.me.is_restored = true;
+        copy.replica.is_restored = true;
         Ok(copy)
     }
 
     pub(super) fn state(&self) -> Result<State, String> {
-        state_of(&*self.machine, &self.effects, self.version)
+        state_of(&*self.machine, &self.effects, self.active_version)
     }
 
     pub(super) fn due_timer(&self, now: Instant) -> Option<u64> {
@@ -70,10 +70,10 @@ impl<'a> ServiceCopy<'a> {
             .map(|(_, id)| id)
     }
 
-    pub(super) fn breaks(&self, text: &str) -> bool {
+    pub(super) fn violates_invariant(&self, text: &str) -> bool {
         let mut named = self
             .plan
-            .build(self.me.age())
+            .build(self.replica.age())
             .invariants
             .iter()
             .filter(|invariant| text.starts_with(&invariant.name));
@@ -90,18 +90,18 @@ impl<'a> ServiceCopy<'a> {
         let context = &mut Context::new(call.context, &mut self.effects);
         let answer = call.action.execute(&mut *self.machine, context, &mut reply);
         CallOutput {
-            answer,
+            result: answer,
             messages: std::mem::take(&mut self.effects.messages),
         }
     }
 
-    fn hand_over(&mut self, age: Age, at: Place) -> Result<(), Box<Finding>> {
+    fn restore_as(&mut self, age: Age, at: CallPosition) -> Result<(), Box<Finding>> {
         let state = self.state().map_err(|error| Finding::Unwritable {
             at,
-            by: self.me,
+            by: self.replica,
             error,
         })?;
-        let from = Some(self.me);
+        let from = Some(self.replica);
         let by = self.plan.replica(0, age);
         let mut copy = Self::restored(self.plan, age, &state)
             .map_err(|error| Finding::Unrestorable { from, by, error })?;
@@ -113,7 +113,7 @@ impl<'a> ServiceCopy<'a> {
         }
 
         *self = Self {
-            index: self.index,
+            last_index: self.last_index,
             ..copy
         };
         Ok(())
@@ -121,7 +121,7 @@ impl<'a> ServiceCopy<'a> {
 
     /// Advances to `index`, dropping the timers that were due in skipped entries.
     fn skip_to(&mut self, index: LogIndex, log: &Executed) {
-        let last = std::mem::replace(&mut self.index, index);
+        let last = std::mem::replace(&mut self.last_index, index);
         for (skipped, &time) in &log.skipped {
             if !(last + 1..=index).contains(skipped) {
                 continue;
@@ -137,16 +137,16 @@ impl<'a> ServiceCopy<'a> {
     /// Prepares for `call` by passing skipped entries, and migrating if it has a later version.
     pub(super) fn advance(&mut self, call: &Call, log: &Executed) -> Result<(), Box<Finding>> {
         self.skip_to(call.context.index(), log);
-        if call.context.version() <= self.version {
+        if call.context.version() <= self.active_version {
             return Ok(());
         }
 
         let at = (call.context.index(), 0);
-        if self.me.age() == Age::Old {
-            self.hand_over(Age::New, at)?;
+        if self.replica.age() == Age::Old {
+            self.restore_as(Age::New, at)?;
         }
 
-        self.version = call.context.version();
+        self.active_version = call.context.version();
         // A node moves the partitions' offsets into the contexts of later calls.
         self.effects.tokens = Default::default();
         let context = log.upgrade.unwrap_or(call.context);
@@ -156,18 +156,21 @@ impl<'a> ServiceCopy<'a> {
             &context,
         );
         let found = migrated.and_then(|()| snapshot_of(&*self.machine));
-        let found = found.map_err(|error| Finding::MigrationFailed { by: self.me, error })?;
-        match log.compare_migrated(self.me, &found) {
+        let found = found.map_err(|error| Finding::MigrationFailed {
+            by: self.replica,
+            error,
+        })?;
+        match log.compare_migrated(self.replica, &found) {
             Some(finding) => Err(finding.into()),
             None => Ok(()),
         }
     }
 
-    fn repeat(&mut self, record: &Record, log: &Executed) -> Result<(), Box<Finding>> {
+    fn replay_record(&mut self, record: &Record, log: &Executed) -> Result<(), Box<Finding>> {
         let Record {
             call,
-            done: known,
-            by,
+            output: known,
+            first_replica: by,
         } = record;
         self.advance(call, log)?;
         let (found, mistake) = audited(|| self.call(call));
@@ -186,7 +189,7 @@ impl<'a> ServiceCopy<'a> {
         }
         Err(Finding::Results {
             call: call.clone(),
-            by: [*by, self.me],
+            by: [*by, self.replica],
             found: [known.clone(), found],
         }
         .into())
@@ -220,7 +223,7 @@ fn replay_from(
     let mut read_until = |end: LogIndex, copy: &mut ServiceCopy<'_>| -> Result<(), Box<Finding>> {
         while let Some((_, calls)) = reads.next_if(|(index, _)| **index < end) {
             for record in calls {
-                copy.repeat(record, log)?;
+                copy.replay_record(record, log)?;
             }
         }
         Ok(())
@@ -228,27 +231,27 @@ fn replay_from(
 
     for (&at, record) in &log.calls {
         read_until(at.0, &mut copy)?;
-        copy.repeat(record, log)?;
+        copy.replay_record(record, log)?;
         let Some(state) = log.states.get(&at) else {
             continue;
         };
 
         if let Some(rng) = &mut restores
-            && rng.random_bool(RESTORES)
+            && rng.random_bool(RESTORE_PROBABILITY)
         {
-            let downgrades = plan.is_before_change(copy.version) && rng.random();
-            copy.hand_over(if downgrades { Age::Old } else { Age::New }, at)?;
+            let downgrades = plan.is_before_change(copy.active_version) && rng.random();
+            copy.restore_as(if downgrades { Age::Old } else { Age::New }, at)?;
         }
 
         let found = copy.state().map_err(|error| Finding::Unwritable {
             at,
-            by: copy.me,
+            by: copy.replica,
             error,
         })?;
-        if copy.me.writes_like(record.by) && found != *state {
+        if copy.replica.has_same_snapshot_layout(record.first_replica) && found != *state {
             return Err(Finding::States {
                 at,
-                by: [record.by, copy.me],
+                by: [record.first_replica, copy.replica],
                 found: [state.clone(), found],
             }
             .into());

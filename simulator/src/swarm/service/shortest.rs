@@ -17,14 +17,18 @@ use crate::probe::{Action, Call};
 
 const COPIES: usize = 6;
 /// Search budget in calls, summed over all copies. Creating a copy counts as ten.
-const CALLS_MAX: usize = 60_000;
-const SHOWN_MAX: usize = 30;
+const CALL_BUDGET: usize = 60_000;
+const SHOWN_CALLS_MAX: usize = 30;
 
 /// Describes the shortest list of calls found to reproduce `finding`.
 ///
 /// Returns `None` if the bug doesn't reproduce or needs too many calls. Only tries for a typed
 /// service, a log without skipped entries and a finding with an index.
-pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option<String> {
+pub(super) fn shortest_reproduction(
+    plan: &Plan,
+    log: &Executed,
+    finding: &Finding,
+) -> Option<String> {
     if !plan.new.is_typed() || !log.skipped.is_empty() {
         return None;
     }
@@ -52,7 +56,7 @@ pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option
     let mut has_removed = false;
     while chunk_len > 0 {
         let mut end = calls.len();
-        while end > 0 && trial.cost < CALLS_MAX {
+        while end > 0 && trial.cost < CALL_BUDGET {
             let start = end.saturating_sub(chunk_len);
             let remaining = [&calls[..start], &calls[end..]].concat();
             if let Some(remaining_lines) = trial.run(&remaining) {
@@ -71,7 +75,7 @@ pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option
         }
     }
 
-    if lines.len() > SHOWN_MAX {
+    if lines.len() > SHOWN_CALLS_MAX {
         return None;
     }
     Some(format!(
@@ -166,7 +170,9 @@ impl<'a> Trial<'a> {
         }
 
         let is_reproduced = match self.finding {
-            Finding::Invariant { name, .. } => copies.iter().any(|copy| copy.breaks(name)),
+            Finding::Invariant { name, .. } => {
+                copies.iter().any(|copy| copy.violates_invariant(name))
+            }
             Finding::Unwritable { .. } => copies.iter().any(|copy| copy.state().is_err()),
             Finding::States { .. } => {
                 let first = copies[0].state();
@@ -185,14 +191,14 @@ impl<'a> Trial<'a> {
         call: &Call,
         lines: &mut Vec<String>,
     ) -> Option<bool> {
-        let texts = self.plan.texts(call.context.version());
+        let texts = self.plan.formatters(call.context.version());
         let results = copies
             .iter_mut()
             .map(|copy| panics::catch(|| audited(|| copy.call(call))));
         let results = match (results.collect::<Result<Vec<_>, _>>(), self.finding) {
             (Ok(results), _) => results,
             (Err(found), Finding::Panicked { message, .. })
-                if place_of(&found) == place_of(message) =>
+                if panic_location(&found) == panic_location(message) =>
             {
                 lines.push(format!("{} -> panics", texts.call(call)));
                 return Some(true);
@@ -209,7 +215,7 @@ impl<'a> Trial<'a> {
             "{}{} -> {}",
             version.unwrap_or_default(),
             texts.call(call),
-            texts.done(&results[0].0)
+            texts.output(&results[0].0)
         ));
         Some(results.iter().any(|(done, found)| match self.finding {
             Finding::Results { .. } => *done != results[0].0,
@@ -222,6 +228,6 @@ impl<'a> Trial<'a> {
 }
 
 /// Extracts a panic's location, since the rest of the message may vary between executions.
-fn place_of(message: &str) -> Option<&str> {
+fn panic_location(message: &str) -> Option<&str> {
     message.rsplit(" (").next()
 }

@@ -15,9 +15,9 @@ use crate::swarm::options::Options;
 use crate::swarm::service::operation::Operation;
 use crate::swarm::service::plan::Plan;
 
-const SHARE: f64 = 0.25;
+const RUN_SHARE: f64 = 0.25;
 
-const RECENT: usize = 32;
+const RECENT_OPERATIONS: usize = 32;
 
 /// Issues local reads, which each process's [checker](crate::checkers::local_reads) verifies.
 pub(super) struct LocalReader {
@@ -27,7 +27,7 @@ pub(super) struct LocalReader {
 impl LocalReader {
     pub(super) fn start(options: &Options) -> Option<Self> {
         let mut rng = stream(options.seed, "local reads", 0);
-        if !rng.random_bool(SHARE) {
+        if !rng.random_bool(RUN_SHARE) {
             return None;
         }
         Some(Self { rng })
@@ -49,7 +49,7 @@ impl LocalReader {
         let reads = operations
             .iter()
             .rev()
-            .take(RECENT)
+            .take(RECENT_OPERATIONS)
             .filter(|operation| operation.is_read && operation.age == age);
         let query = match reads.choose(&mut self.rng) {
             Some(read) if self.rng.random_ratio(7, 8) => LocalQuery::Request(read.request.clone()),

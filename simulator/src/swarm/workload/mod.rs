@@ -26,7 +26,7 @@ use crate::checkers::Violation;
 use crate::probe::CallResult;
 use crate::streams::stream;
 
-const TIMEOUT: Duration = Duration::from_millis(5);
+const MEAN_CANCEL_DELAY: Duration = Duration::from_millis(5);
 
 const TAIL_OPERATIONS: usize = 48;
 
@@ -44,7 +44,7 @@ pub(super) struct Workload {
     needs_sessions: bool,
     /// The lowest reply cache limit so far.
     cache_bytes_min: usize,
-    pub(super) answered: u64,
+    pub(super) successful_replies: u64,
     pub(super) invalid_reply: Option<String>,
 }
 
@@ -52,23 +52,23 @@ struct ClientWork {
     rng: SmallRng,
     generator: Generator,
     state: SimulatedClient,
-    left: usize,
+    operations_left: usize,
     pipeline: usize,
     /// If the client submits in bursts, the options and the RNG for burst sizes.
     bursts: Option<(Bundles, SmallRng)>,
-    next: Instant,
+    next_submit_at: Instant,
     outstanding: BTreeMap<Ticket, Outstanding>,
 }
 
 struct Outstanding {
-    operation: usize,
+    operation_index: usize,
     cancel_at: Instant,
 }
 
 impl ClientWork {
     fn new(options: &Options, plan: &Plan, number: usize) -> Self {
         let age = age_of_client(options, number);
-        let has_session = number >= options.without_sessions();
+        let has_session = number >= options.sessionless_clients();
         let bundles = if has_session {
             options.clients.bundles
         } else {
@@ -91,10 +91,10 @@ impl ClientWork {
                 last_reply: None,
                 details: stream(options.seed, "details", number as u64),
             },
-            left: options.workload.operations * bundles.map_or(1, Bundles::load),
+            operations_left: options.workload.operations * bundles.map_or(1, Bundles::load_factor),
             pipeline: options.workload.pipeline.max(burst),
             bursts: bundles.map(|bundles| (bundles, stream(options.seed, "bursts", number as u64))),
-            next: Instant::ZERO,
+            next_submit_at: Instant::ZERO,
             outstanding: BTreeMap::new(),
         }
     }
@@ -108,7 +108,7 @@ impl ClientWork {
     }
 
     fn may_submit(&self) -> bool {
-        self.left > 0 && self.outstanding.len() < self.pipeline
+        self.operations_left > 0 && self.outstanding.len() < self.pipeline
     }
 }
 
@@ -139,7 +139,7 @@ impl Workload {
             local_reader: LocalReader::start(options),
             operations: Vec::new(),
             cache_bytes_min: options.sessions.reply_cache_bytes_max,
-            answered: 0,
+            successful_replies: 0,
             invalid_reply: None,
         }
     }
@@ -151,12 +151,12 @@ impl Workload {
             .count() as u64
     }
 
-    pub(super) fn next(&self) -> Instant {
+    pub(super) fn next_action_at(&self) -> Instant {
         let submits = self
             .clients
             .iter()
             .filter(|client| client.may_submit())
-            .map(|client| client.next);
+            .map(|client| client.next_submit_at);
         let cancels = self
             .clients
             .iter()
@@ -180,8 +180,8 @@ impl Workload {
     /// which aren't retransmitted.
     pub(super) fn finish(&mut self, world: &mut World, more: usize) {
         for (number, client) in self.clients.iter_mut().enumerate() {
-            client.left = if client.state.has_session { more } else { 0 };
-            client.next = world.now();
+            client.operations_left = if client.state.has_session { more } else { 0 };
+            client.next_submit_at = world.now();
             for (&ticket, pending) in &mut client.outstanding {
                 pending.cancel_at = Instant::FAR_FUTURE;
                 if !client.state.has_session {
@@ -209,7 +209,9 @@ impl Workload {
                 // Only end the session if another operation follows, which makes the run wait until
                 // it has ended.
                 let client = &mut self.clients[number];
-                if client.left > 0 && client.state.details.random_bool(options.sessions.closes) {
+                if client.operations_left > 0
+                    && client.state.details.random_bool(options.sessions.closes)
+                {
                     if options.sessions.abandons {
                         world.client_mut(number).abandon()
                     } else {
@@ -225,7 +227,7 @@ impl Workload {
                 }
             }
 
-            while self.clients[number].may_submit() && self.clients[number].next <= now {
+            while self.clients[number].may_submit() && self.clients[number].next_submit_at <= now {
                 self.take_turn(options, world, number);
             }
         }
@@ -260,11 +262,11 @@ impl Workload {
     /// Submits extra operations beyond the clients' pipelines. Each is sent immediately, so that it
     /// gets its own entry instead of being bundled.
     pub(super) fn burst(&mut self, options: &Options, world: &mut World) {
-        for number in (options.without_sessions()..self.clients.len())
+        for number in (options.sessionless_clients()..self.clients.len())
             .cycle()
             .take(TAIL_OPERATIONS)
         {
-            self.clients[number].left += 1;
+            self.clients[number].operations_left += 1;
             self.submit(options, world, number, options.workload.think, None);
             world.client_mut(number).drive();
         }
@@ -277,11 +279,11 @@ impl Workload {
         let mut is_uniform = false;
         if let Some((bundles, rng)) = &mut client.bursts {
             count = rng.random_range(1..=bundles.burst);
-            load = bundles.load();
+            load = bundles.load_factor();
             is_uniform = bundles.is_uniform;
         }
         let count = count
-            .min(client.left)
+            .min(client.operations_left)
             .min(client.pipeline - client.outstanding.len());
 
         // Scale the think time so that the workload lasts as long as it would without bursts.
@@ -309,8 +311,8 @@ impl Workload {
     ) {
         let now = world.now();
         let client = &mut self.clients[number];
-        client.left -= 1;
-        client.next = now + random_delay(&mut client.rng, think);
+        client.operations_left -= 1;
+        client.next_submit_at = now + random_delay(&mut client.rng, think);
         if self.needs_sessions && !client.state.has_session {
             return;
         }
@@ -341,7 +343,7 @@ impl Workload {
             .details
             .random_bool(options.workload.wrong_kinds);
         let cancels = client.rng.random_bool(options.workload.cancels);
-        let timeout = random_delay(&mut client.rng, TIMEOUT);
+        let timeout = random_delay(&mut client.rng, MEAN_CANCEL_DELAY);
         let cancel_at = if cancels {
             now + timeout
         } else {
@@ -364,7 +366,7 @@ impl Workload {
         number: usize,
         class: Class,
     ) -> Result<bool, SubmitError> {
-        world.await_pause(number);
+        world.wait_for_backoff(number);
         let client = &mut self.clients[number];
         let is_unsafe =
             class == Class::Write && !self.plan.has_sessionless_writes || self.needs_sessions;
@@ -395,7 +397,7 @@ impl Workload {
         request: Bytes,
         cancel_at: Instant,
     ) -> Result<(), SubmitError> {
-        if let Some(what) = self.classified_differently(number, &request) {
+        if let Some(what) = self.find_class_mismatch(number, &request) {
             world.report(Violation::UpgradeUnsafe { what });
         }
         let ticket = world
@@ -404,7 +406,7 @@ impl Workload {
 
         let client = &mut self.clients[number];
         let pending = Outstanding {
-            operation: self.operations.len(),
+            operation_index: self.operations.len(),
             cancel_at,
         };
         client.outstanding.insert(ticket, pending);
@@ -415,7 +417,7 @@ impl Workload {
             version: self.version,
             is_read: self.plan.build(client.state.age).class_of(&request) == Class::Read,
             request,
-            call: world.now(),
+            submitted_at: world.now(),
             end: None,
             index: None,
         });
@@ -430,13 +432,13 @@ impl Workload {
     }
 
     /// Reports a request that the two binaries classify differently while both may receive it.
-    fn classified_differently(&self, number: usize, request: &Bytes) -> Option<String> {
+    fn find_class_mismatch(&self, number: usize, request: &Bytes) -> Option<String> {
         let old = self.plan.old.as_ref()?;
         if !self.plan.is_before_change(self.version) {
             return None;
         }
         // Both binaries refuse a request that the old one can't decode, whatever its class.
-        if old.is_typed() && !old.knows(request) {
+        if old.is_typed() && !old.can_decode(request) {
             return None;
         }
 
@@ -479,13 +481,15 @@ impl Workload {
         } else {
             options.workload.think
         };
-        client.next = client.next.max(at + random_delay(&mut client.rng, think));
+        client.next_submit_at = client
+            .next_submit_at
+            .max(at + random_delay(&mut client.rng, think));
         if let Outcome::Ok(reply) = &completion.outcome {
-            self.answered += 1;
+            self.successful_replies += 1;
             client.state.last_reply = Some(reply.clone());
         }
 
-        let len = self.operations[pending.operation].request.len();
+        let len = self.operations[pending.operation_index].request.len();
         if self.is_unjustified(options, &completion.outcome, len) {
             self.invalid_reply.get_or_insert_with(|| {
                 let outcome: String = format!("{:02x?}", completion.outcome)
@@ -496,7 +500,7 @@ impl Workload {
             });
         }
 
-        let operation = &mut self.operations[pending.operation];
+        let operation = &mut self.operations[pending.operation_index];
         // Other replies may refer to an entry that executed nothing.
         let is_executed = matches!(
             completion.outcome,
@@ -516,11 +520,11 @@ impl Workload {
         };
         let in_bundle = world
             .client_mut(number)
-            .number_in_bundle(&completion)
+            .index_in_bundle(&completion)
             .filter(|index| !operation.is_read || produced_reply(index));
         operation.index = match completion.entry_index {
             Some(index) if is_executed => {
-                Some(in_bundle.unwrap_or_else(|| world.checkers().numbers().last_of(index)))
+                Some(in_bundle.unwrap_or_else(|| world.checkers().numbers().last_number_at(index)))
             }
             _ => None,
         };

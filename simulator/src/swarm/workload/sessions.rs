@@ -20,26 +20,26 @@ use r2p2::wire::MESSAGE_COST;
 use crate::checkers::{Result, Violation};
 use crate::probe::{Action, Call};
 use crate::swarm::options::Options;
-use crate::swarm::service::executed::{Logs, Place, Record, lock};
+use crate::swarm::service::executed::{CallPosition, Logs, Record, lock};
 use crate::{Party, World};
 
 /// No event may be dropped for lack of space until all events total this many bytes.
-const KEPT_BYTES: usize = 32 << 20;
+const LOSSLESS_EVENT_BYTES: usize = 32 << 20;
 /// Maximum clock drift under which leases hold, in parts per million.
 const LEASE_DRIFT_MAX: u32 = 1_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     all: BTreeMap<u64, Session>,
-    last: Option<(Place, QueryContext)>,
-    written: Option<QueryContext>,
-    bytes: usize,
+    last_checked_call: Option<(CallPosition, QueryContext)>,
+    last_write_context: Option<QueryContext>,
+    event_bytes: usize,
     /// The lowest event size limit so far.
-    len_max: usize,
+    event_len_max: usize,
     /// The applied index at the last comparison with a session table.
-    compared: LogIndex,
+    compared_index: LogIndex,
     /// Clients that are incompatible with the new version, and so miss its events.
-    outdated: Vec<usize>,
+    outdated_clients: Vec<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -55,14 +55,14 @@ struct Session {
 impl Sessions {
     pub(super) fn new(outdated: Vec<usize>) -> Self {
         Self {
-            outdated,
-            len_max: Limits::default().reply_max,
+            outdated_clients: outdated,
+            event_len_max: Limits::default().reply_max,
             ..Self::default()
         }
     }
 
     pub(super) fn limit_messages(&mut self, len_max: usize) {
-        self.len_max = self.len_max.min(len_max);
+        self.event_len_max = self.event_len_max.min(len_max);
     }
 
     /// Checks the service calls and client events since the last check.
@@ -76,9 +76,15 @@ impl Sessions {
         };
 
         let from = self
-            .last
+            .last_checked_call
             .map_or(Bound::Unbounded, |(place, _)| Bound::Excluded(place));
-        for (place, Record { call, done, .. }) in lock(log).calls.range((from, Bound::Unbounded)) {
+        for (
+            place,
+            Record {
+                call, output: done, ..
+            },
+        ) in lock(log).calls.range((from, Bound::Unbounded))
+        {
             self.check_call(*place, call)?;
             match call.action {
                 Action::SessionClosed(client, SessionEnd::Expired) => {
@@ -100,7 +106,7 @@ impl Sessions {
             }
 
             for (client, message) in &done.messages {
-                self.bytes += message.len() + MESSAGE_COST;
+                self.event_bytes += message.len() + MESSAGE_COST;
                 if let Some(session) = self.all.get_mut(&client.0) {
                     session.sent.push(message.clone());
                 }
@@ -110,7 +116,7 @@ impl Sessions {
         self.compare_with_table(world, !lock(log).skipped.is_empty())?;
         for client in 0..options.clients.count() {
             for (_, session, event) in world.client_mut(client).take_events_with_sessions() {
-                let is_outdated = self.outdated.contains(&client);
+                let is_outdated = self.outdated_clients.contains(&client);
                 self.check_event(session.unwrap_or_default(), &event, is_outdated)?;
             }
         }
@@ -120,9 +126,10 @@ impl Sessions {
     /// Checks that the service was told about every session that has left the session table.
     /// Skipping an entry also skips its callbacks, so `was_skipped` excuses this.
     fn compare_with_table(&mut self, world: &World, was_skipped: bool) -> Result {
-        let last = self.last.map_or(0, |((index, _), _)| index);
+        let last = self.last_checked_call.map_or(0, |((index, _), _)| index);
         let is_ahead = |applied| {
-            applied > self.compared && world.checkers().numbers().last_of(applied) >= last
+            applied > self.compared_index
+                && world.checkers().numbers().last_number_at(applied) >= last
         };
         let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
         let Some(applier) =
@@ -131,7 +138,7 @@ impl Sessions {
             return Ok(());
         };
 
-        self.compared = applier.applied();
+        self.compared_index = applier.applied();
         for (id, session) in &mut self.all {
             if !session.is_opened || session.has_ended {
                 continue;
@@ -140,7 +147,7 @@ impl Sessions {
             if session.has_ended && !was_skipped {
                 let what = format!(
                     "session {id} has ended before index {}, unknown to the service",
-                    self.compared
+                    self.compared_index
                 );
                 return Err(Violation::WrongSession { what });
             }
@@ -149,7 +156,7 @@ impl Sessions {
     }
 
     pub(crate) fn last_context(&self) -> Option<QueryContext> {
-        self.last.map(|(_, context)| context)
+        self.last_checked_call.map(|(_, context)| context)
     }
 
     pub(crate) fn sent(&self, id: u64) -> usize {
@@ -165,12 +172,12 @@ impl Sessions {
 
     /// Checks that a call's time, token and seed follow those of earlier calls, and that its
     /// session is open.
-    fn check_call(&mut self, place: Place, call: &Call) -> Result {
+    fn check_call(&mut self, place: CallPosition, call: &Call) -> Result {
         let Call {
             action, context, ..
         } = call;
         let index = context.index();
-        if let Some((_, last)) = self.last.replace((place, *context)) {
+        if let Some((_, last)) = self.last_checked_call.replace((place, *context)) {
             let log_time_decreases = context.now() < last.now();
             let token_stalls = index > last.index() && context.token() <= last.token();
             let wall_clock_decreases =
@@ -181,7 +188,7 @@ impl Sessions {
         }
 
         if matches!(action, Action::Write(_))
-            && let Some(last) = self.written.replace(*context)
+            && let Some(last) = self.last_write_context.replace(*context)
             && (index <= last.index() || context.seed() == last.seed())
         {
             return Err(Violation::ContextShared { index });
@@ -221,9 +228,9 @@ impl Sessions {
     fn check_event(&mut self, id: u64, event: &Event, is_outdated: bool) -> Result {
         let Session { sent, taken, .. } = self.all.entry(id).or_default();
         let may_miss = |at: usize| {
-            let is_displaced = is_outdated || self.bytes > KEPT_BYTES;
+            let is_displaced = is_outdated || self.event_bytes > LOSSLESS_EVENT_BYTES;
             sent.get(at)
-                .is_some_and(|message| is_displaced || message.len() > self.len_max)
+                .is_some_and(|message| is_displaced || message.len() > self.event_len_max)
         };
 
         match event {

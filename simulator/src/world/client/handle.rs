@@ -11,7 +11,7 @@ use rand::Rng;
 
 use super::host::ClientHost;
 use super::hosts::Clients;
-use crate::addresses::{GROUP, client_address, gateway_address};
+use crate::addresses::{REQUEST_GROUP, client_address, gateway_address};
 use crate::event::EventKind;
 use crate::flight::Party;
 use crate::recording::outcome_name;
@@ -92,10 +92,10 @@ impl<'a> ClientMut<'a> {
         if self.cx.config.checks {
             let deadline = since + self.cx.config.client.timeout;
             host.own_fate()
-                .submitted(ticket, class, body.clone(), deadline);
+                .on_submit(ticket, class, body.clone(), deadline);
         }
         if let Some(recording) = self.cx.observer.recording() {
-            recording.invoked(now, client, ticket, class, body);
+            recording.record_invocation(now, client, ticket, class, body);
         }
         self.cx.record(EventKind::Invoked { client, ticket });
         Ok(ticket)
@@ -103,17 +103,17 @@ impl<'a> ClientMut<'a> {
 
     /// Cancels an operation.
     pub fn cancel(&mut self, ticket: Ticket) {
-        self.call(|endpoint, now| _ = endpoint.cancel(now, ticket));
+        self.with_endpoint(|endpoint, now| _ = endpoint.cancel(now, ticket));
     }
 
     /// Closes the session.
     pub fn close(&mut self) {
-        self.call(Endpoint::close);
+        self.with_endpoint(Endpoint::close);
     }
 
     /// Abandons the session, which the service sees as an expiry.
     pub fn abandon(&mut self) {
-        self.call(Endpoint::abandon);
+        self.with_endpoint(Endpoint::abandon);
     }
 
     /// Drains the timestamped completions.
@@ -123,11 +123,11 @@ impl<'a> ClientMut<'a> {
 
     /// Returns the index that the service saw for a completed operation, or `None` if its entry
     /// isn't a bundle that contains it.
-    pub(crate) fn number_in_bundle(&mut self, completion: &Completion) -> Option<u64> {
-        let name = self.host().own_fate().name(completion.ticket)?;
+    pub(crate) fn index_in_bundle(&mut self, completion: &Completion) -> Option<u64> {
+        let name = self.host_mut().own_fate().session_seq(completion.ticket)?;
         self.cx.checkers[0]
             .numbers()
-            .within(completion.entry_index?, name)
+            .number_in_bundle(completion.entry_index?, name)
     }
 
     /// Drains the timestamped events from the service.
@@ -139,18 +139,18 @@ impl<'a> ClientMut<'a> {
     }
 
     pub(crate) fn take_events_with_sessions(&mut self) -> Vec<(Instant, Option<u64>, Event)> {
-        self.host().take_events()
+        self.host_mut().take_events()
     }
 
     /// Stops or resumes reading events. Unread events aren't acknowledged.
     pub fn ignore_events(&mut self, should_ignore: bool) {
-        self.host().ignore_events(should_ignore);
+        self.host_mut().ignore_events(should_ignore);
         self.drive();
     }
 
     /// Makes the application slow, so that it reads events only when a new session opens.
     pub(crate) fn set_slow(&mut self, is_slow: bool) {
-        self.host().set_slow(is_slow);
+        self.host_mut().set_slow(is_slow);
         self.drive();
     }
 
@@ -163,7 +163,7 @@ impl<'a> ClientMut<'a> {
             node,
         });
         self.fabric
-            .start_protectors(Party::Client(self.number), None, self.cx.date());
+            .start_protectors(Party::Client(self.number), None, self.cx.wall_time());
         self.end_command()
     }
 
@@ -176,7 +176,7 @@ impl<'a> ClientMut<'a> {
             .zip(self.fabric.routes())
             .map(|(id, addresses)| (NodeId(id), addresses.requests))
             .collect();
-        let command_number = self.cx.tally.counted("operator_commands");
+        let command_number = self.cx.tally.get("operator_commands");
         let seed = stream(self.cx.config.seed, "command", command_number).random();
         self.clients
             .host_mut(self.number)
@@ -184,15 +184,18 @@ impl<'a> ClientMut<'a> {
     }
 
     /// Calls the endpoint with its local time, then drives it.
-    pub(crate) fn call(&mut self, call: impl FnOnce(&mut Endpoint, Instant)) {
+    pub(crate) fn with_endpoint(&mut self, call: impl FnOnce(&mut Endpoint, Instant)) {
         let local = self.local_now();
-        call(self.host().endpoint_mut(), local);
+        call(self.host_mut().endpoint_mut(), local);
         self.drive();
     }
 
     pub(crate) fn receive(&mut self, datagram: Datagram) {
-        let Some(Datagram { from, packet, .. }) =
-            self.fabric.open(datagram, self.cx.date(), self.cx)
+        let Some(Datagram {
+            source: from,
+            packet,
+            ..
+        }) = self.fabric.unseal(datagram, self.cx.wall_time(), self.cx)
         else {
             return;
         };
@@ -200,7 +203,8 @@ impl<'a> ClientMut<'a> {
         let local = self.local_now();
         let host = self.clients.host_mut(self.number);
         if self.cx.config.checks {
-            self.cx.judge(host.receive_checked(local, from, &packet));
+            self.cx
+                .record_verdict(host.receive_checked(local, from, &packet));
         } else {
             host.endpoint_mut().handle_datagram(local, from, &packet);
         }
@@ -213,11 +217,11 @@ impl<'a> ClientMut<'a> {
         let me = Party::Client(number);
         let now = self.cx.now();
         let local = self.local_now();
-        let date = self.cx.date();
+        let date = self.cx.wall_time();
         let key_change_due = match self.fabric.seals_mut() {
             Some(seals) => {
                 let endpoint = self.clients.host_mut(number).endpoint_mut();
-                seals.follow_key(number, endpoint, local, date)
+                seals.poll_key_change(number, endpoint, local, date)
             }
             None => Instant::FAR_FUTURE,
         };
@@ -234,11 +238,11 @@ impl<'a> ClientMut<'a> {
                 EndpointOutput::Done(completion) => self.complete(completion),
                 EndpointOutput::Timeout(timeout_at, _) => {
                     if self.cx.config.checks {
-                        self.cx.judge(host.check(local, timeout_at));
+                        self.cx.record_verdict(host.check_idle(local, timeout_at));
                     }
                     self.fabric.flush(me, Thread::Network, date, self.cx);
                     self.cx
-                        .set_alarm(me, host.timer_mut(), timeout_at.min(key_change_due));
+                        .set_timer(me, host.timer_mut(), timeout_at.min(key_change_due));
                     return;
                 }
             }
@@ -250,9 +254,9 @@ impl<'a> ClientMut<'a> {
         let host = self.clients.host_mut(self.number);
         // Checker 0 is enough: there are several only behind a router, where clients have no
         // sessions.
-        self.cx.checkers[0].client_sends(address, &packet);
+        self.cx.checkers[0].on_client_send(address, &packet);
         if self.cx.config.checks {
-            self.cx.judge(host.check_packet(local, &packet));
+            self.cx.record_verdict(host.check_packet(local, &packet));
         }
 
         let from = (Party::Client(self.number), address);
@@ -272,7 +276,7 @@ impl<'a> ClientMut<'a> {
                     self.fabric.transmit(from, to, via, packet.clone(), self.cx);
                 }
             }
-            (Recipient::Group, _) => self.fabric.multicast(from, GROUP, packet, self.cx),
+            (Recipient::Group, _) => self.fabric.multicast(from, REQUEST_GROUP, packet, self.cx),
         }
     }
 
@@ -283,9 +287,9 @@ impl<'a> ClientMut<'a> {
         let now = self.cx.now();
         if !self.clients.is_operator(client) {
             self.cx
-                .judge(self.clients.host_mut(client).check_completion(&completion));
+                .record_verdict(self.clients.host_mut(client).check_completion(&completion));
             if let Some(recording) = self.cx.observer.recording() {
-                recording.ended(now, client, &completion);
+                recording.record_completion(now, client, &completion);
             }
 
             let outcome = outcome_name(&completion.outcome);
@@ -297,14 +301,14 @@ impl<'a> ClientMut<'a> {
             self.cx
                 .observer
                 .failovers_mut()
-                .answered(now, completion.entry_index);
+                .record_reply(now, completion.entry_index);
             self.cx.exchanges.end();
         }
 
         self.clients.complete(client, now, completion);
     }
 
-    fn host(&mut self) -> &mut ClientHost {
+    fn host_mut(&mut self) -> &mut ClientHost {
         self.clients.host_mut(self.number)
     }
 

@@ -8,7 +8,7 @@ use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
 use rand::Rng;
 
-use crate::addresses::{GROUP, gateway_address, request_address};
+use crate::addresses::{REQUEST_GROUP, gateway_address, request_address};
 use crate::checkers::outcomes::Outcomes;
 use crate::checkers::own_fate::OwnFate;
 use crate::checkers::self_check::SelfCheck;
@@ -28,7 +28,7 @@ pub(crate) struct ClientHost {
     events: Vec<(Instant, Option<u64>, Event)>,
     ignores_events: bool,
     is_slow: bool,
-    session: Option<u64>,
+    last_idle_session: Option<u64>,
     /// The session that a slow application's unread events came from.
     unread_session: Option<u64>,
     self_check: SelfCheck,
@@ -68,13 +68,13 @@ impl ClientHost {
         timer.start(Clock::start(Instant::ZERO, world.clocks, &mut clock_rng));
 
         Self {
-            endpoint: Endpoint::new(config, contacts(world), seed),
+            endpoint: Endpoint::new(config, initial_contacts(world), seed),
             timer,
             completions: Vec::new(),
             events: Vec::new(),
             ignores_events: false,
             is_slow: false,
-            session: None,
+            last_idle_session: None,
             unread_session: None,
             self_check: SelfCheck::new(Party::Client(number)),
             own_fate: OwnFate::new(number),
@@ -102,7 +102,7 @@ impl ClientHost {
         let contacts = Contacts {
             epoch: 0,
             nodes,
-            ..contacts(world)
+            ..initial_contacts(world)
         };
         std::mem::replace(&mut self.endpoint, Endpoint::new(config, contacts, seed))
     }
@@ -134,7 +134,7 @@ impl ClientHost {
 
             // The endpoint is idle, so the application gets a chance to read an event.
             let session = self.endpoint.core().session();
-            let has_new_session = session.is_some() && session != self.session;
+            let has_new_session = session.is_some() && session != self.last_idle_session;
             let reads_events = !self.ignores_events && (!self.is_slow || has_new_session);
             let event = if reads_events {
                 self.endpoint.poll_event()
@@ -150,7 +150,7 @@ impl ClientHost {
                 } else {
                     None
                 };
-                self.session = session;
+                self.last_idle_session = session;
                 return output;
             };
 
@@ -161,7 +161,7 @@ impl ClientHost {
     }
 
     pub(super) fn complete(&mut self, now: Instant, completion: Completion) {
-        self.own_fate.ended(completion.ticket);
+        self.own_fate.on_completion(completion.ticket);
         self.completions.push((now, completion));
     }
 
@@ -201,18 +201,19 @@ impl ClientHost {
     ) -> checkers::Result {
         let core = self.endpoint.core();
         self.outcomes
-            .receives(from, packet, core.config().reply_max, |header| {
+            .on_receive(from, packet, core.config().reply_max, |header| {
                 core.ticket_of(header)
             });
         self.endpoint.handle_datagram(local, from, packet);
-        self.session_use.received(packet, self.endpoint.core())
+        self.session_use
+            .check_received(packet, self.endpoint.core())
     }
 
     /// Shows each operation in an outgoing packet to the client's checkers.
     pub(super) fn check_packet(&mut self, local: Instant, packet: &[u8]) -> checkers::Result {
         let core = self.endpoint.core();
         self.own_fate
-            .sends(packet, |header| core.ticket_of(header))?;
+            .check_sent(packet, |header| core.ticket_of(header))?;
 
         for (header, body) in bundles::operations(packet) {
             // Pulls and inquiries carry both a session and an entry index.
@@ -233,10 +234,10 @@ impl ClientHost {
             let is_new = ticket.is_some_and(|ticket| self.outcomes.first_packet(ticket).is_none());
 
             if let Some(ticket) = ticket {
-                self.outcomes.sends(local, ticket, &header)?;
+                self.outcomes.check_sent(local, ticket, &header)?;
             }
             self.session_use
-                .sends(local, &header, body, is_new, core.config())?;
+                .check_sent(local, &header, body, is_new, core.config())?;
         }
         Ok(())
     }
@@ -245,7 +246,7 @@ impl ClientHost {
     /// Must be called before [`complete`](Self::complete).
     pub(super) fn check_completion(&mut self, completion: &Completion) -> checkers::Result {
         if let Some(first_packet) = self.outcomes.first_packet(completion.ticket) {
-            self.session_use.ended(
+            self.session_use.on_completion(
                 first_packet,
                 &completion.outcome,
                 self.endpoint.core().config(),
@@ -257,26 +258,26 @@ impl ClientHost {
 
         self.outcomes
             .check_position(completion, self.endpoint.position())?;
-        self.outcomes.ended(completion)
+        self.outcomes.check_completion(completion)
     }
 
     /// Checks a client that will be idle from `local` until `timeout_at`, both on its own clock.
-    pub(super) fn check(&mut self, local: Instant, timeout_at: Instant) -> checkers::Result {
-        self.own_fate.waits(timeout_at)?;
-        self.outcomes.waits(self.endpoint.core().cluster())?;
+    pub(super) fn check_idle(&mut self, local: Instant, timeout_at: Instant) -> checkers::Result {
+        self.own_fate.check_idle(timeout_at)?;
+        self.outcomes.check_idle(self.endpoint.core().cluster())?;
         self.session_use
-            .waits(local, timeout_at, self.endpoint.core())?;
+            .check_idle(local, timeout_at, self.endpoint.core())?;
         self.self_check.run(|| self.endpoint.check())
     }
 }
 
-fn contacts(world: &WorldConfig) -> Contacts {
+fn initial_contacts(world: &WorldConfig) -> Contacts {
     let group = if world.has_forwarder() {
         Receivers::Unicast(vec![gateway_address()])
     } else if world.unicast {
         Receivers::Unicast((1..=world.nodes).map(request_address).collect())
     } else {
-        Receivers::Multicast(GROUP)
+        Receivers::Multicast(REQUEST_GROUP)
     };
 
     Contacts {

@@ -11,8 +11,8 @@ use crate::world::config::WorldConfig;
 pub struct Clients {
     hosts: Vec<ClientHost>,
     first_operator: usize,
-    completed: BTreeSet<usize>,
-    acknowledged: LogIndex,
+    with_completions: BTreeSet<usize>,
+    highest_acknowledged: LogIndex,
 }
 
 impl Clients {
@@ -22,8 +22,8 @@ impl Clients {
                 .map(|number| ClientHost::new(number, config))
                 .collect(),
             first_operator: config.clients - config.operators,
-            completed: BTreeSet::new(),
-            acknowledged: 0,
+            with_completions: BTreeSet::new(),
+            highest_acknowledged: 0,
         }
     }
 
@@ -39,13 +39,13 @@ impl Clients {
             .map(ClientHost::endpoint)
     }
 
-    pub(crate) fn of_operator(&self, operator: usize) -> usize {
+    pub(crate) fn operator_client(&self, operator: usize) -> usize {
         self.first_operator + operator
     }
 
     /// Whether any client has unread completions.
     pub fn has_completions(&self) -> bool {
-        !self.completed.is_empty()
+        !self.with_completions.is_empty()
     }
 
     /// Whether `client` has unread completions.
@@ -55,11 +55,11 @@ impl Clients {
 
     /// The first client with unread completions.
     pub fn first_with_completions(&self) -> Option<usize> {
-        self.completed.first().copied()
+        self.with_completions.first().copied()
     }
 
-    pub(crate) fn acknowledged(&self) -> LogIndex {
-        self.acknowledged
+    pub(crate) fn highest_acknowledged(&self) -> LogIndex {
+        self.highest_acknowledged
     }
 
     pub(crate) fn host(&self, client: usize) -> &ClientHost {
@@ -79,15 +79,15 @@ impl Clients {
             && let Some(index) = completion.entry_index
             && !self.is_operator(client)
         {
-            self.acknowledged = self.acknowledged.max(index);
+            self.highest_acknowledged = self.highest_acknowledged.max(index);
         }
 
         self.hosts[client].complete(now, completion);
-        self.completed.insert(client);
+        self.with_completions.insert(client);
     }
 
     pub(super) fn take_completions(&mut self, client: usize) -> Vec<(Instant, Completion)> {
-        self.completed.remove(&client);
+        self.with_completions.remove(&client);
         self.hosts[client].take_completions()
     }
 }

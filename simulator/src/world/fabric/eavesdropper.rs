@@ -19,7 +19,7 @@ use crate::world::datagram::Datagram;
 const ATTACKER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), 9_000);
 /// At this size, the older half of the recording is discarded.
 const RECORDED_MAX: usize = 1 << 15;
-const BURST: usize = 32;
+const BURST_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Eavesdropper {
@@ -37,10 +37,10 @@ impl Eavesdropper {
             self.recorded.drain(..RECORDED_MAX / 2);
         }
         self.recorded
-            .push(datagram.copy_for(datagram.to, datagram.address));
+            .push(datagram.copy_for(datagram.to, datagram.destination));
     }
 
-    pub(super) fn attack(&self, rng: &mut SmallRng) -> Vec<Datagram> {
+    pub(super) fn generate_replays(&self, rng: &mut SmallRng) -> Vec<Datagram> {
         let recorded = &self.recorded;
         let Some(victim) = recorded.choose(rng).map(|datagram| datagram.to) else {
             return Vec::new();
@@ -48,33 +48,33 @@ impl Eavesdropper {
 
         let chosen: Vec<&Datagram> = match rng.random_range(0..4) {
             // The latest datagrams, some of which are still in flight.
-            0 => recorded.iter().rev().take(BURST).collect(),
+            0 => recorded.iter().rev().take(BURST_MAX).collect(),
             // A consecutive run from anywhere in the recording.
             1 => {
                 let start = rng.random_range(0..recorded.len());
-                recorded[start..].iter().take(BURST).collect()
+                recorded[start..].iter().take(BURST_MAX).collect()
             }
             2 => recorded
                 .iter()
                 .filter(|datagram| datagram.to == victim)
-                .choose_multiple(rng, BURST),
-            _ => recorded.choose_multiple(rng, BURST).collect(),
+                .choose_multiple(rng, BURST_MAX),
+            _ => recorded.choose_multiple(rng, BURST_MAX).collect(),
         };
 
         chosen
             .into_iter()
-            .map(|datagram| self.vary(datagram, rng))
+            .map(|datagram| self.tampered_copy(datagram, rng))
             .collect()
     }
 
     /// Copies a recorded datagram, sometimes redirecting it, forging its source or corrupting it.
-    fn vary(&self, original: &Datagram, rng: &mut SmallRng) -> Datagram {
-        let mut copy = original.copy_for(original.to, original.address);
+    fn tampered_copy(&self, original: &Datagram, rng: &mut SmallRng) -> Datagram {
+        let mut copy = original.copy_for(original.to, original.destination);
         let other = &self.recorded[rng.random_range(0..self.recorded.len())];
 
         if rng.random_bool(0.25) {
             copy.to = other.to;
-            copy.address = other.address;
+            copy.destination = other.destination;
             // Multicast reaches only nodes and aggregators.
             copy.via = if rng.random_bool(0.5) {
                 other.via
@@ -84,15 +84,15 @@ impl Eavesdropper {
         }
 
         if rng.random_bool(0.25) {
-            copy.from = if rng.random_bool(0.5) {
+            copy.source = if rng.random_bool(0.5) {
                 ATTACKER
             } else {
-                other.from
+                other.source
             };
         }
 
         if rng.random_bool(0.2) {
-            copy.sealed = Some(alter(original.wire(), rng).into());
+            copy.sealed = Some(corrupt_sealed(original.wire(), rng).into());
             copy.is_corrupt = true;
         }
         copy
@@ -100,7 +100,7 @@ impl Eavesdropper {
 }
 
 /// Truncates a sealed packet or flips a bit, avoiding the unauthenticated *forwarded* extension.
-pub(super) fn alter(wire: &Bytes, rng: &mut SmallRng) -> Bytes {
+pub(super) fn corrupt_sealed(wire: &Bytes, rng: &mut SmallRng) -> Bytes {
     let flip_within = match rng.random_range(0..8) {
         0 => return wire.slice(..rng.random_range(0..wire.len())),
         // Favour the header, where most fields are. Its length is in the second byte.

@@ -10,7 +10,7 @@ use super::nat::Nat;
 use super::outside::Export;
 use super::path::Fabric;
 use super::transit::Transit;
-use crate::addresses::{GROUP, PEER_GROUP};
+use crate::addresses::{PEER_GROUP, REQUEST_GROUP};
 use crate::event::EventKind;
 use crate::flight::Party;
 use crate::network::NetworkConfig;
@@ -73,18 +73,18 @@ impl<'a> NetworkMut<'a> {
     /// Delivers a [`Flight`](crate::Flight) intercepted by a `lose_when` rule, immediately and
     /// without further faults.
     pub fn arrive_late(&mut self, from: Address, to: Address, packet: Bytes, wire: Bytes) {
-        let sender = self.cx.party(from);
+        let sender = self.cx.party_at(from);
         let mut datagram = Datagram::new(
             self.cx.now(),
             (sender, from),
-            (self.cx.party(to), to),
+            (self.cx.party_at(to), to),
             Via::Unicast,
             packet,
         );
         if self.cx.config.seals {
             datagram.sealed = Some(Box::new(wire));
         }
-        self.fabric.transit_mut().bypass(
+        self.fabric.transit_mut().deliver_immediately(
             sender,
             datagram,
             &mut self.cx.event_queue,
@@ -117,11 +117,11 @@ impl<'a> NetworkMut<'a> {
     /// Multicasts a request from an external address.
     pub fn send_raw_to_group(&mut self, from: Address, packet: Bytes) {
         self.fabric
-            .multicast((Party::Raw, from), GROUP, packet, self.cx);
+            .multicast((Party::Raw, from), REQUEST_GROUP, packet, self.cx);
     }
 
     /// Drains the datagrams received at an external address.
-    pub fn mailbox(&mut self, address: Address) -> Vec<Bytes> {
+    pub fn take_received(&mut self, address: Address) -> Vec<Bytes> {
         self.fabric.outside_mut().take_mail(address)
     }
 
@@ -129,9 +129,9 @@ impl<'a> NetworkMut<'a> {
     /// call only connects the worlds.
     pub fn pass_to(&mut self, mut other: NetworkMut<'_>) {
         for Export { from, to, packet } in self.fabric.outside_mut().take_exports() {
-            other.cx.observer.faults_mut().of_neighbour += 1;
+            other.cx.observer.faults_mut().from_neighbour += 1;
             match to {
-                GROUP | PEER_GROUP => {
+                REQUEST_GROUP | PEER_GROUP => {
                     other
                         .fabric
                         .multicast((Party::Raw, from), to, packet, other.cx)

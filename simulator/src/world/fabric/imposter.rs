@@ -19,14 +19,14 @@ use rand::{Rng, RngCore};
 
 use crate::addresses::{PEER_PORT, peer_address};
 use crate::checkers::{self, Violation};
-use crate::flight::{Party, internal, internal_packets, message};
+use crate::flight::{Party, internal_kind, internal_packets, message};
 use crate::streams::stream;
 use crate::world::config::WorldConfig;
 
 const UNKNOWN_PEER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), PEER_PORT);
 
 /// Within the protocol's limit, but larger than in any real message.
-const FAR: u64 = NUMBER_MAX - 1;
+const IMPLAUSIBLE_NUMBER: u64 = NUMBER_MAX - 1;
 /// Attempts per real message. Each picks a random defect, and most don't apply to its kind.
 const ATTEMPTS: u32 = 6;
 
@@ -49,14 +49,14 @@ impl Imposter {
 
     /// May feed a node invalid variants of the `packet` that it's about to receive, and checks that
     /// it rejects them. `node` is `None` if it isn't running.
-    pub(crate) fn deceive_node(
+    pub(crate) fn attack_node(
         &mut self,
         now: Instant,
         node: Option<&mut Node>,
         (sender, from): (Party, Address),
         packet: &Bytes,
     ) -> checkers::Result {
-        let attempts = self.attempts(packet);
+        let attempts = self.pick_attempt_count(packet);
         let Some(node) = node else { return Ok(()) };
         let receiver = Party::Node(node.me().node().0);
         let is_from_node = matches!(sender, Party::Node(_));
@@ -69,7 +69,7 @@ impl Imposter {
             if node.stale_store().is_some() {
                 break;
             }
-            let Some(invalid) = for_node(
+            let Some(invalid) = forge_for_node(
                 &mut self.rng,
                 node,
                 (from, is_from_node),
@@ -79,21 +79,21 @@ impl Imposter {
                 continue;
             };
 
-            let state_before = state(node);
-            let rejected_before = refused(node);
+            let state_before = protected_state(node);
+            let rejected_before = rejected_count(node);
             node.handle_peer_packet(now, invalid.from, &invalid.packet);
-            let went_uncounted = invalid.is_counted && refused(node) == rejected_before;
-            if state(node) != state_before || went_uncounted {
+            let went_uncounted = invalid.must_be_counted && rejected_count(node) == rejected_before;
+            if protected_state(node) != state_before || went_uncounted {
                 return Err(Violation::InvalidMessageAccepted {
                     receiver,
-                    what: invalid.what,
+                    what: invalid.defect,
                 });
             }
         }
         Ok(())
     }
 
-    pub(crate) fn deceive_aggregator(
+    pub(crate) fn attack_aggregator(
         &mut self,
         now: Instant,
         number: u16,
@@ -110,8 +110,8 @@ impl Imposter {
             )
         };
 
-        for _ in 0..self.attempts(packet) {
-            let Some(invalid) = for_aggregator(&mut self.rng, from, packet) else {
+        for _ in 0..self.pick_attempt_count(packet) {
+            let Some(invalid) = forge_for_aggregator(&mut self.rng, from, packet) else {
                 continue;
             };
 
@@ -120,7 +120,7 @@ impl Imposter {
             if acceptance_counts(core.totals()) != before {
                 return Err(Violation::InvalidMessageAccepted {
                     receiver: Party::Aggregator(number),
-                    what: invalid.what,
+                    what: invalid.defect,
                 });
             }
         }
@@ -129,9 +129,9 @@ impl Imposter {
 
     /// Picks how many invalid variants of `packet` to try. Rare kinds of message are always
     /// attacked.
-    fn attempts(&mut self, packet: &Bytes) -> u32 {
+    fn pick_attempt_count(&mut self, packet: &Bytes) -> u32 {
         let is_rare = matches!(
-            internal(packet),
+            internal_kind(packet),
             "arm" | "armed" | "installed" | "timeout_now" | "snapshot_chunk"
         );
         if is_rare || self.rng.random_bool(self.share) {
@@ -142,12 +142,12 @@ impl Imposter {
     }
 }
 
-struct Invalid {
+struct InvalidMessage {
     from: Address,
     packet: Bytes,
-    what: &'static str,
+    defect: &'static str,
     /// Whether the receiver must count the message as rejected.
-    is_counted: bool,
+    must_be_counted: bool,
 }
 
 /// Whether `sender` wrote the message itself, rather than forwarding or replaying it. Only then can
@@ -162,13 +162,13 @@ fn is_author(sender: Party, packet: &Bytes) -> bool {
 
 /// Derives an invalid message for `node` from a real one, by injecting a random defect. Returns
 /// `None` if that defect doesn't apply to this message or to the node's state.
-fn for_node(
+fn forge_for_node(
     rng: &mut SmallRng,
     node: &Node,
     (from, is_from_node): (Address, bool),
     packet: &Bytes,
     hosts: u16,
-) -> Option<Invalid> {
+) -> Option<InvalidMessage> {
     let (mut envelope, mut message) = message(packet)?;
     let sender = envelope.from;
     let may_have_no_term = matches!(
@@ -205,7 +205,10 @@ fn for_node(
         }
         // A member that just moved is an unknown peer, whose Members message is valid with any boot
         // id.
-        3 if is_from_node && node.has_heard(sender) && !matches!(message, Message::Members(_)) => {
+        3 if is_from_node
+            && node.has_heard_from(sender)
+            && !matches!(message, Message::Members(_)) =>
+        {
             envelope.boot_id ^= 1;
             "another boot id"
         }
@@ -305,7 +308,7 @@ fn for_node(
             envelope.term = term;
             message = Message::Installed(Installed {
                 index: last,
-                term: FAR,
+                term: IMPLAUSIBLE_NUMBER,
             });
             // The sender may have left the group, in which case it's ignored.
             is_counted = false;
@@ -314,7 +317,7 @@ fn for_node(
         17 if !is_from_node && node.consensus().is_leader() => {
             envelope.term = node.consensus().term();
             message = Message::Armed(Armed {
-                request: FAR,
+                request: IMPLAUSIBLE_NUMBER,
                 arm: 7,
             });
             "the reply to a request that was not sent"
@@ -365,11 +368,11 @@ fn for_node(
         _ => return None,
     };
 
-    Some(Invalid {
+    Some(InvalidMessage {
         from: source,
-        packet: datagram(&envelope, &message, damage)?,
-        what: defect,
-        is_counted,
+        packet: encode_damaged(&envelope, &message, damage)?,
+        defect,
+        must_be_counted: is_counted,
     })
 }
 
@@ -388,7 +391,7 @@ fn corrupt_field(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Opti
     let is_leader = node.consensus().is_leader();
     match message {
         Message::Append(append) if corrupts_entries_term && !append.entries.0.is_empty() => {
-            append.entries_term = FAR
+            append.entries_term = IMPLAUSIBLE_NUMBER
         }
         Message::Append(append) => match field {
             0 => append.prev = NUMBER_MAX,
@@ -425,15 +428,19 @@ fn corrupt_field(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Opti
         Message::VoteReply(reply) => reply.commit_term = NUMBER_MAX,
         Message::Installed(installed) if field < 2 => installed.index = NUMBER_MAX,
         Message::Installed(installed) => installed.term = NUMBER_MAX,
-        Message::Armed(armed) => armed.request = FAR,
+        Message::Armed(armed) => armed.request = IMPLAUSIBLE_NUMBER,
         Message::AggCommit(commit) if is_leader && field < 2 => commit.arm ^= 1,
-        Message::AggCommit(commit) => commit.epoch = FAR,
+        Message::AggCommit(commit) => commit.epoch = IMPLAUSIBLE_NUMBER,
         _ => return None,
     }
     Some(())
 }
 
-fn for_aggregator(rng: &mut SmallRng, from: Address, packet: &Bytes) -> Option<Invalid> {
+fn forge_for_aggregator(
+    rng: &mut SmallRng,
+    from: Address,
+    packet: &Bytes,
+) -> Option<InvalidMessage> {
     let (mut envelope, mut message) = message(packet)?;
     let mut source = from;
     let defect = match (rng.random_range(0..7), &mut message) {
@@ -442,11 +449,11 @@ fn for_aggregator(rng: &mut SmallRng, from: Address, packet: &Bytes) -> Option<I
             "another arm id"
         }
         (1, Message::AppendAck(ack)) if ack.arm != 0 => {
-            ack.epoch = FAR;
+            ack.epoch = IMPLAUSIBLE_NUMBER;
             "another epoch"
         }
         (2, Message::AppendAck(_) | Message::Append(_)) => {
-            envelope.term = FAR;
+            envelope.term = IMPLAUSIBLE_NUMBER;
             "another term"
         }
         (3, Message::AppendAck(_) | Message::Append(_) | Message::Arm(_)) => {
@@ -472,11 +479,11 @@ fn for_aggregator(rng: &mut SmallRng, from: Address, packet: &Bytes) -> Option<I
         _ => return None,
     };
 
-    Some(Invalid {
+    Some(InvalidMessage {
         from: source,
-        packet: datagram(&envelope, &message, Damage::None)?,
-        what: defect,
-        is_counted: false,
+        packet: encode_damaged(&envelope, &message, Damage::None)?,
+        defect,
+        must_be_counted: false,
     })
 }
 
@@ -495,7 +502,7 @@ enum Damage {
 
 /// Encodes a message and applies `damage`. Returns `None` if that doesn't apply, or the message
 /// needs several datagrams.
-fn datagram(envelope: &Envelope, message: &Message, damage: Damage) -> Option<Bytes> {
+fn encode_damaged(envelope: &Envelope, message: &Message, damage: Damage) -> Option<Bytes> {
     let mut body = message.emit(envelope);
     match damage {
         Damage::None => {}
@@ -521,7 +528,7 @@ fn datagram(envelope: &Envelope, message: &Message, damage: Damage) -> Option<By
 }
 
 /// Everything that an invalid message must not change.
-fn state(node: &Node) -> [u64; 15] {
+fn protected_state(node: &Node) -> [u64; 15] {
     let consensus = node.consensus();
     let counters = node.counters();
     let hard_state = consensus.hard_state();
@@ -544,7 +551,7 @@ fn state(node: &Node) -> [u64; 15] {
     ]
 }
 
-fn refused(node: &Node) -> u64 {
+fn rejected_count(node: &Node) -> u64 {
     let counters = node.counters();
     counters.peer_packets_malformed
         + counters.peer_messages_ignored_malformed

@@ -21,7 +21,7 @@ pub(super) struct Translation {
     /// Incremented when the mappings are lost, which changes the public ports.
     generation: u8,
     /// (public address, remote address) pairs that may pass.
-    open: BTreeSet<(Address, Address)>,
+    mappings: BTreeSet<(Address, Address)>,
 }
 
 impl Translation {
@@ -29,13 +29,13 @@ impl Translation {
         *self = Self {
             nat,
             generation: self.generation.wrapping_add(1),
-            open: BTreeSet::new(),
+            mappings: BTreeSet::new(),
         };
     }
 
     /// Opens a mapping from the client's `private` address to `to`, and returns its public address,
     /// or `None` if the datagram is blocked.
-    pub(super) fn outbound(
+    pub(super) fn translate_outbound(
         &mut self,
         private: Address,
         to: Address,
@@ -57,13 +57,13 @@ impl Translation {
         let port =
             FIRST_PORT + u16::from(self.generation) * PORTS_PER_GENERATION + u16::from(port_offset);
         let public = Address::new(private.ip(), port);
-        self.open.insert((public, to));
+        self.mappings.insert((public, to));
         Some(public)
     }
 
-    pub(super) fn admits(&self, private: Address, from: Address, to: Address) -> bool {
+    pub(super) fn allows_inbound(&self, private: Address, from: Address, to: Address) -> bool {
         if self.nat.is_some() {
-            self.open.contains(&(to, from))
+            self.mappings.contains(&(to, from))
         } else {
             to == private
         }

@@ -9,9 +9,9 @@ use std::net::Ipv4Addr;
 use bytes::Bytes;
 use r2p2::Address;
 
-use crate::addresses::{GROUP, PEER_GROUP, octets};
+use crate::addresses::{PEER_GROUP, REQUEST_GROUP, octets};
 
-const OTHER: u8 = 11;
+const OTHER_WORLD_OCTET: u8 = 11;
 
 #[derive(Debug, Default)]
 pub(crate) struct Outside {
@@ -40,9 +40,9 @@ impl Outside {
 
     /// Queues a datagram for the other world if it's multicast or addressed to a host there.
     pub(super) fn export(&mut self, from: Address, to: Address, packet: &Bytes) {
-        let is_multicast = matches!(to, GROUP | PEER_GROUP);
-        let is_from_here = octets(from)[0] != OTHER;
-        let is_for_other_world = is_multicast || octets(to)[0] == OTHER;
+        let is_multicast = matches!(to, REQUEST_GROUP | PEER_GROUP);
+        let is_from_here = octets(from)[0] != OTHER_WORLD_OCTET;
+        let is_for_other_world = is_multicast || octets(to)[0] == OTHER_WORLD_OCTET;
 
         if is_from_here
             && is_for_other_world
@@ -79,19 +79,19 @@ mod tests {
         let there = translated(peer_address(2));
         let packet = Bytes::new();
         let mut outside = Outside::default();
-        outside.export(here, GROUP, &packet);
+        outside.export(here, REQUEST_GROUP, &packet);
         assert_eq!(outside.take_exports(), [], "the worlds were not connected");
 
         for (from, to) in [
-            (here, GROUP),
-            (there, GROUP),
+            (here, REQUEST_GROUP),
+            (there, REQUEST_GROUP),
             (here, there),
             (here, peer_address(9)),
         ] {
             outside.export(from, to, &packet);
         }
 
-        let expected = [GROUP, peer_address(2)].map(|to| Export {
+        let expected = [REQUEST_GROUP, peer_address(2)].map(|to| Export {
             from: translated(here),
             to,
             packet: packet.clone(),

@@ -12,7 +12,8 @@ use super::outside::Outside;
 use super::seals::{ControlPacket, Seals, Thread};
 use super::transit::Transit;
 use crate::addresses::{
-    PEER_GROUP, PEER_PORT, START_PORT, addresses, aggregator_address, client_address, octets, slot,
+    PEER_GROUP, PEER_PORT, START_PORT, addresses, aggregator_address, client_address, host_index,
+    octets,
 };
 use crate::event::{EventKind, Fate};
 use crate::flight::Party;
@@ -90,7 +91,7 @@ impl Fabric {
 
     /// Moves a host. Datagrams to its previous addresses are lost.
     pub(crate) fn reroute(&mut self, id: u16, addresses: Addresses) {
-        self.routes[slot(id)] = addresses;
+        self.routes[host_index(id)] = addresses;
     }
 
     pub(crate) fn start_protectors(
@@ -100,7 +101,7 @@ impl Fabric {
         date: WallTime,
     ) {
         if let Some(seals) = &mut self.seals {
-            seals.start(party, addresses, date);
+            seals.start_protectors(party, addresses, date);
         }
     }
 
@@ -113,8 +114,8 @@ impl Fabric {
         cx: &mut Context,
     ) {
         let (sender, _) = from;
-        let datagram = Datagram::new(cx.now(), from, (cx.party(to), to), via, packet);
-        self.post(sender, datagram, cx);
+        let datagram = Datagram::new(cx.now(), from, (cx.party_at(to), to), via, packet);
+        self.send_or_queue(sender, datagram, cx);
     }
 
     pub(crate) fn multicast(
@@ -126,13 +127,13 @@ impl Fabric {
     ) {
         let (sender, _) = from;
         let datagram = Datagram::new(cx.now(), from, (Party::Raw, group), Via::Group, packet);
-        self.post(sender, datagram, cx);
+        self.send_or_queue(sender, datagram, cx);
     }
 
-    fn post(&mut self, sender: Party, datagram: Datagram, cx: &mut Context) {
+    fn send_or_queue(&mut self, sender: Party, datagram: Datagram, cx: &mut Context) {
         match &mut self.seals {
             Some(seals) if sender != Party::Raw => seals.queue(datagram),
-            _ => self.launch(sender, datagram, cx),
+            _ => self.send_now(sender, datagram, cx),
         }
     }
 
@@ -146,21 +147,21 @@ impl Fabric {
     ) {
         let Some(seals) = &mut self.seals else { return };
         let (datagrams, verdict) = seals.seal(sender, thread, date);
-        cx.judge(verdict);
+        cx.record_verdict(verdict);
         for datagram in datagrams {
-            self.launch(sender, datagram, cx);
+            self.send_now(sender, datagram, cx);
         }
     }
 
     /// Puts a datagram on the sender's link, and carries a copy to each of its receivers.
-    fn launch(&mut self, sender: Party, mut datagram: Datagram, cx: &mut Context) {
-        datagram.position = cx.exchanges.position();
+    fn send_now(&mut self, sender: Party, mut datagram: Datagram, cx: &mut Context) {
+        datagram.exchange_position = cx.exchanges.position();
         if cx.config.checks {
-            cx.judge(cx.exchanges.sent(sender, datagram.what));
+            cx.record_verdict(cx.exchanges.check_sent(sender, datagram.kind));
         }
 
         if datagram.is_multicast() {
-            self.launch_multicast(sender, datagram, cx);
+            self.send_multicast(sender, datagram, cx);
             return;
         }
 
@@ -174,18 +175,18 @@ impl Fabric {
         if let Party::Aggregator(_) = datagram.to {
             // All aggregators share one address, so each receives a copy.
             for number in 1..cx.config.aggregators {
-                let copy = datagram.copy_for(Party::Aggregator(number), datagram.address);
-                self.cross(departed, sender, copy, cx);
+                let copy = datagram.copy_for(Party::Aggregator(number), datagram.destination);
+                self.carry(departed, sender, copy, cx);
             }
         }
-        self.cross(departed, sender, datagram, cx);
+        self.carry(departed, sender, datagram, cx);
     }
 
-    fn launch_multicast(&mut self, sender: Party, datagram: Datagram, cx: &mut Context) {
+    fn send_multicast(&mut self, sender: Party, datagram: Datagram, cx: &mut Context) {
         let now = cx.now();
-        let is_internal = datagram.address == PEER_GROUP;
+        let is_internal = datagram.destination == PEER_GROUP;
         self.outside
-            .export(datagram.from, datagram.address, datagram.wire());
+            .export(datagram.source, datagram.destination, datagram.wire());
         let departed = self.transit.depart(now, sender, datagram.wire().len());
 
         for id in 1..=cx.config.hosts() {
@@ -194,7 +195,7 @@ impl Fabric {
                 continue;
             }
 
-            let route = &self.routes[slot(id)];
+            let route = &self.routes[host_index(id)];
             let address = if is_internal {
                 route.peers
             } else {
@@ -202,20 +203,20 @@ impl Fabric {
             };
             // Loopback traffic doesn't use the host's link.
             let departed = if sender == to { Some(now) } else { departed };
-            self.cross(departed, sender, datagram.copy_for(to, address), cx);
+            self.carry(departed, sender, datagram.copy_for(to, address), cx);
         }
 
         if is_internal {
             for number in 0..cx.config.aggregators {
                 let copy = datagram.copy_for(Party::Aggregator(number), aggregator_address());
-                self.cross(departed, sender, copy, cx);
+                self.carry(departed, sender, copy, cx);
             }
         }
     }
 
     /// Carries a datagram through any NAT and across the network. `departed` is `None` if the
     /// sender's queue overflowed.
-    fn cross(
+    fn carry(
         &mut self,
         departed: Option<Instant>,
         sender: Party,
@@ -226,7 +227,7 @@ impl Fabric {
         self.eavesdropper.record(&datagram);
 
         let has_receiver_moved =
-            matches!(datagram.to, Party::Node(id) if self.has_moved_from(id, datagram.address));
+            matches!(datagram.to, Party::Node(id) if self.has_moved_from(id, datagram.destination));
         let is_reachable = passes_nat && !has_receiver_moved;
         self.transit.cross(
             departed,
@@ -245,22 +246,24 @@ impl Fabric {
             (Party::Client(number), _) => {
                 let is_multicast = datagram.via == Via::Group && !cx.config.unicast;
                 let translation = &mut self.translations[number];
-                let Some(public) =
-                    translation.outbound(datagram.from, datagram.address, is_multicast)
-                else {
+                let Some(public) = translation.translate_outbound(
+                    datagram.source,
+                    datagram.destination,
+                    is_multicast,
+                ) else {
                     return false;
                 };
 
-                if public != datagram.from {
-                    datagram.from = public;
-                    cx.checkers[0].client_sends(public, &datagram.packet);
+                if public != datagram.source {
+                    datagram.source = public;
+                    cx.checkers[0].on_client_send(public, &datagram.packet);
                 }
                 true
             }
-            (_, Party::Client(number)) => self.translations[number].admits(
+            (_, Party::Client(number)) => self.translations[number].allows_inbound(
                 client_address(number),
-                datagram.from,
-                datagram.address,
+                datagram.source,
+                datagram.destination,
             ),
             _ => true,
         }
@@ -268,15 +271,15 @@ impl Fabric {
 
     /// Whether `address` is a former address of host `id`. The third octet counts the host's moves.
     fn has_moved_from(&self, id: u16, address: Address) -> bool {
-        octets(address)[2] != octets(self.routes[slot(id)].peers)[2]
+        octets(address)[2] != octets(self.routes[host_index(id)].peers)[2]
     }
 
     pub(super) fn replay(&mut self, rng: &mut SmallRng, cx: &mut Context) {
-        for datagram in self.eavesdropper.attack(rng) {
+        for datagram in self.eavesdropper.generate_replays(rng) {
             cx.observer.faults_mut().replayed += 1;
-            cx.checkers[0].attacker_sends(datagram.from, &datagram.packet);
-            self.transit.bypass(
-                cx.party(datagram.from),
+            cx.checkers[0].on_attacker_send(datagram.source, &datagram.packet);
+            self.transit.deliver_immediately(
+                cx.party_at(datagram.source),
                 datagram,
                 &mut cx.event_queue,
                 &mut cx.observer,
@@ -294,9 +297,9 @@ impl Fabric {
     }
 
     pub(crate) fn record_overflow(&mut self, datagram: &Datagram, cx: &mut Context) {
-        self.transit.overflowed(
+        self.transit.record_overflow(
             cx.now(),
-            cx.party(datagram.from),
+            cx.party_at(datagram.source),
             datagram,
             &mut cx.observer,
         );
@@ -308,11 +311,13 @@ impl Fabric {
         is_listening: bool,
         cx: &mut Context,
     ) -> Party {
-        let Datagram { id, to, what, .. } = *datagram;
+        let Datagram {
+            id, to, kind: what, ..
+        } = *datagram;
         let now = cx.now();
-        let from = cx.party(datagram.from);
+        let from = cx.party_at(datagram.source);
         self.transit.count_delivery(now, from, datagram);
-        cx.exchanges.received(datagram.position);
+        cx.exchanges.on_receive(datagram.exchange_position);
 
         let fate = if is_listening {
             Fate::Delivered(now)
@@ -332,7 +337,7 @@ impl Fabric {
 
     /// Unseals a datagram, returning `None` if the protector rejects or consumes it. `date` is the
     /// receiver's time of day.
-    pub(crate) fn open(
+    pub(crate) fn unseal(
         &mut self,
         datagram: Datagram,
         date: WallTime,
@@ -343,8 +348,8 @@ impl Fabric {
         };
 
         let (opened, verdict) = seals.open(cx.now(), date, &datagram);
-        cx.judge(verdict);
-        if opened.is_none() && datagram.what == "feedback" {
+        cx.record_verdict(verdict);
+        if opened.is_none() && datagram.kind == "feedback" {
             cx.tally.count("feedback_refused");
         }
 
@@ -356,11 +361,13 @@ impl Fabric {
     fn send_control_packets(&mut self, datagram: &Datagram, date: WallTime, cx: &mut Context) {
         let receiver = datagram.to;
         let source = match receiver {
-            Party::Node(_) if datagram.address.port() == START_PORT => datagram.address,
-            Party::Node(id) if datagram.address.port() == PEER_PORT => self.routes[slot(id)].peers,
-            Party::Node(id) => self.routes[slot(id)].requests,
+            Party::Node(_) if datagram.destination.port() == START_PORT => datagram.destination,
+            Party::Node(id) if datagram.destination.port() == PEER_PORT => {
+                self.routes[host_index(id)].peers
+            }
+            Party::Node(id) => self.routes[host_index(id)].requests,
             Party::Client(number) => client_address(number),
-            _ => datagram.address,
+            _ => datagram.destination,
         };
 
         while let Some(seals) = &mut self.seals
@@ -370,17 +377,17 @@ impl Fabric {
                 verdict,
             }) = seals.poll_control(receiver, date)
         {
-            cx.judge(verdict);
+            cx.record_verdict(verdict);
             let mut control = Datagram::new(
                 cx.now(),
                 (receiver, source),
-                (cx.party(to), to),
+                (cx.party_at(to), to),
                 Via::Unicast,
                 packet.clone(),
             );
-            control.what = "protector";
+            control.kind = "protector";
             control.sealed = Some(Box::new(packet));
-            self.launch(receiver, control, cx);
+            self.send_now(receiver, control, cx);
         }
     }
 }

@@ -38,9 +38,9 @@ const AGGREGATED: AggregatedMessages = AggregatedMessages {
 };
 
 /// A node's request socket. The next index is its multicast counterpart.
-const REQUESTS: usize = 0;
+const REQUEST_SOCKET: usize = 0;
 /// A node's peer socket. The next index is its multicast counterpart.
-const PEERS: usize = 2;
+const PEER_SOCKET: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Thread {
@@ -53,8 +53,8 @@ pub(crate) enum Thread {
 #[derive(Debug)]
 pub struct Seals {
     secrets: ClusterSecrets,
-    steps: u32,
-    first: ClusterSecrets,
+    rotation_steps: u32,
+    original_secrets: ClusterSecrets,
     machines: BTreeMap<Party, Machine>,
     rng: SmallRng,
     has_multicast: bool,
@@ -64,22 +64,22 @@ pub struct Seals {
     frontend: Option<Address>,
     outbox: Vec<Datagram>,
     checker: SealedPackets,
-    ended: CounterTotals,
+    retired_counters: CounterTotals,
 }
 
 #[derive(Debug, Default)]
 struct Machine {
     /// The source of this machine's key file, or `None` for the original.
     file: Option<ClusterSecrets>,
-    steps: u32,
-    steps_read: u32,
+    file_rotation_steps: u32,
+    loaded_rotation_steps: u32,
     /// Microseconds added to the time that protectors see.
     clock_error: i64,
     /// The latest process's protectors, starting with the network thread's.
     protectors: Vec<Protector>,
     /// The key number that this machine's client seals requests with.
     client_key: u32,
-    change: Option<KeyChange>,
+    key_change: Option<KeyChange>,
 }
 
 #[derive(Debug)]
@@ -100,8 +100,8 @@ impl Seals {
         let first = ClusterSecrets::generate(|| Secret::new(rng.random()));
         Self {
             secrets: first.clone(),
-            steps: 0,
-            first,
+            rotation_steps: 0,
+            original_secrets: first,
             machines: BTreeMap::new(),
             rng,
             first_operator: world.clients - world.operators,
@@ -115,7 +115,7 @@ impl Seals {
             },
             outbox: Vec::new(),
             checker: SealedPackets::default(),
-            ended: CounterTotals::new(),
+            retired_counters: CounterTotals::new(),
         }
     }
 
@@ -131,7 +131,7 @@ impl Seals {
     pub fn rotate(&mut self, step: Rotation) -> Result<(), Rotation> {
         self.secrets
             .rotate(step, || Secret::new(self.rng.random()))?;
-        self.steps += 1;
+        self.rotation_steps += 1;
         Ok(())
     }
 
@@ -139,14 +139,14 @@ impl Seals {
     pub fn has_current_keys(&self, party: Party) -> bool {
         self.machines
             .get(&party)
-            .is_some_and(|machine| machine.steps_read == self.steps)
+            .is_some_and(|machine| machine.loaded_rotation_steps == self.rotation_steps)
     }
 
     /// Reverts a machine to the original key file.
     pub fn revert_keys(&mut self, party: Party) {
         let machine = self.machines.entry(party).or_default();
         machine.file = None;
-        machine.steps = 0;
+        machine.file_rotation_steps = 0;
     }
 
     /// Shifts the clock that a machine's protectors see.
@@ -161,7 +161,7 @@ impl Seals {
     }
 
     pub(crate) fn add_counters(&self, totals: &mut CounterTotals) {
-        for (name, count) in &self.ended {
+        for (name, count) in &self.retired_counters {
             *totals.entry(name).or_default() += count;
         }
         for machine in self.machines.values() {
@@ -174,26 +174,31 @@ impl Seals {
     pub(crate) fn copy_keys(&mut self, party: Party) {
         let machine = self.machines.entry(party).or_default();
         machine.file = Some(self.secrets.clone());
-        machine.steps = self.steps;
+        machine.file_rotation_steps = self.rotation_steps;
     }
 
     pub(crate) fn begin_key_change(&mut self, client: usize) {
         self.machines
             .entry(Party::Client(client))
             .or_default()
-            .change
+            .key_change
             .get_or_insert_default();
     }
 
     /// Replaces a party's protectors with new ones for its role, using the machine's current key
     /// file. `addresses` is set only for a running node.
-    pub(crate) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
+    pub(crate) fn start_protectors(
+        &mut self,
+        party: Party,
+        addresses: Option<Addresses>,
+        date: WallTime,
+    ) {
         let machine = self.machines.entry(party).or_default();
-        let secrets = machine.file.as_ref().unwrap_or(&self.first);
-        let now = machine.time(date);
+        let secrets = machine.file.as_ref().unwrap_or(&self.original_secrets);
+        let now = machine.protector_time(date);
 
         for protector in machine.protectors.drain(..) {
-            add_protector(&mut self.ended, protector.core.counters());
+            add_protector(&mut self.retired_counters, protector.core.counters());
         }
 
         // A node's apply thread may have its own protector.
@@ -210,11 +215,11 @@ impl Seals {
                 (_, Some(addresses)) => {
                     let requests = SocketRole {
                         address: addresses.requests,
-                        answers: REQUESTS,
+                        answers: REQUEST_SOCKET,
                     };
                     let peers = SocketRole {
                         address: addresses.peers,
-                        answers: PEERS,
+                        answers: PEER_SOCKET,
                     };
                     secrets.protector(base, vec![requests, requests, peers, peers], AGGREGATED)
                 }
@@ -241,17 +246,18 @@ impl Seals {
                 core.set_audience(1, MEMBERS_MAX + 1);
             }
 
-            let id = self.checker.started(party, now);
-            self.checker.set_rotation_steps(id, machine.steps);
+            let id = self.checker.add_protector(party, now);
+            self.checker
+                .set_rotation_steps(id, machine.file_rotation_steps);
             machine.protectors.push(Protector { id, core });
         }
 
-        machine.steps_read = machine.steps;
+        machine.loaded_rotation_steps = machine.file_rotation_steps;
     }
 
     /// Switches a client to its new key once its in-flight operations allow. Returns the local time
     /// at which to call this again.
-    pub(crate) fn follow_key(
+    pub(crate) fn poll_key_change(
         &mut self,
         number: usize,
         client: &mut Endpoint,
@@ -261,37 +267,37 @@ impl Seals {
         let Some(machine) = self.machines.get_mut(&Party::Client(number)) else {
             return Instant::FAR_FUTURE;
         };
-        let Some(change) = &mut machine.change else {
+        let Some(change) = &mut machine.key_change else {
             return Instant::FAR_FUTURE;
         };
 
-        let secrets = machine.file.as_ref().unwrap_or(&self.first);
+        let secrets = machine.file.as_ref().unwrap_or(&self.original_secrets);
         let keys = client_keys(secrets, number, self.first_operator);
         let is_same_key = keys.request.name.number() == machine.client_key;
-        if !is_same_key && !change.is_drained(now, client, false) {
-            return change.due();
+        if !is_same_key && !change.poll_drained(now, client, false) {
+            return change.next_deadline();
         }
 
-        machine.change = None;
+        machine.key_change = None;
         client.end_key_change(is_same_key);
-        self.start(Party::Client(number), None, date);
+        self.start_protectors(Party::Client(number), None, date);
         Instant::FAR_FUTURE
     }
 
     pub(crate) fn set_addresses(&mut self, id: u16, addresses: Addresses) {
         if let Some(protector) = self.protector_of(id) {
-            protector.set_addresses(REQUESTS, [addresses.requests]);
-            protector.set_addresses(REQUESTS + 1, [addresses.requests]);
-            protector.set_addresses(PEERS, [addresses.peers]);
+            protector.set_addresses(REQUEST_SOCKET, [addresses.requests]);
+            protector.set_addresses(REQUEST_SOCKET + 1, [addresses.requests]);
+            protector.set_addresses(PEER_SOCKET, [addresses.peers]);
         }
     }
 
     /// Tells a node's protector how many receivers its multicasts have.
-    pub(crate) fn set_members(&mut self, id: u16, count: usize) {
+    pub(crate) fn set_member_count(&mut self, id: u16, count: usize) {
         if let Some(protector) = self.protector_of(id) {
-            protector.set_audience(REQUESTS + 1, count);
+            protector.set_audience(REQUEST_SOCKET + 1, count);
             // An aggregator may be listening too.
-            protector.set_audience(PEERS + 1, count + 1);
+            protector.set_audience(PEER_SOCKET + 1, count + 1);
         }
     }
 
@@ -320,7 +326,7 @@ impl Seals {
         };
 
         let batch = Batch {
-            now: machine.time(date),
+            now: machine.protector_time(date),
             random: self.rng.random(),
         };
         let protector = match thread {
@@ -334,16 +340,22 @@ impl Seals {
         // since those keep their clients' seals.
         let verdict = datagrams
             .chunk_by(|a, b| is_same_buffer(a.wire(), b.wire()))
-            .filter(|copies| party != Party::Gateway || copies[0].what != "request")
+            .filter(|copies| party != Party::Gateway || copies[0].kind != "request")
             .try_for_each(|copies| {
                 let first = &copies[0];
                 let receiver = match copies {
                     [only] if !only.is_multicast() => Some(only.to),
                     _ => None,
                 };
-                self.checker.addressed(first.wire(), first.address);
                 self.checker
-                    .sealed(*id, batch.now, receiver, Some(&first.packet), first.wire())
+                    .record_destination(first.wire(), first.destination);
+                self.checker.check_sealed(
+                    *id,
+                    batch.now,
+                    receiver,
+                    Some(&first.packet),
+                    first.wire(),
+                )
             });
         (datagrams, verdict)
     }
@@ -359,20 +371,22 @@ impl Seals {
         let is_multicast = sealed.via == Via::Group && self.has_multicast;
         let multicast_offset = if is_multicast { 1 } else { 0 };
         let socket = match sealed.to {
-            Party::Node(_) if sealed.address.port() == PEER_PORT => PEERS + multicast_offset,
-            Party::Node(_) | Party::Aggregator(_) => REQUESTS + multicast_offset,
+            Party::Node(_) if sealed.destination.port() == PEER_PORT => {
+                PEER_SOCKET + multicast_offset
+            }
+            Party::Node(_) | Party::Aggregator(_) => REQUEST_SOCKET + multicast_offset,
             _ => 0,
         };
         let machine = self
             .machines
             .get_mut(&sealed.to)
             .expect("a process that receives has a protector");
-        let time = machine.time(date);
+        let time = machine.protector_time(date);
 
         let mut bytes = sealed.wire().to_vec();
         let Protector { id, core } = &mut machine.protectors[0];
         let unknown_keys_before = core.counters().packets_refused_unknown_key;
-        let Some(range) = core.open(time, socket, sealed.from, &mut bytes) else {
+        let Some(range) = core.open(time, socket, sealed.source, &mut bytes) else {
             let is_key_unknown = core.counters().packets_refused_unknown_key > unknown_keys_before;
             if is_key_unknown && !sealed.is_corrupt {
                 return (None, self.checker.check_unknown_key(*id, sealed.wire()));
@@ -382,12 +396,14 @@ impl Seals {
 
         let packet = Bytes::from(bytes).slice(range);
         let opened = Datagram {
-            what: describe(now, Party::Raw, sealed.to, sealed.via, &packet).what,
+            kind: describe(now, Party::Raw, sealed.to, sealed.via, &packet).what,
             packet,
             sealed: None,
             ..*sealed
         };
-        let verdict = self.checker.passed(*id, sealed.from, sealed.wire());
+        let verdict = self
+            .checker
+            .check_accepted(*id, sealed.source, sealed.wire());
         (Some(opened), verdict)
     }
 
@@ -395,7 +411,7 @@ impl Seals {
     /// sent from the port on which the last datagram arrived.
     pub(super) fn poll_control(&mut self, party: Party, date: WallTime) -> Option<ControlPacket> {
         let machine = self.machines.get_mut(&party)?;
-        let now = machine.time(date);
+        let now = machine.protector_time(date);
         let Protector { id, core } = machine.protectors.first_mut()?;
         if !core.has_control() {
             return None;
@@ -405,8 +421,8 @@ impl Seals {
             now,
             random: self.rng.random(),
         })?;
-        self.checker.addressed(&packet, to);
-        let verdict = self.checker.sealed(*id, now, None, None, &packet);
+        self.checker.record_destination(&packet, to);
+        let verdict = self.checker.check_sealed(*id, now, None, None, &packet);
         Some(ControlPacket {
             to,
             packet,
@@ -416,18 +432,18 @@ impl Seals {
 }
 
 impl Machine {
-    fn time(&self, date: WallTime) -> WallTime {
+    fn protector_time(&self, date: WallTime) -> WallTime {
         date.saturating_add_signed(self.clock_error)
     }
 }
 
 impl Outbound for Datagram {
     fn route(&self) -> (usize, Address) {
-        let socket = match self.from.port() {
-            PEER_PORT => PEERS,
-            _ => REQUESTS,
+        let socket = match self.source.port() {
+            PEER_PORT => PEER_SOCKET,
+            _ => REQUEST_SOCKET,
         };
-        (socket, self.address)
+        (socket, self.destination)
     }
 
     fn packet(&self) -> &Bytes {

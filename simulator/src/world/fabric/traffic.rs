@@ -31,14 +31,14 @@ pub struct Sent {
 pub struct Traffic {
     fates: [Fates; KINDS.len()],
     /// Highest delivered id by sender and receiver, for detecting reordering.
-    newest: Vec<Vec<u64>>,
+    newest_ids: Vec<Vec<u64>>,
 }
 
 impl Default for Traffic {
     fn default() -> Self {
         Self {
             fates: [Fates::default(); KINDS.len()],
-            newest: Vec::new(),
+            newest_ids: Vec::new(),
         }
     }
 }
@@ -50,19 +50,19 @@ impl Traffic {
     }
 
     /// Counts a delivery, and whether it was overtaken. Datagram ids increase in send order.
-    pub(super) fn delivered(&mut self, from: Party, to: Party, id: u64, what: &str) {
-        let newest_id = slot(slot(&mut self.newest, from), to);
+    pub(super) fn count_delivery(&mut self, from: Party, to: Party, id: u64, what: &str) {
+        let newest_id = entry_for(entry_for(&mut self.newest_ids, from), to);
         let is_late = id < *newest_id;
         *newest_id = id.max(*newest_id);
 
-        let fates = self.of(what);
+        let fates = self.fates_mut(what);
         fates.delivered += 1;
         if is_late {
             fates.reordered += 1;
         }
     }
 
-    pub(super) fn of(&mut self, what: &str) -> &mut Fates {
+    pub(super) fn fates_mut(&mut self, what: &str) -> &mut Fates {
         // Comparing the first byte avoids most `memcmp` calls.
         let index = KINDS
             .iter()
@@ -76,7 +76,7 @@ impl Traffic {
 
 /// Returns a party's entry in `table`, growing it as needed. Nodes, clients and aggregators are
 /// interleaved, because their counts aren't known here.
-fn slot<T: Default>(table: &mut Vec<T>, party: Party) -> &mut T {
+fn entry_for<T: Default>(table: &mut Vec<T>, party: Party) -> &mut T {
     let index = match party {
         Party::Raw => 0,
         Party::Gateway => 1,
@@ -100,8 +100,8 @@ mod tests {
         let b = Party::Node(2);
         let mut traffic = Traffic::default();
         for (from, to, number) in [(a, b, 2), (b, a, 1), (a, b, 1), (a, b, 3)] {
-            traffic.of("append").sent += 1;
-            traffic.delivered(from, to, number, "append");
+            traffic.fates_mut("append").sent += 1;
+            traffic.count_delivery(from, to, number, "append");
         }
 
         let append = traffic

@@ -8,12 +8,12 @@ use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::eavesdropper::alter;
+use super::eavesdropper::corrupt_sealed;
 use super::traffic::{self, Traffic};
 use crate::event::{EventKind, Fate};
-use crate::flight::{Flight, Party, describe, internal};
+use crate::flight::{Flight, Party, describe, internal_kind};
 use crate::network::{Crossing, Network, NetworkConfig};
-use crate::recording::Sent;
+use crate::recording::SendEffects;
 use crate::streams::stream;
 use crate::world::config::WorldConfig;
 use crate::world::datagram::Datagram;
@@ -22,7 +22,7 @@ use crate::world::time::event_queue::{EventQueue, ScheduledEvent};
 
 struct Rule {
     id: u64,
-    drops: Box<dyn FnMut(&Flight<'_>) -> bool>,
+    should_drop: Box<dyn FnMut(&Flight<'_>) -> bool>,
 }
 
 /// Decides whether and when each datagram arrives, and keeps statistics.
@@ -30,10 +30,10 @@ pub struct Transit {
     network: Network,
     seed: u64,
     corruption: SmallRng,
-    client_links: usize,
-    aggregator_links: usize,
+    first_client_link: usize,
+    first_aggregator_link: usize,
     rules: Vec<Rule>,
-    last_rule: u64,
+    last_rule_id: u64,
     blocked: BTreeSet<(Party, Party)>,
     traffic: Traffic,
     sent: u64,
@@ -55,10 +55,10 @@ impl Transit {
             ),
             seed: config.seed,
             corruption: stream(config.seed, "corruption", 0),
-            client_links,
-            aggregator_links,
+            first_client_link: client_links,
+            first_aggregator_link: aggregator_links,
             rules: Vec::new(),
-            last_rule: 0,
+            last_rule_id: 0,
             blocked: BTreeSet::new(),
             traffic: Traffic::default(),
             sent: 0,
@@ -124,12 +124,12 @@ impl Transit {
 
     /// Drops datagrams that match `rule`. Returns an id for [`remove_rule`](Self::remove_rule).
     pub fn lose_when(&mut self, rule: impl FnMut(&Flight<'_>) -> bool + 'static) -> u64 {
-        self.last_rule += 1;
+        self.last_rule_id += 1;
         self.rules.push(Rule {
-            id: self.last_rule,
-            drops: Box::new(rule),
+            id: self.last_rule_id,
+            should_drop: Box::new(rule),
         });
-        self.last_rule
+        self.last_rule_id
     }
 
     /// Removes a rule added by `lose_when`.
@@ -166,22 +166,22 @@ impl Transit {
     ) {
         let now = event_queue.now();
         // Statistics use the original kind, even if corruption changes it.
-        let kind = datagram.what;
-        self.traffic.of(kind).sent += 1;
+        let kind = datagram.kind;
+        self.traffic.fates_mut(kind).sent += 1;
 
         let corrupt = self.network.config().corrupt;
         if corrupt > 0.0 && self.corruption.random_bool(corrupt) {
             observer.faults_mut().corrupted += 1;
-            self.traffic.of(kind).corrupted += 1;
+            self.traffic.fates_mut(kind).corrupted += 1;
             self.corrupt(now, from, &mut datagram);
         }
 
         let to = datagram.to;
         let flight = datagram.flight(now, from);
-        let addresses = [datagram.from, datagram.address];
-        let effects = Sent {
+        let addresses = [datagram.source, datagram.destination];
+        let effects = SendEffects {
             corrupted: datagram.is_corrupt,
-            ..Sent::default()
+            ..SendEffects::default()
         };
         let id = self.assign_id(&flight, addresses, effects, observer);
 
@@ -192,7 +192,10 @@ impl Transit {
             self.link_of(from),
             self.link_of(to),
         );
-        let is_dropped_by_rule = self.rules.iter_mut().any(|rule| (rule.drops)(&flight));
+        let is_dropped_by_rule = self
+            .rules
+            .iter_mut()
+            .any(|rule| (rule.should_drop)(&flight));
 
         let faults = observer.faults_mut();
         let loss = if departed.is_none() {
@@ -208,12 +211,12 @@ impl Transit {
             None
         };
         if let Some(fate) = loss {
-            self.traffic.of(kind).lost += 1;
+            self.traffic.fates_mut(kind).lost += 1;
             let event = EventKind::Datagram {
                 id,
                 from,
                 to,
-                what: datagram.what,
+                what: datagram.kind,
                 len: datagram.wire().len(),
                 fate,
             };
@@ -229,12 +232,12 @@ impl Transit {
         };
         if let Some(copy_at) = copy_at {
             observer.faults_mut().duplicated += 1;
-            self.traffic.of(kind).duplicated += 1;
-            let effects = Sent {
+            self.traffic.fates_mut(kind).duplicated += 1;
+            let effects = SendEffects {
                 copy_of: Some(id),
                 ..effects
             };
-            let mut copy = datagram.copy_for(to, datagram.address);
+            let mut copy = datagram.copy_for(to, datagram.destination);
             copy.id = self.assign_id(&flight, addresses, effects, observer);
             event_queue.schedule(copy_at, arrival_event(copy));
         }
@@ -246,15 +249,15 @@ impl Transit {
     fn corrupt(&self, now: Instant, from: Party, datagram: &mut Datagram) {
         let rng = &mut stream(self.seed, "bit", self.sent);
         if let Some(sealed) = &mut datagram.sealed {
-            **sealed = alter(sealed, rng);
+            **sealed = corrupt_sealed(sealed, rng);
         } else {
             datagram.packet = flip_a_bit(std::mem::take(&mut datagram.packet), rng);
-            datagram.what = describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
+            datagram.kind = describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
         }
         datagram.is_corrupt = true;
     }
 
-    pub(super) fn bypass(
+    pub(super) fn deliver_immediately(
         &mut self,
         from: Party,
         datagram: Datagram,
@@ -263,10 +266,10 @@ impl Transit {
     ) {
         let now = event_queue.now();
         let flight = datagram.flight(now, from);
-        let addresses = [datagram.from, datagram.address];
-        let id = self.assign_id(&flight, addresses, Sent::default(), observer);
+        let addresses = [datagram.source, datagram.destination];
+        let id = self.assign_id(&flight, addresses, SendEffects::default(), observer);
 
-        self.traffic.of(datagram.what).sent += 1;
+        self.traffic.fates_mut(datagram.kind).sent += 1;
         event_queue.schedule(now, ScheduledEvent::Deliver(Datagram { id, ..datagram }));
     }
 
@@ -278,16 +281,18 @@ impl Transit {
         self.network.arrive(now, link, datagram.wire().len())
     }
 
-    pub(super) fn overflowed(
+    pub(super) fn record_overflow(
         &mut self,
         now: Instant,
         from: Party,
         datagram: &Datagram,
         observer: &mut Observer,
     ) {
-        let &Datagram { id, to, what, .. } = datagram;
+        let &Datagram {
+            id, to, kind: what, ..
+        } = datagram;
         let packet = datagram.wire();
-        self.traffic.of(what).lost += 1;
+        self.traffic.fates_mut(what).lost += 1;
         observer.faults_mut().overflowed += 1;
         observer.record(
             now,
@@ -308,7 +313,7 @@ impl Transit {
             .iter()
             .fold(0, |word, byte| word << 8 | u64::from(*byte));
         let mut hash = mix(self.trace, now.as_nanos());
-        hash = mix(hash, datagram.address.word());
+        hash = mix(hash, datagram.destination.word());
         for word in words {
             hash = mix(hash, u64::from_be_bytes(*word));
         }
@@ -318,21 +323,22 @@ impl Transit {
         let what = if datagram.is_corrupt {
             "garbage"
         } else {
-            datagram.what
+            datagram.kind
         };
-        self.traffic.delivered(from, datagram.to, datagram.id, what);
+        self.traffic
+            .count_delivery(from, datagram.to, datagram.id, what);
     }
 
     fn assign_id(
         &mut self,
         flight: &Flight<'_>,
         addresses: [Address; 2],
-        effects: Sent,
+        effects: SendEffects,
         observer: &mut Observer,
     ) -> u64 {
         self.sent += 1;
         if let Some(recording) = observer.recording() {
-            recording.sent(self.sent, flight, addresses, effects);
+            recording.record_datagram(self.sent, flight, addresses, effects);
         }
         self.sent
     }
@@ -340,8 +346,8 @@ impl Transit {
     fn link_of(&self, party: Party) -> Option<usize> {
         match party {
             Party::Node(id) => Some(usize::from(id) - 1),
-            Party::Client(number) => Some(self.client_links + number),
-            Party::Aggregator(number) => Some(self.aggregator_links + usize::from(number)),
+            Party::Client(number) => Some(self.first_client_link + number),
+            Party::Aggregator(number) => Some(self.first_aggregator_link + usize::from(number)),
             Party::Gateway => Some(self.network.hosts() - 1),
             Party::Raw => None,
         }
@@ -370,8 +376,8 @@ fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
 
     let kind = packet[2] >> 4;
     let bit_len = packet.len() * 8;
-    let is_fetch_traffic =
-        kind == KIND_INTERNAL && matches!(internal(&packet), "fetch" | "bodies" | "forward_ids");
+    let is_fetch_traffic = kind == KIND_INTERNAL
+        && matches!(internal_kind(&packet), "fetch" | "bodies" | "forward_ids");
     let bit = match rng.random_range(0..3) {
         0 if is_fetch_traffic && bit_len > ENVELOPE_END_BIT => {
             rng.random_range(ENVELOPE_END_BIT..bit_len)

@@ -6,7 +6,7 @@ use r2p2::Instant;
 use crate::addresses::PEER_PORT;
 use crate::network::{Full, Socket, Sockets};
 use crate::world::datagram::Datagram;
-use crate::world::time::event_queue::Notice;
+use crate::world::time::event_queue::StorageCompletion;
 
 /// A node's unread datagrams, and the local signals deferred while it's paused.
 #[derive(Default)]
@@ -18,8 +18,8 @@ pub(super) struct Backlog {
     busy_until: Instant,
     /// Incremented per process, so that a new one doesn't complete its predecessor's read.
     generation: u64,
-    notices: [bool; 2],
-    exits: Vec<(MemberId, u64)>,
+    deferred_notices: [bool; 2],
+    deferred_exits: Vec<(MemberId, u64)>,
 }
 
 impl Backlog {
@@ -56,7 +56,7 @@ impl Backlog {
         datagram: Datagram,
         bytes_max: usize,
     ) -> Result<(), Full<Datagram>> {
-        let socket = if datagram.address.port() == PEER_PORT {
+        let socket = if datagram.destination.port() == PEER_PORT {
             Socket::Peers
         } else {
             Socket::Clients
@@ -79,7 +79,7 @@ impl Backlog {
         self.is_reading
     }
 
-    pub(super) fn occupy(&mut self, until: Instant) {
+    pub(super) fn set_busy_until(&mut self, until: Instant) {
         self.busy_until = until;
     }
 
@@ -102,26 +102,26 @@ impl Backlog {
     }
 
     /// Holds `notice` back if the node is paused, and returns whether it did.
-    pub(super) fn defer(&mut self, notice: Notice) -> bool {
+    pub(super) fn defer(&mut self, notice: StorageCompletion) -> bool {
         if self.is_paused {
-            self.notices[notice as usize] = true;
+            self.deferred_notices[notice as usize] = true;
         }
         self.is_paused
     }
 
-    pub(super) fn take_deferred(&mut self, notice: Notice) -> bool {
-        take(&mut self.notices[notice as usize])
+    pub(super) fn take_deferred(&mut self, notice: StorageCompletion) -> bool {
+        take(&mut self.deferred_notices[notice as usize])
     }
 
     pub(super) fn defer_exit(&mut self, member: MemberId, boot_id: u64) -> bool {
         if self.is_paused {
-            self.exits.push((member, boot_id));
+            self.deferred_exits.push((member, boot_id));
         }
         self.is_paused
     }
 
     pub(super) fn take_exits(&mut self) -> Vec<(MemberId, u64)> {
-        take(&mut self.exits)
+        take(&mut self.deferred_exits)
     }
 }
 
@@ -130,7 +130,7 @@ mod tests {
     use r2p2::server::Via;
 
     use super::*;
-    use crate::addresses::{member, peer_address};
+    use crate::addresses::{first_incarnation, peer_address};
     use crate::flight::Party;
 
     fn push(backlog: &mut Backlog) {
@@ -142,18 +142,21 @@ mod tests {
     #[test]
     fn input_waits_during_a_pause() {
         let mut backlog = Backlog::default();
-        assert!(!backlog.defer(Notice::Synced));
+        assert!(!backlog.defer(StorageCompletion::Synced));
         assert!(!backlog.resume());
         assert!(backlog.pause());
         assert!(!backlog.pause());
         push(&mut backlog);
-        assert!(backlog.defer(Notice::SnapshotStoreDone) && backlog.defer_exit(member(2), 7));
+        assert!(
+            backlog.defer(StorageCompletion::SnapshotStoreDone)
+                && backlog.defer_exit(first_incarnation(2), 7)
+        );
         assert_eq!(backlog.begin_read(), None);
 
         assert!(backlog.resume());
-        assert!(backlog.take_deferred(Notice::SnapshotStoreDone));
-        assert!(!backlog.take_deferred(Notice::Synced));
-        assert_eq!(backlog.take_exits(), [(member(2), 7)]);
+        assert!(backlog.take_deferred(StorageCompletion::SnapshotStoreDone));
+        assert!(!backlog.take_deferred(StorageCompletion::Synced));
+        assert_eq!(backlog.take_exits(), [(first_incarnation(2), 7)]);
         assert!(matches!(backlog.pop(), Some((_, Instant::ZERO))));
         push(&mut backlog);
         assert!(backlog.pop().is_some());

@@ -4,7 +4,7 @@ use hovercraft_core::snapshot::Opened;
 use hovercraft_core::storage::Identity;
 
 use super::hosts::Nodes;
-use crate::addresses::{addresses, member};
+use crate::addresses::{addresses, first_incarnation};
 use crate::event::{DiskFault, EventKind};
 use crate::world::context::Context;
 use crate::world::storage::drive::{DataCopy, Restoration, StoreDamage};
@@ -47,7 +47,7 @@ impl<'a> DiskMut<'a> {
         let host = &mut self.nodes[self.id];
         host.replace_disk(&self.cx.config);
         if let Some(me) = host.member() {
-            self.cx.checkers[0].started(me, false);
+            self.cx.checkers[0].on_start(me, false);
             self.cx.checkers[0].identities().set_stale_store(me, false);
         }
     }
@@ -62,7 +62,7 @@ impl<'a> DiskMut<'a> {
     /// acknowledged entries.
     pub fn roll_back(&mut self, copy: DataCopy) {
         let host = &mut self.nodes[self.id];
-        host.put_back(copy);
+        host.roll_back(copy);
         if let Some(me) = host.member() {
             self.cx.checkers[0].identities().set_stale_store(me, false);
         }
@@ -90,8 +90,8 @@ impl<'a> DiskMut<'a> {
         self.cx.tally.count("volumes_returned");
 
         let host = &mut self.nodes[self.id];
-        host.write(Write::Store(volume.identity), &self.cx.config);
-        host.put_back(volume.data);
+        host.apply_startup_write(Write::Store(volume.identity), &self.cx.config);
+        host.roll_back(volume.data);
     }
 
     /// Kills the node and gives it an empty data directory in the current cluster.
@@ -105,16 +105,19 @@ impl<'a> DiskMut<'a> {
     /// command dies after a random number of file changes.
     pub fn restore(&mut self, voters: &[u16], backup: Opened, may_crash: bool) -> Restoration {
         let host = &mut self.nodes[self.id];
-        let membership =
-            Membership::of_voters(voters.iter().map(|id| (member(*id), addresses(*id))));
+        let membership = Membership::from_voters(
+            voters
+                .iter()
+                .map(|id| (first_incarnation(*id), addresses(*id))),
+        );
         let restoration = host.volume_mut().restore(backup, &membership, may_crash);
 
         match restoration.clone() {
             Restoration::Complete(identity) => {
                 self.cx
                     .record(EventKind::Start(self.id, "is restored from a backup"));
-                self.cx.checkers[0].restored_with(&identity.membership);
-                host.write(Write::Store(identity), &self.cx.config);
+                self.cx.checkers[0].set_initial_membership(&identity.membership);
+                host.apply_startup_write(Write::Store(identity), &self.cx.config);
             }
             Restoration::Incomplete => self.cx.tally.count("restores_crashed"),
             Restoration::Refused | Restoration::Broken(_) => {}

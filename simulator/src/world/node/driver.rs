@@ -6,7 +6,7 @@ use r2p2::server::Via;
 
 use super::host::Host;
 use super::hosts::Nodes;
-use super::process::End;
+use super::process::DrainEnd;
 use crate::addresses::{PEER_GROUP, PEER_PORT};
 use crate::checkers::Checkers;
 use crate::event::EventKind;
@@ -15,9 +15,9 @@ use crate::world::context::Context;
 use crate::world::datagram::Datagram;
 use crate::world::fabric::path::Fabric;
 use crate::world::fabric::seals::Thread;
-use crate::world::time::event_queue::Notice;
+use crate::world::time::event_queue::StorageCompletion;
 
-const LONG_TAIL: u64 = 16;
+const LARGE_LOG_DEFICIT: u64 = 16;
 
 pub(super) struct Driver<'a> {
     id: u16,
@@ -65,34 +65,34 @@ impl<'a> Driver<'a> {
         }
 
         if let Some(seals) = self.fabric.seals_mut() {
-            seals.set_members(self.id, host.others().len() + 1);
+            seals.set_member_count(self.id, host.peer_addresses().len() + 1);
         }
-        let Some(datagram) = &self.fabric.open(datagram, host.date(now), self.cx) else {
+        let Some(datagram) = &self.fabric.unseal(datagram, host.wall_time(now), self.cx) else {
             return;
         };
 
         host.deliver_deferred_report(now);
         if sender != Party::Raw
-            && Checkers::inspects(datagram.what)
+            && Checkers::should_inspect(datagram.kind)
             && let Some((envelope, message)) = message(&datagram.packet)
         {
             self.cx
                 .checkers_of(self.id)
-                .received(NodeId(self.id), &envelope, &message);
+                .on_peer_message(NodeId(self.id), &envelope, &message);
         }
 
         // Attack only at the start of a batch. An earlier datagram may have stopped the node, which
         // then wouldn't count the invalid messages.
         if let Some(imposter) = self.fabric.imposter_mut()
-            && datagram.address.port() == PEER_PORT
+            && datagram.destination.port() == PEER_PORT
             && is_first_of_batch
         {
             let local = host.timer().local(now);
-            let origin = (sender, datagram.from);
-            let verdict = imposter.deceive_node(local, host.node_mut(), origin, &datagram.packet);
-            self.cx.judge(verdict);
+            let origin = (sender, datagram.source);
+            let verdict = imposter.attack_node(local, host.node_mut(), origin, &datagram.packet);
+            self.cx.record_verdict(verdict);
         }
-        self.cx.judge(host.receive(now, arrived, datagram));
+        self.cx.record_verdict(host.receive(now, arrived, datagram));
     }
 
     /// Handles the node's outputs and schedules its next timeout.
@@ -106,19 +106,23 @@ impl<'a> Driver<'a> {
 
         self.nodes.measure_disk(id, now);
         let drained = self.nodes[id].drain(now, self.cx.checkers_of(id));
-        self.cx.judge(drained.found);
+        self.cx.record_verdict(drained.verdict);
         self.observe();
 
         let host = &self.nodes[id];
-        host.schedule_storage_work(Notice::Synced, drained.sync, &mut self.cx.event_queue);
         host.schedule_storage_work(
-            Notice::SnapshotStoreDone,
-            drained.snapshot_store,
+            StorageCompletion::Synced,
+            drained.sync_duration,
+            &mut self.cx.event_queue,
+        );
+        host.schedule_storage_work(
+            StorageCompletion::SnapshotStoreDone,
+            drained.snapshot_job_duration,
             &mut self.cx.event_queue,
         );
 
         let local = host.timer().local(now);
-        let date = host.date(now);
+        let date = host.wall_time(now);
         let load = host.node().map(Node::load).unwrap_or_default();
         for output in drained.sends {
             self.send(output);
@@ -136,11 +140,11 @@ impl<'a> Driver<'a> {
         self.fabric.flush(me, Thread::Apply, date, self.cx);
 
         match drained.end {
-            End::Crashed => self.nodes.kill(id, self.cx),
-            End::Stopped(reason) => return self.stop(reason),
-            End::Waits(timeout) => {
+            DrainEnd::Crashed => self.nodes.kill(id, self.cx),
+            DrainEnd::Stopped(reason) => return self.handle_stop(reason),
+            DrainEnd::Idle(timeout) => {
                 let host = &mut self.nodes[id];
-                self.cx.set_alarm(me, host.timer_mut(), timeout);
+                self.cx.set_timer(me, host.timer_mut(), timeout);
                 host.schedule_report(&mut self.cx.event_queue);
             }
         }
@@ -150,10 +154,10 @@ impl<'a> Driver<'a> {
     fn observe(&mut self) {
         let host = &mut self.nodes[self.id];
         if let Some(node) = host.node() {
-            self.cx.exchanges.acted(node);
+            self.cx.exchanges.on_step(node);
             let is_left_behind = self.cx.config.left_behind.contains(&self.id);
-            let verdict = self.cx.lineage.follow(node, is_left_behind);
-            self.cx.judge(verdict);
+            let verdict = self.cx.lineage.check_committed_id(node, is_left_behind);
+            self.cx.record_verdict(verdict);
         }
 
         if let Some(change) = host.take_role_change() {
@@ -161,21 +165,21 @@ impl<'a> Driver<'a> {
                 role: Role::Leader, ..
             } = change
             {
-                self.count_longer_logs();
+                self.count_log_deficit();
             }
             self.cx.record(change);
         }
     }
 
     /// Counts new leaders that will have to overwrite the tail of a longer log.
-    fn count_longer_logs(&mut self) {
+    fn count_log_deficit(&mut self) {
         let last_index = |host: &Host| host.node().map_or(0, |node| node.consensus().log().last());
         let longest = self.nodes.iter().map(last_index).max().unwrap_or_default();
         let deficit = longest - last_index(&self.nodes[self.id]);
         if deficit > 0 {
             self.cx.tally.count("leaders_with_shorter_log");
         }
-        if deficit >= LONG_TAIL {
+        if deficit >= LARGE_LOG_DEFICIT {
             self.cx.tally.count("leaders_with_much_shorter_log");
         }
     }
@@ -190,7 +194,7 @@ impl<'a> Driver<'a> {
                 to: Destination::Group,
                 packet,
             } if self.cx.config.unicast => {
-                let peers = host.others().to_vec();
+                let peers = host.peer_addresses().to_vec();
                 for to in peers.into_iter().chain(self.cx.config.node.aggregator) {
                     host.count_sent();
                     self.fabric.transmit(
@@ -226,14 +230,14 @@ impl<'a> Driver<'a> {
         host.count_sent();
     }
 
-    fn stop(&mut self, reason: StopReason) -> Next {
+    fn handle_stop(&mut self, reason: StopReason) -> Next {
         self.cx
             .record_with(EventKind::Stopped(self.id), || reason.to_string());
         let verdict = self
             .cx
             .checkers_of(self.id)
-            .stopped(NodeId(self.id), &reason);
-        self.cx.judge(verdict);
+            .check_stop(NodeId(self.id), &reason);
+        self.cx.record_verdict(verdict);
         if matches!(reason, StopReason::Incompatible(_)) {
             self.cx.tally.count("builds_refused");
         }

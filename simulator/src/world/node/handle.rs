@@ -20,7 +20,7 @@ use crate::network::{Full, NetworkConfig};
 use crate::world::context::Context;
 use crate::world::datagram::Datagram;
 use crate::world::fabric::path::Fabric;
-use crate::world::time::event_queue::{Notice, ScheduledEvent};
+use crate::world::time::event_queue::{ScheduledEvent, StorageCompletion};
 
 /// Starts, kills, pauses or commands a node. Its outputs are handled before each method returns.
 pub struct NodeMut<'a> {
@@ -56,9 +56,9 @@ impl<'a> NodeMut<'a> {
         if self.id <= config.nodes && host.is_blank() {
             let identity = Identity {
                 boot_id: host.next_boot_id(config),
-                ..config.first_identity(self.id)
+                ..config.initial_identity(self.id)
             };
-            host.write(Write::Store(identity), config);
+            host.apply_startup_write(Write::Store(identity), config);
         }
 
         self.start_with(Launch {
@@ -87,8 +87,8 @@ impl<'a> NodeMut<'a> {
         let id = self.id;
         let me = startup.identity.member;
         let now = self.cx.now();
-        let verdict = self.cx.checkers_of(id).starts(&startup);
-        self.cx.judge(verdict);
+        let verdict = self.cx.checkers_of(id).check_startup(&startup);
+        self.cx.record_verdict(verdict);
 
         if !startup.is_stored && startup.identity.membership.epoch > 1 {
             self.cx.observer.faults_mut().admissions += 1;
@@ -117,7 +117,7 @@ impl<'a> NodeMut<'a> {
             // A restarted worker is a fresh, stateless service.
             *self.cx.checkers_of(id) = self.cx.new_checkers();
         }
-        self.cx.checkers_of(id).started(me, started.remembers);
+        self.cx.checkers_of(id).on_start(me, started.has_kept_state);
         self.cx.record(EventKind::Started(id));
 
         // A script may admit a node while a process on its host is still in startup.
@@ -127,12 +127,14 @@ impl<'a> NodeMut<'a> {
             Some(host.addresses())
         };
         self.fabric
-            .start_protectors(Party::Node(id), addresses, host.date(now));
+            .start_protectors(Party::Node(id), addresses, host.wall_time(now));
         self.nodes.resolve_peers(id);
 
         if let Some(node) = self.nodes[id].node() {
-            self.cx
-                .judge(memory::restarted(node, &self.cx.config.node.limits));
+            self.cx.record_verdict(memory::check_startup_peak(
+                node,
+                &self.cx.config.node.limits,
+            ));
         }
         self.drive();
     }
@@ -148,7 +150,7 @@ impl<'a> NodeMut<'a> {
         if host.node().is_some() && host.backlog().pause() {
             self.cx.observer.faults_mut().pauses += 1;
             self.cx
-                .record_with(EventKind::Paused(self.id), || host.progress());
+                .record_with(EventKind::Paused(self.id), || host.describe_progress());
         }
     }
 
@@ -161,9 +163,12 @@ impl<'a> NodeMut<'a> {
         self.cx.record(EventKind::Resumed(id));
 
         // Deliver everything that was held back during the pause.
-        for notice in [Notice::Synced, Notice::SnapshotStoreDone] {
+        for notice in [
+            StorageCompletion::Synced,
+            StorageCompletion::SnapshotStoreDone,
+        ] {
             if self.nodes[id].backlog().take_deferred(notice) {
-                self.end_storage_work(self.nodes[id].starts(), notice);
+                self.end_storage_work(self.nodes[id].process_count(), notice);
             }
         }
         self.begin_read();
@@ -190,7 +195,7 @@ impl<'a> NodeMut<'a> {
                 to: self.id,
                 about: member.node().0,
             });
-            self.call(|node, now| node.handle_peer_exit(now, member, boot_id));
+            self.with_node(|node, now| node.handle_peer_exit(now, member, boot_id));
         }
     }
 
@@ -231,7 +236,7 @@ impl<'a> NodeMut<'a> {
     }
 
     /// Calls a running node with its local time, then drives it.
-    pub(crate) fn call<T>(&mut self, call: impl FnOnce(&mut Node, Instant) -> T) -> Option<T> {
+    pub(crate) fn with_node<T>(&mut self, call: impl FnOnce(&mut Node, Instant) -> T) -> Option<T> {
         let host = &mut self.nodes[self.id];
         let local = host.timer().local(self.cx.now());
         let result = call(host.node_mut()?, local);
@@ -241,19 +246,20 @@ impl<'a> NodeMut<'a> {
 
     /// Lets the node continue alone after losing its majority.
     pub fn recover(&mut self) -> Result<(), CommandError> {
-        self.cx.lineage.permit();
-        self.call(Node::recover)
+        self.cx.lineage.permit_founding();
+        self.with_node(Node::recover)
             .unwrap_or(Err(CommandError::NotLeader { leader: None }))
     }
 
     /// Calls [`Node::resign`], and returns whether a leader transfer started.
     pub fn resign(&mut self) -> bool {
-        self.call(Node::resign).unwrap_or(false)
+        self.with_node(Node::resign).unwrap_or(false)
     }
 
     /// Calls [`Node::store_last_hash`], and returns whether it's done or impossible.
     pub fn store_last_hash(&mut self) -> bool {
-        self.call(|node, _| node.store_last_hash()).unwrap_or(true)
+        self.with_node(|node, _| node.store_last_hash())
+            .unwrap_or(true)
     }
 
     /// Resolves a divergence in the leader's favour, like `hovercraft cluster accept-state`.
@@ -263,19 +269,20 @@ impl<'a> NodeMut<'a> {
         {
             self.cx
                 .checkers_of(self.id)
-                .adopts_leader_state(NodeId(self.id));
+                .on_adopt_leader_state(NodeId(self.id));
         }
-        self.call(|node, _| node.accept_state_of_leader());
+        self.with_node(|node, _| node.accept_state_of_leader());
     }
 
     /// Calls [`Node::take_snapshot`].
     pub fn take_snapshot(&mut self) -> bool {
-        self.call(|node, _| node.take_snapshot()).unwrap_or(false)
+        self.with_node(|node, _| node.take_snapshot())
+            .unwrap_or(false)
     }
 
     /// Confirms a clock jump, like `hovercraft cluster accept-time`.
     pub fn accept_time(&mut self) {
-        self.call(Node::accept_time);
+        self.with_node(Node::accept_time);
     }
 
     /// Moves the host to a new address and tells its node. Datagrams to the old address are lost.
@@ -318,7 +325,7 @@ impl<'a> NodeMut<'a> {
         // With seals, a starting process has only an operator's protector.
         let is_starter_listening =
             self.nodes[self.id].is_starting() && self.fabric.seals().is_none();
-        let socket = match (datagram.address.port(), datagram.via) {
+        let socket = match (datagram.destination.port(), datagram.via) {
             (START_PORT, _) => None,
             (PEER_PORT, _) if is_starter_listening => Some(Socket::Peers),
             (_, Via::Unicast) if is_starter_listening => Some(Socket::Requests),
@@ -363,7 +370,7 @@ impl<'a> NodeMut<'a> {
             return;
         };
 
-        let duration = host.processing(self.fabric.transit().config().processing);
+        let duration = host.processing_time(self.fabric.transit().config().processing);
         let start = host.backlog().busy_until().max(self.cx.now());
         let event = ScheduledEvent::Read {
             node: self.id,
@@ -390,14 +397,14 @@ impl<'a> NodeMut<'a> {
                 // The node hasn't been polled since the previous datagram.
                 let is_settled = false;
                 let verdict = self.nodes[id].check_state(is_settled, self.cx.checkers_of(id));
-                self.cx.judge(verdict);
+                self.cx.record_verdict(verdict);
             }
             self.driver()
                 .receive(datagram, arrived_at, is_first_of_batch);
         }
         self.drive();
 
-        self.nodes[id].charge(self.cx.now(), packets_before);
+        self.nodes[id].charge_cpu_time(self.cx.now(), packets_before);
         self.begin_read();
     }
 
@@ -409,13 +416,13 @@ impl<'a> NodeMut<'a> {
         }
 
         host.deliver_deferred_report(self.cx.now());
-        self.call(|node, now| {
+        self.with_node(|node, now| {
             node.handle_timeout(now);
             node.probe_paths(now);
         });
     }
 
-    pub(crate) fn wake_starter(&mut self) {
+    pub(crate) fn wake_startup(&mut self) {
         if let Some(startup) = self.launcher().drive() {
             self.run(startup);
         }
@@ -430,7 +437,7 @@ impl<'a> NodeMut<'a> {
             .is_blocked(Party::Node(member.node().0), Party::Node(self.id));
         let host = &mut self.nodes[self.id];
 
-        if host.starts() != process || is_partitioned {
+        if host.process_count() != process || is_partitioned {
             return;
         }
         if !host.backlog().defer_exit(member, boot_id) {
@@ -438,7 +445,7 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    pub(crate) fn end_storage_work(&mut self, process: u64, notice: Notice) {
+    pub(crate) fn end_storage_work(&mut self, process: u64, notice: StorageCompletion) {
         if self.nodes[self.id].end_storage_work(notice, process, &mut self.cx.event_queue) {
             self.drive();
         }

@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_admin::start::{Found, StartConfig, Startup, Write};
+use hovercraft_admin::start::{DataDirState, StartConfig, Startup, Write};
 use hovercraft_core::applier::{Applier, ApplierConfig, LocalReply, Work};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
@@ -20,16 +20,16 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::backlog::Backlog;
-use super::process::{Drained, End, Process, Shadows};
-use super::starter::{Launch, Starter};
-use super::traces::Traces;
-use crate::addresses::{addresses, after_moves, first_membership, member, octets};
+use super::process::{DrainEnd, DrainedOutputs, Process, Shadows};
+use super::starter::{Launch, StartupProcess};
+use super::startup_files::StartupFiles;
+use crate::addresses::{addresses, after_moves, first_incarnation, first_membership, octets};
 use crate::checkers::local_reads::LocalReads;
 use crate::checkers::process::ProcessCheckers;
 use crate::checkers::restored::Restored;
 use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
-use crate::flight::{internal, message};
+use crate::flight::{internal_kind, message};
 use crate::streams::{scramble, stream};
 use crate::twin::Twin;
 use crate::world::config::WorldConfig;
@@ -39,7 +39,7 @@ use crate::world::storage::drive::DataCopy;
 use crate::world::storage::snapshot_store::{Job, Step};
 use crate::world::storage::volume::Volume;
 use crate::world::time::clock::{Clock, true_time_of_day, wall_time};
-use crate::world::time::event_queue::{EventQueue, Notice, ScheduledEvent};
+use crate::world::time::event_queue::{EventQueue, ScheduledEvent, StorageCompletion};
 use crate::world::time::timer::Timer;
 
 /// A node's datagram counts. A multicast counts once for its sender and once per receiver.
@@ -51,9 +51,9 @@ pub struct Packets {
     pub received: u64,
 }
 
-pub(super) struct Started {
+pub(super) struct StartConditions {
     pub(super) has_data: bool,
-    pub(super) remembers: bool,
+    pub(super) has_kept_state: bool,
     pub(super) is_new_build: bool,
 }
 
@@ -63,34 +63,34 @@ pub(super) struct Started {
 pub struct Host {
     id: u16,
     process: Option<Process>,
-    starter: Option<Starter>,
-    launches: u64,
+    startup_process: Option<StartupProcess>,
+    startup_attempts: u64,
     /// Processes started so far, which is also the current one's number.
-    starts: u64,
+    process_count: u64,
     program: usize,
     boot_id: u64,
     /// The latest member to run here, and its initial membership.
     identity: Option<(MemberId, Membership)>,
     /// Whether that member lost its state, because its disk was replaced or it had none.
-    is_gone: bool,
-    is_worker: bool,
-    traces: Traces,
+    has_lost_state: bool,
+    is_router_worker: bool,
+    startup_files: StartupFiles,
     stopped: Option<StopReason>,
     backlog: Backlog,
     timer: Timer,
     volume: Volume,
-    is_put_back: bool,
-    leaped: Duration,
+    was_rolled_back: bool,
+    skipped_time: Duration,
     settings: HostSettings,
     /// Outputs left before a planned crash.
     crash_after: Option<u32>,
     is_report_pending: bool,
-    moves: u8,
+    address_changes: u8,
     packets: Packets,
-    role: Option<(Role, Term)>,
-    others: Vec<Address>,
+    last_recorded_role: Option<(Role, Term)>,
+    peer_addresses: Vec<Address>,
     epoch: u64,
-    read_locally: Position,
+    newest_local_read: Position,
 }
 
 /// Per-host settings, which survive restarts.
@@ -126,33 +126,33 @@ impl Host {
         Self {
             id,
             process: None,
-            starter: None,
-            launches: 0,
-            starts: 0,
+            startup_process: None,
+            startup_attempts: 0,
+            process_count: 0,
             program: 0,
             boot_id: 0,
             identity: None,
-            is_gone: false,
-            is_worker: world.router.is_some(),
-            traces: Traces::default(),
+            has_lost_state: false,
+            is_router_worker: world.router.is_some(),
+            startup_files: StartupFiles::default(),
             stopped: None,
             backlog: Backlog::default(),
             timer: Timer::default(),
             volume: Volume::new(world, id, 0, world.seed ^ u64::from(id)),
-            is_put_back: false,
-            leaped: Duration::ZERO,
+            was_rolled_back: false,
+            skipped_time: Duration::ZERO,
             settings: HostSettings {
                 may_halt: world.may_halt,
                 ..HostSettings::default()
             },
             crash_after: None,
             is_report_pending: false,
-            moves: 0,
+            address_changes: 0,
             packets: Packets::default(),
-            role: None,
-            others: Vec::new(),
+            last_recorded_role: None,
+            peer_addresses: Vec::new(),
             epoch: 0,
-            read_locally: Position::default(),
+            newest_local_read: Position::default(),
         }
     }
 
@@ -183,13 +183,13 @@ impl Host {
 
     /// Whether a process is still determining its identity.
     pub fn is_starting(&self) -> bool {
-        self.starter.is_some()
+        self.startup_process.is_some()
     }
 
     /// Whether the node lost its term, vote and log, and must rejoin as a new incarnation.
-    pub fn is_gone(&self) -> bool {
+    pub fn has_lost_state(&self) -> bool {
         // A router's workers make no promises, so they have nothing to lose.
-        self.is_gone && !self.is_worker
+        self.has_lost_state && !self.is_router_worker
     }
 
     /// The latest member to run here.
@@ -199,7 +199,7 @@ impl Host {
 
     /// The running node's identity, or else the one on disk.
     pub fn stored_identity(&self) -> Option<&Identity> {
-        self.traces.identity()
+        self.startup_files.identity()
     }
 
     /// Whether the node was the only voter in its initial membership, and would therefore elect
@@ -230,7 +230,7 @@ impl Host {
             requests,
             group_requests,
         } = addresses(self.id);
-        let moved = |address| after_moves(address, self.moves);
+        let moved = |address| after_moves(address, self.address_changes);
         Addresses {
             peers: moved(peers),
             requests: moved(requests),
@@ -246,12 +246,12 @@ impl Host {
     /// The wall-clock time at world time `now`, unaffected by jumps and stalls of the monotonic
     /// clock.
     pub fn time_of_day(&self, now: Instant) -> UnixTime {
-        let nanos = true_time_of_day(now + self.leaped).as_nanos();
+        let nanos = true_time_of_day(now + self.skipped_time).as_nanos();
         UnixTime::from_nanos(nanos.saturating_add_signed(self.settings.time_of_day_error))
     }
 
     pub(crate) fn leap(&mut self, by: Duration) {
-        self.leaped += by;
+        self.skipped_time += by;
     }
 
     /// The disk and snapshot store.
@@ -303,17 +303,17 @@ impl Host {
         self.process.as_mut().map(Process::node_mut)
     }
 
-    pub(crate) fn starter_mut(&mut self) -> Option<&mut Starter> {
-        self.starter.as_mut()
+    pub(crate) fn startup_process_mut(&mut self) -> Option<&mut StartupProcess> {
+        self.startup_process.as_mut()
     }
 
-    pub(super) fn take_starter(&mut self) -> Option<Starter> {
-        self.starter.take()
+    pub(super) fn take_startup_process(&mut self) -> Option<StartupProcess> {
+        self.startup_process.take()
     }
 
     /// Whether the next start would find no data or marker from an earlier process.
     pub(super) fn is_blank(&self) -> bool {
-        self.traces.found(self.volume.broken_data()) == Found::default()
+        self.startup_files.read(self.volume.broken_data()) == DataDirState::default()
     }
 
     pub(super) fn backlog(&mut self) -> &mut Backlog {
@@ -328,8 +328,8 @@ impl Host {
         &mut self.timer
     }
 
-    pub(super) fn starts(&self) -> u64 {
-        self.starts
+    pub(super) fn process_count(&self) -> u64 {
+        self.process_count
     }
 
     pub(super) fn boot_id(&self) -> u64 {
@@ -338,24 +338,24 @@ impl Host {
 
     /// The next node's boot id, which is stable until a node runs here.
     pub(crate) fn next_boot_id(&self, world: &WorldConfig) -> u64 {
-        let number = u64::from(self.id) << 32 | self.starts;
+        let number = u64::from(self.id) << 32 | self.process_count;
         stream(world.seed, "next boot id", number).random_range(1..=u64::MAX)
     }
 
-    pub(super) fn date(&self, now: Instant) -> WallTime {
+    pub(super) fn wall_time(&self, now: Instant) -> WallTime {
         wall_time(self.time_of_day(now))
     }
 
-    pub(super) fn others(&self) -> &[Address] {
-        &self.others
+    pub(super) fn peer_addresses(&self) -> &[Address] {
+        &self.peer_addresses
     }
 
-    pub(super) fn processing(&self, default: Duration) -> Duration {
+    pub(super) fn processing_time(&self, default: Duration) -> Duration {
         self.settings.processing.unwrap_or(default)
     }
 
     pub(super) fn reads_instantly(&self, default: Duration) -> bool {
-        self.processing(default).is_zero() && self.settings.datagram_time.is_zero()
+        self.processing_time(default).is_zero() && self.settings.datagram_time.is_zero()
     }
 
     fn is_busy(&self) -> bool {
@@ -363,19 +363,19 @@ impl Host {
     }
 
     /// Keeps the CPU busy for `datagram_time` per datagram handled since the counts were `before`.
-    pub(super) fn charge(&mut self, now: Instant, before: Packets) {
+    pub(super) fn charge_cpu_time(&mut self, now: Instant, before: Packets) {
         let sent = self.packets.sent - before.sent;
         let received = self.packets.received - before.received;
         let cpu_time = self.settings.datagram_time * (sent + received) as u32;
-        self.backlog.occupy(now + cpu_time);
+        self.backlog.set_busy_until(now + cpu_time);
     }
 
     pub(super) fn move_to_next_address(&mut self) {
-        self.moves = self.moves.wrapping_add(1);
+        self.address_changes = self.address_changes.wrapping_add(1);
     }
 
     pub(super) fn move_back(&mut self) {
-        self.moves = self.moves.saturating_sub(1);
+        self.address_changes = self.address_changes.saturating_sub(1);
     }
 
     pub(super) fn count_sent(&mut self) {
@@ -392,11 +392,11 @@ impl Host {
         world: &WorldConfig,
         programs: &[Program],
     ) {
-        let stream_number = u64::from(self.id) << 32 | self.launches;
+        let stream_number = u64::from(self.id) << 32 | self.startup_attempts;
         let mut rng = stream(world.seed, "start", stream_number);
 
         let first = if world.router.is_some() {
-            Membership::of_voters([(member(self.id), addresses(self.id))])
+            Membership::from_voters([(first_incarnation(self.id), addresses(self.id))])
         } else {
             first_membership(world.nodes)
         };
@@ -406,7 +406,7 @@ impl Host {
             node: NodeId(self.id),
             name: None,
             is_replicated: world.node.mode != Mode::Unreplicated,
-            first,
+            initial_membership: first,
             configured: (1..=world.nodes)
                 .map(|id| (NodeId(id), addresses(id)))
                 .collect(),
@@ -417,17 +417,17 @@ impl Host {
             status: StatusReport::default(),
         };
 
-        let found = self.traces.found(self.volume.broken_data());
-        self.starter = Some(Starter::new(now, launch, config, found, hosts, rng));
-        self.launches += 1;
+        let found = self.startup_files.read(self.volume.broken_data());
+        self.startup_process = Some(StartupProcess::new(now, launch, config, found, hosts, rng));
+        self.startup_attempts += 1;
         self.stopped = None;
     }
 
-    pub(crate) fn write(&mut self, write: Write, world: &WorldConfig) {
+    pub(crate) fn apply_startup_write(&mut self, write: Write, world: &WorldConfig) {
         if matches!(write, Write::SetAside(_)) {
-            self.volume.replace(world, self.starts);
+            self.volume.replace(world, self.process_count);
         }
-        self.traces.write(write);
+        self.startup_files.write(write);
     }
 
     /// A build that the cluster rejected at startup still counts as the latest one here.
@@ -442,7 +442,7 @@ impl Host {
             Write::Store(identity),
             Write::RemoveMark,
         ] {
-            self.write(write, world);
+            self.apply_startup_write(write, world);
         }
     }
 
@@ -452,20 +452,20 @@ impl Host {
             self.process.is_none(),
             "cannot replace the disk of n{id} while it is running"
         );
-        self.volume.replace(world, self.starts);
-        self.traces = Traces::default();
-        self.is_gone = true;
+        self.volume.replace(world, self.process_count);
+        self.startup_files = StartupFiles::default();
+        self.has_lost_state = true;
     }
 
-    pub(super) fn put_back(&mut self, copy: DataCopy) {
+    pub(super) fn roll_back(&mut self, copy: DataCopy) {
         assert!(
             self.process.is_none(),
             "cannot replace the data of n{} while it is running",
             self.id
         );
-        self.volume.put_back(copy);
-        self.traces.write(Write::RemoveMark);
-        self.is_put_back = true;
+        self.volume.roll_back(copy);
+        self.startup_files.write(Write::RemoveMark);
+        self.was_rolled_back = true;
     }
 
     /// Starts the node's process from its stored data, building the node, its applier and their
@@ -476,7 +476,7 @@ impl Host {
         startup: Startup,
         world: &WorldConfig,
         programs: &[Program],
-    ) -> Started {
+    ) -> StartConditions {
         let Startup {
             identity,
             stale_store,
@@ -486,13 +486,13 @@ impl Host {
         self.program = self.settings.program;
         let program = &programs[self.program];
 
-        let stream_number = u64::from(self.id) << 32 | self.starts;
+        let stream_number = u64::from(self.id) << 32 | self.process_count;
         let mut rng = stream(world.seed, "node", stream_number);
         let seed = rng.random();
         let feedback_epoch = rng.random();
 
         let loaded = self.volume.load(&identity);
-        let remembers = loaded.is_some() && !std::mem::take(&mut self.is_put_back);
+        let has_kept_state = loaded.is_some() && !std::mem::take(&mut self.was_rolled_back);
         let stored = loaded.unwrap_or_default();
         let has_data = stored != Stored::default();
 
@@ -534,7 +534,7 @@ impl Host {
             format: program.versions().own().format(),
             forwarders: world.node.forwarders.clone(),
             feedback_epoch: !feedback_epoch,
-            rounds_after: world.rounds_after,
+            initial_round: world.rounds_after,
             ..ApplierConfig::new(NodeId(self.id))
         };
         let shadows = Shadows {
@@ -548,9 +548,9 @@ impl Host {
 
         // Local reads can be required not to go backwards across a restart only if the node kept
         // its log.
-        let has_earlier_log = remembers && world.node.mode != Mode::Unreplicated;
+        let has_earlier_log = has_kept_state && world.node.mode != Mode::Unreplicated;
         let newest_read = if has_earlier_log {
-            self.read_locally
+            self.newest_local_read
         } else {
             Position::default()
         };
@@ -568,9 +568,9 @@ impl Host {
         }
 
         self.install_process(process, identity, clock);
-        Started {
+        StartConditions {
             has_data,
-            remembers,
+            has_kept_state,
             is_new_build,
         }
     }
@@ -610,28 +610,28 @@ impl Host {
 
     fn install_process(&mut self, process: Process, identity: Identity, clock: Clock) {
         if self.member() != Some(identity.member) {
-            self.is_gone = false;
+            self.has_lost_state = false;
         }
         self.process = Some(process);
         self.identity = Some((identity.member, identity.membership));
         self.boot_id = identity.boot_id;
         self.timer.start(clock);
         self.stopped = None;
-        self.role = None;
-        self.starts += 1;
+        self.last_recorded_role = None;
+        self.process_count += 1;
     }
 
     /// Ends the process, losing its input and possibly its unsynced data. `reason` is set if it
     /// exited on its own.
     pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
-        self.starter = None;
+        self.startup_process = None;
         if let Some(process) = &mut self.process {
             if self.volume.stored().is_none() {
-                self.is_gone = true;
-                self.traces = Traces::default();
+                self.has_lost_state = true;
+                self.startup_files = StartupFiles::default();
             }
-            self.traces.follow(process.node());
-            self.read_locally = process.local_reads().newest();
+            self.startup_files.update_stale_marker(process.node());
+            self.newest_local_read = process.local_reads().newest();
         }
 
         if reason.is_some() {
@@ -652,7 +652,7 @@ impl Host {
         arrived: Instant,
         datagram: &Datagram,
     ) -> checkers::Result {
-        let is_loopback = datagram.from == self.addresses().peers;
+        let is_loopback = datagram.source == self.addresses().peers;
         let Some(process) = &mut self.process else {
             return Ok(());
         };
@@ -670,14 +670,14 @@ impl Host {
     /// process that started the work is paused or gone.
     pub(super) fn end_storage_work(
         &mut self,
-        notice: Notice,
+        notice: StorageCompletion,
         process_number: u64,
         event_queue: &mut EventQueue,
     ) -> bool {
         let Some(process) = &mut self.process else {
             return false;
         };
-        if process_number != self.starts {
+        if process_number != self.process_count {
             return false;
         }
         if self.backlog.defer(notice) {
@@ -686,16 +686,20 @@ impl Host {
 
         let now = self.timer.local(event_queue.now());
         let result = match notice {
-            Notice::Synced => self.volume.end_sync().map(|(batch_number, next_duration)| {
-                process.handle_persisted(now, batch_number);
-                next_duration
-            }),
-            Notice::SnapshotStoreDone => self.volume.end_job().map(|(event, next_duration)| {
-                if let Some(event) = event {
-                    process.node_mut().handle_snapshot_store(now, event);
-                }
-                next_duration
-            }),
+            StorageCompletion::Synced => {
+                self.volume.end_sync().map(|(batch_number, next_duration)| {
+                    process.handle_persisted(now, batch_number);
+                    next_duration
+                })
+            }
+            StorageCompletion::SnapshotStoreDone => {
+                self.volume.end_job().map(|(event, next_duration)| {
+                    if let Some(event) = event {
+                        process.node_mut().handle_snapshot_store(now, event);
+                    }
+                    next_duration
+                })
+            }
         };
 
         match result {
@@ -707,14 +711,14 @@ impl Host {
 
     pub(super) fn schedule_storage_work(
         &self,
-        notice: Notice,
+        notice: StorageCompletion,
         duration: Option<Duration>,
         event_queue: &mut EventQueue,
     ) {
         if let Some(duration) = duration {
-            let event = ScheduledEvent::Stored {
+            let event = ScheduledEvent::StorageDone {
                 id: self.id,
-                process: self.starts,
+                process: self.process_count,
                 notice,
             };
             event_queue.schedule_after(duration, event);
@@ -764,16 +768,16 @@ impl Host {
     }
 
     /// Drains and checks the node's outputs, handling the local ones and collecting the packets.
-    pub(super) fn drain(&mut self, now: Instant, checkers: &mut Checkers) -> Drained {
-        let mut drained = Drained::new();
+    pub(super) fn drain(&mut self, now: Instant, checkers: &mut Checkers) -> DrainedOutputs {
+        let mut drained = DrainedOutputs::new();
         checkers.advance(now);
         drained.end = self.poll_outputs(now, checkers, &mut drained);
         drained.sends.sort_by_key(|output| !output.is_urgent());
 
-        if drained.found.is_ok() && checkers.is_enabled() {
+        if drained.verdict.is_ok() && checkers.is_enabled() {
             // A node that dies mid-step may leave work in its queues.
-            let is_settled = matches!(drained.end, End::Waits(_)) && !self.is_busy();
-            drained.found = self
+            let is_settled = matches!(drained.end, DrainEnd::Idle(_)) && !self.is_busy();
+            drained.verdict = self
                 .check_state(is_settled, checkers)
                 .and_then(|()| self.check_packets(&drained.sends, &drained.replies, checkers));
         }
@@ -786,21 +790,21 @@ impl Host {
         &mut self,
         now: Instant,
         checkers: &mut Checkers,
-        drained: &mut Drained,
-    ) -> End {
-        let idle_work = self.volume.rest_if_idle(now);
-        let uptime = now.since(Instant::ZERO) + self.leaped;
+        drained: &mut DrainedOutputs,
+    ) -> DrainEnd {
+        let idle_work = self.volume.run_idle_work(now);
+        let uptime = now.since(Instant::ZERO) + self.skipped_time;
         let time_of_day = self.time_of_day(now);
         let now = self.timer.local(now);
         let is_busy = self.is_busy();
         let Some(process) = &mut self.process else {
-            return End::Waits(Instant::FAR_FUTURE);
+            return DrainEnd::Idle(Instant::FAR_FUTURE);
         };
         if self.volume.has_crashed() {
-            return End::Crashed;
+            return DrainEnd::Crashed;
         }
 
-        drained.judge(process.observe(now));
+        drained.record_verdict(process.observe(now));
         if let Err(error) = idle_work {
             process.node_mut().handle_storage_error(error);
         }
@@ -809,9 +813,9 @@ impl Host {
         // service runs. Otherwise every finished request would trigger an Append that costs no CPU
         // time.
         if is_busy {
-            process.serve(now, self.volume.snapshot_store(), checkers, drained);
+            process.run_due_work(now, self.volume.snapshot_store(), checkers, drained);
             process.end_batch(now, drained);
-            return End::Waits(process.service_due());
+            return DrainEnd::Idle(process.service_due());
         }
 
         process.node_mut().set_time_of_day(now, uptime, time_of_day);
@@ -822,14 +826,14 @@ impl Host {
                 && let Some(outputs_left) = &mut self.crash_after
             {
                 if *outputs_left == 0 {
-                    return End::Crashed;
+                    return DrainEnd::Crashed;
                 }
                 *outputs_left -= 1;
             }
 
             match output {
                 Output::Apply(work) => {
-                    drained.judge(checkers.dispatches_work(process.node()));
+                    drained.record_verdict(checkers.check_dispatch(process.node()));
                     let delay = match work {
                         Work::Install(_) => self.volume.snapshot_store().take_delay(Step::Install),
                         _ => Duration::ZERO,
@@ -841,17 +845,17 @@ impl Host {
                     }
                 }
                 Output::SnapshotStore(work) => {
-                    checkers.snapshot_stores(&work);
+                    checkers.on_snapshot_work(&work);
                     let duration = self.volume.snapshot_store().push(Job::Work(work));
-                    drained.snapshot_store = drained.snapshot_store.or(duration);
+                    drained.snapshot_job_duration = drained.snapshot_job_duration.or(duration);
                 }
                 Output::Persist(batch) => {
                     let duration = self.volume.submit(batch);
-                    drained.sync = drained.sync.or(duration);
+                    drained.sync_duration = drained.sync_duration.or(duration);
                 }
                 Output::Members(members) => {
                     self.epoch = members.epoch;
-                    self.others = members
+                    self.peer_addresses = members
                         .members
                         .values()
                         .map(|member| member.addresses.peers)
@@ -866,9 +870,9 @@ impl Host {
                 }
                 // Already recorded by the process.
                 Output::LocalReadFailed { .. } => {}
-                Output::Stop(reason) => return End::Stopped(reason),
+                Output::Stop(reason) => return DrainEnd::Stopped(reason),
                 Output::Timeout(..) if process.service_due() <= now => {
-                    process.serve(now, self.volume.snapshot_store(), checkers, drained);
+                    process.run_due_work(now, self.volume.snapshot_store(), checkers, drained);
                 }
                 Output::Timeout(..)
                     if self.settings.service_delay.is_zero() && process.is_report_due() =>
@@ -881,7 +885,7 @@ impl Host {
                     if self.settings.service_delay.is_zero() {
                         process.defer_report(now);
                     }
-                    return End::Waits(deadline.min(process.service_due()));
+                    return DrainEnd::Idle(deadline.min(process.service_due()));
                 }
                 output @ (Output::Peers { .. } | Output::Client { .. }) => {
                     // Check an Arm right away, because the leader may start a membership change
@@ -890,10 +894,15 @@ impl Host {
                         to: to @ Destination::Aggregator { .. },
                         packet,
                     } = &output
-                        && internal(packet) == "arm"
+                        && internal_kind(packet) == "arm"
                         && let Some((envelope, arm)) = message(packet)
                     {
-                        drained.judge(checkers.sent(process.node(), *to, &envelope, &arm));
+                        drained.record_verdict(checkers.check_sent(
+                            process.node(),
+                            *to,
+                            &envelope,
+                            &arm,
+                        ));
                     }
                     drained.sends.push(output);
                 }
@@ -916,9 +925,9 @@ impl Host {
 
         process.check()?;
         self.volume.check_restored(process.node(), checkers)?;
-        checkers.acted(process.node())?;
+        checkers.check_step(process.node())?;
         if is_settled {
-            checkers.settled(process.node())?;
+            checkers.check_idle(process.node())?;
         }
         self.volume
             .check_persisted(process.node(), process.node().consensus().persisted())
@@ -940,8 +949,8 @@ impl Host {
             let Output::Peers { to, packet } = output else {
                 continue;
             };
-            let kind = internal(packet);
-            if !Checkers::inspects(kind) || kind == "arm" {
+            let kind = internal_kind(packet);
+            if !Checkers::should_inspect(kind) || kind == "arm" {
                 continue;
             }
 
@@ -953,13 +962,13 @@ impl Host {
                 self.id
             );
             if let Some((envelope, message)) = parsed {
-                checkers.sent(node, *to, &envelope, &message)?;
+                checkers.check_sent(node, *to, &envelope, &message)?;
                 self.volume.check_promise(node, *to, &envelope, &message)?;
             }
         }
 
         for (_, packet) in replies {
-            checkers.answered(NodeId(self.id), packet)?;
+            checkers.check_reply(NodeId(self.id), packet)?;
         }
         Ok(())
     }
@@ -969,11 +978,11 @@ impl Host {
         let node = self.process.as_ref()?.node();
         let role = node.consensus().role();
         let term = node.consensus().term();
-        if self.role == Some((role, term)) {
+        if self.last_recorded_role == Some((role, term)) {
             return None;
         }
 
-        self.role = Some((role, term));
+        self.last_recorded_role = Some((role, term));
         Some(EventKind::Role {
             id: self.id,
             role,
@@ -983,7 +992,7 @@ impl Host {
         })
     }
 
-    pub(super) fn progress(&self) -> String {
+    pub(super) fn describe_progress(&self) -> String {
         let Some(node) = self.node() else {
             return String::new();
         };
@@ -1042,9 +1051,9 @@ mod tests {
     use super::*;
     use crate::registers::Registers;
 
-    fn start(host: &mut Host, world: &WorldConfig) -> Started {
+    fn start(host: &mut Host, world: &WorldConfig) -> StartConditions {
         let startup = Startup {
-            identity: world.first_identity(1),
+            identity: world.initial_identity(1),
             is_stored: true,
             stale_store: None,
         };
@@ -1060,10 +1069,10 @@ mod tests {
     fn a_node_without_a_disk_is_gone_with_its_process() {
         let world = WorldConfig::new(0, 3);
         let mut host = Host::new(1, &world);
-        assert!(!start(&mut host, &world).remembers && !host.is_gone());
-        assert!(host.end_process(None).is_some() && host.is_gone());
+        assert!(!start(&mut host, &world).has_kept_state && !host.has_lost_state());
+        assert!(host.end_process(None).is_some() && host.has_lost_state());
         start(&mut host, &world);
-        assert!(host.is_gone());
+        assert!(host.has_lost_state());
     }
 
     #[test]
@@ -1074,13 +1083,13 @@ mod tests {
         start(&mut host, &world);
 
         host.end_process(None);
-        host.put_back(host.volume().copy());
-        assert!(!start(&mut host, &world).remembers);
+        host.roll_back(host.volume().copy());
+        assert!(!start(&mut host, &world).has_kept_state);
 
         host.end_process(None);
-        assert!(start(&mut host, &world).remembers && !host.is_gone());
+        assert!(start(&mut host, &world).has_kept_state && !host.has_lost_state());
         assert!(
-            !host.end_storage_work(Notice::Synced, 2, &mut EventQueue::default()),
+            !host.end_storage_work(StorageCompletion::Synced, 2, &mut EventQueue::default()),
             "the sync of an earlier process"
         );
     }

@@ -8,7 +8,7 @@ use r2p2::Instant;
 use rand::rngs::SmallRng;
 
 use super::host::Host;
-use crate::addresses::slot;
+use crate::addresses::host_index;
 use crate::event::EventKind;
 use crate::streams::stream;
 use crate::world::config::WorldConfig;
@@ -111,7 +111,7 @@ impl Nodes {
     }
 
     pub(super) fn resolve_peers(&mut self, id: u16) {
-        let Some(node) = self.hosts[slot(id)].node_mut() else {
+        let Some(node) = self.hosts[host_index(id)].node_mut() else {
             return;
         };
         for (peer, addresses) in (1..).zip(&self.published) {
@@ -122,7 +122,7 @@ impl Nodes {
     }
 
     pub(super) fn measure_disk(&mut self, id: u16, now: Instant) {
-        self.hosts[slot(id)].measure_disk(now, &mut self.largest_state);
+        self.hosts[host_index(id)].measure_disk(now, &mut self.largest_state);
     }
 
     /// Kills a host's process, which counts as a fault only if a node was running.
@@ -130,7 +130,7 @@ impl Nodes {
         let host = &self[id];
         if host.node().is_some() {
             cx.observer.faults_mut().kills += 1;
-            cx.record_with(EventKind::Killed(id), || host.progress());
+            cx.record_with(EventKind::Killed(id), || host.describe_progress());
         }
         self.end_process(id, None, cx);
     }
@@ -148,7 +148,7 @@ impl Nodes {
                 .unwrap_or_default();
             cx.observer
                 .failovers_mut()
-                .leader_ended(now, highest_commit);
+                .record_leader_exit(now, highest_commit);
         }
 
         let Some(process) = self[id].end_process(reason) else {
@@ -165,7 +165,7 @@ impl Nodes {
             if let Some(delay) = cx.config.exit_detection.sample_delay(&mut self.exit_delays) {
                 let exit = ScheduledEvent::ProcessExit {
                     to: host.id(),
-                    process: host.starts(),
+                    process: host.process_count(),
                     member,
                     boot_id,
                 };
@@ -179,12 +179,12 @@ impl Index<u16> for Nodes {
     type Output = Host;
 
     fn index(&self, id: u16) -> &Host {
-        &self.hosts[slot(id)]
+        &self.hosts[host_index(id)]
     }
 }
 
 impl IndexMut<u16> for Nodes {
     fn index_mut(&mut self, id: u16) -> &mut Host {
-        &mut self.hosts[slot(id)]
+        &mut self.hosts[host_index(id)]
     }
 }

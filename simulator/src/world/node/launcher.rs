@@ -18,7 +18,7 @@ use crate::world::fabric::path::Fabric;
 use crate::world::fabric::seals::Thread;
 use crate::world::time::event_queue::ScheduledEvent;
 
-const RESTART_WITHIN: Duration = Duration::from_millis(10);
+const RESTART_DELAY_MAX: Duration = Duration::from_millis(10);
 
 /// Drives a host's startup, retrying it on failure. Its methods return the [`Startup`] once the
 /// node's identity is known, so that the caller can run the node.
@@ -62,7 +62,7 @@ impl<'a> Launcher<'a> {
         );
 
         self.fabric
-            .start_protectors(Party::Node(self.id), None, host.date(now));
+            .start_protectors(Party::Node(self.id), None, host.wall_time(now));
         if !launch.is_prompt {
             self.cx.record(EventKind::Start(self.id, "is launched"));
         }
@@ -82,10 +82,10 @@ impl<'a> Launcher<'a> {
         self.fabric
             .record_delivery(&datagram, host.is_starting(), self.cx);
 
-        let date = host.date(now);
-        let starter = host.starter_mut()?;
-        let datagram = self.fabric.open(datagram, date, self.cx)?;
-        starter.receive(now, socket, datagram.from, datagram.packet);
+        let date = host.wall_time(now);
+        let starter = host.startup_process_mut()?;
+        let datagram = self.fabric.unseal(datagram, date, self.cx)?;
+        starter.receive(now, socket, datagram.source, datagram.packet);
         self.drive()
     }
 
@@ -95,10 +95,12 @@ impl<'a> Launcher<'a> {
         let me = Party::Node(id);
         let now = self.cx.now();
         let addresses = self.nodes[id].addresses();
-        self.nodes[id].starter_mut()?.set_addresses(addresses);
+        self.nodes[id]
+            .startup_process_mut()?
+            .set_addresses(addresses);
 
         loop {
-            match self.nodes[id].starter_mut()?.poll(now) {
+            match self.nodes[id].startup_process_mut()?.poll(now) {
                 Action::Send(socket, to, packet) => {
                     let from = match socket {
                         Some(Socket::Requests) => addresses.requests,
@@ -108,9 +110,9 @@ impl<'a> Launcher<'a> {
                     self.fabric
                         .transmit((me, from), to, Via::Unicast, packet, self.cx);
                     self.fabric
-                        .flush(me, Thread::Network, self.nodes[id].date(now), self.cx);
+                        .flush(me, Thread::Network, self.nodes[id].wall_time(now), self.cx);
                 }
-                Action::Write(write) => self.write(write),
+                Action::Write(write) => self.apply_write(write),
                 Action::Wait(None) => return None,
                 Action::Wait(Some(at)) => {
                     self.cx
@@ -118,31 +120,35 @@ impl<'a> Launcher<'a> {
                         .schedule(at, ScheduledEvent::Start { id });
                     return None;
                 }
-                Action::End(decision) => return self.end(decision),
+                Action::End(decision) => return self.finish_or_retry(decision),
             }
         }
     }
 
     /// Applies a startup write to the host, first letting the checkers see any identity that it
     /// stores.
-    fn write(&mut self, write: Write) {
+    fn apply_write(&mut self, write: Write) {
         match &write {
             Write::SetAside(_) => self.cx.tally.count("stale_stores_set_aside"),
             // An identity in the first epoch belongs to a founding member.
             Write::Store(identity) if identity.membership.epoch == 1 => {
-                match self.cx.lineage.found(NodeId(self.id), identity.cluster) {
+                match self
+                    .cx
+                    .lineage
+                    .check_founding(NodeId(self.id), identity.cluster)
+                {
                     Ok(Some(old)) => self.replace_cluster(old, identity),
                     Ok(None) => {}
-                    Err(violation) => self.cx.judge(Err(violation)),
+                    Err(violation) => self.cx.record_verdict(Err(violation)),
                 }
             }
-            Write::Store(identity) if !self.cx.lineage.has_ended(identity.cluster) => {
-                let verdict = self.cx.checkers_of(self.id).stores_identity(identity);
-                self.cx.judge(verdict);
+            Write::Store(identity) if !self.cx.lineage.is_replaced(identity.cluster) => {
+                let verdict = self.cx.checkers_of(self.id).check_stored_identity(identity);
+                self.cx.record_verdict(verdict);
             }
             _ => {}
         }
-        self.nodes[self.id].write(write, &self.cx.config);
+        self.nodes[self.id].apply_startup_write(write, &self.cx.config);
     }
 
     /// Switches to the new, empty cluster that `founder` started, and discards all data of the
@@ -163,17 +169,17 @@ impl<'a> Launcher<'a> {
 
         let new_checkers = self.cx.new_checkers();
         self.cx.checkers[0].restore(new_checkers, old, 0);
-        self.cx.checkers[0].restored_with(&founder.membership);
+        self.cx.checkers[0].set_initial_membership(&founder.membership);
     }
 
-    fn end(&mut self, decision: Decision) -> Option<Startup> {
+    fn finish_or_retry(&mut self, decision: Decision) -> Option<Startup> {
         let host = &mut self.nodes[self.id];
-        let starter = host.take_starter()?;
+        let starter = host.take_startup_process()?;
         let failure = match decision {
             // A world has only one cluster at a time. A real node would wait for its operator to
             // wipe it.
             Ok(startup)
-                if !startup.is_stored && self.cx.lineage.has_ended(startup.identity.cluster) =>
+                if !startup.is_stored && self.cx.lineage.is_replaced(startup.identity.cluster) =>
             {
                 host.replace_disk(&self.cx.config);
                 "joined a cluster that was replaced"
@@ -196,8 +202,8 @@ impl<'a> Launcher<'a> {
 
         self.cx.record(EventKind::Start(self.id, failure));
         self.launch(Launch {
-            delay_max: RESTART_WITHIN,
-            ..starter.launch()
+            delay_max: RESTART_DELAY_MAX,
+            ..starter.options()
         })
     }
 }

@@ -14,4 +14,4 @@ mod launcher;
 pub(super) mod process;
 mod service_thread;
 pub(super) mod starter;
-mod traces;
+mod startup_files;

@@ -9,18 +9,18 @@ use hovercraft_core::applier::{
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::{LocalRead, StopReason};
 use hovercraft_core::snapshot::{
-    SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted,
+    SnapshotInfo, SnapshotRequest, SnapshotStoreEvent, SnapshotStoreWork,
 };
 use hovercraft_core::storage::{StorageError, Stored};
 use hovercraft_core::{Node, Output};
 use r2p2::{Address, Instant};
 use rand::Rng;
 
-use super::service_thread::{ServiceThread, Stride, Waiting};
+use super::service_thread::{QueuedWork, ServiceThread, Stride};
 use crate::addresses::PEER_PORT;
 use crate::bundles;
 use crate::checkers::local_reads::LocalReads;
-use crate::checkers::notices::{self, Knowledge};
+use crate::checkers::notices::{self, FollowerState};
 use crate::checkers::process::ProcessCheckers;
 use crate::checkers::replies::Replies;
 use crate::checkers::restored::Restored;
@@ -32,39 +32,39 @@ use crate::world::datagram::Datagram;
 use crate::world::record::tally::{self, CounterTotals};
 use crate::world::storage::snapshot_store::{Job, SnapshotStore};
 
-pub(super) struct Drained {
+pub(super) struct DrainedOutputs {
     pub(super) sends: Vec<Output>,
     pub(super) replies: Vec<(Address, Bytes)>,
     pub(super) feedback: Vec<(Address, Bytes)>,
-    pub(super) sync: Option<Duration>,
-    pub(super) snapshot_store: Option<Duration>,
-    pub(super) found: checkers::Result,
-    pub(super) end: End,
+    pub(super) sync_duration: Option<Duration>,
+    pub(super) snapshot_job_duration: Option<Duration>,
+    pub(super) verdict: checkers::Result,
+    pub(super) end: DrainEnd,
 }
 
-impl Drained {
+impl DrainedOutputs {
     pub(super) fn new() -> Self {
         Self {
             sends: Vec::new(),
             replies: Vec::new(),
             feedback: Vec::new(),
-            sync: None,
-            snapshot_store: None,
-            found: Ok(()),
-            end: End::Waits(Instant::FAR_FUTURE),
+            sync_duration: None,
+            snapshot_job_duration: None,
+            verdict: Ok(()),
+            end: DrainEnd::Idle(Instant::FAR_FUTURE),
         }
     }
 
-    pub(super) fn judge(&mut self, verdict: checkers::Result) {
-        if self.found.is_ok() {
-            self.found = verdict;
+    pub(super) fn record_verdict(&mut self, verdict: checkers::Result) {
+        if self.verdict.is_ok() {
+            self.verdict = verdict;
         }
     }
 }
 
-pub(super) enum End {
+pub(super) enum DrainEnd {
     /// Idle until this deadline.
-    Waits(Instant),
+    Idle(Instant),
     Stopped(StopReason),
     /// Crashed between two outputs, losing the rest.
     Crashed,
@@ -81,12 +81,12 @@ pub(crate) struct Process {
     applier: Applier,
     thread: ServiceThread,
     /// When the applier last flushed, or last got work after being idle.
-    batch_began: Instant,
+    batch_started_at: Instant,
     /// How long the applier may batch before flushing: the last work's [slice](Work::slice).
     slice: Duration,
-    is_unflushed: bool,
+    has_unflushed_replies: bool,
     /// Work held back from the twin until the next flush, because the twin must not reply first.
-    for_twin: Vec<(Work, Option<StateDigest>)>,
+    twin_queue: Vec<(Work, Option<StateDigest>)>,
     twin: Option<Twin>,
     restored: Option<Restored>,
     self_check: SelfCheck,
@@ -102,8 +102,9 @@ pub(crate) struct Process {
     reports_late: bool,
     report_deferred_at: Option<Instant>,
     apply_report: ApplyReport,
-    passes_again: bool,
-    /// Whether a progress report has evicted log entries from memory since the last `pass_again`.
+    verifies_fast_path: bool,
+    /// Whether a progress report has evicted log entries from memory since the last
+    /// `verify_fast_path`.
     has_evicted: bool,
 }
 
@@ -122,10 +123,10 @@ impl Process {
             node,
             applier,
             thread: ServiceThread::default(),
-            batch_began: Instant::ZERO,
+            batch_started_at: Instant::ZERO,
             slice: SLICE,
-            is_unflushed: false,
-            for_twin: Vec::new(),
+            has_unflushed_replies: false,
+            twin_queue: Vec::new(),
             twin,
             restored,
             self_check,
@@ -136,14 +137,14 @@ impl Process {
             reports_late: false,
             report_deferred_at: None,
             apply_report: ApplyReport::default(),
-            passes_again: false,
+            verifies_fast_path: false,
             has_evicted: false,
         }
     }
 
     pub(super) fn randomize_driver(&mut self, rng: &mut impl Rng) {
         self.reports_late = rng.random_ratio(1, 2);
-        self.passes_again = rng.random_ratio(1, 4);
+        self.verifies_fast_path = rng.random_ratio(1, 4);
     }
 
     pub(crate) fn node(&self) -> &Node {
@@ -166,10 +167,10 @@ impl Process {
         datagram: &Datagram,
     ) -> checkers::Result {
         let Datagram {
-            address,
+            destination: address,
             via,
-            from,
-            what,
+            source: from,
+            kind: what,
             ref packet,
             ..
         } = *datagram;
@@ -179,10 +180,10 @@ impl Process {
             return Ok(());
         }
 
-        let before = Knowledge::at(what, self.node.consensus());
+        let before = FollowerState::capture(what, self.node.consensus());
         let deliver = |node: &mut Node| node.handle_peer_packet(now, from, packet);
         if let Some(checkers) = &mut self.checkers
-            && ProcessCheckers::inspects(what)
+            && ProcessCheckers::should_inspect(what)
             && let Some(message) = message(packet)
         {
             checkers.receive(now, &mut self.node, &message, deliver)?;
@@ -192,7 +193,7 @@ impl Process {
 
         self.observe(now)?;
         if let Some(before) = before
-            && let Some(after) = Knowledge::at(what, self.node.consensus())
+            && let Some(after) = FollowerState::capture(what, self.node.consensus())
         {
             notices::check(self.node.me().node(), before, after)?;
         }
@@ -201,7 +202,7 @@ impl Process {
 
     pub(super) fn handle_persisted(&mut self, now: Instant, number: u64) {
         if let Some(checkers) = &mut self.checkers {
-            checkers.persisted(now, number);
+            checkers.on_persisted(now, number);
         }
         self.node.handle_persisted(now, number);
     }
@@ -218,7 +219,7 @@ impl Process {
     /// Marks the node's next step as an operator's command.
     pub(crate) fn mark_command(&mut self) {
         if let Some(checkers) = &mut self.checkers {
-            checkers.commanded();
+            checkers.on_command();
         }
     }
 
@@ -234,20 +235,22 @@ impl Process {
         &mut self,
         now: Instant,
         stored: Option<&Stored>,
-        drained: &mut Drained,
+        drained: &mut DrainedOutputs,
     ) -> Output {
         let output = match self.node.poll_output(now) {
-            Output::Timeout(due, _) if self.passes_again && due > now && self.node.is_steady() => {
-                self.pass_again(now, due, drained)
+            Output::Timeout(due, _)
+                if self.verifies_fast_path && due > now && self.node.is_steady() =>
+            {
+                self.verify_fast_path(now, due, drained)
             }
             output => output,
         };
 
         if let Some(checkers) = &mut self.checkers {
             let progress = (self.applier.applied(), stored);
-            drained.judge(checkers.output(now, &self.node, progress, &output));
+            drained.record_verdict(checkers.check_output(now, &self.node, progress, &output));
         }
-        drained.judge(self.local_reads.output(&self.node, &output));
+        drained.record_verdict(self.local_reads.check_output(&self.node, &output));
         output
     }
 
@@ -255,7 +258,12 @@ impl Process {
     ///
     /// Any urgent work that turns up is a violation: the fast path missed it, and the next tick
     /// would have hidden the stall.
-    fn pass_again(&mut self, now: Instant, due: Instant, drained: &mut Drained) -> Output {
+    fn verify_fast_path(
+        &mut self,
+        now: Instant,
+        due: Instant,
+        drained: &mut DrainedOutputs,
+    ) -> Output {
         let refusals_before = self.node.counters().requests_refused_waited_too_long;
         self.node.leave_fast_path();
         let output = self.node.poll_output(now);
@@ -283,7 +291,7 @@ impl Process {
             };
             let what =
                 format!("would sleep until {due:?}, but a full pass gives {output:?} {sent:?}");
-            drained.judge(Err(Violation::RuleBroken {
+            drained.record_verdict(Err(Violation::RuleBroken {
                 rule,
                 node: self.node.me().node(),
                 what,
@@ -300,56 +308,57 @@ impl Process {
         delay: Duration,
     ) -> Option<Work> {
         if self.thread.is_idle() {
-            self.batch_began = now;
+            self.batch_started_at = now;
         }
         self.thread
             .push(now, work, self.node.me().node(), service_time, delay)
     }
 
     pub(super) fn service_due(&self) -> Instant {
-        self.thread.due()
+        self.thread.next_finish_at()
     }
 
-    pub(super) fn serve(
+    pub(super) fn run_due_work(
         &mut self,
         now: Instant,
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
-        drained: &mut Drained,
+        drained: &mut DrainedOutputs,
     ) {
         let executed_count = |applier: &Applier| {
             applier.counters().writes_applied + applier.counters().reads_executed
         };
 
-        while let Some((Waiting { work, pace }, due)) = self.thread.pop(now) {
+        while let Some((QueuedWork { work, pace }, due)) = self.thread.pop(now) {
             let count_before = executed_count(&self.applier);
             let remainder =
                 self.execute(now, work, pace.stride(), snapshot_store, checkers, drained);
             if let Some(work) = remainder {
                 self.thread
-                    .resume(Waiting { work, pace }, self.node.me().node());
+                    .requeue_front(QueuedWork { work, pace }, self.node.me().node());
             }
             if executed_count(&self.applier) > count_before {
-                self.thread.served_until(due);
+                self.thread.set_busy_until(due);
             }
         }
     }
 
     /// Flushes the replies if the service is idle, its time slice is used up, or a progress report
     /// is owed. The node must not learn of an applied entry before its replies have left.
-    pub(super) fn end_batch(&mut self, now: Instant, drained: &mut Drained) {
-        if !self.is_unflushed {
+    pub(super) fn end_batch(&mut self, now: Instant, drained: &mut DrainedOutputs) {
+        if !self.has_unflushed_replies {
             return;
         }
-        if self.thread.is_idle() || self.owes_report() || now >= self.batch_began + self.slice {
+        if self.thread.is_idle() || self.owes_report() || now >= self.batch_started_at + self.slice
+        {
             self.flush(now, drained);
         }
     }
 
     /// Sends pending replies and FEEDBACK, and checks the replies against the [`Shadows`].
-    fn flush(&mut self, now: Instant, drained: &mut Drained) {
-        self.batch_began = now;
-        self.is_unflushed = false;
+    fn flush(&mut self, now: Instant, drained: &mut DrainedOutputs) {
+        self.batch_started_at = now;
+        self.has_unflushed_replies = false;
 
         let first_flushed = drained.replies.len();
         self.applier.flush(&mut |to, packet| {
@@ -362,7 +371,7 @@ impl Process {
 
         let flushed = &drained.replies[first_flushed..];
         let owed_verdict = match &mut self.owed_replies {
-            Some(owed) => owed.sent(flushed).and_then(|()| owed.flushed()),
+            Some(owed) => owed.check_sent(flushed).and_then(|()| owed.check_flushed()),
             None => Ok(()),
         };
         let restored_verdict = match &mut self.restored {
@@ -371,14 +380,14 @@ impl Process {
         };
         let twin_verdict = match &mut self.twin {
             Some(twin) => {
-                twin.expect(flushed);
-                self.for_twin
+                twin.expect_packets(flushed);
+                self.twin_queue
                     .drain(..)
-                    .try_for_each(|(work, digest)| twin.follow(work, digest))
+                    .try_for_each(|(work, digest)| twin.enqueue(work, digest))
             }
             None => Ok(()),
         };
-        drained.judge(restored_verdict.and(twin_verdict).and(owed_verdict));
+        drained.record_verdict(restored_verdict.and(twin_verdict).and(owed_verdict));
     }
 
     /// Executes and checks `work`. Replies to a bundle are held until
@@ -389,7 +398,7 @@ impl Process {
         work: Work,
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
-        drained: &mut Drained,
+        drained: &mut DrainedOutputs,
     ) {
         let mut remainder = Some(work);
         while let Some(work) = remainder {
@@ -406,16 +415,20 @@ impl Process {
         stride: Stride,
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
-        drained: &mut Drained,
+        drained: &mut DrainedOutputs,
     ) -> Option<Work> {
-        if self.is_unflushed && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_)) {
+        if self.has_unflushed_replies
+            && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_))
+        {
             self.flush(now, drained);
         }
 
         match work {
             _ if self.has_lost_state => {}
-            Work::Install(info) => drained.judge(self.install(now, info, snapshot_store, checkers)),
-            Work::Reset => drained.judge(self.reset(checkers)),
+            Work::Install(info) => {
+                drained.record_verdict(self.install_snapshot(now, info, snapshot_store, checkers))
+            }
+            Work::Reset => drained.record_verdict(self.reset(checkers)),
             Work::Snapshot(_) if self.applier.halted().is_some() => {
                 self.node
                     .handle_snapshot_store(now, SnapshotStoreEvent::NotSaved(None));
@@ -437,29 +450,33 @@ impl Process {
 
     fn take_snapshot(
         &mut self,
-        wanted: &SnapshotWanted,
+        wanted: &SnapshotRequest,
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
-        drained: &mut Drained,
+        drained: &mut DrainedOutputs,
     ) {
         if checkers.is_enabled() {
-            drained.judge(
-                checkers
-                    .snapshots()
-                    .taken(&self.node, wanted, &self.applier),
-            );
+            drained.record_verdict(checkers.snapshots().check_taken(
+                &self.node,
+                wanted,
+                &self.applier,
+            ));
         }
         if let Some(restored) = &mut self.restored {
-            drained.judge(restored.restore(&self.applier));
+            drained.record_verdict(restored.restore(&self.applier));
         }
 
         let frozen = Box::new(self.applier.freeze());
         let is_checkpoint = snapshot_store
             .store()
             .is_some_and(|store| frozen.belongs_in(store));
-        let job = if is_checkpoint { Job::Save } else { Job::Take };
+        let job = if is_checkpoint {
+            Job::Checkpoint
+        } else {
+            Job::Snapshot
+        };
         let duration = snapshot_store.push(job(wanted.clone(), frozen));
-        drained.snapshot_store = drained.snapshot_store.or(duration);
+        drained.snapshot_job_duration = drained.snapshot_job_duration.or(duration);
     }
 
     /// Executes work that may call the service, handling storage errors and panics. Returns the
@@ -470,12 +487,12 @@ impl Process {
         mut work: Work,
         stride: Stride,
         checkers: &mut Checkers,
-        drained: &mut Drained,
+        drained: &mut DrainedOutputs,
     ) -> Option<Work> {
         let is_bundled = is_from_bundle(&work);
         self.applier.prefetch([&work]);
         self.slice = self.applier.slice(&work);
-        let result = self.handle(now, &mut work, stride, checkers, drained);
+        let result = self.apply_and_check(now, &mut work, stride, checkers, drained);
 
         if let Some(store) = self.applier.store()
             && let Err(error) = store.check()
@@ -493,7 +510,7 @@ impl Process {
             return None;
         }
 
-        self.is_unflushed = true;
+        self.has_unflushed_replies = true;
         if !is_bundled {
             self.flush(now, drained);
         }
@@ -507,16 +524,20 @@ impl Process {
         }
     }
 
-    fn finish_local_reads(&mut self, now: Instant, drained: &mut Drained) {
+    fn finish_local_reads(&mut self, now: Instant, drained: &mut DrainedOutputs) {
         let replies: Vec<LocalReply> = self.applier.take_local_replies().collect();
         for reply in replies {
             if let Some(twin) = &mut self.twin
                 && self.applier.halted().is_none()
             {
-                twin.expect_local(&reply);
+                twin.expect_local_reply(&reply);
             }
             self.node.handle_local_read_finished(now, reply.id);
-            drained.judge(self.local_reads.executed(&self.node, &self.applier, reply));
+            drained.record_verdict(self.local_reads.check_executed(
+                &self.node,
+                &self.applier,
+                reply,
+            ));
         }
     }
 
@@ -524,18 +545,18 @@ impl Process {
     ///
     /// The shadows receive a bundle's operations one by one. The exception is a bundle that the
     /// applier finished in this call, which the twin receives whole.
-    fn handle(
+    fn apply_and_check(
         &mut self,
         now: Instant,
         work: &mut Work,
         stride: Stride,
         checkers: &mut Checkers,
-        drained: &mut Drained,
+        drained: &mut DrainedOutputs,
     ) -> Result<bool, ApplyPanic> {
         let Self {
             node,
             applier,
-            for_twin,
+            twin_queue: for_twin,
             twin,
             restored,
             owed_replies,
@@ -544,7 +565,11 @@ impl Process {
 
         let mut misses_deadline = false;
         if let Work::Query(read) = work {
-            drained.judge(checkers.read_directly(node, applier.applied(), &read.request));
+            drained.record_verdict(checkers.check_direct_read(
+                node,
+                applier.applied(),
+                &read.request,
+            ));
             misses_deadline = read.leader_time >= Some(applier.apply_report().due);
         }
 
@@ -570,18 +595,28 @@ impl Process {
             if let Work::Apply(operation) = &work
                 && checkers.is_enabled()
             {
-                drained.judge(checkers.applied(node, operation, effect, applier));
+                drained.record_verdict(checkers.check_applied(node, operation, effect, applier));
                 checkers.record_state(node, operation, applier);
                 if let Some(calls) = &calls {
-                    drained.judge(checkers.called(node, (operation, effect), calls, applier));
+                    drained.record_verdict(checkers.check_service_calls(
+                        node,
+                        (operation, effect),
+                        calls,
+                        applier,
+                    ));
                 }
             }
             let is_pull = matches!(work, Work::Pull { .. });
             if checkers.is_enabled() && !is_pull {
                 let owed_replies =
                     owed_replies.get_or_insert_with(|| Replies::new(node.me().node()));
-                drained.judge(owed_replies.handled(&work, effect, calls.as_deref(), applier));
-                drained.judge(owed_replies.sent(&packets));
+                drained.record_verdict(owed_replies.check_work(
+                    &work,
+                    effect,
+                    calls.as_deref(),
+                    applier,
+                ));
+                drained.record_verdict(owed_replies.check_sent(&packets));
             }
 
             if (probe.is_damaged)(applier) {
@@ -590,7 +625,7 @@ impl Process {
                 *restored = None;
             }
             if let Some(restored) = restored {
-                drained.judge(restored.follow(&work, effect, &packets, applier));
+                drained.record_verdict(restored.mirror_work(&work, effect, &packets, applier));
             }
             // The twin needn't postpone a read for a timer in a partition that the read doesn't
             // use.
@@ -598,7 +633,7 @@ impl Process {
             if let Some(twin) = twin
                 && !may_differ
             {
-                twin.expect(if is_pull { &[] } else { &packets });
+                twin.expect_packets(if is_pull { &[] } else { &packets });
                 for_twin.push((work, digest));
             }
 
@@ -646,8 +681,8 @@ impl Process {
 
         for operation in committed.split() {
             if (operation.index, operation.part.position) >= (halt.index, halt.position) {
-                checkers.scheduled(&operation);
-                twin.follow_halted(Work::Apply(operation));
+                checkers.record_scheduled(&operation);
+                twin.enqueue_after_panic(Work::Apply(operation));
             }
         }
     }
@@ -659,7 +694,7 @@ impl Process {
             return Ok(());
         };
         for packet in twin.take_early_packets() {
-            checkers.answered(self.node.me().node(), &packet)?;
+            checkers.check_reply(self.node.me().node(), &packet)?;
         }
         Ok(())
     }
@@ -672,17 +707,17 @@ impl Process {
             .expect("a reset executes no entry");
         self.node.handle_halted(self.applier.halt());
         self.desync_restored();
-        checkers.reset(self.node.me().node());
+        checkers.on_replay_from_start(self.node.me().node());
 
         let Some(twin) = &mut self.twin else {
             return Ok(());
         };
-        let followed = twin.follow(Work::Reset, None);
+        let followed = twin.enqueue(Work::Reset, None);
         let caught_up = twin.catch_up(&self.applier);
         followed.and(caught_up)
     }
 
-    fn install(
+    fn install_snapshot(
         &mut self,
         now: Instant,
         info: SnapshotInfo,
@@ -724,9 +759,9 @@ impl Process {
         );
 
         if let Some(twin) = &mut self.twin {
-            twin.install(&self.applier);
+            twin.install_state(&self.applier);
         }
-        let install_verdict = checkers.installed(&self.node, info.index, &self.applier);
+        let install_verdict = checkers.check_installed(&self.node, info.index, &self.applier);
         self.node.handle_halted(None);
         self.node
             .handle_snapshot_store(now, SnapshotStoreEvent::Installed(info));
@@ -736,7 +771,7 @@ impl Process {
     /// Stops the node after a disk failure damaged the service's state, dropping pending replies.
     fn lose_state(&mut self, error: StorageError) {
         self.has_lost_state = true;
-        self.is_unflushed = false;
+        self.has_unflushed_replies = false;
         self.twin = None;
         self.restored = None;
         self.node.handle_storage_error(error);
@@ -773,7 +808,7 @@ impl Process {
 
     /// Delivers the deferred report, unless there are unflushed replies.
     pub(super) fn deliver_deferred_report(&mut self, now: Instant) {
-        if self.report_deferred_at.is_some() && !self.is_unflushed {
+        if self.report_deferred_at.is_some() && !self.has_unflushed_replies {
             self.report_applied(now);
         }
     }
@@ -820,5 +855,5 @@ fn is_from_bundle(work: &Work) -> bool {
         Work::Query(DirectRead { request, .. }) | Work::RetransmitReply { request } => request,
         _ => return false,
     };
-    request.bundling != Bundling::Alone
+    request.bundling != Bundling::Single
 }

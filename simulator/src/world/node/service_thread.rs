@@ -8,19 +8,19 @@ use r2p2::Instant;
 /// The applier's work queue, timed by the node's clock.
 #[derive(Default)]
 pub(super) struct ServiceThread {
-    waiting: VecDeque<Waiting>,
+    queue: VecDeque<QueuedWork>,
     /// When the service finished its last request.
     idle_since: Instant,
 }
 
-pub(super) struct Waiting {
+pub(super) struct QueuedWork {
     pub(super) work: Work,
     pub(super) pace: Pace,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
-    arrived: Instant,
+    arrived_at: Instant,
     service_time: Duration,
     /// Time needed for the work, or for a bundle's first operation.
     duration: Duration,
@@ -55,7 +55,7 @@ impl ServiceThread {
         service_time: Duration,
         delay: Duration,
     ) -> Option<Work> {
-        if service_time.is_zero() && delay.is_zero() && self.waiting.is_empty() {
+        if service_time.is_zero() && delay.is_zero() && self.queue.is_empty() {
             return Some(work);
         }
 
@@ -65,48 +65,48 @@ impl ServiceThread {
             delay
         };
         let pace = Pace {
-            arrived: now,
+            arrived_at: now,
             service_time,
             duration,
         };
-        self.waiting.push_back(Waiting { work, pace });
+        self.queue.push_back(QueuedWork { work, pace });
         None
     }
 
-    pub(super) fn resume(&mut self, mut rest: Waiting, me: NodeId) {
+    pub(super) fn requeue_front(&mut self, mut rest: QueuedWork, me: NodeId) {
         rest.pace.duration = if is_request(&rest.work, me) {
             rest.pace.service_time
         } else {
             Duration::ZERO
         };
-        self.waiting.push_front(rest);
+        self.queue.push_front(rest);
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.waiting.is_empty()
+        self.queue.is_empty()
     }
 
     /// When the oldest work will finish, or `FAR_FUTURE` if there is none.
-    pub(super) fn due(&self) -> Instant {
-        let Some(oldest) = self.waiting.front() else {
+    pub(super) fn next_finish_at(&self) -> Instant {
+        let Some(oldest) = self.queue.front() else {
             return Instant::FAR_FUTURE;
         };
-        let started_at = self.idle_since.max(oldest.pace.arrived);
+        let started_at = self.idle_since.max(oldest.pace.arrived_at);
         started_at + oldest.pace.duration
     }
 
     /// Pops the oldest work if it has finished, along with its finish time.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<(Waiting, Instant)> {
-        let due = self.due();
+    pub(super) fn pop(&mut self, now: Instant) -> Option<(QueuedWork, Instant)> {
+        let due = self.next_finish_at();
         if due > now {
             return None;
         }
-        Some((self.waiting.pop_front()?, due))
+        Some((self.queue.pop_front()?, due))
     }
 
     /// Records that the service was busy until `at`. Not for duplicates, which never reach the
     /// service and so don't delay later work.
-    pub(super) fn served_until(&mut self, at: Instant) {
+    pub(super) fn set_busy_until(&mut self, at: Instant) {
         self.idle_since = at;
     }
 }

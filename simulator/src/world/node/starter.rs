@@ -13,7 +13,9 @@ use std::{io, mem};
 use bytes::Bytes;
 use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
-use hovercraft_admin::start::{self, Found, Refusal, Socket, Start, StartConfig, Startup, Write};
+use hovercraft_admin::start::{
+    self, DataDirState, Refusal, Socket, Start, StartConfig, Startup, Write,
+};
 use hovercraft_core::client::{
     Completion, Contacts, Endpoint, EndpointOutput, Receivers, Recipient,
 };
@@ -82,27 +84,27 @@ pub(super) enum Action {
 }
 
 /// A process that is still determining its identity.
-pub(crate) struct Starter {
-    launch: Launch,
-    known: Vec<NodeId>,
-    link: Link,
-    start: Pin<Box<dyn Future<Output = Decision>>>,
+pub(crate) struct StartupProcess {
+    options: Launch,
+    known_peers: Vec<NodeId>,
+    environment: Environment,
+    future: Pin<Box<dyn Future<Output = Decision>>>,
     /// Whether the launch delay has passed, so that the sockets are open.
     has_begun: bool,
-    timeout: Instant,
-    wakes_at: Instant,
+    endpoint_timeout: Instant,
+    next_poll_at: Instant,
 }
 
 #[derive(Clone)]
-struct Link(Rc<RefCell<Shared>>);
+struct Environment(Rc<RefCell<Shared>>);
 
-/// State shared between the startup code and its [`Starter`], in world time.
+/// State shared between the startup code and its [`StartupProcess`], in world time.
 struct Shared {
     launch: Launch,
     rng: SmallRng,
     now: Instant,
     /// When the startup code wakes, unless a completion or datagram comes first.
-    until: Instant,
+    sleep_until: Instant,
     addresses: Addresses,
     endpoint: Endpoint,
     completions: Vec<Completion>,
@@ -110,14 +112,14 @@ struct Shared {
     actions: VecDeque<Action>,
 }
 
-impl Starter {
+impl StartupProcess {
     /// Creates the startup process. `found` is what earlier processes left in storage, and `hosts`
     /// holds all current addresses.
     pub(super) fn new(
         now: Instant,
         launch: Launch,
         config: StartConfig,
-        found: Found,
+        found: DataDirState,
         hosts: &[Addresses],
         mut rng: SmallRng,
     ) -> Self {
@@ -147,10 +149,10 @@ impl Starter {
             has_frontend: false,
         };
 
-        let link = Link(Rc::new(RefCell::new(Shared {
+        let link = Environment(Rc::new(RefCell::new(Shared {
             launch,
             now,
-            until: now + launch.delay_max.mul_f64(rng.random()),
+            sleep_until: now + launch.delay_max.mul_f64(rng.random()),
             addresses: hosts[usize::from(config.node.0 - 1)],
             endpoint: Endpoint::new(client, contacts, rng.random()),
             rng,
@@ -162,37 +164,37 @@ impl Starter {
         let mut host = link.clone();
         let start = Box::pin(async move {
             let startup = Start::new(&config, &mut host).run(found).await?;
-            host.survive().map_err(Refusal::Host)?;
+            host.maybe_crash().map_err(Refusal::Host)?;
             Ok(startup)
         });
 
         Self {
-            launch,
-            known,
-            link,
-            start,
+            options: launch,
+            known_peers: known,
+            environment: link,
+            future: start,
             has_begun: false,
-            timeout: Instant::FAR_FUTURE,
-            wakes_at: Instant::ZERO,
+            endpoint_timeout: Instant::FAR_FUTURE,
+            next_poll_at: Instant::ZERO,
         }
     }
 
-    pub(super) fn launch(&self) -> Launch {
-        self.launch
+    pub(super) fn options(&self) -> Launch {
+        self.options
     }
 
     pub(super) fn set_addresses(&mut self, addresses: Addresses) {
-        self.link.0.borrow_mut().addresses = addresses;
+        self.environment.0.borrow_mut().addresses = addresses;
     }
 
     /// Updates the hosts' request addresses, like a name server.
     pub(crate) fn set_seeds(&mut self, hosts: &[Address]) {
         let seeds = self
-            .known
+            .known_peers
             .iter()
             .map(|node| hosts[usize::from(node.0 - 1)])
             .collect();
-        self.link.0.borrow_mut().endpoint.set_seeds(seeds);
+        self.environment.0.borrow_mut().endpoint.set_seeds(seeds);
     }
 
     /// Passes a datagram to the endpoint if `socket` is `None`. Otherwise queues it for the startup
@@ -204,12 +206,12 @@ impl Starter {
         from: Address,
         packet: Bytes,
     ) {
-        let mut shared = self.link.0.borrow_mut();
+        let mut shared = self.environment.0.borrow_mut();
         match socket {
             None => shared.endpoint.handle_datagram(now, from, &packet),
             Some(socket) if self.has_begun && shared.received.len() < SOCKET_MAX => {
                 shared.received.push_back((socket, from, packet));
-                shared.until = now;
+                shared.sleep_until = now;
             }
             Some(_) => {}
         }
@@ -219,14 +221,14 @@ impl Starter {
     /// returns [`Action::Wait`] or [`Action::End`].
     pub(super) fn poll(&mut self, now: Instant) -> Action {
         loop {
-            let mut shared = self.link.0.borrow_mut();
+            let mut shared = self.environment.0.borrow_mut();
             shared.now = now;
 
-            let endpoint_timeout = mem::replace(&mut self.timeout, Instant::FAR_FUTURE);
+            let endpoint_timeout = mem::replace(&mut self.endpoint_timeout, Instant::FAR_FUTURE);
             if now >= endpoint_timeout {
                 shared.endpoint.handle_timeout(now);
             }
-            self.timeout = loop {
+            self.endpoint_timeout = loop {
                 match shared.endpoint.poll_output(now) {
                     EndpointOutput::Transmit {
                         to: Recipient::Address(to),
@@ -239,7 +241,7 @@ impl Starter {
                     }
                     EndpointOutput::Done(completion) => {
                         shared.completions.push(completion);
-                        shared.until = now;
+                        shared.sleep_until = now;
                     }
                     EndpointOutput::Timeout(at, _) => break at,
                 }
@@ -248,13 +250,13 @@ impl Starter {
             if let Some(action) = shared.actions.pop_front() {
                 return action;
             }
-            if now < shared.until {
-                let next_poll_at = shared.until.min(self.timeout);
-                if now < self.wakes_at && self.wakes_at <= next_poll_at {
+            if now < shared.sleep_until {
+                let next_poll_at = shared.sleep_until.min(self.endpoint_timeout);
+                if now < self.next_poll_at && self.next_poll_at <= next_poll_at {
                     // A poll is already scheduled early enough.
                     return Action::Wait(None);
                 }
-                self.wakes_at = next_poll_at;
+                self.next_poll_at = next_poll_at;
                 return Action::Wait(Some(next_poll_at));
             }
 
@@ -262,21 +264,21 @@ impl Starter {
             drop(shared);
             self.has_begun = true;
             let mut cx = Context::from_waker(Waker::noop());
-            if let Poll::Ready(decision) = self.start.as_mut().poll(&mut cx) {
+            if let Poll::Ready(decision) = self.future.as_mut().poll(&mut cx) {
                 return Action::End(decision);
             }
         }
     }
 }
 
-impl Link {
+impl Environment {
     /// Waits for `duration` on the accelerated clock, or until `is_done`.
     fn wait(&self, duration: Duration, is_done: fn(&Shared) -> bool) -> impl Future<Output = ()> {
         let shared = self.0.borrow();
         let until = shared.now + duration / shared.launch.speed + Duration::from_nanos(1);
         poll_fn(move |_| {
             let mut shared = self.0.borrow_mut();
-            shared.until = until;
+            shared.sleep_until = until;
             if shared.now >= until || is_done(&shared) {
                 Poll::Ready(())
             } else {
@@ -288,7 +290,7 @@ impl Link {
     fn flush(&self) -> impl Future<Output = ()> {
         poll_fn(|_| {
             let mut shared = self.0.borrow_mut();
-            shared.until = shared.now;
+            shared.sleep_until = shared.now;
             if shared.actions.is_empty() {
                 Poll::Ready(())
             } else {
@@ -297,7 +299,7 @@ impl Link {
         })
     }
 
-    fn survive(&self) -> Result<(), BoxError> {
+    fn maybe_crash(&self) -> Result<(), BoxError> {
         let shared = &mut *self.0.borrow_mut();
         if shared.rng.random_bool(shared.launch.crashes) {
             Err(Crashed.into())
@@ -307,7 +309,7 @@ impl Link {
     }
 }
 
-impl Transport for Link {
+impl Transport for Environment {
     fn now(&self) -> Instant {
         let shared = self.0.borrow();
         Instant::ZERO + shared.now.since(Instant::ZERO) * shared.launch.speed
@@ -329,7 +331,7 @@ impl Transport for Link {
     }
 }
 
-impl start::Host for Link {
+impl start::Host for Environment {
     fn addresses(&self) -> Addresses {
         self.0.borrow().addresses
     }
@@ -362,7 +364,7 @@ impl start::Host for Link {
                 max.mul_f64(rng.random())
             };
             self.wait(duration, |shared| shared.launch.is_prompt).await;
-            self.survive()?;
+            self.maybe_crash()?;
             self.0.borrow_mut().actions.push_back(Action::Write(write));
             self.flush().await;
             Ok(())

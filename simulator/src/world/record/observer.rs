@@ -45,7 +45,7 @@ pub struct Faults {
     /// Disks rolled back.
     pub rollbacks: u64,
     /// Datagrams from a neighbouring cluster on the same multicast groups.
-    pub of_neighbour: u64,
+    pub from_neighbour: u64,
     /// Address changes.
     pub moves: u64,
     /// Sealed datagrams replayed by an attacker.
@@ -56,7 +56,7 @@ const RECENT_MAX: usize = 64;
 
 /// Tracks a run's faults, recent events and first violation.
 pub struct Observer {
-    collects: bool,
+    collects_violations: bool,
     violation: Option<Violation>,
     faults: Faults,
     failovers: Failovers,
@@ -67,7 +67,7 @@ pub struct Observer {
 impl Observer {
     pub(crate) fn new(config: &WorldConfig) -> Self {
         Self {
-            collects: config.collect,
+            collects_violations: config.collect,
             violation: None,
             faults: Faults::default(),
             failovers: Failovers::default(),
@@ -85,9 +85,9 @@ impl Observer {
 
     /// Keeps the first violation, or panics unless [`WorldConfig::collect`] is set.
     #[inline]
-    pub(crate) fn judge(&mut self, now: Instant, verdict: checkers::Result) {
+    pub(crate) fn record_verdict(&mut self, now: Instant, verdict: checkers::Result) {
         let Err(violation) = verdict else { return };
-        assert!(self.collects, "{violation}");
+        assert!(self.collects_violations, "{violation}");
         if self.violation.is_none() {
             self.record_with(now, EventKind::Violated, || violation.to_string());
             self.violation = Some(violation);
@@ -142,16 +142,19 @@ impl Observer {
             return;
         }
 
-        let event = Event { at: now, what };
+        let event = Event {
+            at: now,
+            kind: what,
+        };
         if let Some(recording) = &mut self.recording {
-            recording.happened(event, detail);
+            recording.record_event(event, detail);
         }
 
         // Merge the pairs of a partition into one event.
         if let EventKind::Blocked { .. } = what
             && let Some(Event {
                 at,
-                what: EventKind::Blocked { more, .. },
+                kind: EventKind::Blocked { more, .. },
             }) = self.recent.back_mut()
             && *at == now
         {
@@ -183,9 +186,9 @@ mod tests {
     #[test]
     fn the_first_violation_ends_the_record() {
         let mut observer = observer(true);
-        observer.judge(NOW, Ok(()));
+        observer.record_verdict(NOW, Ok(()));
         for index in [1, 2] {
-            observer.judge(NOW, Err(Violation::TimeDecreases { index }));
+            observer.record_verdict(NOW, Err(Violation::TimeDecreases { index }));
         }
         observer.record(NOW, EventKind::Healed);
 
@@ -196,7 +199,7 @@ mod tests {
         assert!(matches!(
             observer.recent().collect::<Vec<_>>()[..],
             [Event {
-                what: EventKind::Violated,
+                kind: EventKind::Violated,
                 ..
             }]
         ));
@@ -205,7 +208,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "never decrease")]
     fn a_violation_panics_unless_it_is_collected() {
-        observer(false).judge(NOW, Err(Violation::TimeDecreases { index: 1 }));
+        observer(false).record_verdict(NOW, Err(Violation::TimeDecreases { index: 1 }));
     }
 
     #[test]
@@ -226,7 +229,7 @@ mod tests {
         assert!(matches!(
             observer.recent().last(),
             Some(Event {
-                what: EventKind::Blocked { more: 2, .. },
+                kind: EventKind::Blocked { more: 2, .. },
                 ..
             })
         ));

@@ -85,7 +85,7 @@ impl Tally {
     }
 
     /// A counter's value.
-    pub fn counted(&self, name: &str) -> u64 {
+    pub fn get(&self, name: &str) -> u64 {
         self.totals.get(name).copied().unwrap_or(0)
     }
 

@@ -46,15 +46,15 @@ impl<'a> AggregatorMut<'a> {
         }
 
         let config = &self.cx.config;
-        let stream_number = u64::from(self.number) << 32 | self.host.starts();
+        let stream_number = u64::from(self.number) << 32 | self.host.process_count();
         let mut rng = stream(config.seed, "aggregator", stream_number);
-        let core = Aggregator::new(config.aggregator(rng.random()));
+        let core = Aggregator::new(config.aggregator_config(rng.random()));
         let clock = Clock::start(self.cx.now(), config.clocks, &mut rng);
         self.host.start(core, clock);
 
-        self.cx.checkers[0].aggregator_started(self.number);
+        self.cx.checkers[0].on_aggregator_start(self.number);
         self.fabric
-            .start_protectors(Party::Aggregator(self.number), None, self.cx.date());
+            .start_protectors(Party::Aggregator(self.number), None, self.cx.wall_time());
         self.cx.record(EventKind::Aggregator(self.number, "starts"));
     }
 
@@ -97,7 +97,7 @@ impl<'a> AggregatorMut<'a> {
 
     pub(crate) fn wake(&mut self) {
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else {
+        let Some(core) = self.host.active_core() else {
             return;
         };
         core.handle_timeout(local);
@@ -105,23 +105,31 @@ impl<'a> AggregatorMut<'a> {
     }
 
     fn read(&mut self, datagram: Datagram) {
-        let Some(Datagram { from, packet, .. }) =
-            self.fabric.open(datagram, self.cx.date(), self.cx)
+        let Some(Datagram {
+            source: from,
+            packet,
+            ..
+        }) = self.fabric.unseal(datagram, self.cx.wall_time(), self.cx)
         else {
             return;
         };
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else {
+        let Some(core) = self.host.active_core() else {
             return;
         };
 
         if let Some(imposter) = self.fabric.imposter_mut() {
-            self.cx
-                .judge(imposter.deceive_aggregator(local, self.number, core, from, &packet));
+            self.cx.record_verdict(imposter.attack_aggregator(
+                local,
+                self.number,
+                core,
+                from,
+                &packet,
+            ));
         }
         // External addresses aren't members, so their messages acknowledge nothing.
-        if self.cx.party(from) != Party::Raw {
-            self.cx.checkers[0].aggregator_received(self.number, &packet);
+        if self.cx.party_at(from) != Party::Raw {
+            self.cx.checkers[0].on_aggregator_receive(self.number, &packet);
         }
         core.handle_packet(local, from, &packet);
     }
@@ -131,15 +139,15 @@ impl<'a> AggregatorMut<'a> {
         let me = Party::Aggregator(self.number);
         let from = (me, aggregator_address());
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else {
+        let Some(core) = self.host.active_core() else {
             return;
         };
 
         let timeout = loop {
             match core.poll_output(local) {
                 Output::Send { to, packet } => {
-                    let verdict = self.cx.checkers[0].aggregator_sent(self.number, &packet);
-                    self.cx.judge(verdict);
+                    let verdict = self.cx.checkers[0].check_aggregator_sent(self.number, &packet);
+                    self.cx.record_verdict(verdict);
                     if matches!(to, To::One(PEER_GROUP)) {
                         self.fabric.multicast(from, PEER_GROUP, packet, self.cx);
                     } else {
@@ -157,9 +165,10 @@ impl<'a> AggregatorMut<'a> {
         };
 
         // An aggregator's state is small enough to check at every step.
-        self.cx.judge(self_check::judge(me, || core.check()));
+        self.cx
+            .record_verdict(self_check::run_check(me, || core.check()));
         self.fabric
-            .flush(me, Thread::Network, self.cx.date(), self.cx);
-        self.cx.set_alarm(me, self.host.timer_mut(), timeout);
+            .flush(me, Thread::Network, self.cx.wall_time(), self.cx);
+        self.cx.set_timer(me, self.host.timer_mut(), timeout);
     }
 }

@@ -6,7 +6,7 @@ use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::addresses::{GROUP, request_address};
+use crate::addresses::{REQUEST_GROUP, request_address};
 use crate::checkers;
 use crate::checkers::admission::Admission;
 use crate::checkers::routing::Routing;
@@ -21,7 +21,7 @@ pub(crate) enum Forwarder {
 }
 
 /// A packet that a [`Forwarder`] has handled, kept for checking its reaction.
-pub(super) struct Handled {
+pub(super) struct HandledPacket {
     from: Address,
     is_from_node: bool,
     packet: Bytes,
@@ -50,7 +50,7 @@ impl Forwarder {
             receivers: if world.unicast {
                 nodes.iter().copied().collect()
             } else {
-                [GROUP].into()
+                [REQUEST_GROUP].into()
             },
             nodes: nodes.iter().copied().collect(),
             ..world.gateway.clone()?
@@ -86,14 +86,14 @@ impl Forwarder {
         from: Address,
         is_from_node: bool,
         packet: Bytes,
-    ) -> Handled {
+    ) -> HandledPacket {
         let in_flight = self.gateway().map_or(0, Gateway::in_flight);
         let limit = self.gateway().map_or(0, Gateway::limit);
         match self {
             Self::Gateway(core, ..) => core.handle_packet(now, from, &packet),
             Self::Router(core, ..) => core.handle_packet(now, from, &packet),
         }
-        Handled {
+        HandledPacket {
             from,
             is_from_node,
             packet,
@@ -120,12 +120,12 @@ impl Forwarder {
     pub(super) fn check(
         &mut self,
         now: Instant,
-        handled: Option<Handled>,
+        handled: Option<HandledPacket>,
         sent: &[(To, Bytes)],
     ) -> checkers::Result {
         match self {
             Self::Gateway(core, admission, self_check) => {
-                let Some(Handled {
+                let Some(HandledPacket {
                     from,
                     is_from_node,
                     packet,

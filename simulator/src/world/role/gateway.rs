@@ -4,9 +4,9 @@ use hovercraft_multicast::router::Router;
 use r2p2::Address;
 use r2p2::server::Via;
 
-use super::forwarder::{Forwarder, Handled};
+use super::forwarder::{Forwarder, HandledPacket};
 use super::host::RoleHost;
-use crate::addresses::{GROUP, gateway_address};
+use crate::addresses::{REQUEST_GROUP, gateway_address};
 use crate::event::EventKind;
 use crate::flight::Party;
 use crate::streams::stream;
@@ -54,7 +54,7 @@ impl<'a> GatewayMut<'a> {
             .filter(|host| host.id() <= config.nodes || host.member().is_some())
             .map(|host| host.addresses().requests)
             .collect();
-        let mut rng = stream(config.seed, "gateway", self.host.starts());
+        let mut rng = stream(config.seed, "gateway", self.host.process_count());
         let Some(core) = Forwarder::new(config, &nodes, &mut rng) else {
             return;
         };
@@ -62,7 +62,7 @@ impl<'a> GatewayMut<'a> {
         self.host.start(core, clock);
 
         self.fabric
-            .start_protectors(Party::Gateway, None, self.cx.date());
+            .start_protectors(Party::Gateway, None, self.cx.wall_time());
         self.cx.record(EventKind::Gateway("starts"));
     }
 
@@ -101,7 +101,7 @@ impl<'a> GatewayMut<'a> {
 
     pub(crate) fn wake(&mut self) {
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else {
+        let Some(core) = self.host.active_core() else {
             return;
         };
         core.handle_timeout(local);
@@ -109,14 +109,17 @@ impl<'a> GatewayMut<'a> {
     }
 
     fn read(&mut self, datagram: Datagram) {
-        let Some(Datagram { from, packet, .. }) =
-            self.fabric.open(datagram, self.cx.date(), self.cx)
+        let Some(Datagram {
+            source: from,
+            packet,
+            ..
+        }) = self.fabric.unseal(datagram, self.cx.wall_time(), self.cx)
         else {
             return;
         };
         let local = self.host.timer().local(self.cx.now());
-        let is_from_node = matches!(self.cx.party(from), Party::Node(_));
-        let Some(core) = self.host.active() else {
+        let is_from_node = matches!(self.cx.party_at(from), Party::Node(_));
+        let Some(core) = self.host.active_core() else {
             return;
         };
 
@@ -125,15 +128,15 @@ impl<'a> GatewayMut<'a> {
     }
 
     /// Sends and checks the core's response to `handled`, or to a timeout if that is `None`.
-    fn drive(&mut self, handled: Option<Handled>) {
+    fn drive(&mut self, handled: Option<HandledPacket>) {
         let me = Party::Gateway;
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else {
+        let Some(core) = self.host.active_core() else {
             return;
         };
         self.cx
             .exchanges
-            .routed(core.router().map_or(0, Router::waiting));
+            .on_router_step(core.router().map_or(0, Router::waiting));
 
         let mut sent = Vec::new();
         let timeout = loop {
@@ -152,22 +155,22 @@ impl<'a> GatewayMut<'a> {
             }
         };
 
-        self.cx.judge(core.check(local, handled, &sent));
+        self.cx.record_verdict(core.check(local, handled, &sent));
         self.fabric
-            .flush(me, Thread::Network, self.cx.date(), self.cx);
-        self.cx.set_alarm(me, self.host.timer_mut(), timeout);
+            .flush(me, Thread::Network, self.cx.wall_time(), self.cx);
+        self.cx.set_timer(me, self.host.timer_mut(), timeout);
     }
 }
 
 fn forward(to: Address, packet: Bytes, fabric: &mut Fabric, cx: &mut Context) {
     let from = (Party::Gateway, gateway_address());
-    if to == GROUP {
-        fabric.multicast(from, GROUP, packet, cx);
+    if to == REQUEST_GROUP {
+        fabric.multicast(from, REQUEST_GROUP, packet, cx);
         return;
     }
 
     // A gateway fans out to all nodes, whereas a router picks one.
-    let is_fan_out = matches!(cx.party(to), Party::Node(_)) && cx.config.router.is_none();
+    let is_fan_out = matches!(cx.party_at(to), Party::Node(_)) && cx.config.router.is_none();
     let via = if is_fan_out && cx.config.unicast {
         Via::Group
     } else {

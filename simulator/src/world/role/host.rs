@@ -5,24 +5,24 @@ use crate::world::time::clock::Clock;
 use crate::world::time::timer::Timer;
 
 /// Queue limit while paused, in datagrams.
-const WAITING_MAX: usize = 256;
+const PAUSED_QUEUE_MAX: usize = 256;
 
 /// A machine running the core `C`. No state survives a restart.
 #[derive(Debug)]
 pub(crate) struct RoleHost<C> {
     core: Option<C>,
-    waiting: Option<VecDeque<Datagram>>,
+    paused_queue: Option<VecDeque<Datagram>>,
     timer: Timer,
-    starts: u64,
+    process_count: u64,
 }
 
 impl<C> RoleHost<C> {
     pub(crate) fn new() -> Self {
         Self {
             core: None,
-            waiting: None,
+            paused_queue: None,
             timer: Timer::default(),
-            starts: 0,
+            process_count: 0,
         }
     }
 
@@ -30,15 +30,15 @@ impl<C> RoleHost<C> {
         self.core.as_ref()
     }
 
-    pub(super) fn active(&mut self) -> Option<&mut C> {
-        if self.waiting.is_some() {
+    pub(super) fn active_core(&mut self) -> Option<&mut C> {
+        if self.paused_queue.is_some() {
             return None;
         }
         self.core.as_mut()
     }
 
-    pub(super) fn starts(&self) -> u64 {
-        self.starts
+    pub(super) fn process_count(&self) -> u64 {
+        self.process_count
     }
 
     pub(crate) fn timer(&self) -> &Timer {
@@ -52,36 +52,36 @@ impl<C> RoleHost<C> {
     pub(super) fn start(&mut self, core: C, clock: Clock) {
         self.core = Some(core);
         self.timer.start(clock);
-        self.starts += 1;
+        self.process_count += 1;
     }
 
     pub(super) fn kill(&mut self) -> Option<C> {
         let core = self.core.take()?;
-        self.waiting = None;
+        self.paused_queue = None;
         self.timer.clear();
         Some(core)
     }
 
     /// Returns `false` if stopped or already paused.
     pub(super) fn pause(&mut self) -> bool {
-        if self.active().is_none() {
+        if self.active_core().is_none() {
             return false;
         }
-        self.waiting = Some(VecDeque::new());
+        self.paused_queue = Some(VecDeque::new());
         true
     }
 
     pub(super) fn resume(&mut self) -> Option<VecDeque<Datagram>> {
-        self.waiting.take()
+        self.paused_queue.take()
     }
 
     /// Returns the datagram if it can be handled now, and otherwise queues or drops it.
     pub(super) fn receive(&mut self, datagram: Datagram) -> Option<Datagram> {
         self.core.as_ref()?;
-        let Some(waiting) = &mut self.waiting else {
+        let Some(waiting) = &mut self.paused_queue else {
             return Some(datagram);
         };
-        if waiting.len() < WAITING_MAX {
+        if waiting.len() < PAUSED_QUEUE_MAX {
             waiting.push_back(datagram);
         }
         None
@@ -107,10 +107,10 @@ mod tests {
 
         host.start((), Clock::default());
         assert!(receive(&mut host) && host.pause() && !host.pause());
-        assert!((0..=WAITING_MAX).all(|_| !receive(&mut host)));
+        assert!((0..=PAUSED_QUEUE_MAX).all(|_| !receive(&mut host)));
         assert_eq!(
             host.resume().map(|waiting| waiting.len()),
-            Some(WAITING_MAX)
+            Some(PAUSED_QUEUE_MAX)
         );
 
         assert!(host.pause() && !receive(&mut host) && host.kill().is_some());

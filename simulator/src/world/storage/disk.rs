@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use hovercraft_core::storage::{Persist, Storage, StorageError};
-use hovercraft_storage::group_commit::{REST_AFTER, commit};
+use hovercraft_storage::group_commit::{IDLE_DELAY, commit};
 use hovercraft_storage::{DiskStorage, DiskWal};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 
-use crate::checkers::durable::Acknowledged;
+use crate::checkers::durable::ExpectedStore;
 use crate::network::Latency;
 
 /// Disk speed.
@@ -42,16 +42,16 @@ impl DiskConfig {
 pub(super) struct DiskThread {
     store: DiskStorage,
     wal: DiskWal,
-    group: Vec<Persist>,
+    syncing: Vec<Persist>,
     queue: Vec<Persist>,
-    rest: Rest,
+    idle_work: IdleWork,
 }
 
 /// When to let the store do its idle work with `Storage::on_idle`.
 #[derive(Clone, Copy, Debug)]
-enum Rest {
+enum IdleWork {
     Never,
-    /// A sync just completed, and the next `rest_if_idle` will set the time.
+    /// A sync just completed, and the next `run_idle_work` will set the time.
     Soon,
     At(Instant),
 }
@@ -62,9 +62,9 @@ impl DiskThread {
         Self {
             store,
             wal,
-            group: Vec::new(),
+            syncing: Vec::new(),
             queue: Vec::new(),
-            rest: Rest::Never,
+            idle_work: IdleWork::Never,
         }
     }
 
@@ -74,45 +74,48 @@ impl DiskThread {
 
     pub(super) fn push(&mut self, batch: Persist) {
         self.queue.push(batch);
-        self.rest = Rest::Never;
+        self.idle_work = IdleWork::Never;
     }
 
     /// Starts a sync of the queued batches, and returns `false` if there are none or a sync is in
     /// progress.
     pub(super) fn begin_sync(&mut self) -> bool {
-        if !self.group.is_empty() || self.queue.is_empty() {
+        if !self.syncing.is_empty() || self.queue.is_empty() {
             return false;
         }
-        std::mem::swap(&mut self.group, &mut self.queue);
+        std::mem::swap(&mut self.syncing, &mut self.queue);
         true
     }
 
     /// Performs the current sync's writes and records them as written. The caller reports them as
     /// durable.
-    pub(super) fn end_sync(&mut self, acknowledged: &mut Acknowledged) -> Result<(), StorageError> {
-        let group = std::mem::take(&mut self.group);
+    pub(super) fn end_sync(
+        &mut self,
+        acknowledged: &mut ExpectedStore,
+    ) -> Result<(), StorageError> {
+        let group = std::mem::take(&mut self.syncing);
         if group.is_empty() {
             return Ok(());
         }
 
         let result = commit(&mut self.store, &group).and_then(|()| self.store.mark_safe());
-        acknowledged.written(group);
+        acknowledged.record_written(group);
         if result.is_ok() && self.queue.is_empty() {
-            self.rest = Rest::Soon;
+            self.idle_work = IdleWork::Soon;
         }
         result
     }
 
-    /// Does the idle work after `REST_AFTER` without a batch, and returns whether it did.
-    pub(super) fn rest_if_idle(&mut self, now: Instant) -> Result<bool, StorageError> {
-        match self.rest {
-            Rest::Soon => self.rest = Rest::At(now + REST_AFTER),
-            Rest::At(due) if due <= now => {
-                self.rest = Rest::Never;
+    /// Does the idle work after `IDLE_DELAY` without a batch, and returns whether it did.
+    pub(super) fn run_idle_work(&mut self, now: Instant) -> Result<bool, StorageError> {
+        match self.idle_work {
+            IdleWork::Soon => self.idle_work = IdleWork::At(now + IDLE_DELAY),
+            IdleWork::At(due) if due <= now => {
+                self.idle_work = IdleWork::Never;
                 self.store.on_idle()?;
                 return Ok(true);
             }
-            Rest::At(_) | Rest::Never => {}
+            IdleWork::At(_) | IdleWork::Never => {}
         }
         Ok(false)
     }

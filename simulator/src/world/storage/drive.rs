@@ -30,11 +30,11 @@ use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
 use super::small_disk::{SMALL_DISK, SmallDisk, Squeeze};
-use crate::checkers::durable::Acknowledged;
+use crate::checkers::durable::ExpectedStore;
 use crate::engine::{ReadFault, table_files};
 use crate::event::DiskFault;
 
-const DATA: &str = "/data";
+const DATA_DIR: &str = "/data";
 /// Roughly how many file changes a first start makes, which bounds when a crash is injected.
 const START_CHANGES_MAX: u32 = 24;
 /// Exclusive bound on the file changes in a group commit that opens a new WAL segment.
@@ -85,14 +85,14 @@ impl Default for StorageConfig {
 #[derive(Clone, Debug)]
 pub struct DataCopy {
     disk: SimulatedDisk,
-    acknowledged: Acknowledged,
+    acknowledged: ExpectedStore,
     /// Whether the WAL may have lost records before its end.
     is_damaged: bool,
     /// Whether the store fails to load.
     is_broken: bool,
 }
 
-pub(super) struct Mounted {
+pub(super) struct OpenFiles {
     pub(super) store: DiskStorage,
     pub(super) snapshot_store: FileSnapshotStore,
     pub(super) tables: Arc<Store>,
@@ -121,7 +121,7 @@ pub(super) enum NextStart {
     /// Flip bits in the WAL batches holding the term and vote.
     DamagedVote,
     /// Undo all damage and rewrite the lost records.
-    Whole,
+    Repaired,
 }
 
 /// Damage that costs a store its term and vote.
@@ -140,22 +140,22 @@ pub(super) struct Drive {
     disk: SimulatedDisk,
     config: StorageConfig,
     owner: (GroupId, NodeId),
-    acknowledged: Acknowledged,
+    acknowledged: ExpectedStore,
     fault: Option<DiskFault>,
     read_fault: ReadFault,
     /// Files with bit flips since the process started.
-    damaged: Vec<PathBuf>,
+    damaged_files: Vec<PathBuf>,
     /// Snapshots that a power loss may have torn, since durability `os` doesn't sync them.
-    torn: Vec<String>,
+    torn_snapshots: Vec<String>,
     /// Whether there has ever been a bit flip, a read failure, or a rollback to a damaged copy.
     was_damaged: bool,
     is_broken: bool,
     next_start: NextStart,
     rng: SmallRng,
-    audits: SmallRng,
-    losses: SmallRng,
-    audit_in: u64,
-    small: SmallDisk,
+    audit_rng: SmallRng,
+    loss_rng: SmallRng,
+    syncs_until_audit: u64,
+    small_disk: SmallDisk,
 }
 
 impl Drive {
@@ -165,19 +165,19 @@ impl Drive {
             disk: SimulatedDisk::new(rng.random()),
             config,
             owner,
-            acknowledged: Acknowledged::default(),
+            acknowledged: ExpectedStore::default(),
             fault: None,
             read_fault: ReadFault::default(),
-            damaged: Vec::new(),
-            torn: Vec::new(),
+            damaged_files: Vec::new(),
+            torn_snapshots: Vec::new(),
             was_damaged: false,
             is_broken: false,
             next_start: NextStart::Unchanged,
-            audits: SmallRng::from_rng(&mut rng),
-            losses: SmallRng::seed_from_u64(!seed),
+            audit_rng: SmallRng::from_rng(&mut rng),
+            loss_rng: SmallRng::seed_from_u64(!seed),
             rng,
-            audit_in: 0,
-            small: SmallDisk::default(),
+            syncs_until_audit: 0,
+            small_disk: SmallDisk::default(),
         }
     }
 
@@ -190,7 +190,7 @@ impl Drive {
     }
 
     /// Records found damaged at a start and not yet rewritten.
-    pub(super) fn lost(&self) -> &BTreeSet<LogIndex> {
+    pub(super) fn lost_records(&self) -> &BTreeSet<LogIndex> {
         self.acknowledged.lost()
     }
 
@@ -202,13 +202,13 @@ impl Drive {
         self.next_start = next;
     }
 
-    pub(super) fn acknowledged(&mut self) -> &mut Acknowledged {
+    pub(super) fn acknowledged(&mut self) -> &mut ExpectedStore {
         &mut self.acknowledged
     }
 
     pub(super) fn copy(&self) -> DataCopy {
         DataCopy {
-            disk: self.copy_of_disk(0),
+            disk: self.undamaged_copy(0),
             acknowledged: self.acknowledged.clone(),
             is_damaged: false,
             is_broken: false,
@@ -217,7 +217,7 @@ impl Drive {
 
     pub(super) fn write_back(&mut self) {
         self.disk.write_back();
-        self.acknowledged.written_back();
+        self.acknowledged.mark_written_back();
     }
 
     /// Simulates power losses on copies of the disk, until one destroys batch `known` or makes the
@@ -225,8 +225,8 @@ impl Drive {
     pub(super) fn copy_after_power_loss(&mut self, known: u64) -> Option<DataCopy> {
         let acknowledged = self.acknowledged.take_on_disk()?;
         for attempt in 0..=ATTEMPTS {
-            let seed = self.losses.random();
-            let disk = self.copy_of_disk(seed);
+            let seed = self.loss_rng.random();
+            let disk = self.undamaged_copy(seed);
             // Use the worst case as a last resort.
             let loss = if attempt < ATTEMPTS {
                 Loss::Random
@@ -259,7 +259,7 @@ impl Drive {
                 is_broken: true,
                 ..self.copy()
             };
-            flip_vote(&copy.disk, &vote_ranges, &mut self.losses);
+            flip_vote(&copy.disk, &vote_ranges, &mut self.loss_rng);
             for (path, _) in &vote_ranges {
                 copy.disk.keep_flips(path);
             }
@@ -270,15 +270,15 @@ impl Drive {
         None
     }
 
-    pub(super) fn put_back(&mut self, copy: DataCopy) {
+    pub(super) fn roll_back(&mut self, copy: DataCopy) {
         self.acknowledged = copy.acknowledged;
         self.change_files(|drive| drive.disk = copy.disk.copy(drive.rng.random()));
-        self.was_damaged |= copy.is_damaged || !self.lost().is_empty();
+        self.was_damaged |= copy.is_damaged || !self.lost_records().is_empty();
         self.is_broken = copy.is_broken;
 
         if copy.is_damaged && !self.config.syncs {
-            let snapshots = self.disk.files().list(&Path::new(DATA).join(SNAPSHOTS));
-            self.torn.extend(snapshots.unwrap_or_default());
+            let snapshots = self.disk.files().list(&Path::new(DATA_DIR).join(SNAPSHOTS));
+            self.torn_snapshots.extend(snapshots.unwrap_or_default());
         }
         self.set_fault(self.fault);
     }
@@ -293,20 +293,20 @@ impl Drive {
             return;
         }
 
-        let used_before = self.used();
+        let used_before = self.used_bytes();
         change(self);
-        let used = self.used();
-        self.small.give_back(used.saturating_sub(used_before));
-        self.resize(None, used);
+        let used = self.used_bytes();
+        self.small_disk.reclaim(used.saturating_sub(used_before));
+        self.update_capacity(None, used);
     }
 
-    fn copy_of_disk(&self, seed: u64) -> SimulatedDisk {
+    fn undamaged_copy(&self, seed: u64) -> SimulatedDisk {
         let copy = self.disk.copy(seed);
         copy.undo_flips(None);
         copy
     }
 
-    fn used(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         self.disk.sizes(|_| true).iter().sum()
     }
 
@@ -321,24 +321,24 @@ impl Drive {
     }
 
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
-        let used = self.used();
-        self.small.squeeze(squeeze, until, used);
-        self.resize(None, used);
+        let used = self.used_bytes();
+        self.small_disk.squeeze(squeeze, until, used);
+        self.update_capacity(None, used);
     }
 
     pub(super) fn is_squeezed(&self) -> bool {
-        self.small.is_squeezed()
+        self.small_disk.is_squeezed()
     }
 
     pub(super) fn free_space(&mut self) {
-        self.small.end_squeeze();
-        self.resize(None, self.used());
+        self.small_disk.end_squeeze();
+        self.update_capacity(None, self.used_bytes());
     }
 
     /// Applies a small disk's current capacity to its file system. Call this after every change,
     /// because the store also queries the file system between measurements.
-    fn resize(&mut self, node: Option<&Node>, used: u64) -> DiskSpace {
-        let usable = self.small.usable(node, used);
+    fn update_capacity(&mut self, node: Option<&Node>, used: u64) -> DiskSpace {
+        let usable = self.small_disk.usable(node, used);
         if self.config.is_small {
             self.disk.set_size(SMALL_DISK.size, usable);
         }
@@ -358,7 +358,7 @@ impl Drive {
         node: Option<&Node>,
         largest_state: &mut u64,
     ) -> Result<Option<DiskSpace>, String> {
-        if !self.config.is_small || !self.small.is_due(now) {
+        if !self.config.is_small || !self.small_disk.begin_measurement(now) {
             return Ok(None);
         }
 
@@ -371,10 +371,10 @@ impl Drive {
         for size in self.disk.sizes(is_state_file) {
             *largest_state = size.max(*largest_state);
         }
-        self.small.set_state(*largest_state);
+        self.small_disk.set_largest_state(*largest_state);
 
-        let used = self.used();
-        let space = self.resize(node, used);
+        let used = self.used_bytes();
+        let space = self.update_capacity(node, used);
         if space.available < space.floor() && !self.is_squeezed() {
             return Err(format!(
                 "its files use {used} bytes, leaving {}",
@@ -425,7 +425,7 @@ impl Drive {
 
     /// Flips the bit in `offsets` selected by `choice`, where 0 is the middle. Returns whether it
     /// did.
-    pub(super) fn flip(
+    pub(super) fn flip_bit(
         &mut self,
         path: PathBuf,
         offsets: std::ops::Range<u64>,
@@ -439,15 +439,15 @@ impl Drive {
             return false;
         }
 
-        self.damaged.push(path);
+        self.damaged_files.push(path);
         self.was_damaged = true;
         true
     }
 
     pub(super) fn flip_received(&mut self) {
         let choice = self.rng.random();
-        self.flip(
-            Path::new(DATA).join(SNAPSHOTS).join("receiving.part"),
+        self.flip_bit(
+            Path::new(DATA_DIR).join(SNAPSHOTS).join("receiving.part"),
             FIRST_CHUNK,
             choice,
         );
@@ -462,7 +462,7 @@ impl Drive {
     fn undo_damage(&self) {
         self.disk.undo_flips(None);
         let files = self.disk.files();
-        let directory = Path::new(DATA).join(SNAPSHOTS);
+        let directory = Path::new(DATA_DIR).join(SNAPSHOTS);
         if files.kind(&directory.join(tables::DAMAGED)).is_some() {
             self.disk.set_fault(None);
             _ = files.rename(
@@ -475,7 +475,11 @@ impl Drive {
 
     /// Whether a file with a bit flip is still in place.
     pub(super) fn is_damaged(&self) -> bool {
-        let has_flips = || self.damaged.iter().any(|path| self.disk.has_flips(path));
+        let has_flips = || {
+            self.damaged_files
+                .iter()
+                .any(|path| self.disk.has_flips(path))
+        };
         // A segment's removal may be waiting for a sync that an idle node will never issue.
         if has_flips() {
             self.disk.run_background();
@@ -484,7 +488,7 @@ impl Drive {
     }
 
     /// Flips a bit in an entry's batch, favouring recent ones, or in a random file.
-    fn rot(&mut self) {
+    fn flip_random_bit(&mut self) {
         let log = &self.stored().log;
         let base = log.base().0;
         let last = log.last();
@@ -500,14 +504,14 @@ impl Drive {
         };
         if let Some((path, offsets)) = target {
             let choice = self.rng.random();
-            self.flip(path, offsets, choice);
+            self.flip_bit(path, offsets, choice);
         }
     }
 
     /// Picks a byte range in a random WAL segment, snapshot, table file or bookmark.
     fn pick_file_range(&mut self) -> Option<(PathBuf, std::ops::Range<u64>)> {
         let files = self.disk.files();
-        let directory = Path::new(DATA).join(if self.rng.random() { SNAPSHOTS } else { "" });
+        let directory = Path::new(DATA_DIR).join(if self.rng.random() { SNAPSHOTS } else { "" });
         let name = files
             .list(&directory)
             .unwrap_or_default()
@@ -532,20 +536,20 @@ impl Drive {
         Some((path, 0..len.min(prefix_len)))
     }
 
-    fn rot_vote(&mut self) {
+    fn flip_vote_bits(&mut self) {
         let Ok((stored, wal)) = self.inspect(&self.disk) else {
             return;
         };
         let vote_ranges = wal.locate_vote(stored.hard_state);
-        flip_vote(&self.disk, &vote_ranges, &mut self.losses);
-        self.damaged
+        flip_vote(&self.disk, &vote_ranges, &mut self.loss_rng);
+        self.damaged_files
             .extend(vote_ranges.into_iter().map(|(path, _)| path));
         self.was_damaged = true;
     }
 
     pub(super) fn break_store(&mut self, damage: StoreDamage) {
         let files = self.disk.files();
-        let data = Path::new(DATA);
+        let data = Path::new(DATA_DIR);
         // The WAL segments are directly in the data directory.
         let directories = match damage {
             StoreDamage::Wal => &[""][..],
@@ -573,7 +577,7 @@ impl Drive {
         }
         let (group, node) = self.owner;
         let config = StoreConfig::new(self.disk.copy(0).files(), self.safety(), 0);
-        let (data, _) = DiskStorage::find(Path::new(DATA), group, node, &config);
+        let (data, _) = DiskStorage::find(Path::new(DATA_DIR), group, node, &config);
         Some(data)
     }
 
@@ -590,7 +594,7 @@ impl Drive {
         let (group, node) = self.owner;
         let last_batch = |disk: SimulatedDisk| {
             let config = StoreConfig::new(disk.files(), self.safety(), 0);
-            let stored = DiskStorage::open(Path::new(DATA), group, node, &config)
+            let stored = DiskStorage::open(Path::new(DATA_DIR), group, node, &config)
                 .ok()??
                 .load()
                 .ok()?;
@@ -599,7 +603,7 @@ impl Drive {
 
         let last_batch_with_damage = last_batch(self.disk.copy(0));
         if last_batch_with_damage.is_none()
-            || last_batch_with_damage != last_batch(self.copy_of_disk(0))
+            || last_batch_with_damage != last_batch(self.undamaged_copy(0))
         {
             self.undo_damage();
         }
@@ -622,7 +626,7 @@ impl Drive {
         membership: &Membership,
         may_crash: bool,
     ) -> Restoration {
-        let path = Path::new(DATA);
+        let path = Path::new(DATA_DIR);
         let (group, node) = self.owner;
         let SnapshotInfo { index, term, .. } = backup.info;
         let config = StoreConfig::new(self.disk.files(), self.safety(), self.rng.random());
@@ -648,7 +652,7 @@ impl Drive {
             (Err(RestoreError::HasData), _) => Restoration::Refused,
             (Err(error), _) if !has_crashed => Restoration::Broken(format!("it fails: {error:?}")),
             (_, Ok(Some((identity, Stored { hard_state, .. }, _)))) => {
-                self.acknowledged = Acknowledged::default();
+                self.acknowledged = ExpectedStore::default();
                 let batch = Persist {
                     number: 1,
                     hard_state: Some(hard_state),
@@ -656,8 +660,8 @@ impl Drive {
                     first: index + 1,
                     ..Persist::default()
                 };
-                self.acknowledged.written(vec![batch]);
-                self.acknowledged.synced();
+                self.acknowledged.record_written(vec![batch]);
+                self.acknowledged.mark_synced();
                 Restoration::Complete(identity)
             }
             (Ok(_), _) => Restoration::Broken("it succeeds, but the data is not safe".to_owned()),
@@ -670,29 +674,29 @@ impl Drive {
     ///
     /// Earlier attempts may hit a full or broken disk, but the last one always succeeds, so such a
     /// fault stops the node only at its first write or measurement.
-    pub(super) fn mount(&mut self, identity: &Identity) -> Result<(Mounted, u64), StorageError> {
+    pub(super) fn mount(&mut self, identity: &Identity) -> Result<(OpenFiles, u64), StorageError> {
         self.read_fault.set(false);
         let next_start = std::mem::replace(&mut self.next_start, NextStart::Unchanged);
         match next_start {
             NextStart::Unchanged => {}
             NextStart::Damaged => {
                 for _ in 0..self.rng.random_range(1..=3) {
-                    self.rot();
+                    self.flip_random_bit();
                 }
             }
-            NextStart::DamagedVote => self.rot_vote(),
-            NextStart::Whole => self.undo_damage(),
+            NextStart::DamagedVote => self.flip_vote_bits(),
+            NextStart::Repaired => self.undo_damage(),
         }
         self.undo_fatal_damage();
 
         if self.is_squeezed() {
             // Leave half the floor free, so that the start can succeed.
-            let space = self.resize(None, self.used());
-            self.small
-                .give_back((space.floor() / 2).saturating_sub(space.available));
-            self.resize(None, self.used());
+            let space = self.update_capacity(None, self.used_bytes());
+            self.small_disk
+                .reclaim((space.floor() / 2).saturating_sub(space.available));
+            self.update_capacity(None, self.used_bytes());
         }
-        self.small.force_measurement();
+        self.small_disk.force_measurement();
 
         // Some attempts crash partway through opening the files.
         let mut crashes = 0;
@@ -712,15 +716,15 @@ impl Drive {
 
         self.disk.set_fault(None);
         let mut mounted = self.open(identity)?;
-        if next_start == NextStart::Whole {
+        if next_start == NextStart::Repaired {
             commit(&mut mounted.store, &self.acknowledged.repairs())?;
         }
         self.set_fault(self.fault);
 
         // The store now builds on the WAL as it found it, so those bit flips can no longer be
         // undone.
-        for path in self.damaged.drain(..) {
-            if !path.starts_with(Path::new(DATA).join(SNAPSHOTS)) {
+        for path in self.damaged_files.drain(..) {
+            if !path.starts_with(Path::new(DATA_DIR).join(SNAPSHOTS)) {
                 self.disk.keep_flips(&path);
             }
         }
@@ -737,8 +741,8 @@ impl Drive {
     ) -> Result<(), StorageError> {
         self.disk.set_fault(None);
         if let Some(batch) = space::free_at_start(store, snapshots, tables, stored)? {
-            self.acknowledged.written(vec![batch]);
-            self.acknowledged.synced();
+            self.acknowledged.record_written(vec![batch]);
+            self.acknowledged.mark_synced();
             // The batch has no number of its own, so the checker couldn't tell if a power loss
             // destroyed it.
             if !self.config.syncs {
@@ -750,9 +754,9 @@ impl Drive {
     }
 
     /// Opens the files in the same order as a real node.
-    fn open(&mut self, identity: &Identity) -> Result<Mounted, StorageError> {
+    fn open(&mut self, identity: &Identity) -> Result<OpenFiles, StorageError> {
         let files = self.disk.files();
-        let path = Path::new(DATA);
+        let path = Path::new(DATA_DIR);
         let (group, node) = self.owner;
         let safety = self.safety();
         let config = StoreConfig::new(files, safety, self.rng.random())
@@ -766,7 +770,7 @@ impl Drive {
 
         let snapshot_store = FileSnapshotStore::open(store.files(), &path.join(SNAPSHOTS), safety)?;
         let tables = table_files(store.files(), &path.join(SNAPSHOTS), &self.read_fault);
-        Ok(Mounted {
+        Ok(OpenFiles {
             stored,
             tables: Store::open(tables, store.identity().boot_id)?,
             store,
@@ -778,9 +782,9 @@ impl Drive {
     // describe what would be lost or changed.
 
     /// Counts a sync, and returns whether the next audit is due.
-    pub(super) fn is_audit_due(&mut self) -> bool {
-        self.audit_in = self.audit_in.saturating_sub(1);
-        self.audit_in == 0
+    pub(super) fn poll_audit_due(&mut self) -> bool {
+        self.syncs_until_audit = self.syncs_until_audit.saturating_sub(1);
+        self.syncs_until_audit == 0
     }
 
     /// Checks that the durable batches, `snapshots` and `checkpoint` would survive a power loss
@@ -791,9 +795,9 @@ impl Drive {
         snapshots: &[SnapshotInfo],
         checkpoint: Option<SnapshotInfo>,
     ) -> Result<(), String> {
-        let copy = self.audited_copy();
+        let copy = self.copy_for_audit();
         self.cut_power_of(&copy);
-        let choice: u64 = self.audits.random();
+        let choice: u64 = self.audit_rng.random();
         self.check_survivors(&copy, snapshots, checkpoint)
             .map_err(|what| format!("if it crashes now, {what}"))?;
 
@@ -827,10 +831,10 @@ impl Drive {
         }
 
         if let Some(info) = &checkpoint {
-            self.find_checkpoint(copy, info)?;
+            self.check_checkpoint(copy, info)?;
         }
         for info in snapshots {
-            if !self.torn.contains(&file_name(info)) {
+            if !self.torn_snapshots.contains(&file_name(info)) {
                 scrub(copy, info)?;
             }
         }
@@ -854,7 +858,7 @@ impl Drive {
             return Ok(());
         };
 
-        let at = if self.audits.random_ratio(1, 4) {
+        let at = if self.audit_rng.random_ratio(1, 4) {
             len.saturating_sub(1 + choice % TRAILER_LEN)
         } else {
             choice % info.len
@@ -873,15 +877,15 @@ impl Drive {
     /// Runs the group commit `work`, and checks what a crash partway through would leave.
     pub(super) fn audit_during<T>(
         &mut self,
-        work: impl FnOnce(&mut Acknowledged) -> T,
+        work: impl FnOnce(&mut ExpectedStore) -> T,
     ) -> (T, Result<(), String>) {
         // Most groups are just one write and one sync.
-        let changes = if self.audits.random() {
+        let changes = if self.audit_rng.random() {
             1
         } else {
-            self.audits.random_range(0..GROUP_CHANGES_MAX)
+            self.audit_rng.random_range(0..GROUP_CHANGES_MAX)
         };
-        let (result, copy) = self.disk.copy_during(changes, self.audits.random(), || {
+        let (result, copy) = self.disk.copy_during(changes, self.audit_rng.random(), || {
             work(&mut self.acknowledged)
         });
         let Some(copy) = copy else {
@@ -897,7 +901,7 @@ impl Drive {
             let mut expected = self.acknowledged.clone();
             expected.crashed_after(stored.number);
             self.exempt_damage(&mut stored, expected.stored());
-            expected.loaded(&stored, &mut wal, false)
+            expected.check_loaded(&stored, &mut wal, false)
         });
         let verdict = verdict
             .map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}"));
@@ -918,10 +922,10 @@ impl Drive {
         } = self.stored().clone();
         let base = log.base().0;
         let last = log.last();
-        let index: LogIndex = if self.audits.random() {
+        let index: LogIndex = if self.audit_rng.random() {
             last
         } else {
-            self.audits.random_range(base..=last)
+            self.audit_rng.random_range(base..=last)
         };
         let Some((path, offsets)) = wal.locate(index) else {
             return Ok(());
@@ -929,20 +933,20 @@ impl Drive {
 
         // Sometimes extend the range, to hit the entry-less batches that follow.
         let mut end = offsets.end;
-        if self.audits.random() {
+        if self.audit_rng.random() {
             end += offsets.end - offsets.start;
         }
-        let copy = self.audited_copy();
-        let has_safety_marker = !self.config.syncs || self.audits.random();
+        let copy = self.copy_for_audit();
+        let has_safety_marker = !self.config.syncs || self.audit_rng.random();
         if !has_safety_marker {
             copy.lose_power(Loss::Everything);
         }
-        let at = self.audits.random_range(offsets.start..end);
-        let damage = if index == last && self.audits.random_ratio(1, 4) {
-            copy.spoil(&path, at);
+        let at = self.audit_rng.random_range(offsets.start..end);
+        let damage = if index == last && self.audit_rng.random_ratio(1, 4) {
+            copy.make_unreadable(&path, at);
             "a page becomes unreadable"
         } else {
-            copy.flip(&path, at, 1 << self.audits.random_range(0..8));
+            copy.flip(&path, at, 1 << self.audit_rng.random_range(0..8));
             "a bit flips"
         };
 
@@ -978,9 +982,9 @@ impl Drive {
     /// Checks that bit flips can't silently change the term or vote. The store may refuse to load,
     /// but may only drop the end of the WAL if the safety marker is damaged too.
     pub(super) fn audit_vote(&mut self, wal: &DiskWal) -> Result<(), String> {
-        let copy = self.copy_of_disk(0);
+        let copy = self.undamaged_copy(0);
         let vote_ranges = wal.locate_vote(self.stored().hard_state);
-        let has_safety_marker = flip_vote(&copy, &vote_ranges, &mut self.losses);
+        let has_safety_marker = flip_vote(&copy, &vote_ranges, &mut self.loss_rng);
 
         let Stored {
             number,
@@ -1011,29 +1015,29 @@ impl Drive {
             return Ok(());
         }
 
-        let copy = self.audited_copy();
+        let copy = self.copy_for_audit();
         let mut expected = self.acknowledged.clone();
-        let should_fail_sync = self.config.syncs && self.audits.random();
+        let should_fail_sync = self.config.syncs && self.audit_rng.random();
         let (group, node) = self.owner;
         for is_first_process in [true, false] {
-            let config = StoreConfig::new(copy.files(), self.safety(), self.audits.random())
+            let config = StoreConfig::new(copy.files(), self.safety(), self.audit_rng.random())
                 .with_segment_bytes(self.config.segment_bytes);
-            let mut store = DiskStorage::open(Path::new(DATA), group, node, &config)
+            let mut store = DiskStorage::open(Path::new(DATA_DIR), group, node, &config)
                 .map_err(|error| error.detail())?
                 .ok_or("the store is missing")?;
             let stored = store.load().map_err(|error| error.detail())?;
-            expected.loaded(&stored, &mut store.wal(), false)?;
+            expected.check_loaded(&stored, &mut store.wal(), false)?;
 
             let batch_count = if is_first_process {
                 4
             } else {
-                self.audits.random_range(0..2)
+                self.audit_rng.random_range(0..2)
             };
             let batches: Vec<_> = (1..=batch_count)
-                .map(|ahead| batch_after(&stored, ahead, &mut self.audits))
+                .map(|ahead| batch_after(&stored, ahead, &mut self.audit_rng))
                 .collect();
             if is_first_process {
-                let crash = (Trap::Crash, self.audits.random_range(0..3));
+                let crash = (Trap::Crash, self.audit_rng.random_range(0..3));
                 let trap = if should_fail_sync {
                     (Trap::FailedSync, 0)
                 } else {
@@ -1043,9 +1047,9 @@ impl Drive {
             }
 
             let is_durable = commit(&mut store, &batches).is_ok();
-            expected.written(batches);
+            expected.record_written(batches);
             if is_durable {
-                expected.synced();
+                expected.mark_synced();
             }
 
             // After a failed sync, the next process starts with the same page cache.
@@ -1070,22 +1074,22 @@ impl Drive {
         }
     }
 
-    fn audited_copy(&mut self) -> SimulatedDisk {
+    fn copy_for_audit(&mut self) -> SimulatedDisk {
         self.postpone_audit();
-        let seed = self.audits.random();
-        self.copy_of_disk(seed)
+        let seed = self.audit_rng.random();
+        self.undamaged_copy(seed)
     }
 
     /// Delays the next audit by a random number of syncs that grows with the size of the files.
     fn postpone_audit(&mut self) {
-        self.audit_in += self
-            .audits
+        self.syncs_until_audit += self
+            .audit_rng
             .random_range(0..=2 * self.disk.used_bytes() / AUDITED_PER_SYNC);
     }
 
     fn cut_power_of(&mut self, copy: &SimulatedDisk) {
         if self.config.syncs {
-            copy.lose_power(if self.audits.random_ratio(1, 3) {
+            copy.lose_power(if self.audit_rng.random_ratio(1, 3) {
                 Loss::Everything
             } else {
                 Loss::Random
@@ -1094,13 +1098,13 @@ impl Drive {
     }
 
     /// Checks that a start on `copy` would resume from the checkpoint.
-    fn find_checkpoint(&self, copy: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
+    fn check_checkpoint(&self, copy: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
         let files = copy.files();
-        let directory = Path::new(DATA).join(SNAPSHOTS);
+        let directory = Path::new(DATA_DIR).join(SNAPSHOTS);
         let (group, node) = self.owner;
         let load_checkpoint = || {
             let (identity, ..) =
-                DiskStorage::inspect(&files, Path::new(DATA), group, node).ok()??;
+                DiskStorage::inspect(&files, Path::new(DATA_DIR), group, node).ok()??;
             let engine_files = table_files(&files, &directory, &ReadFault::default());
             let (checkpoint, _) = Store::open(engine_files, identity.boot_id)
                 .ok()?
@@ -1126,8 +1130,12 @@ impl Drive {
     }
 
     fn inspect(&self, copy: &SimulatedDisk) -> Result<(Stored, DiskWal), StorageError> {
-        let found =
-            DiskStorage::inspect(&copy.files(), Path::new(DATA), self.owner.0, self.owner.1)?;
+        let found = DiskStorage::inspect(
+            &copy.files(),
+            Path::new(DATA_DIR),
+            self.owner.0,
+            self.owner.1,
+        )?;
         let (_, stored, wal) =
             found.ok_or_else(|| StorageError::Damaged("the store is missing".to_owned()))?;
         Ok((stored, wal))
@@ -1142,7 +1150,7 @@ fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
         term: stored.hard_state.term,
         entry,
         body,
-        at: Instant::ZERO,
+        arrived_at: Instant::ZERO,
     };
     Persist {
         number: stored.number + ahead,
@@ -1187,7 +1195,7 @@ fn scrub(disk: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
 }
 
 pub(super) fn snapshot_path(info: &SnapshotInfo) -> PathBuf {
-    Path::new(DATA).join(SNAPSHOTS).join(file_name(info))
+    Path::new(DATA_DIR).join(SNAPSHOTS).join(file_name(info))
 }
 
 #[cfg(test)]
@@ -1195,7 +1203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_returns_takes_its_room_from_the_other_program() {
+    fn a_file_that_returns_takes_its_space_from_the_other_application() {
         let path = Path::new("/file");
         let mut returned = 0;
         for seed in 0..16 {
@@ -1216,10 +1224,10 @@ mod tests {
             files.remove(path).unwrap();
             drive.squeeze(Squeeze::Leaves(16), Instant::FAR_FUTURE);
             if seed == 0 {
-                drive.put_back(copy);
+                drive.roll_back(copy);
             } else {
                 drive.lose_power();
-                returned += drive.used();
+                returned += drive.used_bytes();
             }
 
             let space = drive.measure(Instant::ZERO, None, &mut 0).unwrap().unwrap();
@@ -1229,18 +1237,18 @@ mod tests {
     }
 
     #[test]
-    fn the_file_system_reports_its_room_before_the_next_measurement() {
+    fn the_file_system_reports_its_free_space_before_the_next_measurement() {
         let config = StorageConfig {
             is_small: true,
             ..StorageConfig::default()
         };
         let mut drive = Drive::new(config, (GroupId(1), NodeId(1)), 0);
-        let reported = |drive: &Drive| drive.disk.files().space(Path::new(DATA));
+        let reported = |drive: &Drive| drive.disk.files().space(Path::new(DATA_DIR));
         let space = drive
             .measure(Instant::ZERO, None, &mut 1000)
             .unwrap()
             .unwrap();
-        drive.put_back(drive.copy());
+        drive.roll_back(drive.copy());
         assert_eq!(reported(&drive), Some(space));
         drive.squeeze(Squeeze::Leaves(16), Instant::FAR_FUTURE);
         assert_eq!(

@@ -24,18 +24,18 @@ pub enum Squeeze {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct OtherProcess {
+struct CompetingProcess {
     squeeze: Squeeze,
     until: Instant,
-    left: u64,
-    usable: u64,
+    free_bytes: u64,
+    usable_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct SmallDisk {
-    other: Option<OtherProcess>,
+    competitor: Option<CompetingProcess>,
     /// Size of the largest snapshot or table file on any disk, as last measured.
-    state: u64,
+    largest_state: u64,
     measure_at: Instant,
 }
 
@@ -46,30 +46,30 @@ impl SmallDisk {
             Squeeze::Leaves(sixteenths) => SMALL_DISK.floor() * sixteenths / 16,
             Squeeze::Tight => SMALL_DISK.floor(),
         };
-        self.other = Some(OtherProcess {
+        self.competitor = Some(CompetingProcess {
             squeeze,
             until,
-            left,
-            usable: used + left,
+            free_bytes: left,
+            usable_bytes: used + left,
         });
     }
 
     pub(super) fn is_squeezed(&self) -> bool {
-        self.other.is_some()
+        self.competitor.is_some()
     }
 
     pub(super) fn end_squeeze(&mut self) {
-        self.other = None;
+        self.competitor = None;
     }
 
-    pub(super) fn give_back(&mut self, bytes: u64) {
-        if let Some(other) = &mut self.other {
-            other.usable += bytes;
+    pub(super) fn reclaim(&mut self, bytes: u64) {
+        if let Some(other) = &mut self.competitor {
+            other.usable_bytes += bytes;
         }
     }
 
-    pub(super) fn set_state(&mut self, bytes: u64) {
-        self.state = bytes;
+    pub(super) fn set_largest_state(&mut self, bytes: u64) {
+        self.largest_state = bytes;
     }
 
     pub(super) fn force_measurement(&mut self) {
@@ -78,11 +78,11 @@ impl SmallDisk {
 
     /// Returns whether a measurement is due. If so, schedules the next one and ends any expired
     /// squeeze.
-    pub(super) fn is_due(&mut self, now: Instant) -> bool {
+    pub(super) fn begin_measurement(&mut self, now: Instant) -> bool {
         if now < self.measure_at {
             return false;
         }
-        self.other.take_if(|other| now >= other.until);
+        self.competitor.take_if(|other| now >= other.until);
         self.measure_at = now + MEASURE_INTERVAL;
         true
     }
@@ -91,15 +91,17 @@ impl SmallDisk {
     pub(super) fn usable(&mut self, node: Option<&Node>, used: u64) -> u64 {
         // The sizing formula from docs/guide/tables.md: three copies of the state, plus the WAL and
         // the reserve.
-        let capacity = 3 * self.state + SMALL_DISK.size / 2;
-        let Some(other) = &mut self.other else {
+        let capacity = 3 * self.largest_state + SMALL_DISK.size / 2;
+        let Some(other) = &mut self.competitor else {
             return capacity;
         };
         if other.squeeze == Squeeze::Tight {
-            other.left += node.map_or(0, Node::missing_for_snapshot).saturating_sub(1);
-            other.usable = used + other.left;
+            other.free_bytes += node
+                .map_or(0, Node::snapshot_space_shortfall)
+                .saturating_sub(1);
+            other.usable_bytes = used + other.free_bytes;
         }
-        other.usable.min(capacity)
+        other.usable_bytes.min(capacity)
     }
 }
 

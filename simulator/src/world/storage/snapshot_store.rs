@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use hovercraft_core::applier::Frozen;
 use hovercraft_core::snapshot::{
-    self, MemorySnapshotStore, Opened, SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork,
-    SnapshotWanted, save_snapshot,
+    self, MemorySnapshotStore, Opened, SnapshotInfo, SnapshotRequest, SnapshotStoreEvent,
+    SnapshotStoreWork, save_snapshot,
 };
 use hovercraft_core::storage::{StorageError, Wal};
 use hovercraft_core::table::Store;
@@ -23,7 +23,7 @@ use super::disk::DiskConfig;
 
 /// Caps the time to write a snapshot or checkpoint. That time is fixed when the job starts, so
 /// without a cap, a disk that hung briefly would block later jobs long after it recovered.
-const HANGS_FOR_MAX: Duration = Duration::from_secs(5);
+const WRITE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A kind of snapshot or WAL work that can be delayed on its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -47,28 +47,28 @@ pub enum Step {
 pub(crate) struct SnapshotStore {
     config: DiskConfig,
     rng: SmallRng,
-    kept: Box<dyn snapshot::SnapshotStore>,
+    snapshots: Box<dyn snapshot::SnapshotStore>,
     store: Option<Arc<Store>>,
     /// The first job is in progress.
-    work: VecDeque<Job>,
+    jobs: VecDeque<Job>,
     seal_delay: Duration,
     /// One-shot extra time per kind of step.
     delays: BTreeMap<Step, Duration>,
-    delayed: u64,
+    delays_applied: u64,
 }
 
 #[derive(Debug)]
 pub(crate) enum Job {
-    Take(SnapshotWanted, Box<Frozen>),
-    Save(SnapshotWanted, Box<Frozen>),
+    Snapshot(SnapshotRequest, Box<Frozen>),
+    Checkpoint(SnapshotRequest, Box<Frozen>),
     Work(SnapshotStoreWork),
 }
 
 impl Job {
     fn step(&self) -> Option<Step> {
         Some(match self {
-            Self::Take(..) | Self::Work(SnapshotStoreWork::Export) => Step::Take,
-            Self::Save(..) => Step::Checkpoint,
+            Self::Snapshot(..) | Self::Work(SnapshotStoreWork::Export) => Step::Take,
+            Self::Checkpoint(..) => Step::Checkpoint,
             Self::Work(SnapshotStoreWork::Read { .. }) => Step::Read,
             Self::Work(SnapshotStoreWork::Receive(_)) => Step::Receive,
             Self::Work(SnapshotStoreWork::Seal) => Step::Seal,
@@ -84,40 +84,40 @@ impl SnapshotStore {
         Self {
             config,
             rng,
-            kept: Box::new(MemorySnapshotStore::new()),
+            snapshots: Box::new(MemorySnapshotStore::new()),
             store: None,
-            work: VecDeque::new(),
+            jobs: VecDeque::new(),
             seal_delay: Duration::ZERO,
             delays: BTreeMap::new(),
-            delayed: 0,
+            delays_applied: 0,
         }
     }
 
     /// Queues a job. If it starts immediately, returns the time after which to call
-    /// [`SnapshotStore::end`].
+    /// [`SnapshotStore::finish_job`].
     pub(crate) fn push(&mut self, job: Job) -> Option<Duration> {
-        self.work.push_back(job);
-        if self.work.len() == 1 {
-            self.begin()
+        self.jobs.push_back(job);
+        if self.jobs.len() == 1 {
+            self.start_next_job()
         } else {
             None
         }
     }
 
-    pub(crate) fn end(
+    pub(crate) fn finish_job(
         &mut self,
         wal: &mut dyn Wal,
     ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
-        match self.work.pop_front() {
-            Some(Job::Take(wanted, frozen)) => {
+        match self.jobs.pop_front() {
+            Some(Job::Snapshot(wanted, frozen)) => {
                 assert_eq!(
                     frozen.applied(),
                     wanted.index,
                     "a snapshot is taken at its index"
                 );
-                save_snapshot(&mut *self.kept, &wanted, frozen).map(Some)
+                save_snapshot(&mut *self.snapshots, &wanted, frozen).map(Some)
             }
-            Some(Job::Save(wanted, frozen)) => {
+            Some(Job::Checkpoint(wanted, frozen)) => {
                 assert_eq!(
                     frozen.applied(),
                     wanted.index,
@@ -130,49 +130,50 @@ impl SnapshotStore {
                 frozen.save(store, &wanted).map(Some)
             }
             Some(Job::Work(work)) => {
-                execute_work(&mut *self.kept, (wal, self.store.as_deref()), work)
+                execute_work(&mut *self.snapshots, (wal, self.store.as_deref()), work)
             }
             None => Ok(None),
         }
     }
 
-    /// Like [`end`](Self::end), but fails jobs that need space, to simulate a full in-memory store.
-    pub(super) fn end_without_space(
+    /// Like [`finish_job`](Self::finish_job), but fails jobs that need space, to simulate a full
+    /// in-memory store.
+    pub(super) fn finish_job_without_space(
         &mut self,
         wal: &mut dyn Wal,
     ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
-        let event = match self.work.front() {
-            Some(Job::Take(..)) => Some(SnapshotStoreEvent::NotSaved(Some(StorageError::Full(
-                "simulated".into(),
-            )))),
+        let event = match self.jobs.front() {
+            Some(Job::Snapshot(..)) => Some(SnapshotStoreEvent::NotSaved(Some(
+                StorageError::Full("simulated".into()),
+            ))),
             Some(Job::Work(SnapshotStoreWork::Receive(_) | SnapshotStoreWork::Seal)) => {
-                let receiving = self.kept.receiving();
-                self.kept.abandon()?;
+                let receiving = self.snapshots.receiving();
+                self.snapshots.abandon()?;
                 receiving.map(SnapshotStoreEvent::NotReceived)
             }
-            _ => return self.end(wal),
+            _ => return self.finish_job(wal),
         };
-        self.work.pop_front();
+        self.jobs.pop_front();
         Ok(event)
     }
 
-    pub(super) fn begin(&mut self) -> Option<Duration> {
+    pub(super) fn start_next_job(&mut self) -> Option<Duration> {
         let sync_time = self.config.sample_duration(&mut self.rng);
 
         // Other jobs usually overtake a checkpoint, which a real node writes on another thread.
-        let can_overtake = self.work.len() > 1 && matches!(self.work[0], Job::Save(..));
+        let can_overtake = self.jobs.len() > 1 && matches!(self.jobs[0], Job::Checkpoint(..));
         if can_overtake && self.rng.random_ratio(7, 8) {
-            self.work.rotate_left(1);
-            return self.begin();
+            self.jobs.rotate_left(1);
+            return self.start_next_job();
         }
 
-        let delay = match self.work.front()?.step() {
+        let delay = match self.jobs.front()?.step() {
             Some(step) => self.take_delay(step),
             None => Duration::ZERO,
         };
-        let duration = match self.work.front()? {
-            Job::Take(..) => (sync_time * 8).min(HANGS_FOR_MAX),
-            Job::Save(..) => (sync_time * 2).min(HANGS_FOR_MAX),
+        let duration = match self.jobs.front()? {
+            Job::Snapshot(..) => (sync_time * 8).min(WRITE_TIME_MAX),
+            Job::Checkpoint(..) => (sync_time * 2).min(WRITE_TIME_MAX),
             // Caches make these fast.
             Job::Work(
                 SnapshotStoreWork::Read { .. }
@@ -196,7 +197,7 @@ impl SnapshotStore {
         let Some(delay) = self.delays.remove(&step) else {
             return Duration::ZERO;
         };
-        self.delayed += 1;
+        self.delays_applied += 1;
         delay
     }
 
@@ -204,8 +205,8 @@ impl SnapshotStore {
         self.delays.clear();
     }
 
-    pub(super) fn delayed(&self) -> u64 {
-        self.delayed
+    pub(super) fn delays_applied(&self) -> u64 {
+        self.delays_applied
     }
 
     /// Drops all jobs and switches to the given snapshots and tables.
@@ -214,8 +215,8 @@ impl SnapshotStore {
         kept: Box<dyn snapshot::SnapshotStore>,
         store: Option<Arc<Store>>,
     ) {
-        self.work.clear();
-        self.kept = kept;
+        self.jobs.clear();
+        self.snapshots = kept;
         self.store = store;
     }
 
@@ -229,7 +230,7 @@ impl SnapshotStore {
 
     /// The snapshots that have their own file, by index.
     pub(super) fn files(&self) -> Vec<SnapshotInfo> {
-        self.kept
+        self.snapshots
             .list()
             .into_iter()
             .filter(|info| !self.is_in_store(info))
@@ -239,7 +240,7 @@ impl SnapshotStore {
     /// The newest snapshot or checkpoint held by the table database.
     pub(super) fn newest_in_store(&self) -> Option<SnapshotInfo> {
         let snapshots = self
-            .kept
+            .snapshots
             .list()
             .into_iter()
             .filter(|info| self.is_in_store(info));
@@ -258,18 +259,21 @@ impl SnapshotStore {
     }
 
     pub(super) fn is_sealing(&self) -> bool {
-        matches!(self.work.front(), Some(Job::Work(SnapshotStoreWork::Seal)))
+        matches!(self.jobs.front(), Some(Job::Work(SnapshotStoreWork::Seal)))
     }
 
     pub(super) fn sealed_index(&self) -> Option<LogIndex> {
         if !self.is_sealing() {
             return None;
         }
-        self.kept.receiving().map(|info| info.index)
+        self.snapshots.receiving().map(|info| info.index)
     }
 
     pub(super) fn is_taking(&self) -> bool {
-        matches!(self.work.front(), Some(Job::Take(..) | Job::Save(..)))
+        matches!(
+            self.jobs.front(),
+            Some(Job::Snapshot(..) | Job::Checkpoint(..))
+        )
     }
 
     pub(crate) fn set_config(&mut self, config: DiskConfig) {
@@ -277,11 +281,11 @@ impl SnapshotStore {
     }
 
     pub(crate) fn open(&mut self, info: &SnapshotInfo) -> Result<Option<Opened>, StorageError> {
-        self.kept.open(info.id)
+        self.snapshots.open(info.id)
     }
 
     pub(crate) fn term_at(&self, index: LogIndex) -> Option<Term> {
-        self.kept
+        self.snapshots
             .list()
             .into_iter()
             .chain(self.checkpoint())

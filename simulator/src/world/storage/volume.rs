@@ -17,7 +17,9 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::disk::{DiskConfig, DiskThread};
-use super::drive::{DataCopy, Drive, Mounted, NextStart, Restoration, StoreDamage, snapshot_path};
+use super::drive::{
+    DataCopy, Drive, NextStart, OpenFiles, Restoration, StoreDamage, snapshot_path,
+};
 use super::small_disk::Squeeze;
 use super::snapshot_store::{SnapshotStore, Step};
 use crate::checkers::{self, Checkers, Violation, persisted};
@@ -70,11 +72,11 @@ pub struct Volume {
     is_snapshot_store_full: bool,
     trap: Option<DiskTrap>,
     crashes_at_install: bool,
-    rot_after_start: Option<u64>,
-    rots_at_seal: bool,
-    rots_at_vote: bool,
-    vote_due_in: Option<u32>,
-    votes: SmallRng,
+    corrupt_after_start: Option<u64>,
+    should_corrupt_at_seal: bool,
+    should_corrupt_vote: bool,
+    syncs_until_vote_damage: Option<u32>,
+    vote_rng: SmallRng,
     was_trapped: bool,
     closes_at_kill: bool,
     /// The log's terms and the current term as loaded, kept for
@@ -83,7 +85,7 @@ pub struct Volume {
     /// The snapshot that the node restored its log from. Earlier entries only serve peers.
     started_from: LogIndex,
     is_audited: bool,
-    found: checkers::Result,
+    verdict: checkers::Result,
     counters: Counters,
 }
 
@@ -110,17 +112,17 @@ impl Volume {
             is_snapshot_store_full: false,
             trap: None,
             crashes_at_install: false,
-            rot_after_start: None,
-            rots_at_seal: false,
-            rots_at_vote: false,
-            vote_due_in: None,
-            votes: stream(world.seed, "votes", stream_number),
+            corrupt_after_start: None,
+            should_corrupt_at_seal: false,
+            should_corrupt_vote: false,
+            syncs_until_vote_damage: None,
+            vote_rng: stream(world.seed, "votes", stream_number),
             was_trapped: false,
             closes_at_kill: false,
             loaded: None,
             started_from: 0,
             is_audited: world.checks,
-            found: Ok(()),
+            verdict: Ok(()),
             counters: Counters::default(),
         }
     }
@@ -167,8 +169,8 @@ impl Volume {
 
     /// Crashes the process soon after it next stores a term or vote, and then corrupts those WAL
     /// batches.
-    pub(crate) fn rot_at_vote(&mut self) {
-        self.rots_at_vote = true;
+    pub(crate) fn corrupt_next_vote(&mut self) {
+        self.should_corrupt_vote = true;
     }
 
     /// Delays the next `step`, even if it happens in a later process.
@@ -202,7 +204,7 @@ impl Volume {
             .files()
             .open(&path, Access::Read)
             .and_then(|file| file.size());
-        len.is_ok_and(|len| drive.flip(path, 0..len, choice))
+        len.is_ok_and(|len| drive.flip_bit(path, 0..len, choice))
     }
 
     /// Flips a bit in the WAL batch holding entry `index`. Returns whether a running durable node
@@ -214,22 +216,22 @@ impl Volume {
         let Some((path, offsets)) = thread.wal().locate(index) else {
             return false;
         };
-        drive.flip(path, offsets, self.rng.random())
+        drive.flip_bit(path, offsets, self.rng.random())
     }
 
-    pub(crate) fn rot_while_stopped(&mut self) {
+    pub(crate) fn corrupt_before_start(&mut self) {
         if let Some(drive) = &mut self.drive {
             drive.set_next_start(NextStart::Damaged);
         }
     }
 
     /// Flips a bit in the snapshot that the next process installs, after startup has verified it.
-    pub fn rot_after_start(&mut self, choice: u64) {
-        self.rot_after_start = Some(choice);
+    pub fn corrupt_after_start(&mut self, choice: u64) {
+        self.corrupt_after_start = Some(choice);
     }
 
-    pub(crate) fn rot_at_seal(&mut self) {
-        self.rots_at_seal = true;
+    pub(crate) fn corrupt_next_received(&mut self) {
+        self.should_corrupt_at_seal = true;
     }
 
     pub(crate) fn break_store(&mut self, damage: StoreDamage) {
@@ -247,11 +249,11 @@ impl Volume {
         self.drive.as_ref()?.broken_data()
     }
 
-    pub(crate) fn return_lost_data(&mut self) {
+    pub(crate) fn repair_at_next_start(&mut self) {
         if let Some(drive) = &mut self.drive {
-            drive.set_next_start(NextStart::Whole);
+            drive.set_next_start(NextStart::Repaired);
         }
-        self.rot_after_start = None;
+        self.corrupt_after_start = None;
     }
 
     /// Makes the next kill close the store cleanly, as in an orderly shutdown.
@@ -262,7 +264,7 @@ impl Volume {
     /// The term of the stored entry at `index`, if it's certain to be intact.
     pub(crate) fn intact_term_at(&self, index: LogIndex) -> Option<Term> {
         let drive = self.drive.as_ref()?;
-        if drive.is_damaged() || drive.lost().contains(&index) {
+        if drive.is_damaged() || drive.lost_records().contains(&index) {
             return None;
         }
 
@@ -355,8 +357,8 @@ impl Volume {
 
         let rule = "a node stays above the floor of an unshared disk of the documented size \
                             (docs/internals/protocol/snapshots.md#disk-space)";
-        if self.found.is_ok() {
-            self.found = Err(Violation::RuleBroken {
+        if self.verdict.is_ok() {
+            self.verdict = Err(Violation::RuleBroken {
                 rule,
                 node: self.node,
                 what,
@@ -369,7 +371,7 @@ impl Volume {
         self.snapshot_store.set_seal_delay(delay);
     }
 
-    pub(crate) fn sealed_index(&self) -> Option<LogIndex> {
+    pub(crate) fn sealing_index(&self) -> Option<LogIndex> {
         self.snapshot_store.sealed_index()
     }
 
@@ -383,8 +385,8 @@ impl Volume {
     pub(crate) fn disarm_traps(&mut self) {
         self.trap = None;
         self.crashes_at_install = false;
-        self.rots_at_vote = false;
-        self.rots_at_seal = false;
+        self.should_corrupt_vote = false;
+        self.should_corrupt_at_seal = false;
         if let Some(drive) = &self.drive {
             drive.disk().set_trap(None);
         }
@@ -393,7 +395,7 @@ impl Volume {
     pub(crate) fn replace(&mut self, world: &WorldConfig, starts: u64) {
         *self = Self {
             counters: Counters {
-                slow_steps: self.counters.slow_steps + self.snapshot_store.delayed(),
+                slow_steps: self.counters.slow_steps + self.snapshot_store.delays_applied(),
                 ..self.counters
             },
             crashes_at_install: self.crashes_at_install,
@@ -401,11 +403,11 @@ impl Volume {
         };
     }
 
-    pub(crate) fn put_back(&mut self, copy: DataCopy) {
+    pub(crate) fn roll_back(&mut self, copy: DataCopy) {
         self.drive
             .as_mut()
             .expect("only durable nodes have data")
-            .put_back(copy);
+            .roll_back(copy);
     }
 
     pub(crate) fn restore(
@@ -437,7 +439,7 @@ impl Volume {
             ("votes_damaged", self.counters.votes_damaged),
             (
                 "slow_steps",
-                self.counters.slow_steps + self.snapshot_store.delayed(),
+                self.counters.slow_steps + self.snapshot_store.delays_applied(),
             ),
         ] {
             *totals.entry(name).or_default() += count;
@@ -462,7 +464,7 @@ impl Volume {
         let (mounted, crashes) = drive
             .mount(identity)
             .unwrap_or_else(|error| cannot_start(error));
-        let Mounted {
+        let OpenFiles {
             mut store,
             mut snapshot_store,
             tables,
@@ -471,7 +473,7 @@ impl Volume {
         let is_damaged = drive.was_damaged();
         let verdict = drive
             .acknowledged()
-            .loaded(&stored, &mut store.wal(), is_damaged);
+            .check_loaded(&stored, &mut store.wal(), is_damaged);
         load_newest(&mut snapshot_store, &tables, &mut stored)
             .unwrap_or_else(|error| cannot_start(error));
         drive
@@ -494,9 +496,9 @@ impl Volume {
         self.started_from = stored.snapshot_index();
         self.counters.starts_crashed += crashes;
 
-        self.judge(verdict);
+        self.record_audit(verdict);
         self.audit();
-        if let Some(choice) = self.rot_after_start.take() {
+        if let Some(choice) = self.corrupt_after_start.take() {
             self.damage_snapshot(choice);
         }
         Some(stored)
@@ -529,11 +531,11 @@ impl Volume {
             // The node never sees these results.
             let is_snapshot_store_first = self.rng.random();
             if is_snapshot_store_first {
-                _ = self.snapshot_store.end(thread.wal());
+                _ = self.snapshot_store.finish_job(thread.wal());
             }
             _ = thread.end_sync(drive.acknowledged());
             if !is_snapshot_store_first {
-                _ = self.snapshot_store.end(thread.wal());
+                _ = self.snapshot_store.finish_job(thread.wal());
             }
 
             // Dropping the store closes it, unless the process has already ended.
@@ -596,7 +598,7 @@ impl Volume {
             .expect("a sync is in progress");
 
         // An audit that is due happens either partway through the writes, or after them.
-        let is_audit_due = drive.is_audit_due();
+        let is_audit_due = drive.poll_audit_due();
         let is_audit_midway = self.rng.random();
         let (result, verdict) = if is_audit_due && is_audit_midway && self.is_audited {
             drive.audit_during(|acknowledged| thread.end_sync(acknowledged))
@@ -607,11 +609,11 @@ impl Volume {
 
         // A newly stored term or vote sometimes becomes a target for damage.
         let previous_hard_state = drive.stored().hard_state;
-        drive.acknowledged().synced();
+        drive.acknowledged().mark_synced();
         let has_new_vote = drive.stored().hard_state != previous_hard_state;
-        if has_new_vote && (self.rots_at_vote || self.votes.random_ratio(1, 3)) {
-            let syncs = self.votes.random_range(0..VOTE_SYNCS_MAX);
-            self.vote_due_in.get_or_insert(syncs);
+        if has_new_vote && (self.should_corrupt_vote || self.vote_rng.random_ratio(1, 3)) {
+            let syncs = self.vote_rng.random_range(0..VOTE_SYNCS_MAX);
+            self.syncs_until_vote_damage.get_or_insert(syncs);
         }
         if self.rng.random() {
             drive.disk().run_background();
@@ -624,20 +626,22 @@ impl Volume {
             self.trap = None;
         }
         let durable_batch = drive.stored().number;
-        self.judge(verdict);
+        self.record_audit(verdict);
         if (is_audit_due && !is_audit_midway) || has_sync_failed {
             self.audit();
         }
 
-        if self.vote_due_in == Some(0) {
+        if self.syncs_until_vote_damage == Some(0) {
             self.damage_vote();
         }
-        self.vote_due_in = self.vote_due_in.and_then(|syncs| syncs.checked_sub(1));
+        self.syncs_until_vote_damage = self
+            .syncs_until_vote_damage
+            .and_then(|syncs| syncs.checked_sub(1));
         Ok((durable_batch, self.begin_sync()))
     }
 
     /// Checks on a copy how the store handles damage to the newest term and vote. If
-    /// [`Self::rot_at_vote`] was called, also crashes the node and damages its real files.
+    /// [`Self::corrupt_next_vote`] was called, also crashes the node and damages its real files.
     fn damage_vote(&mut self) {
         let Some((drive, thread)) = self.drive.as_mut().zip(self.thread.as_mut()) else {
             return;
@@ -649,26 +653,26 @@ impl Volume {
         } else {
             Ok(())
         };
-        if std::mem::take(&mut self.rots_at_vote) {
+        if std::mem::take(&mut self.should_corrupt_vote) {
             drive.set_next_start(NextStart::DamagedVote);
             self.set_trap(DiskTrap::Crash(0));
             self.counters.votes_damaged += 1;
         }
-        self.judge(verdict);
+        self.record_audit(verdict);
     }
 
-    pub(crate) fn rest_if_idle(&mut self, now: Instant) -> Result<(), StorageError> {
+    pub(crate) fn run_idle_work(&mut self, now: Instant) -> Result<(), StorageError> {
         let Some((drive, thread)) = self.drive.as_mut().zip(self.thread.as_mut()) else {
             return Ok(());
         };
-        if !thread.rest_if_idle(now)? {
+        if !thread.run_idle_work(now)? {
             return Ok(());
         }
 
         drive.disk().run_background();
         if self.is_audited && self.rng.random_ratio(1, 16) {
             let verdict = drive.audit_damage(thread.wal());
-            self.judge(verdict);
+            self.record_audit(verdict);
         }
         Ok(())
     }
@@ -683,7 +687,7 @@ impl Volume {
 
         let event = match (&mut self.drive, &mut self.thread) {
             (Some(drive), Some(thread)) => {
-                if is_sealing && std::mem::take(&mut self.rots_at_seal) {
+                if is_sealing && std::mem::take(&mut self.should_corrupt_at_seal) {
                     drive.flip_received();
                 }
                 let should_crash = (is_taking && self.trap == Some(DiskTrap::CrashAtTake))
@@ -694,7 +698,7 @@ impl Volume {
                     drive.disk().set_trap(Some((Trap::Crash, changes)));
                 }
 
-                let mut run_job = || snapshot_store.end(thread.wal());
+                let mut run_job = || snapshot_store.finish_job(thread.wal());
                 if self.is_snapshot_store_full {
                     drive.while_full(run_job)
                 } else {
@@ -702,15 +706,15 @@ impl Volume {
                 }
             }
             _ if self.is_snapshot_store_full => {
-                snapshot_store.end_without_space(&mut MemoryWal::default())
+                snapshot_store.finish_job_without_space(&mut MemoryWal::default())
             }
-            _ => snapshot_store.end(&mut MemoryWal::default()),
+            _ => snapshot_store.finish_job(&mut MemoryWal::default()),
         }?;
 
         if (is_taking || is_sealing) && self.thread.is_some() && self.rng.random_ratio(1, 16) {
             self.audit();
         }
-        Ok((event, self.snapshot_store.begin()))
+        Ok((event, self.snapshot_store.start_next_job()))
     }
 
     /// Audits the drive's durability, and occasionally also its handling of damage and restarts.
@@ -737,12 +741,12 @@ impl Volume {
         }
 
         self.counters.audits += 1;
-        self.judge(verdict);
+        self.record_audit(verdict);
     }
 
-    fn judge(&mut self, verdict: Result<(), String>) {
-        if self.found.is_ok() {
-            self.found = verdict.map_err(|what| Violation::NotDurable {
+    fn record_audit(&mut self, verdict: Result<(), String>) {
+        if self.verdict.is_ok() {
+            self.verdict = verdict.map_err(|what| Violation::NotDurable {
                 node: self.node,
                 what,
             });
@@ -755,7 +759,7 @@ impl Volume {
         let Some(stored) = self.stored() else {
             return Ok(());
         };
-        self.found.clone()?;
+        self.verdict.clone()?;
 
         // A damaged node acknowledges nothing, and its temporary log may end at a snapshot that it
         // has since replaced.
@@ -766,7 +770,7 @@ impl Volume {
         // The node must not rely on a record that was found damaged at a start.
         let oldest = node.consensus().log().oldest().max(self.started_from + 1);
         if let Some(drive) = &self.drive
-            && let Some(lost) = drive.lost().range(oldest..).next()
+            && let Some(lost) = drive.lost_records().range(oldest..).next()
             && *lost <= index
         {
             return Err(Violation::NotDurable {
@@ -784,7 +788,7 @@ impl Volume {
             .snapshot_store
             .term_at(index)
             .or_else(|| stored.log.term_at(index));
-        persisted::counted(
+        persisted::check_entry(
             node.me().node(),
             index,
             node.consensus().log().term_at(index),
@@ -840,15 +844,15 @@ impl Volume {
             Destination::Peer { node, .. } => Some(node),
             Destination::Group | Destination::Aggregator { .. } => None,
         };
-        persisted::voted(node.me(), durable, envelope.term, to, message)?;
+        persisted::check_vote(node.me(), durable, envelope.term, to, message)?;
 
         if let Message::Installed(installed) = *message
             && let Some(stored) = self.stored()
         {
-            persisted::installed(node.me().node(), installed, &stored.log)?;
+            persisted::check_installed(node.me().node(), installed, &stored.log)?;
         }
         if let Message::AppendAck(AppendAck { matched, .. }) = *message {
-            persisted::acknowledged(node.me().node(), envelope.term, matched, durable.term)?;
+            persisted::check_ack(node.me().node(), envelope.term, matched, durable.term)?;
             // A later datagram in the same batch may have replaced the entry.
             if envelope.term == node.consensus().term() {
                 self.check_persisted(node, matched)?;

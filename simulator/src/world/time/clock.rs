@@ -81,7 +81,7 @@ impl Clock {
 
     /// The reading at `world`, which must not precede the clock's last change.
     pub(crate) fn local(&self, world: Instant) -> Instant {
-        let nanos = self.unclamped(world).clamp(0, u64::MAX.into());
+        let nanos = self.unclamped_nanos(world).clamp(0, u64::MAX.into());
         self.floor.max(Instant::from_nanos(nanos as u64))
     }
 
@@ -134,14 +134,14 @@ impl Clock {
     fn rebase(&mut self, now: Instant) {
         *self = Self {
             world: now,
-            local: self.unclamped(now),
+            local: self.unclamped_nanos(now),
             floor: self.local(now),
             rate: self.rate,
         };
     }
 
     /// The reading at `world` in nanoseconds, ignoring any stall.
-    fn unclamped(&self, world: Instant) -> i128 {
+    fn unclamped_nanos(&self, world: Instant) -> i128 {
         let world_nanos = world.as_nanos().saturating_sub(self.world.as_nanos());
         let scaled = u128::from(world_nanos) * u128::from(self.rate);
         // Avoid the slow 128-bit division where possible.
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_takes_effect_at_once() {
+    fn a_jump_takes_effect_immediately() {
         let mut clock = even();
         clock.jump(at(110), 5 * SECOND);
         assert_shows(&clock, &[(at(110), at(15)), (at(111), at(16))]);

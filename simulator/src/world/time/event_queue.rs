@@ -26,10 +26,10 @@ pub(crate) enum ScheduledEvent {
         boot_id: u64,
     },
     /// Storage work for `process` completes.
-    Stored {
+    StorageDone {
         id: u16,
         process: u64,
-        notice: Notice,
+        notice: StorageCompletion,
     },
     /// A startup timer may be due.
     Start { id: u16 },
@@ -38,7 +38,7 @@ pub(crate) enum ScheduledEvent {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Notice {
+pub(crate) enum StorageCompletion {
     Synced,
     SnapshotStoreDone,
 }
@@ -50,7 +50,7 @@ const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 pub(crate) struct EventQueue {
     now: Instant,
     events: Schedule<ScheduledEvent>,
-    events_now: u64,
+    events_at_instant: u64,
 }
 
 impl EventQueue {
@@ -79,13 +79,13 @@ impl EventQueue {
             return None;
         };
 
-        self.events_now = if at == self.now {
-            self.events_now + 1
+        self.events_at_instant = if at == self.now {
+            self.events_at_instant + 1
         } else {
             0
         };
         assert!(
-            self.events_now < EVENTS_PER_INSTANT_MAX,
+            self.events_at_instant < EVENTS_PER_INSTANT_MAX,
             "virtual time does not advance; last event: {event:?}"
         );
 
@@ -93,10 +93,10 @@ impl EventQueue {
         Some(event)
     }
 
-    pub(crate) fn end_hangs(&mut self) {
-        use ScheduledEvent::{Applied, Stored};
+    pub(crate) fn complete_pending_work(&mut self) {
+        use ScheduledEvent::{Applied, StorageDone};
         self.events.bring_forward(self.now, |event| {
-            matches!(event, Stored { .. } | Applied { .. })
+            matches!(event, StorageDone { .. } | Applied { .. })
         });
     }
 
@@ -129,7 +129,7 @@ mod tests {
         event_queue.schedule_after(Duration::from_nanos(300), ScheduledEvent::Applied { id: 1 });
         assert!(event_queue.advance(END).is_none());
 
-        event_queue.end_hangs();
+        event_queue.complete_pending_work();
         assert!(matches!(
             event_queue.advance(END),
             Some(ScheduledEvent::Applied { id: 1 })

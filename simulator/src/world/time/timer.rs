@@ -14,7 +14,7 @@ pub(crate) struct Timer {
     /// The scheduled event's world time, or `FAR_FUTURE` if there is none.
     wakes_at: Instant,
     /// Identifies the scheduled event, so that older ones are ignored.
-    number: u64,
+    wake_up_number: u64,
 }
 
 impl Default for Timer {
@@ -23,7 +23,7 @@ impl Default for Timer {
             clock: Clock::default(),
             deadline: Instant::FAR_FUTURE,
             wakes_at: Instant::FAR_FUTURE,
-            number: 0,
+            wake_up_number: 0,
         }
     }
 }
@@ -35,7 +35,7 @@ pub(crate) struct WakeUp {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Fired {
+pub(crate) enum WakeUpOutcome {
     Due,
     /// The event was stale or early, in which case it may need a successor.
     NotDue(Option<WakeUp>),
@@ -51,13 +51,13 @@ impl Timer {
     }
 
     /// Sets the local deadline, and returns an event if an earlier one is needed.
-    pub(crate) fn set(&mut self, deadline: Instant, now: Instant) -> Option<WakeUp> {
+    pub(crate) fn set_deadline(&mut self, deadline: Instant, now: Instant) -> Option<WakeUp> {
         self.deadline = deadline;
         let at = self.clock.world(deadline).max(now);
         if at >= self.wakes_at {
             return None;
         }
-        Some(self.wake_up(at))
+        Some(self.new_wake_up(at))
     }
 
     pub(crate) fn change_clock(
@@ -66,37 +66,37 @@ impl Timer {
         change: impl FnOnce(&mut Clock, Instant),
     ) -> Option<WakeUp> {
         change(&mut self.clock, now);
-        self.set(self.deadline, now)
+        self.set_deadline(self.deadline, now)
     }
 
     /// Handles wake-up event `number`, consuming the deadline if it has passed.
-    pub(crate) fn fired(&mut self, number: u64, now: Instant) -> Fired {
-        if number != self.number {
-            return Fired::NotDue(None);
+    pub(crate) fn handle_wake_up(&mut self, number: u64, now: Instant) -> WakeUpOutcome {
+        if number != self.wake_up_number {
+            return WakeUpOutcome::NotDue(None);
         }
 
         self.wakes_at = Instant::FAR_FUTURE;
         if self.deadline > self.clock.local(now) {
-            return Fired::NotDue(self.set(self.deadline, now));
+            return WakeUpOutcome::NotDue(self.set_deadline(self.deadline, now));
         }
         self.deadline = Instant::FAR_FUTURE;
-        Fired::Due
+        WakeUpOutcome::Due
     }
 
     pub(crate) fn clear(&mut self) {
         *self = Self {
             clock: self.clock,
-            number: self.number + 1,
+            wake_up_number: self.wake_up_number + 1,
             ..Self::default()
         };
     }
 
-    fn wake_up(&mut self, at: Instant) -> WakeUp {
+    fn new_wake_up(&mut self, at: Instant) -> WakeUp {
         self.wakes_at = at;
-        self.number += 1;
+        self.wake_up_number += 1;
         WakeUp {
             at,
-            number: self.number,
+            number: self.wake_up_number,
         }
     }
 }
@@ -113,24 +113,24 @@ mod tests {
     fn a_postponed_deadline_needs_no_new_event() {
         let mut timer = Timer::default();
         assert_eq!(
-            timer.set(at(10), at(0)),
+            timer.set_deadline(at(10), at(0)),
             Some(WakeUp {
                 at: at(10),
                 number: 1
             })
         );
-        assert_eq!(timer.set(at(20), at(5)), None);
+        assert_eq!(timer.set_deadline(at(20), at(5)), None);
         assert_eq!(
-            timer.fired(1, at(10)),
-            Fired::NotDue(Some(WakeUp {
+            timer.handle_wake_up(1, at(10)),
+            WakeUpOutcome::NotDue(Some(WakeUp {
                 at: at(20),
                 number: 2
             }))
         );
-        assert_eq!(timer.fired(2, at(20)), Fired::Due);
+        assert_eq!(timer.handle_wake_up(2, at(20)), WakeUpOutcome::Due);
         assert_eq!(
-            timer.fired(2, at(30)),
-            Fired::NotDue(None),
+            timer.handle_wake_up(2, at(30)),
+            WakeUpOutcome::NotDue(None),
             "only after it is set again"
         );
     }
@@ -139,23 +139,23 @@ mod tests {
     fn an_earlier_deadline_needs_a_new_event() {
         let mut timer = Timer::default();
         assert_eq!(
-            timer.set(at(20), at(0)),
+            timer.set_deadline(at(20), at(0)),
             Some(WakeUp {
                 at: at(20),
                 number: 1
             })
         );
         assert_eq!(
-            timer.set(at(10), at(5)),
+            timer.set_deadline(at(10), at(5)),
             Some(WakeUp {
                 at: at(10),
                 number: 2
             })
         );
-        assert_eq!(timer.fired(2, at(10)), Fired::Due);
+        assert_eq!(timer.handle_wake_up(2, at(10)), WakeUpOutcome::Due);
         assert_eq!(
-            timer.fired(1, at(20)),
-            Fired::NotDue(None),
+            timer.handle_wake_up(1, at(20)),
+            WakeUpOutcome::NotDue(None),
             "the event is stale"
         );
     }
@@ -163,22 +163,22 @@ mod tests {
     #[test]
     fn an_overdue_deadline_is_due_now_and_far_future_is_never_due() {
         let mut timer = Timer::default();
-        assert_eq!(timer.set(Instant::FAR_FUTURE, at(3)), None);
+        assert_eq!(timer.set_deadline(Instant::FAR_FUTURE, at(3)), None);
         assert_eq!(
-            timer.set(at(1), at(3)),
+            timer.set_deadline(at(1), at(3)),
             Some(WakeUp {
                 at: at(3),
                 number: 1
             })
         );
         timer.clear();
-        assert_eq!(timer.fired(1, at(3)), Fired::NotDue(None));
+        assert_eq!(timer.handle_wake_up(1, at(3)), WakeUpOutcome::NotDue(None));
     }
 
     #[test]
     fn a_clock_that_jumps_ahead_wakes_its_process_earlier() {
         let mut timer = Timer::default();
-        timer.set(at(20), at(0));
+        timer.set_deadline(at(20), at(0));
         let wake_up = timer.change_clock(at(5), |clock, now| {
             clock.jump(now, std::time::Duration::from_nanos(10))
         });

@@ -46,7 +46,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         hovercraft_platform::require_linux("--peers").map_err(Failure::usage)?;
     }
 
-    let machine = Machine::this();
+    let machine = Machine::current();
     let events = Events::listen()?;
     let floors = if args.floor.is_zero() {
         Vec::new()

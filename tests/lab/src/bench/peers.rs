@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use hovercraft_bench::load::LoadArgs;
 use hovercraft_bench::placement::PlacementArgs;
-use hovercraft_bench::progress::{self, Watch};
-use hovercraft_commands::output::{Failure, Table, grouped};
+use hovercraft_bench::progress::{self, ProgressObserver};
+use hovercraft_commands::output::{Failure, Table, group_digits};
 use hovercraft_commands::processes::{Events, Process};
 use hovercraft_measure::latencies::Summary;
-use hovercraft_measure::machine::installed;
+use hovercraft_measure::machine::is_installed;
 use hovercraft_measure::tcp::{self, RequestProtocol};
 use hovercraft_platform::{process, thread};
 use r2p2::Address;
@@ -53,7 +53,7 @@ impl Peer {
         }
         vec![
             self.name.clone(),
-            grouped(self.rate as u64),
+            group_digits(self.rate as u64),
             format!("{:.1}", self.latency.p50_us),
             format!("{:.1}", self.latency.p99_us),
             format!("{:.1}", self.latency.p999_us),
@@ -97,7 +97,7 @@ pub(crate) fn run(
         ("Redis, pipelines of 16", 0, PIPELINE),
         ("Redis, 2 replicas, WAIT 1", 2, 1),
     ] {
-        let peer = if installed("redis-server") {
+        let peer = if is_installed("redis-server") {
             bench.redis(name, replicas, sets, scratch.path())?
         } else {
             Peer::skipped(name, "redis-server is not installed")
@@ -187,13 +187,13 @@ impl Bench<'_> {
         };
 
         let bar = progress::bar(name.to_owned());
-        let mut watch = Watch {
+        let mut watch = ProgressObserver {
             bar: bar.clone(),
             events: self.events,
             on_boundary: Box::new(on_boundary),
         };
         let load = self.load;
-        let cores = self.placement.load();
+        let cores = self.placement.load_cores();
         let run = || {
             tcp::closed_loop(
                 servers,
@@ -245,7 +245,7 @@ struct Resp<'a> {
 }
 
 impl RequestProtocol for Resp<'_> {
-    fn request(&mut self, to: &mut Vec<u8>) {
+    fn write_request(&mut self, to: &mut Vec<u8>) {
         for _ in 0..self.sets {
             self.number += 1;
             let key = format!("user{:012}", self.number % self.load.operations.records);
@@ -264,7 +264,7 @@ impl RequestProtocol for Resp<'_> {
         }
     }
 
-    fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
+    fn is_complete_reply(&self, bytes: &[u8]) -> Result<bool, String> {
         if bytes.first() == Some(&b'-') {
             return Err(format!(
                 "Redis refused a request: {}",
@@ -292,11 +292,11 @@ mod tests {
             number: 0,
             load: &load,
         };
-        assert_eq!(redis.answered(b"+OK\r\n"), Ok(false));
-        assert_eq!(redis.answered(b"+OK\r\n:1\r\n"), Ok(true));
-        assert!(redis.answered(b"-ERR no\r\n").is_err());
+        assert_eq!(redis.is_complete_reply(b"+OK\r\n"), Ok(false));
+        assert_eq!(redis.is_complete_reply(b"+OK\r\n:1\r\n"), Ok(true));
+        assert!(redis.is_complete_reply(b"-ERR no\r\n").is_err());
         let mut request = Vec::new();
-        redis.request(&mut request);
+        redis.write_request(&mut request);
         assert!(request.starts_with(b"*3\r\n$3\r\nSET\r\n$16\r\nuser000000000001\r\n$24\r\n"));
     }
 }

@@ -15,13 +15,13 @@ use hovercraft_bench::load::LoadArgs;
 use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_bench::progress::{self, ProgressBar};
 use hovercraft_bench::system::{GroupArgs, System};
-use hovercraft_bench::trial::{self, Bench, ENDLESS};
+use hovercraft_bench::trial::{self, Bench, UNLIMITED_DURATION};
 use hovercraft_bench::workload::WorkloadOptions;
-use hovercraft_bench::{document, parse_rate, parse_seconds};
+use hovercraft_bench::{json_report, parse_rate, parse_seconds};
 use hovercraft_commands::args::{DurabilityArg, ModeArg};
 use hovercraft_commands::local::{self, LocalCluster};
 use hovercraft_commands::output::{
-    EXIT_FAILED, Failure, grouped, say, short_bytes, short_time, tell,
+    EXIT_FAILED, Failure, format_duration, format_size, group_digits, say, tell,
 };
 use hovercraft_commands::processes::{Events, Process};
 use hovercraft_commands::reports::counter;
@@ -35,7 +35,7 @@ use hovercraft_measure::generator::{
 use hovercraft_measure::latencies::Latencies;
 use hovercraft_measure::machine::{self, Machine};
 use hovercraft_measure::statistics::median;
-use hovercraft_measure::verdict::Demands;
+use hovercraft_measure::verdict::Requirements;
 use hovercraft_platform::process;
 use r2p2::Instant;
 use r2p2_udp::Clock;
@@ -121,7 +121,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             .remove_orphans();
     }
 
-    let machine = Machine::this();
+    let machine = Machine::current();
     let events = Events::listen()?;
     let bar = progress::bar("");
     let mut run = Run {
@@ -136,12 +136,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     // A node starts outside its cgroup, so it can't detect the limit itself.
     let group = GroupArgs::new(ModeArg::Hovercraft, 3, args.durability).with_memory(limit);
-    let Some(mut system) = System::start(group, load.service()?, &args.placement, &load, &events)?
+    let Some(mut system) =
+        System::start(group, load.node_command()?, &args.placement, &load, &events)?
     else {
         return Ok(ExitCode::from(EXIT_FAILED));
     };
     let memory = match limit {
-        Some(bytes) => format!("{} per node", short_bytes(bytes)),
+        Some(bytes) => format!("{} per node", format_size(bytes)),
         None => "no memory limit".to_owned(),
     };
     run.print(&format!(
@@ -157,7 +158,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     system.stop(&events);
 
     if args.json {
-        say(document(
+        say(json_report(
             &machine,
             json!({ "load": load.json(), "figures": run.figures }),
         ));
@@ -271,11 +272,11 @@ impl Run<'_> {
         let start = self.clock.now();
         self.bar.set_name(name.clone());
         self.bench(&self.args.load(records))
-            .fill(system, &self.bar)?;
+            .preload(system, &self.bar)?;
 
         let time = self.clock.now().since(start);
         let rate = records as f64 / time.as_secs_f64();
-        self.figure(&name, rate, "/s", &format!("in {}", short_time(time)));
+        self.figure(&name, rate, "/s", &format!("in {}", format_duration(time)));
         Ok(())
     }
 
@@ -330,15 +331,15 @@ impl Run<'_> {
                 }
                 self.args
                     .placement
-                    .on_node_cores(|| cluster.start_missing())??;
+                    .on_node_cores(|| cluster.start_missing_nodes())??;
                 if let Some(cgroup) = self.cgroups.get(index) {
-                    cgroup.add(cluster.nodes[&id].pid())?;
+                    cgroup.add_process(cluster.nodes[&id].pid())?;
                 }
 
                 let mut voted = None;
                 let answered = self.until_restarted(&format!("n{id}"), killed, || {
                     cluster.expect_all_alive("during a restart")?;
-                    let Some(Ok(report)) = local::ask_all(&options, &[id]).pop() else {
+                    let Some(Ok(report)) = local::query_statuses(&options, &[id]).pop() else {
                         return Ok(Some("it reports no status".to_owned()));
                     };
                     if report.leader != 0 && report.not_ready.is_none() {
@@ -434,7 +435,7 @@ impl Run<'_> {
             seed: self.clock.now().as_nanos(),
             ..self.args.load(records)
         };
-        let options = load.options(
+        let options = load.generator_options(
             system.target.clone(),
             load.pace(Some(rate), None),
             &self.args.placement,
@@ -442,7 +443,7 @@ impl Run<'_> {
         let options = Options {
             clock: self.clock,
             warm_up: Duration::ZERO,
-            duration: ENDLESS,
+            duration: UNLIMITED_DURATION,
             ..options
         };
 
@@ -472,7 +473,7 @@ impl Run<'_> {
         let longest = writes.iter().map(Write::latency).max().unwrap_or_default();
         let note = format!(
             "{rate:.0} offered, longest {}, {} unanswered",
-            short_time(longest),
+            format_duration(longest),
             writes.len() - answered
         );
         Ok(LoadResult {
@@ -501,7 +502,7 @@ impl Run<'_> {
         }
 
         let data = self.args.records() * (KEY_LEN + VALUE_LEN) as u64;
-        let note = format!("{} for {}", short_bytes(tables), short_bytes(data));
+        let note = format!("{} for {}", format_size(tables), format_size(data));
         self.figure(
             "disk, tables against data",
             tables as f64 / data as f64,
@@ -561,7 +562,7 @@ impl Run<'_> {
             load,
             placement: &self.args.placement,
             events: self.events,
-            demands: Demands::default(),
+            demands: Requirements::default(),
         }
     }
 
@@ -593,7 +594,7 @@ impl Run<'_> {
             name,
             ms,
             "ms",
-            &format!("{} writes", grouped(latencies.count())),
+            &format!("{} writes", group_digits(latencies.count())),
         );
         ms
     }
@@ -602,7 +603,7 @@ impl Run<'_> {
     fn figure(&mut self, name: &str, value: f64, unit: &str, note: &str) {
         let number = match value {
             _ if value.is_nan() => "-".to_owned(),
-            100.0.. => grouped(value as u64),
+            100.0.. => group_digits(value as u64),
             _ => format!("{value:.2}"),
         };
         self.print(format!("{name:<32}{number:>9} {unit:<4} {note}").trim_end());
@@ -669,7 +670,7 @@ fn mib(bytes: u64) -> f64 {
 fn ignore_stop<T>(result: Result<T, GeneratorError>) -> Result<(), Failure> {
     match result {
         Ok(_) | Err(GeneratorError::Interrupted) => Ok(()),
-        Err(error) => Err(trial::failure(error)),
+        Err(error) => Err(trial::generator_failure(error)),
     }
 }
 

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn the_processor_limits_short_operations() {
+    fn the_cpu_limits_short_operations() {
         let goodput = goodput(
             &Setup {
                 datagram_time: MS / 10,

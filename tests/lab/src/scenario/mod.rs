@@ -369,7 +369,7 @@ impl Scenario {
                 .leader()
                 .filter(|leader| *leader != old)
                 .and_then(|leader| world.node(leader));
-            node.is_some_and(|node| node.consensus().commit_is_current())
+            node.is_some_and(|node| node.consensus().has_committed_in_term())
         });
         self.world.leader().expect("a leader was just found")
     }

@@ -116,7 +116,7 @@ impl Phases {
         };
 
         for (name, disable) in FEATURES {
-            if case.overrides.leaves_out(name) {
+            if case.overrides.is_disabled(name) {
                 disable(&mut phases);
             }
         }
@@ -216,7 +216,8 @@ impl FurtherPhases for OwnPhases {
             );
         }
         if phases.has_logs && !report.has_failed() {
-            let compared = panics::catch(|| ErrorWatch::default().over(|| compare_logs(case.seed)));
+            let compared =
+                panics::catch(|| ErrorWatch::default().capture(|| compare_logs(case.seed)));
             report.verdict = match compared {
                 Ok(Ok(())) => return None,
                 Ok(Err(violation)) => Verdict::Safety(violation),
@@ -252,8 +253,8 @@ fn run_phase<C>(
     let mut slot = None;
 
     let watch = ErrorWatch::default();
-    let verdict = panics::catch(|| watch.over(|| phase(&mut slot)));
-    let verdict = match watch.first() {
+    let verdict = panics::catch(|| watch.capture(|| phase(&mut slot)));
+    let verdict = match watch.first_error() {
         Some(what) => Verdict::Safety(Violation::ErrorLogged { what }),
         None => verdict.unwrap_or_else(Verdict::Panic),
     };

@@ -16,7 +16,7 @@ use std::fmt;
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Class, Outcome};
+use hovercraft_core::client::{Class, GATEWAY_BYPASS_TIMEOUTS, Outcome};
 use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::Instant;
 use r2p2::client::Route;
@@ -101,7 +101,7 @@ impl Rekeying {
         };
         if self.has_gateway {
             config.gateway = Some(GatewayConfig::default());
-            config.client.unicast_after = AROUND_GATEWAY_AFTER;
+            config.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
             config.client.fan_out = Route::Group;
             config.client.packet_max -= r2p2::FORWARDED_LEN;
         } else if !config.node.mode.is_spread() {

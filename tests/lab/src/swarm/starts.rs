@@ -29,7 +29,7 @@ use simulator::flight::message;
 use simulator::recording::RecordingConfig;
 use simulator::registers::{Request, decode_reply};
 use simulator::streams::stream;
-use simulator::swarm::operators::membership::known_batch;
+use simulator::swarm::operators::membership::latest_witnessed_batch;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::swarm::{Options, POLL_INTERVAL, Verdict};
@@ -473,7 +473,9 @@ impl Phase<'_> {
 
         let others = self.launches.len() - 1;
         let is_witnessed = |world: &mut World| match copy_while {
-            CopyWhile::Running => known_batch(world, id).is_some_and(|known| known > last),
+            CopyWhile::Running => {
+                latest_witnessed_batch(world, id).is_some_and(|known| known > last)
+            }
             CopyWhile::Stopped => acceptances.borrow().by.len() == others,
         };
         if self.world.run_until(PRECONDITION_TIMEOUT, is_witnessed) {

@@ -39,7 +39,7 @@ use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
 use simulator::streams::stream;
 use simulator::swarm::operators::archives::Archiving;
-use simulator::swarm::operators::backups::is_exempt;
+use simulator::swarm::operators::backups::is_explained_by_faults;
 use simulator::swarm::operators::late_commands::LateCommands;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
@@ -473,7 +473,7 @@ impl Phase<'_> {
         if let Some(archiving) = &mut self.archiving
             && self.rng.random_bool(0.3)
         {
-            archiving.disturb(self.world, &mut self.rng);
+            archiving.inject_fault(self.world, &mut self.rng);
         }
 
         let id = self.mostly_leader();
@@ -642,7 +642,7 @@ impl Phase<'_> {
             }
             copied = terminal
                 .poll(phase.world)
-                .filter(|result| !result.as_ref().is_err_and(is_exempt));
+                .filter(|result| !result.as_ref().is_err_and(is_explained_by_faults));
             copied.is_some()
         })?;
         self.repair();

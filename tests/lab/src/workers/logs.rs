@@ -110,8 +110,8 @@ fn compare<M: StateMachine + Default>(
                 .map_err(|panic| differs(format!("one thread halts: {panic}")))?;
         }
         original.flush(&mut send);
-        twin.expect(&packets);
-        twin.follow(work, original.take_digest())?;
+        twin.expect_packets(&packets);
+        twin.enqueue(work, original.take_digest())?;
     }
 
     twin.catch_up(&original)?;
@@ -161,7 +161,7 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             client: address,
             rid,
             session: if has_session { Some(session) } else { None },
-            only_reads: index % 29 == 0,
+            key_is_read_only: index % 29 == 0,
             ..RequestHead::NONE
         };
 

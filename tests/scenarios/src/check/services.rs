@@ -276,7 +276,7 @@ fn a_correct_service_is_clean() {
 }
 
 #[test]
-fn requests_are_drawn_if_the_test_draws_none() {
+fn requests_are_generated_if_the_test_generates_none() {
     let check = simulator::check(Book::default).invariant(Book::is_balanced);
     assert_eq!(
         check

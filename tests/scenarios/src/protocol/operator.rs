@@ -81,7 +81,7 @@ pub(super) fn removed(world: &mut World, id: u16) -> Result<Option<()>, CommandE
     let is_member = world
         .nodes()
         .members()
-        .is_some_and(|members| members.of_node(NodeId(id)).is_some());
+        .is_some_and(|members| members.member_of(NodeId(id)).is_some());
     if is_member {
         world.cluster_mut().remove(id)?;
     }
@@ -112,7 +112,7 @@ pub(super) fn settle_except(s: &mut Scenario, id: u16) {
         world
             .nodes()
             .members()
-            .is_some_and(|members| members.of_node(NodeId(id)).is_some() && !members.is_joint())
+            .is_some_and(|members| members.member_of(NodeId(id)).is_some() && !members.is_joint())
     });
 }
 

@@ -42,9 +42,9 @@ fn check(scenario: fn(&mut Site), has_bug: bool) {
     for seed in 0..seeds {
         println!("seed {seed}");
         let watch = ErrorWatch::default();
-        watch.over(|| scenario(&mut Site::new(seed)));
+        watch.capture(|| scenario(&mut Site::new(seed)));
         if !has_bug {
-            assert_eq!(watch.first(), None, "a node logged an error");
+            assert_eq!(watch.first_error(), None, "a node logged an error");
         }
     }
 }

@@ -229,7 +229,7 @@ fn hold(s: &mut Scenario, held: u16, sound: u16) {
     let may_stop = |id: &u16| {
         overview
             .as_ref()
-            .is_some_and(|all| all.without(NodeId(*id)).reasons.is_empty())
+            .is_some_and(|all| all.stop_verdict(NodeId(*id)).reasons.is_empty())
     };
     let stoppable = s.all().into_iter().find(may_stop);
     assert!(

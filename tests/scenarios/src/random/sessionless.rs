@@ -34,7 +34,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_millis(200);
 /// Returns the values in the replies that have arrived at `at`.
 fn answers(s: &mut Scenario, at: Address) -> Vec<Option<u64>> {
     s.network_mut()
-        .mailbox(at)
+        .take_received(at)
         .iter()
         .map(|packet| decode_reply(packet.get(r2p2::wire::HEADER_LEN..)?))
         .collect()
@@ -127,7 +127,7 @@ fn send(s: &mut Scenario, from: Address, rid: u16, mut packets: Vec<Bytes>) -> &
             s.network_mut().send_raw_to_group(from, first);
             s.run_for(MS / 4);
             // A second ACK aborts the C client.
-            let acks = s.network_mut().mailbox(from);
+            let acks = s.network_mut().take_received(from);
             assert!(
                 acks == [write_ack(rid)],
                 "the first packet with id {rid} gets {acks:?}"
@@ -195,7 +195,7 @@ pub(super) fn full_gateway(site: &mut Site) {
             packets(Policy::Replicated, rid, Get(COUNTER), LONG).remove(0),
         );
         s.run_for(MS);
-        let got = s.network_mut().mailbox(port(0));
+        let got = s.network_mut().take_received(port(0));
         let expected = if attempt < refusals {
             write_drop(rid)
         } else {

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Event};
+use hovercraft_core::client::{Event, GATEWAY_BYPASS_TIMEOUTS};
 use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Route;
 use rand::Rng;
@@ -60,7 +60,7 @@ pub(super) fn living_client(site: &mut Site) {
         }
         DeafToGateway => {
             config.gateway = Some(GatewayConfig::default());
-            config.client.unicast_after = AROUND_GATEWAY_AFTER;
+            config.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
         }
         PausedServices => {}
     }

@@ -18,7 +18,7 @@ fn first_of_three() -> NodeConfig {
     let voter = |id: u16| MemberId::new(NodeId(id), Incarnation(1));
     NodeConfig::new(
         voter(1),
-        Membership::of_voters((1..=3).map(|id| (voter(id), addresses(id)))),
+        Membership::from_voters((1..=3).map(|id| (voter(id), addresses(id)))),
     )
 }
 

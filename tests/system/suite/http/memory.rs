@@ -121,7 +121,7 @@ fn replies_count_until_their_readers_have_taken_them() {
 
 #[test]
 #[ignore = "second tier"]
-fn stalled_streams_miss_messages_and_prompt_ones_do_not() {
+fn stalled_streams_miss_events_and_prompt_ones_do_not() {
     let (_up, _scratch, server) = store();
     let watch = |token: &str| {
         let (status, mut stream) = server.begin(

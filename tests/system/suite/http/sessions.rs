@@ -204,7 +204,7 @@ fn a_stream_that_has_lost_the_cluster_says_so() {
 }
 
 #[test]
-fn two_python_programs_hold_a_lock_one_after_the_other() {
+fn two_python_clients_hold_a_lock_one_after_the_other() {
     let up = Up::start(&["--app", "locks"]);
     let server = Server::start(&up, "locks");
     let start = || {

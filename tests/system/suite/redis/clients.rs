@@ -58,7 +58,7 @@ fn clients_of_two_front_ends_wait_for_each_other() {
 }
 
 #[test]
-fn a_user_has_the_rights_of_its_key() {
+fn a_user_has_the_permissions_of_its_key() {
     let Some(mut cluster) = Cluster::start(&[]) else {
         return;
     };

@@ -8,7 +8,7 @@ use std::{fs, panic, thread};
 use ::chaos::links::Links;
 use ::chaos::namespaces::{Namespaces, check_xdp, output, sh};
 use ::chaos::setup::{Host, Network, address};
-use hovercraft_commands::processes::{Process, Role, wrapped};
+use hovercraft_commands::processes::{Process, Role, wrapped_command};
 use hovercraft_config::ClusterConfig;
 use hovercraft_config::keys::create_cluster;
 use serde_json::Value;
@@ -231,7 +231,7 @@ pub(super) fn on<T: Send>(host: Host, work: impl FnOnce() -> T + Send) -> T {
 pub(super) fn command_on(host: Host, prefix: &[&str], binary: &Path) -> Command {
     let mut words = Namespaces::enter(host);
     words.extend(prefix.iter().map(Into::into));
-    wrapped(&words, binary)
+    wrapped_command(&words, binary)
 }
 
 /// Runs `hovercraft` on a host until it exits.

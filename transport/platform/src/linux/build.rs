@@ -18,7 +18,7 @@ pub(crate) fn id() -> u64 {
             .map(|segment| segment.bytes)
     };
     segments_of_kind(libc::PT_NOTE)
-        .find_map(in_notes)
+        .find_map(find_build_id)
         .unwrap_or_else(|| checksum(segments_of_kind(libc::PT_LOAD)))
 }
 
@@ -84,7 +84,7 @@ fn own_segments() -> Vec<Segment> {
 }
 
 /// Finds the first eight bytes of the GNU build id in a note segment.
-fn in_notes(mut notes: &[u8]) -> Option<u64> {
+fn find_build_id(mut notes: &[u8]) -> Option<u64> {
     loop {
         // A note is a header of three 32-bit words, then a name and contents, each padded to a
         // whole word.
@@ -124,12 +124,12 @@ mod tests {
             note(NT_GNU_BUILD_ID, &[0, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6]),
         ]
         .concat();
-        assert_eq!(in_notes(&notes), Some(0x102));
-        assert!((0..notes.len()).all(|len| in_notes(&notes[..len]).is_none()));
+        assert_eq!(find_build_id(&notes), Some(0x102));
+        assert!((0..notes.len()).all(|len| find_build_id(&notes[..len]).is_none()));
     }
 
     #[test]
-    fn the_segments_contain_the_code_and_the_constants_of_this_program() {
+    fn the_segments_contain_the_code_and_the_constants_of_this_binary() {
         let segments = own_segments();
         for address in [(id as *const ()).cast::<u8>(), "a constant".as_ptr()] {
             assert!(segments.iter().any(|segment| segment.kind == libc::PT_LOAD

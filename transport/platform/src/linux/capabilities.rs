@@ -14,7 +14,7 @@ const CAP_SYS_ADMIN: u32 = 21;
 const CAP_BPF: u32 = 39;
 
 /// `CAP_SYS_ADMIN` implies `CAP_BPF`, and `CAP_IPC_LOCK` lifts the limit on ring memory.
-const FOR_BYPASS: [u32; 5] = [
+const BYPASS_CAPABILITIES: [u32; 5] = [
     CAP_NET_ADMIN,
     CAP_NET_RAW,
     CAP_IPC_LOCK,
@@ -41,11 +41,11 @@ struct Word {
     inheritable: u32,
 }
 
-/// Removes [`FOR_BYPASS`] from the calling thread, so that it can't regain them.
+/// Removes [`BYPASS_CAPABILITIES`] from the calling thread, so that it can't regain them.
 pub(crate) fn drop_for_bypass() -> io::Result<()> {
-    let before = read()?;
+    let before = capget()?;
     let mut after = before;
-    for capability in FOR_BYPASS {
+    for capability in BYPASS_CAPABILITIES {
         let word = &mut after[capability as usize / 32];
         let keep_mask = !(1 << (capability % 32));
         word.effective &= keep_mask;
@@ -60,7 +60,7 @@ pub(crate) fn drop_for_bypass() -> io::Result<()> {
     prctl(libc::PR_SET_NO_NEW_PRIVS, 1)?;
     let can_change_bounding_set = before[0].effective & (1 << CAP_SETPCAP) != 0;
     if can_change_bounding_set {
-        for capability in FOR_BYPASS {
+        for capability in BYPASS_CAPABILITIES {
             match prctl(libc::PR_CAPBSET_DROP, capability.into()) {
                 // Kernels before 5.8 don't have `CAP_BPF`.
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
@@ -70,16 +70,16 @@ pub(crate) fn drop_for_bypass() -> io::Result<()> {
     }
 
     // The kernel also clears them from the ambient set.
-    write(&after)
+    capset(&after)
 }
 
 pub(crate) fn has_bpf_without_root() -> bool {
-    let has_bpf = read()
+    let has_bpf = capget()
         .is_ok_and(|words| words[CAP_BPF as usize / 32].permitted & (1 << (CAP_BPF % 32)) != 0);
     has_bpf && crate::process::own_uid() != 0
 }
 
-fn read() -> io::Result<[Word; 2]> {
+fn capget() -> io::Result<[Word; 2]> {
     let mut header = Header {
         version: VERSION,
         thread: 0,
@@ -91,7 +91,7 @@ fn read() -> io::Result<[Word; 2]> {
     Ok(words)
 }
 
-fn write(words: &[Word; 2]) -> io::Result<()> {
+fn capset(words: &[Word; 2]) -> io::Result<()> {
     let mut header = Header {
         version: VERSION,
         thread: 0,
@@ -113,7 +113,7 @@ mod tests {
 
     use super::*;
 
-    /// The bits of [`FOR_BYPASS`].
+    /// The bits of [`BYPASS_CAPABILITIES`].
     const MASK: u64 = 0x80_0020_7000;
     const SETS: [&str; 5] = ["CapEff:", "CapPrm:", "CapInh:", "CapAmb:", "CapBnd:"];
 
@@ -155,9 +155,9 @@ mod tests {
         prerequisites::require!("root", has_capabilities());
         let test = || {
             // As systemd does for `AmbientCapabilities=`.
-            let mut words = read().unwrap();
+            let mut words = capget().unwrap();
             words[0].inheritable |= 1 << CAP_NET_RAW;
-            write(&words).unwrap();
+            capset(&words).unwrap();
             let arguments = [libc::PR_CAP_AMBIENT_RAISE as c_ulong, CAP_NET_RAW.into(), 0];
             // SAFETY: the call only takes integers.
             check(unsafe {
@@ -188,9 +188,9 @@ mod tests {
     fn no_child_regains_them_from_a_bounding_set_that_cannot_change() {
         prerequisites::require!("root", has_capabilities());
         let test = || {
-            let mut words = read().unwrap();
+            let mut words = capget().unwrap();
             words[0].effective &= !(1 << CAP_SETPCAP);
-            write(&words).unwrap();
+            capset(&words).unwrap();
 
             drop_for_bypass().unwrap();
 
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn a_thread_without_them_is_left_alone() {
         let test = || {
-            write(&[Word::default(); 2]).unwrap();
+            capset(&[Word::default(); 2]).unwrap();
             let before = field(&own_status(), "NoNewPrivs:");
             drop_for_bypass().unwrap();
             assert_eq!(field(&own_status(), "NoNewPrivs:"), before);

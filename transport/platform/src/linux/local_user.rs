@@ -21,14 +21,14 @@ pub(crate) fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     let is_local = [local, peer]
         .iter()
         .all(|address| address.ip().to_canonical().is_loopback());
-    is_local && owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
+    is_local && socket_owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
 }
 
 /// Returns the uid that owns the socket connected from `source` to `destination`.
 ///
 /// Uses sock_diag because scanning /proc/net/tcp would get slower with every connection that an
 /// unauthenticated peer opens.
-fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
+fn socket_owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
     let family = if source.ip().to_canonical().is_ipv4() {
         libc::AF_INET
     } else {
@@ -95,10 +95,10 @@ mod tests {
         let local = listener.local_addr().unwrap();
         let mut client = TcpStream::connect(local).unwrap();
         let peer = client.local_addr().unwrap();
-        assert_eq!(owner(peer, local), Some(own_uid()));
+        assert_eq!(socket_owner(peer, local), Some(own_uid()));
         assert!(is_own_connection(local, peer));
         assert_eq!(
-            owner(local, SocketAddr::new(local.ip(), 1)),
+            socket_owner(local, SocketAddr::new(local.ip(), 1)),
             None,
             "a listener"
         );

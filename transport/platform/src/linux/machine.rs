@@ -21,7 +21,7 @@ pub(crate) fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) ->
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     limit_files(&groups, controller, v1_file, v2_file)
         .into_iter()
-        .filter_map(|file| super::number(file, ""))
+        .filter_map(|file| super::read_number(file, ""))
         .min()
 }
 

@@ -11,7 +11,7 @@ pub(crate) mod thread;
 
 /// Parses the number after `prefix` in a kernel file. Returns `None` if it's missing or not
 /// numeric, like "max".
-fn number(file: impl AsRef<std::path::Path>, prefix: &str) -> Option<u64> {
+fn read_number(file: impl AsRef<std::path::Path>, prefix: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
     text.lines()
         .find_map(|line| line.strip_prefix(prefix))?

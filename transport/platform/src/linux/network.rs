@@ -10,7 +10,7 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use crate::check;
 
 pub(crate) fn buffer_limits() -> Option<[usize; 2]> {
-    let limit = |name| Some(super::number(format!("/proc/sys/net/core/{name}"), "")? as usize);
+    let limit = |name| Some(super::read_number(format!("/proc/sys/net/core/{name}"), "")? as usize);
     Some([limit("rmem_max")?, limit("wmem_max")?])
 }
 

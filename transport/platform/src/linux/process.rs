@@ -6,7 +6,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 use std::{fs, io};
 
-use super::number;
+use super::read_number;
 use crate::check;
 
 pub(crate) fn spawn_tethered(command: &mut Command) -> io::Result<Child> {
@@ -80,7 +80,7 @@ pub(crate) fn cpu_time(pid: u32) -> io::Result<Duration> {
     // The first field of `schedstat` is CPU time. Threads may exit while we iterate.
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
     let nanos = threads
-        .filter_map(|thread| number(thread.path().join("schedstat"), ""))
+        .filter_map(|thread| read_number(thread.path().join("schedstat"), ""))
         .reduce(|sum, nanos| sum + nanos);
     nanos
         .map(Duration::from_nanos)
@@ -88,12 +88,12 @@ pub(crate) fn cpu_time(pid: u32) -> io::Result<Duration> {
 }
 
 pub(crate) fn own_memory() -> u64 {
-    number("/proc/self/status", "VmRSS:").unwrap_or(0) << 10 // KiB to bytes
+    read_number("/proc/self/status", "VmRSS:").unwrap_or(0) << 10 // KiB to bytes
 }
 
 pub(crate) fn status_bytes(pid: u32, name: &str) -> io::Result<u64> {
     let file = format!("/proc/{pid}/status");
-    number(&file, name)
+    read_number(&file, name)
         .map(|kib| kib << 10)
         .ok_or_else(|| io::Error::other(format!("cannot read {name} in {file}")))
 }
@@ -104,7 +104,7 @@ mod tests {
     use crate::thread::own_cpu_time;
 
     #[test]
-    fn processor_time_grows_with_work() {
+    fn cpu_time_grows_with_work() {
         let all = || cpu_time(std::process::id()).expect("Linux provides it");
         let before = own_cpu_time();
         let all_before = all();

@@ -14,8 +14,8 @@ use r2p2::{Address, guard, mutated, verify};
 use crate::attempts::Attempts;
 use crate::key::{GateKey, Key, KeyName, Purpose, Secret};
 use crate::packet::{
-    CHALLENGE, FORWARDABLE, Malformed, Options, PROOF, Seal, Sealed, Traffic, find_key,
-    fingerprint, forwarded, inspect, receiver,
+    CHALLENGE, FORWARDABLE, Malformed, Options, PROOF, Seal, Sealed, TrafficKey,
+    find_key_extension, fingerprint, forwarded_client, parse_seal, receiver,
 };
 use crate::salt::{CLOCK_TOLERANCE, SECOND, Salt, WallTime};
 use crate::sealer::{Batch, ClientSealer, Sealer};
@@ -25,8 +25,8 @@ use crate::windows::Windows;
 pub use config::{Accepted, Aggregation, ProtectorConfig, SocketRole};
 pub use counters::ProtectorCounters;
 
-const SERVER_ATTEMPTS: usize = 1024;
-const CLIENT_ATTEMPTS: usize = 32;
+const SERVER_ATTEMPT_SLOTS: usize = 1024;
+const CLIENT_ATTEMPT_SLOTS: usize = 32;
 
 /// Seals one thread's outgoing packets and opens its incoming ones. See the [crate
 /// documentation](crate).
@@ -39,30 +39,30 @@ pub struct PacketProtector {
     feedback: Option<Sealer>,
     announcements: Option<Sealer>,
     /// Kept for resending after a challenge.
-    announced: Option<Announced>,
+    last_announcement: Option<Announcement>,
     requests: Option<Sealer>,
     answers: Option<Sealer>,
     clients: Option<ClientSealer>,
-    issuer: Option<Tokens>,
+    token_issuer: Option<Tokens>,
     windows: Windows,
     attempts: Attempts,
     challenges: Challenges,
     /// A client's IPv4 and IPv6 address tokens per socket, or 0 if it has none yet.
     tokens: Vec<[u64; 2]>,
     /// Requests to resend if they're challenged.
-    recent: VecDeque<Recent>,
+    recent_requests: VecDeque<RecentRequest>,
     /// When we were last challenged, or else sent our first request. More challenges are likely
     /// soon afterwards.
-    unsure_since: Option<WallTime>,
+    last_challenged_at: Option<WallTime>,
     /// A one-entry cache of the [`receiver`] hash, which suffices for a follower because it only
     /// addresses its leader.
     last_receiver: HashedAddress,
-    control: VecDeque<Control>,
+    control_queue: VecDeque<Control>,
     counters: ProtectorCounters,
 }
 
 #[derive(Debug)]
-struct Announced {
+struct Announcement {
     /// `None` if it had several recipients.
     to: Option<Address>,
     packet: Bytes,
@@ -136,9 +136,9 @@ impl PacketProtector {
             )
         };
         let attempt_slots = if config.sockets.is_empty() {
-            CLIENT_ATTEMPTS
+            CLIENT_ATTEMPT_SLOTS
         } else {
-            SERVER_ATTEMPTS
+            SERVER_ATTEMPT_SLOTS
         };
 
         Self {
@@ -157,19 +157,19 @@ impl PacketProtector {
             ),
             feedback: sealer(config.feedback.as_ref(), "feedback"),
             announcements: sealer(config.announcements.as_ref(), "announcements"),
-            announced: None,
+            last_announcement: None,
             requests: sealer(config.requests.as_ref(), "requests"),
             answers: sealer(config.answers.as_ref(), "answers"),
             clients: config.clients.clone().map(client_sealer),
-            issuer: config.addresses.as_ref().map(Tokens::new),
+            token_issuer: config.addresses.as_ref().map(Tokens::new),
             windows: Windows::new(hasher.clone(), config.started, config.window_max),
             attempts: Attempts::new(hasher, attempt_slots),
             challenges: Challenges::new(seed),
             tokens: Vec::new(),
-            recent: VecDeque::new(),
-            unsure_since: None,
+            recent_requests: VecDeque::new(),
+            last_challenged_at: None,
             last_receiver: HashedAddress::new(Address::NONE),
-            control: VecDeque::new(),
+            control_queue: VecDeque::new(),
             counters: ProtectorCounters::default(),
             config,
         }
@@ -232,12 +232,12 @@ impl PacketProtector {
 
     /// This node's gateway or router, if it has exactly one.
     fn forwarder(&self) -> Option<Address> {
-        self.announced.as_ref()?.to
+        self.last_announcement.as_ref()?.to
     }
 
     /// Returns this client's address token for `socket` and `peer`'s address family.
     #[inline(always)]
-    fn token(&mut self, socket: usize, peer: Address) -> &mut u64 {
+    fn token_mut(&mut self, socket: usize, peer: Address) -> &mut u64 {
         if self.tokens.len() <= socket {
             self.tokens.resize(socket + 1, [0; 2]);
         }
@@ -245,18 +245,18 @@ impl PacketProtector {
     }
 }
 
-const MEMBERS: &[u8] = b"members";
+const MEMBERS_REQUEST: &[u8] = b"members";
 const RECENT_MAX: usize = 64;
 /// Replaces `RECENT_MAX` while challenges are likely. Sessionless clients don't retransmit, so they
 /// would otherwise lose most of their first burst.
 const RECENT_BURST_MAX: usize = 4096;
 /// Older requests aren't resent, because an attacker can provoke a challenge by replaying one.
-const RETRANSMITTABLE_FOR: WallTime = 3 * SECOND;
+const RESEND_MAX_AGE: WallTime = 3 * SECOND;
 
 #[derive(Clone, Debug)]
-struct Recent {
+struct RecentRequest {
     sealed_as: (Salt, u32),
-    sent: WallTime,
+    sent_at: WallTime,
     socket: usize,
     to: Address,
     packet: Bytes,
@@ -319,7 +319,7 @@ impl PacketProtector {
     ) -> Option<Bytes> {
         let has_type =
             |kind: MessageType| packet.get(2).is_some_and(|byte| byte >> 4 == kind as u8);
-        let sealed = match find_key(packet) {
+        let sealed = match find_key_extension(packet) {
             // A plain *key* extension names the client that a reply is for.
             Some((key_at, KEY_LEN)) => self.seal_reply(batch, to, packet, key_at),
             // Already sealed, as when a gateway forwards it.
@@ -331,7 +331,7 @@ impl PacketProtector {
                 self.seal_request(batch, socket, to, packet, shared, 0)
             }
             None if has_type(MessageType::Feedback) && is_announcement(packet) => {
-                self.announced = Some(Announced {
+                self.last_announcement = Some(Announcement {
                     to: if shared { None } else { Some(to) },
                     packet: packet.clone(),
                 });
@@ -359,7 +359,7 @@ impl PacketProtector {
 
     fn seal_announcement(&mut self, batch: Batch) -> Option<Bytes> {
         let sealer = self.announcements.as_mut()?;
-        let announced = self.announced.as_ref()?;
+        let announced = self.last_announcement.as_ref()?;
         sealer.seal(batch, &announced.packet, Options::default())
     }
 
@@ -373,12 +373,12 @@ impl PacketProtector {
     ) -> Option<Bytes> {
         let key_number = u32::from_be_bytes(*packet.get(key_at + 2..)?.first_chunk()?);
         let token = self
-            .issuer
+            .token_issuer
             .as_mut()
             .map_or(0, |issuer| issuer.issue(batch.now, key_number, to));
         let options = Options {
             token,
-            key_at: Some(key_at),
+            key_offset: Some(key_at),
             ..Options::default()
         };
         self.clients
@@ -399,7 +399,7 @@ impl PacketProtector {
         let token = self.sockets.get(socket).map_or(0, |socket| socket.source);
         let options = Options {
             token,
-            ..self.addressed(to, shared)
+            ..self.addressing_options(to, shared)
         };
 
         let is_aggregated = self
@@ -425,13 +425,13 @@ impl PacketProtector {
         shared: bool,
         retransmission: u8,
     ) -> Option<Bytes> {
-        let token = *self.token(socket, to);
-        let options = self.addressed(to, shared);
+        let token = *self.token_mut(socket, to);
+        let options = self.addressing_options(to, shared);
         // Without a token, a request for the member list must be padded to stay within the
         // amplification limit.
         let pad = token == 0
             && options.receiver != 0
-            && packet.get(usize::from(packet[1])..) == Some(MEMBERS);
+            && packet.get(usize::from(packet[1])..) == Some(MEMBERS_REQUEST);
 
         let options = Options {
             token,
@@ -441,22 +441,22 @@ impl PacketProtector {
         let sealer = self.requests.as_mut()?;
         let sealed = sealer.seal(batch, packet, options)?;
 
-        let last_challenged_at = *self.unsure_since.get_or_insert(batch.now);
-        let are_challenges_likely = batch.now.abs_diff(last_challenged_at) < RETRANSMITTABLE_FOR;
+        let last_challenged_at = *self.last_challenged_at.get_or_insert(batch.now);
+        let are_challenges_likely = batch.now.abs_diff(last_challenged_at) < RESEND_MAX_AGE;
         let recent_max = if are_challenges_likely {
             RECENT_BURST_MAX
         } else {
             RECENT_MAX
         };
-        while self.recent.len() >= recent_max {
-            self.recent.pop_front();
+        while self.recent_requests.len() >= recent_max {
+            self.recent_requests.pop_front();
         }
 
-        let sealed_as = sealer.last();
+        let sealed_as = sealer.last_sealed();
         let packet = packet.clone();
-        self.recent.push_back(Recent {
+        self.recent_requests.push_back(RecentRequest {
             sealed_as,
-            sent: batch.now,
+            sent_at: batch.now,
             socket,
             to,
             packet,
@@ -467,7 +467,7 @@ impl PacketProtector {
 
     /// Returns options that bind a packet to the receiver `to`, unless it has several receivers or
     /// may be forwarded.
-    fn addressed(&mut self, to: Address, shared: bool) -> Options {
+    fn addressing_options(&mut self, to: Address, shared: bool) -> Options {
         if self.config.frontend == Some(to) {
             Options {
                 flags: FORWARDABLE,
@@ -522,7 +522,7 @@ impl PacketProtector {
         from: Address,
         packet: &mut [u8],
     ) -> Option<Range<usize>> {
-        let sealed = &match inspect(packet) {
+        let sealed = &match parse_seal(packet) {
             Ok(Some(sealed)) => sealed,
             Ok(None) if self.config.permits_plain && is_plain_request(packet) => {
                 return Some(0..packet.len());
@@ -534,17 +534,17 @@ impl PacketProtector {
 
         let arrival = Arrival { now, socket, from };
         let Sealed { seal, name, .. } = sealed;
-        self.screen(arrival, sealed)?;
+        self.check_without_key(arrival, sealed)?;
 
         self.challenges.observe_clock(now);
-        self.windows.forget(now);
+        self.windows.forget_expired(now);
         let is_address_validated =
             self.is_address_validated(arrival, sealed) || mutated!(AddressUnproved);
         let may_answer = is_address_validated || has_short_reply(sealed, packet);
         let range = self.authenticate(arrival, sealed, may_answer, packet)?;
         let body = &packet[sealed.header_len..range.end];
 
-        if seal.has(CHALLENGE | PROOF) {
+        if seal.has_flag(CHALLENGE | PROOF) {
             self.answer_challenge(arrival, sealed, body);
             return None;
         }
@@ -557,7 +557,7 @@ impl PacketProtector {
                 .is_some_and(|rules| (rules.opens)(&packet[range.clone()])),
             _ => {
                 is_address_validated
-                    || body == MEMBERS
+                    || body == MEMBERS_REQUEST
                     || (body.is_empty() && sealed.header_len < HEADER_LEN_MAX)
             }
         };
@@ -566,8 +566,8 @@ impl PacketProtector {
         }
 
         // A reply could be a replay, so only a challenge may replace an existing token.
-        if name.purpose == Purpose::Reply && *self.token(socket, from) == 0 {
-            *self.token(socket, from) = seal.token();
+        if name.purpose == Purpose::Reply && *self.token_mut(socket, from) == 0 {
+            *self.token_mut(socket, from) = seal.token();
         }
 
         self.counters.packets_opened += 1;
@@ -576,7 +576,7 @@ impl PacketProtector {
 
     /// Runs the checks that need no key: the packet's origin, expiry, receiver and purpose. Returns
     /// `None` if it must be ignored.
-    fn screen(
+    fn check_without_key(
         &mut self,
         arrival: Arrival,
         Sealed {
@@ -588,7 +588,7 @@ impl PacketProtector {
             // aggregator.
             let has_aggregation = self.aggregation.is_some();
             let is_ignored = match self.sealer_towards(name.purpose) {
-                Some(sealer) => sealer.last().0 == seal.salt(),
+                Some(sealer) => sealer.last_sealed().0 == seal.salt(),
                 None => has_aggregation,
             };
             if is_ignored {
@@ -602,8 +602,8 @@ impl PacketProtector {
         }
 
         let socket = self.sockets.get(arrival.socket);
-        if seal.receiver() != 0
-            && !socket.is_some_and(|socket| socket.receivers.contains(&seal.receiver()))
+        if seal.receiver_hash() != 0
+            && !socket.is_some_and(|socket| socket.receivers.contains(&seal.receiver_hash()))
         {
             guard!("seal-other-receiver");
             return refuse(&mut self.counters.packets_refused_other_receiver);
@@ -616,7 +616,7 @@ impl PacketProtector {
             Purpose::Request | Purpose::Reply | Purpose::Refusal
         );
         if is_client_purpose != name.client.is_some()
-            || (!seal.has(CHALLENGE | PROOF) && !name.purpose.covers(*kind))
+            || (!seal.has_flag(CHALLENGE | PROOF) && !name.purpose.covers(*kind))
         {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
         }
@@ -640,7 +640,7 @@ impl PacketProtector {
         if !needs_token {
             return true;
         }
-        let Some(issuer) = &mut self.issuer else {
+        let Some(issuer) = &mut self.token_issuer else {
             return true;
         };
 
@@ -667,10 +667,10 @@ impl PacketProtector {
         // that address from the first seal that confirms it.
         let is_member_message =
             matches!(sealed.name.purpose, Purpose::Members | Purpose::Aggregation);
-        if is_member_message && seal.receiver() == 0 && !seal.has(CHALLENGE | PROOF) {
+        if is_member_message && seal.receiver_hash() == 0 && !seal.has_flag(CHALLENGE | PROOF) {
             if stream.source.is_none()
                 && seal.token() == fingerprint(from)
-                && sealed.passes(stream.gate)
+                && sealed.has_valid_gate_tag(stream.gate)
             {
                 stream.source = Some(from);
             }
@@ -684,7 +684,7 @@ impl PacketProtector {
         // Challenging again makes the client resend it.
         let is_overtaken = guard!(
             "seal-forwarded-before-proof",
-            sealed.forwarded.is_some() && seal.number() < stream.proved_at
+            sealed.forwarded.is_some() && seal.number() < stream.proof_number
         );
         if !is_overtaken && !stream.window.is_new(seal.number().into()) {
             guard!("seal-replay");
@@ -699,7 +699,7 @@ impl PacketProtector {
         // A gateway or router has no traffic key, so it only checks the gate tag.
         let opened = match &stream.traffic {
             Some(traffic) => sealed.open(traffic, packet),
-            None if sealed.passes(stream.gate) => Some(0..packet.len()),
+            None if sealed.has_valid_gate_tag(stream.gate) => Some(0..packet.len()),
             None => None,
         };
         let Some(range) = opened else {
@@ -737,11 +737,11 @@ impl PacketProtector {
         else {
             return refuse(&mut self.counters.packets_refused_unknown_key);
         };
-        if !sealed.passes(gate) {
+        if !sealed.has_valid_gate_tag(gate) {
             return refuse(&mut self.counters.packets_refused_forged);
         }
 
-        if seal.has(PROOF) && !self.challenges.is_proof(now, seal) {
+        if seal.has_flag(PROOF) && !self.challenges.is_valid_proof(now, seal) {
             guard!("seal-invalid-proof");
             return refuse(&mut self.counters.packets_refused_unproved);
         }
@@ -750,12 +750,12 @@ impl PacketProtector {
             return refuse(&mut self.counters.packets_refused_copies);
         }
 
-        let demands_proof = seal.has(PROOF) || name.purpose.demands_proof(*kind);
+        let demands_proof = seal.has_flag(PROOF) || name.purpose.requires_proof(*kind);
         let may_be_replay = demands_proof && !self.windows.is_fresh(now, seal.salt());
         if !may_answer
             || guard!(
                 "seal-unproved-salt",
-                may_be_replay && !seal.has(CHALLENGE | PROOF)
+                may_be_replay && !seal.has_flag(CHALLENGE | PROOF)
             )
         {
             return self.refuse_unproved(arrival, sealed, may_answer);
@@ -763,14 +763,14 @@ impl PacketProtector {
 
         // Cache the derived key, so that replays can't make us derive it over and over.
         let salt_id = seal.salt_id();
-        let cached_key = self.attempts.key(seal.salt_id());
+        let cached_key = self.attempts.cached_key_mut(seal.salt_id());
         if cached_key
             .as_ref()
             .is_none_or(|(cached_id, _)| *cached_id != salt_id)
         {
             *cached_key = rule
                 .root(*name)
-                .map(|root| (salt_id, Traffic::new(&root, seal.salt())));
+                .map(|root| (salt_id, TrafficKey::new(&root, seal.salt())));
             if cached_key.is_some() {
                 self.counters.keys_derived += 1;
             }
@@ -786,7 +786,7 @@ impl PacketProtector {
 
         // A challenge from an unproved sender is answered, but gets no replay window. A proof gets
         // a window that excludes everything sealed before it.
-        if !may_be_replay || seal.has(PROOF) {
+        if !may_be_replay || seal.has_flag(PROOF) {
             let take_keys = || (gate, cached_key.take().map(|(_, traffic)| traffic));
             if self.windows.insert(now, sealed, take_keys, may_be_replay) {
                 return Some(range);
@@ -831,12 +831,12 @@ impl PacketProtector {
             .get(arrival.socket)
             .map_or(1, |socket| socket.audience);
         let price = (audience * CHALLENGE_LEN).div_ceil(AMPLIFICATION_MAX);
-        if attempt.affords(price)
+        if attempt.try_pay_for_challenge(price)
             && sealed
                 .forwarded
                 .is_none_or(|client| self.attempts.may_challenge(arrival.now, client.ip()))
         {
-            self.challenge(arrival, sealed);
+            self.queue_challenge(arrival, sealed);
         }
         refuse(&mut self.counters.packets_refused_unproved)
     }
@@ -850,7 +850,7 @@ fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
     };
     let is_short = if header.extensions.admin {
         // A request for the members must be padded, and addressed to a single node.
-        sealed.header_len == HEADER_LEN_MAX && sealed.seal.receiver() != 0
+        sealed.header_len == HEADER_LEN_MAX && sealed.seal.receiver_hash() != 0
     } else {
         header
             .extensions
@@ -862,7 +862,7 @@ fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
 
 /// Whether this is a request from the C implementation, possibly forwarded.
 fn is_plain_request(packet: &[u8]) -> bool {
-    let header_len = HEADER_LEN + forwarded(packet).map_or(0, |_| r2p2::FORWARDED_LEN);
+    let header_len = HEADER_LEN + forwarded_client(packet).map_or(0, |_| r2p2::FORWARDED_LEN);
     let has_plain_header = packet
         .get(1)
         .is_some_and(|len| *len == 8 || usize::from(*len) == header_len);
@@ -872,15 +872,15 @@ fn is_plain_request(packet: &[u8]) -> bool {
             .is_some_and(|kind| kind >> 4 == MessageType::Request as u8)
 }
 
-const CONTROL_MAX: usize = 1024;
+const CONTROL_QUEUE_MAX: usize = 1024;
 /// Lifetime of a challenge value. Proofs may also echo the previous one.
-const PERIOD: WallTime = 10 * SECOND;
+const CHALLENGE_PERIOD: WallTime = 10 * SECOND;
 /// Resends per request. A gateway and a node may each challenge it, and a fast client clock causes
 /// a third challenge.
 const RETRANSMISSIONS_MAX: u8 = 3;
 /// Header of challenges and proofs. They are typed as ACKs so that processes unaware of them ignore
 /// them.
-const HEADER: [u8; HEADER_LEN] = [
+const CONTROL_HEADER: [u8; HEADER_LEN] = [
     MAGIC,
     8,
     (MessageType::Ack as u8) << 4 | 1,
@@ -915,44 +915,47 @@ enum Message {
 #[derive(Debug)]
 struct Challenges {
     key: GateKey,
-    latest: WallTime,
+    latest_time: WallTime,
     /// Times the clock has stepped back. Mixed into each value so that old proofs can't become
     /// valid again.
-    setbacks: u64,
+    clock_setbacks: u64,
 }
 
 impl Challenges {
     fn new(seed: &Secret) -> Self {
         Self {
             key: GateKey(seed.expand(&[b"challenges"])),
-            latest: 0,
-            setbacks: 0,
+            latest_time: 0,
+            clock_setbacks: 0,
         }
     }
 
     fn observe_clock(&mut self, now: WallTime) {
-        if guard!("seal-clock-set-back", now + CLOCK_TOLERANCE < self.latest) {
-            self.setbacks += 1;
-            self.latest = now;
+        if guard!(
+            "seal-clock-set-back",
+            now + CLOCK_TOLERANCE < self.latest_time
+        ) {
+            self.clock_setbacks += 1;
+            self.latest_time = now;
         } else {
-            self.latest = now.max(self.latest);
+            self.latest_time = now.max(self.latest_time);
         }
     }
 
     /// Returns the value that the owner of `salt` must echo during the current period.
     fn value(&self, now: WallTime, salt: Salt) -> u64 {
         let mut bytes = [0; 16 + Salt::LEN];
-        bytes[..8].copy_from_slice(&(now / PERIOD).to_be_bytes());
-        bytes[8..16].copy_from_slice(&self.setbacks.to_be_bytes());
+        bytes[..8].copy_from_slice(&(now / CHALLENGE_PERIOD).to_be_bytes());
+        bytes[8..16].copy_from_slice(&self.clock_setbacks.to_be_bytes());
         bytes[16..].copy_from_slice(&salt.0);
         self.key.tag(&bytes)
     }
 
     /// Whether `seal` echoes the challenge value of this period or the previous one.
-    fn is_proof(&self, now: WallTime, seal: &Seal) -> bool {
+    fn is_valid_proof(&self, now: WallTime, seal: &Seal) -> bool {
         // A salt from the future would look fresh after a restart.
         !seal.salt().is_from_the_future(now)
-            && [now, now.saturating_sub(PERIOD)]
+            && [now, now.saturating_sub(CHALLENGE_PERIOD)]
                 .iter()
                 .any(|time| self.value(*time, seal.salt()) == seal.token())
     }
@@ -961,7 +964,7 @@ impl Challenges {
 impl PacketProtector {
     /// Returns whether [`Self::poll_control`] has pending packets.
     pub fn has_control(&self) -> bool {
-        !self.control.is_empty()
+        !self.control_queue.is_empty()
     }
 
     /// Returns the next challenge, proof or retransmission to send, with its socket index and
@@ -972,7 +975,7 @@ impl PacketProtector {
                 socket,
                 to,
                 message,
-            } = self.control.pop_front()?;
+            } = self.control_queue.pop_front()?;
             let sealed = match message {
                 Message::Challenge(name, seal) => self.seal_challenge(batch, to, name, &seal),
                 Message::Proof(purpose, token) => {
@@ -982,7 +985,7 @@ impl PacketProtector {
                         ..Options::default()
                     };
                     self.sealer_towards(purpose)
-                        .and_then(|sealer| sealer.seal(batch, &HEADER, options))
+                        .and_then(|sealer| sealer.seal(batch, &CONTROL_HEADER, options))
                 }
                 Message::Announcement => self.seal_announcement(batch),
                 Message::Request(packet, retransmission) => {
@@ -996,7 +999,7 @@ impl PacketProtector {
     }
 
     /// Asks the sender to prove that it's live and reachable at its address.
-    fn challenge(&mut self, Arrival { socket, from, .. }: Arrival, sealed: &Sealed) {
+    fn queue_challenge(&mut self, Arrival { socket, from, .. }: Arrival, sealed: &Sealed) {
         self.push_control(
             socket,
             sealed.forwarded.unwrap_or(from),
@@ -1015,7 +1018,7 @@ impl PacketProtector {
         let number = refused.number();
         let value = self.challenges.value(batch.now, refused.salt());
         let packet = [
-            &HEADER[..],
+            &CONTROL_HEADER[..],
             &refused.salt().0,
             &number.to_be_bytes(),
             &value.to_be_bytes(),
@@ -1024,7 +1027,7 @@ impl PacketProtector {
         let packet = packet.concat();
 
         let token = self
-            .issuer
+            .token_issuer
             .as_mut()
             .map_or(0, |issuer| issuer.issue(batch.now, name.number(), to));
         let options = Options {
@@ -1064,12 +1067,12 @@ impl PacketProtector {
         let challenger_time = rest.try_get_u64().ok()?;
 
         let refused = self
-            .recent
+            .recent_requests
             .iter()
             .rfind(|recent| recent.sealed_as == (salt, number))
             .cloned();
         let sealer = self.sealer_towards(purpose)?;
-        if sealer.last().0 == salt {
+        if sealer.last_sealed().0 == salt {
             sealer.compare_clock(challenger_time);
             self.counters.challenges_answered += 1;
             self.push_control(socket, from, Message::Proof(purpose, value));
@@ -1082,13 +1085,13 @@ impl PacketProtector {
         }
 
         if matches!(purpose, Purpose::Reply | Purpose::Roles) {
-            *self.token(socket, from) = sealed.seal.token();
+            *self.token_mut(socket, from) = sealed.seal.token();
         }
-        self.unsure_since = Some(arrival.now);
+        self.last_challenged_at = Some(arrival.now);
 
         let refused = refused?;
         if refused.retransmission >= RETRANSMISSIONS_MAX
-            || arrival.now.abs_diff(refused.sent) >= RETRANSMITTABLE_FOR
+            || arrival.now.abs_diff(refused.sent_at) >= RESEND_MAX_AGE
         {
             return None;
         }
@@ -1111,7 +1114,7 @@ impl PacketProtector {
     /// Queues a control packet on the socket that answers for `socket`, or drops it if the queue is
     /// full.
     fn push_control(&mut self, socket: usize, to: Address, message: Message) {
-        if self.control.len() >= CONTROL_MAX {
+        if self.control_queue.len() >= CONTROL_QUEUE_MAX {
             self.counters.control_dropped_full += 1;
             return;
         }
@@ -1121,7 +1124,7 @@ impl PacketProtector {
             .sockets
             .get(socket)
             .map_or(socket, |socket| socket.answers);
-        self.control.push_back(Control {
+        self.control_queue.push_back(Control {
             socket,
             to,
             message,

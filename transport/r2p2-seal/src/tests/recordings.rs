@@ -92,7 +92,7 @@ fn a_running_client_proves_itself_to_a_restarted_node() {
 
 /// A new client is served even if the node has only just started.
 #[test]
-fn the_first_question_of_a_client_is_retransmitted_by_its_protector() {
+fn the_first_query_of_a_client_is_retransmitted_by_its_protector() {
     for (now, needs_proof) in [(START + SECOND / 2, true), (NOW, false)] {
         let mut node = node(1, 1, START);
         let admin = Extensions {

@@ -455,7 +455,7 @@ fn a_resumed_snapshot_repeats_no_key_stream() {
 }
 
 #[test]
-fn a_client_opens_messages_of_the_service() {
+fn a_client_opens_events() {
     let extensions = Extensions {
         key: ClientKey::of_reply(1 << 28 | 5),
         ..Extensions::default()

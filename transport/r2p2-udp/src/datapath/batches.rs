@@ -173,9 +173,9 @@ impl ReceiveBatch {
             bytes,
         } = received;
         let start = self.used;
-        self.spare(bytes.len())[..bytes.len()].copy_from_slice(bytes);
+        self.spare_mut(bytes.len())[..bytes.len()].copy_from_slice(bytes);
         self.used += bytes.len();
-        self.record(socket, from, arrived, start..self.used);
+        self.push_from_arena(socket, from, arrived, start..self.used);
     }
 
     /// Calls `open` on each datagram from index `first` on. The callback may modify the bytes, and
@@ -218,7 +218,7 @@ impl ReceiveBatch {
 
     /// Returns the arena's unused tail, grown to at least `bytes`.
     #[inline]
-    pub(crate) fn spare(&mut self, bytes: usize) -> &mut [u8] {
+    pub(crate) fn spare_mut(&mut self, bytes: usize) -> &mut [u8] {
         let required_len = self.used + bytes;
         if self.arena.len() < required_len {
             // Not `resize`, which would touch every page and make it resident.
@@ -247,7 +247,7 @@ impl ReceiveBatch {
         destination
     }
 
-    pub(crate) fn record(
+    pub(crate) fn push_from_arena(
         &mut self,
         socket: SocketId,
         from: Address,
@@ -415,11 +415,11 @@ mod tests {
         batch.push(A, address(1), b"one");
         for (i, len) in [(2, COMPACT_MAX), (3, COMPACT_MAX + 1), (4, 0), (5, 2)] {
             let start = batch.used() + 100;
-            batch.spare(100 + len)[100..100 + len].fill(i);
+            batch.spare_mut(100 + len)[100..100 + len].fill(i);
             let at = batch.keep(start, len);
             assert_eq!(at == start, len > COMPACT_MAX, "{len}");
             assert_eq!(batch.used(), at + len);
-            batch.record(B, address(i.into()), None, at..at + len);
+            batch.push_from_arena(B, address(i.into()), None, at..at + len);
         }
 
         batch.push(A, address(6), b"six");

@@ -18,25 +18,25 @@ const BUSY_WAITS: u32 = 8;
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
     fires_at: Option<Instant>,
-    last_wait: Instant,
+    last_wait_at: Instant,
     busy_waits: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Limit {
+pub(super) enum DeadlinePlan {
     Timeout,
     /// The caller must set the alarm to the deadline.
     NewAlarm,
     /// The alarm is already set to fire by the deadline.
-    OldAlarm,
+    ExistingAlarm,
 }
 
 impl Alarm {
     /// Decides how to enforce the `deadline` of a wait that starts `now`. The deadline must be in
     /// the future.
-    pub(super) fn plan(&mut self, now: Instant, deadline: Instant) -> Limit {
-        let is_busy = now.since(self.last_wait) <= BUSY_GAP;
-        self.last_wait = now;
+    pub(super) fn plan(&mut self, now: Instant, deadline: Instant) -> DeadlinePlan {
+        let is_busy = now.since(self.last_wait_at) <= BUSY_GAP;
+        self.last_wait_at = now;
         self.busy_waits = if is_busy {
             self.busy_waits.saturating_add(1)
         } else {
@@ -51,12 +51,12 @@ impl Alarm {
         let is_deadline_distant = deadline > now + BUSY_GAP;
 
         if fires_by_deadline && !fires_too_soon {
-            Limit::OldAlarm
+            DeadlinePlan::ExistingAlarm
         } else if is_deadline_distant && (fires_too_soon || self.busy_waits >= BUSY_WAITS) {
             self.fires_at = Some(deadline);
-            Limit::NewAlarm
+            DeadlinePlan::NewAlarm
         } else {
-            Limit::Timeout
+            DeadlinePlan::Timeout
         }
     }
 
@@ -85,8 +85,8 @@ mod tests {
                 .filter(|wait| alarm.plan(at(wait * gap), at(wait * gap + 1000)) == wanted)
                 .count()
         };
-        assert_eq!(count(500, Limit::Timeout), 1000);
-        assert!(count(50, Limit::OldAlarm) > 900);
+        assert_eq!(count(500, DeadlinePlan::Timeout), 1000);
+        assert!(count(50, DeadlinePlan::ExistingAlarm) > 900);
     }
 
     proptest! {
@@ -100,9 +100,9 @@ mod tests {
             for (gap, timeout) in waits {
                 now += gap;
                 match alarm.plan(at(now), at(now + timeout)) {
-                    Limit::Timeout => {}
-                    Limit::NewAlarm => set = now + timeout,
-                    Limit::OldAlarm => prop_assert!(now < set && set <= now + timeout),
+                    DeadlinePlan::Timeout => {}
+                    DeadlinePlan::NewAlarm => set = now + timeout,
+                    DeadlinePlan::ExistingAlarm => prop_assert!(now < set && set <= now + timeout),
                 }
             }
         }

@@ -120,7 +120,7 @@ impl Linux {
     /// Like [`Datapath::defer`], for a watched descriptor.
     pub fn defer_watched(&mut self, watched: Watched, fd: BorrowedFd<'_>, deferred: bool) {
         self.poller
-            .ignore(watched.0, fd, deferred && self.spin.is_paused());
+            .set_ignored(watched.0, fd, deferred && self.spin.is_paused());
     }
 
     /// Like [`Datapath::wait`], but calls `peek` with the current time before each spin so that it
@@ -141,7 +141,7 @@ impl Linux {
         if !self.spin.is_paused() {
             let waited = self.clock.now().since(start);
             let got_event = wake != Wake::Deadline;
-            self.spin.learn(waited, got_event);
+            self.spin.adapt(waited, got_event);
         }
         Ok(wake)
     }
@@ -159,7 +159,7 @@ impl Linux {
         loop {
             let peeked = peek(now);
             if peeked == Peek::Ready {
-                return Ok(if self.sleeper.take() {
+                return Ok(if self.sleeper.take_wake_up() {
                     Wake::Woken
                 } else {
                     Wake::Readable
@@ -169,13 +169,13 @@ impl Linux {
                 break;
             }
 
-            if self.sleeper.take() {
-                self.poller.forget();
+            if self.sleeper.take_wake_up() {
+                self.poller.mark_all_readable();
                 return Ok(Wake::Woken);
             }
             if peeked == Peek::Poll {
                 match self.poller.poll() {
-                    Ok(true) => return Ok(self.awake()),
+                    Ok(true) => return Ok(self.finish_wait()),
                     Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
                     Ok(false) | Err(_) => {}
                 }
@@ -185,16 +185,16 @@ impl Linux {
         }
 
         if !self.sleeper.fall_asleep() {
-            self.poller.forget();
+            self.poller.mark_all_readable();
             return Ok(Wake::Woken);
         }
         match self.poller.wait(self.clock, now, deadline) {
-            Ok(true) => Ok(self.awake()),
-            Ok(false) if self.sleeper.awake(false) => Ok(Wake::Woken),
+            Ok(true) => Ok(self.finish_wait()),
+            Ok(false) if self.sleeper.end_sleep(false) => Ok(Wake::Woken),
             Ok(false) => Ok(Wake::Deadline),
             Err(error) => {
-                self.sleeper.awake(false);
-                self.poller.forget();
+                self.sleeper.end_sleep(false);
+                self.poller.mark_all_readable();
                 // A signal handler may have queued work.
                 if error.kind() == io::ErrorKind::Interrupted {
                     Ok(Wake::Woken)
@@ -207,10 +207,10 @@ impl Linux {
 
     /// Marks the thread as awake after a poll found an event, and returns whether the waker or a
     /// socket caused it.
-    fn awake(&self) -> Wake {
+    fn finish_wait(&self) -> Wake {
         let waker_index = self.sockets.all().len();
         let is_waker_readable = self.poller.readable(waker_index);
-        if self.sleeper.awake(is_waker_readable) {
+        if self.sleeper.end_sleep(is_waker_readable) {
             Wake::Woken
         } else {
             Wake::Readable
@@ -234,7 +234,7 @@ impl Datapath for Linux {
         while consumed < budget {
             let offered = (budget - consumed).min(self.buffer_counts[id.0]);
             let start = batch.used();
-            let buffers = batch.spare(offered * sys::BUFFER_LEN);
+            let buffers = batch.spare_mut(offered * sys::BUFFER_LEN);
             if let Err(error) = sys::receive(socket.fd(), buffers, offered, &mut self.metas) {
                 match error.raw_os_error() {
                     Some(libc::EAGAIN) => break,
@@ -285,8 +285,8 @@ impl Datapath for Linux {
                     continue;
                 }
 
-                let arrived =
-                    arrived.and_then(|timestamp| monotonic(timestamp, time, self.drained_at[id.0]));
+                let arrived = arrived
+                    .and_then(|timestamp| to_monotonic(timestamp, time, self.drained_at[id.0]));
                 let offset = batch.keep(start + i * sys::BUFFER_LEN, len);
                 for datagram in segments(len, segment) {
                     consumed += 1;
@@ -296,7 +296,7 @@ impl Datapath for Linux {
                     }
                     received += 1;
                     bytes += datagram.len();
-                    batch.record(
+                    batch.push_from_arena(
                         id,
                         from,
                         arrived,
@@ -355,7 +355,7 @@ impl Datapath for Linux {
 
     /// A no-op while spinning, because receiving then needs no wake-up.
     fn defer(&mut self, socket: SocketId, deferred: bool) {
-        self.poller.ignore(
+        self.poller.set_ignored(
             socket.0,
             self.sockets.all()[socket.0].fd(),
             deferred && self.spin.is_paused(),
@@ -378,7 +378,7 @@ impl Datapath for Linux {
 ///
 /// Returns `None` if the timestamp is long before the socket was last drained, which means that the
 /// wall clock jumped or differs from the kernel's.
-fn monotonic(arrived: u64, time: ReadTime, drained_at: Instant) -> Option<Instant> {
+fn to_monotonic(arrived: u64, time: ReadTime, drained_at: Instant) -> Option<Instant> {
     let ReadTime { now, unix_micros } = time;
 
     // This runs for every datagram, and using `Duration` would triple its cost.

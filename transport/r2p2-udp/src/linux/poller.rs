@@ -5,11 +5,11 @@ use std::time::Duration;
 use libc::epoll_event;
 use r2p2::Instant;
 
-use super::alarm::{Alarm, Limit};
+use super::alarm::{Alarm, DeadlinePlan};
 use super::sys;
 use crate::Clock;
 
-const TIMER: u64 = u64::MAX;
+const TIMER_TOKEN: u64 = u64::MAX;
 /// The kernel's default timer slack.
 const LATENESS_MAX: Duration = Duration::from_micros(50);
 
@@ -41,7 +41,7 @@ impl Poller {
             epoll: sys::epoll()?,
             events: vec![epoll_event {
                 events: 0,
-                u64: TIMER,
+                u64: TIMER_TOKEN,
             }],
             readable: Vec::new(),
             ignored: Vec::new(),
@@ -66,7 +66,7 @@ impl Poller {
 
     /// Sets whether waits ignore `fd`. A failure only affects when waits end, because the caller
     /// reads every socket afterwards anyway.
-    pub(super) fn ignore(&mut self, index: usize, fd: BorrowedFd<'_>, ignored: bool) {
+    pub(super) fn set_ignored(&mut self, index: usize, fd: BorrowedFd<'_>, ignored: bool) {
         if self.ignored[index] == ignored {
             return;
         }
@@ -98,7 +98,9 @@ impl Poller {
     ) -> io::Result<bool> {
         loop {
             let timeout = match deadline {
-                Some(deadline) if deadline > now && self.alarm_covers(clock, now, deadline) => None,
+                Some(deadline) if deadline > now && self.try_use_alarm(clock, now, deadline) => {
+                    None
+                }
                 Some(deadline) => Some(deadline.since(now)),
                 None => None,
             };
@@ -112,11 +114,11 @@ impl Poller {
 
     /// Sets the alarm if that's cheaper than a timeout, and returns whether it will fire by
     /// `deadline`.
-    fn alarm_covers(&mut self, clock: Clock, now: Instant, deadline: Instant) -> bool {
+    fn try_use_alarm(&mut self, clock: Clock, now: Instant, deadline: Instant) -> bool {
         match self.alarm.plan(now, deadline) {
-            Limit::Timeout => false,
-            Limit::OldAlarm => true,
-            Limit::NewAlarm => {
+            DeadlinePlan::Timeout => false,
+            DeadlinePlan::ExistingAlarm => true,
+            DeadlinePlan::NewAlarm => {
                 // A sandbox may forbid timers, or we may be out of descriptors.
                 let is_set = self.set_timer(deadline.since(now)).is_ok();
                 // If we were preempted, the timer is late and later waits can't rely on it.
@@ -131,7 +133,9 @@ impl Poller {
     fn set_timer(&mut self, after: Duration) -> io::Result<()> {
         let timer = match &self.timer {
             Some(timer) => timer,
-            None => self.timer.insert(sys::timer(self.epoll.as_fd(), TIMER)?),
+            None => self
+                .timer
+                .insert(sys::create_timer(self.epoll.as_fd(), TIMER_TOKEN)?),
         };
         sys::set_timer(timer.as_fd(), after)
     }
@@ -144,7 +148,7 @@ impl Poller {
         let mut is_readable = false;
         for event in &self.events[..ready] {
             match event.u64 {
-                TIMER => self.alarm.clear(),
+                TIMER_TOKEN => self.alarm.clear(),
                 index => {
                     self.readable[index as usize] = true;
                     is_readable = true;
@@ -166,7 +170,7 @@ impl Poller {
         self.readable[index]
     }
 
-    pub(super) fn forget(&mut self) {
+    pub(super) fn mark_all_readable(&mut self) {
         self.readable.fill(true);
     }
 }
@@ -181,7 +185,7 @@ mod tests {
         let mut poller = Poller::new(std::iter::empty()).unwrap();
         for deadline_ms in [2, 6] {
             let now = clock.now();
-            assert!((0..20).any(|_| poller.alarm_covers(
+            assert!((0..20).any(|_| poller.try_use_alarm(
                 clock,
                 now,
                 now + Duration::from_millis(2)

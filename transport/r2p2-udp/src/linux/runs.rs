@@ -16,7 +16,7 @@ pub(super) const WINDOW: usize = u64::BITS as usize;
 /// A set of indexes into a window.
 pub(super) type Mask = u64;
 
-pub(super) fn all_of(len: usize) -> Mask {
+pub(super) fn full_mask(len: usize) -> Mask {
     assert!(len <= WINDOW, "a window has at most WINDOW datagrams");
     Mask::MAX.checked_shr((WINDOW - len) as u32).unwrap_or(0)
 }
@@ -164,7 +164,7 @@ mod tests {
     fn grouped(window: &[Outgoing], mask: Mask, alone: Mask, segment_max: usize) -> Runs<'_> {
         let mut runs = Runs::new(window);
         // Regrouping must discard the previous runs.
-        runs.group(all_of(window.len()), 0, DATAGRAM_MAX);
+        runs.group(full_mask(window.len()), 0, DATAGRAM_MAX);
         runs.group(mask, alone, segment_max);
         runs
     }
@@ -263,7 +263,7 @@ mod tests {
     }
 
     fn all(window: &[Outgoing]) -> Mask {
-        all_of(window.len())
+        full_mask(window.len())
     }
 
     fn datagram(to: u16, len: usize) -> Outgoing {

@@ -3,7 +3,7 @@ use std::net::IpAddr;
 
 use r2p2::{Address, Instant};
 
-use super::runs::{Mask, Run, Runs, WINDOW, all_of};
+use super::runs::{Mask, Run, Runs, WINDOW, full_mask};
 use super::socket::LinuxSocket;
 use super::sys;
 use crate::Clock;
@@ -57,13 +57,13 @@ trait Backend {
     /// Returns `false` once the time limit has passed.
     fn wait_writable(&mut self, socket: SocketId) -> bool;
 
-    fn count(&mut self, socket: SocketId, outcome: Sent);
+    fn count(&mut self, socket: SocketId, outcome: SendOutcome);
 
     fn report_send_error(&mut self, _: SocketId, _: Address, _: &io::Error) {}
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Sent {
+enum SendOutcome {
     Transmitted {
         datagrams: usize,
         bytes: usize,
@@ -102,7 +102,7 @@ fn transmit_window(
     window: &[Outgoing],
     backend: &mut impl Backend,
 ) -> io::Result<()> {
-    let mut unsent = all_of(window.len());
+    let mut unsent = full_mask(window.len());
     // Datagrams from rejected runs, to be sent individually.
     let mut alone = 0;
     // The new `segment_max`, if sending them individually works.
@@ -117,20 +117,20 @@ fn transmit_window(
                 assert!(sent > 0, "sendmmsg sends at least one message or fails");
                 unsent &= !count_transmitted(socket, &runs, sent, backend);
                 if let Some(segment_max) = suspected_max.take() {
-                    backend.count(socket, Sent::RunRejected { segment_max });
+                    backend.count(socket, SendOutcome::RunRejected { segment_max });
                 }
             }
             Err(error) => {
                 let Some(run) = runs.iter().next() else {
                     return Err(error);
                 };
-                match SendError::of(&error) {
+                match SendError::classify(&error) {
                     SendError::Interrupted => {}
                     SendError::Full => {
                         if !backend.wait_writable(socket) {
                             backend.count(
                                 socket,
-                                Sent::Dropped {
+                                SendOutcome::Dropped {
                                     datagrams: run.len(),
                                 },
                             );
@@ -141,7 +141,7 @@ fn transmit_window(
                     SendError::Destination {
                         maybe_earlier: true,
                     } if retried_run != run.mask => {
-                        backend.count(socket, Sent::Error);
+                        backend.count(socket, SendOutcome::Error);
                         retried_run = run.mask;
                     }
                     SendError::Destination { .. } if run.len() > 1 => {
@@ -150,7 +150,7 @@ fn transmit_window(
                     }
                     SendError::Destination { .. } => {
                         backend.report_send_error(socket, run.first().to, &error);
-                        backend.count(socket, Sent::Error);
+                        backend.count(socket, SendOutcome::Error);
                         unsent &= !run.mask;
                         suspected_max = None;
                     }
@@ -182,7 +182,7 @@ fn count_transmitted(
 
     backend.count(
         socket,
-        Sent::Transmitted {
+        SendOutcome::Transmitted {
             datagrams,
             bytes,
             buffers: sent,
@@ -216,7 +216,7 @@ enum SendError {
 }
 
 impl SendError {
-    fn of(error: &io::Error) -> Self {
+    fn classify(error: &io::Error) -> Self {
         match error.raw_os_error() {
             Some(libc::EINTR) => Self::Interrupted,
             Some(libc::EAGAIN) => Self::Full,
@@ -273,11 +273,11 @@ impl Backend for Kernel<'_> {
             .report_send_error(self.sockets.clock.now(), to, error);
     }
 
-    fn count(&mut self, socket: SocketId, outcome: Sent) {
+    fn count(&mut self, socket: SocketId, outcome: SendOutcome) {
         let socket = &self.sockets.all[socket.0];
         let counters = socket.plain().counters();
         match outcome {
-            Sent::Transmitted {
+            SendOutcome::Transmitted {
                 datagrams,
                 bytes,
                 buffers,
@@ -286,11 +286,11 @@ impl Backend for Kernel<'_> {
                 counters.transmitted_bytes.add(bytes);
                 counters.transmitted_buffers.add(buffers);
             }
-            Sent::Dropped { datagrams } => {
+            SendOutcome::Dropped { datagrams } => {
                 counters.datagrams_dropped_send_buffer_full.add(datagrams)
             }
-            Sent::Error => counters.transmit_errors.add(1),
-            Sent::RunRejected { segment_max } => {
+            SendOutcome::Error => counters.transmit_errors.add(1),
+            SendOutcome::RunRejected { segment_max } => {
                 counters.runs_split.add(1);
                 socket.lower_segment_max(segment_max);
             }
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_without_room_is_dropped_completely() {
+    fn a_run_without_buffer_space_is_dropped_completely() {
         let mut script = Script::with_runs([Err(libc::EAGAIN)]);
         transmit_all(&batch(&[(A, 3), (B, 2)]), &mut script).expect("the socket is usable");
         assert_eq!((script.sent, script.dropped), (vec![3, 4], 3));
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_room_has_a_time_limit() {
+    fn waiting_for_buffer_space_has_a_time_limit() {
         let open = |_| {
             LinuxSocket::new(
                 UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(),
@@ -541,16 +541,16 @@ mod tests {
             may_wait
         }
 
-        fn count(&mut self, _: SocketId, what: Sent) {
+        fn count(&mut self, _: SocketId, what: SendOutcome) {
             match what {
-                Sent::Transmitted {
+                SendOutcome::Transmitted {
                     datagrams, bytes, ..
                 } => {
                     self.counted = (self.counted.0 + datagrams, self.counted.1 + bytes);
                 }
-                Sent::Dropped { datagrams } => self.dropped += datagrams,
-                Sent::Error => self.errors += 1,
-                Sent::RunRejected { segment_max } => self.segment_max = segment_max,
+                SendOutcome::Dropped { datagrams } => self.dropped += datagrams,
+                SendOutcome::Error => self.errors += 1,
+                SendOutcome::RunRejected { segment_max } => self.segment_max = segment_max,
             }
         }
     }

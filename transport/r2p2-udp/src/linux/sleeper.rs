@@ -49,7 +49,7 @@ impl Sleeper {
         self.shared.event.as_fd()
     }
 
-    pub(super) fn take(&self) -> bool {
+    pub(super) fn take_wake_up(&self) -> bool {
         self.shared.state.take()
     }
 
@@ -59,7 +59,7 @@ impl Sleeper {
 
     /// Ends the sleep and returns whether the waker was used. `readable` is the eventfd's
     /// readiness.
-    pub(super) fn awake(&self, readable: bool) -> bool {
+    pub(super) fn end_sleep(&self, readable: bool) -> bool {
         let notified = self.shared.state.take();
         if readable {
             // If the notifier's write lands after this, a later wait wakes spuriously once.
@@ -78,12 +78,12 @@ mod tests {
         let sleeper = Sleeper::new().expect("an eventfd can be created");
         assert!(sleeper.fall_asleep());
         assert!(sleeper.shared.state.notify());
-        assert!(sleeper.awake(false), "notified before the write");
+        assert!(sleeper.end_sleep(false), "notified before the write");
         let _ = (&sleeper.shared.event).write(&1_u64.to_ne_bytes());
         assert!(sleeper.fall_asleep());
-        assert!(sleeper.awake(true));
+        assert!(sleeper.end_sleep(true));
         assert!(sleeper.fall_asleep());
-        assert!(!sleeper.awake(false));
+        assert!(!sleeper.end_sleep(false));
         assert!(
             (&sleeper.shared.event).read(&mut [0; 8]).is_err(),
             "the event was read"

@@ -36,7 +36,7 @@ impl Spin {
 
         if now >= self.contention.check_at {
             let schedstat = self.schedstat.get_or_insert_with(SchedStat::of_this_thread);
-            self.contention.check(now, schedstat.waited());
+            self.contention.check(now, schedstat.run_queue_time());
         }
         if self.contention.paused {
             Duration::ZERO
@@ -51,7 +51,7 @@ impl Spin {
 
     /// Adapts the spin time to a finished wait: restores the maximum if that would have caught the
     /// event, and otherwise halves it if the wait outlasted the spin.
-    pub(super) fn learn(&mut self, waited: Duration, had_event: bool) {
+    pub(super) fn adapt(&mut self, waited: Duration, had_event: bool) {
         if had_event && waited <= self.max {
             self.current = self.max;
         } else if waited > self.current {
@@ -60,9 +60,9 @@ impl Spin {
     }
 }
 
-const TRIAL: Duration = Duration::from_millis(10);
+const TRIAL_PERIOD: Duration = Duration::from_millis(10);
 /// Spinning pauses if over `1 / CONTENDED` of a trial was spent in the run queue.
-const CONTENDED: u32 = 5;
+const CONTENTION_DIVISOR: u32 = 5;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Pauses spinning while threads compete for cores.
@@ -71,7 +71,7 @@ struct Contention {
     paused: bool,
     check_at: Instant,
     /// Length of the next pause, which doubles while contention lasts.
-    pause: Duration,
+    next_pause: Duration,
     trial_start: Instant,
     /// Total run queue time as of `trial_start`.
     waited_at_start: Duration,
@@ -82,7 +82,7 @@ impl Default for Contention {
         Self {
             paused: true,
             check_at: Instant::ZERO,
-            pause: TRIAL,
+            next_pause: TRIAL_PERIOD,
             trial_start: Instant::ZERO,
             waited_at_start: Duration::ZERO,
         }
@@ -95,19 +95,19 @@ impl Contention {
     fn check(&mut self, now: Instant, waited: Duration) {
         let waited_in_trial = waited.saturating_sub(self.waited_at_start);
         let is_contended =
-            !self.paused && waited_in_trial > now.since(self.trial_start) / CONTENDED;
+            !self.paused && waited_in_trial > now.since(self.trial_start) / CONTENTION_DIVISOR;
         if is_contended {
             self.paused = true;
-            self.check_at = now + self.pause;
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
+            self.check_at = now + self.next_pause;
+            self.next_pause = (self.next_pause * 2).min(PAUSE_MAX);
             return;
         }
 
         if !self.paused {
-            self.pause = TRIAL;
+            self.next_pause = TRIAL_PERIOD;
         }
         self.paused = false;
-        self.check_at = now + TRIAL;
+        self.check_at = now + TRIAL_PERIOD;
         self.trial_start = now;
         self.waited_at_start = waited;
     }
@@ -122,7 +122,7 @@ impl SchedStat {
     }
 
     /// Returns the total time in the run queue, or zero if unavailable.
-    fn waited(&self) -> Duration {
+    fn run_queue_time(&self) -> Duration {
         let mut text = [0; 80];
         let len = self
             .0
@@ -155,19 +155,19 @@ mod tests {
         let mut spin = Spin::new(SHORT);
         let start = Instant::ZERO;
         assert_eq!(spin.begin(start), SHORT);
-        spin.learn(LONG, true);
+        spin.adapt(LONG, true);
         assert_eq!(spin.begin(start), SHORT / 2);
-        spin.learn(Duration::from_micros(1), false);
+        spin.adapt(Duration::from_micros(1), false);
         assert_eq!(
             spin.begin(start),
             SHORT / 2,
             "a short wait until a deadline has no effect"
         );
         for _ in 0..100 {
-            spin.learn(LONG, false);
+            spin.adapt(LONG, false);
         }
         assert_eq!(spin.begin(start), Duration::ZERO);
-        spin.learn(SHORT, true);
+        spin.adapt(SHORT, true);
         assert_eq!(
             spin.begin(start),
             SHORT,
@@ -180,14 +180,14 @@ mod tests {
         for max in [Duration::ZERO, Duration::MAX] {
             let mut spin = Spin::new(max);
             for _ in 0..200 {
-                spin.learn(Duration::from_secs(60), false);
+                spin.adapt(Duration::from_secs(60), false);
             }
             assert_eq!(spin.begin(Instant::ZERO), max);
         }
     }
 
     #[test]
-    fn pauses_get_longer_while_threads_queue_for_processors() {
+    fn pauses_get_longer_while_threads_queue_for_cpus() {
         let mut contention = Contention::default();
         let mut now = Instant::ZERO;
         let mut waited = Duration::from_secs(7);
@@ -200,7 +200,7 @@ mod tests {
         let mut pauses = Vec::new();
         for _ in 0..9 {
             now = contention.check_at;
-            waited += TRIAL / CONTENDED + Duration::from_nanos(1);
+            waited += TRIAL_PERIOD / CONTENTION_DIVISOR + Duration::from_nanos(1);
             contention.check(now, waited);
             assert!(contention.paused);
             pauses.push(contention.check_at.since(now).as_millis());
@@ -212,12 +212,12 @@ mod tests {
         assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 640, 1000, 1000]);
 
         now = contention.check_at;
-        contention.check(now, waited + TRIAL / CONTENDED);
+        contention.check(now, waited + TRIAL_PERIOD / CONTENTION_DIVISOR);
         assert!(
             !contention.paused,
             "the time in the run queue is at the limit"
         );
-        assert_eq!(contention.pause, TRIAL);
+        assert_eq!(contention.next_pause, TRIAL_PERIOD);
     }
 
     #[test]
@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(run_queue_nanos(b"4100565 19007286 2\n"), Some(19_007_286));
         assert_eq!(run_queue_nanos(b""), None);
         let schedstat = SchedStat::of_this_thread();
-        assert!(schedstat.waited() <= schedstat.waited());
-        assert_eq!(SchedStat(None).waited(), Duration::ZERO);
+        assert!(schedstat.run_queue_time() <= schedstat.run_queue_time());
+        assert_eq!(SchedStat(None).run_queue_time(), Duration::ZERO);
     }
 }

@@ -38,7 +38,7 @@ fn a_stamp_from_before_the_last_read_or_from_the_future_is_not_believed() {
         now: at(10),
         unix_micros: 1_000_000_000,
     };
-    let arrival = |seconds: u64| monotonic(seconds * 1_000_000, time, at(7));
+    let arrival = |seconds: u64| to_monotonic(seconds * 1_000_000, time, at(7));
     assert_eq!(
         [998, 996, 1005].map(arrival),
         [Some(at(8)), None, Some(at(10))]

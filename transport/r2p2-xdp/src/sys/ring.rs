@@ -112,20 +112,20 @@ impl<T: Entry> Ring<T> {
 
     fn producer(&self) -> &AtomicU32 {
         // SAFETY: the index is aligned and inside the mapping, and both ends access it atomically.
-        unsafe { AtomicU32::from_ptr(self.at(self.offsets.producer)) }
+        unsafe { AtomicU32::from_ptr(self.pointer_at(self.offsets.producer)) }
     }
 
     fn consumer(&self) -> &AtomicU32 {
         // SAFETY: as for the producer.
-        unsafe { AtomicU32::from_ptr(self.at(self.offsets.consumer)) }
+        unsafe { AtomicU32::from_ptr(self.pointer_at(self.offsets.consumer)) }
     }
 
     fn entry(&self, index: u32) -> *mut T {
-        self.at::<T>(self.offsets.desc)
+        self.pointer_at::<T>(self.offsets.desc)
             .wrapping_add((index & (self.capacity - 1)) as usize)
     }
 
-    fn at<U>(&self, offset: u64) -> *mut U {
+    fn pointer_at<U>(&self, offset: u64) -> *mut U {
         self.memory
             .as_mut_ptr()
             .wrapping_add(offset as usize)

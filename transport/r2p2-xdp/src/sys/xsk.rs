@@ -129,7 +129,7 @@ impl Queue {
         Ok(rustix::net::bind(&self.socket, &address)?)
     }
 
-    fn bytes(&self, offset: u64, len: usize) -> *mut [u8] {
+    fn frame_bytes(&self, offset: u64, len: usize) -> *mut [u8] {
         assert!(offset < UMEM_SIZE as u64 && len <= FRAME_SIZE - offset as usize % FRAME_SIZE);
         std::ptr::slice_from_raw_parts_mut(
             self.umem.as_mut_ptr().wrapping_add(offset as usize),
@@ -198,7 +198,7 @@ impl Receiver {
             };
             // SAFETY: the frame is ours until it is in the fill ring, and `handle` cannot keep the
             // slice.
-            handle(unsafe { &*self.queue.bytes(offset, len as usize) });
+            handle(unsafe { &*self.queue.frame_bytes(offset, len as usize) });
             fill.push(offset - offset % FRAME_SIZE as u64);
         }
         budget
@@ -238,7 +238,7 @@ impl Transmitter {
         };
 
         // SAFETY: the frame is ours until it is in the ring, and `write` cannot keep the slice.
-        let len = write(unsafe { &mut *self.queue.bytes(offset, FRAME_SIZE) });
+        let len = write(unsafe { &mut *self.queue.frame_bytes(offset, FRAME_SIZE) });
         // The kernel would never return a frame with an invalid length.
         assert!((1..=FRAME_SIZE).contains(&len));
         self.ring.push(Descriptor {

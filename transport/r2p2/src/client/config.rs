@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::ids::{RIDS, SLOTS_MAX};
+use super::ids::{RID_COUNT_MAX, SLOTS_MAX};
 use crate::Address;
 use crate::reassembly::ReassemblyLimits;
 use crate::wire::{BUNDLE_MAX, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy, SessionTerms};
@@ -201,7 +201,7 @@ impl Default for ClientConfig {
             retransmit_max: Duration::from_millis(500),
             timeout: Duration::from_secs(10),
             congestion_control: true,
-            rid_count: RIDS,
+            rid_count: RID_COUNT_MAX,
             updates_after: 0,
             outstanding_max: 1024,
             held_max: 1024,
@@ -229,7 +229,7 @@ impl Default for ClientConfig {
 }
 
 impl ClientConfig {
-    pub(super) fn has_multicast(&self) -> bool {
+    pub(super) fn can_probe_multicast(&self) -> bool {
         self.probing
             .as_ref()
             .is_some_and(|probing| probing.delivery == Delivery::Multicast)
@@ -246,13 +246,18 @@ impl ClientConfig {
     pub(super) fn sanitized(mut self) -> Self {
         self.retransmit_min = self
             .retransmit_min
-            .clamp(Duration::from_micros(1), WAIT_CEILING);
-        self.retransmit_max = self.retransmit_max.clamp(self.retransmit_min, WAIT_CEILING);
+            .clamp(Duration::from_micros(1), RETRANSMIT_TIMEOUT_MAX);
+        self.retransmit_max = self
+            .retransmit_max
+            .clamp(self.retransmit_min, RETRANSMIT_TIMEOUT_MAX);
         self.retransmit_initial = self
             .retransmit_initial
             .clamp(self.retransmit_min, self.retransmit_max);
 
-        self.rid_count = self.rid_count.clamp(RIDS_FLOOR, RIDS).next_power_of_two();
+        self.rid_count = self
+            .rid_count
+            .clamp(RID_COUNT_MIN, RID_COUNT_MAX)
+            .next_power_of_two();
         // Ensures that there is always a free rid that hasn't been used recently.
         self.outstanding_max = self.outstanding_max.clamp(1, self.rid_count / 2);
         self.held_max = self.held_max.clamp(1, HELD_CEILING);
@@ -282,13 +287,13 @@ impl ClientConfig {
     }
 }
 
-const WAIT_CEILING: Duration = Duration::from_secs(3600);
-const RIDS_FLOOR: usize = 16;
+const RETRANSMIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const RID_COUNT_MIN: usize = 16;
 const HELD_CEILING: usize = 1 << 19;
 const ADMIN_CEILING: usize = 1 << 10;
 const PACKET_FLOOR: usize = 128;
 const UDP_PAYLOAD_CEILING: usize = 65_507;
-const _: () = assert!(RIDS / 2 + ADMIN_CEILING + 2 < SLOTS_MAX);
+const _: () = assert!(RID_COUNT_MAX / 2 + ADMIN_CEILING + 2 < SLOTS_MAX);
 const _: () = assert!(Extensions::HEADER_LEN_MAX < PACKET_FLOOR);
 
 #[cfg(test)]

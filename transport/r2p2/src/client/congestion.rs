@@ -19,33 +19,33 @@ use crate::wire::{Pressure, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
 /// Cost of one operation in the `nodes` window, which can thus shrink to 1/1024 of an operation.
-const OPERATION: usize = 1024;
+const OPERATION_COST: usize = 1024;
 /// Initial window size, in operations for `nodes` and in packets for `network`.
-const INITIAL: usize = 32;
-const PACKET: usize = 1500;
-const OVERHEAD: usize = 150;
+const INITIAL_WINDOW: usize = 32;
+const FULL_PACKET_BYTES: usize = 1500;
+const REQUEST_OVERHEAD: usize = 150;
 /// Limits how long a request is paced, because meanwhile its congestion signals go stale and the
 /// servers must buffer it.
 const PACING_MAX: Duration = Duration::from_millis(20);
 /// Queueing delay at which a single inquiry round trip indicates overload. One 64 kB request causes
 /// less on a 20 Mbit/s link.
-const LONG_QUEUE: Duration = Duration::from_millis(50);
+const OVERLOAD_QUEUE_DELAY: Duration = Duration::from_millis(50);
 const OVERFLOW_PACKETS: usize = 4;
 /// How long a queue is assumed to persist after a congestion signal.
-const MEMORY: Duration = Duration::from_secs(1);
-const HELD_LONG: Duration = Duration::from_millis(100);
+const SIGNAL_LIFETIME: Duration = Duration::from_secs(1);
+const BACKLOG_THRESHOLD: Duration = Duration::from_millis(100);
 /// For this long after a measured path sees queueing, extra delay on new paths counts as queueing
 /// too.
-const CONFIRMED_FOR: Duration = Duration::from_millis(250);
+const QUEUE_EVIDENCE_LIFETIME: Duration = Duration::from_millis(250);
 /// Extra delay that is attributed to jitter rather than queueing while the window is small.
-const JITTER: Duration = Duration::from_millis(8);
+const JITTER_TOLERANCE: Duration = Duration::from_millis(8);
 /// Minimum duration of a burst: a group of requests that may queue behind each other on an
 /// otherwise idle link.
-const BURST: Duration = TARGET_DELAY;
+const BURST_MIN: Duration = TARGET_DELAY;
 /// Caps a burst, because only its first request can reveal a queue.
 const BURST_MAX: Duration = Duration::from_millis(20);
 /// Time per byte at 20 Mbit/s. On slower links, one packet takes up most of the target delay.
-const BYTE_TIME: Duration = Duration::from_nanos(400);
+const SLOW_LINK_BYTE_TIME: Duration = Duration::from_nanos(400);
 const PATHS_MAX: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,12 +55,12 @@ pub(crate) enum Length {
 }
 
 impl Length {
-    pub(crate) const fn packets(len: usize, config: &ClientConfig) -> usize {
-        (len + OVERHEAD).div_ceil(config.packet_max)
+    pub(crate) const fn packet_count(len: usize, config: &ClientConfig) -> usize {
+        (len + REQUEST_OVERHEAD).div_ceil(config.packet_max)
     }
 
     pub(crate) const fn of(len: usize, config: &ClientConfig) -> Self {
-        if len + OVERHEAD <= config.packet_max {
+        if len + REQUEST_OVERHEAD <= config.packet_max {
             Self::Short
         } else {
             Self::Long
@@ -68,7 +68,7 @@ impl Length {
     }
 
     pub(crate) const fn short_max(config: &ClientConfig) -> usize {
-        config.packet_max.saturating_sub(OVERHEAD)
+        config.packet_max.saturating_sub(REQUEST_OVERHEAD)
     }
 }
 
@@ -78,8 +78,8 @@ pub(crate) struct Claim {
     length: Length,
     bytes: usize,
     /// Time from the first to the last packet of the initial transmission.
-    paced: Duration,
-    follows: bool,
+    pacing: Duration,
+    continues_burst: bool,
 }
 
 impl Claim {
@@ -103,11 +103,11 @@ impl Claim {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub(crate) from: Address,
-    pub(crate) sent: Instant,
-    pub(crate) arrived: Instant,
+    pub(crate) first_sent_at: Instant,
+    pub(crate) arrived_at: Instant,
     pub(crate) timing: Option<Timing>,
-    pub(crate) operations: usize,
-    pub(crate) len: usize,
+    pub(crate) completed_operations: usize,
+    pub(crate) mean_reply_len: usize,
     /// If set, the RTT may be too high, so the sample can slow the client down but doesn't count as
     /// evidence of overload.
     pub(crate) was_retransmitted: bool,
@@ -118,15 +118,15 @@ pub(crate) struct Sample {
 /// Packets that were sent or pulled together, and have since arrived or been lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Flight {
-    pub(crate) sent: Instant,
+    pub(crate) sent_at: Instant,
     pub(crate) packets: usize,
 }
 
 /// The client's own packets that a request may have queued behind.
 #[derive(Clone, Copy, Debug, Default)]
-struct Ahead {
-    has_requests: bool,
-    copies: Duration,
+struct QueuedAhead {
+    is_within_burst: bool,
+    copy_send_time: Duration,
 }
 
 /// The path to one node. Each has its own base delay, because nodes may be at different sites.
@@ -143,30 +143,30 @@ struct Path {
 pub(crate) struct Congestion {
     /// If `false`, every request is admitted and nothing is counted.
     is_enabled: bool,
-    nodes: Window,
-    network: Window,
+    node_window: Window,
+    network_window: Window,
     paths: Vec<Path>,
-    spread: Duration,
+    base_delay_spread: Duration,
     /// When a measured path last saw queueing at the start of a burst. Cleared by any round trip
     /// without queueing.
-    waited: Option<Instant>,
-    burst: Range<Instant>,
-    operations: usize,
+    queue_seen_at: Option<Instant>,
+    latest_burst: Range<Instant>,
+    operations_in_flight: usize,
     /// Bytes in flight, indexed by [`Length`].
-    bytes: [usize; 2],
+    bytes_in_flight: [usize; 2],
     /// End of the pause that follows exceeding a window, indexed by [`Length`].
-    resume: [Instant; 2],
+    resume_at: [Instant; 2],
     /// Moving average of the reply size in bytes, not counting pulled packets.
-    reply_len: usize,
+    mean_reply_len: usize,
     /// Latest RTT of a request that wasn't retransmitted, measured from its last packet.
-    measured: Duration,
+    latest_rtt: Duration,
     /// RTT used for pacing: `measured`, or the flight time of an operation that was abandoned since
     /// the last reply.
-    round_trip: Duration,
-    lost: Option<Instant>,
-    link_queue: Option<Instant>,
-    has_held_long: bool,
-    overloaded: Option<Instant>,
+    pacing_rtt: Duration,
+    last_loss_at: Option<Instant>,
+    last_network_queue_at: Option<Instant>,
+    has_backlog: bool,
+    last_overload_at: Option<Instant>,
     last_abandoned_at: Option<Instant>,
 }
 
@@ -175,29 +175,29 @@ impl Congestion {
         let window = |unit: usize, max| {
             Window::new(WindowLimits {
                 unit,
-                initial: INITIAL * unit,
+                initial: INITIAL_WINDOW * unit,
                 min: 1,
                 max,
             })
         };
         Self {
             is_enabled: config.congestion_control,
-            nodes: window(OPERATION, config.outstanding_max * OPERATION),
-            network: window(PACKET, usize::MAX),
+            node_window: window(OPERATION_COST, config.outstanding_max * OPERATION_COST),
+            network_window: window(FULL_PACKET_BYTES, usize::MAX),
             paths: Vec::new(),
-            spread: Duration::ZERO,
-            waited: None,
-            burst: Instant::ZERO..Instant::ZERO,
-            operations: 0,
-            bytes: [0; 2],
-            resume: [Instant::ZERO; 2],
-            reply_len: 0,
-            measured: Duration::ZERO,
-            round_trip: Duration::ZERO,
-            lost: None,
-            link_queue: None,
-            has_held_long: false,
-            overloaded: None,
+            base_delay_spread: Duration::ZERO,
+            queue_seen_at: None,
+            latest_burst: Instant::ZERO..Instant::ZERO,
+            operations_in_flight: 0,
+            bytes_in_flight: [0; 2],
+            resume_at: [Instant::ZERO; 2],
+            mean_reply_len: 0,
+            latest_rtt: Duration::ZERO,
+            pacing_rtt: Duration::ZERO,
+            last_loss_at: None,
+            last_network_queue_at: None,
+            has_backlog: false,
+            last_overload_at: None,
             last_abandoned_at: None,
         }
     }
@@ -207,13 +207,13 @@ impl Congestion {
     }
 
     pub(crate) fn window(&self) -> f64 {
-        self.nodes.size() as f64 / OPERATION as f64
+        self.node_window.size() as f64 / OPERATION_COST as f64
     }
 
     /// Difference in base delay between the farthest and nearest node. The smoothed RTT hides it,
     /// because it forgets a distant node while nearby ones are replying.
-    pub(crate) const fn spread(&self) -> Duration {
-        self.spread
+    pub(crate) const fn base_delay_spread(&self) -> Duration {
+        self.base_delay_spread
     }
 
     #[inline]
@@ -221,24 +221,28 @@ impl Congestion {
         if !self.is_enabled {
             return true;
         }
-        if now < self.resume[length as usize] {
+        if now < self.resume_at[length as usize] {
             return false;
         }
 
-        let bytes = self.bytes[length as usize];
-        self.nodes
-            .admits(now, self.operations * OPERATION, OPERATION)
-            && self.network.admits(now, bytes, self.cost(len))
+        let bytes = self.bytes_in_flight[length as usize];
+        self.node_window.admits(
+            now,
+            self.operations_in_flight * OPERATION_COST,
+            OPERATION_COST,
+        ) && self
+            .network_window
+            .admits(now, bytes, self.network_cost(len))
     }
 
     /// Returns whether more is in flight than the windows now allow for requests like `claim`.
     pub(crate) const fn is_overfull(&self, claim: Claim) -> bool {
-        self.operations * OPERATION > self.nodes.size()
-            || self.bytes[claim.length as usize] > self.network.size()
+        self.operations_in_flight * OPERATION_COST > self.node_window.size()
+            || self.bytes_in_flight[claim.length as usize] > self.network_window.size()
     }
 
-    pub(crate) const fn resume(&self, length: Length) -> Instant {
-        self.resume[length as usize]
+    pub(crate) const fn resume_at(&self, length: Length) -> Instant {
+        self.resume_at[length as usize]
     }
 
     /// Reserves window space for a request of `len` bytes, and computes its pacing.
@@ -246,7 +250,7 @@ impl Congestion {
     /// `copies` is the number of extra unicast copies per packet. Returns `None` if congestion
     /// control is disabled.
     #[inline]
-    pub(crate) fn claim(
+    pub(crate) fn reserve(
         &mut self,
         now: Instant,
         length: Length,
@@ -258,30 +262,35 @@ impl Congestion {
             return None;
         }
 
-        let continues_burst = now < self.burst.end;
+        let continues_burst = now < self.latest_burst.end;
         if !continues_burst {
-            self.burst = now..now + BURST;
+            self.latest_burst = now..now + BURST_MIN;
         }
 
         let mut claim = Claim {
             length,
-            bytes: self.cost(len),
-            paced: Duration::ZERO,
-            follows: continues_burst,
+            bytes: self.network_cost(len),
+            pacing: Duration::ZERO,
+            continues_burst,
         };
         if length == Length::Long {
             // Extend the burst by the time that this request occupies a slow link. Replies arrive
             // in clumps, so the next requests can queue behind it even without congestion.
-            let link_free_at = if continues_burst { self.burst.end } else { now };
-            let send_time = BYTE_TIME.saturating_mul((len * (1 + copies)) as u32);
-            let latest_end = self.burst.start + BURST_MAX;
-            self.burst.end = (link_free_at + send_time).clamp(self.burst.end, latest_end);
+            let link_free_at = if continues_burst {
+                self.latest_burst.end
+            } else {
+                now
+            };
+            let send_time = SLOW_LINK_BYTE_TIME.saturating_mul((len * (1 + copies)) as u32);
+            let latest_end = self.latest_burst.start + BURST_MAX;
+            self.latest_burst.end =
+                (link_free_at + send_time).clamp(self.latest_burst.end, latest_end);
 
-            claim.paced = self.pacing(claim, deadline.since(now));
+            claim.pacing = self.pacing(claim, deadline.since(now));
         }
 
-        self.operations += 1;
-        self.bytes[length as usize] += claim.bytes;
+        self.operations_in_flight += 1;
+        self.bytes_in_flight[length as usize] += claim.bytes;
         Some(claim)
     }
 
@@ -292,8 +301,8 @@ impl Congestion {
         match claim.length {
             Length::Short => Duration::ZERO,
             Length::Long => self
-                .network
-                .pause(claim.bytes, self.round_trip)
+                .network_window
+                .pause(claim.bytes, self.pacing_rtt)
                 .min(PACING_MAX)
                 .min(time_left / 4),
         }
@@ -302,7 +311,7 @@ impl Congestion {
     /// Updates the windows from a reply. `claim` is per operation, and `None` when opening a
     /// session.
     #[inline]
-    pub(crate) fn answered(
+    pub(crate) fn on_reply(
         &mut self,
         now: Instant,
         claim: Option<Claim>,
@@ -311,11 +320,11 @@ impl Congestion {
     ) {
         let Sample {
             from,
-            sent,
-            arrived,
+            first_sent_at: sent,
+            arrived_at: arrived,
             timing,
-            operations,
-            len,
+            completed_operations: operations,
+            mean_reply_len: len,
             was_retransmitted,
             copies,
         } = sample;
@@ -325,45 +334,50 @@ impl Congestion {
         };
         let node_queue = timing.and_then(|timing| timing.mark.excess());
         let bytes = claim.map_or(0, |claim| claim.bytes);
-        let ahead = Ahead {
-            has_requests: claim.is_some_and(|claim| claim.follows),
-            copies: BYTE_TIME * (copies * bytes.min(PACKET)) as u32,
+        let ahead = QueuedAhead {
+            is_within_burst: claim.is_some_and(|claim| claim.continues_burst),
+            copy_send_time: SLOW_LINK_BYTE_TIME * (copies * bytes.min(FULL_PACKET_BYTES)) as u32,
         };
         // Subtracting the time spent in the servers leaves the network's share of the round trip.
         let delay = timing.map(|timing| arrived.since(sent).saturating_sub(timing.held()));
-        let network_queue = delay.and_then(|delay| self.observe(now, from, delay, bytes, ahead));
+        let network_queue =
+            delay.and_then(|delay| self.record_path_delay(now, from, delay, bytes, ahead));
 
         if network_queue.is_some() {
-            self.link_queue = Some(now);
+            self.last_network_queue_at = Some(now);
         }
         if node_queue.is_some() || (network_queue.is_some() && !was_retransmitted) {
-            self.overloaded = Some(now);
+            self.last_overload_at = Some(now);
         }
         if claim.is_some() || node_queue.is_some() {
-            let message = for_all_operations(self.in_nodes(sent));
-            self.nodes.acknowledged(now, message, node_queue);
+            let message = for_all_operations(self.node_window_sample(sent));
+            self.node_window.acknowledged(now, message, node_queue);
         }
 
         let Some(claim) = claim else { return };
         if !was_retransmitted {
-            self.measured = arrived.since(sent + claim.paced);
+            self.latest_rtt = arrived.since(sent + claim.pacing);
         }
-        self.round_trip = self.measured;
-        let unpulled_len = len.min(usize::from(UNASKED_PACKETS) * PACKET);
-        self.reply_len = (7 * self.reply_len + unpulled_len) / 8;
+        self.pacing_rtt = self.latest_rtt;
+        let unpulled_len = len.min(usize::from(UNASKED_PACKETS) * FULL_PACKET_BYTES);
+        self.mean_reply_len = (7 * self.mean_reply_len + unpulled_len) / 8;
 
-        let message = for_all_operations(self.in_network(claim, sent));
-        self.network.acknowledged(now, message, network_queue);
-        self.pause(now, claim, operations, rng);
+        let message = for_all_operations(self.network_window_sample(claim, sent));
+        self.network_window
+            .acknowledged(now, message, network_queue);
+        self.pause_if_over_window(now, claim, operations, rng);
     }
 
     /// Returns how many reply packets to pull next, with `pulled` already in flight.
     ///
     /// To keep pulls infrequent, this is 0 until a whole batch fits in the window.
     pub(crate) fn pull_allowance(&mut self, now: Instant, pulled: usize) -> usize {
-        let window = (self.network.size() / PACKET).max(1);
+        let window = (self.network_window.size() / FULL_PACKET_BYTES).max(1);
         let batch = window.div_ceil(4).min(Pull::PACKETS_MAX);
-        if self.network.admits(now, pulled * PACKET, batch * PACKET) {
+        if self
+            .network_window
+            .admits(now, pulled * FULL_PACKET_BYTES, batch * FULL_PACKET_BYTES)
+        {
             batch
         } else {
             0
@@ -374,7 +388,7 @@ impl Congestion {
     ///
     /// `arrived` is `None` if the round trip says nothing about the network. `pulled` counts the
     /// other pulled packets still in flight.
-    pub(crate) fn flight_ended(
+    pub(crate) fn on_flight_ended(
         &mut self,
         now: Instant,
         from: Address,
@@ -382,47 +396,53 @@ impl Congestion {
         arrived: Option<Instant>,
         pulled: usize,
     ) {
-        let message = self.of_flight(flight, pulled);
+        let message = self.flight_sample(flight, pulled);
         let queue = arrived.and_then(|arrived| {
-            let delay = arrived.since(flight.sent);
-            self.observe(now, from, delay, PACKET, Ahead::default())
+            let delay = arrived.since(flight.sent_at);
+            self.record_path_delay(now, from, delay, FULL_PACKET_BYTES, QueuedAhead::default())
         });
 
         if queue.is_some() {
-            self.link_queue = Some(now);
-            self.overloaded = Some(now);
+            self.last_network_queue_at = Some(now);
+            self.last_overload_at = Some(now);
         }
-        self.network.acknowledged(now, message, queue);
+        self.network_window.acknowledged(now, message, queue);
     }
 
     /// Shrinks the network window after `lost` packets of a request or its reply went missing.
     ///
     /// A few losses are treated as random and must not pause sending. Many indicate a full queue,
     /// which may let too few messages through to show up in the RTT.
-    pub(crate) fn packets_lost(&mut self, now: Instant, claim: Claim, flight: Flight, lost: usize) {
-        self.lost = Some(now);
-        let message = self.of_flight(flight, 0);
+    pub(crate) fn on_packets_lost(
+        &mut self,
+        now: Instant,
+        claim: Claim,
+        flight: Flight,
+        lost: usize,
+    ) {
+        self.last_loss_at = Some(now);
+        let message = self.flight_sample(flight, 0);
 
         let is_overflow = lost >= OVERFLOW_PACKETS && 4 * lost >= flight.packets;
         if is_overflow {
-            self.network.refused(now, message);
-        } else if let Some(headroom) = self.network.size().checked_sub(claim.bytes) {
-            let cost = headroom.min(lost * PACKET);
-            self.network.lost(now, InFlight { cost, ..message });
+            self.network_window.refused(now, message);
+        } else if let Some(headroom) = self.network_window.size().checked_sub(claim.bytes) {
+            let cost = headroom.min(lost * FULL_PACKET_BYTES);
+            self.network_window.lost(now, InFlight { cost, ..message });
         }
     }
 
     /// Returns how many lost packets of a request may be retransmitted in one round.
     pub(crate) fn round_allowance(&mut self, now: Instant) -> usize {
-        let size = self.network.size();
+        let size = self.network_window.size();
         // Called only to mark the sender as window-limited, so that the window can grow.
-        self.network.admits(now, size, PACKET);
-        (size / PACKET).max(1)
+        self.network_window.admits(now, size, FULL_PACKET_BYTES);
+        (size / FULL_PACKET_BYTES).max(1)
     }
 
     /// Returns the delay between an ACK and the next round if the window is less than a packet.
     pub(crate) fn pause_between_rounds(&self, round_trip: Duration) -> Duration {
-        self.network.pause(PACKET, round_trip)
+        self.network_window.pause(FULL_PACKET_BYTES, round_trip)
     }
 
     /// Returns how much longer to wait for a reply after `node` answered an inquiry, sent at
@@ -430,7 +450,7 @@ impl Congestion {
     ///
     /// The wait grows with the inquiry's queueing delay, because the log entry, its
     /// acknowledgements and the reply all cross the same queue, and may be dropped repeatedly.
-    pub(crate) fn await_reply(
+    pub(crate) fn extend_reply_wait(
         &mut self,
         now: Instant,
         node: Address,
@@ -442,20 +462,20 @@ impl Congestion {
         let base = path.and_then(|path| path.delay.base());
         let queue_delay = round_trip.saturating_sub(base.unwrap_or(round_trip));
 
-        if queue_delay > LONG_QUEUE {
-            self.overloaded = Some(now);
+        if queue_delay > OVERLOAD_QUEUE_DELAY {
+            self.last_overload_at = Some(now);
             let message = InFlight {
                 sent,
-                ..self.in_network(claim, sent)
+                ..self.network_window_sample(claim, sent)
             };
-            self.network.refused(now, message);
+            self.network_window.refused(now, message);
         }
         (round_trip * 2 + queue_delay * 16).min(PAUSE_MAX)
     }
 
-    pub(crate) fn dropped(&mut self, now: Instant, sent: Instant) {
-        self.overloaded = Some(now);
-        self.nodes.refused(now, self.in_nodes(sent));
+    pub(crate) fn on_drop(&mut self, now: Instant, sent: Instant) {
+        self.last_overload_at = Some(now);
+        self.node_window.refused(now, self.node_window_sample(sent));
     }
 
     /// Records an operation that missed its deadline. This counts as congestion, because badly
@@ -469,48 +489,63 @@ impl Congestion {
     ) {
         self.last_abandoned_at = Some(now);
         // Pauses scale with the RTT, which would keep its pre-overload value if replies stopped.
-        self.round_trip = now.since(sent);
+        self.pacing_rtt = now.since(sent);
 
         // Count at least two operations in flight, so that the first halving causes no pause. The
         // next operation must go out to fence the abandoned one.
-        let message = self.in_nodes(sent);
-        let total = message.total.max(2 * OPERATION);
-        self.nodes.refused(now, InFlight { total, ..message });
-        self.pause(now, claim, 1, rng);
+        let message = self.node_window_sample(sent);
+        let total = message.total.max(2 * OPERATION_COST);
+        self.node_window.refused(now, InFlight { total, ..message });
+        self.pause_if_over_window(now, claim, 1, rng);
     }
 
     /// Shrinks the windows after an operation's first retransmission timeout. `is_silent` means
     /// that nothing has been answered since it was `sent`.
-    pub(crate) fn timed_out(&mut self, now: Instant, claim: Claim, sent: Instant, is_silent: bool) {
-        self.lost = Some(now);
-        self.network.lost(now, self.in_network(claim, sent));
+    pub(crate) fn on_timeout(
+        &mut self,
+        now: Instant,
+        claim: Claim,
+        sent: Instant,
+        is_silent: bool,
+    ) {
+        self.last_loss_at = Some(now);
+        self.network_window
+            .lost(now, self.network_window_sample(claim, sent));
         if is_silent {
-            self.nodes.lost(now, self.in_nodes(sent));
+            self.node_window.lost(now, self.node_window_sample(sent));
         }
     }
 
     #[inline]
     pub(crate) const fn release(&mut self, claim: Claim, operations: usize) {
-        self.operations -= operations;
-        self.bytes[claim.length as usize] -= claim.bytes;
+        self.operations_in_flight -= operations;
+        self.bytes_in_flight[claim.length as usize] -= claim.bytes;
     }
 
     /// Pauses sending if a request exceeded a whole window. `claim` is per operation.
     #[inline]
-    fn pause(&mut self, now: Instant, claim: Claim, operations: usize, rng: &mut impl Rng) {
-        let nodes_pause = self.nodes.pause(operations * OPERATION, self.round_trip);
-        let bytes = claim.bytes + (operations - 1) * claim.bytes.saturating_sub(OVERHEAD);
+    fn pause_if_over_window(
+        &mut self,
+        now: Instant,
+        claim: Claim,
+        operations: usize,
+        rng: &mut impl Rng,
+    ) {
+        let nodes_pause = self
+            .node_window
+            .pause(operations * OPERATION_COST, self.pacing_rtt);
+        let bytes = claim.bytes + (operations - 1) * claim.bytes.saturating_sub(REQUEST_OVERHEAD);
         let network_pause = self
-            .network
-            .pause(bytes, self.round_trip)
-            .saturating_sub(claim.paced);
+            .network_window
+            .pause(bytes, self.pacing_rtt)
+            .saturating_sub(claim.pacing);
         if nodes_pause.is_zero() && network_pause.is_zero() {
             return;
         }
 
         // Jitter keeps clients that were marked together from resuming together.
         let jitter = rng.random_range(512..1536);
-        for (resume, length) in self.resume.iter_mut().zip([Length::Short, Length::Long]) {
+        for (resume, length) in self.resume_at.iter_mut().zip([Length::Short, Length::Long]) {
             let pause = if length == claim.length {
                 nodes_pause.max(network_pause)
             } else {
@@ -521,9 +556,9 @@ impl Congestion {
     }
 
     #[inline]
-    pub(crate) fn record_wait(&mut self, now: Instant, submitted: Instant, timeout: Duration) {
-        let threshold = HELD_LONG.min(timeout / 4);
-        self.has_held_long = submitted < now && now.since(submitted) >= threshold;
+    pub(crate) fn record_hold_time(&mut self, now: Instant, submitted: Instant, timeout: Duration) {
+        let threshold = BACKLOG_THRESHOLD.min(timeout / 4);
+        self.has_backlog = submitted < now && now.since(submitted) >= threshold;
     }
 
     /// Returns the overload signals to report to the servers. When congestion control works, the
@@ -531,22 +566,24 @@ impl Congestion {
     #[inline]
     pub(crate) fn pressure(&self, now: Instant) -> Pressure {
         Pressure {
-            in_network: self.link_queue.is_some_and(|at| now.since(at) < MEMORY),
-            in_client: self.has_held_long,
+            in_network: self
+                .last_network_queue_at
+                .is_some_and(|at| now.since(at) < SIGNAL_LIFETIME),
+            in_client: self.has_backlog,
         }
     }
 
     /// Returns whether a queue was seen recently, so that a missing reply doesn't imply a broken
     /// path.
-    pub(crate) fn sees_overload(&self, now: Instant) -> bool {
-        self.saw_overload(now - MEMORY)
+    pub(crate) fn is_overloaded(&self, now: Instant) -> bool {
+        self.was_overloaded_since(now - SIGNAL_LIFETIME)
     }
 
-    pub(crate) fn saw_overload(&self, since: Instant) -> bool {
-        self.overloaded >= Some(since)
+    pub(crate) fn was_overloaded_since(&self, since: Instant) -> bool {
+        self.last_overload_at >= Some(since)
     }
 
-    pub(crate) fn has_given_up(&self, since: Instant) -> bool {
+    pub(crate) fn has_abandoned_since(&self, since: Instant) -> bool {
         self.last_abandoned_at >= Some(since)
     }
 
@@ -558,7 +595,7 @@ impl Congestion {
             bytes[claim.length as usize] += claim.bytes;
         }
 
-        let tracked = (self.operations, self.bytes);
+        let tracked = (self.operations_in_flight, self.bytes_in_flight);
         invariant!(
             tracked == (operations, bytes),
             "the windows count {tracked:?}, not {:?}",
@@ -567,32 +604,42 @@ impl Congestion {
         Ok(())
     }
 
-    const fn cost(&self, len: usize) -> usize {
-        len + OVERHEAD + self.reply_len
+    const fn network_cost(&self, len: usize) -> usize {
+        len + REQUEST_OVERHEAD + self.mean_reply_len
     }
 
-    const fn in_nodes(&self, sent: Instant) -> InFlight {
+    const fn node_window_sample(&self, sent: Instant) -> InFlight {
         InFlight {
             sent,
-            cost: OPERATION,
-            total: self.operations * OPERATION,
+            cost: OPERATION_COST,
+            total: self.operations_in_flight * OPERATION_COST,
         }
     }
 
-    fn in_network(&self, claim: Claim, sent: Instant) -> InFlight {
+    fn network_window_sample(&self, claim: Claim, sent: Instant) -> InFlight {
         InFlight {
-            sent: sent + claim.paced,
+            sent: sent + claim.pacing,
             cost: claim.bytes,
-            total: self.bytes[0] + self.bytes[1],
+            total: self.bytes_in_flight[0] + self.bytes_in_flight[1],
         }
     }
 
-    fn of_flight(&self, Flight { sent, packets }: Flight, pulled: usize) -> InFlight {
-        let cost = packets * PACKET;
+    fn flight_sample(
+        &self,
+        Flight {
+            sent_at: sent,
+            packets,
+        }: Flight,
+        pulled: usize,
+    ) -> InFlight {
+        let cost = packets * FULL_PACKET_BYTES;
         InFlight {
             sent,
             cost,
-            total: cost + pulled * PACKET + self.bytes[0] + self.bytes[1],
+            total: cost
+                + pulled * FULL_PACKET_BYTES
+                + self.bytes_in_flight[0]
+                + self.bytes_in_flight[1],
         }
     }
 
@@ -601,13 +648,13 @@ impl Congestion {
     ///
     /// `bytes` is the size of the request, and `ahead` describes the client's own earlier packets,
     /// which may explain part of the delay.
-    fn observe(
+    fn record_path_delay(
         &mut self,
         now: Instant,
         node: Address,
         delay: Duration,
         bytes: usize,
-        ahead: Ahead,
+        ahead: QueuedAhead,
     ) -> Option<Duration> {
         let index = self
             .paths
@@ -619,12 +666,12 @@ impl Congestion {
         // quarter of a slow link. They take no time on a fast link, so never go below the base.
         let old_base = self.paths[index].delay.base();
         let copies_delay = old_base.map_or(Duration::ZERO, |base| {
-            delay.saturating_sub(base).min(ahead.copies)
+            delay.saturating_sub(base).min(ahead.copy_send_time)
         });
         let excess = self.paths[index].delay.observe(now, delay - copies_delay);
         if self.paths[index].delay.base() != old_base {
             let bases = || self.paths.iter().filter_map(|path| path.delay.base());
-            self.spread = match (bases().max(), bases().min()) {
+            self.base_delay_spread = match (bases().max(), bases().min()) {
                 (Some(max), Some(min)) => max - min,
                 _ => Duration::ZERO,
             };
@@ -633,26 +680,29 @@ impl Congestion {
         let path = &mut self.paths[index];
         if !path.delay.is_queueing() {
             path.is_measured = true;
-            self.waited = None;
-        } else if path.is_measured && !ahead.has_requests {
+            self.queue_seen_at = None;
+        } else if path.is_measured && !ahead.is_within_burst {
             // Queueing within a burst doesn't count. Nodes answer direct reads in bursts, which
             // would limit the client to a third of a slow link.
-            self.waited = Some(now);
+            self.queue_seen_at = Some(now);
         }
 
         let excess = excess?;
         let base = path.delay.base()?;
         // Extra delay on a single path may only mean that the replier is at another site.
-        if now.since(self.waited?) >= CONFIRMED_FOR {
+        if now.since(self.queue_seen_at?) >= QUEUE_EVIDENCE_LIFETIME {
             return None;
         }
 
         // Jitter looks like queueing. If the window is already small and nothing was lost, tolerate
         // more of it, or a single client on a radio link would get only 2 % of the capacity.
-        let has_recent_loss = self.lost.is_some_and(|at| now.since(at) < MEMORY);
-        let is_window_small = self.network.size() <= PACKET.max(bytes / 4) && !has_recent_loss;
+        let has_recent_loss = self
+            .last_loss_at
+            .is_some_and(|at| now.since(at) < SIGNAL_LIFETIME);
+        let is_window_small =
+            self.network_window.size() <= FULL_PACKET_BYTES.max(bytes / 4) && !has_recent_loss;
         let jitter = if is_window_small {
-            JITTER
+            JITTER_TOLERANCE
         } else {
             Duration::ZERO
         };

@@ -12,13 +12,13 @@ use crate::congestion::{PAUSE_MAX, Turns};
 
 /// For at least this long after the last sign of overload, delays are attributed to overload rather
 /// than an outage.
-const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
+const OVERLOAD_GRACE_PERIOD: Duration = PAUSE_MAX.saturating_mul(2);
 
 #[derive(Debug)]
 struct Entry {
     class: Class,
     operation: Operation,
-    wake: Instant,
+    wake_at: Instant,
 }
 
 /// Operations that were accepted but not yet sent, and so have no seq or rid.
@@ -40,12 +40,12 @@ impl Held {
     }
 
     pub(crate) fn push(&mut self, length: Length, class: Class, operation: Operation) {
-        let wake = operation.half_time();
-        self.arm((wake, operation.ticket));
+        let wake = operation.shed_at();
+        self.insert_timer((wake, operation.ticket));
         self.queues[length as usize].push_back(Entry {
             class,
             operation,
-            wake,
+            wake_at: wake,
         });
     }
 
@@ -84,7 +84,10 @@ impl Held {
         };
 
         if let Some(short) = short
-            && (short < long || self.turns.may_overtake(Length::packets(long_len, config)))
+            && (short < long
+                || self
+                    .turns
+                    .may_overtake(Length::packet_count(long_len, config)))
         {
             // Count this even if the short operation is older. Otherwise the long one could become
             // the oldest just before being shed, and still have to wait for its turn.
@@ -111,7 +114,7 @@ impl Held {
         }
 
         let pause_end_for = |length| {
-            let at = congestion.resume(length);
+            let at = congestion.resume_at(length);
             if now < at && self.oldest_of(length).is_some() {
                 Some(at)
             } else {
@@ -146,10 +149,10 @@ impl Held {
             let reason =
                 if may_shed && is_overloaded(now, since, congestion, last_reply_at, &cx.config) {
                     NotExecuted::Overloaded
-                } else if may_shed && congestion.has_given_up(since) {
+                } else if may_shed && congestion.has_abandoned_since(since) {
                     NotExecuted::NeverSent
                 } else {
-                    self.postpone_next();
+                    self.postpone_next_to_deadline();
                     continue;
                 };
             cx.counters.shed += 1;
@@ -164,7 +167,7 @@ impl Held {
         Some((wake, &self.queues[queue][position].operation))
     }
 
-    fn postpone_next(&mut self) {
+    fn postpone_next_to_deadline(&mut self) {
         let Some((_, ticket)) = self.timers.pop_front() else {
             return;
         };
@@ -174,14 +177,14 @@ impl Held {
 
         let entry = &mut self.queues[queue][position];
         let deadline = entry.operation.deadline;
-        entry.wake = deadline;
-        self.arm((deadline, ticket));
+        entry.wake_at = deadline;
+        self.insert_timer((deadline, ticket));
     }
 
     pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<(Class, Operation)> {
         let (queue, position) = self.locate(ticket)?;
         let entry = self.queues[queue].remove(position)?;
-        let timer = search(&self.timers, |timer| *timer, (entry.wake, ticket))?;
+        let timer = search_front_first(&self.timers, |timer| *timer, (entry.wake_at, ticket))?;
         self.timers.remove(timer);
         Some((entry.class, entry.operation))
     }
@@ -189,7 +192,7 @@ impl Held {
     pub(crate) fn check(&self) -> Result<(), String> {
         let all = || self.queues.iter().flatten();
         let mut timers: Vec<_> = all()
-            .map(|entry| (entry.wake, entry.operation.ticket))
+            .map(|entry| (entry.wake_at, entry.operation.ticket))
             .collect();
         timers.sort_unstable();
 
@@ -199,14 +202,14 @@ impl Held {
             self.timers
         );
         invariant!(
-            all().all(|entry| entry.wake <= entry.operation.deadline),
+            all().all(|entry| entry.wake_at <= entry.operation.deadline),
             "a held operation's timer is after its deadline"
         );
         Ok(())
     }
 
     /// Inserts a timer, keeping the queue sorted.
-    fn arm(&mut self, timer: (Instant, Ticket)) {
+    fn insert_timer(&mut self, timer: (Instant, Ticket)) {
         match self.timers.back() {
             Some(last) if *last > timer => {
                 let position = self.timers.partition_point(|other| *other < timer);
@@ -219,7 +222,8 @@ impl Held {
     /// Returns the queue index and position of `ticket`.
     fn locate(&self, ticket: Ticket) -> Option<(usize, usize)> {
         (0..2).find_map(|queue| {
-            let position = search(&self.queues[queue], |entry| entry.operation.ticket, ticket)?;
+            let position =
+                search_front_first(&self.queues[queue], |entry| entry.operation.ticket, ticket)?;
             Some((queue, position))
         })
     }
@@ -236,11 +240,15 @@ pub(crate) fn is_overloaded(
     last_reply_at: Option<Instant>,
     config: &ClientConfig,
 ) -> bool {
-    congestion.saw_overload(since.min(now - OVERLOAD_LASTS))
+    congestion.was_overloaded_since(since.min(now - OVERLOAD_GRACE_PERIOD))
         || last_reply_at.is_some_and(|at| now.since(at) < config.timeout / 4)
 }
 
-fn search<T, K: Ord>(queue: &VecDeque<T>, key: impl Fn(&T) -> K, wanted: K) -> Option<usize> {
+fn search_front_first<T, K: Ord>(
+    queue: &VecDeque<T>,
+    key: impl Fn(&T) -> K,
+    wanted: K,
+) -> Option<usize> {
     if key(queue.front()?) == wanted {
         Some(0)
     } else {
@@ -276,7 +284,7 @@ mod tests {
             (Some(Ticket(1)), Some((60, 3)))
         );
         assert_eq!(held.oldest_of(Length::Short).unwrap().1.ticket, Ticket(2));
-        held.postpone_next();
+        held.postpone_next_to_deadline();
         assert_eq!((next(&held), held.check()), (Some((70, 1)), Ok(())));
         assert_eq!(
             [2, 2, 1].map(|ticket| held.remove(Ticket(ticket)).is_some()),

@@ -2,7 +2,7 @@
 
 use super::outcome::Ticket;
 
-pub(crate) const RIDS: usize = 1 << 16;
+pub(crate) const RID_COUNT_MAX: usize = 1 << 16;
 
 pub(crate) const SLOTS_MAX: usize = 1 << SLOT_BITS;
 const SLOT_BITS: u32 = 16;

@@ -54,7 +54,7 @@ use held::Held;
 use receiver::Receiver;
 use request::{Operation, Request, Role};
 use sender::Sender;
-use session::{Current, Fate, Sessions};
+use session::{Current, Sessions, UpdateKind};
 
 /// A sans-IO R2P2 client endpoint.
 ///
@@ -218,7 +218,7 @@ impl Client {
                 now,
                 since,
                 self.sender.congestion(),
-                self.receiver.answered(),
+                self.receiver.last_reply_at(),
                 &self.cx.config,
             );
             let reason = if is_overloaded {
@@ -227,7 +227,7 @@ impl Client {
                 NotExecuted::NeverSent
             };
             self.cx.counters.shed += 1;
-            self.end_held(ticket, reason);
+            self.fail_held(ticket, reason);
         }
         Ok(ticket)
     }
@@ -280,13 +280,13 @@ impl Client {
     ///
     /// Its outcome is `NotExecuted(NeverSent)` if it was still held, and `Unknown` otherwise.
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
-        if self.end_held(ticket, NotExecuted::NeverSent) {
+        if self.fail_held(ticket, NotExecuted::NeverSent) {
             return true;
         }
 
         let requests = self.sender.requests();
         let has_completion = |request: &Request| request.role().has_completion();
-        let Some((id, position)) = requests.find_ticket(ticket) else {
+        let Some((id, position)) = requests.find_by_ticket(ticket) else {
             return false;
         };
         if !requests.find(id).is_some_and(has_completion) {
@@ -294,7 +294,7 @@ impl Client {
         }
 
         self.sender
-            .give_up(now, id, position, &mut self.sessions, &mut self.cx);
+            .abandon_operation(now, id, position, &mut self.sessions, &mut self.cx);
         true
     }
 
@@ -338,7 +338,7 @@ impl Client {
                 in_flight = self.sender.requests().in_flight(),
                 "cluster replaced"
             );
-            self.sender.end_all(
+            self.sender.complete_all(
                 Role::has_session,
                 &Outcome::ClusterReplaced,
                 &mut self.sessions,
@@ -349,7 +349,7 @@ impl Client {
             self.receiver.forget_epoch();
         }
 
-        self.sender.set_heard(now);
+        self.sender.set_last_heard_at(now);
         self.send_held(now);
     }
 
@@ -360,10 +360,10 @@ impl Client {
     /// [`Outcome::Unknown`], because the key may still have been valid when they arrived.
     /// Operations submitted later are sent as usual.
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
-        self.receiver.set_refusal(Some(refusal));
+        self.receiver.set_key_refusal(Some(refusal));
         self.sessions.updates.set_renewal(None);
         while let Some(ticket) = self.held.oldest() {
-            self.end_held(ticket, NotExecuted::Key(refusal));
+            self.fail_held(ticket, NotExecuted::Key(refusal));
         }
         self.abandon_session();
     }
@@ -383,7 +383,7 @@ impl Client {
     /// complete with [`Outcome::Unknown`].
     pub fn end_key_change(&mut self, owns_session: bool) {
         self.is_changing_key = false;
-        self.receiver.set_refusal(None);
+        self.receiver.set_key_refusal(None);
         if !owns_session && !mutated!(SessionOutlivesKey) {
             guard!("client-session-of-replaced-key", self.session().is_some());
             self.abandon_session();
@@ -405,7 +405,7 @@ impl Client {
     /// flight may complete with [`Outcome::Expired`]. The next operation opens a new session,
     /// except with `ActsFor::OneCaller`.
     pub fn close(&mut self, now: Instant) {
-        self.end_session(now, Fate::Closed);
+        self.end_session(now, UpdateKind::Closed);
     }
 
     /// Like [`close`](Self::close), but the service sees the session as expired rather than closed.
@@ -413,7 +413,7 @@ impl Client {
     /// Use this when the application behind the client has become unreachable. It may still be
     /// relying on its leases, which a service can release immediately if the session is closed.
     pub fn abandon(&mut self, now: Instant) {
-        self.end_session(now, Fate::Abandoned);
+        self.end_session(now, UpdateKind::Abandoned);
     }
 
     /// Sends a keep-alive, opening a session if there is none.
@@ -463,7 +463,7 @@ impl Client {
 
         let datagram = Datagram {
             now,
-            arrived,
+            arrived_at: arrived,
             from,
             header,
             payload: packet.payload(),
@@ -504,7 +504,7 @@ impl Client {
         self.cx.reassembler.expire(now);
         self.sender
             .handle_timeout(now, &mut self.sessions, &mut self.cx);
-        self.shed(now);
+        self.shed_held(now);
 
         self.send_due_update(now);
         self.sender
@@ -519,19 +519,19 @@ impl Client {
     /// Returns the next action for the caller; see the [contract](Self#contract).
     #[inline(always)]
     pub fn poll_output(&mut self, now: Instant) -> ClientOutput {
-        if self.cx.output.packets() == 0 && self.held.len() > 0 {
+        if self.cx.output.ready_packets() == 0 && self.held.len() > 0 {
             self.send_held(now);
         }
         self.sender.send_due(now, &self.sessions, &mut self.cx);
         if self.sessions.updates.renewal().is_some() {
             self.drive_renewal(now);
         }
-        if self.sessions.updates.owes_acknowledgement() {
+        if self.sessions.updates.should_acknowledge() {
             self.send_due_update(now);
         }
 
         self.sender.mark_polled(now);
-        if let Some(output) = self.cx.output.take(&mut self.cx.counters) {
+        if let Some(output) = self.cx.output.pop(&mut self.cx.counters) {
             return output;
         }
 
@@ -551,7 +551,7 @@ impl Client {
     /// Returns the ticket of the in-flight operation that matches the rid and seq of `packet`.
     pub fn ticket_of(&self, packet: &Header) -> Option<Ticket> {
         let requests = self.sender.requests();
-        let (id, position) = requests.find_rid(packet.rid, |request| match request.role() {
+        let (id, position) = requests.find_by_rid(packet.rid, |request| match request.role() {
             Role::Session { .. } => request.position_matching(&packet.extensions),
             _ => Some(0),
         })?;
@@ -589,18 +589,18 @@ impl Client {
     pub fn paused_until(&self) -> Instant {
         let congestion = self.sender.congestion();
         congestion
-            .resume(Length::Short)
-            .max(congestion.resume(Length::Long))
+            .resume_at(Length::Short)
+            .max(congestion.resume_at(Length::Long))
     }
 
     /// Returns the id of the open session, if any.
     pub const fn session(&self) -> Option<u64> {
-        self.sessions.table.id()
+        self.sessions.table.current_id()
     }
 
     /// Returns the latest time at which the servers are known to have seen the session in use.
     pub fn session_used(&self) -> Option<Instant> {
-        self.sessions.table.used()
+        self.sessions.table.last_used_at()
     }
 
     /// Returns how long the session is guaranteed to last, even if no server is reachable.
@@ -628,7 +628,7 @@ impl Client {
 
     /// Returns why the servers rejected the client's key, unless they have replied since.
     pub const fn key_refusal(&self) -> Option<KeyRefusal> {
-        self.receiver.refusal()
+        self.receiver.key_refusal()
     }
 
     /// Returns the cluster id, or 0 if it isn't known yet.
@@ -665,7 +665,7 @@ impl Client {
 
     /// Returns the time of the latest reply or DROP. Ignores admin requests.
     pub const fn last_heard(&self) -> Instant {
-        self.sender.heard()
+        self.sender.last_heard_at()
     }
 
     /// Returns whether any request has hit a retransmission timeout since the last call.
@@ -763,7 +763,7 @@ impl Client {
                 session.has_space(self.cx.config.seq_window)
             }
             _ => {
-                self.obtain_session(now);
+                self.ensure_session(now);
                 false
             }
         }
@@ -784,18 +784,18 @@ impl Client {
         }
     }
 
-    fn shed(&mut self, now: Instant) {
-        let last_reply_at = self.receiver.answered();
+    fn shed_held(&mut self, now: Instant) {
+        let last_reply_at = self.receiver.last_reply_at();
         while let Some((ticket, reason)) =
             self.held
                 .next_to_shed(now, self.sender.congestion(), last_reply_at, &mut self.cx)
         {
-            self.end_held(ticket, reason);
+            self.fail_held(ticket, reason);
         }
     }
 
     /// Fails `ticket` as not executed if it is held, and returns whether it was.
-    fn end_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
+    fn fail_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
         let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else {
             return false;
         };
@@ -804,8 +804,12 @@ impl Client {
         if let Some(opening) = self.sessions.table.opening()
             && self.held.len() == 0
         {
-            self.sender
-                .end_request(opening, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
+            self.sender.complete_request(
+                opening,
+                &Outcome::Unknown,
+                &mut self.sessions,
+                &mut self.cx,
+            );
         }
 
         let completion = Completion {
@@ -824,7 +828,7 @@ impl Client {
     ///
     /// With `session_expiry`, an idle session gets a keep-alive instead of being replaced.
     #[cold]
-    fn obtain_session(&mut self, now: Instant) {
+    fn ensure_session(&mut self, now: Instant) {
         match self.sessions.table.current() {
             Current::Opening(_) => return,
             // Wait for the close to finish: it clears the inbox, which would discard the new
@@ -842,13 +846,13 @@ impl Client {
             // would drop the client's locks even if only the keep-alive replies were lost.
             Current::Open(client) if self.cx.config.session_expiry.is_some() => {
                 if !self.is_updating() {
-                    self.send_update(now, client, Fate::KeepAlive);
+                    self.send_update(now, client, UpdateKind::KeepAlive);
                 }
                 return;
             }
             Current::Open(client) => {
                 self.cx.counters.sessions_idle += 1;
-                self.sessions.lose(client);
+                self.sessions.discard(client);
             }
         }
 
@@ -860,7 +864,7 @@ impl Client {
         let role = Role::Open {
             nonce: self.cx.rng.random::<u64>() ^ self.cx.config.nonce_seed.unwrap_or(0),
         };
-        // No deadline: `end_held` cancels the request once no operation is waiting for it.
+        // No deadline: `fail_held` cancels the request once no operation is waiting for it.
         let hello = self.cx.config.client_hello.clone();
         let operation = self.cx.new_operation(hello, now, Instant::FAR_FUTURE);
         let id = self.sender.send_alone(
@@ -871,7 +875,7 @@ impl Client {
             &self.sessions,
             &mut self.cx,
         );
-        self.sessions.table.requested(id);
+        self.sessions.table.set_opening(id);
     }
 
     /// Sends a keep-alive or event acknowledgement if one is due. This bypasses congestion control,
@@ -880,14 +884,14 @@ impl Client {
         if let Some(client) = self.session()
             && self.sessions.updates.is_due(now, &self.sessions.table)
         {
-            self.send_update(now, client, Fate::KeepAlive);
+            self.send_update(now, client, UpdateKind::KeepAlive);
         }
     }
 
     /// Drives a pending [`renew`](Self::renew): finishes it once the servers have seen the session
     /// in use, and otherwise sends a keep-alive or opens a session.
     fn drive_renewal(&mut self, now: Instant) {
-        let is_confirmed = self.sessions.table.used() >= self.sessions.updates.renewal();
+        let is_confirmed = self.sessions.table.last_used_at() >= self.sessions.updates.renewal();
         if is_confirmed {
             self.sessions.updates.set_renewal(None);
             return;
@@ -895,7 +899,7 @@ impl Client {
 
         match self.session() {
             Some(_) if self.is_updating() => {}
-            Some(client) => self.send_update(now, client, Fate::KeepAlive),
+            Some(client) => self.send_update(now, client, UpdateKind::KeepAlive),
             None => {
                 self.prepare_to_send(now);
             }
@@ -903,9 +907,9 @@ impl Client {
     }
 
     /// Sends a session update: a keep-alive or a close, which also acknowledges events.
-    fn send_update(&mut self, now: Instant, client: u64, kind: Fate) {
-        let number = self.cx.nonces.next_update();
-        let (role, body) = self.sessions.updates.compose(client, number, kind);
+    fn send_update(&mut self, now: Instant, client: u64, kind: UpdateKind) {
+        let number = self.cx.nonces.next_update_number();
+        let (role, body) = self.sessions.updates.build_update(client, number, kind);
         let deadline = now + self.cx.config.timeout;
         let operation = self.cx.new_operation(body, now, deadline);
 
@@ -918,18 +922,18 @@ impl Client {
             &self.sessions,
             &mut self.cx,
         );
-        self.sessions.updates.sent(now, id, kind);
+        self.sessions.updates.on_sent(now, id, kind);
     }
 
-    fn end_session(&mut self, now: Instant, kind: Fate) {
+    fn end_session(&mut self, now: Instant, kind: UpdateKind) {
         self.sessions.updates.set_renewal(None);
         let Some(client) = self.session() else { return };
 
         // The close must not overtake operations that were submitted before it.
-        self.sender.send_unsent(now, &self.sessions, &mut self.cx);
+        self.sender.flush_bundles(now, &self.sessions, &mut self.cx);
         if let Some(id) = self.sessions.updates.in_flight() {
             self.sender
-                .end_request(id, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
+                .complete_request(id, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
         }
 
         self.sessions.table.leave(client);
@@ -938,14 +942,14 @@ impl Client {
 
     /// Drops the session and completes everything in flight, except admin requests, as unknown.
     fn abandon_session(&mut self) {
-        self.sender.end_all(
+        self.sender.complete_all(
             |role| !role.is_admin(),
             &Outcome::Unknown,
             &mut self.sessions,
             &mut self.cx,
         );
         if let Some(client) = self.session() {
-            self.sessions.lose(client);
+            self.sessions.discard(client);
         }
     }
 
@@ -954,7 +958,7 @@ impl Client {
             .cx
             .reassembler
             .next_expiry()
-            .map(|at| (at, "forget reassembly_timer reply"));
+            .map(|at| (at, "forget partial reply"));
         let mut next = match (self.sender.requests().next_timer(), reassembly_timer) {
             (Some(request), Some(reassembly_timer)) => request.min(reassembly_timer),
             (Some(timer), None) | (None, Some(timer)) => timer,
@@ -978,9 +982,9 @@ impl Client {
             consider(updates.contact_lost_at(table), "report lost contact");
             consider(updates.keep_alive_at(table), "keep the session alive");
         }
-        consider(updates.sack_at(), "name missing messages");
+        consider(updates.next_sack_at(), "name missing messages");
         consider(
-            self.cx.output.next_paced(),
+            self.cx.output.next_paced_at(),
             "send the next packet of a long request",
         );
         consider(

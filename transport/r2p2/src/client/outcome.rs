@@ -93,14 +93,14 @@ impl Outcome {
             Some(ReplyStatus::Expired) => Self::Expired,
             Some(ReplyStatus::ReplyGone) => Self::ReplyGone,
             Some(ReplyStatus::TooLarge) => Self::TooLarge {
-                limit: stated_limit(&body).unwrap_or(request_max),
+                limit: parse_size_limit(&body).unwrap_or(request_max),
             },
             Some(ReplyStatus::NotLeader) => return None,
         })
     }
 }
 
-fn stated_limit(body: &[u8]) -> Option<usize> {
+fn parse_size_limit(body: &[u8]) -> Option<usize> {
     let limit = u64::from_be_bytes(body.try_into().ok()?);
     Some(usize::try_from(limit).unwrap_or(usize::MAX))
 }

@@ -34,13 +34,13 @@ pub struct NewestEntry {
 
 #[derive(Debug, Default)]
 pub(crate) struct Receiver {
-    newest: Option<NewestEpoch>,
+    newest_epoch: Option<NewestEpoch>,
     newest_entry: NewestEntry,
-    refusal: Option<KeyRefusal>,
+    key_refusal: Option<KeyRefusal>,
     /// Body of the reply that opened the last session. If not empty, it explains why the servers
     /// will reject the session's operations.
-    rejection: Bytes,
-    answered: Option<Instant>,
+    refusal_details: Bytes,
+    last_reply_at: Option<Instant>,
     has_opened_session: bool,
 }
 
@@ -58,7 +58,7 @@ impl Receiver {
     ) {
         let &Datagram {
             now,
-            arrived,
+            arrived_at: arrived,
             from,
             header,
             payload,
@@ -69,7 +69,7 @@ impl Receiver {
         if extensions.bundle.is_some() {
             match Items::of_packet(header, payload) {
                 Some(items) if is_own_cluster => {
-                    self.handle_shared_reply(datagram, items, sender, sessions, cx)
+                    self.handle_bundled_replies(datagram, items, sender, sessions, cx)
                 }
                 _ => cx.counters.responses_mismatched += 1,
             }
@@ -78,7 +78,7 @@ impl Receiver {
 
         let position_in = |request: &Request| request.position_matching(extensions);
         let found = if is_own_cluster {
-            sender.requests().find_rid(header.rid, position_in)
+            sender.requests().find_by_rid(header.rid, position_in)
         } else {
             None
         };
@@ -90,7 +90,7 @@ impl Receiver {
         let (id, first_arrival) = sender.record_reply(id, position, arrived);
         let response = |extensions, len| Response {
             now,
-            arrived: first_arrival,
+            first_packet_at: first_arrival,
             from,
             extensions,
             operations: 1,
@@ -98,7 +98,7 @@ impl Receiver {
         };
 
         if header.first && header.last {
-            match cx.reassembler.pass_through(header, payload) {
+            match cx.reassembler.accept_single_packet(header, payload) {
                 Ok(body) => {
                     let response = response(extensions, body.len());
                     self.handle_reply(id, &response, body, held, sender, sessions, cx);
@@ -116,14 +116,14 @@ impl Receiver {
                 let response = response(&extensions, body.len());
                 self.handle_reply(id, &response, body, held, sender, sessions, cx);
             }
-            Ok(Progress::Duplicate) if sender.downloads().began(id).is_some() => {}
-            Ok(_) => sender.handle_part(id, datagram),
+            Ok(Progress::Duplicate) if sender.downloads().started_at(id).is_some() => {}
+            Ok(_) => sender.handle_partial_response(id, datagram),
             Err(reject) => cx.counters.rejected.count(&reject),
         }
     }
 
     pub(crate) const fn newest_epoch(&self) -> Option<NewestEpoch> {
-        self.newest
+        self.newest_epoch
     }
 
     pub(crate) const fn newest_entry(&self) -> NewestEntry {
@@ -131,19 +131,19 @@ impl Receiver {
     }
 
     pub(crate) const fn forget_epoch(&mut self) {
-        self.newest = None;
+        self.newest_epoch = None;
     }
 
-    pub(crate) const fn refusal(&self) -> Option<KeyRefusal> {
-        self.refusal
+    pub(crate) const fn key_refusal(&self) -> Option<KeyRefusal> {
+        self.key_refusal
     }
 
-    pub(crate) const fn set_refusal(&mut self, refusal: Option<KeyRefusal>) {
-        self.refusal = refusal;
+    pub(crate) const fn set_key_refusal(&mut self, refusal: Option<KeyRefusal>) {
+        self.key_refusal = refusal;
     }
 
-    pub(crate) const fn answered(&self) -> Option<Instant> {
-        self.answered
+    pub(crate) const fn last_reply_at(&self) -> Option<Instant> {
+        self.last_reply_at
     }
 
     pub(crate) const fn has_opened_session(&self) -> bool {
@@ -152,7 +152,7 @@ impl Receiver {
 
     /// Completes the operations answered by a bundle of replies. The packet's congestion and
     /// routing signals are applied only once.
-    fn handle_shared_reply(
+    fn handle_bundled_replies(
         &mut self,
         datagram: &Datagram<'_>,
         mut items: Items<'_>,
@@ -162,13 +162,13 @@ impl Receiver {
     ) {
         let &Datagram {
             now,
-            arrived,
+            arrived_at: arrived,
             from,
             header,
             payload,
         } = datagram;
         let extensions = &header.extensions;
-        sender.bundles_mut().shared(header.rid);
+        sender.bundles_mut().on_bundled_reply(header.rid);
         let Some(session) = extensions.session else {
             return;
         };
@@ -192,7 +192,7 @@ impl Receiver {
         while let Some(item) = &next_item {
             let Some((id, _)) = sender
                 .requests()
-                .find_rid(item.rid, |request| position_in(request, item))
+                .find_by_rid(item.rid, |request| position_in(request, item))
             else {
                 cx.counters.responses_late += 1;
                 next_item = items.next();
@@ -202,7 +202,7 @@ impl Receiver {
 
             let response = Response {
                 now,
-                arrived,
+                first_packet_at: arrived,
                 from,
                 extensions,
                 operations: count,
@@ -280,8 +280,8 @@ impl Receiver {
         tracing::debug!(client, attempts = request.attempts(), "session opened");
         cx.counters.sessions_opened += 1;
         self.has_opened_session = true;
-        self.rejection = body;
-        sender.end_request(id, &Outcome::Unknown, sessions, cx);
+        self.refusal_details = body;
+        sender.complete_request(id, &Outcome::Unknown, sessions, cx);
     }
 
     /// Applies the response's membership, routing and congestion signals, and returns the request's
@@ -298,8 +298,8 @@ impl Receiver {
         self.update_epoch(response);
         let role = sender.apply_signals(id, response, cx)?;
         if !role.is_admin() {
-            self.refusal = None;
-            sessions.updates.heard();
+            self.key_refusal = None;
+            sessions.updates.on_reply();
         }
         Some(role)
     }
@@ -307,9 +307,9 @@ impl Receiver {
     #[inline]
     fn update_epoch(&mut self, response: &Response<'_>) {
         if let Some(epoch) = response.extensions.epoch
-            && self.newest.is_none_or(|newest| epoch >= newest.epoch)
+            && self.newest_epoch.is_none_or(|newest| epoch >= newest.epoch)
         {
-            self.newest = Some(NewestEpoch {
+            self.newest_epoch = Some(NewestEpoch {
                 epoch,
                 node: response.from,
                 at: response.now,
@@ -319,7 +319,7 @@ impl Receiver {
 
     /// Tracks the highest log index, starting over if the cluster was replaced.
     #[inline]
-    fn update_entry(&mut self, cluster: u64, index: u64) {
+    fn update_newest_entry(&mut self, cluster: u64, index: u64) {
         if index > self.newest_entry.index || cluster != self.newest_entry.cluster {
             self.newest_entry = NewestEntry { cluster, index };
         }
@@ -358,7 +358,7 @@ impl Receiver {
 
         let mut ordered_seq = None;
         let mut has_expired = false;
-        sender.end(id, entry_index, Some(from), sessions, cx, |request| {
+        sender.complete_operations(id, entry_index, Some(from), sessions, cx, |request| {
             let (position, status, body) = next(request)?;
             has_expired |= status == Some(ReplyStatus::Expired);
             if !matches!(status, Some(ReplyStatus::TooLarge | ReplyStatus::NotLeader)) {
@@ -368,9 +368,9 @@ impl Receiver {
             // The full reason for a refusal is only sent when the session opens, so use that if it
             // extends this reply's.
             let has_details =
-                status == Some(ReplyStatus::Refused) && self.rejection.starts_with(&body);
+                status == Some(ReplyStatus::Refused) && self.refusal_details.starts_with(&body);
             let body = if has_details {
-                self.rejection.clone()
+                self.refusal_details.clone()
             } else {
                 body
             };
@@ -384,37 +384,37 @@ impl Receiver {
                 ..
             } if has_expired => {
                 cx.counters.sessions_expired += 1;
-                sessions.lose(client);
+                sessions.discard(client);
             }
             Role::Update {
                 client,
                 acknowledged,
                 ..
-            } if sessions.table.id() == Some(client) => {
+            } if sessions.table.current_id() == Some(client) => {
                 sessions.updates.confirm(acknowledged);
-                sessions.table.ordered(client, 0, sent);
+                sessions.table.on_ordered(client, 0, sent);
             }
             Role::Session { client, .. } => {
-                self.answered = Some(now);
+                self.last_reply_at = Some(now);
                 if let Some(index) = entry_index {
-                    self.update_entry(cx.cluster, index);
+                    self.update_newest_entry(cx.cluster, index);
                 }
                 // A direct read has no log entry, and its reply may arrive even after a resend to
                 // the group.
                 if let Some(seq) = ordered_seq
                     && !guard!("client-direct-read-not-ordered", was_direct)
                 {
-                    sessions.table.ordered(client, seq, sent);
+                    sessions.table.on_ordered(client, seq, sent);
                 }
                 if has_expired
                     && !guard!(
                         "client-expiry-of-earlier-session",
-                        sessions.table.id() != Some(client)
+                        sessions.table.current_id() != Some(client)
                     )
                 {
                     tracing::debug!(?now, client, "the session has expired on the servers");
                     cx.counters.sessions_expired += 1;
-                    sessions.lose(client);
+                    sessions.discard(client);
                 }
             }
             Role::Open { .. } | Role::Update { .. } | Role::Plain { .. } | Role::Admin { .. } => {}
@@ -433,7 +433,7 @@ fn handle_unmatched(
 ) {
     let &Datagram { from, header, .. } = datagram;
     let extensions = &header.extensions;
-    if extensions.admin && sender.paths_mut().probe_answered(header, from) {
+    if extensions.admin && sender.paths_mut().handle_probe_reply(header, from) {
         return;
     }
 
@@ -443,7 +443,7 @@ fn handle_unmatched(
             .get(wire_session.client)
             .is_some_and(|session| session.was_allocated(wire_session.seq))
     };
-    let same_rid = sender.requests().find_rid(header.rid, |_| Some(0));
+    let same_rid = sender.requests().find_by_rid(header.rid, |_| Some(0));
     guard!(
         "client-reply-to-other-operation",
         is_own_cluster && same_rid.is_some()

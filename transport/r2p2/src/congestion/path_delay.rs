@@ -3,7 +3,7 @@ use std::time::Duration;
 use super::{StandingQueue, TARGET_DELAY};
 use crate::Instant;
 
-const PERIOD: Duration = Duration::from_millis(50);
+const MEASUREMENT_PERIOD: Duration = Duration::from_millis(50);
 /// Periods after which a steady extra delay is treated as propagation delay.
 const STEADY_PERIODS: u32 = 4;
 /// Periods after which even a fluctuating extra delay is treated as propagation delay.
@@ -26,7 +26,7 @@ pub struct PathDelay {
 struct Trend {
     period_start: Instant,
     period_min: Duration,
-    periods: u32,
+    completed_periods: u32,
     overall_min: Duration,
     /// Consecutive periods whose minimum RTT was close to `steady_rtt`.
     steady_periods: u32,
@@ -89,7 +89,7 @@ impl Trend {
         Self {
             period_start: now,
             period_min: round_trip,
-            periods: 0,
+            completed_periods: 0,
             overall_min: round_trip,
             steady_periods: 0,
             steady_rtt: round_trip,
@@ -100,14 +100,14 @@ impl Trend {
     /// be a queue.
     fn observe(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
         let min_rtt = self.period_min;
-        if now.since(self.period_start) < PERIOD {
+        if now.since(self.period_start) < MEASUREMENT_PERIOD {
             self.period_min = min_rtt.min(round_trip);
             return None;
         }
 
         self.period_start = now;
         self.period_min = round_trip;
-        self.periods += 1;
+        self.completed_periods += 1;
         self.overall_min = self.overall_min.min(min_rtt);
 
         let tolerance = TARGET_DELAY / 4 + min_rtt / 32;
@@ -118,7 +118,7 @@ impl Trend {
             self.steady_rtt = min_rtt;
         }
 
-        if self.steady_periods < STEADY_PERIODS && self.periods < PERIODS_MAX {
+        if self.steady_periods < STEADY_PERIODS && self.completed_periods < PERIODS_MAX {
             return None;
         }
         Some(self.overall_min)

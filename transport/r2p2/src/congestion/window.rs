@@ -8,7 +8,7 @@ pub const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Time without a decrease after which growth turns multiplicative again. Additive growth would
 /// take minutes to fill a long path.
-const CALM: Duration = Duration::from_secs(1);
+const FAST_GROWTH_DELAY: Duration = Duration::from_secs(1);
 
 /// Parameters of a [`Window`], in a unit of the sender's choice, such as bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,8 +57,8 @@ pub struct Window {
     min: f64,
     max: f64,
     size: f64,
-    filled: Option<Instant>,
-    shrunk: Option<Instant>,
+    last_limited_at: Option<Instant>,
+    last_shrunk_at: Option<Instant>,
     loss: Option<LossEpisode>,
 }
 
@@ -81,8 +81,8 @@ impl Window {
             min,
             max,
             size,
-            filled: None,
-            shrunk: None,
+            last_limited_at: None,
+            last_shrunk_at: None,
             loss: None,
         }
     }
@@ -100,7 +100,7 @@ impl Window {
     pub fn admits(&mut self, now: Instant, in_flight: usize, cost: usize) -> bool {
         let fits = in_flight.saturating_add(cost) as f64 <= self.size;
         if !fits {
-            self.filled = Some(now);
+            self.last_limited_at = Some(now);
         }
         fits || in_flight == 0
     }
@@ -126,12 +126,12 @@ impl Window {
 
         let cost = message.cost as f64;
         // Only grow if the window has limited the sender since this message was sent.
-        if self.filled < Some(message.sent) && self.size >= cost.max(self.unit) {
+        if self.last_limited_at < Some(message.sent) && self.size >= cost.max(self.unit) {
             return;
         }
 
-        let is_calm = |last| now.since(last) >= CALM && self.size >= self.unit;
-        let last_decrease = self.shrunk.max(self.loss.map(|loss| loss.start));
+        let is_calm = |last| now.since(last) >= FAST_GROWTH_DELAY && self.size >= self.unit;
+        let last_decrease = self.last_shrunk_at.max(self.loss.map(|loss| loss.start));
         let step = match last_decrease {
             None => cost,
             Some(last) if is_calm(last) => cost / 4.0,
@@ -168,7 +168,7 @@ impl Window {
     /// [`PAUSE_MAX`].
     #[inline]
     pub fn pause(&self, cost: usize, round_trip: Duration) -> Duration {
-        if self.shrunk.is_none() || cost as f64 <= self.size {
+        if self.last_shrunk_at.is_none() || cost as f64 <= self.size {
             return Duration::ZERO;
         }
         self.pause_for_excess(cost, round_trip)
@@ -199,10 +199,10 @@ impl Window {
     /// Scales the used part of the window by `factor`. Messages sent before the last decrease are
     /// ignored, because they don't reflect it yet.
     fn shrink(&mut self, now: Instant, message: InFlight, factor: f64) {
-        if self.shrunk <= Some(message.sent) {
+        if self.last_shrunk_at <= Some(message.sent) {
             let used = self.size.min((message.total as f64).max(self.unit));
             self.size = (used * factor).max(self.min);
-            self.shrunk = Some(now);
+            self.last_shrunk_at = Some(now);
         }
     }
 }

@@ -20,7 +20,7 @@ pub struct Inbox {
     window: u64,
     /// Keyed by sender and epoch.
     streams: BTreeMap<(Address, u64), Stream>,
-    serial: u64,
+    lru_clock: u64,
     counters: InboxCounters,
 }
 
@@ -44,7 +44,7 @@ struct Stream {
     highest: u64,
     /// Bitmap of the window ending at `highest`, indexed by number modulo the window size.
     seen: [u64; WORDS],
-    last_used: u64,
+    lru_stamp: u64,
 }
 
 impl Default for Inbox {
@@ -66,7 +66,7 @@ impl Inbox {
         Self {
             window,
             streams: BTreeMap::new(),
-            serial: 0,
+            lru_clock: 0,
             counters: InboxCounters::default(),
         }
     }
@@ -93,8 +93,8 @@ impl Inbox {
         }
 
         let first = answered.count - len + 1;
-        self.serial += 1;
-        let serial = self.serial;
+        self.lru_clock += 1;
+        let serial = self.lru_clock;
         let counters = &mut self.counters;
         let stream = self
             .streams
@@ -103,9 +103,9 @@ impl Inbox {
                 // Don't count reports from before the first packet as lost.
                 highest: first - 1,
                 seen: [u64::MAX; WORDS],
-                last_used: serial,
+                lru_stamp: serial,
             });
-        stream.last_used = serial;
+        stream.lru_stamp = serial;
 
         for (number, item) in (first..).zip(items) {
             let Ok(item) = Feedback::parse(item) else {
@@ -151,7 +151,7 @@ impl Inbox {
                 return;
             }
 
-            if let Some((&oldest, _)) = streams.min_by_key(|(_, stream)| stream.last_used) {
+            if let Some((&oldest, _)) = streams.min_by_key(|(_, stream)| stream.lru_stamp) {
                 self.streams.remove(&oldest);
             }
         }

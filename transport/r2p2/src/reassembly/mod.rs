@@ -23,7 +23,7 @@ pub use counters::ReassemblyCounters;
 pub use limits::ReassemblyLimits;
 pub use reject::{Reject, Rejects};
 
-pub(crate) use slot::Arrived;
+pub(crate) use slot::ReceivedPackets;
 use slot::{Fragment, Key, SLOT_COST, Slot};
 
 /// How long a repeated first packet of a sessionless message counts as a network duplicate.
@@ -46,9 +46,9 @@ pub struct Reassembler {
     slots: BTreeMap<Serial, Slot>,
     by_key: BTreeMap<Key, Serial>,
     by_peer: BTreeMap<Address, BTreeSet<Serial>>,
-    shares: Shares,
+    slots_by_client_key: Shares,
     next_serial: Serial,
-    bytes: Shares,
+    bytes_by_client_key: Shares,
     counters: ReassemblyCounters,
 }
 
@@ -77,9 +77,9 @@ impl Reassembler {
             slots: BTreeMap::new(),
             by_key: BTreeMap::new(),
             by_peer: BTreeMap::new(),
-            shares: Shares::default(),
+            slots_by_client_key: Shares::default(),
             next_serial: 0,
-            bytes: Shares::default(),
+            bytes_by_client_key: Shares::default(),
             counters: ReassemblyCounters::default(),
         }
     }
@@ -112,7 +112,7 @@ impl Reassembler {
         payload: &[u8],
     ) -> Result<Option<Message>, Reject> {
         if header.first && header.last {
-            let body = self.pass_through(header, payload)?;
+            let body = self.accept_single_packet(header, payload)?;
             return Ok(Some(Message::of(header, body)));
         }
 
@@ -126,7 +126,7 @@ impl Reassembler {
     pub fn expire(&mut self, now: Instant) -> usize {
         let mut expired = 0;
         while let Some((&serial, slot)) = self.slots.first_key_value()
-            && slot.renewed + self.limits.age_max <= now
+            && slot.renewed_at + self.limits.age_max <= now
         {
             self.remove(serial);
             expired += 1;
@@ -138,7 +138,7 @@ impl Reassembler {
     /// Returns when to call [`expire`](Self::expire) next.
     pub fn next_expiry(&self) -> Option<Instant> {
         let (_, oldest) = self.slots.first_key_value()?;
-        Some(oldest.renewed + self.limits.age_max)
+        Some(oldest.renewed_at + self.limits.age_max)
     }
 
     /// Returns the number of incomplete messages.
@@ -148,7 +148,7 @@ impl Reassembler {
 
     /// Returns the bytes held for incomplete messages, including overhead.
     pub fn held_bytes(&self) -> usize {
-        self.bytes.total()
+        self.bytes_by_client_key.total()
     }
 
     /// Returns the effective limits.
@@ -209,14 +209,14 @@ impl Reassembler {
         );
 
         invariant!(
-            self.shares
+            self.slots_by_client_key
                 .matches(slots.values().map(|slot| (slot.key.client_key, 1))),
             "slots are miscounted"
         );
-        let is_summed = self.bytes.matches(
+        let is_summed = self.bytes_by_client_key.matches(
             slots
                 .values()
-                .map(|slot| (slot.key.client_key, slot.charge())),
+                .map(|slot| (slot.key.client_key, slot.charged_bytes())),
         );
         invariant!(
             is_summed && self.held_bytes() <= limits.bytes_max,
@@ -242,21 +242,25 @@ impl Reassembler {
             Some(&serial) if self.is_restart(now, serial, fragment) => {
                 self.remove(serial);
                 self.counters.restarted += 1;
-                self.open(now, key)
+                self.open_slot(now, key)
             }
             Some(&serial) => serial,
-            None => self.open(now, key),
+            None => self.open_slot(now, key),
         };
-        self.add(serial, fragment)
+        self.add_fragment(serial, fragment)
     }
 
     /// Returns which packets of `header`'s message have arrived, unless it's unknown or was
     /// rejected as too large.
-    pub(crate) fn arrived(&self, from: Address, header: &Header) -> Option<Arrived<'_>> {
+    pub(crate) fn received_packets(
+        &self,
+        from: Address,
+        header: &Header,
+    ) -> Option<ReceivedPackets<'_>> {
         self.slots
             .get(self.by_key.get(&Key::new(from, header))?)
-            .filter(|slot| !slot.too_long)
-            .map(Slot::arrived)
+            .filter(|slot| !slot.is_too_long)
+            .map(Slot::received_packets)
     }
 
     /// Restarts the expiry timer of `header`'s message, while its missing packets are being
@@ -275,14 +279,18 @@ impl Reassembler {
         // A new serial moves the slot to the end of the expiry order.
         peer.remove(serial);
         *serial = self.next_serial;
-        slot.renewed = now;
+        slot.renewed_at = now;
         self.next_serial += 1;
         peer.insert(*serial);
         self.slots.insert(*serial, slot);
     }
 
     #[inline]
-    pub(crate) fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
+    pub(crate) fn accept_single_packet(
+        &self,
+        header: &Header,
+        body: &[u8],
+    ) -> Result<Bytes, Reject> {
         self.check_single_packet(header, body)?;
         Ok(short::copy(body))
     }
@@ -328,14 +336,15 @@ impl Reassembler {
             return false;
         }
 
-        let has_other_first = slot.has_first() && !slot.too_long && !slot.has_same_first(fragment);
+        let has_other_first =
+            slot.has_first() && !slot.is_too_long && !slot.has_same_first(fragment);
         guard!(
             "r2p2-stale-partial-message",
-            now.since(slot.started) > COPY_AGE_MAX
+            now.since(slot.started_at) > COPY_AGE_MAX
         ) || guard!("r2p2-other-first-packet", has_other_first)
     }
 
-    fn open(&mut self, now: Instant, key: Key) -> Serial {
+    fn open_slot(&mut self, now: Instant, key: Key) -> Serial {
         if let Some(peer) = self.by_peer.get(&key.from)
             && peer.len() >= self.limits.slots_per_peer
             && let Some(&oldest) = peer.first()
@@ -344,7 +353,8 @@ impl Reassembler {
             self.counters.evicted_slots_per_peer += 1;
         }
         if self.slots.len() >= self.limits.slots_max
-            && let Some(oldest) = self.eviction_candidate(self.next_serial, &self.shares)
+            && let Some(oldest) =
+                self.eviction_candidate(self.next_serial, &self.slots_by_client_key)
         {
             self.remove(oldest);
             self.counters.evicted_slots += 1;
@@ -355,37 +365,38 @@ impl Reassembler {
         self.make_space(serial, 0, SLOT_COST);
 
         let slot = Slot::new(key, now);
-        self.bytes.add(key.client_key, slot.charge());
+        self.bytes_by_client_key
+            .add(key.client_key, slot.charged_bytes());
         self.slots.insert(serial, slot);
         self.by_key.insert(key, serial);
-        self.shares.add(key.client_key, 1);
+        self.slots_by_client_key.add(key.client_key, 1);
         self.by_peer.entry(key.from).or_default().insert(serial);
         serial
     }
 
     /// Stores `fragment` in a slot, subject to the size limits, and returns the message if that
     /// completes it.
-    fn add(&mut self, serial: Serial, fragment: Fragment<'_>) -> Result<Progress, Reject> {
+    fn add_fragment(&mut self, serial: Serial, fragment: Fragment<'_>) -> Result<Progress, Reject> {
         let limit = self.limits.len_max(fragment.header);
         let Some(slot) = self.slots.get_mut(&serial) else {
             verify!(false, "every serial in by_key has a slot");
             return Ok(Progress::Partial);
         };
-        if slot.too_long {
+        if slot.is_too_long {
             return Err(Reject::RestOfTooLong);
         }
 
         slot.check(fragment)
             .inspect_err(|_| guard!("r2p2-contradicting-packet"))?;
         slot.advance_first_unacked(fragment.header);
-        if slot.has(fragment) {
+        if slot.contains(fragment) {
             self.counters.copies += 1;
             return Ok(Progress::Duplicate);
         }
 
         let len = slot.update_layout(fragment);
-        let old_charge = slot.charge();
-        let needed = slot.charge_with(fragment, limit);
+        let old_charge = slot.charged_bytes();
+        let needed = slot.charged_bytes_after(fragment, limit);
         let size_error = if len > limit {
             Some(Reject::MessageTooLong { len, limit })
         } else if needed > self.limits.bytes_max {
@@ -398,8 +409,8 @@ impl Reassembler {
         };
         if let Some(reject) = size_error {
             slot.refuse_rest();
-            self.bytes
-                .change(slot.key.client_key, old_charge, slot.charge());
+            self.bytes_by_client_key
+                .change(slot.key.client_key, old_charge, slot.charged_bytes());
             return Err(reject);
         }
 
@@ -409,13 +420,13 @@ impl Reassembler {
         };
         slot.insert(fragment, limit);
         verify!(
-            slot.charge() <= needed,
+            slot.charged_bytes() <= needed,
             "charge_with is an upper bound on the charge after insert"
         );
-        let complete = slot.complete();
-        let started = slot.started;
-        self.bytes
-            .change(slot.key.client_key, old_charge, slot.charge());
+        let complete = slot.take_if_complete();
+        let started = slot.started_at;
+        self.bytes_by_client_key
+            .change(slot.key.client_key, old_charge, slot.charged_bytes());
 
         let Some((head, body)) = complete else {
             return Ok(if fragment.header.first {
@@ -451,8 +462,8 @@ impl Reassembler {
 
     /// Evicts other slots until this one can grow from `old_charge` to `needed` bytes.
     fn make_space(&mut self, serial: Serial, old_charge: usize, needed: usize) {
-        while self.bytes.total() - old_charge + needed > self.limits.bytes_max {
-            let Some(oldest) = self.eviction_candidate(serial, &self.bytes) else {
+        while self.bytes_by_client_key.total() - old_charge + needed > self.limits.bytes_max {
+            let Some(oldest) = self.eviction_candidate(serial, &self.bytes_by_client_key) else {
                 verify!(
                     needed > self.limits.bytes_max,
                     "all held bytes belong to slots"
@@ -480,9 +491,10 @@ impl Reassembler {
             return;
         };
 
-        self.bytes.remove(slot.key.client_key, slot.charge());
+        self.bytes_by_client_key
+            .remove(slot.key.client_key, slot.charged_bytes());
         self.by_key.remove(&slot.key);
-        self.shares.remove(slot.key.client_key, 1);
+        self.slots_by_client_key.remove(slot.key.client_key, 1);
         if let Some(peer) = self.by_peer.get_mut(&slot.key.from) {
             peer.remove(&serial);
             if peer.is_empty() {

@@ -50,46 +50,46 @@ impl Key {
 
 /// Bytes charged per message for its slot and three tree entries.
 pub(super) const SLOT_COST: usize = 640;
-pub(super) const WAITING_COST: usize = 64;
+pub(super) const OUT_OF_ORDER_COST: usize = 64;
 const _: () = assert!(size_of::<Slot>() + 3 * size_of::<Key>() <= SLOT_COST);
 
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) key: Key,
-    pub(super) started: Instant,
-    pub(super) renewed: Instant,
+    pub(super) started_at: Instant,
+    pub(super) renewed_at: Instant,
     /// Set once packet 0 has arrived.
     head: Option<MessageHead>,
     first_len: usize,
     /// Packet count, known from the first or last packet. The last can imply 65,536, hence `u32`.
     total: Option<u32>,
     total_min: u32,
-    later_len: Option<usize>,
+    middle_len: Option<usize>,
     last_len: Option<usize>,
     /// Concatenated bodies of packets `0..next`.
     assembled: Vec<u8>,
-    next: u32,
-    waiting: BTreeMap<u32, Box<[u8]>>,
-    waiting_bytes: usize,
+    next_index: u32,
+    out_of_order: BTreeMap<u32, Box<[u8]>>,
+    out_of_order_bytes: usize,
     /// The data was discarded, and further packets are rejected.
-    pub(super) too_long: bool,
+    pub(super) is_too_long: bool,
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct Arrived<'a> {
-    next: u32,
-    later: &'a BTreeMap<u32, Box<[u8]>>,
-    known: u32,
+pub(crate) struct ReceivedPackets<'a> {
+    first_missing: u32,
+    out_of_order: &'a BTreeMap<u32, Box<[u8]>>,
+    total_min: u32,
 }
 
-impl<'a> Arrived<'a> {
+impl<'a> ReceivedPackets<'a> {
     pub(crate) fn contains(self, packet: u16) -> bool {
-        u32::from(packet) < self.next || self.later.contains_key(&packet.into())
+        u32::from(packet) < self.first_missing || self.out_of_order.contains_key(&packet.into())
     }
 
     /// Returns the indexes from `first` on that are known to exist but haven't arrived.
     pub(crate) fn missing(self, first: u16) -> impl Iterator<Item = u16> + use<'a> {
-        (self.next.max(first.into())..self.known)
+        (self.first_missing.max(first.into())..self.total_min)
             .map(|packet| packet as u16)
             .filter(move |packet| !self.contains(*packet))
     }
@@ -125,19 +125,19 @@ impl Slot {
     pub(super) const fn new(key: Key, started: Instant) -> Self {
         Self {
             key,
-            started,
-            renewed: started,
+            started_at: started,
+            renewed_at: started,
             head: None,
             first_len: 0,
             total: None,
             total_min: 0,
-            later_len: None,
+            middle_len: None,
             last_len: None,
             assembled: Vec::new(),
-            next: 0,
-            waiting: BTreeMap::new(),
-            waiting_bytes: 0,
-            too_long: false,
+            next_index: 0,
+            out_of_order: BTreeMap::new(),
+            out_of_order_bytes: 0,
+            is_too_long: false,
         }
     }
 
@@ -153,16 +153,16 @@ impl Slot {
         self.head.is_some()
     }
 
-    pub(super) fn has(&self, fragment: Fragment<'_>) -> bool {
+    pub(super) fn contains(&self, fragment: Fragment<'_>) -> bool {
         let index = fragment.index();
-        index < self.next || self.waiting.contains_key(&index)
+        index < self.next_index || self.out_of_order.contains_key(&index)
     }
 
-    pub(super) fn arrived(&self) -> Arrived<'_> {
-        Arrived {
-            next: self.next,
-            later: &self.waiting,
-            known: self.total.unwrap_or(self.total_min),
+    pub(super) fn received_packets(&self) -> ReceivedPackets<'_> {
+        ReceivedPackets {
+            first_missing: self.next_index,
+            out_of_order: &self.out_of_order,
+            total_min: self.total.unwrap_or(self.total_min),
         }
     }
 
@@ -213,9 +213,9 @@ impl Slot {
 
         let len = fragment.body.len();
         let conflict = if fragment.header.last {
-            self.later_len.filter(|&middle| len > middle)
+            self.middle_len.filter(|&middle| len > middle)
         } else {
-            self.later_len
+            self.middle_len
                 .filter(|&middle| len != middle)
                 .or(self.last_len.filter(|&last| len < last))
         };
@@ -253,12 +253,12 @@ impl Slot {
         } else if fragment.header.last {
             self.last_len = Some(len);
         } else {
-            self.later_len = Some(len);
+            self.middle_len = Some(len);
         }
 
         let middle_packets = self.total.unwrap_or(self.total_min).saturating_sub(2);
         let middle_bytes = self
-            .later_len
+            .middle_len
             .unwrap_or(0)
             .saturating_mul(middle_packets as usize);
         middle_bytes
@@ -276,22 +276,22 @@ impl Slot {
         }
     }
 
-    pub(super) fn charge(&self) -> usize {
+    pub(super) fn charged_bytes(&self) -> usize {
         SLOT_COST
             + self.assembled.capacity()
-            + self.waiting_bytes
-            + self.waiting.len() * WAITING_COST
+            + self.out_of_order_bytes
+            + self.out_of_order.len() * OUT_OF_ORDER_COST
     }
 
-    /// Upper bound on the [`charge`](Self::charge) after inserting `fragment`.
-    pub(super) fn charge_with(&self, fragment: Fragment<'_>, message_max: usize) -> usize {
-        if fragment.index() == self.next {
+    /// Upper bound on the [`charged_bytes`](Self::charged_bytes) after inserting `fragment`.
+    pub(super) fn charged_bytes_after(&self, fragment: Fragment<'_>, message_max: usize) -> usize {
+        if fragment.index() == self.next_index {
             // Waiting packets count twice, because both copies exist while they move to
             // `assembled`.
-            let len = self.assembled.len() + fragment.body.len() + self.waiting_bytes;
-            self.charge() - self.assembled.capacity() + self.capacity_for(len, message_max)
+            let len = self.assembled.len() + fragment.body.len() + self.out_of_order_bytes;
+            self.charged_bytes() - self.assembled.capacity() + self.capacity_for(len, message_max)
         } else {
-            self.charge() + fragment.body.len() + WAITING_COST
+            self.charged_bytes() + fragment.body.len() + OUT_OF_ORDER_COST
         }
     }
 
@@ -309,50 +309,57 @@ impl Slot {
     /// duplicate.
     pub(super) fn insert(&mut self, fragment: Fragment<'_>, message_max: usize) {
         let index = fragment.index();
-        if index != self.next {
-            self.waiting_bytes += fragment.body.len();
-            self.waiting.insert(index, fragment.body.into());
+        if index != self.next_index {
+            self.out_of_order_bytes += fragment.body.len();
+            self.out_of_order.insert(index, fragment.body.into());
             return;
         }
 
         // Reserve for the waiting packets too, so that we allocate at most once.
         let len = self.assembled.len();
-        let capacity =
-            self.capacity_for(len + fragment.body.len() + self.waiting_bytes, message_max);
+        let capacity = self.capacity_for(
+            len + fragment.body.len() + self.out_of_order_bytes,
+            message_max,
+        );
         self.assembled.reserve_exact(capacity - len);
 
         self.append(fragment.body);
-        while let Some(entry) = self.waiting.first_entry()
-            && *entry.key() == self.next
+        while let Some(entry) = self.out_of_order.first_entry()
+            && *entry.key() == self.next_index
         {
             let body = entry.remove();
-            self.waiting_bytes -= body.len();
+            self.out_of_order_bytes -= body.len();
             self.append(&body);
         }
     }
 
     fn append(&mut self, body: &[u8]) {
         self.assembled.extend_from_slice(body);
-        self.next += 1;
+        self.next_index += 1;
     }
 
     /// Frees the buffered data. The slot remains, to recognize the message's remaining packets.
     pub(super) fn refuse_rest(&mut self) {
-        self.too_long = true;
+        self.is_too_long = true;
         self.assembled = Vec::new();
-        self.waiting = BTreeMap::new();
-        self.waiting_bytes = 0;
+        self.out_of_order = BTreeMap::new();
+        self.out_of_order_bytes = 0;
     }
 
     pub(super) fn is_consistent(&self) -> bool {
-        self.waiting
+        self.out_of_order
             .first_key_value()
-            .is_none_or(|(index, _)| *index > self.next)
-            && self.waiting.values().map(|body| body.len()).sum::<usize>() == self.waiting_bytes
+            .is_none_or(|(index, _)| *index > self.next_index)
+            && self
+                .out_of_order
+                .values()
+                .map(|body| body.len())
+                .sum::<usize>()
+                == self.out_of_order_bytes
     }
 
-    pub(super) fn complete(&mut self) -> Option<(MessageHead, Vec<u8>)> {
-        if self.total != Some(self.next) {
+    pub(super) fn take_if_complete(&mut self) -> Option<(MessageHead, Vec<u8>)> {
+        if self.total != Some(self.next_index) {
             return None;
         }
         let mut body = std::mem::take(&mut self.assembled);

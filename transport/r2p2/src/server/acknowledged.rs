@@ -24,40 +24,40 @@ impl RpcId {
 #[derive(Debug)]
 pub(super) struct Acknowledged {
     limit: usize,
-    at: BTreeMap<RpcId, Instant>,
+    acked_at: BTreeMap<RpcId, Instant>,
     /// Each host's most recently completed id. Always a key of `at`.
     completed: BTreeMap<IpAddr, RpcId>,
     /// Expiry queue. Entries whose time differs from `at` are stale.
-    oldest_first: VecDeque<(Instant, RpcId)>,
+    expiry_queue: VecDeque<(Instant, RpcId)>,
 }
 
 impl Acknowledged {
     pub(super) const fn new(limit: usize) -> Self {
         Self {
             limit,
-            at: BTreeMap::new(),
+            acked_at: BTreeMap::new(),
             completed: BTreeMap::new(),
-            oldest_first: VecDeque::new(),
+            expiry_queue: VecDeque::new(),
         }
     }
 
     pub(super) fn is_recent(&self, now: Instant, id: RpcId) -> bool {
-        self.at
+        self.acked_at
             .get(&id)
             .is_some_and(|at| now.since(*at) <= COPY_AGE_MAX)
     }
 
     pub(super) fn insert(&mut self, now: Instant, id: RpcId) {
-        self.at.insert(id, now);
+        self.acked_at.insert(id, now);
         self.clear_completion(id);
-        self.oldest_first.push_back((now, id));
-        self.forget(now);
+        self.expiry_queue.push_back((now, id));
+        self.expire(now);
     }
 
     /// Records a completed request, and releases the id that its host completed before it.
     #[inline]
     pub(super) fn complete(&mut self, id: RpcId) {
-        if self.at.is_empty() {
+        if self.acked_at.is_empty() {
             return;
         }
 
@@ -65,21 +65,21 @@ impl Acknowledged {
         if let Some(earlier) = self.completed.remove(&host)
             && earlier != id
         {
-            self.at.remove(&earlier);
+            self.acked_at.remove(&earlier);
         }
-        if self.at.contains_key(&id) {
+        if self.acked_at.contains_key(&id) {
             self.completed.insert(host, id);
         }
     }
 
-    pub(super) fn forget(&mut self, now: Instant) {
-        while let Some((at, id)) = self.oldest_first.front().copied() {
-            if self.oldest_first.len() <= self.limit && now.since(at) <= COPY_AGE_MAX {
+    pub(super) fn expire(&mut self, now: Instant) {
+        while let Some((at, id)) = self.expiry_queue.front().copied() {
+            if self.expiry_queue.len() <= self.limit && now.since(at) <= COPY_AGE_MAX {
                 return;
             }
-            self.oldest_first.pop_front();
-            if self.at.get(&id) == Some(&at) {
-                self.at.remove(&id);
+            self.expiry_queue.pop_front();
+            if self.acked_at.get(&id) == Some(&at) {
+                self.acked_at.remove(&id);
                 self.clear_completion(id);
             }
         }
@@ -87,17 +87,21 @@ impl Acknowledged {
 
     pub(super) fn check(&self) -> Result<(), String> {
         let queued: BTreeMap<RpcId, Instant> = self
-            .oldest_first
+            .expiry_queue
             .iter()
             .map(|(at, id)| (*id, *at))
             .collect();
 
         invariant!(
-            self.at.iter().all(|(id, at)| queued.get(id) == Some(at)),
+            self.acked_at
+                .iter()
+                .all(|(id, at)| queued.get(id) == Some(at)),
             "an acknowledged id never expires"
         );
         invariant!(
-            self.completed.values().all(|id| self.at.contains_key(id)),
+            self.completed
+                .values()
+                .all(|id| self.acked_at.contains_key(id)),
             "a completed id is not acknowledged"
         );
         Ok(())
@@ -125,13 +129,13 @@ mod tests {
         let mut acknowledged = Acknowledged::new(8);
         acknowledged.insert(Instant::ZERO, RpcId::new(CLIENT, 1));
         let last = Instant::ZERO + COPY_AGE_MAX;
-        acknowledged.forget(last);
+        acknowledged.expire(last);
         assert!(acknowledged.is_recent(last, RpcId::new(CLIENT, 1)));
         assert!(!acknowledged.is_recent(last, RpcId::new(CLIENT, 2)));
         let past = last + Duration::from_nanos(1);
         assert!(!acknowledged.is_recent(past, RpcId::new(CLIENT, 1)));
-        acknowledged.forget(past);
-        assert!(acknowledged.at.is_empty() && acknowledged.oldest_first.is_empty());
+        acknowledged.expire(past);
+        assert!(acknowledged.acked_at.is_empty() && acknowledged.expiry_queue.is_empty());
     }
 
     #[test]
@@ -145,7 +149,7 @@ mod tests {
         assert!(!acknowledged.is_recent(Instant::ZERO, RpcId::new(CLIENT, 0)));
         assert!(acknowledged.is_recent(Instant::ZERO, RpcId::new(CLIENT, 1)));
         assert_eq!(
-            (acknowledged.at.len(), acknowledged.oldest_first.len()),
+            (acknowledged.acked_at.len(), acknowledged.expiry_queue.len()),
             (2, 2)
         );
     }
@@ -169,7 +173,7 @@ mod tests {
             [first, incomplete, later].map(|id| acknowledged.is_recent(Instant::ZERO, id)),
             [false, true, true]
         );
-        acknowledged.forget(Instant::ZERO + COPY_AGE_MAX * 2);
+        acknowledged.expire(Instant::ZERO + COPY_AGE_MAX * 2);
         assert!(acknowledged.completed.is_empty());
     }
 
@@ -180,6 +184,6 @@ mod tests {
         let later = Instant::ZERO + COPY_AGE_MAX + Duration::from_nanos(1);
         acknowledged.insert(later, RpcId::new(CLIENT, 1));
         assert!(acknowledged.is_recent(later, RpcId::new(CLIENT, 1)));
-        assert_eq!(acknowledged.oldest_first.len(), 1);
+        assert_eq!(acknowledged.expiry_queue.len(), 1);
     }
 }

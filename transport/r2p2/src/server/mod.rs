@@ -19,7 +19,7 @@ use crate::reassembly::{Progress, Reassembler, Reject};
 use crate::wire::{Extensions, Feedback, Header, MessageType, Policy};
 use crate::{Address, DigestKey, Instant};
 
-use crate::wire::{inquired_packets, write_ack_for, write_missing};
+use crate::wire::{parse_inquiry, write_ack_for, write_missing_packets_ack};
 pub use crate::wire::{write_ack, write_drop, write_feedback};
 pub use config::ServerConfig;
 pub use counters::ServerCounters;
@@ -54,10 +54,10 @@ pub struct Server {
     config: ServerConfig,
     reassembler: Reassembler,
     acknowledged: Acknowledged,
-    acknowledging: bool,
+    reports_handshakes: bool,
     cluster: u64,
     misdirected: Option<Misdirected>,
-    unicast_part: Option<RpcId>,
+    last_unicast_fragment: Option<RpcId>,
     now: Instant,
     transmits: VecDeque<(Address, Bytes)>,
     counters: ServerCounters,
@@ -78,10 +78,10 @@ impl Server {
         Self {
             reassembler: Reassembler::new(config.reassembly, DigestKey::default()),
             acknowledged: Acknowledged::new(config.acknowledged_max),
-            acknowledging: true,
+            reports_handshakes: true,
             cluster: 0,
             misdirected: None,
-            unicast_part: None,
+            last_unicast_fragment: None,
             now: Instant::ZERO,
             transmits: VecDeque::new(),
             counters: ServerCounters::default(),
@@ -108,7 +108,7 @@ impl Server {
         let (header, payload) = match datagram.parts() {
             Ok(parts) => parts,
             Err(error) => {
-                self.reject(error.into());
+                self.count_reject(error.into());
                 return None;
             }
         };
@@ -133,7 +133,7 @@ impl Server {
     pub fn handle_timeout(&mut self, now: Instant) {
         self.now = now;
         self.counters.requests_dropped_incomplete += self.reassembler.expire(now) as u64;
-        self.acknowledged.forget(now);
+        self.acknowledged.expire(now);
     }
 
     /// Returns when to call [`handle_timeout`](Self::handle_timeout) next.
@@ -167,7 +167,7 @@ impl Server {
 
     /// Sets whether handshakes sent to the group are reported (the default) or ignored.
     pub const fn set_acknowledging(&mut self, acknowledging: bool) {
-        self.acknowledging = acknowledging;
+        self.reports_handshakes = acknowledging;
     }
 
     /// Sets the cluster id that requests must match. While it's 0, all requests with a cluster id
@@ -262,12 +262,12 @@ impl Server {
             return None;
         }
 
-        if let Some(packets) = inquired_packets(header, body) {
+        if let Some(packets) = parse_inquiry(header, body) {
             self.report_missing(from, header, packets);
             return None;
         }
         if header.wants_ack() {
-            if via == Via::Group && !self.acknowledging {
+            if via == Via::Group && !self.reports_handshakes {
                 self.counters.handshakes_unacknowledged += 1;
                 return None;
             }
@@ -283,7 +283,7 @@ impl Server {
         if !(header.first && header.last) {
             return self.assemble(via, from, header, body);
         }
-        match self.reassembler.pass_through(header, body) {
+        match self.reassembler.accept_single_packet(header, body) {
             Ok(body) => Some(self.deliver(via, from, self.now, header, body)),
             Err(reject) => self.refuse(via, from, header, reject),
         }
@@ -299,14 +299,17 @@ impl Server {
     ) -> Option<ServerEvent<'a>> {
         let id = RpcId::new(from, header.rid);
         if via == Via::Unicast {
-            self.unicast_part = Some(id);
+            self.last_unicast_fragment = Some(id);
         }
 
         match self.reassembler.assemble(self.now, from, header, body) {
             Ok(Progress::Complete(message, began)) => {
                 // Clients send each packet to the group first, so a group packet completes even a
                 // request that was also unicast to us. Report such a request as unicast.
-                let has_unicast = self.unicast_part.take_if(|part| *part == id).is_some();
+                let has_unicast = self
+                    .last_unicast_fragment
+                    .take_if(|part| *part == id)
+                    .is_some();
                 let via = if has_unicast && message.extensions.session.is_some() {
                     Via::Unicast
                 } else {
@@ -320,7 +323,7 @@ impl Server {
                 Some(self.deliver(via, from, began, header, message.body))
             }
             Ok(Progress::Started | Progress::Duplicate) if header.wants_ack() => {
-                self.handshake(via, from, header)
+                self.handle_handshake(via, from, header)
             }
             Ok(Progress::Started | Progress::Duplicate | Progress::Partial) => {
                 if header.last
@@ -370,7 +373,7 @@ impl Server {
         header: &'a Header,
         reject: Reject,
     ) -> Option<ServerEvent<'a>> {
-        self.reject(reject);
+        self.count_reject(reject);
 
         // We may be the only server that can answer a unicast retransmission, so report it even if
         // we already refused another copy.
@@ -426,7 +429,7 @@ impl Server {
         };
         self.reassembler.renew(self.now, from, &request);
 
-        let arrived = self.reassembler.arrived(from, &request);
+        let arrived = self.reassembler.received_packets(from, &request);
         let missing =
             (0..packets).filter(|packet| arrived.is_none_or(|arrived| !arrived.contains(*packet)));
         // A last packet on its own is usually a duplicate from a completed request.
@@ -436,12 +439,12 @@ impl Server {
 
         self.counters.acks_sent += 1;
         self.transmits
-            .push_back((from, write_missing(header, missing)));
+            .push_back((from, write_missing_packets_ack(header, missing)));
     }
 
     /// Acknowledges the first packet of a unicast request. For a group request, the caller decides
     /// whether to.
-    fn handshake<'a>(
+    fn handle_handshake<'a>(
         &mut self,
         via: Via,
         from: Address,
@@ -472,7 +475,7 @@ impl Server {
         let feedback = match Feedback::parse(payload) {
             Ok(feedback) => feedback,
             Err(error) => {
-                self.reject(error.into());
+                self.count_reject(error.into());
                 return None;
             }
         };
@@ -480,7 +483,7 @@ impl Server {
         Some(ServerEvent::Feedback { from, feedback })
     }
 
-    fn reject(&mut self, reject: Reject) {
+    fn count_reject(&mut self, reject: Reject) {
         tracing::trace!(%reject, "packet refused");
         self.counters.rejected.count(&reject);
     }

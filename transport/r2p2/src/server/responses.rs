@@ -28,9 +28,9 @@ const RESPONSE_COST: usize = 512;
 pub struct Responses {
     packet_max: usize,
     bytes_max: usize,
-    kept: BTreeMap<ResponseId, Kept>,
-    by_use: BTreeMap<u64, ResponseId>,
-    uses: u64,
+    retained: BTreeMap<ResponseId, RetainedResponse>,
+    lru_order: BTreeMap<u64, ResponseId>,
+    lru_clock: u64,
     bytes: Shares,
     evicted: u64,
 }
@@ -58,10 +58,10 @@ impl ResponseId {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct RetainedResponse {
     head: MessageHead,
     body: Box<[u8]>,
-    used: u64,
+    lru_stamp: u64,
 }
 
 impl Responses {
@@ -70,9 +70,9 @@ impl Responses {
         Self {
             packet_max,
             bytes_max: RESPONSE_BYTES_MAX,
-            kept: BTreeMap::new(),
-            by_use: BTreeMap::new(),
-            uses: 0,
+            retained: BTreeMap::new(),
+            lru_order: BTreeMap::new(),
+            lru_clock: 0,
             bytes: Shares::default(),
             evicted: 0,
         }
@@ -121,7 +121,7 @@ impl Responses {
 
         write_chosen_packets(&head, body, self.packet_max, 0..packets_max, emit)?;
         if let Some(id) = id {
-            self.keep(id, head, body);
+            self.retain(id, head, body);
         }
         Ok(())
     }
@@ -132,14 +132,14 @@ impl Responses {
         let Some(id) = ResponseId::of(request) else {
             return false;
         };
-        let Some(kept) = self.kept.get_mut(&id) else {
+        let Some(kept) = self.retained.get_mut(&id) else {
             return false;
         };
 
-        self.uses += 1;
-        self.by_use.remove(&kept.used);
-        kept.used = self.uses;
-        self.by_use.insert(self.uses, id);
+        self.lru_clock += 1;
+        self.lru_order.remove(&kept.lru_stamp);
+        kept.lru_stamp = self.lru_clock;
+        self.lru_order.insert(self.lru_clock, id);
         write_chosen_packets(
             &kept.head,
             &kept.body,
@@ -164,16 +164,16 @@ impl Responses {
     /// violation.
     pub fn check(&self) -> Result<(), String> {
         let is_ordered = self
-            .kept
+            .retained
             .iter()
-            .all(|(id, kept)| self.by_use.get(&kept.used) == Some(id));
+            .all(|(id, kept)| self.lru_order.get(&kept.lru_stamp) == Some(id));
         invariant!(
-            is_ordered && self.by_use.len() == self.kept.len(),
+            is_ordered && self.lru_order.len() == self.retained.len(),
             "the LRU order doesn't match the retained responses"
         );
 
         let costs = self
-            .kept
+            .retained
             .iter()
             .map(|(id, kept)| (id.key, kept.body.len() + RESPONSE_COST));
         invariant!(
@@ -185,7 +185,7 @@ impl Responses {
     }
 
     /// Retains a response for later pulls, evicting others to stay within the limit.
-    fn keep(&mut self, id: ResponseId, mut head: MessageHead, body: &[u8]) {
+    fn retain(&mut self, id: ResponseId, mut head: MessageHead, body: &[u8]) {
         // Drop this session's responses that the client has acknowledged.
         let first_unacked = head
             .extensions
@@ -200,7 +200,7 @@ impl Responses {
             seq: first_unacked,
             ..start
         };
-        while let Some((&old, _)) = self.kept.range(start..end).next() {
+        while let Some((&old, _)) = self.retained.range(start..end).next() {
             self.remove(old);
         }
         self.remove(id);
@@ -215,15 +215,15 @@ impl Responses {
 
         // The timing would be stale by the time a packet is pulled.
         head.extensions.timing = None;
-        self.uses += 1;
-        self.by_use.insert(self.uses, id);
+        self.lru_clock += 1;
+        self.lru_order.insert(self.lru_clock, id);
         self.bytes.add(id.key, cost);
-        self.kept.insert(
+        self.retained.insert(
             id,
-            Kept {
+            RetainedResponse {
                 head,
                 body: body.into(),
-                used: self.uses,
+                lru_stamp: self.lru_clock,
             },
         );
     }
@@ -234,16 +234,16 @@ impl Responses {
         const SEARCH_MAX: usize = 64;
 
         let heavy = self
-            .by_use
+            .lru_order
             .values()
             .take(SEARCH_MAX)
             .find(|old| self.bytes.is_heavy(old.key));
-        heavy.or_else(|| self.by_use.values().next()).copied()
+        heavy.or_else(|| self.lru_order.values().next()).copied()
     }
 
     fn remove(&mut self, id: ResponseId) {
-        if let Some(kept) = self.kept.remove(&id) {
-            self.by_use.remove(&kept.used);
+        if let Some(kept) = self.retained.remove(&id) {
+            self.lru_order.remove(&kept.lru_stamp);
             self.bytes.remove(id.key, kept.body.len() + RESPONSE_COST);
         }
     }

@@ -111,11 +111,11 @@ impl SharedResponse {
     #[inline]
     pub fn flush(&mut self, send: &mut dyn FnMut(Address, Bytes)) {
         if self.first.is_some() {
-            self.send(send);
+            self.send_pending(send);
         }
     }
 
-    fn send(&mut self, send: &mut dyn FnMut(Address, Bytes)) {
+    fn send_pending(&mut self, send: &mut dyn FnMut(Address, Bytes)) {
         let Some(FirstReply {
             to,
             rid,

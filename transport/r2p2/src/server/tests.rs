@@ -46,7 +46,7 @@ fn writes_a_reply_for_the_c_implementation() {
 }
 
 #[test]
-fn multi_packet_requests_by_unicast_are_acknowledged_at_once() {
+fn multi_packet_requests_by_unicast_are_acknowledged_immediately() {
     let mut world = World::default();
     let (body, packets) = large(7);
     world.receive(Via::Unicast, &packets[0]);

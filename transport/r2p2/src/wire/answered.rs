@@ -1,6 +1,6 @@
 use bytes::Bytes;
 
-use super::control::feedback_with;
+use super::control::feedback_packet_with_extension;
 use super::{Feedback, HEADER_LEN, Packet, ParseError};
 
 /// Extension 10, which numbers the [`Feedback`] items in a FEEDBACK packet.
@@ -35,7 +35,7 @@ impl Answered {
 
     /// Extracts the extension, if present. Fails if it's malformed or repeated.
     pub fn of(packet: &Packet<&[u8]>) -> Result<Option<Self>, ParseError> {
-        packet.only_extension(KIND)?.map(Self::parse).transpose()
+        packet.unique_extension(KIND)?.map(Self::parse).transpose()
     }
 
     fn parse(value: &[u8]) -> Result<Self, ParseError> {
@@ -85,7 +85,7 @@ pub fn write_answered<'a>(
         value[16] |= LEAVES;
     }
 
-    let mut packet = feedback_with(KIND, &value, items.len() * Feedback::LEN);
+    let mut packet = feedback_packet_with_extension(KIND, &value, items.len() * Feedback::LEN);
     let (slots, _) = packet[Answered::HEADER_LEN..].as_chunks_mut::<{ Feedback::LEN }>();
     for (item, slot) in items.zip(slots) {
         item.emit(slot);

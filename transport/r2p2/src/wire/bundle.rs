@@ -40,8 +40,8 @@ pub struct Item {
 #[derive(Clone, Debug)]
 pub struct Items<'a> {
     body: &'a [u8],
-    at: usize,
-    left: u8,
+    position: usize,
+    remaining: u8,
 }
 
 impl<'a> Items<'a> {
@@ -51,8 +51,8 @@ impl<'a> Items<'a> {
     pub const fn new(body: &'a [u8], count: u8) -> Self {
         Self {
             body,
-            at: 0,
-            left: count,
+            position: 0,
+            remaining: count,
         }
     }
 
@@ -73,7 +73,7 @@ impl<'a> Items<'a> {
             previous = item.offset;
         }
 
-        let is_exhausted = rest.left == 0 && rest.at == body.len();
+        let is_exhausted = rest.remaining == 0 && rest.position == body.len();
         if !(2..=BUNDLE_MAX).contains(&count) || !is_exhausted {
             return None;
         }
@@ -98,8 +98,8 @@ impl Iterator for Items<'_> {
 
     #[inline]
     fn next(&mut self) -> Option<Item> {
-        let left = self.left.checked_sub(1)?;
-        let (header, rest) = self.body[self.at..].split_first_chunk::<ITEM_LEN>()?;
+        let left = self.remaining.checked_sub(1)?;
+        let (header, rest) = self.body[self.position..].split_first_chunk::<ITEM_LEN>()?;
         let u16_at = |offset: usize| u16::from_be_bytes([header[offset], header[offset + 1]]);
         let rid = u16_at(0);
         let offset = u16_at(2);
@@ -112,9 +112,9 @@ impl Iterator for Items<'_> {
             return None;
         }
 
-        let body = self.at + ITEM_LEN..self.at + ITEM_LEN + len;
-        self.at = body.end;
-        self.left = left;
+        let body = self.position + ITEM_LEN..self.position + ITEM_LEN + len;
+        self.position = body.end;
+        self.remaining = left;
         Some(Item {
             rid,
             offset,
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn count_room_and_seqs_at_the_limit_and_one_past_it() {
+    fn count_capacity_and_seqs_at_the_limit_and_one_past_it() {
         let seqs: Vec<u64> = (1..=BUNDLE_MAX.into()).collect();
         let mut full = written(&seqs);
         assert!(Items::parse(full.as_bytes(), 1, BUNDLE_MAX).is_some());

@@ -105,7 +105,7 @@ pub fn write_feedback(feedback: &Feedback) -> Bytes {
 }
 
 /// Builds a FEEDBACK packet with one extension and a zeroed body for the caller to fill in.
-pub(super) fn feedback_with(kind: u8, value: &[u8], body_len: usize) -> Vec<u8> {
+pub(super) fn feedback_packet_with_extension(kind: u8, value: &[u8], body_len: usize) -> Vec<u8> {
     let header = Header {
         kind: MessageType::Feedback,
         policy: Policy::LoadBalanced,

@@ -323,19 +323,21 @@ impl Extensions {
     /// Expects [`emit`](Self::emit)'s order, except that *forwarded* comes first because gateways
     /// prepend it. Returns `None` for anything else.
     #[inline]
-    pub(super) fn parse_usual(raw: RawExtensions<'_>) -> Option<Self> {
+    pub(super) fn parse_common(raw: RawExtensions<'_>) -> Option<Self> {
         let mut rest = raw.rest;
         let usual = Self {
-            forwarded: take(&mut rest, FORWARDED).map(forwarded_of),
-            session: take(&mut rest, SESSION).map(session_of),
-            timing: take(&mut rest, TIMING).map(timing_of),
-            entry_index: take(&mut rest, ENTRY_INDEX).map(u64::from_be_bytes),
-            digest: take(&mut rest, DIGEST).map(u128::from_be_bytes).map(Digest),
-            no_handshake: take::<0>(&mut rest, NO_HANDSHAKE).is_some(),
-            epoch: take(&mut rest, EPOCH).map(u64::from_be_bytes),
-            cluster: take(&mut rest, CLUSTER).map(u64::from_be_bytes),
-            bundle: take(&mut rest, BUNDLE).map(u8::from_be_bytes),
-            key: take(&mut rest, KEY).and_then(key_of),
+            forwarded: take_extension(&mut rest, FORWARDED).map(decode_forwarded),
+            session: take_extension(&mut rest, SESSION).map(decode_session),
+            timing: take_extension(&mut rest, TIMING).map(decode_timing),
+            entry_index: take_extension(&mut rest, ENTRY_INDEX).map(u64::from_be_bytes),
+            digest: take_extension(&mut rest, DIGEST)
+                .map(u128::from_be_bytes)
+                .map(Digest),
+            no_handshake: take_extension::<0>(&mut rest, NO_HANDSHAKE).is_some(),
+            epoch: take_extension(&mut rest, EPOCH).map(u64::from_be_bytes),
+            cluster: take_extension(&mut rest, CLUSTER).map(u64::from_be_bytes),
+            bundle: take_extension(&mut rest, BUNDLE).map(u8::from_be_bytes),
+            key: take_extension(&mut rest, KEY).and_then(decode_key),
             ..Self::default()
         };
 
@@ -361,41 +363,41 @@ impl Extensions {
                 return Err(ParseError::RepeatedExtension(kind));
             }
             seen_kinds |= kind_bit;
-            extensions.set(kind, value)?;
+            extensions.decode_field(kind, value)?;
         }
         Ok(extensions)
     }
 
     /// Decodes one extension's `value` into the field for its `kind`.
-    fn set(&mut self, kind: u8, value: &[u8]) -> Result<(), ParseError> {
+    fn decode_field(&mut self, kind: u8, value: &[u8]) -> Result<(), ParseError> {
         let bad_len = ParseError::BadExtension {
             kind,
             len: value.len() as u8,
         };
 
         match kind {
-            SESSION => self.session = Some(session_of(exact(value, bad_len)?)),
-            TIMING => self.timing = Some(timing_of(exact(value, bad_len)?)),
-            ENTRY_INDEX => self.entry_index = Some(u64::from_be_bytes(exact(value, bad_len)?)),
+            SESSION => self.session = Some(decode_session(to_array(value, bad_len)?)),
+            TIMING => self.timing = Some(decode_timing(to_array(value, bad_len)?)),
+            ENTRY_INDEX => self.entry_index = Some(u64::from_be_bytes(to_array(value, bad_len)?)),
             STATUS => {
-                let [code] = exact(value, bad_len)?;
+                let [code] = to_array(value, bad_len)?;
                 let status = ReplyStatus::from_wire(code).ok_or(ParseError::UnknownStatus(code))?;
                 self.status = Some(status);
             }
-            DIGEST => self.digest = Some(Digest(u128::from_be_bytes(exact(value, bad_len)?))),
-            FORWARDED => self.forwarded = Some(forwarded_of(exact(value, bad_len)?)),
+            DIGEST => self.digest = Some(Digest(u128::from_be_bytes(to_array(value, bad_len)?))),
+            FORWARDED => self.forwarded = Some(decode_forwarded(to_array(value, bad_len)?)),
             NO_HANDSHAKE | ADMIN if !value.is_empty() => return Err(bad_len),
             NO_HANDSHAKE => self.no_handshake = true,
             ADMIN => self.admin = true,
-            EPOCH => self.epoch = Some(u64::from_be_bytes(exact(value, bad_len)?)),
-            CLUSTER => self.cluster = Some(u64::from_be_bytes(exact(value, bad_len)?)),
-            BUNDLE => self.bundle = Some(u8::from_be_bytes(exact(value, bad_len)?)),
+            EPOCH => self.epoch = Some(u64::from_be_bytes(to_array(value, bad_len)?)),
+            CLUSTER => self.cluster = Some(u64::from_be_bytes(to_array(value, bad_len)?)),
+            BUNDLE => self.bundle = Some(u8::from_be_bytes(to_array(value, bad_len)?)),
             KEY => {
                 let (key, rest) = value.split_first_chunk().ok_or(bad_len)?;
                 if !rest.is_empty() && value.len() != SEALED_KEY_LEN {
                     return Err(bad_len);
                 }
-                self.key = key_of(*key);
+                self.key = decode_key(*key);
             }
             _ => {}
         }
@@ -413,47 +415,48 @@ impl Extensions {
             first_unacked,
         }) = self.session
         {
-            let value = put(&mut rest, SESSION, SESSION_LEN);
+            let value = put_extension(&mut rest, SESSION, SESSION_LEN);
             value[..8].copy_from_slice(&client.to_be_bytes());
             value[8..16].copy_from_slice(&seq.to_be_bytes());
             value[16..].copy_from_slice(&first_unacked.to_be_bytes());
         }
         if let Some(Timing { micros, mark }) = self.timing {
-            let value = put(&mut rest, TIMING, TIMING_LEN);
+            let value = put_extension(&mut rest, TIMING, TIMING_LEN);
             value[..4].copy_from_slice(&micros.to_be_bytes());
             value[4] = mark.to_bits();
         }
         if let Some(index) = self.entry_index {
-            put(&mut rest, ENTRY_INDEX, ENTRY_INDEX_LEN).copy_from_slice(&index.to_be_bytes());
+            put_extension(&mut rest, ENTRY_INDEX, ENTRY_INDEX_LEN)
+                .copy_from_slice(&index.to_be_bytes());
         }
         if let Some(status) = self.status {
-            put(&mut rest, STATUS, STATUS_LEN)[0] = status as u8;
+            put_extension(&mut rest, STATUS, STATUS_LEN)[0] = status as u8;
         }
         if let Some(digest) = self.digest {
-            put(&mut rest, DIGEST, DIGEST_LEN).copy_from_slice(&digest.0.to_be_bytes());
+            put_extension(&mut rest, DIGEST, DIGEST_LEN).copy_from_slice(&digest.0.to_be_bytes());
         }
         if self.no_handshake {
-            put(&mut rest, NO_HANDSHAKE, 0);
+            put_extension(&mut rest, NO_HANDSHAKE, 0);
         }
         if let Some(Forwarded { client, hop }) = self.forwarded {
-            let value = put(&mut rest, FORWARDED, FORWARDED_LEN);
+            let value = put_extension(&mut rest, FORWARDED, FORWARDED_LEN);
             value[..Address::LEN].copy_from_slice(&client.to_bytes());
             value[Address::LEN] = hop;
         }
         if self.admin {
-            put(&mut rest, ADMIN, 0);
+            put_extension(&mut rest, ADMIN, 0);
         }
         if let Some(epoch) = self.epoch {
-            put(&mut rest, EPOCH, EPOCH_LEN).copy_from_slice(&epoch.to_be_bytes());
+            put_extension(&mut rest, EPOCH, EPOCH_LEN).copy_from_slice(&epoch.to_be_bytes());
         }
         if let Some(cluster) = self.cluster {
-            put(&mut rest, CLUSTER, CLUSTER_LEN).copy_from_slice(&cluster.to_be_bytes());
+            put_extension(&mut rest, CLUSTER, CLUSTER_LEN).copy_from_slice(&cluster.to_be_bytes());
         }
         if let Some(count) = self.bundle {
-            put(&mut rest, BUNDLE, BUNDLE_LEN)[0] = count;
+            put_extension(&mut rest, BUNDLE, BUNDLE_LEN)[0] = count;
         }
         if let Some(ClientKey { number, rights }) = self.key {
-            let value = put(&mut rest, KEY, KEY_LEN);
+            let value = put_extension(&mut rest, KEY, KEY_LEN);
             value[..4].copy_from_slice(&number.to_be_bytes());
             value[4] = rights;
         }
@@ -466,13 +469,13 @@ impl Extensions {
 }
 
 #[inline]
-fn exact<const LEN: usize>(value: &[u8], error: ParseError) -> Result<[u8; LEN], ParseError> {
+fn to_array<const LEN: usize>(value: &[u8], error: ParseError) -> Result<[u8; LEN], ParseError> {
     value.try_into().map_err(|_| error)
 }
 
 /// Writes an extension's prefix, advances `rest`, and returns the value to fill in.
 #[inline]
-fn put<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
+fn put_extension<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
     let (extension, after) = std::mem::take(rest).split_at_mut(PREFIX_LEN + len);
     *rest = after;
     let (prefix, value) = extension.split_at_mut(PREFIX_LEN);
@@ -482,7 +485,7 @@ fn put<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
 
 /// Consumes the next extension if it has type `kind` and length `LEN`.
 #[inline]
-fn take<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
+fn take_extension<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
     let [next_kind, next_len, after @ ..] = *rest else {
         return None;
     };
@@ -496,7 +499,7 @@ fn take<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
 }
 
 #[inline]
-fn session_of(value: [u8; SESSION_LEN]) -> Session {
+fn decode_session(value: [u8; SESSION_LEN]) -> Session {
     Session {
         client: u64_at(&value, 0),
         seq: u64_at(&value, 8),
@@ -505,7 +508,7 @@ fn session_of(value: [u8; SESSION_LEN]) -> Session {
 }
 
 #[inline]
-fn forwarded_of([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
+fn decode_forwarded([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
     Forwarded {
         client: Address::from_bytes(client),
         hop,
@@ -513,14 +516,14 @@ fn forwarded_of([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
 }
 
 /// Key number 0 yields `None`. Nodes and network roles use it to seal packets without a client key.
-fn key_of([number @ .., rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
+fn decode_key([number @ .., rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
     match u32::from_be_bytes(number) {
         0 => None,
         number => Some(ClientKey { number, rights }),
     }
 }
 
-const fn timing_of([micros @ .., mark]: [u8; TIMING_LEN]) -> Timing {
+const fn decode_timing([micros @ .., mark]: [u8; TIMING_LEN]) -> Timing {
     Timing {
         micros: u32::from_be_bytes(micros),
         mark: Mark::from_bits(mark),

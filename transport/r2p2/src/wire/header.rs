@@ -80,7 +80,7 @@ impl Header {
         }
 
         let raw = packet.raw_extensions();
-        match Extensions::parse_usual(raw.clone()) {
+        match Extensions::parse_common(raw.clone()) {
             Some(extensions) => Ok(with_extensions(extensions)),
             None => Extensions::parse(raw).map(with_extensions),
         }

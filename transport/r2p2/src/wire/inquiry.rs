@@ -43,7 +43,7 @@ pub(crate) fn write_inquiry(request: &MessageHead, now: Instant, packets: u16) -
 
 /// If the packet is an inquiry, returns its request's packet count.
 #[inline]
-pub(crate) fn inquired_packets(header: &Header, body: &[u8]) -> Option<u16> {
+pub(crate) fn parse_inquiry(header: &Header, body: &[u8]) -> Option<u16> {
     if header.extensions.entry_index.is_none() || header.extensions.session.is_none() {
         return None;
     }
@@ -51,7 +51,10 @@ pub(crate) fn inquired_packets(header: &Header, body: &[u8]) -> Option<u16> {
 }
 
 /// Builds an ACK that lists as many of the `missing` packets as fit. They must be ascending.
-pub(crate) fn write_missing(header: &Header, missing: impl Iterator<Item = u16>) -> Bytes {
+pub(crate) fn write_missing_packets_ack(
+    header: &Header,
+    missing: impl Iterator<Item = u16>,
+) -> Bytes {
     let mut missing = missing.peekable();
     let pulls = std::iter::from_fn(|| next_pull(&mut missing));
     let body = Vec::from_iter(pulls.take(PULLS_MAX).flat_map(Pull::emit));
@@ -75,7 +78,7 @@ fn next_pull(missing: &mut std::iter::Peekable<impl Iterator<Item = u16>>) -> Op
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MissingPackets {
     /// When the inquiry was sent, or `None` if the request's last packet triggered the ACK.
-    pub(crate) inquired: Option<Instant>,
+    pub(crate) inquired_at: Option<Instant>,
     pub(crate) missing: BTreeSet<u16>,
     /// The ACK says nothing about packets from this index on.
     pub(crate) end: usize,
@@ -98,7 +101,7 @@ impl MissingPackets {
             usize::MAX
         };
         Some(Self {
-            inquired: header.extensions.entry_index.map(Instant::from_nanos),
+            inquired_at: header.extensions.entry_index.map(Instant::from_nanos),
             missing,
             end,
         })
@@ -138,15 +141,15 @@ mod tests {
         };
         let inquiry = write_inquiry(&head, now, 5000);
         let (header, body) = parsed(&inquiry);
-        assert_eq!(inquired_packets(&header, body), Some(5000));
+        assert_eq!(parse_inquiry(&header, body), Some(5000));
         for (named, end) in [(0..100, usize::MAX), (0..5000, 2048)] {
-            let ack = write_missing(&header, named.clone());
+            let ack = write_missing_packets_ack(&header, named.clone());
             let (header, body) = parsed(&ack);
             let missing = named.take(end).collect();
             assert_eq!(
                 MissingPackets::parse(&header, body),
                 Some(MissingPackets {
-                    inquired: Some(now),
+                    inquired_at: Some(now),
                     missing,
                     end
                 })

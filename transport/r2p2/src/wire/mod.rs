@@ -30,7 +30,7 @@ pub use extension::{
     SEAL_LEN, SEAL_TAG_LEN, SEALED_KEY_LEN, Session, SessionTerms,
 };
 pub use header::{Header, MessageType, Policy};
-pub(crate) use inquiry::{MissingPackets, inquired_packets, write_inquiry, write_missing};
+pub(crate) use inquiry::{MissingPackets, parse_inquiry, write_inquiry, write_missing_packets_ack};
 pub use nodes::{NODES_MAX, NodeAddresses, Nodes, write_nodes};
 pub use packet::Packet;
 pub use pull::{Pull, UNASKED_PACKETS};

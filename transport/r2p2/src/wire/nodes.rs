@@ -1,6 +1,6 @@
 use bytes::Bytes;
 
-use super::control::feedback_with;
+use super::control::feedback_packet_with_extension;
 use super::{Packet, ParseError};
 use crate::Address;
 
@@ -39,7 +39,7 @@ const NODE_LEN: usize = 2 * Address::LEN;
 impl Nodes {
     /// Extracts the report, if present. Fails if it's malformed or contains a non-unicast address.
     pub fn of(packet: &Packet<&[u8]>) -> Result<Option<Self>, ParseError> {
-        let Some(value) = packet.only_extension(KIND)? else {
+        let Some(value) = packet.unique_extension(KIND)? else {
             return Ok(None);
         };
         let ([cluster, epoch, shared], []) = value.as_chunks::<8>() else {
@@ -95,7 +95,7 @@ pub fn write_nodes(
 ) -> Bytes {
     let count = nodes.len().min(NODES_MAX);
     let value = [cluster, epoch, shared].map(u64::to_be_bytes);
-    let mut packet = feedback_with(KIND, value.as_flattened(), count * NODE_LEN);
+    let mut packet = feedback_packet_with_extension(KIND, value.as_flattened(), count * NODE_LEN);
 
     let start = packet.len() - count * NODE_LEN;
     let (slots, _) = packet[start..].as_chunks_mut::<NODE_LEN>();

@@ -131,7 +131,7 @@ impl<T: AsRef<[u8]>> Packet<T> {
         if self.is_c_feedback() {
             0
         } else {
-            self.number(field::RID)
+            self.read_u16(field::RID)
         }
     }
 
@@ -140,7 +140,7 @@ impl<T: AsRef<[u8]>> Packet<T> {
         if self.is_c_feedback() {
             1
         } else {
-            self.number(field::ORDER)
+            self.read_u16(field::ORDER)
         }
     }
 
@@ -158,7 +158,7 @@ impl<T: AsRef<[u8]>> Packet<T> {
         self.bytes.as_ref()[at]
     }
 
-    fn number(&self, at: std::ops::Range<usize>) -> u16 {
+    fn read_u16(&self, at: std::ops::Range<usize>) -> u16 {
         let bytes = &self.bytes.as_ref()[at];
         u16::from_be_bytes([bytes[0], bytes[1]])
     }
@@ -170,7 +170,7 @@ impl<'a, T: AsRef<[u8]> + ?Sized> Packet<&'a T> {
         RawExtensions::new(&self.bytes.as_ref()[HEADER_LEN..self.header_len()])
     }
 
-    pub(super) fn only_extension(&self, kind: u8) -> Result<Option<&'a [u8]>, ParseError> {
+    pub(super) fn unique_extension(&self, kind: u8) -> Result<Option<&'a [u8]>, ParseError> {
         let mut found = None;
         for extension in self.extensions() {
             let extension = extension?;

@@ -109,7 +109,7 @@ impl Timing {
     #[inline]
     pub const fn of_response(arrived: Instant, mark: Mark) -> Self {
         Self {
-            micros: micros_of(arrived).wrapping_neg(),
+            micros: wrapping_micros(arrived).wrapping_neg(),
             mark,
         }
     }
@@ -160,7 +160,7 @@ pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
     if let Some(micros) = packet[offset..].first_chunk_mut() {
         // The field holds the negated arrival time, so adding `now` yields the hold time.
         let held = u32::from_be_bytes(*micros)
-            .wrapping_add(micros_of(now))
+            .wrapping_add(wrapping_micros(now))
             .min(HELD_MAX);
         *micros = (u32::from(load.0) << HELD_BITS | held).to_be_bytes();
     }
@@ -177,7 +177,7 @@ fn response_header(packet: &[u8]) -> Option<&[u8]> {
     packet.get(..packet[field::HEADER_SIZE].into())
 }
 
-const fn micros_of(time: Instant) -> u32 {
+const fn wrapping_micros(time: Instant) -> u32 {
     (time.as_nanos() / 1000) as u32
 }
 

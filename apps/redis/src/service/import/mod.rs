@@ -1,4 +1,4 @@
-//! The replicated state of an import. A `Turn` executes its steps.
+//! The replicated state of an import. A `EntryContext` executes its steps.
 //!
 //! The RDB file goes through the log into a [`Staged`] file on every node, and a single entry then
 //! makes every server load it. Clients can't write until the import ends.
@@ -77,14 +77,14 @@ impl Import {
 
     /// Returns the time that the server should see: the cluster's, or a copy's if that's earlier.
     /// All are in microseconds since 1970.
-    pub(super) fn clock(&self, cluster_micros: u64) -> u64 {
+    pub(super) fn server_time(&self, cluster_micros: u64) -> u64 {
         match self.position() {
             Some(position) => position.micros.max(EARLIEST_MICROS).min(cluster_micros),
             None => cluster_micros,
         }
     }
 
-    pub(super) fn advance(&mut self, micros: u64) {
+    pub(super) fn advance_clock(&mut self, micros: u64) {
         if let Some(Replica { position, .. }) = &mut self.copy {
             position.micros = position.micros.max(micros);
         }
@@ -110,7 +110,7 @@ impl Import {
     }
 
     /// Checks that `token` is the current importer's, and records its session.
-    pub(super) fn admit(
+    pub(super) fn check_token(
         &mut self,
         token: u64,
         client: Option<ClientId>,
@@ -182,7 +182,7 @@ impl Import {
     }
 
     /// Answers a [`CHECK`] by test-loading the uploaded file on this node.
-    pub(super) fn check(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) {
+    pub(super) fn answer_check(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) {
         if !context.is_operator() {
             reply.refuse(NOT_OPERATOR);
             return;

@@ -25,7 +25,7 @@ pub(in crate::service) struct Staged {
     file: Option<Result<Arc<File>, String>>,
     /// Caches the test load, which is slow enough for the client to retransmit its request.
     #[serde(skip)]
-    verdict: OnceLock<Result<u64, String>>,
+    test_result: OnceLock<Result<u64, String>>,
 }
 
 impl Staged {
@@ -48,7 +48,7 @@ impl Staged {
             Ok(file)
         }));
         self.len += bytes.len() as u64;
-        self.verdict.take();
+        self.test_result.take();
     }
 
     pub(in crate::service) fn restore(&mut self, reader: &mut dyn Read) -> io::Result<()> {
@@ -92,7 +92,7 @@ impl Staged {
                 .map(|(keys, _)| keys as u64)
                 .sum())
         };
-        self.verdict
+        self.test_result
             .get_or_init(|| load().map_err(|error: io::Error| error.to_string()))
     }
 }

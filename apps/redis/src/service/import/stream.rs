@@ -44,13 +44,13 @@ impl Replicated {
 struct Transaction {
     commands: Vec<Replicated>,
     /// Size in bytes, including [`OVERHEAD`].
-    cost: usize,
+    size: usize,
 }
 
 impl Transaction {
     fn push(&mut self, write: Replicated, held_max: usize) -> Result<(), String> {
-        self.cost += write.command.len() + OVERHEAD;
-        if self.cost > held_max {
+        self.size += write.command.len() + OVERHEAD;
+        if self.size > held_max {
             return Err(format!(
                 "a transaction of the source is longer than {held_max} bytes"
             ));
@@ -92,7 +92,11 @@ impl Stream {
         let mut complete = Vec::new();
         let malformed =
             |error| format!("the source has sent a malformed or too long command: {error}");
-        while let Some(command) = self.parser.next(&mut input, held_max).map_err(malformed)? {
+        while let Some(command) = self
+            .parser
+            .next_command(&mut input, held_max)
+            .map_err(malformed)?
+        {
             let arguments: Vec<_> = read::strings(&command).collect();
             let name = String::from_utf8_lossy(&arguments[0][..arguments[0].len().min(64)])
                 .to_ascii_lowercase();
@@ -106,7 +110,7 @@ impl Stream {
                 _ if changes_data(&name, &arguments) => {
                     let write = Replicated {
                         db: self.db,
-                        command: Blob(adapt(&name, &arguments, now_micros / 1000)),
+                        command: Blob(rewrite(&name, &arguments, now_micros / 1000)),
                         micros: delivered_at(&name, &arguments),
                     };
                     match &mut self.transaction {
@@ -155,7 +159,7 @@ fn changes_data(name: &str, arguments: &[&[u8]]) -> bool {
 }
 
 /// Rewrites a command to have the effect that it would have on a real replica at `now_millis`.
-fn adapt(name: &str, arguments: &[&[u8]], now_millis: u64) -> Vec<u8> {
+fn rewrite(name: &str, arguments: &[&[u8]], now_millis: u64) -> Vec<u8> {
     // Before Redis 7, expiry times are relative, and the copy's lagging clock would shorten them.
     let to_absolute = |duration: &[u8], unit_millis: i64| match read::number(duration) {
         Some(duration) => duration

@@ -39,7 +39,7 @@ struct NamedType<'a> {
 }
 
 /// Adds the request, reply and event types to `components`.
-pub(crate) fn add(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
+pub(crate) fn add_service_types(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
     let taken_names = components
         .keys()
         .map(String::as_str)
@@ -82,7 +82,12 @@ impl<'a> Writer<'a> {
     ///
     /// An anonymous type is named after `context_name`. `enclosing` lists the types up to the
     /// nearest component, to detect recursion.
-    fn nested(&mut self, ty: Type<'a>, context_name: &str, enclosing: &[ShapeId]) -> Value {
+    fn describe_nested(
+        &mut self,
+        ty: Type<'a>,
+        context_name: &str,
+        enclosing: &[ShapeId],
+    ) -> Value {
         let name = match ty.shape() {
             Shape::Struct(name, _) if name.contains("::") => &format!("{context_name}Fields"),
             Shape::Struct(name, _) | Shape::Enum(name, _) => name,
@@ -100,7 +105,7 @@ impl<'a> Writer<'a> {
             return reference(&existing.name);
         }
 
-        let name = self.unique_name(name);
+        let name = self.claim_unique_name(name);
         self.define(ty, &name);
         reference(&name)
     }
@@ -117,15 +122,15 @@ impl<'a> Writer<'a> {
     /// Returns the inline JSON schema of `ty`, and defines components for the types that it
     /// contains.
     fn describe(&mut self, ty: Type<'a>, name: &str, enclosing: &[ShapeId]) -> Value {
-        let mut nested = |id: &ShapeId| self.nested(ty.with_id(*id), name, enclosing);
+        let mut nested = |id: &ShapeId| self.describe_nested(ty.with_id(*id), name, enclosing);
         match ty.shape() {
             Shape::Unknown => json!({}),
-            Shape::Primitive(kind) => primitive(*kind),
+            Shape::Primitive(kind) => describe_primitive(*kind),
             Shape::Newtype(_, inner) => nested(inner),
             Shape::Option(item) => json!({ "anyOf": [nested(item), { "type": "null" }] }),
             Shape::Seq(item) => json!({ "type": "array", "items": nested(item) }),
             Shape::Map(_, value) => {
-                let values = self.nested(ty.with_id(*value), name, &[]);
+                let values = self.describe_nested(ty.with_id(*value), name, &[]);
                 json!({ "type": "object", "additionalProperties": values })
             }
             Shape::Tuple(items) => {
@@ -139,17 +144,18 @@ impl<'a> Writer<'a> {
                 let len = items.len();
                 json!({ "type": "array", key: described, "minItems": len, "maxItems": len })
             }
-            Shape::Struct(_, fields) => self.fields(ty, fields, name),
-            Shape::Enum(_, variants) => self.variants(ty, variants, name),
+            Shape::Struct(_, fields) => self.describe_struct(ty, fields, name),
+            Shape::Enum(_, variants) => self.describe_enum(ty, variants, name),
         }
     }
 
-    fn fields(&mut self, parent: Type<'a>, fields: &[Field], name: &str) -> Value {
+    fn describe_struct(&mut self, parent: Type<'a>, fields: &[Field], name: &str) -> Value {
         let mut properties = Map::new();
         let mut required = Vec::new();
         for field in fields {
             let ty = parent.with_id(field.shape);
-            let described = self.nested(ty, &format!("{name}_{}", field.names.first()), &[]);
+            let described =
+                self.describe_nested(ty, &format!("{name}_{}", field.names.first()), &[]);
             for alias in field.names.iter() {
                 properties.insert(alias.to_owned(), described.clone());
             }
@@ -173,7 +179,7 @@ impl<'a> Writer<'a> {
 
     /// Describes an enum: as a string enum if it has only unit variants, and otherwise as a choice
     /// between one component per variant.
-    fn variants(&mut self, parent: Type<'a>, variants: &[Variant], name: &str) -> Value {
+    fn describe_enum(&mut self, parent: Type<'a>, variants: &[Variant], name: &str) -> Value {
         let alternatives: Vec<_> = variants
             .iter()
             .flat_map(|variant| variant.names.iter().map(|tag| (tag, variant.shape)))
@@ -195,12 +201,12 @@ impl<'a> Writer<'a> {
 
         let mut references = Vec::with_capacity(alternatives.len());
         for (tag, shape) in alternatives {
-            let name = self.unique_name(&format!("{name}_{tag}"));
+            let name = self.claim_unique_name(&format!("{name}_{tag}"));
             let described = match shape {
                 None => json!({ "type": "string", "enum": [tag] }),
                 Some(id) => json!({
                     "type": "object",
-                    "properties": { tag: self.nested(parent.with_id(id), &name, &[]) },
+                    "properties": { tag: self.describe_nested(parent.with_id(id), &name, &[]) },
                     "required": [tag],
                     "additionalProperties": false,
                 }),
@@ -213,7 +219,7 @@ impl<'a> Writer<'a> {
 
     /// Converts `wanted` to PascalCase, and numbers it if it's taken, as for `Page<u64>` after
     /// `Page<String>`.
-    fn unique_name(&mut self, wanted: &str) -> String {
+    fn claim_unique_name(&mut self, wanted: &str) -> String {
         let words = wanted
             .split(|letter: char| !letter.is_ascii_alphanumeric())
             .filter(|word| !word.is_empty());
@@ -281,7 +287,7 @@ fn take_children(shape: &mut Shape) -> Vec<ShapeId> {
     children.into_iter().map(std::mem::take).collect()
 }
 
-fn primitive(kind: Primitive) -> Value {
+fn describe_primitive(kind: Primitive) -> Value {
     fn bounded(format: &str, min: i64, max: i64) -> Value {
         json!({ "type": "integer", "format": format, "minimum": min, "maximum": max })
     }
@@ -308,7 +314,7 @@ fn primitive(kind: Primitive) -> Value {
             "description": "Bytes: a string stands for its UTF-8",
             "anyOf": [
                 { "type": "string" },
-                { "type": "array", "items": primitive(Primitive::U8) },
+                { "type": "array", "items": describe_primitive(Primitive::U8) },
             ],
         }),
     }

@@ -11,7 +11,7 @@ use std::{env, fs};
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::inspect::inspect;
+use crate::inspect::validate_request;
 
 #[derive(Serialize, Deserialize)]
 enum Shapes {
@@ -135,7 +135,7 @@ const SAMPLES: &str = r#""Show"
 
 fn components() -> Map<String, Value> {
     let mut components = Map::new();
-    add(
+    add_service_types(
         &mut components,
         &[
             Schema::of_text::<Request>(),
@@ -150,7 +150,7 @@ fn components() -> Map<String, Value> {
 fn the_samples_are_the_json_of_the_server() {
     let schema = Schema::of_text::<Shapes>();
     for sample in SAMPLES.lines() {
-        inspect(sample.as_bytes(), &schema, 100).expect(sample);
+        validate_request(sample.as_bytes(), &schema, 100).expect(sample);
         assert_eq!(
             serde_json::to_string(&serde_json::from_str::<Shapes>(sample).expect(sample)).unwrap(),
             sample

@@ -27,12 +27,12 @@ pub(super) struct BackupArgs {
     trust: TrustArgs,
 }
 
-pub(super) struct Source {
+pub(super) struct VerifiedBackup {
     backup: Backup,
     config: ClusterConfig,
 }
 
-impl Source {
+impl VerifiedBackup {
     /// Finds and verifies the backup. Returns `None` without `--backup`.
     pub(super) fn find(args: &BackupArgs, client: &ClientArgs) -> Result<Option<Self>, Failure> {
         let Some(path) = &args.backup else {
@@ -52,9 +52,9 @@ impl Source {
         let config = args
             .trust
             .load(&config)?
-            .config_for(path, &config)
+            .verify_and_configure(path, &config)
             .map_err(Failure::new)?;
-        let backup = latest(path)?;
+        let backup = latest_backup(path)?;
         backups::mention_later_entries(path, &backup);
         Ok(Some(Self { backup, config }))
     }
@@ -85,7 +85,7 @@ impl Source {
 
 /// Returns the latest backup at `path`. Fails if `path` holds none, or holds backups from several
 /// clusters or timelines.
-fn latest(path: &Path) -> Result<Backup, Failure> {
+fn latest_backup(path: &Path) -> Result<Backup, Failure> {
     // A storage error's full message includes advice that only applies to nodes.
     let read_failure = |error: StorageError| {
         Failure::new(format!(

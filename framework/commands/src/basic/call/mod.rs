@@ -4,7 +4,7 @@ mod backup;
 
 use std::process::ExitCode;
 
-use self::backup::{BackupArgs, Source};
+use self::backup::{BackupArgs, VerifiedBackup};
 use crate::args::ServiceArgs;
 use crate::catalog::catalog;
 use crate::command::ClientArgs;
@@ -40,10 +40,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
-    let source = Source::find(&args.backup, &args.client)?;
+    let source = VerifiedBackup::find(&args.backup, &args.client)?;
     let backup_app = source
         .as_ref()
-        .and_then(Source::service)
+        .and_then(VerifiedBackup::service)
         .and_then(|name| catalog().apps_named(Some(name)).next());
     let app = match backup_app {
         Some(app) => app,

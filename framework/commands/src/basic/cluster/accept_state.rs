@@ -8,7 +8,7 @@ use hovercraft_core::admin::AdminCommand;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::contact::{Contact, Options, parse_node};
+use super::contact::{ClusterConnection, Options, parse_node};
 use crate::output::{Failure, tell};
 
 /// Per-request timeout, so that one dead member can't use up the command's timeout.
@@ -43,12 +43,12 @@ pub(super) struct Args {
 /// member reports a difference.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let node = args.node;
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let clock = Clock::new();
     let deadline = Instant::ZERO + contact.timeout;
     let membership = contact.operator.members(contact.timeout)?.membership;
 
-    let Some((_, chosen_member)) = membership.of_node(node) else {
+    let Some((_, chosen_member)) = membership.member_of(node) else {
         return Err(Failure::new(format!("{node} is not a member"))
             .todo("`hovercraft status` lists the nodes."));
     };
@@ -89,7 +89,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let transfer = AdminCommand::Transfer(node.into());
     contact
         .operator
-        .carry_out(&transfer, contact.timeout, |report| {
+        .command_until(&transfer, contact.timeout, |report| {
             report.leader == Some(node)
         })?;
 

@@ -8,7 +8,7 @@ use hovercraft_core::node::{CLOCK_JUMP_MAX, StatusReport};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::contact::{Contact, Options, no_leader};
+use super::contact::{ClusterConnection, Options, no_leader_failure};
 use crate::output::{Failure, tell};
 
 /// Per-request timeout, so that one dead member can't use up the command's timeout.
@@ -36,12 +36,12 @@ pub(super) struct Args {
 /// Tells every member to accept its clock, and repeats until the cluster's time follows a majority
 /// of the clocks.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let clock = Clock::new();
     let deadline = Instant::ZERO + contact.timeout;
     let group = contact.operator.members(contact.timeout)?;
     if group.leader.is_none() && clock.now() >= deadline {
-        return Err(no_leader());
+        return Err(no_leader_failure());
     }
 
     let membership = group.membership;
@@ -61,7 +61,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             }
         }
 
-        if is_accepted(&reports) {
+        if is_time_accepted(&reports) {
             break (reports, unreachable);
         }
         if clock.now() >= deadline {
@@ -86,7 +86,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Returns whether no node distrusts its clock, and the cluster's time is close to the clocks of a
 /// majority of the voters.
-fn is_accepted(reports: &[StatusReport]) -> bool {
+fn is_time_accepted(reports: &[StatusReport]) -> bool {
     let is_clock_close = |report: &&StatusReport| {
         report.unready().is_none()
             && report

@@ -6,10 +6,10 @@ use hovercraft_config::look_up;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{Addresses, NodeId};
 
-use super::contact::{Contact, Options, parse_node};
-use crate::command::within;
+use super::contact::{ClusterConnection, Options, parse_node};
+use crate::command::run_with_dns_timeout;
 use crate::output::{Failure, say};
-use crate::reports::members::{self, name};
+use crate::reports::members::{self, member_name};
 
 /// Add a node before starting it. It joins as a learner and becomes a voter once it has caught up.
 ///
@@ -59,11 +59,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             resolve(&args.requests)?,
             resolve(&args.peers)?,
             resolve(&args.group_requests)?,
-            Contact::new(&args.options)?,
+            ClusterConnection::new(&args.options)?,
         ))
     };
     let ((requests, peers, group_requests, mut contact), remaining) =
-        within(args.options.timeout, prepare)?;
+        run_with_dns_timeout(args.options.timeout, prepare)?;
     contact.timeout = remaining;
 
     let node = args.node;
@@ -96,7 +96,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     // Adding an existing member succeeds without changing its role, so check the role.
     let role = report
         .membership
-        .of_node(node)
+        .member_of(node)
         .map(|(_, member)| member.role);
     let is_permanent_learner = role == Some(MemberRole::Learner { promote: false });
     if is_permanent_learner != learner {
@@ -114,7 +114,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     if args.options.json {
         say(members::to_json(&report));
-    } else if let Some((id, member)) = report.membership.of_node(node) {
+    } else if let Some((id, member)) = report.membership.member_of(node) {
         let what = match member.role {
             MemberRole::Learner { promote: true } => {
                 "is a learner and becomes a voter when it has caught up"
@@ -125,7 +125,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         };
         say(format_args!(
             "{} {what}: {}",
-            name(id),
+            member_name(id),
             members::heading(&report)
         ));
     }

@@ -87,14 +87,14 @@ impl ArchiveArgs {
     }
 
     /// Loads the configuration and keys, and catches Ctrl-C so that temporary files get cleaned up.
-    pub(super) fn reader(&self) -> Result<Reader, Failure> {
+    pub(super) fn reader(&self) -> Result<ArchiveReader, Failure> {
         // Services report problems with their resources only through the log.
         crate::logging::subscribe(tracing::Level::WARN.into());
 
         let config = config_or_default(self.config.as_deref())?;
         let trust = self.trust.load(&config)?;
         let signer = self.trust.signer(&config);
-        Ok(Reader {
+        Ok(ArchiveReader {
             config,
             trust,
             signer,
@@ -103,14 +103,14 @@ impl ArchiveArgs {
     }
 }
 
-pub(super) struct Reader {
+pub(super) struct ArchiveReader {
     config: ClusterConfig,
     pub(super) trust: Trust,
     pub(super) signer: CurrentKeys,
     pub(super) stop: Arc<AtomicBool>,
 }
 
-impl Reader {
+impl ArchiveReader {
     /// Verifies the backup `base`, loads it into its service, and calls `work` with the service and
     /// a replay that starts from that state.
     pub(super) fn with_base<T: Send>(
@@ -120,7 +120,7 @@ impl Reader {
     ) -> Result<T, Failure> {
         let config = self
             .trust
-            .config_for(&base.path, &self.config)
+            .verify_and_configure(&base.path, &self.config)
             .map_err(Failure::new)?;
         let load_failure = |error| backups::load_failure(base, &self.stop, &error);
         let opened = backups::open(base, &self.stop).map_err(load_failure)?;
@@ -178,7 +178,7 @@ pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
         ArchiveError::Storage(StorageError::Full(_)) => failure.todo(TMPDIR_ADVICE),
         ArchiveError::NoBase => failure.means(format!(
             "The nearest state is the one after entry {}.",
-            entry_at(replay.index(), replay.time())
+            format_entry(replay.index(), replay.time())
         )),
         ArchiveError::HashMismatch { .. } => failure.means(format!(
             "The last reachable entry with a verified state is {}.",
@@ -186,12 +186,12 @@ pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
         )),
         _ => failure.means(format!(
             "The last reachable entry is {}.",
-            entry_at(replay.index(), replay.time())
+            format_entry(replay.index(), replay.time())
         )),
     }
 }
 
-pub(super) fn entry_at(index: LogIndex, time: Option<UnixTime>) -> String {
+pub(super) fn format_entry(index: LogIndex, time: Option<UnixTime>) -> String {
     match time {
         Some(time) => format!("{index}, at {time}"),
         None => index.to_string(),

@@ -15,7 +15,7 @@ use r2p2::Address;
 use r2p2_udp::wall_time;
 use serde_json::json;
 
-use super::contact::{Contact, Options, parse_node};
+use super::contact::{ClusterConnection, Options, parse_node};
 use super::{archive, follow};
 use crate::output::{Failure, say, tell};
 use crate::progress::ProgressBar;
@@ -79,7 +79,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.follow {
         crate::logging::start();
     }
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let _lock = archive::lock(&args.directory)?;
     if args.follow {
         return follow::run(&mut contact, &args.directory, args.keep, args.metrics);
@@ -92,7 +92,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut bar = None;
     let on_progress = |copied, total| {
         bar.get_or_insert_with(|| ProgressBar::new("copying", total))
-            .set(copied)
+            .set_position(copied)
     };
     let result =
         contact

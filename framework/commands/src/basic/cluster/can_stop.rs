@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use hovercraft_core::NodeId;
 use serde_json::json;
 
-use super::contact::{Contact, Options, parse_node};
+use super::contact::{ClusterConnection, Options, parse_node};
 use crate::output::{Failure, say};
 
 /// Check whether a node can stop without the cluster losing its majority.
@@ -34,7 +34,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let node = args.node;
     let verdict = contact.operator.can_stop(node, contact.timeout)?;
     let can_stop = verdict.reasons.is_empty();

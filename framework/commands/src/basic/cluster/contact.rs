@@ -9,7 +9,7 @@ use hovercraft_control::admin::Operator;
 use hovercraft_core::NodeId;
 
 use crate::cluster_files::find_config;
-use crate::command::{load_config, within};
+use crate::command::{load_config, run_with_dns_timeout};
 use crate::output::{Failure, say, tell};
 
 /// Options for the subcommands that connect to a cluster.
@@ -39,16 +39,16 @@ impl Options {
 
 /// A connection to a cluster.
 #[derive(Debug)]
-pub(super) struct Contact {
+pub(super) struct ClusterConnection {
     pub(super) config: ClusterConfig,
     pub(super) operator: Operator,
     pub(super) timeout: Duration,
 }
 
-impl Contact {
+impl ClusterConnection {
     pub(super) fn new(options: &Options) -> Result<Self, Failure> {
         let path = find_config(options.config.as_deref())?;
-        let (config, timeout) = within(options.timeout, || load_config(&path))?;
+        let (config, timeout) = run_with_dns_timeout(options.timeout, || load_config(&path))?;
         let operator = Operator::connect(&config.client_options()).map_err(Failure::new)?;
         Ok(Self {
             config,
@@ -58,7 +58,7 @@ impl Contact {
     }
 }
 
-impl Drop for Contact {
+impl Drop for ClusterConnection {
     /// Warns if two clusters answered, because the one with a leader may be the abandoned one.
     fn drop(&mut self) {
         if let Some((cluster, address)) = self.operator.ignored_cluster() {
@@ -71,7 +71,7 @@ impl Drop for Contact {
     }
 }
 
-pub(super) fn no_leader() -> Failure {
+pub(super) fn no_leader_failure() -> Failure {
     Failure::new("the nodes that answer have no leader").todo(
         "Run `hovercraft doctor`, check the logs of the nodes that do not answer, and try again.",
     )

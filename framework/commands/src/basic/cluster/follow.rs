@@ -22,7 +22,7 @@ use hovercraft_runtime::storage::files;
 use r2p2::Address;
 
 use super::archive;
-use super::contact::Contact;
+use super::contact::ClusterConnection;
 use crate::backups::CurrentKeys;
 use crate::output::Failure;
 use crate::signals::StopSignals;
@@ -33,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Archives into `directory` until a signal stops the process. The caller must hold the directory's
 /// lock.
 pub(super) fn run(
-    contact: &mut Contact,
+    contact: &mut ClusterConnection,
     directory: &Path,
     keep: Option<Duration>,
     metrics: Option<Address>,
@@ -51,11 +51,11 @@ pub(super) fn run(
         );
     }
 
-    let bases = Bases {
+    let bases = BaseBackups {
         config: contact.config.clone(),
         directory: directory.to_owned(),
         timeout: contact.timeout,
-        keep,
+        retention: keep,
     };
     // Prune first, in case the disk is too full for a segment. The current cluster isn't known yet,
     // so every cluster keeps its newest base.
@@ -77,7 +77,9 @@ pub(super) fn run(
     let mut running_job: Option<JoinHandle<JobResult>> = None;
     let mut last_check_at = None;
     while !stop.load(Ordering::Relaxed) {
-        operator.step_archiver(&mut archiver).map_err(explain)?;
+        operator
+            .step_archiver(&mut archiver)
+            .map_err(archiver_failure)?;
 
         let now = operator.now();
         let finished_job = running_job.take_if(|thread| thread.is_finished());
@@ -97,14 +99,16 @@ pub(super) fn run(
         if running_job.is_none() {
             let is_check_due = last_check_at.is_none_or(|at| now.since(at) >= CHECK_INTERVAL);
             if archiver.start_base(now) {
-                running_job = Some(bases.spawn(Bases::take_and_prune)?);
-            } else if is_check_due && let Some(cluster) = archiver.recoverable() {
+                running_job = Some(bases.spawn(BaseBackups::take_and_prune)?);
+            } else if is_check_due && let Some(cluster) = archiver.recoverable_cluster() {
                 let depth = match last_check_at {
-                    None => Depth::Contents,
-                    Some(_) => Depth::Names,
+                    None => CheckDepth::Contents,
+                    Some(_) => CheckDepth::Names,
                 };
                 last_check_at = Some(now);
-                let check = move |bases: &Bases| JobResult::Check(bases.check(cluster, depth));
+                let check = move |bases: &BaseBackups| {
+                    JobResult::Check(bases.check_recoverable(cluster, depth))
+                };
                 running_job = Some(bases.spawn(check)?);
             }
         }
@@ -117,7 +121,7 @@ pub(super) fn run(
     // Any unfinished base is abandoned, to be resumed on the next start.
     operator
         .finish_archiver(&mut archiver)
-        .map_err(|error| explain(error.into()))?;
+        .map_err(|error| archiver_failure(error.into()))?;
     tracing::info!(
         entry = archiver.status(operator.now()).archived,
         "stopped archiving"
@@ -133,7 +137,7 @@ enum JobResult {
 
 /// How thoroughly to check the files after the newest base.
 #[derive(Clone, Copy)]
-enum Depth {
+enum CheckDepth {
     /// Check only that no file is missing.
     Names,
     /// Also verify checksums and signatures. This is expensive, so it runs only once per start. A
@@ -143,14 +147,14 @@ enum Depth {
 
 /// Takes and checks base backups, and deletes expired files.
 #[derive(Clone)]
-struct Bases {
+struct BaseBackups {
     config: ClusterConfig,
     directory: PathBuf,
     timeout: Duration,
-    keep: Option<Duration>,
+    retention: Option<Duration>,
 }
 
-impl Bases {
+impl BaseBackups {
     fn spawn(
         &self,
         job: impl FnOnce(&Self) -> JobResult + Send + 'static,
@@ -163,19 +167,19 @@ impl Bases {
     }
 
     /// Checks that the newest entries of `cluster` can still be recovered from the archive.
-    fn check(&self, cluster: ClusterId, depth: Depth) -> Result<(), ArchiveError> {
+    fn check_recoverable(&self, cluster: ClusterId, depth: CheckDepth) -> Result<(), ArchiveError> {
         let archive = Archive::list(&files(), &self.directory)?;
         let history = archive.history(cluster).ok_or(ArchiveError::NoBase)?;
         match depth {
-            Depth::Names => history.base_for(Target::Entry(history.last())).map(drop),
-            Depth::Contents => {
+            CheckDepth::Names => history.base_for(Target::Entry(history.last())).map(drop),
+            CheckDepth::Contents => {
                 history.verify_newest(&CurrentKeys(self.config.key_source()).trust()?)
             }
         }
     }
 
     fn take_and_prune(&self) -> JobResult {
-        match self.take() {
+        match self.take_backup() {
             Ok(base) => {
                 self.prune(Some(base.cluster));
                 JobResult::Base(Some(base))
@@ -191,7 +195,7 @@ impl Bases {
     }
 
     /// Copies a snapshot from the leader and adds it to the archive as a signed base.
-    fn take(&self) -> Result<Backup, Failure> {
+    fn take_backup(&self) -> Result<Backup, Failure> {
         let mut operator = Operator::connect(&self.config.client_options())?;
         let mut staging = Staging::open(&files(), &self.directory)
             .map_err(|error| Failure::new(error.detail()))?;
@@ -213,7 +217,7 @@ impl Bases {
     }
 
     fn prune(&self, cluster: Option<ClusterId>) {
-        if let Some(keep) = self.keep
+        if let Some(keep) = self.retention
             && let Err(error) = archive::prune(&self.directory, keep, cluster)
         {
             tracing::error!(error = error.detail(), "cannot delete expired files");
@@ -221,7 +225,7 @@ impl Bases {
     }
 }
 
-fn explain(error: ArchiverError) -> Failure {
+fn archiver_failure(error: ArchiverError) -> Failure {
     const RESTART: &str = "Restart the command to resume after the last file.";
 
     match error {

@@ -13,7 +13,7 @@ use hovercraft_core::service::Reply;
 use hovercraft_core::{ClusterId, LogIndex, Membership, Settings, UnixTime};
 use serde_json::{Value, json};
 
-use super::archive::{ArchiveArgs, Point, Reader, range_table, replay_failure};
+use super::archive::{ArchiveArgs, ArchiveReader, Point, range_table, replay_failure};
 use crate::any_app::AnyApp;
 use crate::audit::Auditor;
 use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell};
@@ -125,7 +125,7 @@ fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure
 fn print_history(
     history: &History,
     filter: &Filter,
-    reader: &Reader,
+    reader: &ArchiveReader,
 ) -> Result<Option<Failure>, Failure> {
     let cluster = history.cluster();
     let ranges = history.ranges();
@@ -151,7 +151,7 @@ fn print_history(
     let mut first_gap = None;
     for (position, range) in ranges.iter().enumerate() {
         // A base includes the effect of its last entry, but not the request itself.
-        let selected = filter.among(range.first + 1..=range.last);
+        let selected = filter.intersect(range.first + 1..=range.last);
         if !selected.is_empty() && !has_stdout_failed() {
             print_entries(history, selected, filter, reader)?;
         }
@@ -159,9 +159,9 @@ fn print_history(
         let gap_end = ranges
             .get(position + 1)
             .map_or(history.last(), |next| next.first);
-        if !filter.among(range.last + 1..=gap_end).is_empty() {
+        if !filter.intersect(range.last + 1..=gap_end).is_empty() {
             let note = format!("The last reachable entry before them is {}.", range.last);
-            first_gap.get_or_insert(Failure::new(history.gap_after(range.last)).means(note));
+            first_gap.get_or_insert(Failure::new(history.gap_error(range.last)).means(note));
         }
     }
     Ok(first_gap)
@@ -172,7 +172,7 @@ fn print_entries(
     history: &History,
     entries: RangeInclusive<LogIndex>,
     filter: &Filter,
-    reader: &Reader,
+    reader: &ArchiveReader,
 ) -> Result<(), Failure> {
     let base = history
         .base_for(Target::Entry(entries.start() - 1))
@@ -214,7 +214,7 @@ struct Filter {
 
 impl Filter {
     /// Converts the command's options into ranges of entries and times within `history`.
-    fn new(args: &Args, history: &History, reader: &Reader) -> Result<Self, ArchiveError> {
+    fn new(args: &Args, history: &History, reader: &ArchiveReader) -> Result<Self, ArchiveError> {
         const LATEST: UnixTime = UnixTime::from_nanos(u64::MAX);
 
         let since = args.since.map(|point| point.target_in(history));
@@ -237,7 +237,8 @@ impl Filter {
         };
         if time_of(since).is_some() || time_of(until).is_some() {
             // Narrow the entries to the time range, to avoid replaying more than necessary.
-            filter.entries = filter.among(history.entries_during(&filter.times, &reader.trust)?);
+            filter.entries =
+                filter.intersect(history.entries_during(&filter.times, &reader.trust)?);
         }
         Ok(filter)
     }
@@ -252,7 +253,7 @@ impl Filter {
         self.has_end && *self.entries.end() >= last
     }
 
-    fn among(&self, entries: RangeInclusive<LogIndex>) -> RangeInclusive<LogIndex> {
+    fn intersect(&self, entries: RangeInclusive<LogIndex>) -> RangeInclusive<LogIndex> {
         *entries.start().max(self.entries.start())..=*entries.end().min(self.entries.end())
     }
 
@@ -268,23 +269,23 @@ impl Filter {
 }
 
 /// Writes a one-line JSON object, keeping the field order and accepting preformatted values.
-struct Line<'a>(&'a mut Vec<u8>);
+struct JsonLine<'a>(&'a mut Vec<u8>);
 
-impl<'a> Line<'a> {
+impl<'a> JsonLine<'a> {
     fn start(buffer: &'a mut Vec<u8>, cluster: ClusterId, executed: &Executed<'_>) -> Self {
         _ = write!(buffer, r#"{{"cluster":"{cluster}""#);
         let mut line = Self(buffer);
-        line.field("entry", executed.operation.index);
-        line.field("time", json!(executed.time));
+        line.json_field("entry", executed.operation.index);
+        line.json_field("time", json!(executed.time));
         line
     }
 
-    fn field(&mut self, name: &str, json: impl Display) {
+    fn json_field(&mut self, name: &str, json: impl Display) {
         _ = write!(self.0, r#","{name}":{json}"#);
     }
 
-    fn text(&mut self, name: &str, text: &str) {
-        self.field(name, Value::from(text));
+    fn string_field(&mut self, name: &str, text: &str) {
+        self.json_field(name, Value::from(text));
     }
 
     fn end(self) {
@@ -310,32 +311,32 @@ impl Printer<'_> {
             reply,
             ..
         } = *executed;
-        let request = self.auditor.request(&operation.body);
+        let request = self.auditor.format_request(&operation.body);
 
-        let mut line = Line::start(&mut self.lines, self.cluster, executed);
-        line.field("key", operation.entry.request.key);
-        line.text("from", &operation.entry.request.client.to_string());
-        line.text("effect", name_of(effect, reply));
+        let mut line = JsonLine::start(&mut self.lines, self.cluster, executed);
+        line.json_field("key", operation.entry.request.key);
+        line.string_field("from", &operation.entry.request.client.to_string());
+        line.string_field("effect", effect_name(effect, reply));
         if let Some(key) = &request.idempotency_key {
-            line.text("idempotency_key", key);
+            line.string_field("idempotency_key", key);
         }
-        line.field("request", request.json);
+        line.json_field("request", request.json);
 
         // For any other effect, `reply` is left over from an earlier operation.
         if matches!(effect, Effect::Wrote | Effect::Refused | Effect::Skipped) {
             if reply.failed() || reply.refused() {
-                line.text("error", &String::from_utf8_lossy(reply.as_bytes()));
+                line.string_field("error", &String::from_utf8_lossy(reply.as_bytes()));
             } else {
-                line.field("reply", self.auditor.reply(reply.as_bytes()));
+                line.json_field("reply", self.auditor.format_reply(reply.as_bytes()));
             }
         }
         line.end();
     }
 
     fn print_change(&mut self, executed: &Executed<'_>, name: &str, value: &Value) {
-        let mut line = Line::start(&mut self.lines, self.cluster, executed);
-        line.text("effect", name);
-        line.field(name, value);
+        let mut line = JsonLine::start(&mut self.lines, self.cluster, executed);
+        line.string_field("effect", name);
+        line.json_field(name, value);
         line.end();
     }
 
@@ -382,7 +383,7 @@ impl Observer for Printer<'_> {
     }
 }
 
-fn name_of(effect: Effect, reply: &Reply) -> &'static str {
+fn effect_name(effect: Effect, reply: &Reply) -> &'static str {
     match effect {
         // The applier called the service, but the service didn't execute the request.
         Effect::Wrote if reply.is_repeated() => "duplicate",
@@ -467,7 +468,7 @@ mod tests {
                 &mut Context::new(QueryContext::at(1), &mut effects),
                 &mut reply,
             );
-            name_of(Effect::Wrote, &reply)
+            effect_name(Effect::Wrote, &reply)
         };
         assert_eq!(effect_of(3, "a"), "wrote");
         assert_eq!(effect_of(3, "a"), "duplicate");

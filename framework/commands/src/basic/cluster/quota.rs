@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::node::QuotaStatus;
 
-use super::contact::{Contact, Options, no_leader};
+use super::contact::{ClusterConnection, Options, no_leader_failure};
 use crate::command::commit_quota;
-use crate::health::{Activity, Observer, quota_too_large};
+use crate::health::{Activity, Observer, check_quota_fits_disk};
 use crate::output::{Failure, tell};
 use crate::reports::{describe_quota, quota_to_json};
 
@@ -26,7 +26,7 @@ use crate::reports::{describe_quota, quota_to_json};
 )]
 pub(super) struct Args {
     /// New quota, with a unit (B, KiB, MiB, GiB or TiB), or `default`.
-    #[arg(value_name = "SIZE", value_parser = parse)]
+    #[arg(value_name = "SIZE", value_parser = parse_quota)]
     quota: Option<NewQuota>,
     #[command(flatten)]
     options: Options,
@@ -39,8 +39,8 @@ enum NewQuota {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
-    let Contact {
+    let mut contact = ClusterConnection::new(&args.options)?;
+    let ClusterConnection {
         ref mut operator,
         timeout,
         ref config,
@@ -53,8 +53,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             let report = operator.members(timeout / 2)?;
             let (_, leader) = report
                 .leader
-                .and_then(|node| report.membership.of_node(node))
-                .ok_or_else(no_leader)?;
+                .and_then(|node| report.membership.member_of(node))
+                .ok_or_else(no_leader_failure)?;
             let status = operator.status(leader.addresses.requests, timeout / 2)?;
             status.quota.unwrap_or_default()
         }
@@ -81,14 +81,14 @@ fn warn_if_too_large(config: &ClusterConfig, quota: QuotaStatus) {
             .is_some_and(|applied| applied.bytes == quota.bytes)
     };
     let mut updated_nodes = interval.nodes.iter().filter(has_applied_quota);
-    if let Some(finding) = updated_nodes.find_map(quota_too_large) {
+    if let Some(finding) = updated_nodes.find_map(check_quota_fits_disk) {
         tell(format_args!("warning: {}\n{}", finding.what, finding.todo));
     }
 }
 
 /// Parses a size or `default`. The unit is required, because a number meant as GiB but read as
 /// bytes would make the cluster read-only.
-fn parse(text: &str) -> Result<NewQuota, &'static str> {
+fn parse_quota(text: &str) -> Result<NewQuota, &'static str> {
     if text == "default" {
         return Ok(NewQuota::Default);
     }
@@ -109,10 +109,10 @@ mod tests {
 
     #[test]
     fn a_quota_needs_a_unit() {
-        assert_eq!(parse("20GiB"), Ok(NewQuota::Bytes(20 << 30)));
-        assert_eq!(parse("0B"), Ok(NewQuota::Bytes(0)));
+        assert_eq!(parse_quota("20GiB"), Ok(NewQuota::Bytes(20 << 30)));
+        assert_eq!(parse_quota("0B"), Ok(NewQuota::Bytes(0)));
         for wrong in ["20", "GiB", "-1MiB", "20GB", "99999999TiB"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+            assert!(parse_quota(wrong).is_err(), "{wrong}");
         }
     }
 }

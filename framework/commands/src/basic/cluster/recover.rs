@@ -8,12 +8,12 @@ use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use r2p2_udp::Clock;
 
-use super::contact::{Contact, Options, parse_node};
+use super::contact::{ClusterConnection, Options, parse_node};
 use crate::output::{Failure, tell};
 use crate::reports::members;
 
 /// Timeout for the other nodes' status. It's short because most of them are dead.
-const OTHERS_TIMEOUT: Duration = Duration::from_millis(50);
+const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// LAST RESORT: continue with a single node after permanently losing the majority.
 ///
@@ -48,7 +48,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let node = args.node;
     let Some(address) = contact.config.entry(node).map(|entry| entry.requests) else {
         return Err(Failure::usage(contact.config.no_such_node(node)));
@@ -72,7 +72,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let recovered = contact
         .operator
         .recover(node, address, timeout)
-        .map_err(explain)?;
+        .map_err(recovery_failure)?;
     let Some(report) = recovered else {
         return Err(Failure::new(format!(
             "{node} has started to continue alone, but is not the leader yet"
@@ -92,7 +92,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 }
 
 /// Warns about what `node` loses by continuing alone, and lists running nodes that are ahead of it.
-fn warn_of_loss(contact: &mut Contact, node: NodeId, status: &StatusReport) {
+fn warn_of_loss(contact: &mut ClusterConnection, node: NodeId, status: &StatusReport) {
     let other_nodes = contact
         .config
         .nodes
@@ -103,7 +103,7 @@ fn warn_of_loss(contact: &mut Contact, node: NodeId, status: &StatusReport) {
     // Failing to produce a warning mustn't keep the cluster down.
     let other_statuses = contact
         .operator
-        .statuses(&addresses, OTHERS_TIMEOUT)
+        .statuses(&addresses, OTHER_NODES_TIMEOUT)
         .unwrap_or_default();
     for warning in loss_warnings(node, status, &other_statuses) {
         tell(warning);
@@ -132,7 +132,7 @@ fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -
 
 /// Converts a recovery error into a message. An unconfirmed recovery gets its own advice, because
 /// the usual advice to start the missing nodes is dangerous here.
-fn explain(error: OperatorError) -> Failure {
+fn recovery_failure(error: OperatorError) -> Failure {
     match error {
         OperatorError::Undecided(_) => {
             Failure::new("the recovery was not confirmed, and may have taken effect").todo(
@@ -184,12 +184,16 @@ mod tests {
     #[test]
     fn an_unconfirmed_recovery_says_to_keep_the_other_nodes_off() {
         let silence = || OperatorError::NoReply { asked: Vec::new() };
-        let undecided = explain(OperatorError::Undecided(Box::new(silence()))).to_string();
+        let undecided = recovery_failure(OperatorError::Undecided(Box::new(silence()))).to_string();
         assert!(undecided.contains("may have taken effect"), "{undecided}");
         assert!(
             undecided.contains("Keep the other nodes off") && !undecided.contains("is safe"),
             "{undecided}"
         );
-        assert!(explain(silence()).what().starts_with("no node answers"));
+        assert!(
+            recovery_failure(silence())
+                .what()
+                .starts_with("no node answers")
+        );
     }
 }

@@ -12,7 +12,9 @@ use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::{data_in, files};
 use serde_json::json;
 
-use super::archive::{self, ArchiveArgs, Point, Reader, entry_at, range_table, replay_failure};
+use super::archive::{
+    self, ArchiveArgs, ArchiveReader, Point, format_entry, range_table, replay_failure,
+};
 use crate::output::{Failure, say, tell};
 use crate::progress::ProgressBar;
 
@@ -47,7 +49,7 @@ pub(super) struct Args {
     json: bool,
 }
 
-struct Written {
+struct WrittenBackup {
     backup: Backup,
     time: Option<UnixTime>,
     verified: Option<LogIndex>,
@@ -75,7 +77,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let target = args.until.target_in(history);
     let base = history
         .base_for(target)
-        .map_err(|error| not_covered(&error, history))?;
+        .map_err(|error| unreachable_target_failure(&error, history))?;
     let reader = args.archive.reader()?;
 
     // With several backups in the directory, a restore might pick a different one.
@@ -90,7 +92,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let _lock = archive::lock(&args.out)?;
 
     let result = reader.with_base(base, |_, replay| {
-        write(replay, history, target, &reader, &args.out)
+        replay_and_save(replay, history, target, &reader, &args.out)
     });
     if result.is_err() {
         _ = Staging::discard(&files(), &args.out);
@@ -108,18 +110,18 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Vec::new()
     });
     revoked_later.retain(|key| !written.revoked.contains(key));
-    report(args, &written, &revoked_later);
+    print_result(args, &written, &revoked_later);
     Ok(ExitCode::SUCCESS)
 }
 
 /// Replays `history` up to `target`, and saves the resulting state as a backup in `out`.
-fn write(
+fn replay_and_save(
     mut replay: Replay,
     history: &History,
     target: Target,
-    reader: &Reader,
+    reader: &ArchiveReader,
     out: &Path,
-) -> Result<Written, Failure> {
+) -> Result<WrittenBackup, Failure> {
     // These bounds only scale the progress bar, so the segments needn't be verified.
     let first = replay.index();
     let last = match target {
@@ -147,7 +149,7 @@ fn write(
         save().map_err(|error| Failure::new(format!("cannot write the backup: {error}")))?;
 
     let revoked = replay.applier().settings().revoked.clone();
-    Ok(Written {
+    Ok(WrittenBackup {
         backup,
         time: replay.time(),
         verified: replay.verified(),
@@ -156,7 +158,7 @@ fn write(
 }
 
 /// Explains that the archive can't reach the requested point, and lists the ranges that it can.
-fn not_covered(error: &ArchiveError, history: &History) -> Failure {
+fn unreachable_target_failure(error: &ArchiveError, history: &History) -> Failure {
     let ranges = range_table(std::slice::from_ref(history));
     let failure = Failure::new(error).todo(format!(
         "No backup was written. These ranges can be recovered:\n{ranges}"
@@ -172,8 +174,8 @@ fn not_covered(error: &ArchiveError, history: &History) -> Failure {
     }
 }
 
-fn report(args: &Args, written: &Written, revoked_later: &[u32]) {
-    let Written {
+fn print_result(args: &Args, written: &WrittenBackup, revoked_later: &[u32]) {
+    let WrittenBackup {
         backup,
         time,
         verified,
@@ -196,7 +198,7 @@ fn report(args: &Args, written: &Written, revoked_later: &[u32]) {
     say(format_args!(
         "backup written to {}: state after entry {}",
         args.out.display(),
-        entry_at(index, *time)
+        format_entry(index, *time)
     ));
     match verified {
         Some(verified) => say(format_args!(
@@ -220,7 +222,7 @@ struct Progress<'a> {
 
 impl Observer for Progress<'_> {
     fn progress(&mut self, index: LogIndex) -> ControlFlow<()> {
-        self.bar.set(index - self.first);
+        self.bar.set_position(index - self.first);
         if self.stop.load(Ordering::Relaxed) {
             ControlFlow::Break(())
         } else {

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::contact::parse_node;
 use crate::any_app::AnyApp;
-use crate::backups::{describe, mention_later_entries, utc, verify};
+use crate::backups::{describe, format_utc, mention_later_entries, verify};
 use crate::catalog::{Catalog, catalog};
 use crate::output::{Failure, say};
 
@@ -44,7 +44,7 @@ pub(super) struct Args {
     /// Service that must be able to load the backup [default: the one that was backed up].
     #[arg(
         long,
-        value_parser = Catalog::names(catalog().apps.iter()),
+        value_parser = Catalog::app_parser(catalog().apps.iter()),
         hide = catalog().apps.len() < 2
     )]
     app: Option<String>,
@@ -93,7 +93,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
 
     let all_backups = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
-    let backup = choose(&all_backups, args.latest)?;
+    let backup = choose_backup(&all_backups, args.latest)?;
     mention_later_entries(&args.backup, backup);
 
     let nodes: Vec<NodeId> = match args.id {
@@ -118,7 +118,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut service = backup.label.as_ref().map(|label| label.service.as_str());
     if !args.unchecked {
         let name = args.app.as_deref().or(service);
-        service = Some(load(name, &config, *first_node, open_backup()?)?);
+        service = Some(test_load(name, &config, *first_node, open_backup()?)?);
     }
 
     for node in &nodes {
@@ -132,7 +132,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             "index": index,
             "file": backup.path,
             "cluster": backup.cluster.to_string(),
-            "written": backup.written_us().map(utc),
+            "written": backup.written_us().map(format_utc),
             "service": service,
         }));
     } else {
@@ -147,7 +147,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 }
 
 /// Chooses the latest backup. Fails if there are several timelines, unless `any_timeline` is set.
-pub(super) fn choose(all_backups: &[Backup], any_timeline: bool) -> Result<&Backup, Failure> {
+pub(super) fn choose_backup(
+    all_backups: &[Backup],
+    any_timeline: bool,
+) -> Result<&Backup, Failure> {
     match backups::choose(all_backups, any_timeline) {
         Ok(backup) => Ok(backup),
         Err(candidates) if candidates.is_empty() => Err(Failure::new(RestoreNodeError::Empty)),
@@ -177,7 +180,7 @@ pub(super) fn choose(all_backups: &[Backup], any_timeline: bool) -> Result<&Back
 
 /// Test-loads a backup into the service `name`, or the first service that accepts it, and returns
 /// that service's name.
-fn load(
+fn test_load(
     name: Option<&str>,
     config: &ClusterConfig,
     node: NodeId,
@@ -193,7 +196,7 @@ fn load(
     }
 
     let mut state = StoredState::of_backup(backup).map_err(Failure::new)?;
-    match AnyApp::first_to_load(catalog().apps_named(name), config, node, &mut state) {
+    match AnyApp::find_app_that_loads(catalog().apps_named(name), config, node, &mut state) {
         Ok((app, _)) => Ok(&app.name),
         Err(error) => Err(Failure::new(format!(
             "this binary cannot load the backup, so nothing was restored: {error}"

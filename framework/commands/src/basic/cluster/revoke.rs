@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use hovercraft_core::admin::AdminCommand;
 use serde_json::json;
 
-use super::contact::{Contact, Options};
+use super::contact::{ClusterConnection, Options};
 use crate::output::{Failure, say};
 
 /// Revoke a client's key and end its sessions.
@@ -32,7 +32,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let cluster_keys = contact.config.key_source().load().map_err(Failure::new)?;
     let mut key_ids = Vec::new();
     if let Some(cluster_keys) = &cluster_keys
@@ -58,7 +58,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         };
         contact
             .operator
-            .settle(&command, contact.timeout, |status| {
+            .command_until_status(&command, contact.timeout, |status| {
                 revoked.clone_from(&status.revoked);
                 // Done once the key is in the list, or with `--undo`, no longer in it.
                 revoked.contains(&key) != undo

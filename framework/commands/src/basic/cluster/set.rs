@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use hovercraft_core::admin::{AdminCommand, Setting};
 use serde_json::json;
 
-use super::contact::{Contact, Options};
+use super::contact::{ClusterConnection, Options};
 use crate::output::Failure;
 
 /// Change a cluster setting. All nodes apply it at the same log entry.
@@ -22,14 +22,14 @@ use crate::output::Failure;
 )]
 pub(super) struct Args {
     /// The setting's name, as in the configuration file, and its new value.
-    #[arg(value_name = "KEY=VALUE", value_parser = parse)]
+    #[arg(value_name = "KEY=VALUE", value_parser = parse_setting)]
     setting: (String, u64),
     #[command(flatten)]
     options: Options,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let (name, value) = &args.setting;
     let command = AdminCommand::Set(Setting {
         name: name.clone(),
@@ -38,7 +38,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     contact
         .operator
-        .settle(&command, contact.timeout, |status| {
+        .command_until_status(&command, contact.timeout, |status| {
             status
                 .settings
                 .iter()
@@ -52,7 +52,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn parse(text: &str) -> Result<(String, u64), String> {
+fn parse_setting(text: &str) -> Result<(String, u64), String> {
     let (name, value) = text
         .split_once('=')
         .and_then(|(name, value)| Some((name.trim(), value.trim().parse().ok()?)))
@@ -67,11 +67,11 @@ mod tests {
     #[test]
     fn settings_are_parsed() {
         assert_eq!(
-            parse("limits.sessions_max=4"),
+            parse_setting("limits.sessions_max=4"),
             Ok(("limits.sessions_max".to_owned(), 4))
         );
         for wrong in ["limits.sessions_max", "seed=", "seed=-1", "seed=x"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+            assert!(parse_setting(wrong).is_err(), "{wrong}");
         }
     }
 }

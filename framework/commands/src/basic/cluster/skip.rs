@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use serde_json::json;
 
-use super::contact::{Contact, Options};
+use super::contact::{ClusterConnection, Options};
 use crate::output::Failure;
 
 /// Skip a log entry that makes the service panic.
@@ -30,7 +30,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let index = args.index;
     contact.operator.skip(index, contact.timeout)?;
     args.options.print(

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
 
-use super::contact::{Contact, Options, parse_node};
+use super::contact::{ClusterConnection, Options, parse_node};
 use crate::output::{Failure, say, tell};
 
 /// Make nodes take a snapshot now and truncate their logs.
@@ -25,7 +25,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let results = contact
         .operator
         .begin_snapshots(args.node, contact.timeout)?;

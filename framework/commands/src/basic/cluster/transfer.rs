@@ -6,7 +6,7 @@ use hovercraft_control::admin::TransferError;
 use hovercraft_core::NodeId;
 use serde_json::json;
 
-use super::contact::{Contact, Options, no_leader, parse_node};
+use super::contact::{ClusterConnection, Options, no_leader_failure, parse_node};
 use crate::output::Failure;
 
 /// Transfer leadership to another node. Clients are delayed by a few round trips.
@@ -28,13 +28,13 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let (old_leader, report) = contact
         .operator
         .transfer(args.to, contact.timeout)
         .map_err(|error| match error {
             TransferError::Operator(error) => error.into(),
-            TransferError::NoLeader => no_leader(),
+            TransferError::NoLeader => no_leader_failure(),
             TransferError::Diverged(_) => {
                 Failure::new(error).todo("Run `hovercraft status` for details.")
             }

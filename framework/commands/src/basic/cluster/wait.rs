@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
 
-use super::contact::{Contact, Options, parse_node};
+use super::contact::{ClusterConnection, Options, parse_node};
 use crate::output::Failure;
 use crate::reports::members;
 
@@ -28,7 +28,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let mut contact = ClusterConnection::new(&args.options)?;
     let report = contact.operator.wait_ready(args.node, contact.timeout)?;
 
     let who = match args.node {

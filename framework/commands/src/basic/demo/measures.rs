@@ -12,7 +12,7 @@ use crate::checked::ClientHistory;
 const LATENCY_MAX_US: u64 = 600_000_000;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Measures {
+pub(crate) struct Measurements {
     pub(crate) answered: u64,
     pub(crate) unknown: u64,
     pub(crate) throughput_ops_s: u64,
@@ -31,8 +31,8 @@ pub(crate) fn measure(
     end: Instant,
     killed_at: Instant,
     dead_at: Instant,
-) -> Measures {
-    let mut measures = Measures {
+) -> Measurements {
+    let mut measures = Measurements {
         answered: 0,
         unknown: 0,
         throughput_ops_s: 0,

@@ -13,17 +13,17 @@ use hovercraft_config::FanOut;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use self::measures::Measures;
+use self::measures::Measurements;
 use self::report::{Replies, Report};
 use crate::args::{FanOutArg, ModeArg};
 use crate::catalog::catalog;
 use crate::checked::{CheckedLoad, Clients, Plan, Progress, Record};
 use crate::cluster_files::ClusterFiles;
 use crate::local::{self, LocalCluster};
-use crate::output::{Failure, counted, grouped, say, tell};
+use crate::output::{Failure, group_digits, pluralize, say, tell};
 use crate::processes::{Event, Events, NodeCommand};
 use crate::reports::counter;
-use crate::requests::missing_requests;
+use crate::requests::missing_generator_failure;
 
 /// Run a cluster on this machine, kill its leader under load, and check that nothing was lost.
 ///
@@ -117,7 +117,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .apps
         .iter()
         .find_map(|app| Some((app, app.checked.as_ref()?)))
-        .ok_or_else(|| missing_requests("demo"))?;
+        .ok_or_else(|| missing_generator_failure("demo"))?;
     let in_flight = usize::from(args.clients) * usize::from(args.in_flight);
     let load = Arc::from(new_load(in_flight));
 
@@ -129,12 +129,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (mut config, ports, note) =
         local::new_config(usize::from(args.nodes), args.fan_out.map(FanOut::from))?;
     if let Some(note) = note {
-        progress.tell(format_args!("note: {note}"));
+        progress.log(format_args!("note: {note}"));
     }
     config.mode = args.mode.into();
     config.faults.loss = args.drop;
 
-    progress.tell(format_args!(
+    progress.log(format_args!(
         "starting {} nodes in mode {}",
         args.nodes,
         config.mode.name()
@@ -142,7 +142,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let node_command = if app.recording_factory.is_some() {
         NodeCommand::Recording(&app.name)
     } else {
-        NodeCommand::Own(&app.name)
+        NodeCommand::ThisBinary(&app.name)
     };
     let mut cluster = LocalCluster::start(
         config,
@@ -153,7 +153,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let Some(leader) = cluster.wait_ready(&events)? else {
         return Err(interrupted());
     };
-    progress.tell(format_args!("ready: n{leader} is the leader"));
+    progress.log(format_args!("ready: n{leader} is the leader"));
 
     let directory = args.report.clone().unwrap_or_else(local::report_directory);
     let result = Run::begin(args, &load, &mut cluster, &events, &progress).finish(args, &*load);
@@ -181,9 +181,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     drop(cluster);
 
-    summarize(&report, &progress);
+    print_summary(&report, &progress);
     let html = html?;
-    progress.tell(format_args!("report written to {}", html.display()));
+    progress.log(format_args!("report written to {}", html.display()));
     if args.json {
         say(report.to_json());
     }
@@ -200,12 +200,12 @@ struct ProgressLog {
 }
 
 impl ProgressLog {
-    fn tell(&self, line: impl Display) {
+    fn log(&self, line: impl Display) {
         let seconds = self.clock.now().since(Instant::ZERO).as_secs_f64();
-        self.plain(format_args!("{seconds:6.2} s  {line}"));
+        self.print(format_args!("{seconds:6.2} s  {line}"));
     }
 
-    fn plain(&self, line: impl Display) {
+    fn print(&self, line: impl Display) {
         if self.to_stderr {
             tell(line)
         } else {
@@ -220,9 +220,9 @@ struct Run<'a> {
     progress: &'a ProgressLog,
     clients: Clients,
     clock: Clock,
-    start: Instant,
+    started_at: Instant,
     /// The planned duration of the load. Slow recoveries extend it.
-    length: Duration,
+    duration: Duration,
 }
 
 impl<'a> Run<'a> {
@@ -239,7 +239,7 @@ impl<'a> Run<'a> {
         // Spread the budget of operations evenly over the run, with 5% available from the start.
         let may_submit = move |progress: Progress| {
             let share = progress.elapsed.div_duration_f64(length).clamp(0.05, 1.0);
-            progress.all as f64 <= OPERATIONS_MAX * share
+            progress.submitted_total as f64 <= OPERATIONS_MAX * share
         };
         let mut clients = Clients::start(Plan {
             clock,
@@ -253,10 +253,10 @@ impl<'a> Run<'a> {
             reads_with_new_client: false,
         });
 
-        progress.tell(format_args!(
+        progress.log(format_args!(
             "load: {} with {} in flight each ({})",
-            counted(args.clients.into(), "client"),
-            counted(args.in_flight.into(), "operation"),
+            pluralize(args.clients.into(), "client"),
+            pluralize(args.in_flight.into(), "operation"),
             load.operations()
         ));
 
@@ -268,18 +268,18 @@ impl<'a> Run<'a> {
             progress,
             clients,
             clock,
-            start,
-            length,
+            started_at: start,
+            duration: length,
         }
     }
 
     /// Kills the aggregator and then the leader, lets the load finish, and checks the history.
     fn finish(mut self, args: &Args, load: &dyn CheckedLoad) -> Result<Report, Failure> {
-        self.sleep_until(self.start + self.length / 5)?;
-        self.kill_the_aggregator()?;
-        self.sleep_until(self.start + self.length * 2 / 5)?;
-        let kill = self.kill_the_leader()?;
-        self.sleep_until(self.start + self.length)?;
+        self.sleep_until(self.started_at + self.duration / 5)?;
+        self.kill_and_restart_aggregator()?;
+        self.sleep_until(self.started_at + self.duration * 2 / 5)?;
+        let kill = self.kill_leader()?;
+        self.sleep_until(self.started_at + self.duration)?;
         let end = self.clock.now();
 
         let cluster = &*self.cluster;
@@ -294,18 +294,24 @@ impl<'a> Run<'a> {
         } = self.clients.finish();
         let reports = cluster.reports();
 
-        progress.tell(format_args!(
+        progress.log(format_args!(
             "checking the history of {} operations",
-            grouped(history.operations().count() as u64)
+            group_digits(history.operations().count() as u64)
         ));
-        let Measures {
+        let Measurements {
             answered,
             unknown,
             throughput_ops_s,
             latency_us,
             failover,
             replies_by_step,
-        } = measures::measure(&history, self.start, end, kill.signalled_at, kill.dead_at);
+        } = measures::measure(
+            &history,
+            self.started_at,
+            end,
+            kill.signalled_at,
+            kill.dead_at,
+        );
 
         let mut judgement = self.clients.judge(load, history);
         judgement.reason = judgement.reason.or(errors.into_iter().next());
@@ -340,7 +346,7 @@ impl<'a> Run<'a> {
             killed: kill.node,
             leader_after: local::leader_of(&reports).unwrap_or(0),
             failover_ms: failover.map_or(0.0, |gap| (gap.as_secs_f64() * 1e6).round() / 1e3),
-            killed_at_ms: kill.signalled_at.since(self.start).as_secs_f64() * 1e3,
+            killed_at_ms: kill.signalled_at.since(self.started_at).as_secs_f64() * 1e3,
             judgement,
             replies: cluster.config.nodes.iter().map(replies_of).collect(),
             bodies_fetched: reports
@@ -370,32 +376,32 @@ impl<'a> Run<'a> {
     }
 
     /// Kills the aggregator, if any, and restarts it after a tenth of the planned duration.
-    fn kill_the_aggregator(&mut self) -> Result<(), Failure> {
+    fn kill_and_restart_aggregator(&mut self) -> Result<(), Failure> {
         let Some(mut aggregator) = self.cluster.aggregator.take() else {
             return Ok(());
         };
         let before = AggCommits::count(self.cluster);
         aggregator.kill();
-        self.progress.tell(format_args!(
+        self.progress.log(format_args!(
             "killed the aggregator with kill -9 (pid {}); nodes had received {} messages from it",
             aggregator.pid(),
-            grouped(before.received)
+            group_digits(before.received)
         ));
         self.cluster.aggregator = Some(aggregator);
 
-        let answered_before = self.clients.total();
-        self.sleep_until(self.clock.now() + self.length / 10)?;
+        let answered_before = self.clients.total_answered();
+        self.sleep_until(self.clock.now() + self.duration / 10)?;
         let after = AggCommits::count(self.cluster);
-        let answered = grouped(self.clients.total() - answered_before);
+        let answered = group_digits(self.clients.total_answered() - answered_before);
         let timeouts = after.missed.saturating_sub(before.missed);
-        self.progress.tell(format_args!(
+        self.progress.log(format_args!(
             "{} more operations answered without an aggregator; timeouts of the leader waiting for \
              it: {}",
             answered, timeouts
         ));
 
         self.cluster.start_roles()?;
-        self.progress.tell("started a new aggregator");
+        self.progress.log("started a new aggregator");
         self.wait_until(self.clock.now() + RECOVERY_TIMEOUT, || {
             AggCommits::count(self.cluster).received > after.received
         })?;
@@ -404,17 +410,17 @@ impl<'a> Run<'a> {
                 "the leader did not start using the new aggregator within {RECOVERY_TIMEOUT:?}"
             )));
         }
-        self.progress.tell("the leader uses the new aggregator");
+        self.progress.log("the leader uses the new aggregator");
         Ok(())
     }
 
-    fn kill_the_leader(&mut self) -> Result<Kill, Failure> {
+    fn kill_leader(&mut self) -> Result<LeaderKill, Failure> {
         let clock = self.clock;
         let progress = self.progress;
-        let answered = self.clients.total();
-        progress.tell(format_args!(
+        let answered = self.clients.total_answered();
+        progress.log(format_args!(
             "{} operations answered so far",
-            grouped(answered)
+            group_digits(answered)
         ));
         if answered == 0 {
             return Err(
@@ -440,15 +446,15 @@ impl<'a> Run<'a> {
         node.kill();
         let dead_at = clock.now();
         self.clients.set_fault_time(dead_at);
-        progress.tell(format_args!(
+        progress.log(format_args!(
             "killed the leader n{victim} with kill -9 (pid {})",
             node.pid()
         ));
 
         self.wait_until(dead_at + RECOVERY_TIMEOUT, || {
-            self.clients.recovered().is_some()
+            self.clients.recovered_at().is_some()
         })?;
-        progress.tell(match self.clients.recovered() {
+        progress.log(match self.clients.recovered_at() {
             Some(recovered) => {
                 let ms = recovered.since(signalled_at).as_secs_f64() * 1e3;
                 format!("the cluster answers again {ms:.0} ms after the kill")
@@ -456,7 +462,7 @@ impl<'a> Run<'a> {
             None => format!("the cluster did not answer within {RECOVERY_TIMEOUT:?} of the kill"),
         });
 
-        Ok(Kill {
+        Ok(LeaderKill {
             node: victim,
             signalled_at,
             dead_at,
@@ -464,7 +470,7 @@ impl<'a> Run<'a> {
     }
 }
 
-struct Kill {
+struct LeaderKill {
     node: u16,
     signalled_at: Instant,
     dead_at: Instant,
@@ -488,73 +494,73 @@ impl AggCommits {
     }
 }
 
-fn summarize(report: &Report, progress: &ProgressLog) {
+fn print_summary(report: &Report, progress: &ProgressLog) {
     let judgement = &report.judgement;
     let replies: Vec<String> = report
         .replies
         .iter()
-        .map(|replies| format!("n{} {}", replies.node, grouped(replies.replies)))
+        .map(|replies| format!("n{} {}", replies.node, group_digits(replies.replies)))
         .collect();
 
-    progress.plain("");
-    progress.plain(format_args!(
+    progress.print("");
+    progress.print(format_args!(
         "operations       {} answered, {} with unknown outcome, {} sent in bundles",
-        grouped(report.operations),
+        group_digits(report.operations),
         report.unknown,
-        grouped(report.bundled)
+        group_digits(report.bundled)
     ));
     let note = if report.limited_by_clients {
         " (limited by the clients, to keep the history checkable)"
     } else {
         ""
     };
-    progress.plain(format_args!(
+    progress.print(format_args!(
         "throughput       {} operations/s, including the failover{note}",
-        grouped(report.throughput_ops_s)
+        group_digits(report.throughput_ops_s)
     ));
-    progress.plain(format_args!(
+    progress.print(format_args!(
         "latency          p50 {} µs, p99 {} µs, max {} µs",
-        grouped(report.p50_us),
-        grouped(report.p99_us),
-        grouped(report.max_us)
+        group_digits(report.p50_us),
+        group_digits(report.p99_us),
+        group_digits(report.max_us)
     ));
-    progress.plain(format_args!(
+    progress.print(format_args!(
         "failover         {:.1} ms without a reply",
         report.failover_ms
     ));
-    progress.plain(format_args!(
+    progress.print(format_args!(
         "replies          {} (n{} was killed)",
         replies.join(", "),
         report.killed
     ));
 
     if report.drop > 0.0 {
-        progress.plain(format_args!(
+        progress.print(format_args!(
             "loss             {} % of datagrams; {} request bodies fetched from other nodes, {} \
              requests retransmitted",
             report.drop * 100.0,
-            grouped(report.bodies_fetched),
-            grouped(report.retransmitted)
+            group_digits(report.bodies_fetched),
+            group_digits(report.retransmitted)
         ));
     }
-    progress.plain(format_args!(
+    progress.print(format_args!(
         "{:<16} {} acknowledged {}s lost, {} executed twice",
         format!("{}s", judgement.counted),
         judgement.lost_acknowledged,
         judgement.counted,
         judgement.duplicated
     ));
-    progress.plain(format_args!(
+    progress.print(format_args!(
         "linearizable     {} ({} {})",
         report.verdict(),
         judgement.parts,
         judgement.parts_name
     ));
     if let Some(reason) = &judgement.reason {
-        progress.plain(format_args!("\n{reason}"));
+        progress.print(format_args!("\n{reason}"));
     }
-    progress.plain("");
-    progress.tell(if report.passed {
+    progress.print("");
+    progress.log(if report.passed {
         "PASSED: no acknowledged write was lost, and none was executed twice"
     } else {
         "FAILED"

@@ -8,7 +8,7 @@ use hovercraft_config::trusted;
 use serde::Serialize;
 
 use crate::checked::Judgement;
-use crate::output::grouped;
+use crate::output::group_digits;
 
 /// Width of one interval in the throughput chart.
 pub(crate) const STEP_MS: u64 = 10;
@@ -105,8 +105,8 @@ impl Report {
             _ = write!(
                 rows,
                 "<tr><th>{}</th><td>{}</td></tr>",
-                escaped(name),
-                escaped(&value)
+                escape_html(name),
+                escape_html(&value)
             );
         };
 
@@ -130,7 +130,7 @@ impl Report {
                 format!(
                     "{} %, {} request bodies fetched from other nodes",
                     self.drop * 100.0,
-                    grouped(self.bodies_fetched)
+                    group_digits(self.bodies_fetched)
                 ),
             );
         }
@@ -138,15 +138,15 @@ impl Report {
             "operations",
             format!(
                 "{} answered, {} with unknown outcome",
-                grouped(self.operations),
-                grouped(self.unknown)
+                group_digits(self.operations),
+                group_digits(self.unknown)
             ),
         );
         row(
             "throughput",
             format!(
                 "{} operations/s, including the failover",
-                grouped(self.throughput_ops_s)
+                group_digits(self.throughput_ops_s)
             ),
         );
         row(
@@ -167,7 +167,7 @@ impl Report {
         let replies: Vec<_> = self
             .replies
             .iter()
-            .map(|count| format!("n{} {}", count.node, grouped(count.replies)))
+            .map(|count| format!("n{} {}", count.node, group_digits(count.replies)))
             .collect();
         row("replies by node", replies.join(", "));
         row(
@@ -189,7 +189,7 @@ impl Report {
         );
 
         let reason = match &judgement.reason {
-            Some(reason) => format!("<pre>{}</pre>", escaped(reason)),
+            Some(reason) => format!("<pre>{}</pre>", escape_html(reason)),
             None => String::new(),
         };
         format!(
@@ -236,7 +236,7 @@ impl Report {
             _ = write!(
                 svg,
                 "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>",
-                escaped(text)
+                escape_html(text)
             );
         };
 
@@ -248,7 +248,12 @@ impl Report {
         );
         for share in [0.0, 0.5, 1.0] {
             let rate = (y_max * share * steps_per_second) as u64;
-            label(LEFT - 8.0, y(y_max * share) + 4.0, "end", &grouped(rate));
+            label(
+                LEFT - 8.0,
+                y(y_max * share) + 4.0,
+                "end",
+                &group_digits(rate),
+            );
         }
 
         let seconds = (duration_ms / 1000.0) as u64;
@@ -294,7 +299,7 @@ const STYLE: &str = ":root{color-scheme:light dark}body{font:15px \
                      fill-opacity:.15}table{border-collapse:collapse}th{text-align:left;\
                      font-weight:normal;opacity:.7;padding:.2em 2em .2em 0}pre{overflow-x:auto}";
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")

@@ -11,12 +11,12 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 
 use crate::health::Severity::{self, Critical, Warning};
-use crate::health::{Finding, SYNC_MAX, is_nearly_full};
-use crate::output::{short_bytes, short_time};
+use crate::health::{Finding, SYNC_LATENCY_MAX, is_nearly_full};
+use crate::output::{format_duration, format_size};
 
 /// Keeps the measurement short, since a running node may be using the disk.
 const SYNCS_MAX: usize = 15;
-const TIME_MAX: Duration = Duration::from_secs(1);
+const MEASUREMENT_TIME_MAX: Duration = Duration::from_secs(1);
 
 pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
     let Some(data_dir) = &config.data_dir else {
@@ -47,23 +47,23 @@ pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
     };
 
     vec![
-        space(directory).unwrap_or_else(write_error_finding),
-        speed(config, directory).unwrap_or_else(write_error_finding),
+        check_free_space(directory).unwrap_or_else(write_error_finding),
+        check_sync_latency(config, directory).unwrap_or_else(write_error_finding),
     ]
 }
 
-fn space(directory: &Path) -> io::Result<Finding> {
+fn check_free_space(directory: &Path) -> io::Result<Finding> {
     let (available, size) = disk_space(directory)?;
     let what = format!(
         "{} has {} of {} left",
         directory.display(),
-        short_bytes(available),
-        short_bytes(size)
+        format_size(available),
+        format_size(size)
     );
     let space = DiskSpace { available, size };
     let low_space_advice = format!(
         "A node exits below {}. Enlarge the disk, or delete other files on it.",
-        short_bytes(space.floor())
+        format_size(space.floor())
     );
 
     Ok(if size < DiskSpace::SIZE_MIN {
@@ -80,12 +80,12 @@ fn space(directory: &Path) -> io::Result<Finding> {
     })
 }
 
-fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
+fn check_sync_latency(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
     let mut file = create_unnamed(directory)?;
     let clock = Clock::new();
     let mut latencies = Vec::new();
     while latencies.is_empty()
-        || (latencies.len() < SYNCS_MAX && clock.now() < Instant::ZERO + TIME_MAX)
+        || (latencies.len() < SYNCS_MAX && clock.now() < Instant::ZERO + MEASUREMENT_TIME_MAX)
     {
         let started = clock.now();
         file.write_all(&[0xa5; 4096])?;
@@ -98,10 +98,10 @@ fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
     let max = latencies[latencies.len() - 1];
     let what = format!(
         "a write with fdatasync takes {}, at most {}",
-        short_time(median),
-        short_time(max)
+        format_duration(median),
+        format_duration(max)
     );
-    if median > SYNC_MAX && config.durability() == Durability::Sync {
+    if median > SYNC_LATENCY_MAX && config.durability() == Durability::Sync {
         let todo = "Every operation waits that long. Move `data_dir` to a faster disk.";
         return Ok(Warning.of("disk", what).todo(todo));
     }

@@ -7,7 +7,7 @@ use hovercraft_platform::thread::may_be_realtime;
 
 use crate::health::Finding;
 use crate::health::Severity::{self, Advice, Warning};
-use crate::output::short_bytes;
+use crate::output::format_size;
 
 struct Limit {
     resource: Resource,
@@ -37,7 +37,7 @@ const LIMITS: [Limit; 3] = [
     },
 ];
 
-pub(super) fn clock() -> Finding {
+pub(super) fn check_clock() -> Finding {
     match machine::is_clock_synchronised() {
         None => Advice.of(
             "clock",
@@ -50,7 +50,7 @@ pub(super) fn clock() -> Finding {
     }
 }
 
-pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
+pub(super) fn check_limits(config: &ClusterConfig) -> Vec<Finding> {
     const CHECK: &str = "limits";
 
     let mut findings = Vec::new();
@@ -80,7 +80,7 @@ pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
     };
     let needed = needed as u64;
     if let Some(memory) = machine::memory().filter(|memory| *memory < needed) {
-        let [memory, needed] = [memory, needed].map(short_bytes);
+        let [memory, needed] = [memory, needed].map(format_size);
         let what = format!("a node may use {memory} of memory, but its limits add up to {needed}");
         findings.push(
             Warning

@@ -18,8 +18,8 @@ use serde_json::json;
 use crate::catalog::{Catalog, catalog};
 use crate::cluster_files::find_config;
 use crate::health::Severity::{self, Advice, Critical, Warning};
-use crate::health::{Finding, Interval, Observer, diagnose, other_group};
-use crate::output::{Failure, counted, say, terminal_width, wrapped};
+use crate::health::{Finding, Interval, Observer, check_group, diagnose};
+use crate::output::{Failure, pluralize, say, terminal_width, wrap_text};
 
 /// Check this machine and the running cluster, and suggest fixes.
 ///
@@ -49,7 +49,7 @@ pub(crate) struct Args {
     /// Service that the node will run [default: any that can load its data].
     #[arg(
         long,
-        value_parser = Catalog::names(catalog().apps.iter()),
+        value_parser = Catalog::app_parser(catalog().apps.iter()),
         requires = "before_start",
         hide = catalog().apps.len() < 2
     )]
@@ -70,14 +70,14 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let path = find_config(args.config.as_deref())?;
     let config = ClusterConfig::load(&path).map_err(Failure::usage)?;
-    let local_nodes = network::own_nodes(&config);
+    let local_nodes = network::local_nodes(&config);
 
-    let mut machine_findings = configuration(&config);
-    machine_findings.extend(keys(&config));
+    let mut machine_findings = check_configuration(&config);
+    machine_findings.extend(check_keys(&config));
     machine_findings.extend(network::check(&config));
-    machine_findings.push(machine::clock());
+    machine_findings.push(machine::check_clock());
     if !local_nodes.is_empty() || args.before_start {
-        machine_findings.extend(machine::limits(&config));
+        machine_findings.extend(machine::check_limits(&config));
         machine_findings.extend(disk::check(&config));
     }
 
@@ -98,7 +98,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     } else {
         let mut service = None;
-        cluster_findings = watch(&config, args.watch, &mut service)
+        cluster_findings = watch_cluster(&config, args.watch, &mut service)
             .unwrap_or_else(|failure| vec![Critical.of("cluster", failure.what())]);
         if service.is_some() && !local_nodes.is_empty() {
             for app in catalog().apps_named(service.as_deref()) {
@@ -107,7 +107,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     }
 
-    let problems = problems(&machine_findings) + problems(&cluster_findings);
+    let problems = count_problems(&machine_findings) + count_problems(&cluster_findings);
     if args.json {
         say(json!({
             "healthy": problems == 0,
@@ -115,11 +115,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             "cluster": cluster_findings,
         }));
     } else {
-        print("This machine", &machine_findings);
-        print("The cluster", &cluster_findings);
+        print_findings("This machine", &machine_findings);
+        print_findings("The cluster", &cluster_findings);
         say(format_args!(
             "Found {}.",
-            counted(problems as u64, "problem")
+            pluralize(problems as u64, "problem")
         ));
     }
     Ok(if problems == 0 {
@@ -129,17 +129,17 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-fn problems(findings: &[Finding]) -> usize {
+fn count_problems(findings: &[Finding]) -> usize {
     findings
         .iter()
         .filter(|finding| finding.severity <= Warning)
         .count()
 }
 
-fn configuration(config: &ClusterConfig) -> Vec<Finding> {
+fn check_configuration(config: &ClusterConfig) -> Vec<Finding> {
     const CHECK: &str = "configuration";
 
-    let nodes = counted(config.nodes.len() as u64, "node");
+    let nodes = pluralize(config.nodes.len() as u64, "node");
     let mode = config.mode.name();
     let mut findings = vec![Severity::Ok.of(
         CHECK,
@@ -160,17 +160,17 @@ fn configuration(config: &ClusterConfig) -> Vec<Finding> {
     findings
 }
 
-fn keys(config: &ClusterConfig) -> Option<Finding> {
+fn check_keys(config: &ClusterConfig) -> Option<Finding> {
     let source = config.key_source();
     let path = match &source {
         // Already covered by the configuration warnings.
         KeySource::Insecure => return None,
-        KeySource::Own(path) | KeySource::File(path) => path.display(),
+        KeySource::AutoCreated(path) | KeySource::File(path) => path.display(),
     };
 
     Some(match source.peek() {
         Ok(None) => Severity::Ok.of("keys", format!("the first process creates {path}")),
-        Ok(Some(keys)) => match (keys.check_expiry(), keys.warning()) {
+        Ok(Some(keys)) => match (keys.check_expiry(), keys.expiry_warning()) {
             (Err(error), _) => Critical.of("keys", error),
             (Ok(()), Some(warning)) => Warning.of("keys", warning),
             (Ok(()), None) => Severity::Ok.of("keys", format!("{path} is valid and private")),
@@ -185,14 +185,14 @@ fn keys(config: &ClusterConfig) -> Option<Finding> {
     clippy::disallowed_methods,
     reason = "rates need two reports with time between them"
 )]
-fn watch(
+fn watch_cluster(
     config: &ClusterConfig,
     time: Duration,
     service: &mut Option<String>,
 ) -> Result<Vec<Finding>, Failure> {
     let mut observer = Observer::new(config)?;
     let first = observer.observe()?;
-    if let Some(finding) = other_group(config, first.nodes.iter().map(|node| &node.now)) {
+    if let Some(finding) = check_group(config, first.nodes.iter().map(|node| &node.now)) {
         return Ok(vec![finding]);
     }
     if first.nodes.is_empty() {
@@ -209,11 +209,11 @@ fn watch(
     *service = interval.nodes.first().map(|node| node.now.service.clone());
 
     let mut findings = diagnose(&interval);
-    findings.extend(differences(config, &interval));
+    findings.extend(config_mismatches(config, &interval));
     if let Some(leader) = interval.leader()
         && findings.is_empty()
     {
-        let replies = interval.increase(crate::reports::REPLIES);
+        let replies = interval.increase(crate::reports::REPLIES_SENT);
         let what = format!(
             "n{} leads, and all nodes keep up; {replies} replies in {time:?}",
             leader.node
@@ -246,7 +246,7 @@ fn advice_from_leader(leader: &StatusReport) -> Vec<Finding> {
     findings
 }
 
-fn differences(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Item = Finding> {
+fn config_mismatches(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Item = Finding> {
     interval.nodes.iter().filter_map(|node| {
         let id = node.now.node;
         let mode = &node.now.mode;
@@ -262,27 +262,27 @@ fn differences(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Ite
     })
 }
 
-fn print(heading: &str, findings: &[Finding]) {
+fn print_findings(heading: &str, findings: &[Finding]) {
     if findings.is_empty() {
         return;
     }
 
     say(heading);
     for finding in findings {
-        for line in lines(finding, terminal_width()) {
+        for line in wrap_finding(finding, terminal_width()) {
             say(line);
         }
     }
     say("");
 }
 
-fn lines(finding: &Finding, columns: usize) -> Vec<String> {
+fn wrap_finding(finding: &Finding, columns: usize) -> Vec<String> {
     const MIN_WIDTH: usize = 30;
 
     let mut prefix = format!("  {:<9}{:<16}", finding.severity.name(), finding.check);
     let indent = " ".repeat(prefix.len());
     let width = columns.saturating_sub(prefix.len()).max(MIN_WIDTH);
-    let text = wrapped(&format!("{}\n{}", finding.what, finding.todo), width);
+    let text = wrap_text(&format!("{}\n{}", finding.what, finding.todo), width);
 
     // Only the first line shows the severity and the check.
     text.trim_end()
@@ -319,8 +319,8 @@ mod tests {
                 nodes: vec![Activity::new(None, report, 0.0)],
                 ..Interval::default()
             });
-            assert_eq!((findings.len(), problems(&findings)), (1, 0));
-            let lines = lines(&findings[0], 120);
+            assert_eq!((findings.len(), count_problems(&findings)), (1, 0));
+            let lines = wrap_finding(&findings[0], 120);
             assert_eq!(
                 lines[0],
                 "  advice   Overloaded      n2 is overloaded; clients wait"

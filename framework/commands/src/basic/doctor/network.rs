@@ -10,7 +10,7 @@ use r2p2_udp::{BufferSizes, Clock, Provider, Setup, SetupError, SocketOptions};
 use crate::health::Finding;
 use crate::health::Severity::{self, Advice, Warning};
 
-pub(super) fn own_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
+pub(super) fn local_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
     config
         .nodes
         .iter()
@@ -21,22 +21,22 @@ pub(super) fn own_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
 pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
     let multicast = match config.fan_out {
         FanOut::Unicast => None,
-        FanOut::Auto => Some(match config.fan_out_works() {
+        FanOut::Auto => Some(match config.probe_multicast() {
             Ok(()) => Severity::Ok.of("multicast", "works on this machine"),
             Err(error) => Advice.of("multicast", error),
         }),
     };
 
-    let mut findings = vec![datapath(config)];
+    let mut findings = vec![check_datapath(config)];
     findings.extend(multicast);
-    findings.extend(paths(config));
-    findings.extend(buffers(config));
+    findings.extend(check_routes(config));
+    findings.extend(check_buffers(config));
     findings
 }
 
-fn datapath(config: &ClusterConfig) -> Finding {
+fn check_datapath(config: &ClusterConfig) -> Finding {
     if Provider::is_bypassing(&config.datapath) {
-        return bypassing_datapath(config);
+        return check_bypass_datapath(config);
     }
 
     let open = || {
@@ -56,11 +56,11 @@ fn datapath(config: &ClusterConfig) -> Finding {
 
 /// Checks a kernel-bypass datapath without attaching it, because a running node may own the
 /// interface.
-fn bypassing_datapath(config: &ClusterConfig) -> Finding {
+fn check_bypass_datapath(config: &ClusterConfig) -> Finding {
     let name = &config.datapath;
     match Provider::named(name) {
         // A machine that only runs clients doesn't need the datapath.
-        Err(error) if !own_nodes(config).is_empty() => Warning.of("datapath", error),
+        Err(error) if !local_nodes(config).is_empty() => Warning.of("datapath", error),
         _ => Severity::Ok.of(
             "datapath",
             format!("nodes and network roles are configured to use {name}"),
@@ -69,7 +69,7 @@ fn bypassing_datapath(config: &ClusterConfig) -> Finding {
 }
 
 /// Checks that every node has a route, and that the smallest MTU among them is large enough.
-fn paths(config: &ClusterConfig) -> Vec<Finding> {
+fn check_routes(config: &ClusterConfig) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut payload_sizes = Vec::new();
     for entry in &config.nodes {
@@ -97,7 +97,7 @@ fn paths(config: &ClusterConfig) -> Vec<Finding> {
     findings
 }
 
-fn buffers(config: &ClusterConfig) -> Option<Finding> {
+fn check_buffers(config: &ClusterConfig) -> Option<Finding> {
     let [receive, send] = hovercraft_platform::network::buffer_limits()?;
     let sizes = BufferSizes {
         receive_wanted: config.limits.receive_buffer,

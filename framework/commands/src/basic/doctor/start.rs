@@ -44,7 +44,7 @@ fn check_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Fi
         .map(|error| error_finding(node, error))
         .collect();
 
-    let loaded = AnyApp::first_to_load(catalog().apps_named(app), &config, node, &mut state);
+    let loaded = AnyApp::find_app_that_loads(catalog().apps_named(app), &config, node, &mut state);
     if let Err(error) = &loaded {
         findings.push(Critical.of("service", format!("{node} cannot start: {error}")));
     }
@@ -61,7 +61,9 @@ fn check_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Fi
     }
 
     // A node can start without this port, but its peers then only detect a crash by timeout.
-    let tcp_address = config.entry(node).map(|entry| entry.local(entry.peers));
+    let tcp_address = config
+        .entry(node)
+        .map(|entry| entry.bind_address(entry.peers));
     if let Some(address) = tcp_address
         && let Some(error) = TcpListener::bind(address).err()
     {

@@ -19,7 +19,7 @@ use crate::logging;
 use crate::output::Failure;
 use crate::signals::StopSignals;
 
-const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
+const DNS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Run one node in the foreground, until Ctrl-C.
 ///
@@ -70,7 +70,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start();
     let id = NodeId(args.id);
     let mut config =
-        ClusterConfig::load_for_node(&args.config, id, NAMES_TIMEOUT).map_err(Failure::usage)?;
+        ClusterConfig::load_for_node(&args.config, id, DNS_TIMEOUT).map_err(Failure::usage)?;
     for entry in config.nodes.iter_mut().filter(|entry| entry.id == args.id) {
         entry.join |= args.join;
         entry.accept_changed_replies = args.accept_changed_replies.or(entry.accept_changed_replies);
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         _ => &app.factory,
     };
 
-    let to_failure = |error| failure(&config, id, &error);
+    let to_failure = |error| node_failure(&config, id, &error);
     let signals = StopSignals::listen()?;
     if let Some(entry) = config.entry(id) {
         bypass::attach_and_drop_capabilities(&config, &entry.advertised())?;
@@ -100,7 +100,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Converts a node's error into a failure whose exit code tells a process supervisor whether a
 /// restart can help.
-fn failure(config: &ClusterConfig, id: NodeId, error: &NodeError) -> Failure {
+fn node_failure(config: &ClusterConfig, id: NodeId, error: &NodeError) -> Failure {
     let message = format!("{error:#}");
     match error.kind() {
         NodeErrorKind::Config => Failure::usage(message),

@@ -8,7 +8,7 @@ use sd_notify::NotifyState;
 
 use crate::output::Failure;
 
-const STARTUP_INTERVAL: Duration = Duration::from_millis(50);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to check a ready node for a restart, if the unit has no watchdog.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How much each sign of life extends systemd's start timeout.
@@ -30,7 +30,7 @@ impl Watchdog {
         if std::env::var_os("NOTIFY_SOCKET").is_some() {
             let thread = std::thread::Builder::new()
                 .name("watchdog".to_owned())
-                .spawn(move || report(&node, &stopped));
+                .spawn(move || notify_until_stopped(&node, &stopped));
             thread.map_err(|error| {
                 Failure::new(format!("cannot start the watchdog thread: {error}"))
             })?;
@@ -41,15 +41,16 @@ impl Watchdog {
 
 /// Reports the node's readiness and liveness to systemd until `stopped` closes. Starts over
 /// whenever the node restarts.
-fn report(node: &Supervisor, stopped: &Receiver<()>) {
+fn notify_until_stopped(node: &Supervisor, stopped: &Receiver<()>) {
     const UNSET_ENV: bool = false;
     const PINGS_PER_TIMEOUT: u64 = 4;
 
     let mut timeout_us = 0;
     let watchdog_interval = sd_notify::watchdog_enabled(UNSET_ENV, &mut timeout_us)
         .then(|| Duration::from_micros(timeout_us / PINGS_PER_TIMEOUT));
-    let startup_interval =
-        watchdog_interval.map_or(STARTUP_INTERVAL, |interval| interval.min(STARTUP_INTERVAL));
+    let startup_interval = watchdog_interval.map_or(STARTUP_POLL_INTERVAL, |interval| {
+        interval.min(STARTUP_POLL_INTERVAL)
+    });
     let wait_for_stop = |time| stopped.recv_timeout(time) != Err(RecvTimeoutError::Timeout);
     let notify = |state: NotifyState<'_>| sd_notify::notify(UNSET_ENV, &[state]);
 

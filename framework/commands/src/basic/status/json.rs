@@ -8,11 +8,11 @@ use hovercraft_multicast::CounterValue;
 use serde_json::{Value, json};
 
 use super::survey::{NoStatus, NodeReply, RoleReply, Survey};
-use crate::reports::{REPLIES, counter, members, quota_to_json};
+use crate::reports::{REPLIES_SENT, counter, members, quota_to_json};
 
 /// Describes the cluster, with every queried process under `nodes` and the membership under
 /// `members`. Unreported values are `null` or an empty list.
-pub(super) fn all(
+pub(super) fn render(
     config: &Path,
     survey: &Survey,
     roles: &[RoleReply],
@@ -20,7 +20,7 @@ pub(super) fn all(
 ) -> Value {
     let mut json = match survey.members() {
         Some(report) => {
-            let mut json = membership(report);
+            let mut json = membership_to_json(report);
             for (position, id) in report.membership.members.keys().enumerate() {
                 add_state(&mut json["members"][position], survey.report_of(*id));
             }
@@ -36,7 +36,7 @@ pub(super) fn all(
         }),
     };
 
-    let newest = survey.newest();
+    let newest = survey.newest_report();
     json["settings"] = newest
         .map(|report| counters_to_json(&report.settings))
         .into();
@@ -59,14 +59,14 @@ pub(super) fn all(
     json
 }
 
-pub(super) fn only_members(config: &Path, report: &MembersReport, error: &str) -> Value {
-    let mut json = membership(report);
+pub(super) fn render_members(config: &Path, report: &MembersReport, error: &str) -> Value {
+    let mut json = membership_to_json(report);
     json["config"] = json!(config);
     json["error"] = error.into();
     json
 }
 
-fn membership(report: &MembersReport) -> Value {
+fn membership_to_json(report: &MembersReport) -> Value {
     let mut json = members::to_json(report);
     json["cluster"] = format!("{:016x}", report.cluster.0).into();
     json
@@ -167,7 +167,7 @@ fn node_to_json(node: &NodeReply) -> Value {
         "unordered": report.unordered,
         "pending": report.pending,
         "missing": report.missing,
-        "replies": counter(report, REPLIES),
+        "replies": counter(report, REPLIES_SENT),
         "state_hash": report.state_hash.map(|hash| format!("{hash:016x}")),
         "peers": report.peers.iter().map(peer).collect::<Vec<_>>(),
         "counters": counters_to_json(&report.counters),
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn members_have_their_role_and_their_state() {
-        let json = all(
+        let json = render(
             Path::new("c.toml"),
             &survey(&[1], &[report(1, "leader", 0)]),
             &[],
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn the_fields_are_the_same_without_a_membership() {
         let fields = |running: &[StatusReport]| -> Vec<String> {
-            let json = all(Path::new("c.toml"), &survey(&[1], running), &[], None);
+            let json = render(Path::new("c.toml"), &survey(&[1], running), &[], None);
             json.as_object()
                 .expect("the output is an object")
                 .keys()

@@ -16,7 +16,7 @@ use hovercraft_control::admin;
 use self::survey::{RoleReply, Survey};
 use self::text::Detail;
 use crate::cluster_files::find_config;
-use crate::command::{load_config, within};
+use crate::command::{load_config, run_with_dns_timeout};
 use crate::health;
 use crate::output::{Failure, say, tell};
 
@@ -80,36 +80,36 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let path = find_config(args.config.as_deref())?;
-    let (config, timeout) = within(args.timeout, || load_config(&path))?;
+    let (config, timeout) = run_with_dns_timeout(args.timeout, || load_config(&path))?;
     if config.insecure {
         tell("warning: insecure = true: nothing in this cluster is authenticated or encrypted");
     }
-    let (survey, roles) = ask(&config, timeout);
+    let (survey, roles) = query_cluster(&config, timeout);
 
     // This error says nothing about the nodes, so don't list them as unreachable.
-    if let Some(error) = survey.denial() {
+    if let Some(error) = survey.local_error() {
         match survey.members() {
-            Some(members) if args.json => say(json::only_members(&path, members, error)),
-            Some(members) => say(text::only_members(members)),
+            Some(members) if args.json => say(json::render_members(&path, members, error)),
+            Some(members) => say(text::render_members(members)),
             None => {}
         }
         return Err(Failure::new(error));
     }
 
-    let cluster_mismatch = health::other_group(&config, survey.reports())
-        .or_else(|| health::two_clusters(survey.reports()));
+    let cluster_mismatch = health::check_group(&config, survey.reports())
+        .or_else(|| health::check_single_cluster(survey.reports()));
     let problem = match &cluster_mismatch {
         Some(finding) => Some(finding.what.clone()),
         None => survey.problem(),
     };
     if args.json {
-        say(json::all(&path, &survey, &roles, problem.as_deref()));
+        say(json::render(&path, &survey, &roles, problem.as_deref()));
     } else {
         let detail = Detail {
             verbose: args.verbose,
             counters: args.counters,
         };
-        say(text::all(&survey, &roles, detail));
+        say(text::render(&survey, &roles, detail));
     }
 
     if let Some(finding) = &cluster_mismatch {
@@ -123,7 +123,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 }
 
 /// Queries the nodes and network roles concurrently, so that they share one timeout.
-fn ask(config: &ClusterConfig, timeout: Duration) -> (Survey, Vec<RoleReply>) {
+fn query_cluster(config: &ClusterConfig, timeout: Duration) -> (Survey, Vec<RoleReply>) {
     let options = &ClientOptions {
         timeout,
         ..config.client_options()
@@ -135,8 +135,8 @@ fn ask(config: &ClusterConfig, timeout: Duration) -> (Survey, Vec<RoleReply>) {
                 status: admin::role_status(options, address),
             })
         };
-        let threads: Vec<_> = health::roles(config).map(ask_role).collect();
-        let survey = Survey::take(options);
+        let threads: Vec<_> = health::configured_roles(config).map(ask_role).collect();
+        let survey = Survey::query(options);
 
         let roles = threads.into_iter().map(|thread| {
             thread

@@ -59,9 +59,9 @@ pub(super) enum Standing {
 
 impl Survey {
     /// Queries the nodes in `options`, then the remaining members. Works without a leader.
-    pub(super) fn take(options: &ClientOptions) -> Self {
-        Self::with(&options.nodes, |nodes| {
-            ask_all(&ClientOptions {
+    pub(super) fn query(options: &ClientOptions) -> Self {
+        Self::query_with(&options.nodes, |nodes| {
+            query_nodes(&ClientOptions {
                 nodes: nodes.to_vec(),
                 ..options.clone()
             })
@@ -70,7 +70,7 @@ impl Survey {
 
     /// Queries the `configured` nodes with `ask`, and then any further members that the replies
     /// reveal, until there are no new addresses.
-    fn with(
+    fn query_with(
         configured: &[(NodeId, Address)],
         ask: impl Fn(&[(NodeId, Address)]) -> Vec<NodeReply>,
     ) -> Self {
@@ -153,7 +153,7 @@ impl Survey {
 
     /// Returns the reports from this cluster only. The terms and leaders of another cluster say
     /// nothing about it.
-    pub(super) fn own_reports(&self) -> impl Iterator<Item = &StatusReport> {
+    pub(super) fn cluster_reports(&self) -> impl Iterator<Item = &StatusReport> {
         self.reports()
             .filter(move |report| !self.is_foreign(report))
     }
@@ -181,7 +181,7 @@ impl Survey {
 
     /// Returns the member report with the highest commit index, and so the latest settings and
     /// quota.
-    pub(super) fn newest(&self) -> Option<&StatusReport> {
+    pub(super) fn newest_report(&self) -> Option<&StatusReport> {
         let members = self.members()?.membership.members.keys();
         members
             .filter_map(|id| self.report_of(*id))
@@ -189,12 +189,12 @@ impl Survey {
     }
 
     pub(super) fn leader(&self) -> Option<NodeId> {
-        leader_of(self.own_reports()).map(NodeId)
+        leader_of(self.cluster_reports()).map(NodeId)
     }
 
     /// Returns the report of the leader with the highest term. Unreplicated nodes have no leader.
     pub(super) fn leader_report(&self) -> Option<&StatusReport> {
-        self.own_reports()
+        self.cluster_reports()
             .filter(|report| report.role == "leader")
             .max_by_key(|report| report.term)
     }
@@ -210,7 +210,7 @@ impl Survey {
         }
 
         let membership = &members.membership;
-        match (membership.of_node(node.id), &node.status) {
+        match (membership.member_of(node.id), &node.status) {
             (Some((id, _)), Ok(report)) if self.report_of(id) != Some(report) => {
                 Standing::NotMember
             }
@@ -222,15 +222,15 @@ impl Survey {
     }
 
     /// Lists why nodes aren't ready: members first, as in `cluster wait`, and then the rest.
-    pub(super) fn unready(&self) -> Vec<String> {
+    pub(super) fn unready_reasons(&self) -> Vec<String> {
         let mut reasons = self
             .overview
             .as_ref()
-            .map(|overview| overview.unready(None))
+            .map(|overview| overview.unready_reasons(None))
             .unwrap_or_default();
         let is_member = |node: &NodeReply| {
             self.members()
-                .is_some_and(|members| members.membership.of_node(node.id).is_some())
+                .is_some_and(|members| members.membership.member_of(node.id).is_some())
         };
 
         for node in self.nodes.iter().filter(|node| !is_member(node)) {
@@ -251,7 +251,7 @@ impl Survey {
             .filter(|node| node.status.is_err() && self.standing(node) != Standing::Removed)
             .map(|node| node.id.into())
             .collect();
-        health::outage(&Vec::from_iter(self.own_reports()), &silent)
+        health::outage(&Vec::from_iter(self.cluster_reports()), &silent)
     }
 
     /// Explains why the cluster may be unable to commit even though its nodes claim to be serving.
@@ -268,7 +268,7 @@ impl Survey {
                 .peers
                 .iter()
                 .find(|peer| peer.node == u32::from(id.node()));
-            self.report_of(id).is_some() || peer.is_some_and(is_heard)
+            self.report_of(id).is_some() || peer.is_some_and(was_heard_recently)
         };
         if self.members()?.membership.is_quorum(is_running) {
             return None;
@@ -287,7 +287,7 @@ impl Survey {
     }
 
     /// Returns the error if no node reported and our own key or socket is to blame.
-    pub(super) fn denial(&self) -> Option<&str> {
+    pub(super) fn local_error(&self) -> Option<&str> {
         if self.reports().next().is_some() {
             return None;
         }
@@ -299,7 +299,7 @@ impl Survey {
 }
 
 /// Whether the leader has heard from this follower within the last second.
-pub(super) fn is_heard(peer: &PeerStatus) -> bool {
+pub(super) fn was_heard_recently(peer: &PeerStatus) -> bool {
     peer.heard_us_ago.is_some_and(|us| us < 1_000_000)
 }
 
@@ -318,7 +318,7 @@ fn newest_members(nodes: &[NodeReply]) -> Option<&MembersReport> {
     let known_node_count = |report: &MembersReport| {
         nodes
             .iter()
-            .filter(|node| knows(&report.membership, node))
+            .filter(|node| is_known_to(&report.membership, node))
             .count()
     };
 
@@ -345,7 +345,7 @@ fn newest_members(nodes: &[NodeReply]) -> Option<&MembersReport> {
         })
 }
 
-fn knows(membership: &Membership, node: &NodeReply) -> bool {
+fn is_known_to(membership: &Membership, node: &NodeReply) -> bool {
     membership.removed.contains_key(&node.id)
         || membership
             .members
@@ -354,9 +354,9 @@ fn knows(membership: &Membership, node: &NodeReply) -> bool {
 }
 
 /// Queries each node on its own thread, so that an unresponsive one doesn't delay the others.
-fn ask_all(options: &ClientOptions) -> Vec<NodeReply> {
+fn query_nodes(options: &ClientOptions) -> Vec<NodeReply> {
     thread::scope(|scope| {
-        let spawn = |&(id, address)| scope.spawn(move || ask(options, id, address));
+        let spawn = |&(id, address)| scope.spawn(move || query_node(options, id, address));
         let threads: Vec<_> = options.nodes.iter().map(spawn).collect();
         threads
             .into_iter()
@@ -369,7 +369,7 @@ fn ask_all(options: &ClientOptions) -> Vec<NodeReply> {
     })
 }
 
-fn ask(options: &ClientOptions, id: NodeId, address: Address) -> NodeReply {
+fn query_node(options: &ClientOptions, id: NodeId, address: Address) -> NodeReply {
     let failed = |reason, members| NodeReply {
         id,
         address,
@@ -408,7 +408,7 @@ pub(super) mod tests {
     use hovercraft_core::{Addresses, Incarnation};
 
     use super::*;
-    use crate::reports::REPLIES;
+    use crate::reports::REPLIES_SENT;
 
     #[test]
     fn members_that_the_configuration_does_not_list_are_asked() {
@@ -417,7 +417,7 @@ pub(super) mod tests {
         assert_eq!(survey.leader(), Some(NodeId(1)));
         assert!(
             survey
-                .unready()
+                .unready_reasons()
                 .contains(&"n3: it does not answer".to_owned())
         );
     }
@@ -426,7 +426,7 @@ pub(super) mod tests {
     fn a_member_that_has_moved_is_listed_once() {
         let running = [report(1, "leader", 0), report(2, "follower", 0)];
         let configured = [(NodeId(1), address(1)), (NodeId(2), address(9))];
-        let survey = Survey::with(&configured, |nodes| replies(nodes, &running));
+        let survey = Survey::query_with(&configured, |nodes| replies(nodes, &running));
         assert_eq!(ids(&survey), [1, 2, 3]);
         assert_eq!(survey.nodes()[1].address, address(2));
     }
@@ -588,7 +588,9 @@ pub(super) mod tests {
         let survey = survey(&[1, 2], &[report(1, "waiting", 0)]);
         assert_eq!(ids(&survey), [1, 2]);
         assert!(
-            survey.members().is_none() && survey.outage().is_some() && survey.denial().is_none()
+            survey.members().is_none()
+                && survey.outage().is_some()
+                && survey.local_error().is_none()
         );
     }
 
@@ -600,10 +602,10 @@ pub(super) mod tests {
             status: Err(NoStatus::Denied("no right".into())),
             members: Some(members()),
         };
-        let survey = Survey::with(&[(NodeId(1), address(1))], |nodes| {
+        let survey = Survey::query_with(&[(NodeId(1), address(1))], |nodes| {
             nodes.iter().map(refuse).collect()
         });
-        assert_eq!(survey.denial(), Some("no right"));
+        assert_eq!(survey.local_error(), Some("no right"));
         assert_eq!(survey.members(), Some(&members()));
     }
 
@@ -613,12 +615,12 @@ pub(super) mod tests {
             .iter()
             .map(|id| (NodeId(*id), address(*id)))
             .collect();
-        Survey::with(&configured, |nodes| replies(nodes, running))
+        Survey::query_with(&configured, |nodes| replies(nodes, running))
     }
 
     pub(in crate::basic::status) fn report(node: u32, role: &str, replies: u64) -> StatusReport {
         let counters = [
-            (REPLIES, replies),
+            (REPLIES_SENT, replies),
             ("node.requests_refused_full", 4),
             ("node.requests_received", 9),
             ("server.packets_refused_bad_magic", 2),
@@ -671,7 +673,7 @@ pub(super) mod tests {
         MembersReport {
             group: hovercraft_core::id::GroupId(0),
             cluster: ClusterId(7),
-            membership: Membership::of_voters(voters),
+            membership: Membership::from_voters(voters),
             leader: Some(NodeId(1)),
             term: 3,
             ..MembersReport::default()

@@ -10,11 +10,12 @@ use hovercraft_core::admin::MembersReport;
 use hovercraft_core::node::{PeerStatus, StatusReport};
 use hovercraft_multicast::CounterValue;
 
-use super::survey::{RoleReply, Standing, Survey, is_heard};
+use super::survey::{RoleReply, Standing, Survey, was_heard_recently};
 use crate::health;
 use crate::output::Table;
 use crate::reports::{
-    REPLIES, UPGRADE_FAILED, counter, counts_drops, describe_quota, members, version,
+    REPLIES_SENT, UPGRADE_FAILED, counter, describe_quota, describe_version, is_drop_counter,
+    members,
 };
 
 #[derive(Clone, Copy)]
@@ -24,26 +25,26 @@ pub(super) struct Detail {
 }
 
 /// Describes the cluster and its nodes. An outage goes last, so that it stays on screen.
-pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> String {
+pub(super) fn render(survey: &Survey, roles: &[RoleReply], detail: Detail) -> String {
     let mut lines = Vec::from_iter(survey.members().and_then(heading));
-    lines.push(table(survey).to_string());
-    lines.extend(peers(survey));
-    lines.extend(setup(survey));
-    lines.extend(version(survey.own_reports()));
-    let quota = survey.newest().and_then(|report| report.quota);
+    lines.push(node_table(survey).to_string());
+    lines.extend(describe_followers(survey));
+    lines.extend(describe_setup(survey));
+    lines.extend(describe_version(survey.cluster_reports()));
+    let quota = survey.newest_report().and_then(|report| report.quota);
     lines.extend(quota.filter(|quota| quota.used > 0).map(describe_quota));
 
     let outage = survey.outage();
     // An outage report already covers these.
     if outage.is_none() {
-        lines.extend(unready(survey));
-        lines.extend(survey.reports().filter_map(halt));
-        lines.extend(health::overload_of(survey.reports()).map(|finding| finding.what));
+        lines.extend(describe_unready(survey));
+        lines.extend(survey.reports().filter_map(describe_halt));
+        lines.extend(health::check_node_overload(survey.reports()).map(|finding| finding.what));
     }
-    lines.extend(survey.reports().flat_map(divergence));
-    let no_space = survey.reports().filter_map(health::low_disk_space);
+    lines.extend(survey.reports().flat_map(describe_divergence));
+    let no_space = survey.reports().filter_map(health::check_disk_shortage);
     lines.extend(no_space.map(|finding| finding.what));
-    if let Some(finding) = survey.reports().find_map(health::unsafe_rollback) {
+    if let Some(finding) = survey.reports().find_map(health::check_rollback_safety) {
         lines.push(finding.what);
     }
 
@@ -54,18 +55,18 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
                 report.node,
                 counter_lines(&report.counters)
             ));
-        } else if let Some(drops) = drops(&report.counters) {
+        } else if let Some(drops) = describe_drops(&report.counters) {
             lines.push(format!("n{} dropped: {drops}", report.node));
         }
     }
     lines.extend(roles.iter().map(|role| describe_role(role, detail)));
 
     if detail.verbose {
-        lines.push(format!("\n{}", queues(survey)));
+        lines.push(format!("\n{}", queue_table(survey)));
         if let Some(report) = survey.members() {
             lines.push(format!("\n{}", members::table(report)));
         }
-        lines.extend(survey.newest().and_then(settings));
+        lines.extend(survey.newest_report().and_then(describe_settings));
     }
 
     if let Some(outage) = outage {
@@ -77,7 +78,7 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
     lines.join("\n")
 }
 
-pub(super) fn only_members(report: &MembersReport) -> String {
+pub(super) fn render_members(report: &MembersReport) -> String {
     let mut lines = Vec::from_iter(heading(report));
     lines.push(members::table(report).to_string());
     lines.join("\n")
@@ -94,20 +95,20 @@ fn heading(report: &MembersReport) -> Option<String> {
     ))
 }
 
-fn table(survey: &Survey) -> Table {
+fn node_table(survey: &Survey) -> Table {
     let mut table = Table::new(&[
         "node", "role", "term", "first", "last", "commit", "applied", "replies", "binary",
         "member", "address",
     ]);
     let total_replies: u64 = survey
         .reports()
-        .map(|report| counter(report, REPLIES))
+        .map(|report| counter(report, REPLIES_SENT))
         .sum();
 
     for node in survey.nodes() {
         let mut row = vec![node.id.to_string()];
         if let Ok(report) = &node.status {
-            let replies = counter(report, REPLIES);
+            let replies = counter(report, REPLIES_SENT);
             row.push(report.role.clone());
             row.push(report.term.to_string());
             let indexes = [report.first, report.last, report.commit, report.applied];
@@ -131,7 +132,7 @@ fn table(survey: &Survey) -> Table {
 fn describe_standing(standing: Standing) -> String {
     match standing {
         Standing::Member(id, role) if id.incarnation() == Incarnation(1) => role.name().to_owned(),
-        Standing::Member(id, role) => format!("{} ({})", role.name(), members::name(id)),
+        Standing::Member(id, role) => format!("{} ({})", role.name(), members::member_name(id)),
         Standing::Awaited => "awaited".to_owned(),
         Standing::Removed => "removed".to_owned(),
         Standing::NotMember => "no".to_owned(),
@@ -141,10 +142,10 @@ fn describe_standing(standing: Standing) -> String {
 }
 
 /// Describes the service, mode and durability. If the nodes disagree on one, lists every value.
-fn setup(survey: &Survey) -> Option<String> {
+fn describe_setup(survey: &Survey) -> Option<String> {
     let describe = |name: &str, value: fn(&StatusReport) -> &str| {
         let values: BTreeSet<&str> = survey
-            .own_reports()
+            .cluster_reports()
             .map(value)
             .filter(|value| !value.is_empty())
             .collect();
@@ -166,8 +167,8 @@ fn setup(survey: &Survey) -> Option<String> {
         .reduce(|line, part| format!("{line}, {part}"))
 }
 
-fn unready(survey: &Survey) -> Option<String> {
-    let reasons = survey.unready();
+fn describe_unready(survey: &Survey) -> Option<String> {
+    let reasons = survey.unready_reasons();
     if reasons.is_empty() {
         None
     } else {
@@ -175,7 +176,7 @@ fn unready(survey: &Survey) -> Option<String> {
     }
 }
 
-fn halt(report: &StatusReport) -> Option<String> {
+fn describe_halt(report: &StatusReport) -> Option<String> {
     let index = report.halted?;
     if report.has_upgrade_failed() {
         return Some(format!("n{} {UPGRADE_FAILED}", report.node));
@@ -187,7 +188,7 @@ fn halt(report: &StatusReport) -> Option<String> {
     ))
 }
 
-fn divergence(report: &StatusReport) -> Vec<String> {
+fn describe_divergence(report: &StatusReport) -> Vec<String> {
     let node = report.node;
     let mut lines = Vec::new();
     if let Some(index) = report.diverged_at {
@@ -212,7 +213,7 @@ fn divergence(report: &StatusReport) -> Vec<String> {
     lines
 }
 
-fn queues(survey: &Survey) -> Table {
+fn queue_table(survey: &Survey) -> Table {
     let mut table = Table::new(&[
         "node",
         "epoch",
@@ -238,7 +239,7 @@ fn queues(survey: &Survey) -> Table {
     table
 }
 
-fn settings(report: &StatusReport) -> Option<String> {
+fn describe_settings(report: &StatusReport) -> Option<String> {
     if report.settings.is_empty() && report.skipped.is_empty() {
         return None;
     }
@@ -278,13 +279,13 @@ fn describe_role(RoleReply { name, status }: &RoleReply, detail: Detail) -> Stri
             counter_lines(&status.counters)
         );
     }
-    let dropped = drops(&status.counters)
+    let dropped = describe_drops(&status.counters)
         .map(|drops| format!("\n{name} dropped: {drops}"))
         .unwrap_or_default();
     format!("{name} at {}: {gauges}{dropped}", status.address)
 }
 
-fn peers(survey: &Survey) -> Option<String> {
+fn describe_followers(survey: &Survey) -> Option<String> {
     let leader = survey.leader_report()?;
     let lines: Vec<String> = leader
         .peers
@@ -302,7 +303,9 @@ fn peers(survey: &Survey) -> Option<String> {
 }
 
 fn describe_peer(survey: &Survey, peer: &PeerStatus) -> String {
-    let peer_report = survey.own_reports().find(|report| report.node == peer.node);
+    let peer_report = survey
+        .cluster_reports()
+        .find(|report| report.node == peer.node);
     let progress = if peer.needs_snapshot {
         "needs a snapshot, "
     } else if peer.heard_us_ago.is_none() {
@@ -326,7 +329,7 @@ fn describe_peer(survey: &Survey, peer: &PeerStatus) -> String {
     } else {
         ""
     };
-    let timeout_note = if peer_report.is_none() && is_heard(peer) {
+    let timeout_note = if peer_report.is_none() && was_heard_recently(peer) {
         "; its own report did not arrive in time"
     } else {
         ""
@@ -339,10 +342,10 @@ fn describe_peer(survey: &Survey, peer: &PeerStatus) -> String {
     )
 }
 
-fn drops(counters: &[CounterValue]) -> Option<String> {
+fn describe_drops(counters: &[CounterValue]) -> Option<String> {
     let dropped: Vec<_> = counters
         .iter()
-        .filter(|counter| counter.value > 0 && counts_drops(&counter.name))
+        .filter(|counter| counter.value > 0 && is_drop_counter(&counter.name))
         .map(|counter| format!("{} {}", counter.name, counter.value))
         .collect();
     if dropped.is_empty() {
@@ -366,7 +369,7 @@ mod tests {
 
     #[test]
     fn the_table_shows_shares_and_unreachable_nodes() {
-        let text = table(&survey(
+        let text = node_table(&survey(
             &[1, 2, 3],
             &[report(1, "leader", 30), report(3, "follower", 10)],
         ))
@@ -384,7 +387,7 @@ mod tests {
 
     #[test]
     fn unreachable_members_are_listed() {
-        let text = table(&survey(&[1], &[report(1, "leader", 0)])).to_string();
+        let text = node_table(&survey(&[1], &[report(1, "leader", 0)])).to_string();
         assert!(
             text.lines()
                 .any(|line| line.starts_with("n1") && line.contains("leader")),
@@ -416,7 +419,7 @@ mod tests {
                 report(2, "follower", 0),
             ],
         );
-        let text = all(
+        let text = render(
             &survey,
             &[],
             Detail {
@@ -456,7 +459,7 @@ mod tests {
             ..report(3, "leader", 0)
         };
         assert_eq!(
-            peers(&survey(&[1, 2, 3], &[leader, foreign])).as_deref(),
+            describe_followers(&survey(&[1, 2, 3], &[leader, foreign])).as_deref(),
             Some(
                 "n1 leads and reports:\n  n2: matched 9, applied 9, 0 replies pending, no contact"
             )
@@ -465,13 +468,13 @@ mod tests {
 
     #[test]
     fn settings_need_an_entry_to_get_a_heading() {
-        assert_eq!(settings(&report(1, "unreplicated", 0)), None);
+        assert_eq!(describe_settings(&report(1, "unreplicated", 0)), None);
     }
 
     #[test]
     fn only_drops_are_listed() {
         assert_eq!(
-            drops(&report(1, "leader", 1).counters).as_deref(),
+            describe_drops(&report(1, "leader", 1).counters).as_deref(),
             Some("node.requests_refused_full 4, server.packets_refused_bad_magic 2")
         );
     }

@@ -29,7 +29,7 @@ impl LocalFrontEnd {
 
     fn spawn(kind: FrontEnd, address: SocketAddr, files: &ClusterFiles) -> Result<Self, Failure> {
         let role = Role::FrontEnd(kind.command);
-        let mut command = processes::this_program();
+        let mut command = processes::current_binary_command();
         command
             .args(role.arguments(&files.config()))
             .args(["--listen", &address.to_string()]);
@@ -43,10 +43,10 @@ impl LocalFrontEnd {
     /// Waits until the front end accepts connections. Returns `false` on a stop signal.
     pub(super) fn wait_ready(&mut self, events: &Events) -> Result<bool, Failure> {
         while TcpStream::connect(self.address).is_err() {
-            if let Some(status) = self.process.just_ended() {
+            if let Some(status) = self.process.poll_new_exit() {
                 return Err(Failure::new(format!(
                     "the front end {} during startup",
-                    processes::describe(status)
+                    processes::describe_exit(status)
                 ))
                 .means(format!("Its log ends with:\n{}", self.process.log_tail()))
                 .todo("The whole cluster was stopped. Fix the cause and start it again."));
@@ -60,13 +60,13 @@ impl LocalFrontEnd {
 
     pub(super) fn replace_if_killed(&mut self, files: &ClusterFiles) -> Result<(), Failure> {
         let role = Role::FrontEnd(self.kind.command);
-        if self.process.needs_replacement(role) {
+        if self.process.check_needs_restart(role) {
             *self = Self::spawn(self.kind, self.address, files)?;
         }
         Ok(())
     }
 
-    pub(super) fn client(&self) -> String {
+    pub(super) fn client_command(&self) -> String {
         (self.kind.client)(self.address.port())
     }
 }

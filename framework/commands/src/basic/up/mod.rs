@@ -58,7 +58,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIRECTORY")]
     data: Option<PathBuf>,
     /// Which failures an acknowledged write survives, with --data [default: sync].
-    #[arg(long, value_enum, requires = "data", value_parser = DurabilityArg::on_disk())]
+    #[arg(long, value_enum, requires = "data", value_parser = DurabilityArg::on_disk_parser())]
     durability: Option<DurabilityArg>,
     /// Use this configuration instead of generating one.
     #[arg(
@@ -117,10 +117,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .dir
         .clone()
         .unwrap_or_else(cluster_files::default_directory);
-    let files = ClusterFiles::take(&directory)?;
+    let files = ClusterFiles::acquire(&directory)?;
     let node_command = match &args.exec {
         Some(command) => command.clone(),
-        None => NodeCommand::Own(&args.service.app()?.name),
+        None => NodeCommand::ThisBinary(&args.service.app()?.name),
     };
     let mut cluster = LocalCluster::start(config, ports, files, node_command)?;
     let Some(leader) = cluster.wait_ready(&events)? else {
@@ -144,14 +144,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         match events.next() {
             Event::Stop => {
                 // A node may have died just before the signal.
-                report_dead(&mut cluster);
+                report_dead_nodes(&mut cluster);
                 let code = stop(&mut cluster, &events);
                 _ = printed.recv_timeout(LAST_LINES_TIMEOUT);
                 return Ok(code);
             }
             Event::Child => {
                 // The nodes keep working without a gateway or aggregator.
-                if let Err(failure) = replace_roles(&mut cluster) {
+                if let Err(failure) = restart_killed_roles(&mut cluster) {
                     tell(failure);
                 }
                 if let Some(front_end) = &mut front_end
@@ -159,9 +159,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 {
                     tell(failure);
                 }
-                let running_nodes = report_dead(&mut cluster);
+                let running_nodes = report_dead_nodes(&mut cluster);
                 if running_nodes == 0 {
-                    return Err(all_dead(&cluster.config));
+                    return Err(all_nodes_dead_failure(&cluster.config));
                 }
             }
         }
@@ -207,7 +207,7 @@ fn generate_config(args: &Args) -> Result<(ClusterConfig, PortBlock), Failure> {
     Ok((config, ports))
 }
 
-fn all_dead(config: &ClusterConfig) -> Failure {
+fn all_nodes_dead_failure(config: &ClusterConfig) -> Failure {
     let failure = Failure::new("all nodes are dead");
     match &config.data_dir {
         None => failure
@@ -249,7 +249,10 @@ fn ready_line(
 ) -> String {
     let config = cluster.files.config();
     let mode = cluster.config.mode.name();
-    let service = cluster.ask(&[leader]).pop().map(|status| status.service);
+    let service = cluster
+        .reports_of(&[leader])
+        .pop()
+        .map(|status| status.service);
     let app = builtin_app
         .map(|app| app.name.clone())
         .or(service)
@@ -309,9 +312,9 @@ fn ready_line(
         Some(_) => format!(" --config {}", config.display()),
         None => String::new(),
     };
-    let arguments = builtin_app.map_or_else(|| "status".to_owned(), AnyApp::suggest);
+    let arguments = builtin_app.map_or_else(|| "status".to_owned(), AnyApp::suggested_command);
     let suggestion = match front_end {
-        Some(front_end) => front_end.client(),
+        Some(front_end) => front_end.client_command(),
         None => format!("{} {arguments}{config_option}", binary_name()),
     };
 
@@ -321,10 +324,10 @@ fn ready_line(
     )
 }
 
-fn replace_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
+fn restart_killed_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let mut killed = Vec::new();
     for (role, process) in cluster.processes() {
-        if !matches!(role, Role::Node(_)) && process.needs_replacement(role) {
+        if !matches!(role, Role::Node(_)) && process.check_needs_restart(role) {
             killed.push(role);
         }
     }
@@ -332,13 +335,17 @@ fn replace_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
 }
 
 /// Reports nodes that have just died, and returns how many are still running.
-fn report_dead(cluster: &mut LocalCluster) -> usize {
+fn report_dead_nodes(cluster: &mut LocalCluster) -> usize {
     let dead: Vec<_> = cluster
         .nodes
         .iter_mut()
-        .filter_map(|(id, node)| Some((*id, node.just_ended()?)))
+        .filter_map(|(id, node)| Some((*id, node.poll_new_exit()?)))
         .collect();
-    let alive = cluster.nodes.values().filter(|node| node.alive()).count();
+    let alive = cluster
+        .nodes
+        .values()
+        .filter(|node| node.is_alive())
+        .count();
 
     for (id, status) in dead {
         let node = &cluster.nodes[&id];
@@ -346,7 +353,7 @@ fn report_dead(cluster: &mut LocalCluster) -> usize {
         tell(format_args!(
             "node {id} (pid {}) {}; {note}",
             node.pid(),
-            processes::describe(status)
+            processes::describe_exit(status)
         ));
         if status.code().is_some_and(|code| code != 0) {
             tell(format_args!(

@@ -14,7 +14,9 @@ use r2p2_udp::{
 };
 use socket2::{Domain, Socket, Type};
 
-use super::bench::{Bench, FIRST, contents, send, take, wait_ignoring_wakes};
+use super::fixture::{
+    FIRST_SOCKET, Fixture, payloads, receive_available, send, wait_ignoring_wakes,
+};
 use super::host::Host;
 
 pub(super) const MULTICAST: &str = "multicast_reaches_each_member_of_its_group_once";
@@ -23,7 +25,7 @@ macro_rules! named {
     ($($check:ident,)*) => { &[$((stringify!($check), $check),)*] };
 }
 
-type Check = fn(&Bench);
+type Check = fn(&Fixture);
 
 pub(super) const ALL: &[(&str, Check)] = named![
     a_batch_arrives_complete_and_in_order,
@@ -49,38 +51,38 @@ pub(super) const ALL: &[(&str, Check)] = named![
 ];
 
 /// Returns `count` packets, where packet `n` consists of `n` bytes with the value `n`.
-fn numbered(count: u8) -> Vec<Vec<u8>> {
+fn numbered_packets(count: u8) -> Vec<Vec<u8>> {
     (0..count)
         .map(|number| vec![number; number.into()])
         .collect()
 }
 
-fn a_batch_arrives_complete_and_in_order(bench: &Bench) {
-    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
+fn a_batch_arrives_complete_and_in_order(bench: &Fixture) {
+    let [mut sender, mut receiver] = bench.open_pair(SocketOptions::default());
     // Equal sizes tempt a datapath to merge datagrams, and empty ones to drop them.
     let packets = [
-        numbered(100),
+        numbered_packets(100),
         (0..100).map(|number| vec![number; 100]).collect(),
-        numbered(1),
+        numbered_packets(1),
     ]
     .concat();
 
     let before = bench.now();
     send(
         &mut *sender,
-        &[receiver.local_address(FIRST)],
+        &[receiver.local_address(FIRST_SOCKET)],
         packets.clone(),
     );
-    let batch = bench.receive(&mut *receiver, FIRST, packets.len());
+    let batch = bench.receive_exactly(&mut *receiver, FIRST_SOCKET, packets.len());
     assert!(
-        contents(&batch) == packets,
+        payloads(&batch) == packets,
         "the datagrams were changed or reordered"
     );
 
     for received in batch.iter() {
         assert_eq!(
             (received.socket, received.from),
-            (FIRST, sender.local_address(FIRST)),
+            (FIRST_SOCKET, sender.local_address(FIRST_SOCKET)),
             "socket and sender"
         );
         // Allow for inexact conversion between clocks.
@@ -92,19 +94,23 @@ fn a_batch_arrives_complete_and_in_order(bench: &Bench) {
     }
 
     assert_eq!(
-        take(&mut *receiver, FIRST, 1, &mut ReceiveBatch::new()),
+        receive_available(&mut *receiver, FIRST_SOCKET, 1, &mut ReceiveBatch::new()),
         0,
         "the socket is empty"
     );
 }
 
-fn counters_count_datagrams_and_bytes(bench: &Bench) {
-    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
-    send(&mut *sender, &[receiver.local_address(FIRST)], numbered(10));
-    bench.receive(&mut *receiver, FIRST, 10);
+fn counters_count_datagrams_and_bytes(bench: &Fixture) {
+    let [mut sender, mut receiver] = bench.open_pair(SocketOptions::default());
+    send(
+        &mut *sender,
+        &[receiver.local_address(FIRST_SOCKET)],
+        numbered_packets(10),
+    );
+    bench.receive_exactly(&mut *receiver, FIRST_SOCKET, 10);
 
-    let sender = sender.counters(FIRST);
-    let receiver = receiver.counters(FIRST);
+    let sender = sender.counters(FIRST_SOCKET);
+    let receiver = receiver.counters(FIRST_SOCKET);
     assert_eq!(
         (
             sender.transmitted_datagrams,
@@ -125,7 +131,7 @@ fn counters_count_datagrams_and_bytes(bench: &Bench) {
     );
 }
 
-fn each_socket_receives_its_own_datagrams(bench: &Bench) {
+fn each_socket_receives_its_own_datagrams(bench: &Fixture) {
     let open = |host: &Host| {
         let sockets: Vec<_> = (0..4).map(|_| host.bind()).collect();
         let addresses: Vec<Address> = sockets
@@ -157,7 +163,7 @@ fn each_socket_receives_its_own_datagrams(bench: &Bench) {
 
     for (from, address) in sources.into_iter().enumerate() {
         let to = SocketId((from + 1) % 4);
-        let batch = bench.receive(&mut *receiver, to, 1);
+        let batch = bench.receive_exactly(&mut *receiver, to, 1);
         assert!(
             batch
                 .iter()
@@ -167,22 +173,22 @@ fn each_socket_receives_its_own_datagrams(bench: &Bench) {
     }
 }
 
-fn receive_respects_its_budget(bench: &Bench) {
-    let [mut sender, mut receiver] = bench.pair(SocketOptions {
+fn receive_respects_its_budget(bench: &Fixture) {
+    let [mut sender, mut receiver] = bench.open_pair(SocketOptions {
         runs: false,
         ..SocketOptions::default()
     });
     send(
         &mut *sender,
-        &[receiver.local_address(FIRST)],
-        numbered(100),
+        &[receiver.local_address(FIRST_SOCKET)],
+        numbered_packets(100),
     );
 
     let mut batch = ReceiveBatch::new();
     for budget in [0, 1, 2, 3].into_iter().cycle() {
         bench.wait_readable(&mut *receiver);
         let before = batch.len();
-        let taken = take(&mut *receiver, FIRST, budget, &mut batch);
+        let taken = receive_available(&mut *receiver, FIRST_SOCKET, budget, &mut batch);
         assert!(
             taken <= budget && (taken > 0 || budget == 0),
             "{taken} datagrams for a budget of {budget}"
@@ -200,35 +206,35 @@ fn receive_respects_its_budget(bench: &Bench) {
 }
 
 /// A datapath must not reuse a receive buffer while a batch still refers to it.
-fn received_bytes_stay_until_their_batch_is_cleared(bench: &Bench) {
-    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
-    let to = [receiver.local_address(FIRST)];
-    send(&mut *sender, &to, numbered(50));
-    let kept = bench.receive(&mut *receiver, FIRST, 50);
+fn received_bytes_stay_until_their_batch_is_cleared(bench: &Fixture) {
+    let [mut sender, mut receiver] = bench.open_pair(SocketOptions::default());
+    let to = [receiver.local_address(FIRST_SOCKET)];
+    send(&mut *sender, &to, numbered_packets(50));
+    let kept = bench.receive_exactly(&mut *receiver, FIRST_SOCKET, 50);
 
     for _ in 0..100 {
         send(&mut *sender, &to, vec![vec![0xff; 50]; 50]);
-        bench.receive(&mut *receiver, FIRST, 50);
+        bench.receive_exactly(&mut *receiver, FIRST_SOCKET, 50);
     }
 
     drop(receiver);
     assert!(
-        contents(&kept) == numbered(50),
+        payloads(&kept) == numbered_packets(50),
         "later datagrams overwrote earlier ones"
     );
 }
 
 /// Returned buffers must be reused, even if they were modified in place or filtered out, as they
 /// are during decryption.
-fn buffers_suffice_for_any_number_of_batches(bench: &Bench) {
-    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
+fn buffers_suffice_for_any_number_of_batches(bench: &Fixture) {
+    let [mut sender, mut receiver] = bench.open_pair(SocketOptions::default());
     for round in 0..=u8::MAX {
         send(
             &mut *sender,
-            &[receiver.local_address(FIRST)],
+            &[receiver.local_address(FIRST_SOCKET)],
             vec![vec![round; 8]; 128],
         );
-        let mut batch = bench.receive(&mut *receiver, FIRST, 128);
+        let mut batch = bench.receive_exactly(&mut *receiver, FIRST_SOCKET, 128);
 
         // Invert the second byte of each datagram, and keep bytes 1 and 2 of every other one.
         let mut count = 0;
@@ -238,24 +244,24 @@ fn buffers_suffice_for_any_number_of_batches(bench: &Bench) {
             (count % 2 == 0).then_some(1..3)
         });
         assert!(
-            contents(&batch) == vec![[!round, round]; 64],
+            payloads(&batch) == vec![[!round, round]; 64],
             "`bytes` and `bytes_mut` differ in round {round}"
         );
     }
 }
 
-fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
-    let [mut sender, mut receiver] = bench.pair(SocketOptions {
+fn too_long_datagrams_are_counted_and_not_delivered(bench: &Fixture) {
+    let [mut sender, mut receiver] = bench.open_pair(SocketOptions {
         datagram_max: 1000,
         ..SocketOptions::default()
     });
     send(
         &mut *sender,
-        &[receiver.local_address(FIRST)],
+        &[receiver.local_address(FIRST_SOCKET)],
         [999, 1001, 1400, 1000].map(|len| vec![7; len]),
     );
 
-    let batch = bench.receive(&mut *receiver, FIRST, 2);
+    let batch = bench.receive_exactly(&mut *receiver, FIRST_SOCKET, 2);
     assert!(
         batch
             .iter()
@@ -264,7 +270,7 @@ fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
         "the limit is inclusive"
     );
 
-    let counters = receiver.counters(FIRST);
+    let counters = receiver.counters(FIRST_SOCKET);
     assert_eq!(
         (
             counters.received_datagrams,
@@ -275,9 +281,9 @@ fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
     );
 }
 
-fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
-    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
-    let open_port = receiver.local_address(FIRST);
+fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Fixture) {
+    let [mut sender, mut receiver] = bench.open_pair(SocketOptions::default());
+    let open_port = receiver.local_address(FIRST_SOCKET);
     // If another process binds this port meanwhile, it just gets a few stray bytes.
     let closed_port = bench
         .there()
@@ -288,33 +294,33 @@ fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
     send(
         &mut *sender,
         &[closed_port, Address::new(open_port.ip(), 0), open_port],
-        numbered(10),
+        numbered_packets(10),
     );
     assert!(
-        contents(&bench.receive(&mut *receiver, FIRST, 10)) == numbered(10),
+        payloads(&bench.receive_exactly(&mut *receiver, FIRST_SOCKET, 10)) == numbered_packets(10),
         "the other datagrams changed"
     );
 
     // Keep only one batch in flight, because two could end up in different receive queues.
-    let errors_before = sender.counters(FIRST).transmit_errors;
+    let errors_before = sender.counters(FIRST_SOCKET).transmit_errors;
     send(
         &mut *sender,
         &[open_port],
         [vec![0; DATAGRAM_MAX + 1], vec![10; 10]],
     );
     assert_eq!(
-        contents(&bench.receive(&mut *receiver, FIRST, 1)),
+        payloads(&bench.receive_exactly(&mut *receiver, FIRST_SOCKET, 1)),
         [[10; 10]],
         "the datagram after one that is too large"
     );
     assert_eq!(
-        sender.counters(FIRST).transmit_errors,
+        sender.counters(FIRST_SOCKET).transmit_errors,
         errors_before + 1,
         "a datagram over the UDP size limit must count as an error"
     );
 }
 
-fn a_socket_without_a_port_is_never_readable(bench: &Bench) {
+fn a_socket_without_a_port_is_never_readable(bench: &Fixture) {
     let unbound = Socket::new(Domain::IPV4, Type::DGRAM, None).expect("a socket can be opened");
     let mut datapath = bench.open_with(
         bench.here(),
@@ -326,10 +332,13 @@ fn a_socket_without_a_port_is_never_readable(bench: &Bench) {
         wait_ignoring_wakes(&mut *datapath, bench.now() + Duration::from_millis(1)),
         Wake::Deadline
     );
-    assert_eq!(take(&mut *datapath, FIRST, 1, &mut ReceiveBatch::new()), 0);
+    assert_eq!(
+        receive_available(&mut *datapath, FIRST_SOCKET, 1, &mut ReceiveBatch::new()),
+        0
+    );
 }
 
-fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
+fn multicast_reaches_each_member_of_its_group_once(bench: &Fixture) {
     let group = Ipv4Addr::new(239, 77, 40, 1);
     let other = Ipv4Addr::new(239, 77, 40, 2);
     let here = bench.here();
@@ -347,23 +356,27 @@ fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
     let mut member = open(there, vec![there.join(group, port)]);
     let mut non_member = open(there, vec![there.join(other, port)]);
 
-    send(&mut *sender, &[Address::v4(group, port)], numbered(20));
+    send(
+        &mut *sender,
+        &[Address::v4(group, port)],
+        numbered_packets(20),
+    );
     send(
         &mut *sender,
         &[Address::v4(other, port)],
         [b"other".to_vec()],
     );
 
-    let from = sender.local_address(FIRST);
-    for (datapath, socket) in [(&mut sender, SocketId(1)), (&mut member, FIRST)] {
-        let batch = bench.receive(&mut **datapath, socket, 20);
+    let from = sender.local_address(FIRST_SOCKET);
+    for (datapath, socket) in [(&mut sender, SocketId(1)), (&mut member, FIRST_SOCKET)] {
+        let batch = bench.receive_exactly(&mut **datapath, socket, 20);
         assert!(
-            contents(&batch) == numbered(20) && batch.iter().all(|it| it.from == from),
+            payloads(&batch) == numbered_packets(20) && batch.iter().all(|it| it.from == from),
             "a member's datagrams"
         );
     }
     assert_eq!(
-        contents(&bench.receive(&mut *non_member, FIRST, 1)),
+        payloads(&bench.receive_exactly(&mut *non_member, FIRST_SOCKET, 1)),
         [b"other"],
         "the datagrams of another group"
     );
@@ -381,14 +394,14 @@ struct Flood {
 
 /// Floods an unread socket with numbered datagrams, and then drains it. An empty datagram, sent
 /// once the socket goes quiet, marks the end.
-fn flood(bench: &Bench) -> Flood {
+fn flood(bench: &Fixture) -> Flood {
     let options = SocketOptions {
         receive_buffer: 64 << 10,
         runs: false,
         ..SocketOptions::default()
     };
-    let [mut sender, mut receiver] = bench.pair(options);
-    let to = [receiver.local_address(FIRST)];
+    let [mut sender, mut receiver] = bench.open_pair(options);
+    let to = [receiver.local_address(FIRST_SOCKET)];
     send(
         &mut *sender,
         &to,
@@ -409,7 +422,7 @@ fn flood(bench: &Bench) -> Flood {
         }
 
         let mut batch = ReceiveBatch::new();
-        take(&mut *receiver, FIRST, 1, &mut batch);
+        receive_available(&mut *receiver, FIRST_SOCKET, 1, &mut batch);
         match batch.iter().next().map(|received| received.bytes) {
             Some([high, low, ..]) => numbers.push(u16::from_be_bytes([*high, *low])),
             Some(_) => {
@@ -424,7 +437,7 @@ fn flood(bench: &Bench) -> Flood {
     }
 }
 
-fn a_full_queue_drops_datagrams_and_recovers(bench: &Bench) {
+fn a_full_queue_drops_datagrams_and_recovers(bench: &Fixture) {
     let numbers = flood(bench).numbers;
     assert!(
         (1..FLOOD_DATAGRAMS.into()).contains(&numbers.len()),
@@ -437,7 +450,7 @@ fn a_full_queue_drops_datagrams_and_recovers(bench: &Bench) {
     );
 }
 
-fn a_full_queue_counts_what_it_drops(bench: &Bench) {
+fn a_full_queue_counts_what_it_drops(bench: &Fixture) {
     let Flood {
         sender,
         receiver,
@@ -447,9 +460,11 @@ fn a_full_queue_counts_what_it_drops(bench: &Bench) {
         return;
     }
 
-    let unsent = sender.counters(FIRST).datagrams_dropped_send_buffer_full
-        + sender.counters(FIRST).transmit_errors;
-    let unread = receiver.counters(FIRST).datagrams_dropped_kernel;
+    let unsent = sender
+        .counters(FIRST_SOCKET)
+        .datagrams_dropped_send_buffer_full
+        + sender.counters(FIRST_SOCKET).transmit_errors;
+    let unread = receiver.counters(FIRST_SOCKET).datagrams_dropped_kernel;
     let missing = u64::from(FLOOD_DATAGRAMS) - numbers.len() as u64;
     // A real link may drop part of the flood, which neither end can count.
     let counted_min = if bench.has_two_hosts() { 1 } else { missing };
@@ -459,7 +474,7 @@ fn a_full_queue_counts_what_it_drops(bench: &Bench) {
     );
 }
 
-fn a_wait_ends_at_its_deadline_and_not_before(bench: &Bench) {
+fn a_wait_ends_at_its_deadline_and_not_before(bench: &Fixture) {
     for mut datapath in bench.open_receivers_per_spin_mode() {
         for micros in [0, 1, 300, 2500] {
             let deadline = bench.now() + Duration::from_micros(micros);
@@ -473,10 +488,10 @@ fn a_wait_ends_at_its_deadline_and_not_before(bench: &Bench) {
     }
 }
 
-fn waits_report_a_socket_until_it_is_empty(bench: &Bench) {
-    let mut other = bench.open(SocketOptions::default());
+fn waits_report_a_socket_until_it_is_empty(bench: &Fixture) {
+    let mut other = bench.open_sender(SocketOptions::default());
     for mut datapath in bench.open_receivers_per_spin_mode() {
-        let to = [datapath.local_address(FIRST)];
+        let to = [datapath.local_address(FIRST_SOCKET)];
         // A kernel-bypass datapath receives its own datagrams by a different path, so test both.
         for _ in 0..3 {
             send(&mut *datapath, &to, [vec![1]]);
@@ -490,7 +505,7 @@ fn waits_report_a_socket_until_it_is_empty(bench: &Bench) {
     }
 }
 
-fn take_one_by_one(bench: &Bench, datapath: &mut dyn Datapath, count: usize) {
+fn take_one_by_one(bench: &Fixture, datapath: &mut dyn Datapath, count: usize) {
     for _ in 0..count {
         bench.wait_readable(datapath);
         assert_eq!(
@@ -498,8 +513,14 @@ fn take_one_by_one(bench: &Bench, datapath: &mut dyn Datapath, count: usize) {
             Wake::Readable,
             "with a past deadline too"
         );
-        assert!(datapath.readable(FIRST), "`readable` hides a datagram");
-        assert_eq!(take(datapath, FIRST, 1, &mut ReceiveBatch::new()), 1);
+        assert!(
+            datapath.readable(FIRST_SOCKET),
+            "`readable` hides a datagram"
+        );
+        assert_eq!(
+            receive_available(datapath, FIRST_SOCKET, 1, &mut ReceiveBatch::new()),
+            1
+        );
     }
     assert_eq!(
         wait_ignoring_wakes(datapath, Instant::ZERO),
@@ -508,30 +529,30 @@ fn take_one_by_one(bench: &Bench, datapath: &mut dyn Datapath, count: usize) {
     );
 }
 
-fn a_datagram_ends_a_wait_that_has_begun(bench: &Bench) {
+fn a_datagram_ends_a_wait_that_has_begun(bench: &Fixture) {
     const ROUNDS: usize = 200;
-    let [mut left, mut right] = bench.pair(SocketOptions::default());
-    let to_left = [left.local_address(FIRST)];
-    let to_right = [right.local_address(FIRST)];
+    let [mut left, mut right] = bench.open_pair(SocketOptions::default());
+    let to_left = [left.local_address(FIRST_SOCKET)];
+    let to_right = [right.local_address(FIRST_SOCKET)];
 
     std::thread::scope(|scope| {
         scope.spawn(move || {
             for _ in 0..ROUNDS {
-                let batch = bench.receive(&mut *right, FIRST, 1);
-                send(&mut *right, &to_left, contents(&batch));
+                let batch = bench.receive_exactly(&mut *right, FIRST_SOCKET, 1);
+                send(&mut *right, &to_left, payloads(&batch));
             }
         });
         for _ in 0..ROUNDS {
             send(&mut *left, &to_right, [vec![1]]);
-            bench.receive(&mut *left, FIRST, 1);
+            bench.receive_exactly(&mut *left, FIRST_SOCKET, 1);
         }
     });
 }
 
-fn a_deferred_socket_keeps_its_datagrams(bench: &Bench) {
-    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
-    let to = [receiver.local_address(FIRST)];
-    receiver.defer(FIRST, true);
+fn a_deferred_socket_keeps_its_datagrams(bench: &Fixture) {
+    let [mut sender, mut receiver] = bench.open_pair(SocketOptions::default());
+    let to = [receiver.local_address(FIRST_SOCKET)];
+    receiver.defer(FIRST_SOCKET, true);
     send(&mut *sender, &to, [vec![1]]);
 
     let mut batch = ReceiveBatch::new();
@@ -542,17 +563,17 @@ fn a_deferred_socket_keeps_its_datagrams(bench: &Bench) {
             "a deferred socket never counts as readable"
         );
         wait_ignoring_wakes(&mut *receiver, bench.now() + Duration::from_millis(1));
-        if receiver.readable(FIRST) {
-            take(&mut *receiver, FIRST, 1, &mut batch);
+        if receiver.readable(FIRST_SOCKET) {
+            receive_available(&mut *receiver, FIRST_SOCKET, 1, &mut batch);
         }
     }
 
     send(&mut *sender, &to, [vec![2]]);
-    receiver.defer(FIRST, false);
+    receiver.defer(FIRST_SOCKET, false);
     bench.wait_readable(&mut *receiver);
 }
 
-fn a_wake_up_before_a_wait_ends_that_wait(bench: &Bench) {
+fn a_wake_up_before_a_wait_ends_that_wait(bench: &Fixture) {
     for mut datapath in bench.open_receivers_per_spin_mode() {
         let waker = datapath.waker();
         for deadline in [None, Some(Instant::ZERO)] {
@@ -574,7 +595,7 @@ fn a_wake_up_before_a_wait_ends_that_wait(bench: &Bench) {
     }
 }
 
-fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
+fn no_wake_up_from_another_thread_is_lost(bench: &Fixture) {
     const COUNT: u32 = 2000;
     // Skip the spin-only datapath, which would starve the other thread on a single core.
     for mut datapath in bench.open_receivers_per_spin_mode().take(2) {
@@ -610,14 +631,14 @@ fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
     }
 }
 
-fn another_thread_sends_from_the_same_address(bench: &Bench) {
-    let [owner, mut receiver] = bench.pair(SocketOptions::default());
-    let from = owner.local_address(FIRST);
-    let to = receiver.local_address(FIRST);
+fn another_thread_sends_from_the_same_address(bench: &Fixture) {
+    let [owner, mut receiver] = bench.open_pair(SocketOptions::default());
+    let from = owner.local_address(FIRST_SOCKET);
+    let to = receiver.local_address(FIRST_SOCKET);
     let sender = owner.sender();
     let send = move || {
         let mut batch = TransmitBatch::new();
-        batch.push(FIRST, to, Bytes::from_static(b"reply"));
+        batch.push(FIRST_SOCKET, to, Bytes::from_static(b"reply"));
         sender.transmit(&mut batch)?;
         assert!(batch.is_empty(), "`transmit` leaves its batch empty");
         Ok::<(), std::io::Error>(())
@@ -626,7 +647,7 @@ fn another_thread_sends_from_the_same_address(bench: &Bench) {
     std::thread::scope(|scope| scope.spawn(&send).join())
         .expect("no panic")
         .expect("the socket is usable");
-    let batch = bench.receive(&mut *receiver, FIRST, 1);
+    let batch = bench.receive_exactly(&mut *receiver, FIRST_SOCKET, 1);
     assert!(
         batch
             .iter()
@@ -634,7 +655,7 @@ fn another_thread_sends_from_the_same_address(bench: &Bench) {
         "sender and content"
     );
     assert_eq!(
-        owner.counters(FIRST).transmitted_datagrams,
+        owner.counters(FIRST_SOCKET).transmitted_datagrams,
         1,
         "the counters include those of senders"
     );
@@ -644,10 +665,10 @@ fn another_thread_sends_from_the_same_address(bench: &Bench) {
     _ = send();
 }
 
-fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
-    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
+fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Fixture) {
+    let [mut sender, mut receiver] = bench.open_pair(SocketOptions::default());
     let Some(descriptor) = receiver
-        .descriptor(FIRST)
+        .descriptor(FIRST_SOCKET)
         .map(|descriptor| descriptor.as_raw_fd())
     else {
         return;
@@ -660,7 +681,11 @@ fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
         .expect("it can be polled");
 
     for _ in 0..3 {
-        send(&mut *sender, &[receiver.local_address(FIRST)], [vec![1]]);
+        send(
+            &mut *sender,
+            &[receiver.local_address(FIRST_SOCKET)],
+            [vec![1]],
+        );
         let mut batch = ReceiveBatch::new();
         let deadline = bench.deadline();
         while batch.is_empty() {
@@ -670,7 +695,7 @@ fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
             );
             let polled = poll.poll(&mut events, Some(deadline.since(bench.now())));
             if polled.is_ok() && !events.is_empty() {
-                take(&mut *receiver, FIRST, 2, &mut batch);
+                receive_available(&mut *receiver, FIRST_SOCKET, 2, &mut batch);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The conformance suite for datapaths.
 
-mod bench;
 mod checks;
+mod fixture;
 mod host;
 #[cfg(test)]
 mod tests;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use r2p2_udp::Provider;
 
-use self::bench::Bench;
+use self::fixture::Fixture;
 use self::host::Host;
 
 /// A conformance test suite for [`Datapath`](super::Datapath) implementations.
@@ -118,7 +118,7 @@ impl Suite {
             }
 
             let here = Host::new(self.provider.clone(), self.ip, None);
-            match Bench::new(here, self.second_host.clone(), self.timeout).run(name, check) {
+            match Fixture::new(here, self.second_host.clone(), self.timeout).run(name, check) {
                 Ok(()) => passed.push(name),
                 Err(why) => failed.push((name, why)),
             }

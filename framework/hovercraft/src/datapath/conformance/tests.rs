@@ -8,7 +8,7 @@ use prerequisites::{holds, require};
 use r2p2::{Address, Instant};
 use r2p2_udp::*;
 
-use super::bench::{FIRST, contents, send};
+use super::fixture::{FIRST_SOCKET, payloads, send};
 use super::*;
 
 const COUNTS_DROPS: &str = "a_full_queue_counts_what_it_drops";
@@ -32,8 +32,8 @@ fn suite(provider: Provider) -> Suite {
     }
 }
 
-fn bench(provider: Provider) -> Bench {
-    Bench::new(
+fn bench(provider: Provider) -> Fixture {
+    Fixture::new(
         Host::new(provider, Ipv4Addr::LOCALHOST, None),
         None,
         Duration::from_secs(60),
@@ -80,11 +80,15 @@ fn the_built_in_datapaths_exchange_runs_and_the_longest_datagrams() {
     for (from, to) in
         built_in().flat_map(|from| built_in().map(move |to| (bench(from.clone()), bench(to))))
     {
-        let mut left = from.open(options);
-        let mut right = to.open(options);
-        send(&mut *left, &[right.local_address(FIRST)], packets.clone());
+        let mut left = from.open_sender(options);
+        let mut right = to.open_sender(options);
+        send(
+            &mut *left,
+            &[right.local_address(FIRST_SOCKET)],
+            packets.clone(),
+        );
         assert!(
-            contents(&to.receive(&mut *right, FIRST, 21)) == packets,
+            payloads(&to.receive_exactly(&mut *right, FIRST_SOCKET, 21)) == packets,
             "{left:?} to {right:?}"
         );
     }
@@ -101,20 +105,20 @@ fn a_socket_for_both_families_exchanges_datagrams_with_ipv4() {
             SocketOptions::default(),
             Duration::ZERO,
         );
-        let mut other = bench.open(SocketOptions::default());
-        send(&mut *both, &[other.local_address(FIRST)], [vec![1]]);
+        let mut other = bench.open_sender(SocketOptions::default());
+        send(&mut *both, &[other.local_address(FIRST_SOCKET)], [vec![1]]);
         assert!(
             bench
-                .receive(&mut *other, FIRST, 1)
+                .receive_exactly(&mut *other, FIRST_SOCKET, 1)
                 .iter()
                 .all(|received| received.from == at)
         );
         send(&mut *other, &[at], [vec![2]]);
         assert!(
             bench
-                .receive(&mut *both, FIRST, 1)
+                .receive_exactly(&mut *both, FIRST_SOCKET, 1)
                 .iter()
-                .all(|it| it.from == other.local_address(FIRST))
+                .all(|it| it.from == other.local_address(FIRST_SOCKET))
         );
     }
 }
@@ -135,13 +139,13 @@ fn a_socket_at_all_addresses_sends_from_the_chosen_one() {
             SocketOptions::default(),
             Duration::ZERO,
         );
-        let mut right = bench.open(SocketOptions::default());
+        let mut right = bench.open_sender(SocketOptions::default());
         for (chosen, seen) in [(Some(source.into()), source), (None, Ipv4Addr::LOCALHOST)] {
-            left.sender().set_source(FIRST, chosen);
-            send(&mut *left, &[right.local_address(FIRST)], [vec![1]]);
+            left.sender().set_source(FIRST_SOCKET, chosen);
+            send(&mut *left, &[right.local_address(FIRST_SOCKET)], [vec![1]]);
             assert!(
                 bench
-                    .receive(&mut *right, FIRST, 1)
+                    .receive_exactly(&mut *right, FIRST_SOCKET, 1)
                     .iter()
                     .all(|it| it.from.ip() == seen),
                 "{left:?}"
@@ -248,7 +252,7 @@ impl Datapath for Broken {
 }
 
 #[test]
-fn each_deliberate_mistake_fails_its_check() {
+fn each_mutant_fails_its_check() {
     for (bug, name) in [
         (Bug::Reorders, "a_batch_arrives_complete_and_in_order"),
         (Bug::SkipsEmpty, "a_batch_arrives_complete_and_in_order"),

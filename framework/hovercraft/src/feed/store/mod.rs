@@ -147,7 +147,7 @@ impl<T: Message> Feed<T> {
         if after.number() < oldest.number() {
             return Page::Trimmed { oldest };
         }
-        let Some(start) = self.find(ends, after) else {
+        let Some(start) = self.find_mark(ends, after) else {
             return Page::Diverged { oldest };
         };
 
@@ -177,7 +177,7 @@ impl<T: Message> Feed<T> {
     /// [reclaimed](Self::reclaim) a page at a time.
     pub fn trim(&mut self, to: Cursor) -> Cursor {
         let ends = self.ends();
-        let oldest = self.find(ends, to).unwrap_or(ends.oldest);
+        let oldest = self.find_mark(ends, to).unwrap_or(ends.oldest);
         self.trim_to(ends, oldest)
     }
 
@@ -262,7 +262,7 @@ impl<T: Message> Feed<T> {
 
     /// Returns the position after the event at `cursor`, or `None` if that is trimmed or from
     /// another history.
-    fn find(&self, ends: Ends, cursor: Cursor) -> Option<Mark> {
+    fn find_mark(&self, ends: Ends, cursor: Cursor) -> Option<Mark> {
         let mark = if cursor.number() <= ends.oldest.cursor.number() {
             ends.oldest
         } else if cursor.number() >= ends.head.cursor.number() {

@@ -23,7 +23,7 @@ struct Fence {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
-    newest: u64,
+    newest_number: u64,
     /// Requests with a higher seq can't be excluded.
     highest_seq: u64,
 }
@@ -38,12 +38,12 @@ impl Fences {
 
     pub(super) fn push(&mut self, number: u64, session: Session) {
         let highest_seq = self
-            .highest(session.client)
+            .highest_seq(session.client)
             .unwrap_or(0)
             .max(session.seq)
             .max(session.first_unacked);
         self.buckets[session.client as usize % BUCKETS] = Bucket {
-            newest: number,
+            newest_number: number,
             highest_seq,
         };
         self.entries.push_back(Fence { number, session });
@@ -59,9 +59,9 @@ impl Fences {
 
     /// Whether an earlier entry has the same seq as `request`, acknowledges it, or closes its
     /// session.
-    pub(super) fn exclude(&self, request: Session) -> bool {
+    pub(super) fn may_exclude(&self, request: Session) -> bool {
         let may_be_excluded = self
-            .highest(request.client)
+            .highest_seq(request.client)
             .is_some_and(|highest| request.seq <= highest);
         may_be_excluded
             && self
@@ -71,9 +71,9 @@ impl Fences {
     }
 
     /// An upper bound on the seqs of `client` that may be excluded, or `None` if none are.
-    fn highest(&self, client: u64) -> Option<u64> {
+    fn highest_seq(&self, client: u64) -> Option<u64> {
         let bucket = self.buckets[client as usize % BUCKETS];
-        if self.entries.front()?.number > bucket.newest {
+        if self.entries.front()?.number > bucket.newest_number {
             return None;
         }
         Some(bucket.highest_seq)
@@ -96,7 +96,7 @@ mod tests {
                 let request = Session { client: client * BUCKETS as u64 / 2, seq, first_unacked };
                 let searched =
                     fences.entries.iter().any(|earlier| excludes(&earlier.session, &request));
-                prop_assert_eq!(fences.exclude(request), searched);
+                prop_assert_eq!(fences.may_exclude(request), searched);
                 fences.push(number, request);
                 fences.retire(number - kept);
             }

@@ -6,7 +6,7 @@ use r2p2::Instant;
 
 use crate::applier::failure::{Cause, Panic};
 use crate::applier::replicated::Replicated;
-use crate::applier::reply_writer::{self, Origin, ReplyWriter, Response};
+use crate::applier::reply_writer::{self, HeaderFields, ReplyWriter, Response};
 use crate::applier::{ApplierCounters, DirectRead, LocalReadId, LocalReply, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
@@ -45,7 +45,7 @@ pub(super) struct Task {
     pub(super) context: QueryContext,
     /// The request's entry or, for a read without one, the preceding entry.
     pub(super) index: LogIndex,
-    pub(super) answer_to: Option<(RequestHead, Origin)>,
+    pub(super) reply_to: Option<(RequestHead, HeaderFields)>,
     pub(super) direct_read: Option<DirectRead>,
     pub(super) local_read: Option<LocalReadId>,
 }
@@ -154,7 +154,7 @@ impl Job {
 
     /// Sends the reply if this node is the replier, unless a write panicked or a direct read needs
     /// a log entry.
-    pub(in crate::applier) fn answer(
+    pub(in crate::applier) fn send_reply(
         &mut self,
         reply_writer: &mut ReplyWriter,
         counters: &mut ApplierCounters,
@@ -166,24 +166,24 @@ impl Job {
         {
             reply_writer::fail_read(index, &message, &mut self.reply, counters);
         }
-        if self.task.direct_read.is_some() && self.reply.needs_entry() {
+        if self.task.direct_read.is_some() && self.reply.needs_log_entry() {
             return;
         }
 
         reply_writer::finish_reply(&mut self.reply, counters);
-        if let Some((request, origin)) = &self.task.answer_to
+        if let Some((request, origin)) = &self.task.reply_to
             && !self.has_panicked()
         {
-            let response = Response::of_reply(index, &self.reply);
+            let response = Response::from_reply(index, &self.reply);
             reply_writer.send_as(*origin, request, &response, counters, send);
         }
     }
 
-    /// The result of a local read. Call after [`answer`](Self::answer).
+    /// The result of a local read. Call after [`send_reply`](Self::send_reply).
     pub(in crate::applier) fn local_reply(&self) -> Option<LocalReply> {
         self.task
             .local_read
-            .map(|id| LocalReply::of_request(id, &self.reply))
+            .map(|id| LocalReply::from_reply(id, &self.reply))
     }
 
     /// Gives a write's partitions back to `service` and records their next timers. Returns `false`

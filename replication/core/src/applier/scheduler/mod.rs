@@ -26,7 +26,7 @@ use r2p2::wire::{Items, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
 use super::health::Health;
-use super::reply_writer::Origin;
+use super::reply_writer::HeaderFields;
 use super::{ApplierCounters, Committed, LocalQuery, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, EntryKind};
@@ -49,10 +49,10 @@ pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 const VIEW_ENTRIES_MAX: u64 = 65_536;
 
 /// Cost at which running a request inline delays others by more than a handoff to a worker.
-const LONG: Duration = Duration::from_micros(50);
+const LONG_COST: Duration = Duration::from_micros(50);
 /// Cost at which using a worker saves more time than the dispatch takes.
-const MEDIUM: Duration = Duration::from_micros(5);
-const SEVERAL_WORKERS: usize = 3;
+const MEDIUM_COST: Duration = Duration::from_micros(5);
+const WORKERS_MIN_FOR_MEDIUM: usize = 3;
 /// Length at which a chain (requests that all conflict with the first) runs inline, to catch up
 /// without handoffs.
 const CHAIN_MIN: usize = 32;
@@ -64,8 +64,8 @@ const CHAIN_COST_MAX: Duration = Duration::from_millis(5);
 /// A wakeup can cost as much as a medium-sized request. Without polling, workers would fall asleep
 /// as fast as the applier could wake them.
 pub const fn poll_time(workers: usize) -> Duration {
-    if workers >= SEVERAL_WORKERS {
-        LONG
+    if workers >= WORKERS_MIN_FOR_MEDIUM {
+        LONG_COST
     } else {
         Duration::ZERO
     }
@@ -109,31 +109,31 @@ pub enum Step {
 pub(super) struct Scheduler {
     me: NodeId,
     workers: usize,
-    cost_min: Duration,
+    worker_cost_min: Duration,
     window: VecDeque<Slot>,
-    first: Ticket,
-    last: LogPoint,
-    number: u64,
+    first_ticket: Ticket,
+    last_entry: LogPoint,
+    last_number: u64,
     fences: Fences,
     #[expect(clippy::vec_box, reason = "the boxes are the allocations being reused")]
-    spare: Vec<Box<Job>>,
-    expiry_of_new: Instant,
-    searched: Searched,
+    spare_jobs: Vec<Box<Job>>,
+    new_sessions_expiry: Instant,
+    blocked_prefix: BlockedPrefix,
     /// Whether work has retired since the last search, possibly unblocking skipped slots.
     has_retired: bool,
     views: Vec<ViewRead>,
-    long_jobs: usize,
+    running_long_jobs: usize,
     /// Whether new work is held back until a chain has drained from the window.
     is_draining: bool,
     /// Upcoming requests already known to conflict with an earlier one, which skip the lookahead.
-    known_dependent: usize,
+    known_conflicts: usize,
     /// Ensures that each stall is counted only once.
     is_stalled: bool,
 }
 
 /// The blocked prefix of the window, which the next search skips.
 #[derive(Clone, Copy, Debug, Default)]
-struct Searched {
+struct BlockedPrefix {
     len: usize,
     claims: Claim,
 }
@@ -141,10 +141,10 @@ struct Searched {
 #[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct ViewRead {
     ticket: Ticket,
-    at: LogPoint,
+    log_point: LogPoint,
 }
 
-pub(super) struct Lender<'a> {
+pub(super) struct BorrowedApplier<'a> {
     pub(super) service: &'a mut dyn Partitions,
     pub(super) sessions: &'a mut SessionTable,
     pub(super) counters: &'a mut ApplierCounters,
@@ -152,7 +152,7 @@ pub(super) struct Lender<'a> {
     pub(super) number: u64,
     pub(super) health: &'a Health,
     pub(super) reply_max: usize,
-    pub(super) origin: Origin,
+    pub(super) origin: HeaderFields,
 }
 
 pub(super) struct Retired {
@@ -169,7 +169,7 @@ pub(super) enum Started {
     Write(Box<Job>),
 }
 
-pub(super) enum Next {
+pub(super) enum NextAction {
     Retire,
     Run(Box<Job>),
     Dispatch(Box<Job>),
@@ -180,27 +180,27 @@ impl Scheduler {
         Self {
             me,
             workers,
-            cost_min: if workers >= SEVERAL_WORKERS {
-                MEDIUM
+            worker_cost_min: if workers >= WORKERS_MIN_FOR_MEDIUM {
+                MEDIUM_COST
             } else {
-                LONG
+                LONG_COST
             },
             window: VecDeque::new(),
-            first: 0,
-            last: LogPoint {
+            first_ticket: 0,
+            last_entry: LogPoint {
                 index: 0,
                 time: Instant::ZERO,
             },
-            number: 0,
+            last_number: 0,
             fences: Fences::new(),
-            spare: Vec::new(),
-            expiry_of_new: Instant::FAR_FUTURE,
-            searched: Searched::default(),
+            spare_jobs: Vec::new(),
+            new_sessions_expiry: Instant::FAR_FUTURE,
+            blocked_prefix: BlockedPrefix::default(),
             has_retired: false,
             views: Vec::new(),
-            long_jobs: 0,
+            running_long_jobs: 0,
             is_draining: false,
-            known_dependent: 0,
+            known_conflicts: 0,
             is_stalled: false,
         }
     }
@@ -213,7 +213,7 @@ impl Scheduler {
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
         let is_within_limits = self.window.len() <= WINDOW_MAX
             && self.views.len() <= VIEWS_MAX
-            && self.spare.len() <= WINDOW_MAX;
+            && self.spare_jobs.len() <= WINDOW_MAX;
         invariant!(
             is_within_limits,
             "the scheduler's window, views and spare jobs are within their limits"
@@ -221,7 +221,7 @@ impl Scheduler {
 
         let is_ordered = [applied]
             .into_iter()
-            .chain(self.window.iter().map(|slot| slot.at.index))
+            .chain(self.window.iter().map(|slot| slot.log_point.index))
             .is_sorted();
         invariant!(
             is_ordered,
@@ -257,7 +257,7 @@ impl Scheduler {
 
     /// Whether `work` can skip the scheduler, because it is cheap and nothing is in flight.
     #[inline]
-    pub(super) fn is_bypassed(&self, service: &dyn Partitions, work: &Work) -> bool {
+    pub(super) fn can_bypass(&self, service: &dyn Partitions, work: &Work) -> bool {
         if !self.is_idle() {
             return false;
         }
@@ -275,17 +275,18 @@ impl Scheduler {
                 if bundle.count_for(self.me) == 0 {
                     return true;
                 }
-                catch(|| service.all_cheaper_than(body, items, self.cost_min)).unwrap_or(false)
+                catch(|| service.all_cheaper_than(body, items, self.worker_cost_min))
+                    .unwrap_or(false)
             }
-            _ => Request::of(work, self.me)
-                .is_none_or(|request| cost(service, request.body) < self.cost_min),
+            _ => Request::from_work(work, self.me)
+                .is_none_or(|request| estimate_cost(service, request.body) < self.worker_cost_min),
         }
     }
 
     /// Decides whether `work` runs immediately, enters the window, or has to wait.
     pub(super) fn route(
         &mut self,
-        applier: &mut Lender<'_>,
+        applier: &mut BorrowedApplier<'_>,
         work: &Work,
         upcoming: &mut dyn Iterator<Item = &Work>,
     ) -> Route {
@@ -296,7 +297,7 @@ impl Scheduler {
             return Route::Split;
         }
 
-        if self.outlives_view(work) {
+        if self.is_too_far_past_view(work) {
             return self.stall(&mut applier.counters.waits_for_old_views);
         }
         if self.window.len() >= WINDOW_MAX {
@@ -314,12 +315,12 @@ impl Scheduler {
         }
 
         // The window is empty, so catch up with the work that has bypassed the scheduler.
-        self.last = LogPoint {
+        self.last_entry = LogPoint {
             index: applier.applied,
             time: applier.sessions.time(),
         };
-        self.number = applier.number;
-        self.expiry_of_new = Instant::FAR_FUTURE;
+        self.last_number = applier.number;
+        self.new_sessions_expiry = Instant::FAR_FUTURE;
         self.is_draining = false;
         match self.plan(applier, work) {
             Some(plan) if self.is_worth_scheduling(applier.service, plan, upcoming) => {
@@ -343,7 +344,7 @@ impl Scheduler {
         (work, Plan { claim, cost }): (Work, Plan),
         nat_address: Option<Address>,
     ) -> Ticket {
-        let may_overtake = Request::of(&work, self.me).is_some_and(|request| {
+        let may_overtake = Request::from_work(&work, self.me).is_some_and(|request| {
             request
                 .head
                 .session
@@ -362,24 +363,24 @@ impl Scheduler {
             work,
             state,
             nat_address,
-            at: self.last,
-            number: self.number,
+            log_point: self.last_entry,
+            number: self.last_number,
             claim,
             cost,
         });
-        self.first + self.window.len() as u64 - 1
+        self.first_ticket + self.window.len() as u64 - 1
     }
 
     /// Records how a scheduled entry may affect the sessions of later requests.
     #[inline]
     fn track_entry(&mut self, sessions: &SessionTable, committed: &Committed) {
         let entry = &committed.entry;
-        self.last.index = committed.index;
-        self.last.time = self.last.time.max(entry.time);
-        self.number += 1;
+        self.last_entry.index = committed.index;
+        self.last_entry.time = self.last_entry.time.max(entry.time);
+        self.last_number += 1;
 
         match (entry.kind, entry.request.session) {
-            (EntryKind::Request, Some(session)) => self.fences.push(self.number, session),
+            (EntryKind::Request, Some(session)) => self.fences.push(self.last_number, session),
             (EntryKind::SessionOpen, nonce) => {
                 let requested = SessionTerms::of(nonce).expiry;
                 let limit = sessions.limits().session_expiry;
@@ -388,7 +389,8 @@ impl Scheduler {
                 } else {
                     limit.min(requested)
                 };
-                self.expiry_of_new = self.expiry_of_new.min(self.last.time + expiry);
+                self.new_sessions_expiry =
+                    self.new_sessions_expiry.min(self.last_entry.time + expiry);
             }
             (EntryKind::Tick, _) => {
                 let updates = TickEntry::parse(&committed.body)
@@ -401,7 +403,7 @@ impl Scheduler {
                         seq: u64::MAX,
                         first_unacked: u64::MAX,
                     };
-                    self.fences.push(self.number, fence);
+                    self.fences.push(self.last_number, fence);
                 }
             }
             _ => {}
@@ -410,11 +412,12 @@ impl Scheduler {
 
     /// Whether no entry in the window could get `request` refused, for example as a duplicate.
     fn is_unfenced(&self, request: Session) -> bool {
-        !guard!("copy-overtakes-original", self.fences.exclude(request)) || mutated!(CopiesOvertake)
+        !guard!("copy-overtakes-original", self.fences.may_exclude(request))
+            || mutated!(CopiesOvertake)
     }
 
-    fn outlives_view(&self, work: &Work) -> bool {
-        let Some(ViewRead { at, .. }) = self.views.iter().min() else {
+    fn is_too_far_past_view(&self, work: &Work) -> bool {
+        let Some(ViewRead { log_point: at, .. }) = self.views.iter().min() else {
             return false;
         };
         let Work::Apply(next) = work else {
@@ -425,7 +428,7 @@ impl Scheduler {
 
     /// Determines the partitions and cost of `work`. Returns `None` if it must run alone, because
     /// it needs the whole state or affects how later work is executed.
-    fn plan(&self, applier: &mut Lender<'_>, work: &Work) -> Option<Plan> {
+    fn plan(&self, applier: &mut BorrowedApplier<'_>, work: &Work) -> Option<Plan> {
         if !applier.health.is_healthy() {
             return None;
         }
@@ -434,7 +437,7 @@ impl Scheduler {
             .sessions
             .next_expiry()
             .unwrap_or(Instant::FAR_FUTURE)
-            .min(self.expiry_of_new);
+            .min(self.new_sessions_expiry);
         let committed = match work {
             Work::Apply(committed) => committed,
             Work::Query(read) if read.misses_deadline(next_expiry) => return None,
@@ -453,16 +456,16 @@ impl Scheduler {
 
         let may_expire = guard!(
             "job-overtakes-expiry",
-            self.last.time.max(committed.entry.time) >= next_expiry
+            self.last_entry.time.max(committed.entry.time) >= next_expiry
         ) && !mutated!(ExpiryOvertaken);
-        if may_expire || applier.health.skips(committed.index) {
+        if may_expire || applier.health.is_skipped(committed.index) {
             return None;
         }
 
         // Entries that open or close sessions claim the partitions of their callbacks.
         let mut plan = Plan::default();
         let mut claim_callback = |client, end| {
-            let set = catch(|| applier.service.of_session(ClientId(client), end)).ok()?;
+            let set = catch(|| applier.service.needed_by_session(ClientId(client), end)).ok()?;
             plan.claim.add(Claim::new(Class::Write, set));
             Some(())
         };
@@ -493,14 +496,14 @@ impl Scheduler {
     }
 
     fn plan_request(&self, service: &dyn Partitions, work: &Work) -> Option<Plan> {
-        let Some(request) = Request::of(work, self.me) else {
+        let Some(request) = Request::from_work(work, self.me) else {
             return Some(Plan::default());
         };
         // A panic will recur when the request executes, just as it would without workers.
-        let set = catch(|| service.of_request(request.body)).ok()??;
+        let set = catch(|| service.needed_by_request(request.body)).ok()??;
         Some(Plan {
             claim: Claim::new(request.class, set),
-            cost: cost(service, request.body),
+            cost: estimate_cost(service, request.body),
         })
     }
 
@@ -512,14 +515,14 @@ impl Scheduler {
         plan: Plan,
         upcoming: &mut dyn Iterator<Item = &Work>,
     ) -> bool {
-        if plan.cost < self.cost_min {
+        if plan.cost < self.worker_cost_min {
             return false;
         }
-        if plan.cost >= LONG {
+        if plan.cost >= LONG_COST {
             return true;
         }
-        if self.known_dependent > 0 {
-            self.known_dependent -= 1;
+        if self.known_conflicts > 0 {
+            self.known_conflicts -= 1;
             return false;
         }
 
@@ -528,51 +531,53 @@ impl Scheduler {
             .take(LOOKAHEAD)
             .take_while(|work| !is_bundle(work))
             .map_while(|work| self.plan_request(service, work));
-        for other in plans.filter(|other| other.cost >= self.cost_min) {
+        for other in plans.filter(|other| other.cost >= self.worker_cost_min) {
             if !other.claim.conflicts_with(plan.claim) {
                 return true;
             }
             conflicting += 1;
         }
 
-        self.known_dependent = conflicting;
+        self.known_conflicts = conflicting;
         false
     }
 
     /// Decides whether to start a request or retire the oldest work. `None` means that everything
     /// is waiting for a running job.
-    pub(super) fn next(&mut self, applier: &mut Lender<'_>) -> Option<Next> {
+    pub(super) fn next_action(&mut self, applier: &mut BorrowedApplier<'_>) -> Option<NextAction> {
         let oldest = self.window.front()?;
         let should_retire = match oldest.state {
             State::Running => false,
             // Dispatch first, to keep the workers busy while this thread retires.
-            State::Read | State::Written(_) => return self.search(applier).or(Some(Next::Retire)),
+            State::Read | State::Written(_) => {
+                return self.start_next_ready(applier).or(Some(NextAction::Retire));
+            }
             // Retiring work that hasn't started executes it inline.
             State::Waiting | State::InOrder => {
                 !applier.health.is_healthy()
-                    || !self.suits_worker(oldest)
+                    || !self.should_use_worker(oldest)
                     || !self.may_start(applier, oldest)
-                    || self.leads_chain()
+                    || self.should_run_chain_inline()
             }
         };
         if should_retire {
-            return Some(Next::Retire);
+            return Some(NextAction::Retire);
         }
 
         if std::mem::take(&mut self.has_retired) {
-            self.searched = Searched::default();
+            self.blocked_prefix = BlockedPrefix::default();
         }
-        self.search(applier)
+        self.start_next_ready(applier)
     }
 
     /// Starts the oldest waiting request that is allowed to run and has no earlier conflict.
-    fn search(&mut self, applier: &mut Lender<'_>) -> Option<Next> {
+    fn start_next_ready(&mut self, applier: &mut BorrowedApplier<'_>) -> Option<NextAction> {
         if !applier.health.is_healthy() {
             return None;
         }
 
-        let mut position = self.searched.len;
-        let mut earlier_claims = self.searched.claims;
+        let mut position = self.blocked_prefix.len;
+        let mut earlier_claims = self.blocked_prefix.claims;
         let mut found = false;
         for slot in self.window.range(position..) {
             let is_waiting = matches!(slot.state, State::Waiting)
@@ -589,7 +594,7 @@ impl Scheduler {
             earlier_claims.add(slot.claim);
             position += 1;
         }
-        self.searched = Searched {
+        self.blocked_prefix = BlockedPrefix {
             len: position,
             claims: earlier_claims,
         };
@@ -612,9 +617,9 @@ impl Scheduler {
             .pop_front()
             .expect("only a slot in the window retires");
         self.fences.retire(slot.number);
-        self.searched.len = self.searched.len.saturating_sub(1);
+        self.blocked_prefix.len = self.blocked_prefix.len.saturating_sub(1);
         self.has_retired = true;
-        self.first += 1;
+        self.first_ticket += 1;
 
         let started = match slot.state {
             State::Read => Some(Started::Read),
@@ -622,7 +627,7 @@ impl Scheduler {
             State::InOrder | State::Waiting | State::Running => None,
         };
         Retired {
-            ticket: self.first - 1,
+            ticket: self.first_ticket - 1,
             cost: slot.cost,
             work: slot.work,
             nat_address: slot.nat_address,
@@ -632,18 +637,18 @@ impl Scheduler {
 
     /// Takes back a finished job and returns its partitions to `service`.
     pub(super) fn complete(&mut self, service: &mut dyn Partitions, mut job: Box<Job>) {
-        if job.cost() >= LONG {
-            self.long_jobs -= 1;
+        if job.cost() >= LONG_COST {
+            self.running_long_jobs -= 1;
         }
         if job.is_on_view() {
             self.views.retain(|read| read.ticket != job.ticket());
             return;
         }
 
-        let position = (job.ticket() - self.first) as usize;
+        let position = (job.ticket() - self.first_ticket) as usize;
         // Releasing the job's claim may unblock slots that were already searched.
-        if position < self.searched.len {
-            self.searched = Searched::default();
+        if position < self.blocked_prefix.len {
+            self.blocked_prefix = BlockedPrefix::default();
         }
 
         let slot = &mut self.window[position];
@@ -658,19 +663,20 @@ impl Scheduler {
     }
 
     pub(super) fn recycle(&mut self, mut job: Box<Job>) {
-        if self.spare.len() < WINDOW_MAX && job.clear() {
-            self.spare.push(job);
+        if self.spare_jobs.len() < WINDOW_MAX && job.clear() {
+            self.spare_jobs.push(job);
         }
     }
 
     /// Long requests always use a worker; medium ones only if long ones don't occupy them all.
-    fn suits_worker(&self, slot: &Slot) -> bool {
-        slot.cost >= LONG || (slot.cost >= self.cost_min && self.long_jobs < self.workers)
+    fn should_use_worker(&self, slot: &Slot) -> bool {
+        slot.cost >= LONG_COST
+            || (slot.cost >= self.worker_cost_min && self.running_long_jobs < self.workers)
     }
 
     /// Whether starting the request now gives the same result as in log order, assuming that its
     /// partitions are free.
-    fn may_start(&self, applier: &Lender<'_>, slot: &Slot) -> bool {
+    fn may_start(&self, applier: &BorrowedApplier<'_>, slot: &Slot) -> bool {
         let is_admitted = match &slot.work {
             Work::Apply(committed) => {
                 let request = &committed.entry.request;
@@ -696,7 +702,7 @@ impl Scheduler {
             _ => false,
         };
 
-        let is_due = |timer: Option<Instant>| timer.is_some_and(|due| due <= slot.at.time);
+        let is_due = |timer: Option<Instant>| timer.is_some_and(|due| due <= slot.log_point.time);
         let has_due_timer = || {
             slot.claim
                 .partitions()
@@ -715,7 +721,7 @@ impl Scheduler {
     /// worker would only add latency.
     ///
     /// Starts draining the window if the request is short and the chain is long.
-    fn leads_chain(&mut self) -> bool {
+    fn should_run_chain_inline(&mut self) -> bool {
         let Slot { claim, cost, .. } = self.window[0];
         let mut chain_len = 0;
         let successors = self
@@ -726,12 +732,12 @@ impl Scheduler {
             if !slot.claim.conflicts_with(claim) {
                 return false;
             }
-            if slot.cost >= self.cost_min {
+            if slot.cost >= self.worker_cost_min {
                 chain_len += 1;
             }
         }
 
-        let is_short = cost < LONG;
+        let is_short = cost < LONG_COST;
         let is_long_chain = chain_len >= CHAIN_MIN;
         if is_short && is_long_chain {
             self.is_draining = true;
@@ -740,15 +746,15 @@ impl Scheduler {
     }
 
     /// Borrows the partitions for the request at `position` and creates its job.
-    fn start(&mut self, applier: &mut Lender<'_>, position: usize) -> Next {
-        let is_for_worker = self.suits_worker(&self.window[position]);
-        let ticket = self.first + position as u64;
+    fn start(&mut self, applier: &mut BorrowedApplier<'_>, position: usize) -> NextAction {
+        let is_for_worker = self.should_use_worker(&self.window[position]);
+        let ticket = self.first_ticket + position as u64;
         let slot = &mut self.window[position];
-        let request = Request::of(&slot.work, self.me).expect("only requests start");
+        let request = Request::from_work(&slot.work, self.me).expect("only requests start");
         let partitions = slot.claim.partitions();
         // Run a long read on a view if possible, so that it doesn't block writes.
         let mut view = None;
-        if request.class == Class::Read && slot.cost >= LONG {
+        if request.class == Class::Read && slot.cost >= LONG_COST {
             if self.views.len() < VIEWS_MAX {
                 view = catch(|| applier.service.lend(partitions, Access::View))
                     .ok()
@@ -772,7 +778,7 @@ impl Scheduler {
         if let Some(address) = slot.nat_address {
             head.client = address;
         }
-        let answer_to = if request.is_answered {
+        let answer_to = if request.should_reply {
             Some((head, applier.origin.with_timing(slot.work.timing())))
         } else {
             None
@@ -787,37 +793,37 @@ impl Scheduler {
             body: request.body.clone(),
             context: QueryContext {
                 caller,
-                ..QueryContext::at(slot.number).with_time(slot.at.time)
+                ..QueryContext::at(slot.number).with_time(slot.log_point.time)
             },
-            index: slot.at.index,
-            answer_to,
+            index: slot.log_point.index,
+            reply_to: answer_to,
             direct_read: match &slot.work {
                 Work::Query(read) => Some(read.clone()),
                 _ => None,
             },
             local_read,
         };
-        let job = Job::new(task, applier.reply_max, self.spare.pop());
+        let job = Job::new(task, applier.reply_max, self.spare_jobs.pop());
 
         if access == Access::View {
             slot.state = State::Read;
             slot.claim = Claim::default();
             self.views.push(ViewRead {
                 ticket,
-                at: slot.at,
+                log_point: slot.log_point,
             });
         } else {
             slot.state = State::Running;
         }
-        if slot.cost >= LONG {
-            self.long_jobs += 1;
+        if slot.cost >= LONG_COST {
+            self.running_long_jobs += 1;
         }
 
         if is_for_worker {
             applier.counters.requests_on_workers += 1;
-            Next::Dispatch(job)
+            NextAction::Dispatch(job)
         } else {
-            Next::Run(job)
+            NextAction::Run(job)
         }
     }
 }
@@ -832,6 +838,6 @@ fn is_bundle(work: &Work) -> bool {
 
 /// The service's estimate of a request's execution time, or zero if it panics.
 #[inline]
-fn cost(service: &dyn Partitions, request: &[u8]) -> Duration {
+fn estimate_cost(service: &dyn Partitions, request: &[u8]) -> Duration {
     catch(|| service.cost(request)).unwrap_or_default()
 }

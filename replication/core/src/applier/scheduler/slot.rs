@@ -15,7 +15,7 @@ pub(super) struct Slot {
     pub(super) state: State,
     pub(super) nat_address: Option<Address>,
     /// The work's entry or, if it has none, the preceding entry. Likewise for `number`.
-    pub(super) at: LogPoint,
+    pub(super) log_point: LogPoint,
     pub(super) number: u64,
     /// Blocks later work that conflicts with it.
     pub(super) claim: Claim,
@@ -83,19 +83,19 @@ pub(super) struct Request<'a> {
     pub(super) head: &'a RequestHead,
     pub(super) body: &'a Bytes,
     pub(super) class: Class,
-    pub(super) is_answered: bool,
+    pub(super) should_reply: bool,
 }
 
 impl<'a> Request<'a> {
     /// Returns `None` if `work` isn't a request, is refused, or is another node's read.
     #[inline]
-    pub(super) fn of(work: &'a Work, me: NodeId) -> Option<Self> {
+    pub(super) fn from_work(work: &'a Work, me: NodeId) -> Option<Self> {
         match work {
             Work::Query(DirectRead { request, body, .. }) => Some(Self {
                 head: request,
                 body,
                 class: Class::Read,
-                is_answered: true,
+                should_reply: true,
             }),
             Work::LocalRead {
                 query: LocalQuery::Request(body),
@@ -104,7 +104,7 @@ impl<'a> Request<'a> {
                 head: &RequestHead::NONE,
                 body,
                 class: Class::Read,
-                is_answered: false,
+                should_reply: false,
             }),
             Work::Apply(Committed {
                 entry,
@@ -126,7 +126,7 @@ impl<'a> Request<'a> {
                     head: &entry.request,
                     body,
                     class,
-                    is_answered,
+                    should_reply: is_answered,
                 })
             }
             _ => None,

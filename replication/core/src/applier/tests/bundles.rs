@@ -227,7 +227,7 @@ fn a_decision_skips_only_the_operation_that_has_panicked() {
                 is_in_timer: false
             })
         );
-        skip = skip.and(node.halt().unwrap().skip(false));
+        skip = skip.union(node.halt().unwrap().skip(false));
         node.handle(Work::Reset, &mut |_, _| ()).unwrap();
         node.restore(&mut &snapshot[..]).unwrap();
         node.handle(Work::Skip(2, skip), &mut |_, _| ()).unwrap();
@@ -242,10 +242,10 @@ fn a_decision_skips_only_the_operation_that_has_panicked() {
 }
 
 #[test]
-fn a_key_without_the_right_to_write_gets_only_its_reads_executed() {
+fn a_key_without_write_permission_gets_only_its_reads_executed() {
     let mut group = opened();
     let mut bundle = group.bundle(1, &[(1, "append a"), (2, "read")]);
-    bundle.entry.request.only_reads = true;
+    bundle.entry.request.key_is_read_only = true;
     let replies = execute(&mut group.nodes[0], &bundle).concat();
     assert_eq!(
         (replies[0].1, &replies[1]),
@@ -286,10 +286,10 @@ fn random_log(group: &mut Group, rng: &mut SmallRng) -> Vec<Committed> {
         let named = entry.entry.request.session.as_mut().unwrap();
         named.client = 1 + session as u64;
         named.first_unacked = first_unacked[session];
-        entry.entry.request.only_reads = rng.random_ratio(1, 20);
+        entry.entry.request.key_is_read_only = rng.random_ratio(1, 20);
         if rng.random_ratio(1, 4) {
             let request = RequestHead {
-                bundling: Bundling::Alone,
+                bundling: Bundling::Single,
                 ..entry.entry.request
             };
             entry.body = Bytes::copy_from_slice(operations[0].1.as_bytes());
@@ -326,7 +326,7 @@ fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Tra
             apply(node, entry.clone(), send);
             node.flush(send);
             let Some(halt) = node.halt() else { break };
-            skip = skip.and(halt.skip(false));
+            skip = skip.union(halt.skip(false));
             node.handle(Work::Reset, send).unwrap();
             node.restore(&mut &before[..]).unwrap();
             node.handle(Work::Skip(entry.index, skip), send).unwrap();

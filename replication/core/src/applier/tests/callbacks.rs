@@ -275,7 +275,7 @@ fn the_service_learns_why_sessions_end() {
 }
 
 #[test]
-fn the_replier_sends_the_messages_of_its_entry() {
+fn the_replier_sends_the_events_of_its_entry() {
     let mut node = Node::new();
     let session = node.open(0, 0);
     node.write(1, "tell 1 elsewhere").unwrap();

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::reasons::ONLY_READS;
+use crate::reasons::READ_ONLY_KEY;
 use crate::service::{ClientHello, Migration, Service, SessionEnd, Typed, decode, encode};
 
 /// Declares a version of a service that records its sessions. `Tell` sends each of them an event,
@@ -159,7 +159,7 @@ impl Group {
 }
 
 #[test]
-fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
+fn an_incompatible_client_is_refused_and_told_the_difference() {
     let mut group = Group::running::<first::Greeter>();
     for (client_hello, difference) in [
         (named("kv"), "`kv`"),
@@ -204,19 +204,17 @@ fn the_reply_to_a_client_hello_is_not_much_longer_than_it() {
     let mut group = Group::running::<first::Greeter>();
     let active = &group.nodes[0].settings().service;
     assert_eq!(
-        refusal::of_client_hello(4, &"d".repeat(999), active).len(),
+        refusal::incompatible_client_hello(4, &"d".repeat(999), active).len(),
         260
     );
-    assert!(
-        [4, 5]
-            .iter()
-            .all(|len| refusal::of_client_hello(*len, &"ä".repeat(999), active).ends_with('ä'))
-    );
+    assert!([4, 5].iter().all(|len| {
+        refusal::incompatible_client_hello(*len, &"ä".repeat(999), active).ends_with('ä')
+    }));
     assert!(group.introduce(named("kv")).1.ends_with("`kv`"));
 }
 
 #[test]
-fn the_service_sees_a_session_only_once_its_client_fits() {
+fn the_service_sees_a_session_only_once_its_client_is_compatible() {
     let mut group = Group::running::<swapped::Greeter>();
     let [new, foreign] =
         [of::<swapped::Greeter>(), named("kv")].map(|client| group.introduce(client).0);
@@ -272,7 +270,7 @@ fn appended_variants_end_only_the_sessions_that_cannot_be_judged() {
 }
 
 #[test]
-fn an_outdated_client_misses_messages_and_ends_as_usual() {
+fn an_outdated_client_misses_events_and_ends_as_usual() {
     let mut group = Group::running::<swapped::Greeter>();
     let [old, new] =
         [of::<first::Greeter>(), of::<swapped::Greeter>()].map(|client| group.introduce(client).0);
@@ -302,7 +300,7 @@ fn an_outdated_client_misses_messages_and_ends_as_usual() {
 }
 
 #[test]
-fn a_refusal_for_lack_of_the_right_is_kept_as_the_reply() {
+fn a_refusal_for_a_missing_permission_is_kept_as_the_reply() {
     let mut group = Group::running::<extended::Greeter>();
     // The first client's request is a write in every version. The second's could be a newer read.
     for (client, is_certain) in [
@@ -313,7 +311,7 @@ fn a_refusal_for_lack_of_the_right_is_kept_as_the_reply() {
         let (write, body) = group.operation((session, 1), Class::Write, &first::Request::Tell);
         let forbidden = Entry {
             request: RequestHead {
-                only_reads: true,
+                key_is_read_only: true,
                 ..write.request
             },
             ..write
@@ -321,7 +319,7 @@ fn a_refusal_for_lack_of_the_right_is_kept_as_the_reply() {
         let (effects, packets) = group.apply((forbidden, body.clone()));
         let reason = only(packets).body;
         assert_eq!(
-            (effects, reason.starts_with(ONLY_READS.as_bytes())),
+            (effects, reason.starts_with(READ_ONLY_KEY.as_bytes())),
             (vec![Effect::Refused; 2], is_certain)
         );
 

@@ -1,5 +1,5 @@
 use super::*;
-use crate::session::{REPLY_COST, SessionLimits};
+use crate::session::{REPLY_OVERHEAD, SessionLimits};
 
 #[test]
 fn every_node_answers_a_duplicate_with_the_first_reply() {
@@ -47,7 +47,8 @@ fn a_retransmission_is_answered_at_its_present_address() {
 
 #[test]
 fn an_evicted_reply_is_answered_with_reply_gone() {
-    let mut group = Group::with(|config| config.settings.sessions.cache_bytes_max = REPLY_COST + 2);
+    let mut group =
+        Group::with(|config| config.settings.sessions.cache_bytes_max = REPLY_OVERHEAD + 2);
     let session = group.open();
     let write = group.request(1, Some((session, 1, 1)), "append x");
     group.apply(write.clone());

@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use crate::session::REPLY_COST;
+use crate::session::REPLY_OVERHEAD;
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(128, 16)))]
@@ -19,7 +19,7 @@ proptest! {
             config.settings.sessions.sessions_max = 3;
             config.settings.sessions.seq_window = 8;
             config.settings.sessions.session_expiry = 100 * TICK;
-            config.settings.sessions.cache_bytes_max = cache_replies * (REPLY_COST + 8);
+            config.settings.sessions.cache_bytes_max = cache_replies * (REPLY_OVERHEAD + 8);
         });
         group.nodes.push(group.applier(3));
         let mut sessions = vec![group.open(), group.open()];

@@ -16,7 +16,7 @@ use r2p2::Instant;
 
 use crate::admin::{
     AdminCommand, AdminReply, Applicant, InvalidCommand, LeaderHint, Operation, Precondition,
-    Refusal, RefusalReason, cluster_of, node_id,
+    Refusal, RefusalReason, parse_node_id, provisional_cluster_id,
 };
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
@@ -37,9 +37,9 @@ use crate::node::snapshots::Snapshots;
 
 /// Term increment for a recovery, to get past any terms in which the lost members may have elected
 /// leaders.
-const RECOVERY_TERMS: u64 = 1 << 20;
+const RECOVERY_TERM_INCREMENT: u64 = 1 << 20;
 
-const WANTS_VOTE: MemberRole = MemberRole::Learner { promote: true };
+const PROMOTABLE_LEARNER: MemberRole = MemberRole::Learner { promote: true };
 
 #[derive(Debug)]
 pub(crate) enum Change {
@@ -63,7 +63,7 @@ pub(crate) enum Change {
     Snapshot(LogIndex),
 }
 
-pub(crate) struct Changes<'a> {
+pub(crate) struct ChangePlanner<'a> {
     pub(crate) now: Instant,
     pub(crate) config: &'a NodeConfig,
     pub(crate) replica: &'a Replica,
@@ -74,12 +74,12 @@ pub(crate) struct Changes<'a> {
 }
 
 /// Operator commands. See docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
-impl Changes<'_> {
+impl ChangePlanner<'_> {
     /// Decides how to carry out `command`, provided that the cluster still matches `precondition`.
     ///
     /// A command that has already taken effect is always accepted, because it may be a
     /// retransmission.
-    pub(crate) fn command(
+    pub(crate) fn plan_command(
         &self,
         command: &AdminCommand,
         precondition: Precondition,
@@ -125,9 +125,10 @@ impl Changes<'_> {
         let leader = raft.leader().map(|leader| u32::from(leader.node()));
 
         match *command {
-            AdminCommand::Add(ref application) => self.admit(&application.applicant()?),
+            AdminCommand::Add(ref application) => self.admit(&application.to_applicant()?),
             AdminCommand::Init(ref founders)
-                if cluster_of(&founders.boot_ids()?).agrees_with(self.peers.cluster()) =>
+                if provisional_cluster_id(&founders.boot_ids()?)
+                    .agrees_with(self.peers.cluster()) =>
             {
                 Ok(Change::None)
             }
@@ -136,7 +137,7 @@ impl Changes<'_> {
                 "this node belongs to another cluster already",
             )),
             AdminCommand::Remove(node) => {
-                let node = node_id(node)?;
+                let node = parse_node_id(node)?;
                 let committed = raft.committed_membership();
                 let is_removed =
                     committed.removed.contains_key(&node) && !committed.awaited.contains(&node);
@@ -146,20 +147,20 @@ impl Changes<'_> {
                     self.remove(node)
                 }
             }
-            AdminCommand::Transfer(0) => self.transfer(None),
+            AdminCommand::Transfer(0) => self.transfer_leadership(None),
             AdminCommand::Transfer(to) if Some(to) == leader => Ok(Change::None),
-            AdminCommand::Transfer(to) => self.transfer(Some(node_id(to)?)),
-            AdminCommand::Set(ref setting) => self.set(&setting.name, setting.value),
+            AdminCommand::Transfer(to) => self.transfer_leadership(Some(parse_node_id(to)?)),
+            AdminCommand::Set(ref setting) => self.change_setting(&setting.name, setting.value),
             AdminCommand::Quota(bytes) => self.set_quota(Some(bytes)),
             AdminCommand::DefaultQuota(()) => self.set_quota(None),
             AdminCommand::Hold(()) => self.hold_upgrade(),
             AdminCommand::Release(ref release) => {
                 let without: Result<Vec<_>, _> =
-                    release.without.iter().copied().map(node_id).collect();
+                    release.without.iter().copied().map(parse_node_id).collect();
                 self.release_upgrade(&without?)
             }
-            AdminCommand::Revoke(key) => self.revoke(key, false),
-            AdminCommand::Reinstate(key) => self.revoke(key, true),
+            AdminCommand::Revoke(key) => self.revoke_key(key, false),
+            AdminCommand::Reinstate(key) => self.revoke_key(key, true),
             AdminCommand::AcceptTime(()) => Ok(Change::AcceptTime),
             AdminCommand::AcceptState(node) if Some(node) == leader => Ok(Change::AcceptState),
             AdminCommand::AcceptState(_) => Err(CommandError::refused(
@@ -169,10 +170,10 @@ impl Changes<'_> {
             AdminCommand::Skip(Operation { index, position }) => {
                 let position = u8::try_from(position)
                     .map_err(|_| InvalidCommand::Invalid { what: "position" })?;
-                self.skip(index, position)
+                self.skip_operation(index, position)
             }
-            AdminCommand::Recover(node) if node_id(node)? != self.config.me.node() => {
-                Err(ChangeError::Unknown(node_id(node)?).into())
+            AdminCommand::Recover(node) if parse_node_id(node)? != self.config.me.node() => {
+                Err(ChangeError::Unknown(parse_node_id(node)?).into())
             }
             AdminCommand::Recover(_) => {
                 // A freshly recovered node isn't elected until its new term is persisted.
@@ -185,16 +186,16 @@ impl Changes<'_> {
                     self.recover()
                 }
             }
-            AdminCommand::Snapshot(0) => self.snapshot(LogIndex::MAX),
-            AdminCommand::Snapshot(min_index) => self.snapshot(min_index),
+            AdminCommand::Snapshot(0) => self.request_snapshot(LogIndex::MAX),
+            AdminCommand::Snapshot(min_index) => self.request_snapshot(min_index),
             AdminCommand::Chunk(_) | AdminCommand::Entries(_) => Ok(Change::None),
         }
     }
 
     /// Requests a snapshot that covers `min_index`, or explains why this node can't take one.
-    fn snapshot(&self, min_index: LogIndex) -> Result<Change, CommandError> {
+    fn request_snapshot(&self, min_index: LogIndex) -> Result<Change, CommandError> {
         let divergence = self.execution.divergence();
-        let missing = self.snapshots.missing_to_serve();
+        let missing = self.snapshots.shortfall_to_serve();
 
         if self.config.mode == Mode::Unreplicated {
             let why = "an unreplicated node takes no snapshots";
@@ -217,7 +218,7 @@ impl Changes<'_> {
             );
             return Err(CommandError::refused(RefusalReason::NoSpace, why));
         }
-        if self.execution.halted().is_some() {
+        if self.execution.halted_at().is_some() {
             let why = "the service has panicked on this node, so it cannot take a snapshot; find \
                        the entry in its log output and skip it with `hovercraft cluster skip`";
             return Err(CommandError::refused(RefusalReason::Conflict, why));
@@ -226,7 +227,7 @@ impl Changes<'_> {
         Ok(Change::Snapshot(min_index))
     }
 
-    pub(crate) fn reply(&self, result: Result<Option<MemberId>, CommandError>) -> AdminReply {
+    pub(crate) fn build_reply(&self, result: Result<Option<MemberId>, CommandError>) -> AdminReply {
         match result {
             Ok(member) => AdminReply::Accepted {
                 epoch: self.raft().membership().epoch,
@@ -268,25 +269,25 @@ impl Changes<'_> {
     }
 }
 
-impl Changes<'_> {
+impl ChangePlanner<'_> {
     /// Returns the next step in adding `applicant` as a learner.
     ///
     /// If the node is still a member from before it lost its storage, the old member is removed
     /// first. See docs/internals/protocol/restart.md.
     pub(crate) fn admit(&self, applicant: &Applicant) -> Result<Change, CommandError> {
-        self.may_change()?;
+        self.check_can_change_membership()?;
         let Applicant {
             node,
             addresses,
             boot_id,
-            after: last_incarnation,
+            last_incarnation,
             learner,
             join,
             ..
         } = *applicant;
 
         let latest = self.raft().membership();
-        let Some((id, member)) = latest.of_node(node) else {
+        let Some((id, member)) = latest.member_of(node) else {
             if !join && !latest.awaited.contains(&node) {
                 return Err(ChangeError::NotListed(node).into());
             }
@@ -296,7 +297,7 @@ impl Changes<'_> {
             }
 
             let (id, next) = latest.with_learner(node, addresses, !learner, last_incarnation)?;
-            return self.membership(&next.claimed_by(id, boot_id));
+            return self.propose_membership(&next.claimed_by(id, boot_id));
         };
 
         let member_boot_id = latest.boot_ids.get(&id).copied();
@@ -317,21 +318,24 @@ impl Changes<'_> {
             let next = latest
                 .with_addresses(&[(id, addresses)])?
                 .claimed_by(id, boot_id);
-            self.membership(&next)
+            self.propose_membership(&next)
         } else {
-            self.may_replace(id, applicant)?;
-            self.membership(&latest.without(node)?.awaiting([node]))
+            self.check_can_replace(id, applicant)?;
+            self.propose_membership(&latest.without(node)?.with_awaited([node]))
         }
     }
 
-    fn may_replace(&self, id: MemberId, applicant: &Applicant) -> Result<(), CommandError> {
-        let membership = self.peers.located(self.raft().membership());
+    fn check_can_replace(&self, id: MemberId, applicant: &Applicant) -> Result<(), CommandError> {
+        let membership = self.peers.with_verified_addresses(self.raft().membership());
         let member = membership.get(id).ok_or(ChangeError::Unknown(id.node()))?;
         let address = member.addresses.peers;
         let has_same_name =
             applicant.name.is_some() && membership.names.get(&id) == applicant.name.as_ref();
-        let may_be_running =
-            id == self.config.me || self.require_leader()?.followers().may_run(self.now, id);
+        let may_be_running = id == self.config.me
+            || self
+                .require_leader()?
+                .followers()
+                .may_be_running(self.now, id);
 
         if !applicant.join && address != applicant.addresses.peers && !has_same_name {
             return Err(ChangeError::Elsewhere(id, address).into());
@@ -344,12 +348,12 @@ impl Changes<'_> {
 
     /// Starts removing `node`. A leader steps down instead of removing itself.
     pub(crate) fn remove(&self, node: NodeId) -> Result<Change, CommandError> {
-        self.may_change()?;
+        self.check_can_change_membership()?;
         let next = self.raft().membership().without(node)?;
         if node == self.config.me.node() {
             Ok(Change::StepDown(self.successor()))
         } else {
-            self.membership(&next)
+            self.propose_membership(&next)
         }
     }
 
@@ -369,21 +373,21 @@ impl Changes<'_> {
         let membership = self
             .raft()
             .membership()
-            .alone(me, self.peers.heard())
+            .with_sole_member(me, self.peers.heard_members())
             .ok_or(ChangeError::Unknown(me.node()))?;
         let body = Bytes::from(membership.emit());
         let log = self.raft().log();
         let entry = Entry::membership(body.len(), log.time_at(log.last()));
 
         Ok(Change::Recover(LogRecord {
-            term: self.raft().term() + RECOVERY_TERMS,
+            term: self.raft().term() + RECOVERY_TERM_INCREMENT,
             entry,
             body,
-            at: self.now,
+            arrived_at: self.now,
         }))
     }
 
-    pub(crate) fn transfer(&self, to: Option<NodeId>) -> Result<Change, CommandError> {
+    pub(crate) fn transfer_leadership(&self, to: Option<NodeId>) -> Result<Change, CommandError> {
         self.require_leader()?;
         let Some(to) = to else {
             return Ok(self.successor().map_or(Change::None, Change::Transfer));
@@ -393,7 +397,7 @@ impl Changes<'_> {
         }
 
         let membership = self.raft().membership();
-        let (id, member) = membership.of_node(to).ok_or(ChangeError::Unknown(to))?;
+        let (id, member) = membership.member_of(to).ok_or(ChangeError::Unknown(to))?;
         if !member.role.is_incoming() {
             return Err(ChangeError::NotVoter(id).into());
         }
@@ -406,21 +410,21 @@ impl Changes<'_> {
     }
 
     /// Whether there is neither a joint change to complete nor a learner to promote.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(crate) fn is_membership_settled(&self) -> bool {
         let membership = self.raft().membership();
         !membership.is_joint()
             && !membership
                 .members
                 .values()
-                .any(|member| member.role == WANTS_VOTE)
+                .any(|member| member.role == PROMOTABLE_LEARNER)
     }
 
     /// Returns the next step of a joint membership change, or else promotes a learner that has
     /// caught up.
     #[inline]
-    pub(crate) fn next_step(&self) -> Option<Change> {
+    pub(crate) fn next_membership_change(&self) -> Option<Change> {
         let membership = self.raft().membership();
-        if self.is_idle() || self.may_change().is_err() {
+        if self.is_membership_settled() || self.check_can_change_membership().is_err() {
             return None;
         }
 
@@ -430,7 +434,7 @@ impl Changes<'_> {
             return if guard!("leader-settles-own-removal", is_leaving) {
                 self.successor().map(Change::Transfer)
             } else {
-                self.membership(&next).ok()
+                self.propose_membership(&next).ok()
             };
         }
 
@@ -439,21 +443,21 @@ impl Changes<'_> {
         let (caught_up, _) = membership
             .members
             .iter()
-            .filter(|(_, member)| member.role == WANTS_VOTE)
+            .filter(|(_, member)| member.role == PROMOTABLE_LEARNER)
             .find(|(id, _)| followers.has_caught_up(self.now, **id, last))?;
 
-        let next = membership.promoting(*caught_up).ok()?;
-        self.membership(&next).ok()
+        let next = membership.with_promoted(*caught_up).ok()?;
+        self.propose_membership(&next).ok()
     }
 
     /// Proposes `next`, provided that we've recently heard from a quorum of its voters.
-    pub(crate) fn membership(&self, next: &Membership) -> Result<Change, CommandError> {
+    pub(crate) fn propose_membership(&self, next: &Membership) -> Result<Change, CommandError> {
         let max_silence = self.config.timing.election_min();
         let now = self.now;
         let leader = self.require_leader()?;
         let responsive: BTreeSet<MemberId> = leader
             .followers()
-            .acknowledging(now, max_silence)
+            .recently_heard(now, max_silence)
             .chain([self.config.me])
             .collect();
 
@@ -482,18 +486,18 @@ impl Changes<'_> {
     ///
     /// Only one change may be in flight. The leader must also have committed an entry in its own
     /// term, or it can't know which changes its predecessors committed.
-    pub(crate) fn may_change(&self) -> Result<(), CommandError> {
+    pub(crate) fn check_can_change_membership(&self) -> Result<(), CommandError> {
         self.require_leader()?;
 
         let is_change_in_flight =
             self.raft().is_membership_uncommitted() && !mutated!(TwoChangesAtOnce);
         let has_committed_own_entry =
-            self.raft().commit_is_current() || mutated!(ChangeBeforeOwnEntry);
+            self.raft().has_committed_in_term() || mutated!(ChangeBeforeOwnEntry);
         if guard!("change-during-transfer", self.raft().is_transferring())
-            || !self.replica.is_term_safe()
+            || !self.replica.is_term_persisted()
             || guard!("change-before-own-entry", !has_committed_own_entry)
             // The entry would advance log time and fire timers with the old timeline's tokens.
-            || guard!("change-before-own-timeline", !self.is_founded())
+            || guard!("change-before-own-timeline", !self.has_initial_settings())
         {
             return Err(CommandError::NotNow);
         }
@@ -505,23 +509,23 @@ impl Changes<'_> {
     }
 }
 
-impl Changes<'_> {
+impl ChangePlanner<'_> {
     /// Proposes a new cluster's initial settings, which precede any other proposal.
     ///
     /// Returns `None` if the cluster already has settings or they can't be proposed yet. A cluster
     /// that starts from another cluster's state keeps that state's service version.
     #[inline]
-    pub(crate) fn founding_settings(&self, time: &Timekeeper) -> Option<Change> {
-        if self.is_founded() {
+    pub(crate) fn propose_initial_settings(&self, time: &Timekeeper) -> Option<Change> {
+        if self.has_initial_settings() {
             return None;
         }
 
         let leader = self
             .leader
-            .filter(|leader| self.may_propose_settings(leader))?;
+            .filter(|leader| self.can_propose_settings(leader))?;
         let current = self.raft().settings();
         let mut next = if current.service_version() == 0 {
-            self.first_settings()
+            self.configured_settings()
         } else {
             current.clone()
         };
@@ -551,7 +555,7 @@ impl Changes<'_> {
     /// Upgrades the cluster to this build's service version and data format, and lifts any hold.
     ///
     /// The caller must have checked that the members support both.
-    pub(crate) fn upgrade(&self) -> Result<Change, CommandError> {
+    pub(crate) fn propose_upgrade(&self) -> Result<Change, CommandError> {
         let current = self.raft().settings();
         let versions = &self.config.service;
         // If we're incompatible with the current settings, we're about to stop.
@@ -568,7 +572,7 @@ impl Changes<'_> {
         };
 
         let version_since = self.raft().log().last() + 1;
-        self.settings(&Settings {
+        self.propose_settings(&Settings {
             service,
             version_since,
             is_upgrade_held: false,
@@ -578,7 +582,7 @@ impl Changes<'_> {
 
     pub(crate) fn hold_upgrade(&self) -> Result<Change, CommandError> {
         self.require_leader()?;
-        self.settings(&Settings {
+        self.propose_settings(&Settings {
             is_upgrade_held: true,
             ..self.raft().settings().clone()
         })
@@ -591,40 +595,40 @@ impl Changes<'_> {
     pub(crate) fn release_upgrade(&self, without: &[NodeId]) -> Result<Change, CommandError> {
         let leader = self.require_leader()?;
         let membership = self.raft().membership();
-        if let Some(unknown) = without.iter().find(|node| !membership.expects(**node)) {
+        if let Some(unknown) = without.iter().find(|node| !membership.is_expected(**node)) {
             return Err(ChangeError::Unknown(*unknown).into());
         }
 
-        let agrees = self.execution.agrees_to_upgrade();
-        let pending = leader.upgrade(self.now, agrees, self.raft());
+        let agrees = self.execution.can_upgrade();
+        let pending = leader.pending_upgrade(self.now, agrees, self.raft());
         let Some(upgrade) = pending.filter(|_| !without.is_empty()) else {
-            return self.settings(&Settings {
+            return self.propose_settings(&Settings {
                 is_upgrade_held: false,
                 ..self.raft().settings().clone()
             });
         };
 
-        let released = upgrade.clone().released(without);
+        let released = upgrade.clone().with_hold_released(without);
         if !released.is_ready() {
             return Err(CommandError::CannotRelease(released.to_string()));
         }
-        if let Some(node) = without.iter().find(|node| !upgrade.waits_for(**node)) {
+        if let Some(node) = without.iter().find(|node| !upgrade.is_waiting_for(**node)) {
             let why = format!(
                 "{node} is responding and runs the new build; repeat the command without it"
             );
             return Err(CommandError::CannotRelease(why));
         }
-        if !membership.is_quorum(|id| !upgrade.waits_for(id.node())) {
+        if !membership.is_quorum(|id| !upgrade.is_waiting_for(id.node())) {
             let why = format!("no majority runs a build with {}", upgrade.target());
             return Err(CommandError::CannotRelease(why));
         }
 
-        self.upgrade()
+        self.propose_upgrade()
     }
 
-    pub(crate) fn set(&self, name: &str, value: u64) -> Result<Change, CommandError> {
+    pub(crate) fn change_setting(&self, name: &str, value: u64) -> Result<Change, CommandError> {
         self.require_leader()?;
-        self.settings(&self.raft().settings().with(name, value)?)
+        self.propose_settings(&self.raft().settings().with_value(name, value)?)
     }
 
     pub(crate) fn set_quota(&self, bytes: Option<u64>) -> Result<Change, CommandError> {
@@ -638,7 +642,7 @@ impl Changes<'_> {
         self.require_leader()?;
         let mut next = self.raft().settings().clone();
         next.quota.explicit = bytes;
-        self.settings(&next)
+        self.propose_settings(&next)
     }
 
     /// Updates the default quota to match the voters' disk sizes.
@@ -654,8 +658,8 @@ impl Changes<'_> {
 
         let current = self.raft().settings();
         let disk_sizes = self.raft().membership().incoming().map(disk_size);
-        match current.quota.derive(disk_sizes) {
-            Some(quota) => self.settings(&Settings {
+        match current.quota.derive_default(disk_sizes) {
+            Some(quota) => self.propose_settings(&Settings {
                 quota,
                 ..current.clone()
             }),
@@ -668,22 +672,26 @@ impl Changes<'_> {
     ///
     /// Nodes reject the key as soon as the revocation is in their log, so the leader appends no
     /// more requests that use it. Its sessions end when the entry is executed.
-    fn revoke(&self, key: u32, undo: bool) -> Result<Change, CommandError> {
+    fn revoke_key(&self, key: u32, undo: bool) -> Result<Change, CommandError> {
         self.require_leader()?;
-        self.settings(&self.raft().settings().revoking(key, undo)?)
+        self.propose_settings(&self.raft().settings().with_revocation(key, undo)?)
     }
 
     /// Makes all nodes skip the operation at `position` in entry `index`, on which the service
     /// panics.
-    pub(crate) fn skip(&self, index: LogIndex, position: u8) -> Result<Change, CommandError> {
+    pub(crate) fn skip_operation(
+        &self,
+        index: LogIndex,
+        position: u8,
+    ) -> Result<Change, CommandError> {
         let leader = self.require_leader()?;
         let halt = self
             .execution
             .halt()
             .filter(|halt| (halt.index, halt.position) == (index, position));
         let required_skip = halt.map(|halt| halt.skip(self.config.has_partitions));
-        let existing_skip = self.raft().settings().skip(index);
-        if existing_skip.covers(required_skip.unwrap_or(Skip::least(position))) {
+        let existing_skip = self.raft().settings().skip_at(index);
+        if existing_skip.contains(required_skip.unwrap_or(Skip::smallest_at(position))) {
             return Ok(Change::None);
         }
 
@@ -697,7 +705,7 @@ impl Changes<'_> {
 
         let is_in_wal = log.is_only_in_wal(index);
         let is_halted_at_index =
-            self.execution.halted() == Some(index) && (record.is_some() || is_in_wal);
+            self.execution.halted_at() == Some(index) && (record.is_some() || is_in_wal);
         if !is_halted_at_index && record.is_none() && is_in_wal {
             return Err(CommandError::NotNow);
         }
@@ -714,8 +722,8 @@ impl Changes<'_> {
         self.check_no_follower_executed(leader, index)?;
 
         let skip = required_skip.unwrap_or(Skip::FIRST);
-        match self.raft().settings().skipping(index, skip) {
-            Some(next) => self.settings(&next),
+        match self.raft().settings().with_skip(index, skip) {
+            Some(next) => self.propose_settings(&next),
             None => Err(cannot_skip(index, "too many entries are already skipped")),
         }
     }
@@ -739,7 +747,7 @@ impl Changes<'_> {
             return Err(cannot_skip(index, why));
         }
 
-        let halted = self.execution.halted();
+        let halted = self.execution.halted_at();
         if halted.is_none_or(|halted_at| halted_at > index) {
             let why = "the service has not panicked on it, or before it";
             return Err(cannot_skip(index, why));
@@ -783,8 +791,8 @@ impl Changes<'_> {
     /// durable node always can, if necessary by restarting.
     fn can_restore_before(&self, index: LogIndex) -> bool {
         let first_index = self.raft().log().first();
-        let halted_at = self.execution.halted().unwrap_or(index);
-        let mut snapshots = self.execution.trusted(self.snapshots.kept());
+        let halted_at = self.execution.halted_at().unwrap_or(index);
+        let mut snapshots = self.execution.trusted_snapshots(self.snapshots.fetchable());
 
         self.config.durable
             || first_index == 1
@@ -793,20 +801,20 @@ impl Changes<'_> {
     }
 
     /// Proposes `next`, unless the log already contains these settings.
-    pub(crate) fn settings(&self, next: &Settings) -> Result<Change, CommandError> {
+    pub(crate) fn propose_settings(&self, next: &Settings) -> Result<Change, CommandError> {
         if next == self.raft().settings() {
             return Ok(Change::None);
         }
 
         let leader = self
             .leader
-            .filter(|leader| self.is_founded() && self.may_propose_settings(leader))
+            .filter(|leader| self.has_initial_settings() && self.can_propose_settings(leader))
             .ok_or(CommandError::NotNow)?;
         Ok(Change::Propose(self.settings_entry(next, leader)))
     }
 
     /// Whether the leader can propose settings now. Only one settings entry may be uncommitted.
-    fn may_propose_settings(&self, leader: &Leader) -> bool {
+    fn can_propose_settings(&self, leader: &Leader) -> bool {
         let raft = self.raft();
         let has_uncommitted_settings = raft.log().settings_since() > raft.commit();
 
@@ -817,7 +825,7 @@ impl Changes<'_> {
 
     /// Whether the log contains this cluster's own settings, which must precede any other change.
     #[inline]
-    fn is_founded(&self) -> bool {
+    fn has_initial_settings(&self) -> bool {
         self.peers.has_own_settings(self.raft())
     }
 
@@ -830,7 +838,7 @@ impl Changes<'_> {
     }
 
     /// Builds the settings of a brand-new cluster from this node's configuration.
-    fn first_settings(&self) -> Settings {
+    fn configured_settings(&self) -> Settings {
         let limits = &self.config.limits;
         let build = self.config.service.own();
         let service = Arc::new(build.with_format(crate::Format::OLDEST));
@@ -861,7 +869,7 @@ fn refusal_reason(error: &CommandError) -> RefusalReason {
         | CommandError::CannotRelease(_)
         | CommandError::Damaged(_) => RefusalReason::Conflict,
         CommandError::Outdated(_) => RefusalReason::Outdated,
-        CommandError::Invalid(invalid) => invalid.reason(),
+        CommandError::Invalid(invalid) => invalid.refusal_reason(),
         CommandError::Refused { reason, .. } => *reason,
         CommandError::Setting(_) => RefusalReason::InvalidCommand,
         CommandError::Unreplicated => RefusalReason::Unsupported,
@@ -888,7 +896,11 @@ mod tests {
     use crate::id::{ClusterId, Incarnation};
     use crate::node::fixture::*;
 
-    fn changes<'a>(parts: &'a Parts, leader: Option<&'a Leader>, now: Instant) -> Changes<'a> {
+    fn changes<'a>(
+        parts: &'a Parts,
+        leader: Option<&'a Leader>,
+        now: Instant,
+    ) -> ChangePlanner<'a> {
         let Parts {
             config,
             replica,
@@ -897,7 +909,7 @@ mod tests {
             snapshots,
             ..
         } = parts;
-        Changes {
+        ChangePlanner {
             now,
             config,
             replica,
@@ -932,7 +944,7 @@ mod tests {
     fn a_change_waits_for_an_entry_of_this_term_and_for_the_change_before() {
         let (mut parts, mut leader) = Parts::elected(|_| {});
         assert_eq!(
-            changes(&parts, Some(&leader), START).may_change(),
+            changes(&parts, Some(&leader), START).check_can_change_membership(),
             Err(CommandError::NotNow)
         );
         parts.acknowledge(START, &mut leader, 2);
@@ -948,13 +960,13 @@ mod tests {
 
         parts.extend(vec![entry]);
         assert_eq!(
-            changes(&parts, Some(&leader), START).may_change(),
+            changes(&parts, Some(&leader), START).check_can_change_membership(),
             Err(ChangeError::InProgress.into())
         );
     }
 
     #[test]
-    fn a_member_is_removed_only_if_a_quorum_of_the_others_was_heard_lately() {
+    fn a_member_is_removed_only_if_a_quorum_of_the_others_was_heard_recently() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.acknowledge(at(101), &mut leader, 2);
         let changes = changes(&parts, Some(&leader), at(101));
@@ -975,7 +987,7 @@ mod tests {
             changes
                 .admit(&Applicant {
                     boot_id: 77,
-                    after: Incarnation(after),
+                    last_incarnation: Incarnation(after),
                     join,
                     ..applicant
                 })
@@ -1031,7 +1043,7 @@ mod tests {
         let mut copies = Vec::new();
         for command in opposites.iter().flat_map(|pair| pair.iter().chain(pair)) {
             let seen = current_state(&parts);
-            let decided = changes(&parts, Some(&leader), START).command(command, seen);
+            let decided = changes(&parts, Some(&leader), START).plan_command(command, seen);
             let Ok(Change::Propose(entry)) = decided else {
                 panic!("{command:?}: {decided:?}")
             };
@@ -1040,14 +1052,14 @@ mod tests {
 
             let changes = changes(&parts, Some(&leader), START);
             assert!(matches!(
-                changes.command(command, seen),
+                changes.plan_command(command, seen),
                 Ok(Change::None | Change::Admitted(_))
             ));
             // A retry sent after seeing the result can also be delayed.
             copies.extend([(command, seen), (command, current_state(&parts))]);
             for (copy, seen) in &copies {
                 assert!(
-                    !matches!(changes.command(copy, *seen), Ok(Change::Propose(_))),
+                    !matches!(changes.plan_command(copy, *seen), Ok(Change::Propose(_))),
                     "{copy:?} after {command:?}"
                 );
             }
@@ -1063,7 +1075,7 @@ mod tests {
             AdminCommand::Remove(4),
         ] {
             let decided =
-                changes(&parts, Some(&leader), START).command(&command, current_state(&parts));
+                changes(&parts, Some(&leader), START).plan_command(&command, current_state(&parts));
             let Ok(Change::Propose(entry)) = decided else {
                 panic!("{command:?}: {decided:?}")
             };
@@ -1075,7 +1087,7 @@ mod tests {
         let admit = |after| {
             changes.admit(&Applicant {
                 boot_id: 77,
-                after: Incarnation(after),
+                last_incarnation: Incarnation(after),
                 ..announced()
             })
         };
@@ -1092,7 +1104,7 @@ mod tests {
         let changes = changes(&parts, None, START);
         let now = current_state(&parts);
         assert!(matches!(
-            changes.command(&AdminCommand::Recover(1), now),
+            changes.plan_command(&AdminCommand::Recover(1), now),
             Ok(Change::Recover(_))
         ));
 
@@ -1106,7 +1118,7 @@ mod tests {
             Precondition::new(now.cluster(), now.term(), now.config_index() + 1),
         ] {
             assert!(matches!(
-                changes.command(&AdminCommand::Recover(1), seen),
+                changes.plan_command(&AdminCommand::Recover(1), seen),
                 Err(CommandError::Outdated(_))
             ));
         }
@@ -1125,8 +1137,8 @@ mod tests {
     fn a_leaving_leader_transfers_leadership_instead_of_completing_its_removal() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         // A real leader would have inherited this entry from its predecessor.
-        let joint =
-            changes(&parts, Some(&leader), START).membership(&group().without(NodeId(1)).unwrap());
+        let joint = changes(&parts, Some(&leader), START)
+            .propose_membership(&group().without(NodeId(1)).unwrap());
         let Ok(Change::Propose(entry)) = joint else {
             panic!("{joint:?}")
         };
@@ -1134,15 +1146,18 @@ mod tests {
         parts.acknowledge(START, &mut leader, 2);
         parts.acknowledge(START, &mut leader, 3);
 
-        let step = changes(&parts, Some(&leader), START).next_step();
+        let step = changes(&parts, Some(&leader), START).next_membership_change();
         assert!(matches!(step, Some(Change::Transfer(_))), "{step:?}");
     }
 
     #[test]
     fn an_entry_is_skipped_only_after_a_panic_and_if_no_member_may_have_executed_it() {
         let (mut parts, mut leader) = Parts::elected(|_| {});
-        let may_skip =
-            |parts: &Parts, leader: &Leader| changes(parts, Some(leader), START).skip(2, 0).is_ok();
+        let may_skip = |parts: &Parts, leader: &Leader| {
+            changes(parts, Some(leader), START)
+                .skip_operation(2, 0)
+                .is_ok()
+        };
         parts.log_request(1, 2);
         parts.acknowledge(START, &mut leader, 2);
         parts.execution.handle_halted(

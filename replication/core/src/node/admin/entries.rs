@@ -25,7 +25,7 @@ pub(crate) struct EntrySource<'a> {
 
 impl EntrySource<'_> {
     /// Answers an archiver's query, or refuses it if this node is still catching up.
-    pub(crate) fn report(&self, query: Entries) -> Result<EntriesReport, AdminReply> {
+    pub(crate) fn answer_query(&self, query: Entries) -> Result<EntriesReport, AdminReply> {
         if self.config.mode == Mode::Unreplicated {
             return Err(AdminReply::refused(
                 RefusalReason::Unsupported,
@@ -57,19 +57,19 @@ impl EntrySource<'_> {
         };
         let last = query.last.map_or(end, |requested| requested.min(end));
         let status = if query.last.is_none() {
-            Some(self.status(query.first, end))
+            Some(self.log_status(query.first, end))
         } else {
             None
         };
 
         Ok(EntriesReport {
             cluster: self.cluster.0,
-            piece: self.piece(query, last),
+            piece: self.read_piece(query, last),
             status,
         })
     }
 
-    fn status(&self, first: LogIndex, executed: LogIndex) -> LogStatus {
+    fn log_status(&self, first: LogIndex, executed: LogIndex) -> LogStatus {
         let log = self.raft.log();
         let settings = self.raft.committed_settings();
         let divergence = self.execution.divergence();
@@ -96,7 +96,7 @@ impl EntrySource<'_> {
 
     /// Encodes the records from `query.first` to `last`, and returns up to [`CHUNK_LEN`] bytes of
     /// the result, starting at `query.offset`.
-    fn piece(&self, query: Entries, last: LogIndex) -> Bytes {
+    fn read_piece(&self, query: Entries, last: LogIndex) -> Bytes {
         let log = self.raft.log();
         // WAL reads for this node and its followers take priority.
         let is_wal_idle = !log.has_pending_reads();

@@ -34,7 +34,7 @@ pub(crate) struct Report<'a> {
     pub(crate) load: &'a Load,
     pub(crate) out: &'a Outbox,
     /// Index of the latest snapshot, or 0 if there is none.
-    pub(crate) snapshot: LogIndex,
+    pub(crate) snapshot_index: LogIndex,
     pub(crate) missing_space: Option<DiskShortage>,
     pub(crate) repair: Option<&'a Repair>,
 }
@@ -61,13 +61,13 @@ impl Report<'_> {
             settings.quota
         };
         let restart_index = if self.config.durable {
-            self.snapshot
+            self.snapshot_index
         } else {
             self.execution.applied()
         };
         let upgrade = self
             .leader
-            .and_then(|leader| leader.upgrade(now, self.execution.agrees_to_upgrade(), raft));
+            .and_then(|leader| leader.pending_upgrade(now, self.execution.can_upgrade(), raft));
         let peers = self
             .peers
             .members()
@@ -114,12 +114,12 @@ impl Report<'_> {
                 used: self.intake.quota().used(),
                 is_explicit: quota.explicit.is_some(),
             }),
-            halted: self.execution.halted(),
+            halted: self.execution.halted_at(),
             halted_position: self.execution.halt().map_or(0, |halt| halt.position.into()),
             diverged_at: divergence.diverged_at(),
             missing_space: self.missing_space.clone(),
             is_repair_held: divergence.is_repair_held(),
-            is_compared: divergence.is_compared(),
+            is_compared: divergence.has_confirmed_hash(),
             disputed_at: divergence.disputed_at(),
             confirmed: divergence.confirmed(),
             difference: divergence.difference().cloned(),
@@ -134,12 +134,12 @@ impl Report<'_> {
             term: raft.term(),
             leader: raft.leader().map_or(0, |leader| u32::from(leader.node().0)),
             first: log.first(),
-            last: self.repair.map_or(log.last(), Repair::last),
+            last: self.repair.map_or(log.last(), Repair::last_restored_index),
             commit: raft.commit(),
             applied: self.execution.applied(),
             unordered: self.bodies.unordered().len() as u64,
-            pending: self.leader.map_or(0, Leader::pending) as u64,
-            missing: self.bodies.missing() as u64,
+            pending: self.leader.map_or(0, Leader::pending_requests) as u64,
+            missing: self.bodies.missing_count() as u64,
             peers: peers.collect(),
             counters: self.counters(),
             histograms: Vec::new(),
@@ -236,7 +236,7 @@ impl Report<'_> {
 
     /// See [`StatusReport::is_serving`].
     fn is_serving(&self, now: Instant) -> bool {
-        if self.load.stalled_for(now) >= STALL_MAX || self.execution.halted().is_some() {
+        if self.load.stalled_for(now) >= STALL_MAX || self.execution.halted_at().is_some() {
             return false;
         }
         if self.config.mode == Mode::Unreplicated {
@@ -247,12 +247,12 @@ impl Report<'_> {
             self.not_ready(),
             None | Some(NotReady::NoVote | NotReady::Leaving)
         );
-        is_healthy && self.raft.commit_is_current() && self.execution.up_to_date_at().is_some()
+        is_healthy && self.raft.has_committed_in_term() && self.execution.up_to_date_at().is_some()
     }
 
     /// Whether we're out of contact with any member. Only a leader notices members that go silent.
-    pub(crate) fn misses_a_member(&self, now: Instant) -> bool {
-        let is_silent = Leader::silence(self.leader, now);
+    pub(crate) fn has_unreachable_member(&self, now: Instant) -> bool {
+        let is_silent = Leader::silence_predicate(self.leader, now);
         let is_unreachable = |member| {
             self.raft.leader().is_none()
                 || self.peers.boot_id(member).is_none()
@@ -262,18 +262,18 @@ impl Report<'_> {
     }
 
     pub(crate) fn not_ready(&self) -> Option<NotReady> {
-        let in_membership = |membership| NotReady::in_membership(membership, self.config.me);
+        let in_membership = |membership| NotReady::from_membership(membership, self.config.me);
         if self.config.mode == Mode::Unreplicated {
             None
         } else if self.peers.stale_store().is_some() {
             Some(NotReady::StaleStore)
         } else if let Some(repair) = self.repair {
-            Some(NotReady::Damaged(repair.position()))
+            Some(NotReady::Damaged(repair.needed_index()))
         } else if self.execution.divergence().is_repair_held() {
             Some(NotReady::RepairHeld)
         } else if self.execution.divergence().diverged_at().is_some() {
             Some(NotReady::Diverged)
-        } else if let Some(index) = self.execution.halted() {
+        } else if let Some(index) = self.execution.halted_at() {
             Some(NotReady::Halted(index))
         } else if self.raft.leader().is_none() {
             Some(NotReady::NoLeader)
@@ -289,7 +289,9 @@ impl Report<'_> {
         } else {
             self.raft.leader()
         };
-        let membership = self.peers.located(self.raft.committed_membership());
+        let membership = self
+            .peers
+            .with_verified_addresses(self.raft.committed_membership());
 
         MembersReport {
             group: self.config.group,

@@ -1,6 +1,6 @@
 use bytes::Bytes;
 
-use super::elections::hand_over;
+use super::elections::transfer_leadership;
 use crate::admin::Entries;
 use crate::applier::Work;
 use crate::consensus::Consensus;
@@ -8,7 +8,7 @@ use crate::id::{LogIndex, MemberId};
 use crate::log::LogRecord;
 use crate::log::entry::{Entry, EntryKind};
 use crate::message::AppendEntry;
-use crate::node::admin::changes::{Change, Changes};
+use crate::node::admin::changes::{Change, ChangePlanner};
 use crate::node::context::context;
 use crate::node::output::CommandError;
 use crate::node::parts::Parts;
@@ -23,15 +23,15 @@ pub(crate) fn apply_change(
         Change::Admitted(member) => return Ok(Some(member)),
         Change::Propose(entry) => propose_change(parts, entry)?,
         Change::Transfer(to) => {
-            hand_over(parts, Some(to));
+            transfer_leadership(parts, Some(to));
             parts.leave_fast_path();
         }
         Change::StepDown(successor) => {
-            hand_over(parts, successor);
+            transfer_leadership(parts, successor);
             parts.leave_fast_path();
             return Err(CommandError::NotNow);
         }
-        Change::Recover(record) => continue_alone(parts, record),
+        Change::Recover(record) => recover_as_sole_member(parts, record),
         Change::AcceptTime => {
             parts.time.accept_time(parts.now);
             parts.leave_fast_path();
@@ -74,7 +74,7 @@ fn propose_change(parts: &mut Parts, entry: AppendEntry) -> Result<(), CommandEr
 /// Applies a change on a best-effort basis. Callers retry on the next tick.
 pub(super) fn try_change(
     parts: &mut Parts,
-    decide: impl FnOnce(Changes<'_>) -> Result<Change, CommandError>,
+    decide: impl FnOnce(ChangePlanner<'_>) -> Result<Change, CommandError>,
 ) {
     _ = decide(parts.changes()).and_then(|change| apply_change(parts, change));
 }
@@ -102,11 +102,11 @@ pub(super) fn propose_empty_entry(parts: &mut Parts) -> bool {
 
 /// Proposes the leader's own entries: initial settings, the next step of a membership change, and
 /// tick entries.
-pub(super) fn propose_own_changes(parts: &mut Parts) {
-    if let Some(change) = parts.changes().founding_settings(&parts.time) {
+pub(super) fn propose_leader_entries(parts: &mut Parts) {
+    if let Some(change) = parts.changes().propose_initial_settings(&parts.time) {
         _ = apply_change(parts, change);
     }
-    if let Some(change) = parts.changes().next_step() {
+    if let Some(change) = parts.changes().next_membership_change() {
         _ = apply_change(parts, change);
     }
 
@@ -120,7 +120,7 @@ pub(super) fn propose_own_changes(parts: &mut Parts) {
     let Some(leader) = &mut parts.leader else {
         return;
     };
-    let Some(entry) = parts.time.next_entry(
+    let Some(entry) = parts.time.next_tick_entry(
         parts.now,
         leader,
         &parts.replica,
@@ -146,7 +146,7 @@ pub(super) fn check_time_of_day(parts: &mut Parts) {
         .time
         .check_time_of_day(leader, applied, context!(parts))
     {
-        try_change(parts, |changes| changes.settings(&next));
+        try_change(parts, |changes| changes.propose_settings(&next));
     }
 }
 
@@ -154,13 +154,13 @@ pub(super) fn check_time_of_day(parts: &mut Parts) {
 /// dispatched entries.
 pub(crate) fn request_snapshot(parts: &mut Parts, min_index: LogIndex) -> bool {
     let index = parts.execution.dispatched().min(min_index);
-    let is_new = parts.snapshots.want(index);
+    let is_new = parts.snapshots.request_snapshot(index);
     parts.leave_fast_path();
     is_new
 }
 
 pub(crate) fn read_entries(parts: &mut Parts, query: Entries) -> Bytes {
-    let report = match parts.entry_source().report(query) {
+    let report = match parts.entry_source().answer_query(query) {
         Ok(report) => report,
         Err(refusal) => return refusal.encode(),
     };
@@ -172,7 +172,7 @@ pub(crate) fn read_entries(parts: &mut Parts, query: Entries) -> Bytes {
 }
 
 /// Starts a new single-member cluster from the current state, after the majority was lost.
-fn continue_alone(parts: &mut Parts, membership: LogRecord) {
+fn recover_as_sole_member(parts: &mut Parts, membership: LogRecord) {
     let raft = parts.raft();
     tracing::warn!(
         node = %parts.config.me.node(),
@@ -182,11 +182,11 @@ fn continue_alone(parts: &mut Parts, membership: LogRecord) {
          are lost"
     );
 
-    parts.replica.append_alone(membership);
+    parts.replica.append_recovery_membership(membership);
     parts.out.counters_mut().recoveries += 1;
     parts
         .peers
-        .continue_alone(&mut parts.replica, &mut parts.out);
+        .start_recovered_cluster(&mut parts.replica, &mut parts.out);
 
     // These requests were sent to the old cluster, and the new one may reassign their session ids.
     parts.bodies.discard_all(parts.now, &mut parts.out);
@@ -195,10 +195,12 @@ fn continue_alone(parts: &mut Parts, membership: LogRecord) {
 
     if parts.execution.accept_state(&mut parts.out) {
         // Replaying the log wouldn't reproduce this state.
-        parts.snapshots.want(parts.replica.raft().log().last());
+        parts
+            .snapshots
+            .request_snapshot(parts.replica.raft().log().last());
     }
 
-    parts.advance();
+    parts.process_raft_output();
     parts.step(Consensus::campaign);
     parts.leave_fast_path();
 }

@@ -27,12 +27,12 @@ pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
     let overtakes_writes = parts
         .leader
         .as_ref()
-        .is_some_and(|leader| leader.pending() > 0);
+        .is_some_and(|leader| leader.pending_requests() > 0);
     let backlog = parts.execution.backlog_mut();
     let mark = backlog.mark(
         parts.now,
         &request.head,
-        request.arrival.queued,
+        request.arrival.queued_at,
         overtakes_writes,
     );
     if mark != Mark::NONE {
@@ -45,7 +45,7 @@ pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
 
 /// On a follower, confirms the latest round and requests a read index.
 #[inline]
-pub(super) fn follow(parts: &mut Parts) {
+pub(super) fn advance_as_follower(parts: &mut Parts) {
     if parts.reads.has_work_for_leader() {
         parts
             .reads
@@ -66,7 +66,7 @@ pub(super) fn query_as_leader(parts: &mut Parts) {
 
 /// On the leader, proposes any entry that reads need, releases read indexes and starts a round.
 #[inline]
-pub(super) fn lead(parts: &mut Parts) {
+pub(super) fn advance_as_leader(parts: &mut Parts) {
     let is_entry_due = parts
         .leader
         .as_ref()
@@ -80,7 +80,7 @@ pub(super) fn lead(parts: &mut Parts) {
     if has_proposed {
         leader
             .read_indexes_mut()
-            .entry_proposed(cx.raft.log().last());
+            .record_proposed_entry(cx.raft.log().last());
         cx.counters().entries_proposed_for_reads += 1;
     }
 

@@ -12,7 +12,7 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     let raft = parts.replica.raft();
     if let Some(leader) = &mut parts.leader {
         leader.replicator_mut().record_exit(member);
-        leader.inherit_from(member, raft.log(), parts.out.cluster());
+        leader.inherit_replies_from(member, raft.log(), parts.out.cluster());
         parts.time.on_node_failure(raft.log().last());
     } else if raft.leader() == Some(member) {
         suspect_leader(parts, SuspicionReason::ConnectionEnded);
@@ -21,20 +21,21 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
 
 /// Schedules a campaign and reconsiders the pre-votes rejected while the leader was trusted.
 pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
-    let rejected = parts
-        .election
-        .suspect(parts.now, reason, &mut parts.replica, &mut parts.out);
+    let rejected =
+        parts
+            .election
+            .suspect_leader(parts.now, reason, &mut parts.replica, &mut parts.out);
     for (from, term, vote) in rejected {
         handle_vote(parts, from, term, &vote);
     }
-    campaign_in_turn(parts);
+    campaign_if_due(parts);
 }
 
 /// Passes a vote request to Raft, after deciding whether the candidate or this node has precedence.
 pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &Vote) {
     let rivalry = parts
         .election
-        .rivalry(parts.now, from, term, vote, parts.raft());
+        .resolve_rivalry(parts.now, from, term, vote, parts.raft());
     match rivalry {
         Rivalry::Answer => {}
         Rivalry::Yield => parts.step(Consensus::abandon_pre_vote),
@@ -51,7 +52,7 @@ pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &
 }
 
 /// Campaigns if it is this node's turn, and retransmits vote requests.
-pub(super) fn campaign_in_turn(parts: &mut Parts) {
+pub(super) fn campaign_if_due(parts: &mut Parts) {
     let is_our_turn = parts
         .election
         .poll_campaign(parts.now, parts.replica.raft());
@@ -60,12 +61,12 @@ pub(super) fn campaign_in_turn(parts: &mut Parts) {
     }
     parts
         .election
-        .retransmit_requests(parts.now, &parts.replica, &mut parts.out);
+        .retransmit_vote_requests(parts.now, &parts.replica, &mut parts.out);
 }
 
 /// Starts a leadership transfer, which Raft completes once `successor` has caught up.
-pub(super) fn hand_over(parts: &mut Parts, successor: Option<MemberId>) {
+pub(super) fn transfer_leadership(parts: &mut Parts, successor: Option<MemberId>) {
     if let Some(to) = successor {
-        parts.step(|raft| raft.transfer(to));
+        parts.step(|raft| raft.transfer_leadership(to));
     }
 }

@@ -1,7 +1,7 @@
 use bytes::Bytes;
 use r2p2::server::Via;
 
-use super::replication::{self, RequestSource, accepts_leader, retry_pending_appends};
+use super::replication::{self, RequestSource, retry_pending_appends, try_follow_leader};
 use super::{commands, direct_reads, elections, snapshot_store};
 use crate::id::{MemberId, Term};
 use crate::log::entry::RequestHead;
@@ -15,7 +15,7 @@ use crate::node::roles::election::SuspicionReason;
 pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
     // This may be the first message from a restarted peer. The restart must be persisted even if we
     // ignore the message.
-    parts.has_work |= !parts.replica.are_starts_safe();
+    parts.has_work |= !parts.replica.are_starts_persisted();
 
     match message {
         Message::Append(append) => replication::handle_append(parts, from, term, append),
@@ -60,11 +60,11 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
         ),
         (Message::Vote(vote), _) => elections::handle_vote(parts, from, term, &vote),
         (Message::VoteReply(reply), _) => {
-            if parts.election.accepts_vote(&reply, cx.out) {
+            if parts.election.should_accept_vote(&reply, cx.out) {
                 parts.step(|raft| raft.step_vote_reply(from, term, &reply));
             }
         }
-        (Message::TimeoutNow, _) if cx.raft.obeys_timeout_now(from, term) => {
+        (Message::TimeoutNow, _) if cx.raft.should_obey_timeout_now(from, term) => {
             parts
                 .election
                 .record_suspicion(cx.now, SuspicionReason::Transfer, cx.out);
@@ -80,7 +80,7 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
         }
         (Message::ForwardIds(forward_ids), Some(leader)) => {
             leader.handle_forward_ids(from, &forward_ids, &mut parts.bodies, cx);
-            parts.bodies.fetch(parts.peers.sources(), cx);
+            parts.bodies.send_due_fetches(parts.peers.sources(), cx);
         }
         (Message::Behind(Behind { min }), _) => {
             let needs_snapshot = parts
@@ -89,7 +89,7 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
             if needs_snapshot {
                 parts
                     .transfer
-                    .catch_up(min, parts.peers.sources(), &parts.execution, cx);
+                    .fetch_for_catch_up(min, parts.peers.sources(), &parts.execution, cx);
             }
         }
         (Message::RepairFetch(fetch), _) => handle_repair_fetch(parts, from, term, fetch),
@@ -104,12 +104,12 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
                 snapshot_store::compare_state_hashes(parts);
             }
         }
-        (other, _) => handle_transfer(parts, from, other),
+        (other, _) => handle_snapshot_transfer(parts, from, other),
     }
 }
 
 /// Handles snapshot transfer messages, and counts anything else as unexpected.
-pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Message) {
+pub(super) fn handle_snapshot_transfer(parts: &mut Parts, from: MemberId, message: Message) {
     let execution = &parts.execution;
     let cx = context!(parts);
     match message {
@@ -156,14 +156,17 @@ pub(crate) fn handle_aggregator(parts: &mut Parts, term: Term, message: Message)
 }
 
 fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &Heartbeat) {
-    if !accepts_leader(parts, from, term) {
+    if !try_follow_leader(parts, from, term) {
         return;
     }
 
-    if parts.follower.must_answer(heartbeat, parts.replica.raft()) {
+    if parts
+        .follower
+        .must_answer_heartbeat(heartbeat, parts.replica.raft())
+    {
         parts.step(|raft| raft.step_heartbeat(from, term));
     } else {
-        parts.replica.exempt_leader();
+        parts.replica.reset_election_timer();
     }
 
     let now = parts.now;
@@ -199,7 +202,9 @@ fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
     if has_new_bodies {
         retry_pending_appends(parts);
     }
-    parts.bodies.fetch(parts.peers.sources(), context!(parts));
+    parts
+        .bodies
+        .send_due_fetches(parts.peers.sources(), context!(parts));
 }
 
 /// Handles a client's session update that a follower has forwarded to the leader.
@@ -221,7 +226,7 @@ fn handle_forwarded_update(parts: &mut Parts, piece: Piece) {
 /// Stores a body fetched from another node. The leader also queues its request for ordering.
 fn handle_fetched_body(parts: &mut Parts, head: RequestHead, body: Bytes) {
     let now = parts.now;
-    let is_known = parts.bodies.has(&head.identity, parts.raft().log());
+    let is_known = parts.bodies.contains(&head.identity, parts.raft().log());
     if parts.leader.is_none() {
         // An entry needs this body, so keep it even if the unordered set is full. The number of
         // fetches is bounded.
@@ -239,7 +244,7 @@ fn handle_fetched_body(parts: &mut Parts, head: RequestHead, body: Bytes) {
             .bodies
             .is_old_operation(now, &head, parts.raft().log())
     {
-        replication::admit_request(parts, &mut ClientRequest::at(now, head, body));
+        replication::admit_request(parts, &mut ClientRequest::without_deadline(now, head, body));
         return;
     }
     if guard!(
@@ -249,11 +254,11 @@ fn handle_fetched_body(parts: &mut Parts, head: RequestHead, body: Bytes) {
         return;
     }
 
-    let mut request = ClientRequest::at(now, head, body);
+    let mut request = ClientRequest::without_deadline(now, head, body);
     let queued = parts
         .intake
         .insert(&mut request, &mut parts.bodies, context!(parts));
-    replication::enqueue(parts, queued, RequestSource::Follower);
+    replication::enqueue_request(parts, queued, RequestSource::Follower);
 }
 
 /// Serves log entries to a member that is repairing its storage.

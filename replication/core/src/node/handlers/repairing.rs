@@ -27,7 +27,7 @@ pub(crate) fn handle_message(
         Message::RepairReply(reply) => {
             repair.handle_reply(parts.now, from, reply, &mut parts.replica, &mut parts.out)
         }
-        other => messages::handle_transfer(parts, from, other),
+        other => messages::handle_snapshot_transfer(parts, from, other),
     }
 }
 
@@ -37,29 +37,29 @@ pub(crate) fn handle_snapshot_store(
     event: SnapshotStoreEvent,
 ) {
     match event {
-        SnapshotStoreEvent::WalRead(first, read) if parts.repair_source.awaits(first) => {
+        SnapshotStoreEvent::WalRead(first, read) if parts.repair_source.is_awaiting_read(first) => {
             _ = parts.repair_source.handle_read(read, context!(parts));
         }
         SnapshotStoreEvent::WalRead(first, read) => {
             repair.handle_read(parts.now, first, read, &mut parts.out)
         }
         SnapshotStoreEvent::Sealed {
-            sealed: Sealed::Whole(info),
+            sealed: Sealed::Complete(info),
             meta,
         } => {
             snapshot_store::finish_transfer(parts, info, |parts| {
                 repair.handle_snapshot(parts.now, info, meta.unwrap_or_default())
             });
         }
-        other => snapshot_store::handle(parts, other),
+        other => snapshot_store::handle_event(parts, other),
     }
 }
 
 pub(crate) fn next_timeout(parts: &Parts, repair: &Repair) -> Deadline {
     Deadline::NEVER
-        .or(Some(parts.next_tick), "tick")
-        .or(repair.next_due(), "retry fetching a damaged entry")
-        .or(parts.transfer.next_due(), "retry fetching a snapshot")
+        .or_earlier(Some(parts.next_tick), "tick")
+        .or_earlier(repair.next_due(), "retry fetching a damaged entry")
+        .or_earlier(parts.transfer.next_due(), "retry fetching a snapshot")
 }
 
 pub(crate) fn handle_timeout(parts: &mut Parts) {
@@ -72,7 +72,7 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
             .tick(parts.now, is_silent, &mut parts.replica, &mut parts.out);
         parts.repair_source.tick(parts.now);
         snapshot_store::tick(parts);
-        parts.advance();
+        parts.process_raft_output();
     }
     parts.transfer.advance(&parts.execution, context!(parts));
 }
@@ -86,7 +86,7 @@ pub(crate) fn apply_change(
     parts.leave_fast_path();
     match change {
         Change::Recover(_) => repair.abandon(),
-        _ => Err(CommandError::Damaged(repair.position())),
+        _ => Err(CommandError::Damaged(repair.needed_index())),
     }
 }
 

@@ -8,8 +8,8 @@
 //! | Leader | Acknowledgement: [`handle_ack`] | Dispatches committed entries, as on all nodes |
 //! | All | Entry executed: [`handle_applied`] | Resumes work that was blocked on the window |
 //!
-//! Handlers set `has_work` to schedule [`process_batch`]. A [steady](Parts::steady) node stays on
-//! the fast path unless they call [`Parts::leave_fast_path`].
+//! Handlers set `has_work` to schedule [`process_batch`]. A [steady](Parts::steady_deadline) node
+//! stays on the fast path unless they call [`Parts::leave_fast_path`].
 
 use r2p2::Instant;
 use r2p2::server::Via;
@@ -48,7 +48,7 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
             from,
             rid,
             extensions,
-        } if parts.acknowledges_handshakes() => {
+        } if parts.should_ack_handshakes() => {
             parts.intake.acknowledge(*from, *rid, extensions);
         }
         Incoming::Handshake { .. } => parts.out.counters_mut().handshakes_unacknowledged += 1,
@@ -61,11 +61,13 @@ fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> b
     // A follower answers unicast retransmissions itself if it has already applied the request.
     if via == Via::Unicast
         && let Some(index) =
-            Intake::applied_as_follower(&request.head, parts.raft(), parts.execution.applied())
+            Intake::find_applied_on_follower(&request.head, parts.raft(), parts.execution.applied())
     {
         parts.out.counters_mut().requests_duplicate += 1;
         if parts.now < request.arrival.deadline {
-            let is_read = parts.intake.answer_again(request, index, context!(parts));
+            let is_read = parts
+                .intake
+                .answer_retransmission(request, index, context!(parts));
             if is_read {
                 direct_reads::admit(parts, request);
             }
@@ -87,15 +89,15 @@ pub(super) fn admit_request(parts: &mut Parts, request: &mut ClientRequest) -> b
     if parts.leader.is_none()
         && (queued.is_some() || parts.bodies.unordered().contains(&request.head.identity))
     {
-        parts.election.record_request();
+        parts.election.record_unordered_request();
     }
 
-    enqueue(parts, queued, RequestSource::Client);
+    enqueue_request(parts, queued, RequestSource::Client);
     is_new
 }
 
 /// Queues a request for ordering on the leader, and retries any Appends blocked on its body.
-pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, source: RequestSource) {
+pub(super) fn enqueue_request(parts: &mut Parts, queued: Option<Queued>, source: RequestSource) {
     let Some(queued) = queued else { return };
     if let Some(leader) = &mut parts.leader {
         leader
@@ -111,16 +113,16 @@ pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, source: Request
 
 /// Processes all inputs since the last call. Returns whether the node has just become steady.
 pub(crate) fn process_batch(parts: &mut Parts) -> bool {
-    let is_slow_path = parts.steady.is_none();
+    let is_slow_path = parts.steady_deadline.is_none();
     if is_slow_path {
         run_slow_path(parts);
     }
 
     if parts.leader.is_some() {
-        lead(parts);
+        run_leader_batch(parts);
     } else {
-        acknowledge(parts);
-        direct_reads::follow(parts);
+        send_pending_ack(parts);
+        direct_reads::advance_as_follower(parts);
     }
 
     let cx = context!(parts);
@@ -141,7 +143,7 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
     parts.has_work |= parts
         .log_reader
         .start_pending_read(&mut parts.replica, &mut parts.out);
-    parts.observe_load(parts.leader.as_ref().map(Leader::pending));
+    parts.observe_load(parts.leader.as_ref().map(Leader::pending_requests));
 
     is_slow_path && is_steady(parts)
 }
@@ -150,19 +152,22 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
 /// aggregator.
 #[inline(never)]
 fn run_slow_path(parts: &mut Parts) {
-    parts.advance();
+    parts.process_raft_output();
 
     // Treat the requests inherited from a failed replier as retransmissions, to answer them.
     let applied = parts.execution.applied();
     while let Some(leader) = &mut parts.leader
         && let Some((head, body)) = leader.pop_inherited(applied, &mut parts.out)
     {
-        admit_request(parts, &mut ClientRequest::at(parts.now, head, body));
+        admit_request(
+            parts,
+            &mut ClientRequest::without_deadline(parts.now, head, body),
+        );
     }
 
     if parts.leader.is_some() {
         parts.follower.cancel_reports();
-        commands::propose_own_changes(parts);
+        commands::propose_leader_entries(parts);
     }
     if let Some(leader) = &mut parts.leader {
         leader.maintain_aggregator(&parts.peers, context!(parts));
@@ -182,36 +187,36 @@ fn is_steady(parts: &Parts) -> bool {
     let is_role_steady = match &parts.leader {
         Some(leader) => {
             leader.is_steady(raft)
-                && may_order(parts)
+                && can_order(parts)
                 && parts.time.is_steady()
-                && parts.changes().is_idle()
+                && parts.changes().is_membership_settled()
         }
         None => raft.leader().is_some() && !parts.follower.has_pending(),
     };
 
-    is_config_committed && is_replayed && is_role_steady && parts.bodies.missing() == 0
+    is_config_committed && is_replayed && is_role_steady && parts.bodies.missing_count() == 0
 }
 
 /// Proposes pending requests and sends Appends.
-fn lead(parts: &mut Parts) {
+fn run_leader_batch(parts: &mut Parts) {
     // Choose the read index first, so reads don't wait for the writes in this batch.
     direct_reads::query_as_leader(parts);
-    order(parts);
-    direct_reads::lead(parts);
+    order_pending_requests(parts);
+    direct_reads::advance_as_leader(parts);
 
     while let Some(leader) = &mut parts.leader {
         leader.replicate(parts.execution.applied(), &parts.peers, context!(parts));
 
         // Ordering and replication adjust the queue bounds, so stalled requests may fit now.
         let last_sent = parts.raft().log().last();
-        order(parts);
+        order_pending_requests(parts);
         if parts.raft().log().last() == last_sent {
             return;
         }
     }
 }
 
-fn may_order(parts: &Parts) -> bool {
+fn can_order(parts: &Parts) -> bool {
     let Some(leader) = &parts.leader else {
         return false;
     };
@@ -219,11 +224,11 @@ fn may_order(parts: &Parts) -> bool {
 }
 
 /// Appends pending requests to the log, with one proposal per batch.
-fn order(parts: &mut Parts) {
+fn order_pending_requests(parts: &mut Parts) {
     while let Some(leader) = &parts.leader
-        && leader.pending() > 0
+        && leader.pending_requests() > 0
     {
-        let may_order = parts.steady.is_some() || may_order(parts);
+        let may_order = parts.steady_deadline.is_some() || can_order(parts);
         let Some(leader) = &mut parts.leader else {
             return;
         };
@@ -252,12 +257,14 @@ fn order(parts: &mut Parts) {
             leader.orderer_mut().retract(first_index);
             return;
         }
-        leader.ordered(first_index, parts.replica.raft().log(), &mut parts.out);
+        leader.finish_batch(first_index, parts.replica.raft().log(), &mut parts.out);
     }
 }
 
 pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, append: Append) {
-    if !Follower::admits(term, &append, &mut parts.out) || !accepts_leader(parts, from, term) {
+    if !Follower::should_admit_append(term, &append, &mut parts.out)
+        || !try_follow_leader(parts, from, term)
+    {
         parts.has_work = true;
         return;
     }
@@ -266,7 +273,7 @@ pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, appen
     parts.follower.record_arrival(&append, is_full);
     append_entries(parts, from, append);
 
-    if parts.follower.has_pending() || parts.bodies.missing() > 0 {
+    if parts.follower.has_pending() || parts.bodies.missing_count() > 0 {
         retry_pending_appends(parts);
         parts.leave_fast_path();
     }
@@ -276,7 +283,7 @@ pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, appen
 /// Follows `from` as the leader of `term`, and returns whether to process its message.
 ///
 /// Raft answers a message from an older term with the current one, which deposes the sender.
-pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> bool {
+pub(super) fn try_follow_leader(parts: &mut Parts, from: MemberId, term: Term) -> bool {
     let current_term = parts.raft().term();
     if !parts
         .election
@@ -300,7 +307,7 @@ pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> b
 
     let is_accepted = term >= current_term && parts.raft().leader() == Some(from);
     if is_accepted {
-        parts.peers.heard_leader(parts.now);
+        parts.peers.record_leader_contact(parts.now);
         parts
             .election
             .record_leader_alive(parts.now, from, term, &mut parts.out);
@@ -324,20 +331,22 @@ pub(super) fn retry_pending_appends(parts: &mut Parts) {
 /// to Raft.
 fn append_entries(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     // Compact here as well as after applying, so that a hung service can't pin old entries.
-    parts
-        .replica
-        .compact(parts.execution.applied(), parts.snapshots.disk().held());
+    parts.replica.compact(
+        parts.execution.applied(),
+        parts.snapshots.disk().held_after(),
+    );
 
     let is_full = parts.follower.is_full(parts.raft(), &parts.execution);
-    let prepared = parts
-        .follower
-        .prepare(append, is_full, &mut parts.bodies, context!(parts));
+    let prepared =
+        parts
+            .follower
+            .prepare_append(append, is_full, &mut parts.bodies, context!(parts));
     let Some((prefix, prepared_append)) = prepared else {
         return false;
     };
 
     parts.step(|raft| raft.step_append(from, raft.term(), prefix));
-    parts.follower.appended(
+    parts.follower.finish_append(
         prepared_append,
         &mut parts.replica,
         &parts.peers,
@@ -348,7 +357,7 @@ fn append_entries(parts: &mut Parts, from: MemberId, append: Append) -> bool {
 }
 
 /// Sends the pending acknowledgement, if any, which covers everything since the previous one.
-fn acknowledge(parts: &mut Parts) {
+fn send_pending_ack(parts: &mut Parts) {
     let cx = context!(parts);
     let Some(gaps) = parts.follower.poll_ack(&parts.peers, cx) else {
         return;
@@ -363,7 +372,7 @@ fn acknowledge(parts: &mut Parts) {
         ack.disk_size = parts.intake.quota().disk_size();
     }
 
-    parts.follower.acknowledge(ack, gaps, &parts.peers, cx);
+    parts.follower.send_ack(ack, gaps, &parts.peers, cx);
 }
 
 /// Writes all changes to the WAL in one batch, which also drops entries covered by a saved state.
@@ -375,22 +384,22 @@ fn persist(parts: &mut Parts) {
     let limit = parts.replica.compaction_limit(parts.execution.applied());
     let compacted = parts
         .snapshots
-        .compaction(limit, parts.replica.raft().log());
+        .advance_compaction(limit, parts.replica.raft().log());
     parts
         .replica
         .persist(compacted, parts.snapshots.wal_mut(), &mut parts.out);
 }
 
 pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
-    let was_term_safe = parts.replica.is_term_safe();
+    let was_term_safe = parts.replica.is_term_persisted();
     let previously_persisted = parts.raft().persisted();
-    let last_persisted = parts.replica.persisted_up_to(number, &mut parts.out);
+    let last_persisted = parts.replica.mark_persisted(number, &mut parts.out);
     parts
         .peers
         .handle_persisted(parts.now, &parts.replica, &mut parts.out);
 
     if let Some((index, term)) = last_persisted {
-        parts.step(|raft| raft.persisted_up_to(index, term));
+        parts.step(|raft| raft.mark_persisted(index, term));
     }
     if parts.raft().persisted() > previously_persisted {
         parts.follower.schedule_ack();
@@ -398,7 +407,7 @@ pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
             .follower
             .commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
     }
-    if !was_term_safe && parts.replica.is_term_safe() {
+    if !was_term_safe && parts.replica.is_term_persisted() {
         parts.follower.schedule_ack();
     }
 
@@ -429,17 +438,17 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
         return;
     };
 
-    let previously_in_step = leader.followers().in_step();
+    let previously_in_step = leader.followers().in_step_count();
     let Some(raft_ack) = leader.record_ack(from, ack, context!(parts)) else {
         return;
     };
 
     parts.step(|raft| raft.step_ack(from, term, &raft_ack));
     if ack.reject.is_none() {
-        parts.replica.confirm(from, ack.matched);
+        parts.replica.confirm_match(from, ack.matched);
     }
     if ack.heartbeat
-        && let Some((_, is_replicating)) = parts.raft().peer(from)
+        && let Some((_, is_replicating)) = parts.raft().peer_progress(from)
         && !is_replicating
     {
         parts.step(|raft| raft.step_heartbeat_ack(from, term));
@@ -454,7 +463,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     let is_routine = !ack.heartbeat
         && ack.reject.is_none()
         && is_in_step
-        && leader.followers().in_step() == previously_in_step;
+        && leader.followers().in_step_count() == previously_in_step;
     if !is_routine {
         parts.leave_fast_path();
     }
@@ -465,7 +474,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
 /// queues are full.
 fn has_blocked_work(parts: &Parts) -> bool {
     parts.leader.as_ref().is_some_and(|leader| {
-        leader.pending() > 0 || leader.read_indexes().awaits_entry(parts.raft())
+        leader.pending_requests() > 0 || leader.read_indexes().awaits_entry(parts.raft())
     })
 }
 
@@ -487,7 +496,7 @@ pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommi
     };
     let is_accepted = leader
         .aggregation_mut()
-        .accepts(term, commit, context!(parts));
+        .accept_agg_commit(term, commit, context!(parts));
     if !is_accepted {
         return;
     }
@@ -496,7 +505,7 @@ pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommi
         let Some(leader) = &mut parts.leader else {
             return;
         };
-        if !leader.record_figures(commit.arm, progress, &parts.peers, context!(parts)) {
+        if !leader.record_aggregated_progress(commit.arm, progress, &parts.peers, context!(parts)) {
             continue;
         }
 
@@ -516,16 +525,16 @@ pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommi
     if let Some(leader) = &mut parts.leader {
         leader
             .aggregation_mut()
-            .counted(parts.now, commit, parts.replica.raft());
+            .finish_agg_commit(parts.now, commit, parts.replica.raft());
     }
 }
 
 /// Whether progress by the applier would unblock any work.
 pub(crate) fn awaits_applied(parts: &Parts) -> bool {
-    let is_behind = parts.execution.dispatched() < parts.raft().applicable();
+    let is_behind = parts.execution.dispatched() < parts.raft().applicable_index();
     is_behind
         || has_blocked_work(parts)
-        || (parts.leader.is_none() && parts.follower.would_report(parts.execution.owed()))
+        || (parts.leader.is_none() && parts.follower.would_report(parts.execution.owed_replies()))
 }
 
 /// Records that all entries up to `index` were executed and answered at `applied_at`.
@@ -533,7 +542,7 @@ pub(crate) fn handle_applied(parts: &mut Parts, applied_at: Instant, index: LogI
     parts.has_work |= awaits_applied(parts);
 
     let replies_sent = parts.execution.handle_applied(applied_at, index);
-    parts.replica.applied(index);
+    parts.replica.advance_applied(index);
     match &mut parts.leader {
         Some(leader) => leader.handle_applied(applied_at, index),
         None => parts.follower.record_replies(applied_at, replies_sent),
@@ -543,8 +552,8 @@ pub(crate) fn handle_applied(parts: &mut Parts, applied_at: Instant, index: LogI
     let held_for_followers = parts
         .leader
         .as_ref()
-        .and_then(|leader| leader.followers().held(parts.now));
-    let held_for_transfers = parts.snapshots.disk().held();
+        .and_then(|leader| leader.followers().retained_after(parts.now));
+    let held_for_transfers = parts.snapshots.disk().held_after();
     let held = held_for_followers
         .into_iter()
         .chain(held_for_transfers)

@@ -3,7 +3,7 @@
 //! See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins and
 //! docs/internals/protocol/divergence.md#replicas-that-differ.
 
-use super::elections::hand_over;
+use super::elections::transfer_leadership;
 use super::replication;
 use crate::applier::digests::StateDigest;
 use crate::id::LogIndex;
@@ -16,7 +16,7 @@ use crate::snapshot::{Sealed, SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::{StorageError, StoredRecord};
 
 /// Dispatches the completion of a snapshot, WAL or scrub operation.
-pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
+pub(crate) fn handle_event(parts: &mut Parts, event: SnapshotStoreEvent) {
     let now = parts.now;
     let execution = &parts.execution;
     let cx = context!(parts);
@@ -35,13 +35,13 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
         SnapshotStoreEvent::Read { to, info, chunk } => {
             parts.snapshots.send_chunk(to, info, chunk, execution, cx)
         }
-        SnapshotStoreEvent::NotHere { to, id, .. } => parts.snapshots.refuse_chunk(to, id, cx),
+        SnapshotStoreEvent::NotFound { to, id, .. } => parts.snapshots.refuse_chunk(to, id, cx),
         SnapshotStoreEvent::Unreadable { to, id, error } => {
             parts.snapshots.handle_damaged(id, &error, cx.out);
             parts.snapshots.refuse_chunk(to, id, cx);
         }
         SnapshotStoreEvent::Scrubbed(id, result) => {
-            parts.scrubber.handle_step(now);
+            parts.scrubber.finish_step(now);
             if let Err(error) = result {
                 parts.snapshots.handle_damaged(id, &error, cx.out);
             }
@@ -60,11 +60,11 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
                 .handle_out_of_space(now, info, parts.snapshots.disk(), cx.out)
         }
         SnapshotStoreEvent::Sealed {
-            sealed: Sealed::Whole(info),
+            sealed: Sealed::Complete(info),
             meta,
         } => {
             finish_transfer(parts, info, |parts| {
-                let meta = Meta::of(&info, meta.as_deref())?;
+                let meta = Meta::parse_for_snapshot(&info, meta.as_deref())?;
                 install_snapshot(parts, info, &meta);
                 Ok(())
             });
@@ -84,7 +84,7 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
 /// Handles one step of the WAL scrub. `Ok(true)` means that it reached the end.
 fn handle_wal_scrubbed(parts: &mut Parts, result: Result<bool, StorageError>) {
     match result {
-        Ok(false) => parts.scrubber.handle_step(parts.now),
+        Ok(false) => parts.scrubber.finish_step(parts.now),
         Ok(true) => parts.scrubber.finish_pass(parts.now, &mut parts.out),
         Err(error) => {
             parts.scrubber.finish_pass(parts.now, &mut parts.out);
@@ -99,7 +99,7 @@ fn handle_wal_read(
     first: LogIndex,
     read: Result<Vec<StoredRecord>, StorageError>,
 ) {
-    let result = if parts.repair_source.awaits(first) {
+    let result = if parts.repair_source.is_awaiting_read(first) {
         parts.repair_source.handle_read(read, context!(parts))
     } else {
         parts.log_reader.handle_read(
@@ -125,7 +125,7 @@ pub(super) fn finish_transfer(
     install: impl FnOnce(&mut Parts) -> Result<(), StorageError>,
 ) {
     parts.transfer.finish(parts.now, &mut parts.out);
-    parts.snapshots.keep(parts.now, info);
+    parts.snapshots.register(parts.now, info);
     if let Err(error) = install(parts) {
         parts.out.stop(error.into());
     }
@@ -202,7 +202,7 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let replaced = parts.replica.restore(log, meta.known_in);
     out.counters_mut().entries_replaced += replaced.len() as u64;
 
-    let remembered = meta.remembered(parts.now, parts.config.limits.sessionless);
+    let remembered = meta.to_sessionless_dedup(parts.now, parts.config.limits.sessionless);
     guard!(
         "put-back-from-before-restart",
         replaced.len() as u64 > appended_since_startup
@@ -210,20 +210,22 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let requeued = replaced.into_iter().take(appended_since_startup as usize);
     parts.bodies.restore(parts.now, remembered, requeued, out);
     parts.follower.drop_pending();
-    parts.snapshots.log_replaced();
+    parts.snapshots.handle_log_replaced();
 
     verify!(
         parts.bodies.unordered().len() as u64 <= appended_since_startup
-            && parts.bodies.missing() == 0,
+            && parts.bodies.missing_count() == 0,
         "a snapshot may contain any request, so only those of replaced entries stay unordered"
     );
 
     parts
         .execution
         .install(info, parts.replica.raft().log(), out);
-    parts.advance();
-    if let Some((leader, installed)) = Follower::installed(parts.raft()) {
-        parts.replica.promise(leader, installed, &mut parts.out);
+    parts.process_raft_output();
+    if let Some((leader, installed)) = Follower::installed_message(parts.raft()) {
+        parts
+            .replica
+            .send_when_persisted(leader, installed, &mut parts.out);
     }
 }
 
@@ -231,12 +233,12 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
 /// members.
 pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
     let cx = context!(parts);
-    let newest_snapshot = parts.snapshots.newest_begun();
+    let newest_snapshot = parts.snapshots.newest_started_index();
     if let Some(index) = parts
         .execution
         .check_replay(cx.now, digest, newest_snapshot, cx.out)
     {
-        parts.snapshots.want(index);
+        parts.snapshots.request_snapshot(index);
     }
 
     let members = parts.peers.members();
@@ -248,7 +250,7 @@ pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
 /// Compares the replicas' state hashes, and stores ours if a quorum confirms it or if this replica
 /// keeps its state despite the quorum.
 pub(super) fn compare_state_hashes(parts: &mut Parts) {
-    let newest_snapshot = parts.snapshots.newest_begun();
+    let newest_snapshot = parts.snapshots.newest_started_index();
     if let Some(hash) = parts
         .execution
         .judge_state(newest_snapshot, context!(parts))
@@ -259,26 +261,26 @@ pub(super) fn compare_state_hashes(parts: &mut Parts) {
 }
 
 /// Hands over leadership, if held, and fetches a snapshot to replace a diverged state.
-pub(super) fn repair_state(parts: &mut Parts) {
+pub(super) fn repair_diverged_state(parts: &mut Parts) {
     let now = parts.now;
     let applied = parts.execution.applied();
     if let Some(leader) = &parts.leader {
-        let successor = leader.abdicate(now, applied, parts.raft());
-        hand_over(parts, successor);
+        let successor = leader.successor_after_divergence(now, applied, parts.raft());
+        transfer_leadership(parts, successor);
     }
 
-    let snapshots = parts.snapshots.kept();
+    let snapshots = parts.snapshots.fetchable();
     let Some(min_index) = parts.execution.repair_state(snapshots, context!(parts)) else {
         return;
     };
-    let sources = if parts.execution.divergence().defers() {
+    let sources = if parts.execution.divergence().is_deferring() {
         &[]
     } else {
         parts.peers.sources()
     };
     parts
         .transfer
-        .fetch(now, min_index, sources, parts.replica.raft());
+        .fetch_for_divergence(now, min_index, sources, parts.replica.raft());
 }
 
 /// Expires the holds of other nodes, and renews this node's hold on their logs.

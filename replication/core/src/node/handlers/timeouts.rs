@@ -1,5 +1,5 @@
 use super::commands::{check_time_of_day, try_change};
-use super::elections::{campaign_in_turn, hand_over, suspect_leader};
+use super::elections::{campaign_if_due, suspect_leader, transfer_leadership};
 use super::snapshot_store;
 use crate::consensus::Consensus;
 use crate::node::context::context;
@@ -11,52 +11,55 @@ use crate::node::roles::leader::Leader;
 /// Returns the earliest timer that client operations can't affect.
 pub(crate) fn slow_path_deadline(parts: &Parts) -> Deadline {
     Deadline::NEVER
-        .or(
+        .or_earlier(
             parts.intake.forwarders().next_announcement(),
             "report to gateways or routers",
         )
-        .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
-        .or(Some(parts.next_tick), "tick")
-        .or(parts.election.next_due(), "suspect the leader, or campaign")
-        .or(parts.bodies.next_due(), "ask for missing bodies")
-        .or(
+        .or_earlier(parts.time.wake_at(), "fire timers, or keep sessions alive")
+        .or_earlier(Some(parts.next_tick), "tick")
+        .or_earlier(parts.election.next_due(), "suspect the leader, or campaign")
+        .or_earlier(parts.bodies.next_fetch_at(), "ask for missing bodies")
+        .or_earlier(
             parts.follower.next_overdue(parts.raft()),
             "time out a missing Append",
         )
-        .or(parts.transfer.next_due(), "retry fetching a snapshot")
+        .or_earlier(parts.transfer.next_due(), "retry fetching a snapshot")
 }
 
 /// Returns the earliest of `deadline` and the timers that client operations start and stop.
 pub(crate) fn fast_path_deadline(parts: &Parts, deadline: Deadline) -> Deadline {
     let Some(leader) = &parts.leader else {
         return deadline
-            .or(parts.follower.report_at(), "report applied entries")
-            .or(
-                parts.reads.next_query(parts.now, parts.raft()),
+            .or_earlier(
+                parts.follower.reply_report_deadline(),
+                "report applied entries",
+            )
+            .or_earlier(
+                parts.reads.next_query_at(parts.now, parts.raft()),
                 "ask for a read index",
             );
     };
 
     let aggregator_due = match parts.out.aggregator() {
-        Some(_) => leader.aggregator_due(parts.raft()),
+        Some(_) => leader.aggregator_deadline(parts.raft()),
         None => None,
     };
     deadline
-        .or(
+        .or_earlier(
             leader.followers().next_retransmission(),
             "retransmit an unacknowledged Append",
         )
-        .or(
-            leader.read_indexes().next_round(),
+        .or_earlier(
+            leader.read_indexes().next_round_deadline(),
             "confirm the term for reads",
         )
-        .or(aggregator_due, "arm the aggregator, or continue without it")
+        .or_earlier(aggregator_due, "arm the aggregator, or continue without it")
 }
 
-pub(super) fn announce(parts: &mut Parts) {
+pub(super) fn announce_membership(parts: &mut Parts) {
     let members = || {
         let membership = parts.peers.shareable_membership(parts.replica.raft());
-        parts.peers.located(membership)
+        parts.peers.with_verified_addresses(membership)
     };
     parts.intake.forwarders_mut().announce(
         parts.now,
@@ -67,9 +70,9 @@ pub(super) fn announce(parts: &mut Parts) {
 }
 
 /// Runs all timers that are due, including the tick.
-pub(crate) fn handle(parts: &mut Parts) {
+pub(crate) fn handle_timeout(parts: &mut Parts) {
     let now = parts.now;
-    announce(parts);
+    announce_membership(parts);
     if let Some(leader) = &mut parts.leader {
         leader.aggregation_mut().check_deadline(now);
     }
@@ -96,10 +99,10 @@ pub(crate) fn handle(parts: &mut Parts) {
     {
         parts.step(|raft| raft.step_append(leader, raft.term(), append));
     }
-    campaign_in_turn(parts);
+    campaign_if_due(parts);
 
     let cx = context!(parts);
-    parts.bodies.fetch(parts.peers.sources(), cx);
+    parts.bodies.send_due_fetches(parts.peers.sources(), cx);
     if let Some(leader) = &mut parts.leader {
         leader.retransmit_unacknowledged(cx);
     }
@@ -112,15 +115,15 @@ fn tick(parts: &mut Parts) {
     if let Some(leader) = &mut parts.leader {
         leader
             .replicator_mut()
-            .count_silence(now, &mut parts.election, &mut parts.replica);
-    } else if parts.election.is_leader_silent(parts.replica.raft()) {
+            .tick_quorum_silence(now, &mut parts.election, &mut parts.replica);
+    } else if parts.election.tick_leader_silence(parts.replica.raft()) {
         suspect_leader(parts, SuspicionReason::Silence);
     }
 
     if parts.peers.may_campaign(now) {
         parts.replica.step(Consensus::tick);
     }
-    parts.advance();
+    parts.process_raft_output();
 
     parts
         .bodies
@@ -134,7 +137,7 @@ fn tick(parts: &mut Parts) {
             .send_forward_ids(&parts.bodies, context!(parts));
     }
 
-    let is_silent = Leader::silence(parts.leader.as_ref(), now);
+    let is_silent = Leader::silence_predicate(parts.leader.as_ref(), now);
     parts
         .peers
         .tick(now, is_silent, &mut parts.replica, &mut parts.out);
@@ -142,7 +145,7 @@ fn tick(parts: &mut Parts) {
         .execution
         .retransmit_state_hash(parts.peers.members(), context!(parts));
     if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
-        snapshot_store::repair_state(parts);
+        snapshot_store::repair_diverged_state(parts);
     }
 
     snapshot_store::tick(parts);
@@ -153,7 +156,7 @@ fn tick(parts: &mut Parts) {
     parts.repair_source.tick(now);
     parts
         .intake
-        .set_acknowledging(parts.acknowledges_handshakes());
+        .set_acknowledging(parts.should_ack_handshakes());
 }
 
 /// Checks the clocks, the leader's own health, and the members' addresses and builds.
@@ -173,28 +176,28 @@ fn tick_as_leader(parts: &mut Parts) {
         return;
     };
     leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
-    let successor = leader.watch_for_deafness(&mut parts.election, context!(parts));
-    hand_over(parts, successor);
+    let successor = leader.successor_if_deaf(&mut parts.election, context!(parts));
+    transfer_leadership(parts, successor);
 
     let Some(leader) = &mut parts.leader else {
         return;
     };
-    let successor = leader.watch_for_standstill(parts.execution.applied(), context!(parts));
-    hand_over(parts, successor);
+    let successor = leader.successor_if_stalled(parts.execution.applied(), context!(parts));
+    transfer_leadership(parts, successor);
 
-    let may_change = parts.changes().may_change().is_ok();
+    let may_change = parts.changes().check_can_change_membership().is_ok();
     if let Some(next) = parts
         .peers
-        .moved_membership(now, may_change, parts.replica.raft())
+        .next_address_change(now, may_change, parts.replica.raft())
     {
-        try_change(parts, |changes| changes.membership(&next));
+        try_change(parts, |changes| changes.propose_membership(&next));
     }
 
-    let agrees = parts.execution.agrees_to_upgrade();
+    let agrees = parts.execution.can_upgrade();
     if let Some(leader) = &mut parts.leader
-        && leader.watch_upgrade(now, agrees, parts.replica.raft())
+        && leader.poll_upgrade(now, agrees, parts.replica.raft())
     {
-        try_change(parts, |changes| changes.upgrade());
+        try_change(parts, |changes| changes.propose_upgrade());
     }
 
     let disk_size = parts.intake.quota().disk_size();

@@ -7,7 +7,9 @@ use crate::node::requests::intake::{ClientRequest, Incoming, count_received};
 
 pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     match incoming {
-        Incoming::Request(_, request) | Incoming::DirectRead(request) => execute(parts, request),
+        Incoming::Request(_, request) | Incoming::DirectRead(request) => {
+            dispatch_request(parts, request)
+        }
         Incoming::SessionUpdate { head, body, .. } => {
             parts.time.handle_update_unreplicated(
                 parts.now,
@@ -27,7 +29,7 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
 
 /// Dispatches a request unless it duplicates a queued read, would likely miss its deadline, or the
 /// window is full.
-fn execute(parts: &mut Parts, request: &mut ClientRequest) {
+fn dispatch_request(parts: &mut Parts, request: &mut ClientRequest) {
     let Parts {
         now,
         config,
@@ -51,13 +53,13 @@ fn execute(parts: &mut Parts, request: &mut ClientRequest) {
     // Sessions already deduplicate writes, so only reads are worth hashing.
     if entry.read_only && head.session.is_some() {
         entry.request.identity = bodies.identity_of(head, &body);
-        if execution.has_read(&entry.request) {
+        if execution.has_queued_read(&entry.request) {
             out.counters_mut().requests_duplicate += 1;
             return;
         }
     }
 
-    if execution.is_window_full() || !execution.is_in_time(*now, arrival.deadline) {
+    if execution.is_window_full() || !execution.can_meet_deadline(*now, arrival.deadline) {
         out.counters_mut().requests_refused_full += 1;
         intake.refuse(head, out);
         return;
@@ -79,7 +81,7 @@ pub(crate) fn accept_time(parts: &mut Parts) {
 
 /// Processes all inputs since the last call. Returns whether the node has just become steady.
 pub(crate) fn process_batch(parts: &mut Parts) -> bool {
-    let is_slow_path = parts.steady.is_none();
+    let is_slow_path = parts.steady_deadline.is_none();
     if is_slow_path {
         parts
             .time
@@ -91,15 +93,15 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
 
 pub(crate) fn next_timeout(parts: &Parts) -> Deadline {
     Deadline::NEVER
-        .or(
+        .or_earlier(
             parts.intake.forwarders().next_announcement(),
             "report to gateways or routers",
         )
-        .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
+        .or_earlier(parts.time.wake_at(), "fire timers, or keep sessions alive")
 }
 
 pub(crate) fn handle_timeout(parts: &mut Parts) {
-    timeouts::announce(parts);
+    timeouts::announce_membership(parts);
     parts
         .time
         .poll_unreplicated(parts.now, &mut parts.execution, &mut parts.out);

@@ -45,7 +45,7 @@ impl AdminRequest {
         let may_operate =
             self.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
         let message = AdminMessage::decode(&self.body)
-            .map_err(|error| AdminReply::refused(error.reason(), error.to_string()))?;
+            .map_err(|error| AdminReply::refused(error.refusal_reason(), error.to_string()))?;
 
         let is_public = message == AdminMessage::Query(Query::Members);
         if !is_public && guard!("command-without-permission", !may_operate) {

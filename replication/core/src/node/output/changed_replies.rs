@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_names_the_entries_and_blames_an_upgrade_only_if_the_program_has_changed() {
+    fn the_text_names_the_entries_and_blames_an_upgrade_only_if_the_build_has_changed() {
         let before = BuildInfo {
             version: 1,
             build: 0xa,

@@ -14,7 +14,7 @@ impl Deadline {
     };
 
     #[must_use]
-    pub(crate) fn or(self, timer: Option<Instant>, reason: &'static str) -> Self {
+    pub(crate) fn or_earlier(self, timer: Option<Instant>, reason: &'static str) -> Self {
         match timer {
             Some(at) if at < self.at => Self { at, reason },
             _ => self,

@@ -1,9 +1,9 @@
 use std::time::Duration;
 
 /// Buckets per power of two, which bounds a quantile's error to 25%.
-const STEPS: usize = 4;
+const SUB_BUCKETS: usize = 4;
 /// Index of the overflow bucket, for durations above 2^24 µs (16.8 s).
-const LAST: usize = 23 * STEPS;
+const OVERFLOW_BUCKET: usize = 23 * SUB_BUCKETS;
 
 /// A distribution of durations.
 ///
@@ -40,10 +40,11 @@ impl Histogram {
     /// Records a duration in nanoseconds `count` times.
     pub fn record_many(&mut self, nanos: u64, count: u8) {
         let micros = nanos.saturating_sub(1) / 1000;
-        // Each power of two is split into `STEPS` equal buckets that are `1 << shift` µs wide.
-        let shift = micros.max(STEPS as u64).ilog2() - STEPS.ilog2();
+        // Each power of two is split into `SUB_BUCKETS` equal buckets that are `1 << shift` µs
+        // wide.
+        let shift = micros.max(SUB_BUCKETS as u64).ilog2() - SUB_BUCKETS.ilog2();
         let scaled = (micros >> shift) as usize;
-        let bucket = (shift as usize * STEPS + scaled).min(LAST);
+        let bucket = (shift as usize * SUB_BUCKETS + scaled).min(OVERFLOW_BUCKET);
 
         if bucket >= self.counts.len() {
             self.counts.resize(bucket + 1, 0);
@@ -54,7 +55,7 @@ impl Histogram {
 
     /// Returns the number of recorded durations.
     pub fn count(&self) -> u64 {
-        self.count_in(LAST + 1)
+        self.count_below_bucket(OVERFLOW_BUCKET + 1)
     }
 
     /// Merges `other` into this histogram.
@@ -78,19 +79,19 @@ impl Histogram {
     /// Returns the upper bound of the bucket containing `quantile` (0 to 1), or `None` if empty.
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let rank = ((self.count() as f64 * quantile).ceil() as u64).max(1);
-        (0..=LAST)
-            .find(|bucket| self.count_in(bucket + 1) >= rank)
-            .map(bound)
+        (0..=OVERFLOW_BUCKET)
+            .find(|bucket| self.count_below_bucket(bucket + 1) >= rank)
+            .map(upper_bound)
     }
 
     /// Returns the cumulative count at each power of two from 4 µs to 16.8 s.
     pub fn cumulative(&self) -> impl Iterator<Item = (Duration, u64)> {
-        (STEPS..=LAST)
-            .step_by(STEPS)
-            .map(|buckets| (bound(buckets - 1), self.count_in(buckets)))
+        (SUB_BUCKETS..=OVERFLOW_BUCKET)
+            .step_by(SUB_BUCKETS)
+            .map(|buckets| (upper_bound(buckets - 1), self.count_below_bucket(buckets)))
     }
 
-    fn count_in(&self, buckets: usize) -> u64 {
+    fn count_below_bucket(&self, buckets: usize) -> u64 {
         self.counts
             .iter()
             .take(buckets)
@@ -99,9 +100,9 @@ impl Histogram {
 }
 
 /// Returns a bucket's inclusive upper bound.
-fn bound(bucket: usize) -> Duration {
-    let shift = (bucket / STEPS).saturating_sub(1);
-    let scaled = (bucket - shift * STEPS) as u64;
+fn upper_bound(bucket: usize) -> Duration {
+    let shift = (bucket / SUB_BUCKETS).saturating_sub(1);
+    let scaled = (bucket - shift * SUB_BUCKETS) as u64;
     Duration::from_micros((scaled + 1) << shift)
 }
 
@@ -119,10 +120,10 @@ mod tests {
 
     #[test]
     fn a_bucket_ends_with_its_bound() {
-        for bucket in 0..LAST {
-            let nanos = bound(bucket).as_nanos() as u64;
-            assert_eq!(of([nanos]).quantile(1.0), Some(bound(bucket)));
-            assert_eq!(of([nanos + 1]).quantile(1.0), Some(bound(bucket + 1)));
+        for bucket in 0..OVERFLOW_BUCKET {
+            let nanos = upper_bound(bucket).as_nanos() as u64;
+            assert_eq!(of([nanos]).quantile(1.0), Some(upper_bound(bucket)));
+            assert_eq!(of([nanos + 1]).quantile(1.0), Some(upper_bound(bucket + 1)));
         }
         let extremes = of([0, u64::MAX]);
         assert_eq!(
@@ -152,6 +153,6 @@ mod tests {
             ..Histogram::default()
         };
         wild.add(&wild.clone());
-        assert_eq!(wild.quantile(1.0), Some(bound(0)));
+        assert_eq!(wild.quantile(1.0), Some(upper_bound(0)));
     }
 }

@@ -35,17 +35,17 @@ pub(crate) struct Outbox {
     boot_id: u64,
     process: u32,
     /// Last stored WAL batch, included in every peer message.
-    stored: u64,
+    stored_batch: u64,
     /// Maximum UDP payload between nodes, in bytes.
     packet_max: usize,
     /// Authenticates Appends relayed by the aggregator, so it can't alter them. `None` without
     /// cluster keys.
     digest_key: Option<r2p2::DigestKey>,
-    rid: u16,
+    last_rid: u16,
     /// Set while the replica's state is diverged or lost.
-    withholds_work: bool,
+    is_withholding_work: bool,
     /// Set while the replica's state is unverified.
-    withholds_replies: bool,
+    is_withholding_replies: bool,
 }
 
 impl Outbox {
@@ -67,12 +67,12 @@ impl Outbox {
             cluster: ClusterId::UNKNOWN,
             boot_id: config.boot_id,
             process: config.process(),
-            stored: 0,
+            stored_batch: 0,
             packet_max: config.limits.packet_max,
             digest_key: config.has_keys().then_some(config.digest_key),
-            rid: 0,
-            withholds_work: false,
-            withholds_replies: false,
+            last_rid: 0,
+            is_withholding_work: false,
+            is_withholding_replies: false,
         }
     }
 
@@ -122,8 +122,8 @@ impl Outbox {
         self.cluster = cluster;
     }
 
-    pub(crate) fn set_stored(&mut self, number: u64) {
-        self.stored = number;
+    pub(crate) fn set_stored_batch(&mut self, number: u64) {
+        self.stored_batch = number;
     }
 
     pub(crate) fn pop(&mut self) -> Option<Output> {
@@ -142,12 +142,12 @@ impl Outbox {
 
     #[inline(always)]
     pub(crate) fn apply(&mut self, work: Work) {
-        if guard!("work-for-diverged-state", self.withholds_work) {
+        if guard!("work-for-diverged-state", self.is_withholding_work) {
             return;
         }
         if guard!(
             "reply-from-unverified-replay",
-            self.withholds_replies && work.is_optional()
+            self.is_withholding_replies && work.is_optional()
         ) {
             return;
         }
@@ -155,18 +155,18 @@ impl Outbox {
     }
 
     pub(crate) fn is_withholding(&self) -> bool {
-        self.withholds_work || self.withholds_replies
+        self.is_withholding_work || self.is_withholding_replies
     }
 
     /// Sets whether to drop all applier work. Clients retransmit and get replies from another node.
     pub(crate) fn withhold_work(&mut self, withholds: bool) {
-        self.withholds_work = withholds;
+        self.is_withholding_work = withholds;
     }
 
     /// Sets whether to drop work that answers clients outside the log, such as direct reads and
     /// resent replies. Clients retransmit.
     pub(crate) fn withhold_replies(&mut self, withholds: bool) {
-        self.withholds_replies = withholds;
+        self.is_withholding_replies = withholds;
     }
 
     pub(crate) fn snapshot_store(&mut self, work: SnapshotStoreWork) {
@@ -187,26 +187,32 @@ impl Outbox {
     }
 
     pub(crate) fn send_to(&mut self, to: Destination, term: Term, message: &Message) {
-        self.write(to, term, message, self.packet_max);
+        self.encode_and_queue(to, term, message, self.packet_max);
     }
 
     /// Sends `message` with term 0 as a single datagram, regardless of its size.
-    pub(crate) fn send_whole(&mut self, to: Destination, message: &Message) {
-        self.write(to, 0, message, usize::MAX);
+    pub(crate) fn send_unfragmented(&mut self, to: Destination, message: &Message) {
+        self.encode_and_queue(to, 0, message, usize::MAX);
     }
 
     /// Encodes `message` and queues it as one or more datagrams of at most `packet_max` bytes.
-    fn write(&mut self, to: Destination, term: Term, message: &Message, packet_max: usize) {
+    fn encode_and_queue(
+        &mut self,
+        to: Destination,
+        term: Term,
+        message: &Message,
+        packet_max: usize,
+    ) {
         let envelope = Envelope {
             group: self.group,
             from: self.me,
             cluster: self.cluster,
             boot_id: self.boot_id,
             term,
-            stored: self.stored,
+            stored: self.stored_batch,
             process: self.process,
         };
-        self.rid = self.rid.wrapping_add(1);
+        self.last_rid = self.last_rid.wrapping_add(1);
 
         // The digest affects the header length, so reserve space for it before encoding.
         let key = match message {
@@ -227,7 +233,7 @@ impl Outbox {
                 policy: Policy::Fixed,
                 first: true,
                 last: true,
-                rid: self.rid,
+                rid: self.last_rid,
                 order: 1,
                 extensions,
             };
@@ -242,7 +248,7 @@ impl Outbox {
         let head = MessageHead {
             kind: MessageType::RaftMessage,
             policy: Policy::Fixed,
-            rid: self.rid,
+            rid: self.last_rid,
             extensions,
         };
         let written = write_packets(&head, &packet[header_len..], packet_max, &mut |packet| {
@@ -336,7 +342,7 @@ mod tests {
         let mut parts = Parts::new(|_| {});
         let message = Message::Probe(600);
         parts.out.set_packet_max(512);
-        parts.out.send_whole(Destination::Group, &message);
+        parts.out.send_unfragmented(Destination::Group, &message);
         let [Output::Peers { packet, .. }] = &parts.outputs()[..] else {
             panic!("the probe is split")
         };

@@ -308,7 +308,7 @@ pub struct DiskShortage {
 }
 
 impl DiskShortage {
-    pub(crate) fn find(to_receive: u64, to_save: u64, for_others: u64) -> Option<Self> {
+    pub(crate) fn most_serious(to_receive: u64, to_save: u64, for_others: u64) -> Option<Self> {
         let shortages = [
             (to_receive, "it cannot receive the snapshot that it needs"),
             (
@@ -507,7 +507,7 @@ pub enum NotReady {
 
 impl NotReady {
     /// Returns the reason why the role of `me` in `membership` makes it unready, if it does.
-    pub(crate) fn in_membership(membership: &Membership, me: MemberId) -> Option<Self> {
+    pub(crate) fn from_membership(membership: &Membership, me: MemberId) -> Option<Self> {
         match membership.get(me).map(|member| member.role) {
             Some(MemberRole::Voter | MemberRole::Learner { promote: false }) => None,
             Some(MemberRole::Leaving) => Some(Self::Leaving),

@@ -17,17 +17,17 @@ use crate::node::output::Outbox;
 use crate::node::replica::Replica;
 use crate::storage::Stored;
 
-const FOREIGN_CLUSTERS_MAX: usize = 16;
+const FOREIGN_CLUSTER_WARNINGS_MAX: usize = 16;
 
 /// The cluster id is stored among the boot ids, under this placeholder member.
-const CLUSTER: MemberId = MemberId::from_raft(0);
+const CLUSTER_ID_KEY: MemberId = MemberId::from_raft(0);
 
 #[derive(Debug)]
 pub(super) struct ClusterIdentity {
     config: Arc<NodeConfig>,
     /// May be incomplete until the first settings are committed.
     id: ClusterId,
-    foreign_clusters: BTreeSet<(GroupId, ClusterId)>,
+    reported_clusters: BTreeSet<(GroupId, ClusterId)>,
     has_reported_anonymous: bool,
 }
 
@@ -43,7 +43,7 @@ impl ClusterIdentity {
             .boot_ids
             .iter()
             .rev()
-            .find(|(member, _)| *member == CLUSTER)
+            .find(|(member, _)| *member == CLUSTER_ID_KEY)
             .map(|(_, id)| ClusterId(*id));
 
         // The configuration may hold only the id's origin. A restored node finds that in its
@@ -56,7 +56,7 @@ impl ClusterIdentity {
             configured_id
         };
         if stored_id.is_none() && configured_id.is_complete() {
-            replica.store_boot_id(CLUSTER, configured_id.0);
+            replica.store_boot_id(CLUSTER_ID_KEY, configured_id.0);
         }
 
         let id = stored_id.unwrap_or(fallback_id);
@@ -64,7 +64,7 @@ impl ClusterIdentity {
         Self {
             config: Arc::clone(config),
             id,
-            foreign_clusters: BTreeSet::new(),
+            reported_clusters: BTreeSet::new(),
             has_reported_anonymous: false,
         }
     }
@@ -74,30 +74,35 @@ impl ClusterIdentity {
     }
 
     /// Adopts the cluster id from the committed settings if it isn't known yet.
-    pub(super) fn follow_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
+    pub(super) fn adopt_committed_id(&mut self, replica: &mut Replica, out: &mut Outbox) {
         if self.id.is_complete() {
             return;
         }
         let committed = replica.raft().committed_settings().cluster;
         if committed.is_complete() {
-            self.enter(committed, replica, out);
+            self.set_and_store_id(committed, replica, out);
         }
     }
 
-    pub(super) fn found(&mut self, replica: &mut Replica, out: &mut Outbox) {
+    pub(super) fn generate_new_id(&mut self, replica: &mut Replica, out: &mut Outbox) {
         let random = mix(&[self.config.cluster_seed, self.id.0]);
-        self.enter(ClusterId::UNKNOWN.complete_with(random), replica, out);
+        self.set_and_store_id(ClusterId::UNKNOWN.complete_with(random), replica, out);
     }
 
-    fn enter(&mut self, cluster: ClusterId, replica: &mut Replica, out: &mut Outbox) {
+    fn set_and_store_id(&mut self, cluster: ClusterId, replica: &mut Replica, out: &mut Outbox) {
         tracing::info!(node = %self.config.me.node(), %cluster, "cluster");
         self.id = cluster;
         out.set_cluster(cluster);
-        replica.store_boot_id(CLUSTER, cluster.0);
+        replica.store_boot_id(CLUSTER_ID_KEY, cluster.0);
     }
 
     /// Whether a message may be from this group and cluster. Warns if not.
-    pub(super) fn admits(&mut self, from: Address, envelope: &Envelope, out: &mut Outbox) -> bool {
+    pub(super) fn should_admit(
+        &mut self,
+        from: Address,
+        envelope: &Envelope,
+        out: &mut Outbox,
+    ) -> bool {
         if envelope.group != self.config.group && !mutated!(AnyGroupAccepted) {
             guard!("peer-of-other-group");
             out.counters_mut().peer_messages_ignored_other_group += 1;
@@ -134,12 +139,12 @@ impl ClusterIdentity {
     }
 
     fn report_foreign_cluster(&mut self, from: Address, group: GroupId, other: ClusterId) {
-        let has_capacity = self.foreign_clusters.len() < FOREIGN_CLUSTERS_MAX;
+        let has_capacity = self.reported_clusters.len() < FOREIGN_CLUSTER_WARNINGS_MAX;
         if !has_capacity {
             return;
         }
 
-        let is_new = self.foreign_clusters.insert((group, other));
+        let is_new = self.reported_clusters.insert((group, other));
         if is_new {
             tracing::warn!(
                 node = %self.config.me.node(),
@@ -174,7 +179,7 @@ mod tests {
             parts
                 .peers
                 .identity
-                .admits(CLIENT, &envelope, &mut parts.out)
+                .should_admit(CLIENT, &envelope, &mut parts.out)
         };
         assert_eq!(
             [
@@ -191,14 +196,14 @@ mod tests {
     #[test]
     fn other_clusters_at_the_limit_and_one_past_it() {
         let mut identity = Parts::new(|_| {}).peers.identity;
-        for other in 1..=FOREIGN_CLUSTERS_MAX + 1 {
+        for other in 1..=FOREIGN_CLUSTER_WARNINGS_MAX + 1 {
             identity.report_misdirected(Misdirected {
                 from: CLIENT,
                 cluster: Some(other as u64),
             });
             assert_eq!(
-                identity.foreign_clusters.len(),
-                other.min(FOREIGN_CLUSTERS_MAX)
+                identity.reported_clusters.len(),
+                other.min(FOREIGN_CLUSTER_WARNINGS_MAX)
             );
         }
     }
@@ -209,7 +214,7 @@ mod tests {
         parts
             .peers
             .identity
-            .found(&mut parts.replica, &mut parts.out);
+            .generate_new_id(&mut parts.replica, &mut parts.out);
         parts.write_batch();
         let Some(Output::Persist(batch)) = parts.out.pop() else {
             panic!("the id is not stored")
@@ -221,7 +226,7 @@ mod tests {
         };
         let mut restarted =
             ClusterIdentity::new(&parts.config, &stored, &mut parts.replica, &mut parts.out);
-        restarted.follow_settings(&mut parts.replica, &mut parts.out);
+        restarted.adopt_committed_id(&mut parts.replica, &mut parts.out);
         assert_eq!(restarted.id(), parts.peers.cluster());
         assert!(!restarted.id().agrees_with(settings().cluster));
     }

@@ -8,51 +8,51 @@ use r2p2::{Address, Instant};
 use crate::id::{MemberId, NodeId};
 use crate::node::output::Destination;
 
-const REPLIES_PER_TICK: u32 = 16;
+const UNKNOWN_SENDER_REPLIES_PER_TICK: u32 = 16;
 
 #[derive(Debug)]
 pub(super) struct Inquiries {
     /// When a leader was last heard or last searched for.
-    led_at: Instant,
-    searches: usize,
+    search_timer_started_at: Instant,
+    search_count: usize,
     /// The last unknown node that refused this process, to be asked for its membership.
     refuser: Option<Destination>,
-    ask_refuser_at: Instant,
+    next_refuser_query_at: Instant,
     reply_budget: u32,
 }
 
 impl Inquiries {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            led_at: now,
-            searches: 0,
+            search_timer_started_at: now,
+            search_count: 0,
             refuser: None,
-            ask_refuser_at: now,
-            reply_budget: REPLIES_PER_TICK,
+            next_refuser_query_at: now,
+            reply_budget: UNKNOWN_SENDER_REPLIES_PER_TICK,
         }
     }
 
-    pub(super) fn heard_leader(&mut self, now: Instant) {
-        self.led_at = now;
+    pub(super) fn record_leader_contact(&mut self, now: Instant) {
+        self.search_timer_started_at = now;
     }
 
     /// Returns the next of `sources` to ask for the membership if no leader was heard for
     /// `timeout`.
-    pub(super) fn search(
+    pub(super) fn poll_leader_search(
         &mut self,
         now: Instant,
         timeout: Duration,
         sources: &[MemberId],
     ) -> Option<MemberId> {
-        if now.since(self.led_at) < timeout || sources.is_empty() {
+        if now.since(self.search_timer_started_at) < timeout || sources.is_empty() {
             return None;
         }
-        self.led_at = now;
-        self.searches += 1;
-        Some(sources[self.searches % sources.len()])
+        self.search_timer_started_at = now;
+        self.search_count += 1;
+        Some(sources[self.search_count % sources.len()])
     }
 
-    pub(super) fn refused_by(&mut self, node: NodeId, at: Address) {
+    pub(super) fn record_refusal(&mut self, node: NodeId, at: Address) {
         self.refuser = Some(Destination::Peer { node, at });
     }
 
@@ -60,14 +60,14 @@ impl Inquiries {
     /// too.
     pub(super) fn take_refuser(&mut self, now: Instant, interval: Duration) -> Option<Destination> {
         let refuser = self.refuser.take()?;
-        if now < self.ask_refuser_at {
+        if now < self.next_refuser_query_at {
             return None;
         }
-        self.ask_refuser_at = now + interval;
+        self.next_refuser_query_at = now + interval;
         Some(refuser)
     }
 
-    pub(super) fn try_reply(&mut self) -> bool {
+    pub(super) fn try_consume_reply_budget(&mut self) -> bool {
         if self.reply_budget == 0 {
             return false;
         }
@@ -76,7 +76,7 @@ impl Inquiries {
     }
 
     pub(super) fn tick(&mut self) {
-        self.reply_budget = REPLIES_PER_TICK;
+        self.reply_budget = UNKNOWN_SENDER_REPLIES_PER_TICK;
     }
 }
 
@@ -86,21 +86,23 @@ mod tests {
     use crate::node::fixture::member;
 
     #[test]
-    fn strangers_at_the_limit_and_one_past_it() {
+    fn non_members_at_the_limit_and_one_past_it() {
         let mut inquiries = Inquiries::new(Instant::ZERO);
         for _ in 0..2 {
-            assert!((0..REPLIES_PER_TICK).all(|_| inquiries.try_reply()));
-            assert!(!inquiries.try_reply());
+            assert!(
+                (0..UNKNOWN_SENDER_REPLIES_PER_TICK).all(|_| inquiries.try_consume_reply_budget())
+            );
+            assert!(!inquiries.try_consume_reply_budget());
             inquiries.tick();
         }
     }
 
     #[test]
-    fn a_refusal_soon_after_the_question_to_a_refuser_causes_no_further_question() {
+    fn a_refusal_soon_after_the_query_to_a_refuser_causes_no_further_query() {
         let mut inquiries = Inquiries::new(Instant::ZERO);
         let mut is_asked = |at, is_refused| {
             if is_refused {
-                inquiries.refused_by(NodeId(2), Address::NONE);
+                inquiries.record_refusal(NodeId(2), Address::NONE);
             }
             inquiries
                 .take_refuser(Instant::from_nanos(at), Duration::from_nanos(10))
@@ -116,19 +118,20 @@ mod tests {
         let sources = [2, 3].map(member);
         let timeout = Duration::from_nanos(10);
         let mut inquiries = Inquiries::new(Instant::ZERO);
-        let mut search = |at| inquiries.search(Instant::from_nanos(at), timeout, &sources);
+        let mut search =
+            |at| inquiries.poll_leader_search(Instant::from_nanos(at), timeout, &sources);
         assert_eq!(
             [9, 10, 19, 20].map(&mut search),
             [None, Some(sources[1]), None, Some(sources[0])]
         );
 
-        inquiries.heard_leader(Instant::from_nanos(25));
+        inquiries.record_leader_contact(Instant::from_nanos(25));
         assert_eq!(
-            inquiries.search(Instant::from_nanos(34), timeout, &sources),
+            inquiries.poll_leader_search(Instant::from_nanos(34), timeout, &sources),
             None
         );
         assert_eq!(
-            inquiries.search(Instant::from_nanos(35), timeout, &[]),
+            inquiries.poll_leader_search(Instant::from_nanos(35), timeout, &[]),
             None
         );
     }

@@ -31,7 +31,7 @@ use self::inquiries::Inquiries;
 use self::moves::{Moves, Sender};
 use self::path_mtu::PathMtu;
 use self::peer_hellos::PeerHellos;
-use self::roster::{Departed, Process, Roster, UNLISTED_MAX};
+use self::roster::{Departed, ProcessStatus, Roster, UNLISTED_MAX};
 use self::stale_stores::StaleStores;
 use crate::config::{NodeConfig, StaleStore};
 use crate::consensus::Consensus;
@@ -51,7 +51,7 @@ use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
 
 /// Domain separator for acknowledgement tags. The first word of a request digest ends in 0 or 1.
-const ACKNOWLEDGEMENT: u64 = 2;
+const ACK_TAG_DOMAIN: u64 = 2;
 
 const REASSEMBLY_SLOTS_PER_PEER: usize = 256;
 
@@ -72,7 +72,7 @@ pub(super) struct Peers {
     moves: Moves,
     path_mtu: PathMtu,
     stale_stores: StaleStores,
-    exchange_at: Instant,
+    next_wal_exchange_at: Instant,
     /// The last WAL batch reported to the other members, who use it to detect a rollback.
     reported_batch: u64,
 }
@@ -99,7 +99,7 @@ pub(super) enum Received {
 }
 
 impl Peers {
-    /// No member is accepted until the first [`Self::follow_membership`].
+    /// No member is accepted until the first [`Self::sync_membership`].
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -142,7 +142,7 @@ impl Peers {
             moves: Moves::new(config),
             path_mtu: PathMtu::default(),
             stale_stores: StaleStores::new(now, config.me, stored.number, config.stale_store),
-            exchange_at: now,
+            next_wal_exchange_at: now,
             reported_batch: stored.number,
         }
     }
@@ -168,7 +168,12 @@ impl Peers {
     }
 
     /// Whether an exit notification is for the process of `member` that we know.
-    pub(super) fn accepts_exit(&self, member: MemberId, boot_id: u64, out: &mut Outbox) -> bool {
+    pub(super) fn should_accept_exit(
+        &self,
+        member: MemberId,
+        boot_id: u64,
+        out: &mut Outbox,
+    ) -> bool {
         let is_known = self.boot_id(member) == Some(boot_id);
         if !is_known {
             out.counters_mut().process_exits_outdated += 1;
@@ -177,7 +182,7 @@ impl Peers {
     }
 
     /// The members with a known boot id, some of which may not be in the log yet.
-    pub(super) fn heard(&self) -> impl Iterator<Item = MemberId> {
+    pub(super) fn heard_members(&self) -> impl Iterator<Item = MemberId> {
         self.roster.heard()
     }
 
@@ -193,8 +198,8 @@ impl Peers {
         )
     }
 
-    pub(super) fn located(&self, membership: &Membership) -> Membership {
-        self.roster.located(membership)
+    pub(super) fn with_verified_addresses(&self, membership: &Membership) -> Membership {
+        self.roster.with_verified_addresses(membership)
     }
 
     /// The latest membership known to be committed, and so safe to share.
@@ -214,12 +219,12 @@ impl Peers {
         settings.is_complete() && (settings.cluster == cluster || !cluster.is_complete())
     }
 
-    pub(super) fn follow_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
-        self.identity.follow_settings(replica, out);
-        self.follow_request_max(replica.raft().settings());
+    pub(super) fn adopt_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
+        self.identity.adopt_committed_id(replica, out);
+        self.update_message_limit(replica.raft().settings());
     }
 
-    pub(super) fn follow_request_max(&mut self, settings: &Settings) {
+    pub(super) fn update_message_limit(&mut self, settings: &Settings) {
         if settings.request_max != self.request_max && settings.is_complete() {
             self.request_max = settings.request_max;
             self.reassembler
@@ -233,7 +238,7 @@ impl Peers {
 
     /// Adopts the log's latest memberships. Returns `false` if this node was removed and has
     /// stopped.
-    pub(super) fn follow_membership(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(super) fn sync_membership(&mut self, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let me = self.config.me.node();
         let latest = raft.membership();
@@ -246,13 +251,14 @@ impl Peers {
         }
 
         if committed.was_removed(self.config.me) {
-            self.leave(me, committed, cx);
+            self.stop_after_removal(me, committed, cx);
             return false;
         }
 
         let members = latest.members.keys();
         tracing::info!(node = %me, epoch = latest.epoch, ?members, "members");
-        cx.out.push(Output::Members(self.roster.located(latest)));
+        cx.out
+            .push(Output::Members(self.roster.with_verified_addresses(latest)));
         if raft.is_leader() {
             for Departed { member, at } in departed {
                 self.notify_removed(member, at, cx);
@@ -267,17 +273,22 @@ impl Peers {
         let committed = self.shareable_membership(cx.raft);
         if committed.was_removed(removed) {
             let node = removed.node();
-            let message = Message::Members(committed.as_sent_to(node));
+            let message = Message::Members(committed.trimmed_for(node));
             cx.out
                 .send_to(Destination::Peer { node, at: address }, 0, &message);
         }
     }
 
     /// Stops this node because `reporter` knows a `membership` that has removed or superseded it.
-    fn leave(&mut self, reporter: NodeId, membership: &Membership, cx: &mut Context<'_>) {
-        if membership.expects(self.config.me.node()) {
+    fn stop_after_removal(
+        &mut self,
+        reporter: NodeId,
+        membership: &Membership,
+        cx: &mut Context<'_>,
+    ) {
+        if membership.is_expected(self.config.me.node()) {
             self.stale_stores
-                .handle_successor(reporter, self.config.durable, cx);
+                .handle_superseded(reporter, self.config.durable, cx);
         } else {
             cx.out.stop(StopReason::Removed {
                 by: reporter,
@@ -287,11 +298,11 @@ impl Peers {
     }
 
     /// Starts a new cluster from this node's data, for disaster recovery.
-    pub(super) fn continue_alone(&mut self, replica: &mut Replica, out: &mut Outbox) {
+    pub(super) fn start_recovered_cluster(&mut self, replica: &mut Replica, out: &mut Outbox) {
         if !mutated!(RecoveryKeepsCluster) {
-            self.identity.found(replica, out);
+            self.identity.generate_new_id(replica, out);
         }
-        self.stale_stores.accept(replica.next_batch());
+        self.stale_stores.overrule(replica.next_batch());
     }
 
     pub(super) fn report_misdirected(&mut self, misdirected: Misdirected) {
@@ -362,12 +373,12 @@ impl Peers {
 
         // Check the address first, so that unknown senders can't fill the reassembly table.
         let is_known_address = self.roster.has_address(from);
-        if !is_known_address && !is_whole(packet) {
+        if !is_known_address && !is_single_packet_message(packet) {
             self.count_unknown_sender(now, from, out);
             return Received::Nothing;
         }
 
-        let (envelope, message) = match self.parse(now, from, packet) {
+        let (envelope, message) = match self.reassemble_and_parse(now, from, packet) {
             Ok(Some(Ok(parsed))) => parsed,
             Ok(Some(Err(error))) => {
                 self.handle_parse_error(now, from, error, out);
@@ -381,7 +392,7 @@ impl Peers {
             }
         };
 
-        if !self.identity.admits(from, &envelope, out) {
+        if !self.identity.should_admit(from, &envelope, out) {
             return Received::Nothing;
         }
         if envelope.from == self.config.me {
@@ -425,7 +436,7 @@ impl Peers {
         }
 
         let cx = &mut Context::new(now, replica.raft(), out);
-        self.handle_member(origin, &envelope, message, replica, cx)
+        self.handle_member_message(origin, &envelope, message, replica, cx)
     }
 
     fn count_unknown_sender(&mut self, now: Instant, from: Address, out: &mut Outbox) {
@@ -477,7 +488,7 @@ impl Peers {
     /// Parses the message that `packet` completes, or returns `None` if fragments are still
     /// missing.
     #[inline]
-    fn parse(
+    fn reassemble_and_parse(
         &mut self,
         now: Instant,
         from: Address,
@@ -506,7 +517,7 @@ impl Peers {
     /// Handles messages about addresses, restarts and path MTU, and returns all others to the
     /// caller.
     #[inline]
-    fn handle_member(
+    fn handle_member_message(
         &mut self,
         source: Address,
         envelope: &Envelope,
@@ -536,8 +547,11 @@ impl Peers {
             Message::Refused(refused) => self.handle_refusal(from, refused, cx),
             Message::MembersQuery(_) => {
                 self.send_members(from.node(), cx);
-                self.peer_hellos.owe_peer_hello_ack(from);
-                guard!("peer-hello-ack-before-stored", !replica.are_starts_safe());
+                self.peer_hellos.queue_ack(from);
+                guard!(
+                    "peer-hello-ack-before-stored",
+                    !replica.are_starts_persisted()
+                );
                 self.send_peer_hello_acks(replica, cx.out);
             }
             Message::Members(membership) => {
@@ -552,8 +566,8 @@ impl Peers {
 
     /// Whether `sender` is a member that this node listens to, and `from` is its address.
     fn is_member_at(&self, sender: MemberId, from: Address, raft: &Consensus) -> bool {
-        let has_moved = self.roster.is_relocated(sender, from);
-        self.roster.listened(raft).any(|membership| {
+        let has_moved = self.roster.has_moved_to(sender, from);
+        self.roster.accepted_memberships(raft).any(|membership| {
             membership.get(sender).is_some_and(|member| {
                 member.addresses.peers == from || has_moved || mutated!(AnyAddressAccepted)
             })
@@ -577,32 +591,32 @@ impl Peers {
             _ => None,
         };
 
-        let (reason, last_known_batch) = match self.roster.identify(envelope, starts) {
-            Process::Known => return true,
-            process @ (Process::New | Process::Started) => {
-                if process == Process::New {
+        let (reason, last_known_batch) = match self.roster.identify_process(envelope, starts) {
+            ProcessStatus::Known => return true,
+            process @ (ProcessStatus::New | ProcessStatus::Started) => {
+                if process == ProcessStatus::New {
                     replica.store_boot_id(sender, envelope.boot_id);
                 }
-                replica.store_start(PeerStorage {
+                replica.store_peer_start(PeerStorage {
                     member: sender,
                     process: envelope.process,
                     stored: envelope.stored,
                 });
-                self.peer_hellos.hurry_for(sender);
+                self.peer_hellos.expedite_for(sender);
                 return true;
             }
-            Process::Other => {
+            ProcessStatus::OtherBootId => {
                 out.counters_mut().peer_messages_ignored_other_process += 1;
                 (Refusal::OtherProcess, 0)
             }
             // A node with a stale store may not know our process either. Its refusal asks for our
             // PeerHello, without which it would never hear a leader and rejoin.
             _ if matches!(message, Message::Refused(_)) => return true,
-            Process::NoPeerHello => {
+            ProcessStatus::NoPeerHello => {
                 out.counters_mut().peer_messages_ignored_no_peer_hello += 1;
                 (Refusal::NoPeerHello, 0)
             }
-            Process::Outdated { stored } => {
+            ProcessStatus::StaleStore { stored } => {
                 out.counters_mut().peer_messages_ignored_stale_store += 1;
                 (Refusal::StaleStore, stored)
             }
@@ -677,7 +691,7 @@ impl Peers {
             // endless loop.
             Message::Refused(refused) => {
                 if refused.boot_id == self.config.boot_id {
-                    self.inquiries.refused_by(node, from);
+                    self.inquiries.record_refusal(node, from);
                 }
                 return;
             }
@@ -692,7 +706,7 @@ impl Peers {
         let is_handshake = self
             .moves
             .is_handshake(from, envelope, message, &self.roster);
-        if !is_handshake && !self.inquiries.try_reply() {
+        if !is_handshake && !self.inquiries.try_consume_reply_budget() {
             return;
         }
 
@@ -708,7 +722,7 @@ impl Peers {
                     .handle_located(sender, located, &mut self.roster, cx)
             }
             _ => {
-                if !self.moves.locate(sender, &mut self.roster, cx) {
+                if !self.moves.challenge_sender(sender, &mut self.roster, cx) {
                     let reply = self.reply_to_non_member(envelope, message, cx.raft);
                     cx.out
                         .send_to(Destination::Peer { node, at: from }, 0, &reply);
@@ -727,13 +741,13 @@ impl Peers {
         let node = sender.from.node();
         let committed = self.shareable_membership(raft);
         if matches!(message, Message::MembersQuery(_)) {
-            return Message::Members(committed.as_sent_to(node));
+            return Message::Members(committed.trimmed_for(node));
         }
         if !committed.was_removed(sender.from) {
             return self.members_query();
         }
 
-        let reason = if committed.expects(node) {
+        let reason = if committed.is_expected(node) {
             Refusal::OtherIncarnation
         } else {
             Refusal::Removed
@@ -756,7 +770,7 @@ impl Peers {
             Refusal::OtherProcess => cx.out.stop(StopReason::OtherProcess { by, me }),
             Refusal::OtherIncarnation => {
                 self.stale_stores
-                    .handle_successor(by, self.config.durable, cx)
+                    .handle_superseded(by, self.config.durable, cx)
             }
             Refusal::Removed => cx.out.stop(StopReason::Removed { by, me }),
             // A durable node keeps its boot id, so this may be meant for an earlier process.
@@ -767,8 +781,8 @@ impl Peers {
             }
             Refusal::StaleStore => self.stale_stores.handle_refusal(by, refused.stored, cx),
             // Retrying early would only get a stale store refused again.
-            Refusal::NoPeerHello if self.stale_stores.proof().is_some() => {}
-            Refusal::NoPeerHello => self.peer_hellos.unknown_to(from),
+            Refusal::NoPeerHello if self.stale_stores.evidence().is_some() => {}
+            Refusal::NoPeerHello => self.peer_hellos.restart_handshake(from),
         }
     }
 
@@ -783,14 +797,14 @@ impl Peers {
         }
 
         if reported.was_removed(me) {
-            self.leave(reporter, reported, cx);
+            self.stop_after_removal(reporter, reported, cx);
         } else if reported.get(me).is_some() {
-            self.roster.learn(reported.clone());
+            self.roster.learn_membership(reported.clone());
         }
     }
 
     fn send_members(&self, to: NodeId, cx: &mut Context<'_>) {
-        let committed = self.shareable_membership(cx.raft).as_sent_to(to);
+        let committed = self.shareable_membership(cx.raft).trimmed_for(to);
         cx.out.send(to, 0, &Message::Members(committed));
     }
 }
@@ -812,7 +826,7 @@ impl Peers {
             self.search_for_leader(now, out);
         }
         self.send_peer_hellos(&mut Context::new(now, raft, out));
-        self.ask_refuser(now, out);
+        self.query_refusing_node(now, out);
         self.moves.check_addresses(
             is_silent,
             &mut self.roster,
@@ -823,27 +837,30 @@ impl Peers {
 
     /// Sends the PeerHellos and PeerHelloAcks that were waiting for the disk.
     pub(super) fn handle_persisted(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
-        if self.peer_hellos.start_stored(now) {
+        if self.peer_hellos.record_start_persisted(now) {
             self.send_peer_hellos(&mut Context::new(now, replica.raft(), out));
         }
         self.send_peer_hello_acks(replica, out);
     }
 
-    pub(super) fn heard_leader(&mut self, now: Instant) {
-        self.inquiries.heard_leader(now);
+    pub(super) fn record_leader_contact(&mut self, now: Instant) {
+        self.inquiries.record_leader_contact(now);
     }
 
     /// Polls the members for the membership while no leader is heard, in case this node was removed
     /// or the voters it knows were replaced.
     fn search_for_leader(&mut self, now: Instant, out: &mut Outbox) {
         let timeout = 2 * self.config.timing.election_min();
-        if let Some(to) = self.inquiries.search(now, timeout, self.roster.sources()) {
+        if let Some(to) = self
+            .inquiries
+            .poll_leader_search(now, timeout, self.roster.sources())
+        {
             out.send(to.node(), 0, &self.members_query());
-            self.moves.look_for(to, &self.roster, out);
+            self.moves.challenge_at_hints(to, &self.roster, out);
         }
     }
 
-    fn ask_refuser(&mut self, now: Instant, out: &mut Outbox) {
+    fn query_refusing_node(&mut self, now: Instant, out: &mut Outbox) {
         let interval = self.config.timing.election_min();
         if let Some(refuser) = self.inquiries.take_refuser(now, interval) {
             out.send_to(refuser, 0, &self.members_query());
@@ -869,14 +886,14 @@ impl Peers {
         } else {
             self.config.timing.tick
         };
-        if !self.peer_hellos.is_due(cx.now, interval) {
+        if !self.peer_hellos.poll_next_round(cx.now, interval) {
             return;
         }
 
         // Include members that aren't in the log yet, because one of them may be the leader.
         let members: BTreeSet<MemberId> = self
             .roster
-            .listened(cx.raft)
+            .accepted_memberships(cx.raft)
             .flat_map(|membership| membership.members.keys().copied())
             .filter(|member| member.node() != self.config.me.node())
             .collect();
@@ -890,8 +907,8 @@ impl Peers {
     /// Acknowledges PeerHellos once their processes are persisted, so that a restart can't forget
     /// an accepted process.
     fn send_peer_hello_acks(&mut self, replica: &Replica, out: &mut Outbox) {
-        while replica.are_starts_safe()
-            && let Some(member) = self.peer_hellos.take_owed()
+        while replica.are_starts_persisted()
+            && let Some(member) = self.peer_hellos.pop_pending_ack()
         {
             if let Some(boot_id) = self.roster.boot_id(member)
                 && let Some(process) = self.roster.process(member)
@@ -914,7 +931,7 @@ impl Peers {
             return Received::Nothing;
         }
 
-        self.peer_hellos.accepted(from);
+        self.peer_hellos.record_acceptance(from);
         Received::PeerHelloAck
     }
 
@@ -923,7 +940,7 @@ impl Peers {
     /// Only then may the node count toward a quorum formed outside the leader, by the aggregator or
     /// by a follower that commits early.
     pub(super) fn is_accepted_by_leader(&self, raft: &Consensus) -> bool {
-        self.stale_stores.proof().is_none()
+        self.stale_stores.evidence().is_none()
             && raft
                 .leader()
                 .is_some_and(|id| self.peer_hellos.is_accepted_by(id))
@@ -941,13 +958,13 @@ impl Peers {
     }
 
     pub(super) fn stale_store(&self) -> Option<StaleStore> {
-        self.stale_stores.proof()
+        self.stale_stores.evidence()
     }
 
     /// Like [`Self::stale_store`], but ignores an operator's recovery until its WAL batch is
     /// `persisted`, because a crash before that would undo it.
     pub(super) fn stale_store_on_disk(&self, persisted: u64) -> Option<StaleStore> {
-        self.stale_stores.proof_on_disk(persisted)
+        self.stale_stores.evidence_on_disk(persisted)
     }
 
     pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
@@ -955,21 +972,21 @@ impl Peers {
     }
 
     pub(super) fn take_storage_updates(&mut self) -> Vec<PeerStorage> {
-        self.roster.take_updates()
+        self.roster.take_storage_updates()
     }
 
     /// Periodically reports this node's WAL position and persists those of the other members. A
     /// leader skips the report, because its regular messages carry it.
     fn exchange_wal_positions(&mut self, now: Instant, replica: &mut Replica, out: &mut Outbox) {
-        if now < self.exchange_at {
+        if now < self.next_wal_exchange_at {
             return;
         }
 
-        self.exchange_at = now + self.config.timing.election_min();
-        let updates = self.roster.take_updates();
+        self.next_wal_exchange_at = now + self.config.timing.election_min();
+        let updates = self.roster.take_storage_updates();
         replica.store_peer_updates(&updates);
 
-        let promised_batch = replica.promised();
+        let promised_batch = replica.promised_batch();
         let raft = replica.raft();
         if promised_batch > self.reported_batch && !raft.is_leader() && raft.term() > 0 {
             self.reported_batch = promised_batch;
@@ -989,7 +1006,7 @@ impl Peers {
         self.moves.set_host_name(name);
     }
 
-    pub(super) fn moved_membership(
+    pub(super) fn next_address_change(
         &mut self,
         now: Instant,
         may_change: bool,
@@ -1030,7 +1047,7 @@ impl Peers {
         };
 
         let payload = [raft.term(), raft.membership().epoch, arm, matched].map(u64::to_be_bytes);
-        let prefix = [ACKNOWLEDGEMENT, id.raft(), boot_id];
+        let prefix = [ACK_TAG_DOMAIN, id.raft(), boot_id];
         let digest = digest_of(&self.config.digest_key, prefix, payload.as_flattened());
         Some(digest.0 as u64)
     }
@@ -1042,7 +1059,12 @@ impl Peers {
 
     /// Verifies that a member really acknowledged the match index that the aggregator reports for
     /// it.
-    pub(super) fn is_genuine(&self, arm: u64, progress: &MemberProgress, raft: &Consensus) -> bool {
+    pub(super) fn has_valid_ack_tag(
+        &self,
+        arm: u64,
+        progress: &MemberProgress,
+        raft: &Consensus,
+    ) -> bool {
         self.trusts_aggregator()
             || self.ack_tag(progress.id, arm, progress.matched, raft) == Some(progress.tag)
     }
@@ -1061,7 +1083,7 @@ fn message_max(request_max: usize) -> usize {
     request_max.max(CHUNK_LEN).max(SETTINGS_LEN_MAX) + MESSAGE_OVERHEAD_MAX
 }
 
-fn is_whole(packet: &[u8]) -> bool {
+fn is_single_packet_message(packet: &[u8]) -> bool {
     Packet::new_checked(packet).is_ok_and(|packet| packet.is_first() && packet.is_last())
 }
 
@@ -1127,7 +1149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_is_not_believed_but_asked_for_the_membership() {
+    fn a_non_member_is_not_trusted_but_asked_for_the_membership() {
         let mut parts = Parts::new(|_| {});
         assert!(matches!(
             parts.receive(envelope(4), &Message::TimeoutNow),

@@ -31,8 +31,8 @@ const SECOND_ATTEMPT: u64 = 1;
 #[derive(Debug)]
 pub(super) struct Moves {
     config: Arc<NodeConfig>,
-    check_at: Instant,
-    conflict: Recurring,
+    next_check_at: Instant,
+    address_conflict_warning: Recurring,
     /// This node's configured or resolved addresses.
     own_addresses: Option<Addresses>,
     own_name: Option<HostName>,
@@ -44,8 +44,8 @@ impl Moves {
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
-            check_at: Instant::ZERO,
-            conflict: Recurring::default(),
+            next_check_at: Instant::ZERO,
+            address_conflict_warning: Recurring::default(),
             own_addresses: config.addresses,
             own_name: None,
             reported_names: BTreeMap::new(),
@@ -81,10 +81,10 @@ impl Moves {
         roster: &mut Roster,
         cx: &mut Context<'_>,
     ) {
-        if cx.now < self.check_at {
+        if cx.now < self.next_check_at {
             return;
         }
-        self.check_at = cx.now + self.config.timing.election_min();
+        self.next_check_at = cx.now + self.config.timing.election_min();
 
         // An election may need the vote of a member that has moved. The leader search isn't enough
         // to find it, because hearing any leader postpones that search, even if the leader steps
@@ -100,7 +100,7 @@ impl Moves {
                 None => is_leaderless || roster.boot_id(member).is_none() || is_silent(member),
             };
             if is_missing {
-                self.look_for(member, roster, cx.out);
+                self.challenge_at_hints(member, roster, cx.out);
             }
         }
 
@@ -118,7 +118,7 @@ impl Moves {
             && (listed.addresses != addresses || is_renamed)
         {
             let located = Located {
-                proof: 0,
+                nonce: 0,
                 addresses,
                 name: None,
             };
@@ -136,7 +136,7 @@ impl Moves {
         out: &mut Outbox,
     ) {
         let node = member.node();
-        let challenge = self.proof(member, address, roster) | flags;
+        let challenge = self.compute_challenge(member, address, roster) | flags;
         out.send_to(
             Destination::Peer { node, at: address },
             0,
@@ -146,16 +146,16 @@ impl Moves {
 
     /// Challenges a sender at an unknown address. Returns `false` if it can't be a member that has
     /// moved.
-    pub(super) fn locate(
+    pub(super) fn challenge_sender(
         &self,
         sender: Sender<'_>,
         roster: &mut Roster,
         cx: &mut Context<'_>,
     ) -> bool {
-        self.locate_with(sender, 0, roster, cx)
+        self.challenge_sender_with_flags(sender, 0, roster, cx)
     }
 
-    fn locate_with(
+    fn challenge_sender_with_flags(
         &self,
         sender: Sender<'_>,
         flags: u64,
@@ -195,14 +195,15 @@ impl Moves {
     ) -> bool {
         match message {
             Message::Located(located) => {
-                located.proof & !SECOND_ATTEMPT == self.proof(envelope.from, from, roster)
+                located.nonce & !SECOND_ATTEMPT
+                    == self.compute_challenge(envelope.from, from, roster)
             }
             Message::Locate(_) => roster.boot_id(envelope.from) == Some(envelope.boot_id),
             _ => false,
         }
     }
 
-    pub(super) fn look_for(&self, member: MemberId, roster: &Roster, out: &mut Outbox) {
+    pub(super) fn challenge_at_hints(&self, member: MemberId, roster: &Roster, out: &mut Outbox) {
         for hint in roster.hints(member) {
             self.send_locate(member, hint, 0, roster, out);
         }
@@ -219,7 +220,7 @@ impl Moves {
         let listed_addresses = || Some(cx.raft.membership().get(self.config.me)?.addresses);
         if let Some(addresses) = self.own_addresses.or_else(listed_addresses) {
             let located = Message::Located(Located {
-                proof,
+                nonce: proof,
                 addresses,
                 name: self.own_name.clone(),
             });
@@ -244,12 +245,13 @@ impl Moves {
             return;
         }
 
-        let is_correct = located.proof & !SECOND_ATTEMPT == self.proof(member, from, roster);
+        let is_correct =
+            located.nonce & !SECOND_ATTEMPT == self.compute_challenge(member, from, roster);
         if !is_correct {
             // The member may respond from a different address than we challenged. Retry only once,
             // or Locate and Located could loop forever.
-            if located.proof & SECOND_ATTEMPT == 0 {
-                self.locate_with(sender, SECOND_ATTEMPT, roster, cx);
+            if located.nonce & SECOND_ATTEMPT == 0 {
+                self.challenge_sender_with_flags(sender, SECOND_ATTEMPT, roster, cx);
             }
             return;
         }
@@ -273,7 +275,7 @@ impl Moves {
         if cx.raft.is_leader() {
             self.reported_names.insert(member, located.name.clone());
         }
-        if roster.relocate(member, from, located.addresses) {
+        if roster.record_move(member, from, located.addresses) {
             tracing::warn!(
                 node = %self.config.me.node(),
                 member = %member.node(),
@@ -329,7 +331,7 @@ impl Moves {
             .with_addresses(&moves)
             .or_else(|error| apply_single_move().ok_or(error));
         if let Err(error) = &next
-            && self.conflict.occurs(now)
+            && self.address_conflict_warning.occurs(now)
         {
             let node = self.config.me.node();
             tracing::warn!(%node, %error, "cannot record a member's new addresses yet");
@@ -338,7 +340,7 @@ impl Moves {
     }
 
     /// Computes the challenge for `member` at `address`, which no other process can predict.
-    fn proof(&self, member: MemberId, address: Address, roster: &Roster) -> u64 {
+    fn compute_challenge(&self, member: MemberId, address: Address, roster: &Roster) -> u64 {
         let mut hasher =
             SipHasher13::new_with_keys(self.config.cluster_seed, self.config.feedback_epoch);
         hasher.write_u64(member.raft());
@@ -381,13 +383,13 @@ mod tests {
         let cx = &mut Context::new(START, parts.replica.raft(), &mut parts.out);
         if let Some(proof) = proof {
             let located = Located {
-                proof,
+                nonce: proof,
                 addresses: addresses(9),
                 name: None,
             };
             moves.handle_located(sender, &located, roster, cx);
         } else {
-            moves.locate(sender, roster, cx);
+            moves.challenge_sender(sender, roster, cx);
         }
 
         match parts.sent().pop() {
@@ -409,7 +411,7 @@ mod tests {
         let next = |parts: &mut Parts, may_change| {
             let next = parts
                 .peers
-                .moved_membership(START, may_change, parts.replica.raft())?;
+                .next_address_change(START, may_change, parts.replica.raft())?;
             Some(next.get(member(2))?.addresses)
         };
 

@@ -15,57 +15,57 @@ use crate::message::{ENVELOPE_LEN, Message};
 use crate::node::output::{Destination, Outbox};
 
 /// UDP payload sizes to probe: Ethernet, VXLAN, WireGuard, the IPv6 minimum, and two fallbacks.
-const LENGTHS: [usize; 6] = [1472, 1422, 1372, BASE_PACKET_MAX, 932, 512];
+const PROBE_SIZES: [usize; 6] = [1472, 1422, 1372, BASE_PACKET_MAX, 932, 512];
 
-const INTERVAL: Duration = Duration::from_millis(250);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Rounds a size must fail before it is lowered, to tolerate ordinary packet loss.
-const ROUNDS: usize = 3;
+const ROUNDS_BEFORE_LOWERING: usize = 3;
 
-const PROBE_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 2;
+const UNPADDED_PROBE_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 2;
 
 /// Path MTU discovery state. Sizes exclude the seal overhead.
 #[derive(Debug, Default)]
 pub(super) struct PathMtu {
     /// Sizes to probe, largest first. Empty until the driver enables probing.
-    lengths: Vec<usize>,
+    probe_sizes: Vec<usize>,
     /// Each member's largest answered probe per round (0 if none), newest round first.
-    answered: BTreeMap<NodeId, [usize; ROUNDS]>,
-    next: Instant,
+    largest_answered: BTreeMap<NodeId, [usize; ROUNDS_BEFORE_LOWERING]>,
+    next_round_at: Instant,
 }
 
 impl PathMtu {
     /// Sets the largest UDP payload this machine can send, including `seal_len` bytes of overhead.
     pub(super) fn set_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
-        let limit = limit.max(LENGTHS[LENGTHS.len() - 1]);
-        let verified_len = if self.lengths.is_empty() {
+        let limit = limit.max(PROBE_SIZES[PROBE_SIZES.len() - 1]);
+        let verified_len = if self.probe_sizes.is_empty() {
             BASE_PACKET_MAX - seal_len
         } else {
             out.packet_max()
         };
 
-        let smaller_sizes = LENGTHS.into_iter().filter(|len| *len < limit);
-        self.lengths = std::iter::once(limit)
+        let smaller_sizes = PROBE_SIZES.into_iter().filter(|len| *len < limit);
+        self.probe_sizes = std::iter::once(limit)
             .chain(smaller_sizes)
             .map(|len| len - seal_len)
             .collect();
-        self.adopt(verified_len, out);
+        self.set_packet_size(verified_len, out);
     }
 
     /// Sends a round of probes and updates the packet size from earlier replies. Returns `false` if
     /// no round is due.
     pub(super) fn probe(&mut self, now: Instant, roster: &Roster, out: &mut Outbox) -> bool {
-        if self.lengths.is_empty() || now < self.next {
+        if self.probe_sizes.is_empty() || now < self.next_round_at {
             return false;
         }
 
-        self.next = now + INTERVAL;
-        self.answered
+        self.next_round_at = now + PROBE_INTERVAL;
+        self.largest_answered
             .retain(|node, _| roster.peers().iter().any(|peer| peer.node() == *node));
 
         // A member that answers nothing is down, which tells us nothing about its path.
         let largest_per_member = self
-            .answered
+            .largest_answered
             .values()
             .filter_map(|rounds| rounds.iter().copied().max());
         let common_len = largest_per_member.filter(|len| *len > 0).min();
@@ -74,13 +74,13 @@ impl PathMtu {
             let Some(at) = roster.address(node) else {
                 continue;
             };
-            let rounds = self.answered.entry(node).or_default();
+            let rounds = self.largest_answered.entry(node).or_default();
 
             // Skip the sizes below one that already works.
-            let floor = rounds[0].min(self.lengths[0]);
-            for len in self.lengths.iter().rev().filter(|len| **len >= floor) {
-                let probe = Message::Probe((len - PROBE_LEN) as u16);
-                out.send_whole(Destination::Peer { node, at }, &probe);
+            let floor = rounds[0].min(self.probe_sizes[0]);
+            for len in self.probe_sizes.iter().rev().filter(|len| **len >= floor) {
+                let probe = Message::Probe((len - UNPADDED_PROBE_LEN) as u16);
+                out.send_unfragmented(Destination::Peer { node, at }, &probe);
             }
 
             rounds.rotate_right(1);
@@ -88,22 +88,22 @@ impl PathMtu {
         }
 
         if let Some(len) = common_len {
-            self.adopt(len, out);
+            self.set_packet_size(len, out);
         }
         true
     }
 
     pub(super) fn handle_probed(&mut self, from: NodeId, padding: u16) {
-        let len = PROBE_LEN + usize::from(padding);
-        if let Some([latest, ..]) = self.answered.get_mut(&from)
-            && self.lengths.contains(&len)
+        let len = UNPADDED_PROBE_LEN + usize::from(padding);
+        if let Some([latest, ..]) = self.largest_answered.get_mut(&from)
+            && self.probe_sizes.contains(&len)
         {
             *latest = len.max(*latest);
         }
     }
 
-    fn adopt(&self, len: usize, out: &mut Outbox) {
-        let len = len.min(self.lengths[0]);
+    fn set_packet_size(&self, len: usize, out: &mut Outbox) {
+        let len = len.min(self.probe_sizes[0]);
         if out.packet_max() != len {
             tracing::debug!(bytes = len, "path MTU changed");
             out.set_packet_max(len);
@@ -126,9 +126,9 @@ mod tests {
         paths.probe(now, &peers.roster, &mut out);
         replies.map(|round| {
             for (node, len) in (2..).zip(round).filter(|(_, len)| *len > 0) {
-                paths.handle_probed(NodeId(node), (len - PROBE_LEN) as u16);
+                paths.handle_probed(NodeId(node), (len - UNPADDED_PROBE_LEN) as u16);
             }
-            now += INTERVAL;
+            now += PROBE_INTERVAL;
             assert!(paths.probe(now, &peers.roster, &mut out));
             out.packet_max()
         })
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_is_lowered_after_three_failed_rounds_and_raised_at_once() {
+    fn a_length_is_lowered_after_three_failed_rounds_and_raised_immediately() {
         let wide = [1472, 1472];
         let narrow = [1472, 932];
         assert_eq!(

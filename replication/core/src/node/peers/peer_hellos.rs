@@ -19,10 +19,10 @@ pub(super) struct PeerHellos {
     starts: Starts,
     /// When the handshake could begin. `None` until a durable node has persisted its start.
     ready_at: Option<Instant>,
-    due_at: Instant,
+    next_round_at: Instant,
     accepted_by: BTreeSet<MemberId>,
     /// Members waiting for a PeerHelloAck, which is sent once their process is persisted.
-    owed: BTreeSet<MemberId>,
+    pending_acks: BTreeSet<MemberId>,
 }
 
 impl PeerHellos {
@@ -32,9 +32,9 @@ impl PeerHellos {
         Self {
             starts,
             ready_at,
-            due_at: now,
+            next_round_at: now,
             accepted_by: BTreeSet::new(),
-            owed: BTreeSet::new(),
+            pending_acks: BTreeSet::new(),
         }
     }
 
@@ -43,7 +43,7 @@ impl PeerHellos {
     }
 
     /// Records that this process's start is persisted. Returns `true` the first time.
-    pub(super) fn start_stored(&mut self, now: Instant) -> bool {
+    pub(super) fn record_start_persisted(&mut self, now: Instant) -> bool {
         if self.ready_at.is_some() {
             return false;
         }
@@ -52,29 +52,29 @@ impl PeerHellos {
     }
 
     /// Whether PeerHellos are due. If so, schedules the next round after `interval`.
-    pub(super) fn is_due(&mut self, now: Instant, interval: Duration) -> bool {
-        let is_due = self.ready_at.is_some() && now >= self.due_at;
+    pub(super) fn poll_next_round(&mut self, now: Instant, interval: Duration) -> bool {
+        let is_due = self.ready_at.is_some() && now >= self.next_round_at;
         if is_due {
-            self.due_at = now + interval;
+            self.next_round_at = now + interval;
         }
         is_due
     }
 
     /// Sends the next round early unless `member` has accepted this process, because a member that
     /// just started may have missed the last one.
-    pub(super) fn hurry_for(&mut self, member: MemberId) {
+    pub(super) fn expedite_for(&mut self, member: MemberId) {
         if !self.is_accepted_by(member) {
-            self.due_at = Instant::ZERO;
+            self.next_round_at = Instant::ZERO;
         }
     }
 
-    pub(super) fn accepted(&mut self, by: MemberId) {
+    pub(super) fn record_acceptance(&mut self, by: MemberId) {
         self.accepted_by.insert(by);
     }
 
-    pub(super) fn unknown_to(&mut self, member: MemberId) {
+    pub(super) fn restart_handshake(&mut self, member: MemberId) {
         self.accepted_by.remove(&member);
-        self.hurry_for(member);
+        self.expedite_for(member);
     }
 
     pub(super) fn is_accepted_by(&self, member: MemberId) -> bool {
@@ -92,17 +92,17 @@ impl PeerHellos {
             || members.iter().all(|member| self.is_accepted_by(*member))
     }
 
-    pub(super) fn owe_peer_hello_ack(&mut self, to: MemberId) {
-        self.owed.insert(to);
+    pub(super) fn queue_ack(&mut self, to: MemberId) {
+        self.pending_acks.insert(to);
     }
 
-    pub(super) fn take_owed(&mut self) -> Option<MemberId> {
-        self.owed.pop_first()
+    pub(super) fn pop_pending_ack(&mut self) -> Option<MemberId> {
+        self.pending_acks.pop_first()
     }
 
     pub(super) fn forget(&mut self, member: MemberId) {
         self.accepted_by.remove(&member);
-        self.owed.remove(&member);
+        self.pending_acks.remove(&member);
     }
 }
 
@@ -121,18 +121,18 @@ mod tests {
             at(0),
             Starts::from_iter([Start {
                 process: 1,
-                loaded: 4,
+                last_loaded_batch: 4,
             }]),
         );
-        assert!(!peer_hellos.is_due(at(50), INTERVAL));
+        assert!(!peer_hellos.poll_next_round(at(50), INTERVAL));
         assert!(!peer_hellos.is_complete(at(50), &[member(2)], INTERVAL));
 
         assert_eq!(
-            [50, 55].map(|now| peer_hellos.start_stored(at(now))),
+            [50, 55].map(|now| peer_hellos.record_start_persisted(at(now))),
             [true, false]
         );
         assert_eq!(
-            [50, 59, 60].map(|now| peer_hellos.is_due(at(now), INTERVAL)),
+            [50, 59, 60].map(|now| peer_hellos.poll_next_round(at(now), INTERVAL)),
             [true, false, true]
         );
         assert_eq!(
@@ -145,15 +145,17 @@ mod tests {
     fn a_peer_hello_ack_counts_until_the_member_no_longer_knows_the_process() {
         let now = Instant::from_nanos(1);
         let mut peer_hellos = PeerHellos::new(now, Starts::default());
-        assert!(peer_hellos.is_due(now, INTERVAL));
+        assert!(peer_hellos.poll_next_round(now, INTERVAL));
 
-        peer_hellos.accepted(member(2));
-        peer_hellos.hurry_for(member(2));
+        peer_hellos.record_acceptance(member(2));
+        peer_hellos.expedite_for(member(2));
         assert!(peer_hellos.is_complete(now, &[member(2)], INTERVAL));
-        assert!(!peer_hellos.is_due(now, INTERVAL));
+        assert!(!peer_hellos.poll_next_round(now, INTERVAL));
         assert!(!peer_hellos.is_complete(now, &[member(2), member(3)], INTERVAL));
 
-        peer_hellos.unknown_to(member(2));
-        assert!(!peer_hellos.is_accepted_by(member(2)) && peer_hellos.is_due(now, INTERVAL));
+        peer_hellos.restart_handshake(member(2));
+        assert!(
+            !peer_hellos.is_accepted_by(member(2)) && peer_hellos.poll_next_round(now, INTERVAL)
+        );
     }
 }

@@ -31,15 +31,15 @@ pub(super) struct Roster {
     /// Addresses of all nodes that this node listens to.
     addresses: BTreeMap<NodeId, Address>,
     /// Members that have moved, until the membership catches up.
-    relocated: BTreeMap<MemberId, Relocated>,
+    relocated: BTreeMap<MemberId, VerifiedMove>,
     /// Configured or resolved addresses to try while a node is silent.
     hints: BTreeMap<NodeId, Vec<Address>>,
-    heard: BTreeMap<MemberId, Heard>,
+    heard: BTreeMap<MemberId, ProcessRecord>,
     /// The last unsupported format version seen from each address, so each is logged once.
     foreign_versions: BTreeMap<Address, u8>,
     /// A committed membership from the configuration or a peer, kept until the log commits a newer
     /// one.
-    learned: Option<Membership>,
+    learned_membership: Option<Membership>,
     /// The log's committed epoch as of the last update.
     committed_epoch: u64,
     /// Whether a membership or address was learned since the last update.
@@ -47,11 +47,11 @@ pub(super) struct Roster {
 }
 
 #[derive(Debug)]
-struct Relocated {
+struct VerifiedMove {
     /// The old address, still listed in the membership.
-    was: Address,
+    old_address: Address,
     /// The source address of the member's messages, and the destination of ours.
-    at: Address,
+    new_address: Address,
     /// The addresses the member reports for itself.
     addresses: Addresses,
     /// Whether the member has answered at `at` since the last check.
@@ -70,20 +70,20 @@ pub(super) struct Departed {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Heard {
+struct ProcessRecord {
     /// The boot id in the member's first message.
     boot_id: u64,
     /// The current process id. `None` if it was neither stored nor heard since startup.
     process: Option<u32>,
     /// The last WAL batch that the process is known to have written, or 0.
-    stored: u64,
+    last_batch: u64,
     /// Whether `process` or `stored` has changed since it was last persisted.
     is_dirty: bool,
 }
 
 /// How a message's sender compares with the process on record for that member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Process {
+pub(super) enum ProcessStatus {
     /// The first message from this member. Its process is now on record.
     New,
     /// The process on record.
@@ -93,9 +93,9 @@ pub(super) enum Process {
     /// A different process of a durable member, which has yet to send a PeerHello.
     NoPeerHello,
     /// A process with a different boot id, and so without the member's data.
-    Other,
+    OtherBootId,
     /// A process whose data directory was rolled back.
-    Outdated { stored: u64 },
+    StaleStore { stored: u64 },
 }
 
 impl Roster {
@@ -111,10 +111,10 @@ impl Roster {
             let record = storage.iter().find(|record| record.member == member);
             let stored = record.map_or(0, |record| record.stored);
             let process = record.map(|record| record.process);
-            let heard = Heard {
+            let heard = ProcessRecord {
                 boot_id,
                 process,
-                stored,
+                last_batch: stored,
                 is_dirty: false,
             };
             (member, heard)
@@ -130,7 +130,7 @@ impl Roster {
             heard: heard.collect(),
             foreign_versions: BTreeMap::new(),
             committed_epoch: configured.epoch,
-            learned: Some(configured),
+            learned_membership: Some(configured),
             is_outdated: false,
         }
     }
@@ -153,17 +153,17 @@ impl Roster {
         &self.addresses
     }
 
-    pub(super) fn listened<'a>(
+    pub(super) fn accepted_memberships<'a>(
         &'a self,
         raft: &'a Consensus,
     ) -> impl Iterator<Item = &'a Membership> {
-        self.learned
+        self.learned_membership
             .iter()
             .chain([raft.committed_membership(), raft.membership()])
     }
 
     pub(super) fn listens_to(&self, member: MemberId, raft: &Consensus) -> bool {
-        self.listened(raft)
+        self.accepted_memberships(raft)
             .any(|membership| membership.get(member).is_some())
     }
 
@@ -188,21 +188,21 @@ impl Roster {
     }
 
     /// Records a member's move, and returns whether the address is new.
-    pub(super) fn relocate(
+    pub(super) fn record_move(
         &mut self,
         member: MemberId,
         address: Address,
         addresses: Addresses,
     ) -> bool {
         let current_address = self.address(member.node());
-        let listed_address = self.relocated.get(&member).map(|moved| moved.was);
+        let listed_address = self.relocated.get(&member).map(|moved| moved.old_address);
         let Some(old_address) = listed_address.or(current_address) else {
             return false;
         };
 
-        let relocated = Relocated {
-            was: old_address,
-            at: address,
+        let relocated = VerifiedMove {
+            old_address,
+            new_address: address,
             addresses,
             is_confirmed: true,
         };
@@ -213,10 +213,10 @@ impl Roster {
         is_new
     }
 
-    pub(super) fn is_relocated(&self, member: MemberId, address: Address) -> bool {
+    pub(super) fn has_moved_to(&self, member: MemberId, address: Address) -> bool {
         self.relocated
             .get(&member)
-            .is_some_and(|relocated| relocated.at == address)
+            .is_some_and(|relocated| relocated.new_address == address)
     }
 
     pub(super) fn relocated(&self) -> impl Iterator<Item = (MemberId, Addresses)> {
@@ -229,17 +229,17 @@ impl Roster {
     pub(super) fn check_move(&mut self, member: MemberId) -> Option<MoveCheck> {
         let moved = self.relocated.get_mut(&member)?;
         Some(MoveCheck {
-            at: moved.at,
+            at: moved.new_address,
             is_confirmed: std::mem::take(&mut moved.is_confirmed),
         })
     }
 
-    pub(super) fn located(&self, membership: &Membership) -> Membership {
+    pub(super) fn with_verified_addresses(&self, membership: &Membership) -> Membership {
         let mut membership = membership.clone();
         for (id, moved) in &self.relocated {
             if let Some(member) = membership.members.get_mut(id) {
                 member.addresses = Addresses {
-                    peers: moved.at,
+                    peers: moved.new_address,
                     ..moved.addresses
                 };
             }
@@ -260,7 +260,7 @@ impl Roster {
             .into_iter()
             .flatten()
             .copied();
-        let previous = self.relocated.get(&member).map(|moved| moved.was);
+        let previous = self.relocated.get(&member).map(|moved| moved.old_address);
         configured
             .chain(previous)
             .filter(move |hint| self.address(member.node()) != Some(*hint))
@@ -271,7 +271,11 @@ impl Roster {
     /// A restarted process is accepted only if its WAL contains the last batch known from its
     /// predecessor. The proof is `starts`, which only a PeerHello carries. Messages may arrive out
     /// of order.
-    pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
+    pub(super) fn identify_process(
+        &mut self,
+        sender: &Envelope,
+        starts: Option<&Starts>,
+    ) -> ProcessStatus {
         let Envelope {
             boot_id,
             process,
@@ -280,56 +284,56 @@ impl Roster {
         } = *sender;
         let record = match self.heard.entry(sender.from) {
             Entry::Vacant(entry) => {
-                entry.insert(Heard {
+                entry.insert(ProcessRecord {
                     boot_id,
                     process: Some(process),
-                    stored,
+                    last_batch: stored,
                     is_dirty: stored > 0,
                 });
-                return Process::New;
+                return ProcessStatus::New;
             }
             Entry::Occupied(entry) => entry.into_mut(),
         };
         if record.boot_id != boot_id {
             guard!("peer-with-other-boot-id");
-            return Process::Other;
+            return ProcessStatus::OtherBootId;
         }
 
         if let Some(previous_process) = record.process
             && previous_process != process
-            && record.stored > 0
+            && record.last_batch > 0
         {
             // Until the new process has persisted its start, it has no batch for us to record.
             let starts = match starts {
                 Some(starts) if stored > 0 => starts,
                 _ => {
                     guard!("restart-without-peer-hello");
-                    return Process::NoPeerHello;
+                    return ProcessStatus::NoPeerHello;
                 }
             };
-            let has_last_batch =
-                starts.has_batch(previous_process, record.stored) || mutated!(StaleStoreAccepted);
+            let has_last_batch = starts.has_batch(previous_process, record.last_batch)
+                || mutated!(StaleStoreAccepted);
             if !has_last_batch {
                 guard!("peer-with-stale-store");
-                return Process::Outdated {
-                    stored: record.stored,
+                return ProcessStatus::StaleStore {
+                    stored: record.last_batch,
                 };
             }
-            record.stored = 0;
+            record.last_batch = 0;
         }
 
-        let has_started = record.stored == 0 && (stored > 0 || record.process != Some(process));
+        let has_started = record.last_batch == 0 && (stored > 0 || record.process != Some(process));
         record.process = Some(process);
-        record.is_dirty |= stored > record.stored;
-        record.stored = record.stored.max(stored);
+        record.is_dirty |= stored > record.last_batch;
+        record.last_batch = record.last_batch.max(stored);
         if has_started {
-            Process::Started
+            ProcessStatus::Started
         } else {
-            Process::Known
+            ProcessStatus::Known
         }
     }
 
-    pub(super) fn take_updates(&mut self) -> Vec<PeerStorage> {
+    pub(super) fn take_storage_updates(&mut self) -> Vec<PeerStorage> {
         let mut updates = Vec::new();
         for (member, record) in &mut self.heard {
             if let Some(process) = record.process
@@ -338,7 +342,7 @@ impl Roster {
                 updates.push(PeerStorage {
                     member: *member,
                     process,
-                    stored: record.stored,
+                    stored: record.last_batch,
                 });
             }
         }
@@ -350,15 +354,15 @@ impl Roster {
     }
 
     pub(super) fn latest_committed<'a>(&'a self, in_log: &'a Membership) -> &'a Membership {
-        match &self.learned {
+        match &self.learned_membership {
             Some(learned) if learned.epoch > in_log.epoch => learned,
             _ => in_log,
         }
     }
 
     /// Records a committed membership from a peer. It takes effect at the next `update`.
-    pub(super) fn learn(&mut self, membership: Membership) {
-        self.learned = Some(membership);
+    pub(super) fn learn_membership(&mut self, membership: Membership) {
+        self.learned_membership = Some(membership);
         self.is_outdated = true;
     }
 
@@ -371,10 +375,10 @@ impl Roster {
     pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<Departed> {
         self.is_outdated = false;
         self.committed_epoch = committed.epoch;
-        self.learned
+        self.learned_membership
             .take_if(|learned| learned.epoch < committed.epoch);
 
-        let newest = match &self.learned {
+        let newest = match &self.learned_membership {
             Some(learned) if learned.epoch > latest.epoch => learned,
             _ => latest,
         };
@@ -386,8 +390,11 @@ impl Roster {
         self.sources = other_members(newest);
 
         // Sort by epoch so that the newest address wins.
-        let mut memberships: Vec<&Membership> =
-            self.learned.iter().chain([committed, latest]).collect();
+        let mut memberships: Vec<&Membership> = self
+            .learned_membership
+            .iter()
+            .chain([committed, latest])
+            .collect();
         memberships.sort_by_key(|membership| membership.epoch);
         let members = memberships
             .iter()
@@ -401,17 +408,17 @@ impl Roster {
             let newest_listing = memberships
                 .iter()
                 .rev()
-                .find_map(|membership| membership.of_node(id.node()));
+                .find_map(|membership| membership.member_of(id.node()));
             let is_recorded = |member: &Member| {
-                member.addresses == moved.addresses && member.addresses.peers == moved.at
+                member.addresses == moved.addresses && member.addresses.peers == moved.new_address
             };
-            let lists_old_address = addresses.get(&id.node()) == Some(&moved.was);
+            let lists_old_address = addresses.get(&id.node()) == Some(&moved.old_address);
             lists_old_address
                 && newest_listing
                     .is_some_and(|(listed_id, member)| listed_id == *id && !is_recorded(member))
         });
         for (id, moved) in &self.relocated {
-            addresses.insert(id.node(), moved.at);
+            addresses.insert(id.node(), moved.new_address);
         }
 
         let is_listed = |id: MemberId| {
@@ -441,7 +448,7 @@ impl Roster {
     /// Forgetting their processes would let it accept a stale store.
     fn forget_removed(&mut self, departed: &[MemberId], committed: &Membership) {
         let is_removed = |id: &MemberId| {
-            let mut memberships = self.learned.iter().chain([committed]);
+            let mut memberships = self.learned_membership.iter().chain([committed]);
             memberships.any(|membership| membership.was_removed(*id))
         };
         let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) =
@@ -471,7 +478,7 @@ mod tests {
         assert_eq!(roster.peers(), [member(2), member(3)]);
         assert_eq!(roster.sources(), [member(2), member(3)]);
 
-        roster.learn(group(4, &[1, 5]));
+        roster.learn_membership(group(4, &[1, 5]));
         assert!(roster.is_outdated(1));
         roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
         assert!(!roster.is_outdated(1) && roster.is_outdated(2));
@@ -486,12 +493,12 @@ mod tests {
     #[test]
     fn a_told_membership_counts_until_the_log_has_committed_a_later_one() {
         let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
-        roster.learn(group(4, &[1, 5]));
+        roster.learn_membership(group(4, &[1, 5]));
         roster.update(&group(3, &[1, 2]), &group(3, &[1, 2]));
         assert_eq!(roster.latest_committed(&group(3, &[1, 2])).epoch, 4);
 
         roster.update(&group(5, &[1, 6]), &group(5, &[1, 6]));
-        assert_eq!(roster.learned, None);
+        assert_eq!(roster.learned_membership, None);
         assert_eq!(roster.latest_committed(&group(5, &[1, 6])).epoch, 5);
         assert_eq!(
             (roster.address(NodeId(5)), roster.address(NodeId(6))),
@@ -504,16 +511,16 @@ mod tests {
         let mut roster = Roster::new(member(1), group(1, &[1, 2, 3]), [(member(3), 30)], &[]);
         roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
         let processes = [(2, 20), (2, 20), (2, 21), (3, 30), (3, 31)];
-        let identified =
-            processes.map(|(id, boot_id)| roster.identify(&envelope(id, boot_id, 1, 0), None));
+        let identified = processes
+            .map(|(id, boot_id)| roster.identify_process(&envelope(id, boot_id, 1, 0), None));
         assert_eq!(
             identified,
             [
-                Process::New,
-                Process::Known,
-                Process::Other,
-                Process::Started,
-                Process::Other
+                ProcessStatus::New,
+                ProcessStatus::Known,
+                ProcessStatus::OtherBootId,
+                ProcessStatus::Started,
+                ProcessStatus::OtherBootId
             ]
         );
         assert_eq!(
@@ -548,11 +555,11 @@ mod tests {
         };
         let mut roster = Roster::new(member(1), group(1, &[1, 2]), [(member(3), 30)], &[known]);
         roster.update(&group(1, &[1, 2]), &group(1, &[1, 2]));
-        roster.learn(group(2, &[1, 2, 3]));
+        roster.learn_membership(group(2, &[1, 2, 3]));
         roster.update(&group(1, &[1, 2]), &group(1, &[1, 2]));
         assert_eq!(
-            roster.identify(&envelope(3, 30, 2, 10), Some(&after(8))),
-            Process::Outdated { stored: 9 }
+            roster.identify_process(&envelope(3, 30, 2, 10), Some(&after(8))),
+            ProcessStatus::StaleStore { stored: 9 }
         );
     }
 
@@ -577,56 +584,67 @@ mod tests {
     fn another_process_is_heard_when_it_has_shown_the_last_known_batch() {
         let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
         let mut hear = |process, stored, starts: Option<Starts>| {
-            roster.identify(&envelope(2, 20, process, stored), starts.as_ref())
+            roster.identify_process(&envelope(2, 20, process, stored), starts.as_ref())
         };
         let first = [0, 5, 9, 7].map(|stored| hear(1, stored, None));
         assert_eq!(
             first,
             [
-                Process::New,
-                Process::Started,
-                Process::Known,
-                Process::Known
+                ProcessStatus::New,
+                ProcessStatus::Started,
+                ProcessStatus::Known,
+                ProcessStatus::Known
             ]
         );
 
         assert_eq!(
             hear(2, 30, None),
-            Process::NoPeerHello,
+            ProcessStatus::NoPeerHello,
             "it may have stored different batches in place of the missing ones"
         );
-        assert_eq!(hear(2, 30, Some(after(8))), Process::Outdated { stored: 9 });
+        assert_eq!(
+            hear(2, 30, Some(after(8))),
+            ProcessStatus::StaleStore { stored: 9 }
+        );
         assert_eq!(
             hear(2, 0, Some(after(9))),
-            Process::NoPeerHello,
+            ProcessStatus::NoPeerHello,
             "its start is not stored yet"
         );
         assert_eq!(
             [hear(2, 10, Some(after(9))), hear(2, 11, None)],
-            [Process::Started, Process::Known]
+            [ProcessStatus::Started, ProcessStatus::Known]
         );
         assert_eq!(
             hear(1, 9, None),
-            Process::NoPeerHello,
+            ProcessStatus::NoPeerHello,
             "a late message of the earlier process"
         );
 
         assert_eq!(
-            roster.take_updates(),
+            roster.take_storage_updates(),
             [PeerStorage {
                 member: member(2),
                 process: 2,
                 stored: 11
             }]
         );
-        assert_eq!(roster.take_updates(), []);
+        assert_eq!(roster.take_storage_updates(), []);
     }
 
     #[test]
     fn a_process_that_has_stored_nothing_yet_counts_as_a_start_too() {
         let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
-        let heard = [1, 2, 2].map(|process| roster.identify(&envelope(2, 20, process, 0), None));
-        assert_eq!(heard, [Process::New, Process::Started, Process::Known]);
+        let heard =
+            [1, 2, 2].map(|process| roster.identify_process(&envelope(2, 20, process, 0), None));
+        assert_eq!(
+            heard,
+            [
+                ProcessStatus::New,
+                ProcessStatus::Started,
+                ProcessStatus::Known
+            ]
+        );
     }
 
     #[test]
@@ -639,16 +657,20 @@ mod tests {
         let restart = || Roster::new(member(1), group(1, &[1, 2]), [(member(2), 20)], &[known]);
         let late = envelope(2, 20, 1, 8);
         assert_eq!(
-            restart().identify(&late, None),
-            Process::Known,
+            restart().identify_process(&late, None),
+            ProcessStatus::Known,
             "a late message of the same process"
         );
 
-        let introduced =
-            [9, 8].map(|loaded| restart().identify(&envelope(2, 20, 2, 10), Some(&after(loaded))));
+        let introduced = [9, 8].map(|loaded| {
+            restart().identify_process(&envelope(2, 20, 2, 10), Some(&after(loaded)))
+        });
         assert_eq!(
             introduced,
-            [Process::Started, Process::Outdated { stored: 9 }]
+            [
+                ProcessStatus::Started,
+                ProcessStatus::StaleStore { stored: 9 }
+            ]
         );
     }
 
@@ -672,9 +694,12 @@ mod tests {
         Starts::from_iter([
             Start {
                 process: 1,
-                loaded: 0,
+                last_loaded_batch: 0,
             },
-            Start { process: 2, loaded },
+            Start {
+                process: 2,
+                last_loaded_batch: loaded,
+            },
         ])
     }
 
@@ -690,7 +715,7 @@ mod tests {
         };
         Membership {
             epoch,
-            ..Membership::of_voters(ids.iter().map(|id| (member(*id), addresses(*id))))
+            ..Membership::from_voters(ids.iter().map(|id| (member(*id), addresses(*id))))
         }
     }
 }

@@ -19,36 +19,37 @@ use crate::node::context::Context;
 use crate::node::output::{Outbox, StopReason};
 
 /// How long a stale node waits for a leader before logging recovery instructions.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Ticks that must pass in addition to `TIMEOUT`, so that a clock jump can't trigger the message.
-const TICKS_MIN: u32 = 100;
+/// Ticks that must pass in addition to `POLL_TIMEOUT`, so that a clock jump can't trigger the
+/// message.
+const LEADER_WAIT_TICKS_MIN: u32 = 100;
 
 #[derive(Debug)]
 pub(super) struct StaleStores {
     me: MemberId,
     /// The last batch in the WAL at startup.
-    loaded: u64,
-    outdated: Option<Outdated>,
-    overruled: Option<Overruled>,
+    loaded_batch: u64,
+    staleness: Option<Staleness>,
+    overruled: Option<OverruledEvidence>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Overruled {
+struct OverruledEvidence {
     proof: StaleStore,
     /// The WAL batch that records the decision.
     batch: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Outdated {
+struct Staleness {
     proof: StaleStore,
     since: Instant,
     ticks: u32,
     is_reported: bool,
 }
 
-impl Outdated {
+impl Staleness {
     fn new(proof: StaleStore, now: Instant) -> Self {
         Self {
             proof,
@@ -67,36 +68,38 @@ impl StaleStores {
         loaded: u64,
         earlier_evidence: Option<StaleStore>,
     ) -> Self {
-        let outdated = earlier_evidence.map(|proof| Outdated::new(proof, now));
+        let outdated = earlier_evidence.map(|proof| Staleness::new(proof, now));
         Self {
             me,
-            loaded,
-            outdated,
+            loaded_batch: loaded,
+            staleness: outdated,
             overruled: None,
         }
     }
 
-    pub(super) fn proof(&self) -> Option<StaleStore> {
-        self.outdated.map(|outdated| outdated.proof)
+    pub(super) fn evidence(&self) -> Option<StaleStore> {
+        self.staleness.map(|outdated| outdated.proof)
     }
 
     /// Returns the evidence that applies to the data on disk, which is durable up to batch
     /// `persisted`.
-    pub(super) fn proof_on_disk(&self, persisted: u64) -> Option<StaleStore> {
+    pub(super) fn evidence_on_disk(&self, persisted: u64) -> Option<StaleStore> {
         match self.overruled {
-            Some(Overruled { proof, batch }) if batch > persisted => self.proof().or(Some(proof)),
-            _ => self.proof(),
+            Some(OverruledEvidence { proof, batch }) if batch > persisted => {
+                self.evidence().or(Some(proof))
+            }
+            _ => self.evidence(),
         }
     }
 
     pub(super) fn has_loaded_data(&self) -> bool {
-        self.loaded > 0
+        self.loaded_batch > 0
     }
 
     /// Whether this node may handle `message`. A stale node handles only refusals, PeerHellos and
     /// memberships, and stops when it hears a leader.
     pub(super) fn may_handle(&self, message: &Message, out: &mut Outbox) -> bool {
-        let Some(outdated) = self.outdated else {
+        let Some(outdated) = self.staleness else {
             return true;
         };
         match message {
@@ -119,12 +122,12 @@ impl StaleStores {
     /// Marks this node's store as stale, because member `by` knows that it once held WAL batch
     /// `stored`.
     pub(super) fn handle_refusal(&mut self, by: NodeId, stored: u64, cx: &mut Context<'_>) {
-        if self.outdated.is_some() {
+        if self.staleness.is_some() {
             return;
         }
 
         let proof = StaleStore::RolledBack { by, stored };
-        self.outdated = Some(Outdated::new(proof, cx.now));
+        self.staleness = Some(Staleness::new(proof, cx.now));
         if cx.raft.is_leader() {
             guard!("stale-store-leads");
             self.stop(proof, cx.out);
@@ -134,7 +137,7 @@ impl StaleStores {
         tracing::warn!(
             node = %self.me.node(),
             %by,
-            ends_with = self.loaded,
+            ends_with = self.loaded_batch,
             stored,
             "this node's store is stale or was truncated by a power failure; it will not vote, and \
              will rejoin as a new member when it hears a leader"
@@ -143,10 +146,10 @@ impl StaleStores {
 
     /// Stops this node because member `by` knows a later incarnation of it. A durable node keeps
     /// the evidence, so that it asks to rejoin at its next start.
-    pub(super) fn handle_successor(&mut self, by: NodeId, is_durable: bool, cx: &mut Context<'_>) {
+    pub(super) fn handle_superseded(&mut self, by: NodeId, is_durable: bool, cx: &mut Context<'_>) {
         let proof = StaleStore::Superseded { by };
         if is_durable {
-            self.outdated = Some(Outdated::new(proof, cx.now));
+            self.staleness = Some(Staleness::new(proof, cx.now));
         }
         self.stop(proof, cx.out);
     }
@@ -157,7 +160,7 @@ impl StaleStores {
             StaleStore::RolledBack { by, stored } => StopReason::StaleStore {
                 by,
                 me,
-                loaded: self.loaded,
+                loaded: self.loaded_batch,
                 stored,
             },
             StaleStore::Superseded { by } => StopReason::OtherIncarnation { by, me },
@@ -166,29 +169,30 @@ impl StaleStores {
 
     /// Discards the evidence because an operator chose to continue from this data. WAL batch
     /// `batch` records that decision.
-    pub(super) fn accept(&mut self, batch: u64) {
+    pub(super) fn overrule(&mut self, batch: u64) {
         self.overruled = self
-            .outdated
+            .staleness
             .take()
-            .map(|Outdated { proof, .. }| Overruled { proof, batch });
+            .map(|Staleness { proof, .. }| OverruledEvidence { proof, batch });
     }
 
     /// Whether this node may take part in elections. Logs recovery instructions if a stale node has
     /// waited too long for a leader.
     pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
-        let Some(outdated) = &mut self.outdated else {
+        let Some(outdated) = &mut self.staleness else {
             return true;
         };
 
         outdated.ticks = outdated.ticks.saturating_add(1);
-        let has_waited = now.since(outdated.since) >= TIMEOUT && outdated.ticks >= TICKS_MIN;
+        let has_waited = now.since(outdated.since) >= LEADER_WAIT_TIMEOUT
+            && outdated.ticks >= LEADER_WAIT_TICKS_MIN;
         if has_waited && !outdated.is_reported {
             outdated.is_reported = true;
             let node = self.me.node().0;
             tracing::error!(
                 node,
                 by = %outdated.proof.witness(),
-                ends_with = self.loaded,
+                ends_with = self.loaded_batch,
                 "this node's data is older than what it had acknowledged, and the other nodes have \
                  no leader; start the missing nodes. If a power failure hit all of them, no \
                  majority may have complete data: compare `last` across the nodes in `hovercraft \
@@ -220,8 +224,8 @@ mod tests {
         let mut stores = refused(&mut parts);
         let vote = Message::Vote(vote(false));
         assert!(!stores.may_campaign(START) && !stores.may_handle(&vote, &mut parts.out));
-        stores.accept(6);
-        assert!(stores.proof_on_disk(5).is_some() && stores.proof_on_disk(6).is_none());
+        stores.overrule(6);
+        assert!(stores.evidence_on_disk(5).is_some() && stores.evidence_on_disk(6).is_none());
         assert!(stores.may_campaign(START) && stores.may_handle(&vote, &mut parts.out));
     }
 

@@ -46,7 +46,7 @@ pub(crate) struct Restoration {
     stored: Stored,
     restored: Restored,
     /// Index of the last entry of the complete log.
-    last: LogIndex,
+    target_index: LogIndex,
 }
 
 impl Restoration {
@@ -59,9 +59,9 @@ impl Restoration {
         let mut log = Log::new(config.membership.clone());
         let mut sessionless = SessionlessDedup::new(config.limits.sessionless);
         if let Some((info, meta)) = &stored.snapshot {
-            let meta = Meta::of(info, Some(meta))?;
+            let meta = Meta::parse_for_snapshot(info, Some(meta))?;
             log = meta.log_after(&config.membership);
-            sessionless = meta.remembered(now, config.limits.sessionless);
+            sessionless = meta.to_sessionless_dedup(now, config.limits.sessionless);
             // The node may have received the snapshot without ever seeing the term in which it was
             // committed.
             if meta.known_in > stored.hard_state.term {
@@ -86,7 +86,7 @@ impl Restoration {
         };
 
         let log = if config.durable {
-            log.with_wal(true).with_earlier(&stored.log)
+            log.with_wal(true).with_earlier_entries(&stored.log)
         } else {
             log
         };
@@ -100,7 +100,7 @@ impl Restoration {
             config: Arc::clone(config),
             stored,
             restored,
-            last,
+            target_index: last,
         })
     }
 
@@ -113,7 +113,7 @@ impl Restoration {
     }
 
     /// Whether there is another member, past or present, to ask for lost data.
-    pub(crate) fn has_others(&self) -> bool {
+    pub(crate) fn has_other_members(&self) -> bool {
         let mut members = self.log().membership().members.keys();
         members.any(|member| *member != self.config.me) || !self.stored.peers.is_empty()
     }
@@ -125,7 +125,7 @@ impl Restoration {
         if base >= next {
             return Some(Needed::Snapshot(base, base_term));
         }
-        if next > self.last {
+        if next > self.target_index {
             return None;
         }
         let term = self.stored.log.term_at(next)?;
@@ -137,18 +137,18 @@ impl Restoration {
     /// Hashes are stored only for entries that a quorum has executed, so the log can be replayed
     /// and verified up to here without a leader
     /// (docs/internals/protocol/divergence.md#replicas-that-differ).
-    pub(crate) fn confirmed(&self) -> LogIndex {
+    pub(crate) fn confirmed_index(&self) -> LogIndex {
         self.stored
             .hashes
             .iter()
             .map(|(hash, _)| hash.index)
-            .rfind(|index| *index <= self.last)
+            .rfind(|index| *index <= self.target_index)
             .unwrap_or(0)
     }
 
     /// Restores entries until the log is complete or one is unreadable. Running out of file
     /// descriptors is an error, because it doesn't indicate damage.
-    pub(crate) fn read(&mut self, now: Instant, wal: &mut dyn Wal) -> Result<(), StorageError> {
+    pub(crate) fn read_wal(&mut self, now: Instant, wal: &mut dyn Wal) -> Result<(), StorageError> {
         self.restored.wal.measure_retained(&self.stored.log, wal);
         while let Some(Needed::Entry(index, _)) = self.needed() {
             let read = wal.read(index, read_cache::run_bytes(&self.config.limits.retention));
@@ -156,7 +156,7 @@ impl Restoration {
                 return Err(error);
             }
 
-            let records = self.readable(index, read);
+            let records = self.records_or_empty(index, read);
             let appended = self.append(now, &records)?;
             if appended == 0 {
                 break;
@@ -165,7 +165,7 @@ impl Restoration {
         Ok(())
     }
 
-    pub(crate) fn readable(
+    pub(crate) fn records_or_empty(
         &self,
         index: LogIndex,
         read: Result<Vec<StoredRecord>, StorageError>,
@@ -207,7 +207,7 @@ impl Restoration {
             }
 
             let record = LogRecord::from_stored(now, index, record.clone())
-                .map_err(|error| self.explain(error))?;
+                .map_err(|error| self.classify_parse_error(error))?;
 
             let Restored {
                 log,
@@ -215,14 +215,14 @@ impl Restoration {
                 wal,
             } = &mut self.restored;
             if record.entry.is_request() && record.entry.request.session.is_none() {
-                sessionless.ordered(now, &record.entry);
+                sessionless.record_ordered(now, &record.entry);
             }
             wal.append(&record);
             log.append(record);
         }
 
-        let committed = self.confirmed().min(self.log().last());
-        if self.log().may_compact(committed) && !mutated!(WalKeptInMemory) {
+        let committed = self.confirmed_index().min(self.log().last());
+        if self.log().can_compact(committed) && !mutated!(WalKeptInMemory) {
             self.restored
                 .log
                 .compact(committed, &self.config.limits.retention);
@@ -231,7 +231,7 @@ impl Restoration {
     }
 
     /// Turns a parse failure into a version error if the log has switched to an unknown format.
-    fn explain(&self, damage: StorageError) -> StorageError {
+    fn classify_parse_error(&self, damage: StorageError) -> StorageError {
         let found = self.log().settings().service.format().number();
         let known = self.config.service.own().format().number();
         if found > known {
@@ -246,22 +246,22 @@ impl Restoration {
 
     /// Discards all entries that haven't been restored.
     pub(crate) fn truncate(&mut self) {
-        self.last = self.log().last();
-        self.stored.log.truncate(self.last + 1);
-        self.stored.hashes.remove_from(self.last + 1);
+        self.target_index = self.log().last();
+        self.stored.log.truncate(self.target_index + 1);
+        self.stored.hashes.remove_from(self.target_index + 1);
     }
 
     /// Returns an empty placeholder log with the committed membership and settings restored so far,
     /// which the node needs to communicate during a repair.
-    pub(crate) fn interim(&self) -> Restored {
+    pub(crate) fn placeholder(&self) -> Restored {
         let restored = self.log();
         let index = self
-            .confirmed()
+            .confirmed_index()
             .clamp(self.stored.snapshot_index(), restored.last());
         let term = restored.term_at(index).unwrap_or(0);
         let membership = restored.membership_at(index).clone();
 
-        let mut log = Log::after((index, term), membership)
+        let mut log = Log::starting_after((index, term), membership)
             .with_settings(restored.settings_at(index).clone());
         log.resume_from(self.stored.hard_state, index);
 
@@ -274,7 +274,7 @@ impl Restoration {
     }
 
     pub(crate) fn finish(mut self) -> (Restored, Stored) {
-        let confirmed = self.confirmed().min(self.log().last());
+        let confirmed = self.confirmed_index().min(self.log().last());
         self.restored
             .log
             .resume_from(self.stored.hard_state, confirmed);

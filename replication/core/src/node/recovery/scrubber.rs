@@ -22,13 +22,13 @@ const PAUSE_RATIO: u32 = 10;
 pub(crate) struct Scrubber {
     config: Arc<NodeConfig>,
     /// When the next step is due. `None` while one is in flight, or if the node isn't durable.
-    due: Option<Instant>,
-    pass: Option<Pass>,
+    next_step_at: Option<Instant>,
+    current_pass: Option<Pass>,
 }
 
 #[derive(Debug)]
 struct Pass {
-    steps: u32,
+    steps_started: u32,
     next: Step,
 }
 
@@ -49,17 +49,17 @@ impl Scrubber {
         };
         Self {
             config: Arc::clone(config),
-            due,
-            pass: None,
+            next_step_at: due,
+            current_pass: None,
         }
     }
 
     /// Starts the next step of the scrub if it is due.
     pub(crate) fn tick(&mut self, now: Instant, newest: Option<SnapshotInfo>, out: &mut Outbox) {
-        if self.due.is_none_or(|due| now < due) {
+        if self.next_step_at.is_none_or(|due| now < due) {
             return;
         }
-        self.due = None;
+        self.next_step_at = None;
 
         let first_step = match newest {
             Some(info) if info.is_checkpoint() => Step::Tables,
@@ -69,11 +69,11 @@ impl Scrubber {
             },
             None => Step::Wal,
         };
-        let pass = self.pass.get_or_insert(Pass {
-            steps: 0,
+        let pass = self.current_pass.get_or_insert(Pass {
+            steps_started: 0,
             next: first_step,
         });
-        pass.steps += 1;
+        pass.steps_started += 1;
 
         // Move on once the snapshot is fully checked or has been superseded.
         if let Step::Snapshot { info, next_chunk } = pass.next
@@ -95,26 +95,26 @@ impl Scrubber {
     }
 
     pub(crate) fn handle_tables_step(&mut self, now: Instant, is_last: bool) {
-        if is_last && let Some(pass) = &mut self.pass {
+        if is_last && let Some(pass) = &mut self.current_pass {
             pass.next = Step::Wal;
         }
-        self.handle_step(now);
+        self.finish_step(now);
     }
 
-    pub(crate) fn handle_step(&mut self, now: Instant) {
-        self.due = Some(now + self.config.timing.scrub_pause / STEPS_PER_PAUSE);
+    pub(crate) fn finish_step(&mut self, now: Instant) {
+        self.next_step_at = Some(now + self.config.timing.scrub_pause / STEPS_PER_PAUSE);
     }
 
     pub(crate) fn finish_pass(&mut self, now: Instant, out: &mut Outbox) {
-        let Some(pass) = self.pass.take() else {
-            self.handle_step(now);
+        let Some(pass) = self.current_pass.take() else {
+            self.finish_step(now);
             return;
         };
 
         out.counters_mut().scrub_passes += 1;
         let pause = self.config.timing.scrub_pause;
-        let pass_duration = pause / STEPS_PER_PAUSE * pass.steps;
-        self.due = Some(now + pause.max(pass_duration * PAUSE_RATIO));
+        let pass_duration = pause / STEPS_PER_PAUSE * pass.steps_started;
+        self.next_step_at = Some(now + pause.max(pass_duration * PAUSE_RATIO));
     }
 }
 
@@ -142,7 +142,7 @@ mod tests {
                 if work == SnapshotStoreWork::ScrubWal {
                     scrubber.finish_pass(at(millis), &mut parts.out);
                 } else {
-                    scrubber.handle_step(at(millis));
+                    scrubber.finish_step(at(millis));
                 }
                 steps.push((millis, work));
             }

@@ -18,7 +18,7 @@ use crate::node::requests::execution::Execution;
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, StoredRecord};
 
-const IDLE_AFTER: Duration = Duration::from_secs(2);
+const CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct LogReader {
@@ -99,7 +99,7 @@ impl LogReader {
             return;
         }
 
-        self.next_idle_check = now + IDLE_AFTER;
+        self.next_idle_check = now + CACHE_IDLE_TIMEOUT;
         replica
             .log_mut()
             .drop_read_cache_if_idle(&mut self.cache_uses);

@@ -41,7 +41,7 @@ pub(super) struct Replica {
     last_role: (Term, Role),
     has_new_membership: bool,
     /// Set when entries are replaced, or a settings or membership entry is appended.
-    has_rare_entries: bool,
+    may_have_config_change: bool,
 }
 
 /// A Raft message that the leader or follower must build and send itself.
@@ -80,7 +80,7 @@ impl Replica {
             config: Arc::clone(config),
             last_role: (raft.term(), Role::Follower),
             has_new_membership: false,
-            has_rare_entries: false,
+            may_have_config_change: false,
             raft,
             persistence,
         }
@@ -130,7 +130,7 @@ impl Replica {
             if last > self.raft.persisted()
                 && let Some(term) = self.raft.log().term_at(last)
             {
-                self.raft.persisted_up_to(last, term);
+                self.raft.mark_persisted(last, term);
             }
         }
 
@@ -160,46 +160,46 @@ impl Replica {
         let has_conflict = first <= self.raft.log().last();
         let contains_kind = |kind| entries.iter().any(|item| item.entry.kind == kind);
         let may_change_members = has_conflict || contains_kind(EntryKind::Membership);
-        self.has_rare_entries |= may_change_members || contains_kind(EntryKind::Settings);
+        self.may_have_config_change |= may_change_members || contains_kind(EntryKind::Settings);
 
         if has_conflict && !mutated!(TruncationSkipped) {
-            execution.replace_from(first);
+            execution.handle_truncation(first);
             for record in self.raft.log_mut().truncate(first) {
                 out.counters_mut().entries_replaced += 1;
                 bodies.put_back(record);
             }
         }
 
-        self.persistence.changed_from(first);
+        self.persistence.mark_changed_from(first);
         for item in entries {
-            let record = bodies.join(now, term, item, self.raft.log());
+            let record = bodies.build_record(now, term, item, self.raft.log());
             self.raft.log_mut().append(record);
         }
-        self.raft.stored();
+        self.raft.mark_stored();
 
         if may_change_members {
-            self.follow_membership();
+            self.sync_membership();
         }
     }
 
-    pub(super) fn follow_membership(&mut self) {
-        self.has_new_membership |= self.raft.follow_membership();
+    pub(super) fn sync_membership(&mut self) {
+        self.has_new_membership |= self.raft.sync_membership();
     }
 
     pub(super) fn take_membership_change(&mut self) -> bool {
-        self.has_rare_entries = false;
+        self.may_have_config_change = false;
         std::mem::take(&mut self.has_new_membership)
     }
 
     /// Whether there may be an unhandled change of term, role, membership or settings.
-    pub(super) fn has_changed(&self) -> bool {
-        self.has_rare_entries
+    pub(super) fn has_pending_change(&self) -> bool {
+        self.may_have_config_change
             || self.has_new_membership
             || (self.raft.term(), self.raft.role()) != self.last_role
     }
 
-    pub(super) fn reuse(&mut self, messages: Vec<RaftMessage>) {
-        self.raft.reuse(messages);
+    pub(super) fn recycle_messages(&mut self, messages: Vec<RaftMessage>) {
+        self.raft.recycle_messages(messages);
     }
 
     /// Sends a `raft` crate message in our wire format, or returns it as a [`Duty`].
@@ -257,7 +257,7 @@ impl Replica {
                     commit_term: message.commit_term,
                 };
                 self.persistence
-                    .promise(to.node(), term, Message::Vote(vote), out);
+                    .send_when_persisted(to.node(), term, Message::Vote(vote), out);
             }
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
                 let (boot_id, process) = process_of(to);
@@ -269,8 +269,12 @@ impl Replica {
                     boot_id,
                     process,
                 };
-                self.persistence
-                    .promise(to.node(), term, Message::VoteReply(reply), out);
+                self.persistence.send_when_persisted(
+                    to.node(),
+                    term,
+                    Message::VoteReply(reply),
+                    out,
+                );
             }
             MessageType::MsgTimeoutNow => out.send(to.node(), term, &Message::TimeoutNow),
             // The log never offers Raft a snapshot, and proposals are never forwarded.
@@ -310,15 +314,16 @@ impl Replica {
         let replaced = self.raft.log_mut().truncate(commit + 1);
         self.raft
             .restore(log.with_wal(self.config.durable), committed_in);
-        self.persistence.log_replaced();
+        self.persistence.handle_log_replaced();
         self.has_new_membership = true;
         replaced
     }
 
     /// Appends the single-member membership entry of a recovery, as a Raft step.
-    pub(super) fn append_alone(&mut self, record: LogRecord) {
-        self.persistence.changed_from(self.raft.log().last() + 1);
-        self.raft.append_alone(record);
+    pub(super) fn append_recovery_membership(&mut self, record: LogRecord) {
+        self.persistence
+            .mark_changed_from(self.raft.log().last() + 1);
+        self.raft.append_for_recovery(record);
         self.has_new_membership = true;
     }
 }
@@ -338,25 +343,25 @@ impl Replica {
         self.raft.commit() - before
     }
 
-    pub(super) fn applied(&mut self, index: LogIndex) {
-        self.raft.applied(index);
+    pub(super) fn advance_applied(&mut self, index: LogIndex) {
+        self.raft.mark_applied(index);
     }
 
     /// Takes a follower out of Raft's probe state after it has acknowledged `matched` again.
-    pub(super) fn confirm(&mut self, follower: MemberId, matched: LogIndex) {
-        self.raft.confirm(follower, matched);
+    pub(super) fn confirm_match(&mut self, follower: MemberId, matched: LogIndex) {
+        self.raft.resume_replication(follower, matched);
     }
 
     /// Forgets a leader that may have failed, so that we can vote for other candidates.
-    pub(super) fn doubt_leader(&mut self) {
+    pub(super) fn forget_leader(&mut self) {
         self.raft.forget_leader();
     }
 
-    pub(super) fn exempt_followers(&mut self) {
+    pub(super) fn mark_followers_active(&mut self) {
         self.raft.mark_followers_active();
     }
 
-    pub(super) fn exempt_leader(&mut self) {
+    pub(super) fn reset_election_timer(&mut self) {
         self.raft.reset_election_timer();
     }
 
@@ -368,7 +373,7 @@ impl Replica {
         let limits = &self.config.limits;
         let log = self.raft.log_mut();
         let held_after = held_after.filter(|_| !self.config.durable);
-        if !log.may_compact(applied) {
+        if !log.can_compact(applied) {
             return;
         }
 
@@ -398,8 +403,11 @@ impl Replica {
         } else {
             LogIndex::MAX
         };
-        guard!("compact-wal-during-replay", self.raft.applicable() > limit);
-        self.raft.applicable().min(limit)
+        guard!(
+            "compact-wal-during-replay",
+            self.raft.applicable_index() > limit
+        );
+        self.raft.applicable_index().min(limit)
     }
 
     /// Hands all pending changes to the driver as one batch.
@@ -429,7 +437,7 @@ impl Replica {
     }
 
     pub(super) fn persisted_batch(&self) -> u64 {
-        self.persistence.persisted()
+        self.persistence.persisted_batch()
     }
 
     pub(super) fn next_batch(&self) -> u64 {
@@ -437,7 +445,7 @@ impl Replica {
     }
 
     pub(super) fn start_wal_segment(&mut self) {
-        self.persistence.start_afresh();
+        self.persistence.start_new_segment();
     }
 
     pub(super) fn forget_wal_up_to(&mut self, index: LogIndex) {
@@ -450,13 +458,13 @@ impl Replica {
 
     /// Marks the batches up to `number` as persisted. Returns the last newly persisted entry, which
     /// the caller must report to Raft.
-    pub(super) fn persisted_up_to(
+    pub(super) fn mark_persisted(
         &mut self,
         number: u64,
         out: &mut Outbox,
     ) -> Option<(LogIndex, Term)> {
-        let last_persisted = self.persistence.persisted_up_to(number);
-        out.set_stored(self.persistence.promised());
+        let last_persisted = self.persistence.mark_persisted(number);
+        out.set_stored_batch(self.persistence.promised_batch());
         let (index, term) = last_persisted?;
         let term = term.or_else(|| self.raft.log().term_at(index))?;
         Some((index, term))
@@ -466,21 +474,22 @@ impl Replica {
         self.persistence.release_promises(may_promise, out);
     }
 
-    pub(super) fn promise(&mut self, to: NodeId, message: Message, out: &mut Outbox) {
-        self.persistence.promise(to, self.raft.term(), message, out);
+    pub(super) fn send_when_persisted(&mut self, to: NodeId, message: Message, out: &mut Outbox) {
+        self.persistence
+            .send_when_persisted(to, self.raft.term(), message, out);
     }
 
     /// Whether the term, the vote and the log's base are all persisted.
-    pub(super) fn is_term_safe(&self) -> bool {
-        self.persistence.is_term_safe()
+    pub(super) fn is_term_persisted(&self) -> bool {
+        self.persistence.is_term_persisted()
     }
 
-    pub(super) fn are_starts_safe(&self) -> bool {
-        self.persistence.are_starts_safe()
+    pub(super) fn are_starts_persisted(&self) -> bool {
+        self.persistence.are_starts_persisted()
     }
 
-    pub(super) fn promised(&self) -> u64 {
-        self.persistence.promised()
+    pub(super) fn promised_batch(&self) -> u64 {
+        self.persistence.promised_batch()
     }
 
     /// Persists a member's boot id on first contact. The cluster id is stored the same way, under a
@@ -489,7 +498,7 @@ impl Replica {
         self.persistence.record_boot_id(member, boot_id);
     }
 
-    pub(super) fn store_start(&mut self, peer: PeerStorage) {
+    pub(super) fn store_peer_start(&mut self, peer: PeerStorage) {
         self.persistence.record_peer_start(peer);
     }
 
@@ -506,7 +515,7 @@ impl Replica {
     }
 
     pub(super) fn flush_hashes(&mut self) {
-        self.persistence.hurry_hashes();
+        self.persistence.flush_hashes();
     }
 
     pub(super) fn queue(&self) -> Queue {
@@ -558,7 +567,7 @@ mod tests {
         let mut parts = Parts::new(|config| config.durable = true);
         parts.step(|raft| raft.step_vote(member(2), 1, &vote(false)));
         assert_eq!(
-            (parts.sent(), parts.replica.is_term_safe()),
+            (parts.sent(), parts.replica.is_term_persisted()),
             (vec![], false)
         );
 
@@ -572,12 +581,13 @@ mod tests {
     #[test]
     fn a_sole_voter_starts_no_election_until_its_log_is_persisted() {
         let mut parts = Parts::new(|config| config.durable = true);
-        let AppendEntry { entry, body } = membership_entry(&group().alone(member(1), []).unwrap());
-        parts.replica.append_alone(LogRecord {
+        let AppendEntry { entry, body } =
+            membership_entry(&group().with_sole_member(member(1), []).unwrap());
+        parts.replica.append_recovery_membership(LogRecord {
             term: 1,
             entry,
             body: body.unwrap(),
-            at: START,
+            arrived_at: START,
         });
         let role_after_timeout = |parts: &mut Parts| {
             for _ in 0..2 * Timing::ELECTION_TICKS {
@@ -601,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_without_a_disk_acknowledges_entries_at_once() {
+    fn only_a_node_without_a_disk_acknowledges_entries_immediately() {
         assert_eq!(
             Parts::following(|_| {}).extend(blanks(1)),
             [Duty::Acknowledge]
@@ -655,7 +665,7 @@ mod tests {
         parts.persist();
         parts.commit();
         parts.replica.compact(6, None);
-        parts.snapshots.keep(
+        parts.snapshots.register(
             START,
             crate::snapshot::SnapshotInfo {
                 id: 9,

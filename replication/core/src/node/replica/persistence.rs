@@ -26,35 +26,35 @@ use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, Persist, StoredRecord};
 
 /// Excess messages are dropped, which is safe because elections are retried.
-const PROMISES_MAX: usize = 256;
+const HELD_MESSAGES_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Persistence {
     durable: bool,
-    number: u64,
-    changed: Option<LogIndex>,
-    boot_ids: Vec<(MemberId, u64)>,
+    last_batch: u64,
+    first_changed: Option<LogIndex>,
+    pending_boot_ids: Vec<(MemberId, u64)>,
     /// This node's start history, until the first batch persists it.
     starts: Starts,
     /// The batch, possibly the next one, that records the latest process start of any member.
-    start_in: u64,
+    start_batch: u64,
     hard_state: HardState,
-    hard_state_in: u64,
-    persisted: u64,
-    promised: u64,
-    promising: VecDeque<u64>,
-    peers: Vec<PeerStorage>,
-    hashes: ConfirmedHashes,
+    hard_state_batch: u64,
+    persisted_batch: u64,
+    promised_batch: u64,
+    promise_batches: VecDeque<u64>,
+    pending_peer_updates: Vec<PeerStorage>,
+    pending_hashes: ConfirmedHashes,
     /// Whether `peers` and `hashes` have waited too long to piggyback on another write.
     is_overdue: bool,
-    starts_afresh: bool,
-    repaired: Option<RepairedRecords>,
-    in_flight: VecDeque<Written>,
-    promises: VecDeque<Promise>,
+    needs_new_segment: bool,
+    pending_repair: Option<RepairedRecords>,
+    in_flight: VecDeque<BatchRange>,
+    held_messages: VecDeque<HeldMessage>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Written {
+struct BatchRange {
     number: u64,
     first: LogIndex,
     last: LogIndex,
@@ -62,8 +62,8 @@ struct Written {
 }
 
 #[derive(Debug)]
-struct Promise {
-    after: u64,
+struct HeldMessage {
+    required_batch: u64,
     to: NodeId,
     term: Term,
     message: Message,
@@ -84,64 +84,68 @@ impl Persistence {
     ) -> Self {
         Self {
             durable,
-            number: last_batch,
-            changed: None,
-            boot_ids: Vec::new(),
+            last_batch,
+            first_changed: None,
+            pending_boot_ids: Vec::new(),
             starts,
-            start_in: last_batch + u64::from(durable),
+            start_batch: last_batch + u64::from(durable),
             hard_state,
-            hard_state_in: 0,
-            persisted: last_batch,
-            promised: 0,
-            promising: VecDeque::new(),
-            peers: Vec::new(),
-            hashes: ConfirmedHashes::default(),
+            hard_state_batch: 0,
+            persisted_batch: last_batch,
+            promised_batch: 0,
+            promise_batches: VecDeque::new(),
+            pending_peer_updates: Vec::new(),
+            pending_hashes: ConfirmedHashes::default(),
             is_overdue: false,
-            starts_afresh: false,
-            repaired: None,
+            needs_new_segment: false,
+            pending_repair: None,
             in_flight: VecDeque::new(),
-            promises: VecDeque::new(),
+            held_messages: VecDeque::new(),
         }
     }
 
     pub(super) fn queue(&self) -> Queue {
         Queue::new(
             "messages that wait for the disk",
-            self.promises.len(),
-            PROMISES_MAX,
+            self.held_messages.len(),
+            HELD_MESSAGES_MAX,
         )
     }
 
-    pub(super) fn changed_from(&mut self, index: LogIndex) {
+    pub(super) fn mark_changed_from(&mut self, index: LogIndex) {
         if self.durable {
-            self.changed = Some(self.changed.map_or(index, |changed| changed.min(index)));
+            self.first_changed = Some(
+                self.first_changed
+                    .map_or(index, |changed| changed.min(index)),
+            );
         }
     }
 
     pub(super) fn record_boot_id(&mut self, member: MemberId, boot_id: u64) {
         if self.durable {
-            self.boot_ids.push((member, boot_id));
+            self.pending_boot_ids.push((member, boot_id));
         }
     }
 
     /// Records that a peer's process has started, which forces a write.
     pub(super) fn record_peer_start(&mut self, peer: PeerStorage) {
         if self.durable && !mutated!(PeerHelloAckBeforeDisk) {
-            PeerStorage::update(&mut self.peers, &[peer]);
-            self.start_in = self.number + 1;
+            PeerStorage::update(&mut self.pending_peer_updates, &[peer]);
+            self.start_batch = self.last_batch + 1;
         }
     }
 
-    pub(super) fn are_starts_safe(&self) -> bool {
-        self.start_in <= self.persisted
+    pub(super) fn are_starts_persisted(&self) -> bool {
+        self.start_batch <= self.persisted_batch
     }
 
     /// Queues updates on what peers have stored. They piggyback on the next batch, unless earlier
     /// updates or hashes are still waiting, which forces a write.
     pub(super) fn queue_peer_updates(&mut self, updates: &[PeerStorage]) {
         if self.durable {
-            self.is_overdue = !self.peers.is_empty() || !self.hashes.is_empty();
-            PeerStorage::update(&mut self.peers, updates);
+            self.is_overdue =
+                !self.pending_peer_updates.is_empty() || !self.pending_hashes.is_empty();
+            PeerStorage::update(&mut self.pending_peer_updates, updates);
         }
     }
 
@@ -152,35 +156,35 @@ impl Persistence {
         updates: &[PeerStorage],
     ) {
         if self.durable {
-            PeerStorage::update(&mut self.peers, updates);
-            self.hashes.push(hash, outcome);
+            PeerStorage::update(&mut self.pending_peer_updates, updates);
+            self.pending_hashes.push(hash, outcome);
         }
     }
 
-    pub(super) fn hurry_hashes(&mut self) {
-        self.is_overdue |= !self.hashes.is_empty();
+    pub(super) fn flush_hashes(&mut self) {
+        self.is_overdue |= !self.pending_hashes.is_empty();
     }
 
-    pub(super) fn start_afresh(&mut self) {
-        self.starts_afresh = true;
+    pub(super) fn start_new_segment(&mut self) {
+        self.needs_new_segment = true;
     }
 
     /// Adds lost `records` to the next batch, and returns its number.
     pub(super) fn repair(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
         verify!(
-            self.repaired.is_none() && self.changed.is_none(),
+            self.pending_repair.is_none() && self.first_changed.is_none(),
             "a batch has one run of records"
         );
-        self.repaired = Some(RepairedRecords { first, records });
-        self.number + 1
+        self.pending_repair = Some(RepairedRecords { first, records });
+        self.last_batch + 1
     }
 
-    pub(super) fn persisted(&self) -> u64 {
-        self.persisted
+    pub(super) fn persisted_batch(&self) -> u64 {
+        self.persisted_batch
     }
 
     pub(super) fn next_batch(&self) -> u64 {
-        self.number + 1
+        self.last_batch + 1
     }
 
     /// Returns the last persisted batch that other nodes rely on, or 0 until this process's start
@@ -188,8 +192,8 @@ impl Persistence {
     ///
     /// Members persist each other's batch numbers. A batch that contains only such numbers doesn't
     /// count, or members would trigger each other's writes endlessly.
-    pub(super) fn promised(&self) -> u64 {
-        self.promised
+    pub(super) fn promised_batch(&self) -> u64 {
+        self.promised_batch
     }
 
     /// Queues a new term or vote for the next batch. Panics if the term decreases or a vote
@@ -208,11 +212,11 @@ impl Persistence {
         );
 
         self.hard_state = hard_state;
-        self.hard_state_in = self.number + 1;
+        self.hard_state_batch = self.last_batch + 1;
     }
 
-    pub(super) fn log_replaced(&mut self) {
-        self.changed = None;
+    pub(super) fn handle_log_replaced(&mut self) {
+        self.first_changed = None;
         guard!("persisted-of-replaced-log", !self.in_flight.is_empty());
         self.in_flight.clear();
         self.await_new_base();
@@ -223,21 +227,27 @@ impl Persistence {
     /// loss.
     pub(super) fn await_new_base(&mut self) {
         if self.durable {
-            self.hard_state_in = self.number + 1;
+            self.hard_state_batch = self.last_batch + 1;
         }
     }
 
-    pub(super) fn is_term_safe(&self) -> bool {
-        self.hard_state_in <= self.persisted
+    pub(super) fn is_term_persisted(&self) -> bool {
+        self.hard_state_batch <= self.persisted_batch
     }
 
-    pub(super) fn promise(&mut self, to: NodeId, term: Term, message: Message, out: &mut Outbox) {
-        if self.is_term_safe() || mutated!(PromiseBeforeDisk) {
+    pub(super) fn send_when_persisted(
+        &mut self,
+        to: NodeId,
+        term: Term,
+        message: Message,
+        out: &mut Outbox,
+    ) {
+        if self.is_term_persisted() || mutated!(PromiseBeforeDisk) {
             out.send(to, term, &message);
-        } else if self.promises.len() < PROMISES_MAX {
+        } else if self.held_messages.len() < HELD_MESSAGES_MAX {
             guard!("promise-before-disk");
-            self.promises.push_back(Promise {
-                after: self.hard_state_in,
+            self.held_messages.push_back(HeldMessage {
+                required_batch: self.hard_state_batch,
                 to,
                 term,
                 message,
@@ -250,10 +260,10 @@ impl Persistence {
     /// Sends the held messages whose batch is now persisted, or drops them if `may_promise` is
     /// false.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
-        while let Some(next) = self.promises.front()
-            && next.after <= self.persisted
+        while let Some(next) = self.held_messages.front()
+            && next.required_batch <= self.persisted_batch
         {
-            if let Some(promise) = self.promises.pop_front()
+            if let Some(promise) = self.held_messages.pop_front()
                 && !guard!("promise-by-stale-store", !may_promise)
             {
                 out.send(promise.to, promise.term, &promise.message);
@@ -269,34 +279,34 @@ impl Persistence {
         wal: &mut WalTracker,
         out: &mut Outbox,
     ) {
-        let number = self.number + 1;
-        let mut hard_state = (self.hard_state_in == number).then_some(self.hard_state);
+        let number = self.last_batch + 1;
+        let mut hard_state = (self.hard_state_batch == number).then_some(self.hard_state);
         if let Some(state) = &mut hard_state
             && state.vote.is_some()
             && mutated!(VoteNotPersisted)
         {
             state.vote = None;
         }
-        let changed = self.changed.take();
-        let boot_ids = std::mem::take(&mut self.boot_ids);
+        let changed = self.first_changed.take();
+        let boot_ids = std::mem::take(&mut self.pending_boot_ids);
 
         // A promise is a change that other nodes will rely on.
         let is_promise = hard_state.is_some()
             || changed.is_some()
             || !boot_ids.is_empty()
-            || self.start_in == number;
-        let is_repair = self.repaired.is_some();
+            || self.start_batch == number;
+        let is_repair = self.pending_repair.is_some();
         let follows_checkpoint = wal.take_new_checkpoint();
-        let is_due = self.is_overdue || self.starts_afresh || follows_checkpoint;
+        let is_due = self.is_overdue || self.needs_new_segment || follows_checkpoint;
         if !is_promise && !is_repair && compacted.is_none() && !is_due {
             return;
         }
 
-        self.number = number;
+        self.last_batch = number;
         self.is_overdue = false;
-        let peers = std::mem::take(&mut self.peers);
+        let peers = std::mem::take(&mut self.pending_peer_updates);
         let starts = std::mem::take(&mut self.starts);
-        let hashes = std::mem::take(&mut self.hashes);
+        let hashes = std::mem::take(&mut self.pending_hashes);
 
         let log = raft.log();
         let last = log.last();
@@ -307,7 +317,7 @@ impl Persistence {
             records.push(record.into());
         }
         if is_promise {
-            self.promising.push_back(number);
+            self.promise_batches.push_back(number);
         }
 
         verify!(
@@ -331,7 +341,7 @@ impl Persistence {
         if first <= last
             && let Some(term) = log.term_at(last)
         {
-            self.in_flight.push_back(Written {
+            self.in_flight.push_back(BatchRange {
                 number,
                 first,
                 last,
@@ -340,8 +350,8 @@ impl Persistence {
         }
 
         out.counters_mut().batches_persisted += 1;
-        let starts_afresh = std::mem::take(&mut self.starts_afresh);
-        let (first, records) = match self.repaired.take() {
+        let starts_afresh = std::mem::take(&mut self.needs_new_segment);
+        let (first, records) = match self.pending_repair.take() {
             Some(repaired) => (repaired.first, repaired.records),
             None => (first, records),
         };
@@ -353,7 +363,7 @@ impl Persistence {
             starts,
             hashes,
             compacted,
-            starts_afresh,
+            isolates_damage: starts_afresh,
             follows_checkpoint,
             is_repair,
             first,
@@ -364,15 +374,18 @@ impl Persistence {
 
     /// Marks the batches up to `number` as persisted. If they contained records, returns the log's
     /// new persisted index and, if known, its term.
-    pub(super) fn persisted_up_to(&mut self, number: u64) -> Option<(LogIndex, Option<Term>)> {
-        assert!(number <= self.number, "only existing batches are persisted");
-        self.persisted = self.persisted.max(number);
+    pub(super) fn mark_persisted(&mut self, number: u64) -> Option<(LogIndex, Option<Term>)> {
+        assert!(
+            number <= self.last_batch,
+            "only existing batches are persisted"
+        );
+        self.persisted_batch = self.persisted_batch.max(number);
 
-        while let Some(&batch) = self.promising.front()
+        while let Some(&batch) = self.promise_batches.front()
             && batch <= number
         {
-            self.promising.pop_front();
-            self.promised = batch;
+            self.promise_batches.pop_front();
+            self.promised_batch = batch;
         }
 
         let mut last_written = None;
@@ -382,7 +395,7 @@ impl Persistence {
             self.in_flight.pop_front();
             last_written = Some(written);
         }
-        let Written { last, term, .. } = last_written?;
+        let BatchRange { last, term, .. } = last_written?;
 
         // A later batch may replace some of these records, and they vanish from the disk before
         // their replacements are persisted.
@@ -390,7 +403,7 @@ impl Persistence {
             .in_flight
             .iter()
             .map(|written| written.first)
-            .chain(self.changed)
+            .chain(self.first_changed)
             .min();
         match first_rewritten {
             Some(first) if guard!("persisted-but-replaced", first <= last) => {
@@ -402,9 +415,9 @@ impl Persistence {
 
     pub(super) fn check(&self) -> Result<(), String> {
         let Self {
-            promised,
-            persisted,
-            number,
+            promised_batch: promised,
+            persisted_batch: persisted,
+            last_batch: number,
             ..
         } = *self;
         invariant!(
@@ -418,9 +431,9 @@ impl Persistence {
             "a persisted batch counts as in flight"
         );
         invariant!(
-            self.promises
+            self.held_messages
                 .iter()
-                .all(|promise| promise.after > persisted),
+                .all(|promise| promise.required_batch > persisted),
             "a vote waits for a persisted batch"
         );
         invariant!(
@@ -460,13 +473,18 @@ mod tests {
 
     #[test]
     fn votes_at_the_limit_and_one_past_it_and_a_stale_store_sends_none() {
-        for (may_promise, sent) in [(true, PROMISES_MAX), (false, 0)] {
+        for (may_promise, sent) in [(true, HELD_MESSAGES_MAX), (false, 0)] {
             let mut parts = Parts::new(|_| {});
             let mut persistence = in_new_term(&mut parts);
-            for _ in 0..=PROMISES_MAX {
-                persistence.promise(NodeId(2), 1, Message::Vote(vote(false)), &mut parts.out);
+            for _ in 0..=HELD_MESSAGES_MAX {
+                persistence.send_when_persisted(
+                    NodeId(2),
+                    1,
+                    Message::Vote(vote(false)),
+                    &mut parts.out,
+                );
             }
-            persistence.persisted_up_to(1);
+            persistence.mark_persisted(1);
             persistence.release_promises(may_promise, &mut parts.out);
             assert_eq!(
                 (parts.sent().len(), parts.out.counters().votes_dropped),
@@ -479,11 +497,11 @@ mod tests {
     fn nothing_is_promised_until_the_wal_knows_of_a_received_snapshot() {
         let mut parts = Parts::following(|_| {});
         let mut persistence = in_new_term(&mut parts);
-        persistence.persisted_up_to(1);
-        persistence.log_replaced();
-        assert!(write(&mut persistence, &mut parts) && !persistence.is_term_safe());
-        persistence.persisted_up_to(2);
-        assert!(persistence.is_term_safe());
+        persistence.mark_persisted(1);
+        persistence.handle_log_replaced();
+        assert!(write(&mut persistence, &mut parts) && !persistence.is_term_persisted());
+        persistence.mark_persisted(2);
+        assert!(persistence.is_term_persisted());
     }
 
     #[test]
@@ -492,10 +510,10 @@ mod tests {
             let mut parts = Parts::following(|_| {});
             let mut persistence = in_new_term(&mut parts);
             parts.extend(blanks(3));
-            persistence.changed_from(1);
+            persistence.mark_changed_from(1);
             write(&mut persistence, &mut parts);
-            persistence.changed_from(changed);
-            assert_eq!(persistence.persisted_up_to(2), Some(reached));
+            persistence.mark_changed_from(changed);
+            assert_eq!(persistence.mark_persisted(2), Some(reached));
         }
     }
 
@@ -504,10 +522,10 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         let mut persistence = in_new_term(&mut parts);
         parts.extend(blanks(3));
-        persistence.changed_from(1);
+        persistence.mark_changed_from(1);
         write(&mut persistence, &mut parts);
-        persistence.log_replaced();
-        assert_eq!(persistence.persisted_up_to(2), None);
+        persistence.handle_log_replaced();
+        assert_eq!(persistence.mark_persisted(2), None);
     }
 
     #[test]
@@ -522,8 +540,8 @@ mod tests {
         assert!(!write(&mut persistence, &mut parts));
         persistence.queue_peer_updates(&[]);
         assert!(write(&mut persistence, &mut parts));
-        persistence.persisted_up_to(2);
-        assert_eq!(persistence.promised(), 1);
+        persistence.mark_persisted(2);
+        assert_eq!(persistence.promised_batch(), 1);
     }
 
     #[test]
@@ -559,9 +577,9 @@ mod tests {
     fn check_finds_a_vote_that_waits_for_a_persisted_batch() {
         let mut parts = Parts::new(|_| {});
         let mut persistence = in_new_term(&mut parts);
-        persistence.promise(NodeId(2), 1, Message::Vote(vote(false)), &mut parts.out);
+        persistence.send_when_persisted(NodeId(2), 1, Message::Vote(vote(false)), &mut parts.out);
         assert_eq!(persistence.check(), Ok(()));
-        persistence.persisted_up_to(1);
+        persistence.mark_persisted(1);
         assert_broken(persistence.check(), "a vote waits");
     }
 }

@@ -14,7 +14,7 @@ use crate::snapshot::SnapshotInfo;
 use crate::storage::{Terms, Wal};
 
 /// How much WAL is retained for followers, as a multiple of the growth that triggers a checkpoint.
-const RETAINED: u64 = 8;
+const RETENTION_FACTOR: u64 = 8;
 const POINTS_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,7 +24,7 @@ pub(crate) struct Growth {
 }
 
 impl Growth {
-    pub(crate) fn reaches(self, limits: &SnapshotLimits, factor: u64) -> bool {
+    pub(crate) fn has_reached(self, limits: &SnapshotLimits, factor: u64) -> bool {
         self.bytes >= (limits.after_bytes as u64).saturating_mul(factor)
             || self.entries >= limits.after_entries.saturating_mul(factor)
     }
@@ -37,11 +37,11 @@ impl Growth {
 
 /// An entry covered by a saved state, up to which the WAL can be compacted.
 #[derive(Clone, Copy, Debug)]
-struct Point {
+struct CompactionPoint {
     index: LogIndex,
     term: Term,
     /// Growth between this entry and the latest saved state.
-    later: Growth,
+    growth_since: Growth,
 }
 
 #[derive(Debug, Default)]
@@ -49,8 +49,8 @@ pub(crate) struct WalTracker {
     /// Growth since the last successful save started.
     unsaved: Growth,
     /// Sorted by index.
-    points: VecDeque<Point>,
-    released: LogIndex,
+    points: VecDeque<CompactionPoint>,
+    released_up_to: LogIndex,
     /// Storage has been told to drop entries up to this index.
     compacted: LogIndex,
     /// End of a damaged range, which a saved state must replace.
@@ -67,7 +67,7 @@ impl WalTracker {
         if let Some(info) = saved {
             wal.add_point(info);
             if terms.is_replaced_by((info.index, info.term)) {
-                wal.release();
+                wal.release_all();
             }
         }
         wal
@@ -77,20 +77,20 @@ impl WalTracker {
     /// are released gradually. Otherwise the WAL would grow with every restart.
     pub(crate) fn measure_retained(&mut self, terms: &Terms, wal: &dyn Wal) {
         let saved_index = match self.points.front() {
-            Some(point) if point.index > self.released => point.index,
+            Some(point) if point.index > self.released_up_to => point.index,
             _ => return,
         };
 
         let unsaved_bytes = wal.size_after(saved_index);
-        for step in 1..RETAINED {
-            let entries = (saved_index - self.compacted) * step / RETAINED;
+        for step in 1..RETENTION_FACTOR {
+            let entries = (saved_index - self.compacted) * step / RETENTION_FACTOR;
             let index = saved_index - entries;
             let bytes = wal.size_after(index).saturating_sub(unsaved_bytes);
             if let Some(term) = terms.term_at(index) {
-                self.points.push_front(Point {
+                self.points.push_front(CompactionPoint {
                     index,
                     term,
-                    later: Growth { bytes, entries },
+                    growth_since: Growth { bytes, entries },
                 });
             }
         }
@@ -120,16 +120,16 @@ impl WalTracker {
 
     /// Records that a finished save includes the growth `covered`, and releases the entries that
     /// have been retained long enough.
-    pub(crate) fn cover(&mut self, covered: Growth, limits: &SnapshotLimits) {
+    pub(crate) fn mark_saved(&mut self, covered: Growth, limits: &SnapshotLimits) {
         self.unsaved.bytes = self.unsaved.bytes.saturating_sub(covered.bytes);
         self.unsaved.entries = self.unsaved.entries.saturating_sub(covered.entries);
 
         for point in &mut self.points {
-            point.later.add(covered);
-            let has_expired = point.later.reaches(limits, RETAINED)
-                && point.later.bytes >= limits.wal_retained_min as u64;
+            point.growth_since.add(covered);
+            let has_expired = point.growth_since.has_reached(limits, RETENTION_FACTOR)
+                && point.growth_since.bytes >= limits.wal_retained_min as u64;
             if has_expired {
-                self.released = self.released.max(point.index);
+                self.released_up_to = self.released_up_to.max(point.index);
             }
         }
     }
@@ -144,10 +144,10 @@ impl WalTracker {
             self.points = self.points.iter().copied().skip(1).step_by(2).collect();
         }
 
-        let point = Point {
+        let point = CompactionPoint {
             index: info.index,
             term: info.term,
-            later: Growth::default(),
+            growth_since: Growth::default(),
         };
         let position = self
             .points
@@ -155,7 +155,7 @@ impl WalTracker {
         self.points.insert(position, point);
 
         if !info.is_checkpoint() || self.is_damaged() {
-            self.released = self.released.max(info.index);
+            self.released_up_to = self.released_up_to.max(info.index);
         }
     }
 
@@ -167,19 +167,19 @@ impl WalTracker {
         std::mem::take(&mut self.has_new_checkpoint)
     }
 
-    pub(crate) fn release(&mut self) {
+    pub(crate) fn release_all(&mut self) {
         let last_covered = self.points.back().map_or(0, |point| point.index);
-        self.released = self.released.max(last_covered);
+        self.released_up_to = self.released_up_to.max(last_covered);
     }
 
     #[inline]
-    pub(crate) fn has_released(&self) -> bool {
-        self.released > self.compacted
+    pub(crate) fn has_compactable_entries(&self) -> bool {
+        self.released_up_to > self.compacted
     }
 
     /// Advances compaction no further than `limit`, and returns the last entry to drop.
     pub(crate) fn compact(&mut self, limit: LogIndex) -> Option<(LogIndex, Term)> {
-        let limit = limit.min(self.released);
+        let limit = limit.min(self.released_up_to);
         let count = self.points.partition_point(|point| point.index <= limit);
         let point = self.points.drain(..count).next_back()?;
         self.compacted = point.index;
@@ -188,7 +188,7 @@ impl WalTracker {
 
     pub(crate) fn mark_damaged(&mut self, last: LogIndex) {
         self.damaged_up_to = last;
-        self.release();
+        self.release_all();
     }
 
     pub(crate) fn is_damaged(&self) -> bool {
@@ -200,7 +200,7 @@ impl WalTracker {
     }
 
     /// Clamps the damaged range to `last`, since a new leader may have truncated the log.
-    pub(crate) fn set_last(&mut self, last: LogIndex) {
+    pub(crate) fn clamp_damage_to(&mut self, last: LogIndex) {
         self.damaged_up_to = self.damaged_up_to.min(last);
     }
 }
@@ -230,7 +230,7 @@ mod tests {
             wal_retained_min,
             ..SnapshotLimits::default()
         };
-        wal.cover(
+        wal.mark_saved(
             Growth {
                 bytes: 0,
                 entries: 10,
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn entries_outlast_eight_checkpoints_and_a_minimum_of_bytes() {
         let mut wal = WalTracker::default();
-        assert!((1..=RETAINED).all(|number| save(&mut wal, 10 * number, 0).is_none()));
+        assert!((1..=RETENTION_FACTOR).all(|number| save(&mut wal, 10 * number, 0).is_none()));
         assert_eq!(save(&mut wal, 90, 0), Some(10));
 
         assert!((10..3000).all(|number| save(&mut wal, 10 * number, 1).is_none()));
@@ -262,7 +262,7 @@ mod tests {
                 term: 1,
                 entry: Entry::term_start(),
                 body,
-                at: Instant::ZERO,
+                arrived_at: Instant::ZERO,
             };
             wal.put_record(index, (&record).into());
         }

@@ -23,14 +23,14 @@ use crate::node::output::Counters;
 use crate::node::output::status::Waits;
 
 const PERIOD: Duration = Duration::from_millis(250);
-const PERIODS_KEPT: u32 = 8;
+const SCORED_PERIODS: u32 = 8;
 /// Score of a period with marked, rejected or held-back requests. A short burst spans at most two
 /// periods.
-const WEIGHT_OF_MARKS: u32 = 2;
+const BACKPRESSURE_SCORE: u32 = 2;
 /// Score of a period with reports of a full link. Clients repeat these for a second, so a short
 /// burst scores in at most five periods.
-const WEIGHT_OF_REPORTS: u32 = 1;
-const WEIGHT_MIN: u32 = 6;
+const FULL_LINK_SCORE: u32 = 1;
+const OVERLOAD_SCORE: u32 = 6;
 /// Fewer marks or link reports than this in a period may be chance.
 const REQUESTS_MIN: u64 = 4;
 /// Minimum share of marked or rejected requests. Clients back off after the first marks, so even
@@ -40,10 +40,10 @@ const SLOWED_PERCENT: u64 = 1;
 /// doesn't make a busy group look overloaded.
 const REPORTS_PERCENT: u64 = 10;
 /// Minimum wait that counts as a stall. Typical CPU limits pause a process for under 100 ms.
-const STALL: Duration = Duration::from_millis(125);
+const STALL_THRESHOLD: Duration = Duration::from_millis(125);
 /// Limit on periods kept, including stalled ones. A longer stall is a failure, not overload.
 const PERIODS_MAX: usize = 32;
-const MARKS_OVER: u32 = 32;
+const MARK_WINDOW: u32 = 32;
 
 #[derive(Debug)]
 pub(crate) struct Load {
@@ -53,12 +53,12 @@ pub(crate) struct Load {
     /// From dispatch until executed.
     service: Stage,
     service_wait: Duration,
-    /// Moving average of the socket delay as a six-bit [`Mark`], scaled by [`MARKS_OVER`].
-    marks: u32,
-    read_at: Instant,
+    /// Moving average of the socket delay as a six-bit [`Mark`], scaled by [`MARK_WINDOW`].
+    scaled_mark_average: u32,
+    last_read_at: Instant,
     stalled_since: Option<Instant>,
     waits: Waits,
-    past: VecDeque<Evidence>,
+    history: VecDeque<PeriodSummary>,
     is_overloaded: bool,
 }
 
@@ -75,9 +75,9 @@ pub(crate) struct Progress {
 #[derive(Debug, Default)]
 struct Period {
     end: Instant,
-    applied: LogIndex,
-    counts: Counts,
-    socket: Mean,
+    applied_at_start: LogIndex,
+    counts_at_start: Counts,
+    socket_waits: WaitStats,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -89,7 +89,7 @@ struct Counts {
 }
 
 impl Counts {
-    fn of(counters: &Counters) -> Self {
+    fn from_counters(counters: &Counters) -> Self {
         let refused = counters.requests_refused_full
             + counters.requests_refused_waited_too_long
             + counters.requests_refused_abandoned;
@@ -101,7 +101,7 @@ impl Counts {
         }
     }
 
-    fn weight_since(self, start: Self) -> u32 {
+    fn score_since(self, start: Self) -> u32 {
         let received = self.received - start.received;
         let slowed = self.slowed - start.slowed;
         let held = self.held - start.held;
@@ -114,9 +114,9 @@ impl Counts {
         if is_frequent(slowed, REQUESTS_MIN, SLOWED_PERCENT)
             || is_frequent(held, 1, REPORTS_PERCENT)
         {
-            WEIGHT_OF_MARKS
+            BACKPRESSURE_SCORE
         } else if is_frequent(over_full_link, REQUESTS_MIN, REPORTS_PERCENT) {
-            WEIGHT_OF_REPORTS
+            FULL_LINK_SCORE
         } else {
             0
         }
@@ -124,8 +124,8 @@ impl Counts {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Evidence {
-    weight: u32,
+struct PeriodSummary {
+    score: u32,
     /// Whether work was waiting but none was executed.
     is_stall: bool,
 }
@@ -140,42 +140,44 @@ impl Load {
             disk: Stage::default(),
             service: Stage::default(),
             service_wait: Duration::ZERO,
-            marks: 0,
-            read_at: Instant::FAR_FUTURE,
+            scaled_mark_average: 0,
+            last_read_at: Instant::FAR_FUTURE,
             stalled_since: None,
             waits: Waits::default(),
-            past: VecDeque::new(),
+            history: VecDeque::new(),
             is_overloaded: false,
         }
     }
 
     /// Records a datagram's wait in the socket. If `is_load`, the wait also affects the [load that
-    /// we report to clients](Self::reported).
+    /// we report to clients](Self::reported_load).
     #[inline]
     pub(crate) fn record_socket_wait(&mut self, now: Instant, wait: Duration, is_load: bool) {
-        self.period.socket.add(wait);
+        self.period.socket_waits.add(wait);
         if is_load {
             // The first datagram of a batch only waited for this thread to wake up.
-            let is_queued = self.read_at == now;
-            self.read_at = now;
+            let is_queued = self.last_read_at == now;
+            self.last_read_at = now;
 
             let mark = if is_queued {
                 Mark::of(Some(wait))
             } else {
                 Mark::NONE
             };
-            self.marks = self.marks - self.marks / MARKS_OVER + u32::from(mark.to_bits());
+            self.scaled_mark_average = self.scaled_mark_average
+                - self.scaled_mark_average / MARK_WINDOW
+                + u32::from(mark.to_bits());
         }
     }
 
     /// Returns the load to report to clients: the geometric mean of recent socket waits, which one
     /// long pause hardly changes.
-    pub(crate) fn reported(&self) -> Mark {
-        Mark::from_bits((self.marks / MARKS_OVER) as u8)
+    pub(crate) fn reported_load(&self) -> Mark {
+        Mark::from_bits((self.scaled_mark_average / MARK_WINDOW) as u8)
     }
 
     pub(crate) fn record_applied(&mut self, applied_at: Instant, index: LogIndex) {
-        self.service.leave(applied_at, index);
+        self.service.finish_sample(applied_at, index);
         self.stalled_since = None;
     }
 
@@ -210,7 +212,7 @@ impl Load {
         }
 
         if now >= self.period.end {
-            self.end_period(now, progress, Counts::of(counters));
+            self.end_period(now, progress, Counts::from_counters(counters));
         }
     }
 
@@ -234,35 +236,35 @@ impl Load {
     /// Whether the recorded periods are still relevant. They go stale on an idle unreplicated node,
     /// which never ends a period.
     fn is_recent(&self, now: Instant) -> bool {
-        now.since(self.period.end) < PERIOD * PERIODS_KEPT
+        now.since(self.period.end) < PERIOD * SCORED_PERIODS
     }
 
     /// Publishes the waits of the current period, scores it for overload, and starts the next one.
     #[cold]
     fn end_period(&mut self, now: Instant, progress: Progress, counts: Counts) {
         if progress.pending.is_none() || !self.is_recent(now) {
-            self.past.clear();
+            self.history.clear();
         }
 
         let next = Period {
             end: now + PERIOD,
-            applied: progress.applied,
-            counts,
+            applied_at_start: progress.applied,
+            counts_at_start: counts,
             ..Period::default()
         };
         let period = std::mem::replace(&mut self.period, next);
-        let has_executed = progress.applied != period.applied;
+        let has_executed = progress.applied != period.applied_at_start;
 
         // After a disk stall, report the longest wait, since the many short ones would hide it in
         // the mean. If the socket waited similarly long, the whole process stalled instead.
-        let longest = self.disk.longest(now);
-        let mean = self.disk.take(now);
-        let has_disk_stalled = longest >= STALL.max(period.socket.longest * 2);
+        let longest = self.disk.longest_wait(now);
+        let mean = self.disk.take_mean_wait(now);
+        let has_disk_stalled = longest >= STALL_THRESHOLD.max(period.socket_waits.longest * 2);
         let disk = if has_disk_stalled { longest } else { mean };
 
-        let service = self.service.take(now);
+        let service = self.service.take_mean_wait(now);
         self.waits = Waits {
-            socket_us: micros(period.socket.get()),
+            socket_us: micros(period.socket_waits.mean()),
             disk_us: micros(disk),
             service_us: micros(service),
         };
@@ -272,30 +274,35 @@ impl Load {
 
         // A group that executes nothing has failed, however many requests it rejects.
         let score = if progress.pending.is_some() && has_executed {
-            counts.weight_since(period.counts)
+            counts.score_since(period.counts_at_start)
         } else {
             0
         };
-        self.keep(Evidence {
-            weight: score,
-            is_stall: !has_executed && self.stalled_for(now) >= STALL,
+        self.record_period(PeriodSummary {
+            score,
+            is_stall: !has_executed && self.stalled_for(now) >= STALL_THRESHOLD,
         });
     }
 
     /// Adds a finished period to the history, and updates the overload flag with hysteresis.
-    fn keep(&mut self, period: Evidence) {
-        self.past.push_back(period);
-        while self.past.len() > PERIODS_MAX
-            || self.past.iter().filter(|period| !period.is_stall).count() > PERIODS_KEPT as usize
+    fn record_period(&mut self, period: PeriodSummary) {
+        self.history.push_back(period);
+        while self.history.len() > PERIODS_MAX
+            || self
+                .history
+                .iter()
+                .filter(|period| !period.is_stall)
+                .count()
+                > SCORED_PERIODS as usize
         {
-            self.past.pop_front();
+            self.history.pop_front();
         }
 
-        let score: u32 = self.past.iter().map(|period| period.weight).sum();
+        let score: u32 = self.history.iter().map(|period| period.score).sum();
         let threshold = if self.is_overloaded {
-            WEIGHT_MIN / 2
+            OVERLOAD_SCORE / 2
         } else {
-            WEIGHT_MIN
+            OVERLOAD_SCORE
         };
         self.is_overloaded = score >= threshold;
     }
@@ -308,8 +315,8 @@ fn micros(wait: Duration) -> u32 {
 /// Times the persisting or executing of entries, sampling one at a time to keep the cost constant.
 #[derive(Debug, Default)]
 struct Stage {
-    timed: Option<Sample>,
-    waits: Mean,
+    sample: Option<Sample>,
+    waits: WaitStats,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -323,10 +330,10 @@ impl Stage {
     fn observe(&mut self, now: Instant, entered: LogIndex, left: LogIndex) {
         // An empty stage ends any sample, since another leader may have removed its entry.
         let is_empty = entered <= left;
-        self.leave(now, if is_empty { LogIndex::MAX } else { left });
+        self.finish_sample(now, if is_empty { LogIndex::MAX } else { left });
 
-        if !is_empty && self.timed.is_none() {
-            self.timed = Some(Sample {
+        if !is_empty && self.sample.is_none() {
+            self.sample = Some(Sample {
                 index: entered,
                 since: now,
             });
@@ -334,39 +341,39 @@ impl Stage {
     }
 
     #[inline]
-    fn leave(&mut self, now: Instant, left: LogIndex) {
-        if let Some(sample) = self.timed.take_if(|sample| sample.index <= left) {
+    fn finish_sample(&mut self, now: Instant, left: LogIndex) {
+        if let Some(sample) = self.sample.take_if(|sample| sample.index <= left) {
             self.waits.add(now.since(sample.since));
         }
     }
 
-    /// Returns the longest wait since the last [`take`](Self::take), including one still in
-    /// progress.
-    fn longest(&self, now: Instant) -> Duration {
-        self.timed
+    /// Returns the longest wait since the last [`take_mean_wait`](Self::take_mean_wait), including
+    /// one still in progress.
+    fn longest_wait(&self, now: Instant) -> Duration {
+        self.sample
             .map_or(Duration::ZERO, |sample| now.since(sample.since))
             .max(self.waits.longest)
     }
 
     /// Returns the mean wait since the last call, or the current sample's wait if none has
     /// finished.
-    fn take(&mut self, now: Instant) -> Duration {
+    fn take_mean_wait(&mut self, now: Instant) -> Duration {
         let waits = std::mem::take(&mut self.waits);
-        match self.timed {
+        match self.sample {
             Some(sample) if waits.count == 0 => now.since(sample.since),
-            _ => waits.get(),
+            _ => waits.mean(),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Mean {
+struct WaitStats {
     sum_ns: u64,
     count: u64,
     longest: Duration,
 }
 
-impl Mean {
+impl WaitStats {
     #[inline]
     fn add(&mut self, time: Duration) {
         self.sum_ns = self.sum_ns.saturating_add(time.as_nanos() as u64);
@@ -374,7 +381,7 @@ impl Mean {
         self.longest = self.longest.max(time);
     }
 
-    fn get(self) -> Duration {
+    fn mean(self) -> Duration {
         Duration::from_nanos(self.sum_ns / self.count.max(1))
     }
 }

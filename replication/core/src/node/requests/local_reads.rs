@@ -23,7 +23,7 @@ pub const LOCAL_READS_MAX: usize = 4096;
 
 /// Limits the reads waiting for their position. Positions may come from end users, and forged ones
 /// must not crowd out other reads, so the read furthest ahead is evicted.
-const AHEAD_MAX: usize = LOCAL_READS_MAX / 2;
+const AWAITING_POSITION_MAX: usize = LOCAL_READS_MAX / 2;
 
 /// Limits the reads queued in the applier, and so how long they can delay a log entry.
 const EXECUTING_MAX: usize = 16;
@@ -45,13 +45,13 @@ pub struct LocalRead {
 pub(crate) struct LocalReads {
     config: Arc<NodeConfig>,
     classify: fn(u32, &[u8]) -> Class,
-    ahead: BTreeMap<(LogIndex, LocalReadId), LocalRead>,
+    awaiting_position: BTreeMap<(LogIndex, LocalReadId), LocalRead>,
     ready: VecDeque<LocalRead>,
     executing: Vec<Executing>,
     /// Lower bound on the deadlines of all pending reads.
     next_deadline: Option<Instant>,
     /// Cached, because the comparison is too slow to repeat for each read.
-    compared: Option<Comparison>,
+    compatibility: Option<Compatibility>,
 }
 
 #[derive(Debug)]
@@ -62,7 +62,7 @@ struct Executing {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Comparison {
+struct Compatibility {
     version: u32,
     is_compatible: bool,
 }
@@ -72,11 +72,11 @@ impl LocalReads {
         Self {
             config: Arc::clone(config),
             classify,
-            ahead: BTreeMap::new(),
+            awaiting_position: BTreeMap::new(),
             ready: VecDeque::new(),
             executing: Vec::new(),
             next_deadline: None,
-            compared: None,
+            compatibility: None,
         }
     }
 
@@ -88,7 +88,7 @@ impl LocalReads {
         cx: &mut Context<'_>,
     ) {
         cx.counters().local_reads_received += 1;
-        if let Err(error) = self.admit(&read, readable, execution.dispatched(), cx) {
+        if let Err(error) = self.check_admission(&read, readable, execution.dispatched(), cx) {
             fail(read.id, error, cx.out);
             return;
         }
@@ -96,17 +96,18 @@ impl LocalReads {
         let next = self.next_deadline.unwrap_or(read.deadline);
         self.next_deadline = Some(next.min(read.deadline));
         let is_ahead = read.after.index() > execution.dispatched();
-        self.ahead.insert((read.after.index(), read.id), read);
+        self.awaiting_position
+            .insert((read.after.index(), read.id), read);
 
         if is_ahead
-            && self.ahead.len() > AHEAD_MAX
-            && let Some((_, furthest)) = self.ahead.pop_last()
+            && self.awaiting_position.len() > AWAITING_POSITION_MAX
+            && let Some((_, furthest)) = self.awaiting_position.pop_last()
         {
             fail(furthest.id, LocalReadError::QueueFull, cx.out);
         }
     }
 
-    fn admit(
+    fn check_admission(
         &mut self,
         read: &LocalRead,
         readable: Result<(), Unavailable>,
@@ -154,13 +155,16 @@ impl LocalReads {
     /// a migration that changes the requests.
     fn is_compatible(&mut self, active: &Descriptor) -> bool {
         let version = active.version();
-        if let Some(cached) = self.compared.filter(|cached| cached.version == version) {
+        if let Some(cached) = self
+            .compatibility
+            .filter(|cached| cached.version == version)
+        {
             return cached.is_compatible;
         }
 
         let fit = self.config.service.own().client_hello().fit(active);
         let is_compatible = !matches!(fit, Fit::Foreign(_));
-        self.compared = Some(Comparison {
+        self.compatibility = Some(Compatibility {
             version,
             is_compatible,
         });
@@ -187,13 +191,13 @@ impl LocalReads {
         }
 
         if let Err(reason) = readable {
-            let ahead = std::mem::take(&mut self.ahead).into_values();
+            let ahead = std::mem::take(&mut self.awaiting_position).into_values();
             for read in ahead.chain(self.ready.drain(..)) {
                 fail(read.id, LocalReadError::Unavailable(reason), cx.out);
             }
         }
 
-        while let Some(first) = self.ahead.first_entry()
+        while let Some(first) = self.awaiting_position.first_entry()
             && (first.key().0 <= execution.dispatched() || mutated!(LocalReadBeforePosition))
         {
             self.ready.push_back(first.remove());
@@ -237,7 +241,7 @@ impl LocalReads {
             true
         };
 
-        self.ahead.retain(|_, read| {
+        self.awaiting_position.retain(|_, read| {
             let error = LocalReadError::PositionNotReached(read.after);
             keep_or_fail(read.id, read.deadline, error)
         });
@@ -255,7 +259,8 @@ impl LocalReads {
     }
 
     pub(crate) fn cancel(&mut self, ids: &BTreeSet<LocalReadId>) {
-        self.ahead.retain(|_, read| !ids.contains(&read.id));
+        self.awaiting_position
+            .retain(|_, read| !ids.contains(&read.id));
         self.ready.retain(|read| !ids.contains(&read.id));
     }
 
@@ -272,7 +277,7 @@ impl LocalReads {
     }
 
     fn len(&self) -> usize {
-        self.ahead.len() + self.ready.len() + self.executing.len()
+        self.awaiting_position.len() + self.ready.len() + self.executing.len()
     }
 }
 

@@ -32,7 +32,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// When to repeat a query even without new reads. Otherwise a lost query's reads could fill every
 /// slot, locking out the new reads that would trigger the next one.
-const REPEAT_AFTER: Duration = Duration::from_millis(25);
+const QUERY_REPEAT_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Limits the total execution time of queued direct reads. No entries are applied meanwhile, so any
 /// more would make the service appear to hang.
@@ -41,12 +41,12 @@ pub(crate) const WORK_MAX: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct Reads {
     config: Arc<NodeConfig>,
-    fresh: Vec<DirectRead>,
+    awaiting_query: Vec<DirectRead>,
     needs_entry: bool,
-    asked: VecDeque<Asked>,
+    pending_queries: VecDeque<PendingQuery>,
     is_repeat_due: bool,
-    indexed: Vec<Indexed>,
-    dispatched: VecDeque<Dispatched>,
+    awaiting_entry: Vec<IndexedReads>,
+    dispatched: VecDeque<DispatchedRead>,
     /// Reads in all stages, by client key.
     counts: Shares,
     bytes: Shares,
@@ -57,24 +57,24 @@ pub(crate) struct Reads {
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingQuery {
     query: ReadQuery,
     /// Whether one of these reads needs a new entry. `query` may also ask for one on behalf of
     /// earlier reads.
     needs_entry: bool,
-    since: Instant,
+    sent_at: Instant,
     reads: Vec<DirectRead>,
 }
 
 #[derive(Debug)]
-struct Indexed {
+struct IndexedReads {
     index: LogIndex,
     leader_time: Option<Instant>,
     reads: Vec<DirectRead>,
 }
 
 #[derive(Debug)]
-struct Dispatched {
+struct DispatchedRead {
     key: u32,
     bytes: usize,
 }
@@ -83,11 +83,11 @@ impl Reads {
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
-            fresh: Vec::new(),
+            awaiting_query: Vec::new(),
             needs_entry: false,
-            asked: VecDeque::new(),
+            pending_queries: VecDeque::new(),
             is_repeat_due: false,
-            indexed: Vec::new(),
+            awaiting_entry: Vec::new(),
             dispatched: VecDeque::new(),
             counts: Shares::default(),
             bytes: Shares::default(),
@@ -107,7 +107,7 @@ impl Reads {
         capacity: usize,
         out: &mut Outbox,
     ) {
-        let received = request.arrival.began;
+        let received = request.arrival.began_at;
         let body = request.take_body();
         request.head.for_each_operation(body, |request, body| {
             let read = DirectRead {
@@ -118,7 +118,7 @@ impl Reads {
                 number: 0,
                 leader_time: None,
             };
-            if self.add(read, capacity, out) {
+            if self.try_enqueue(read, capacity, out) {
                 out.counters_mut().direct_reads_received += 1;
             }
         });
@@ -126,7 +126,7 @@ impl Reads {
 
     /// Queues one read for the next query. Returns `false` if it's dropped because of the limits.
     #[inline]
-    fn add(&mut self, read: DirectRead, capacity: usize, out: &mut Outbox) -> bool {
+    fn try_enqueue(&mut self, read: DirectRead, capacity: usize, out: &mut Outbox) -> bool {
         let limits = &self.config.limits;
         let key = read.request.key;
         let bytes = read.body.len();
@@ -142,7 +142,7 @@ impl Reads {
 
         self.counts.add(key, 1);
         self.bytes.add(key, bytes);
-        self.fresh.push(read);
+        self.awaiting_query.push(read);
         true
     }
 
@@ -151,17 +151,19 @@ impl Reads {
     #[inline]
     pub(crate) fn dispatch(&mut self, last_entry: LogIndex, out: &mut Outbox) -> u64 {
         // Only the applier's report frees a slot, so a withheld read would leak one.
-        if self.indexed.is_empty() || guard!("read-of-withheld-state", out.is_withholding()) {
+        if self.awaiting_entry.is_empty() || guard!("read-of-withheld-state", out.is_withholding())
+        {
             return 0;
         }
 
         let previous_last = self.last_dispatched;
-        let is_ready =
-            |indexed: &mut Indexed| !guard!("read-before-its-index", indexed.index > last_entry);
-        for indexed in self.indexed.extract_if(.., is_ready) {
+        let is_ready = |indexed: &mut IndexedReads| {
+            !guard!("read-before-its-index", indexed.index > last_entry)
+        };
+        for indexed in self.awaiting_entry.extract_if(.., is_ready) {
             for read in indexed.reads {
                 self.last_dispatched += 1;
-                self.dispatched.push_back(Dispatched {
+                self.dispatched.push_back(DispatchedRead {
                     key: read.request.key,
                     bytes: read.body.len(),
                 });
@@ -179,7 +181,7 @@ impl Reads {
     pub(crate) fn handle_executed(&mut self, last: u64) {
         let unfinished = self.last_dispatched.saturating_sub(last) as usize;
         let finished = self.dispatched.len().saturating_sub(unfinished);
-        for Dispatched { key, bytes } in self.dispatched.drain(..finished) {
+        for DispatchedRead { key, bytes } in self.dispatched.drain(..finished) {
             self.counts.remove(key, 1);
             self.bytes.remove(key, bytes);
         }
@@ -188,7 +190,7 @@ impl Reads {
     /// Requeues a time-dependent read, to be retried after a new entry.
     pub(crate) fn handle_postponed(&mut self, read: DirectRead, out: &mut Outbox) {
         out.counters_mut().direct_reads_postponed += 1;
-        self.needs_entry |= self.add(read, usize::MAX, out);
+        self.needs_entry |= self.try_enqueue(read, usize::MAX, out);
     }
 
     pub(crate) fn tick(&mut self, now: Instant) {
@@ -196,9 +198,9 @@ impl Reads {
             self.expire(now - self.config.timing.order_age_max);
         }
         self.is_repeat_due = self
-            .asked
+            .pending_queries
             .back()
-            .is_some_and(|last| now.since(last.since) >= REPEAT_AFTER);
+            .is_some_and(|last| now.since(last.sent_at) >= QUERY_REPEAT_INTERVAL);
     }
 
     pub(crate) fn discard_waiting(&mut self) {
@@ -217,20 +219,20 @@ impl Reads {
             !is_expired
         };
 
-        self.fresh.retain(&mut keep_or_release);
-        self.needs_entry &= !self.fresh.is_empty();
-        for asked in &mut self.asked {
+        self.awaiting_query.retain(&mut keep_or_release);
+        self.needs_entry &= !self.awaiting_query.is_empty();
+        for asked in &mut self.pending_queries {
             asked.reads.retain(&mut keep_or_release);
         }
 
         // Only drop queries from the front, because a later one's reply also answers earlier reads.
-        while let Some(query) = self.asked.front()
+        while let Some(query) = self.pending_queries.front()
             && query.reads.is_empty()
         {
-            self.asked.pop_front();
+            self.pending_queries.pop_front();
         }
 
-        self.indexed.retain_mut(|indexed| {
+        self.awaiting_entry.retain_mut(|indexed| {
             indexed.reads.retain(&mut keep_or_release);
             !indexed.reads.is_empty()
         });
@@ -245,10 +247,13 @@ impl Reads {
     }
 
     pub(crate) fn check(&self) -> Result<(), String> {
-        let asked = self.asked.iter().flat_map(|asked| &asked.reads);
-        let indexed = self.indexed.iter().flat_map(|indexed| &indexed.reads);
+        let asked = self.pending_queries.iter().flat_map(|asked| &asked.reads);
+        let indexed = self
+            .awaiting_entry
+            .iter()
+            .flat_map(|indexed| &indexed.reads);
         let waiting = self
-            .fresh
+            .awaiting_query
             .iter()
             .chain(asked)
             .chain(indexed)
@@ -268,7 +273,7 @@ impl Reads {
 impl Reads {
     #[inline]
     fn needs_query(&self) -> bool {
-        !self.fresh.is_empty() || self.is_repeat_due
+        !self.awaiting_query.is_empty() || self.is_repeat_due
     }
 
     /// Starts a query if any read needs one, and returns it for the caller to pass to the leader.
@@ -281,30 +286,31 @@ impl Reads {
 
         // The reply will answer the earlier queries too.
         let needs_entry = std::mem::take(&mut self.needs_entry);
-        let any_needs_entry = needs_entry || self.asked.iter().any(|asked| asked.needs_entry);
+        let any_needs_entry =
+            needs_entry || self.pending_queries.iter().any(|asked| asked.needs_entry);
         self.last_query += 1;
         let query = ReadQuery {
             number: self.last_query,
             needs_entry: any_needs_entry,
         };
-        self.asked.push_back(Asked {
+        self.pending_queries.push_back(PendingQuery {
             query,
             needs_entry,
-            since: cx.now,
-            reads: std::mem::take(&mut self.fresh),
+            sent_at: cx.now,
+            reads: std::mem::take(&mut self.awaiting_query),
         });
         cx.counters().read_indexes_requested += 1;
         Some(query)
     }
 
     #[inline]
-    pub(crate) fn next_query(&self, now: Instant, raft: &Consensus) -> Option<Instant> {
+    pub(crate) fn next_query_at(&self, now: Instant, raft: &Consensus) -> Option<Instant> {
         if !self.needs_query() || raft.other_leader().is_none() {
             return None;
         }
 
-        match self.asked.back() {
-            Some(last) => Some(last.since + QUERY_TIMEOUT),
+        match self.pending_queries.back() {
+            Some(last) => Some(last.sent_at + QUERY_TIMEOUT),
             None => Some(now),
         }
     }
@@ -330,7 +336,7 @@ impl Reads {
         }
 
         let is_query_due = self
-            .next_query(cx.now, cx.raft)
+            .next_query_at(cx.now, cx.raft)
             .is_some_and(|due| due <= cx.now);
         if round.is_none() && !is_query_due {
             return;
@@ -360,7 +366,7 @@ impl Reads {
 
         // If the query asked for a new entry, the reads take their time from that entry.
         let has_new_entry = self
-            .asked
+            .pending_queries
             .iter()
             .any(|asked| asked.query.number == reply.query && asked.query.needs_entry);
         let leader_time = if has_new_entry {
@@ -369,13 +375,13 @@ impl Reads {
             Some(reply.time)
         };
 
-        let is_answered = |asked: &&Asked| {
+        let is_answered = |asked: &&PendingQuery| {
             let is_later = asked.query.number > reply.query;
             !guard!("read-index-of-earlier-query", is_later)
         };
-        let answered_count = self.asked.iter().take_while(is_answered).count();
-        for Asked { reads, .. } in self.asked.drain(..answered_count) {
-            self.indexed.push(Indexed {
+        let answered_count = self.pending_queries.iter().take_while(is_answered).count();
+        for PendingQuery { reads, .. } in self.pending_queries.drain(..answered_count) {
+            self.awaiting_entry.push(IndexedReads {
                 index: reply.index,
                 leader_time,
                 reads,
@@ -390,22 +396,24 @@ impl Reads {
     pub(crate) fn restart_queries(&mut self) {
         guard!(
             "query-outlives-term",
-            !self.asked.is_empty() || !self.indexed.is_empty()
+            !self.pending_queries.is_empty() || !self.awaiting_entry.is_empty()
         );
         self.unconfirmed_round = None;
 
-        for indexed in self.indexed.drain(..) {
+        for indexed in self.awaiting_entry.drain(..) {
             self.needs_entry |= indexed.leader_time.is_none();
-            self.fresh.extend(indexed.reads);
+            self.awaiting_query.extend(indexed.reads);
         }
-        for asked in self.asked.drain(..) {
+        for asked in self.pending_queries.drain(..) {
             self.needs_entry |= asked.needs_entry;
-            self.fresh.extend(asked.reads);
+            self.awaiting_query.extend(asked.reads);
         }
     }
 
     pub(crate) fn depends_on_leader(&self) -> bool {
-        !self.asked.is_empty() || !self.indexed.is_empty() || self.unconfirmed_round.is_some()
+        !self.pending_queries.is_empty()
+            || !self.awaiting_entry.is_empty()
+            || self.unconfirmed_round.is_some()
     }
 }
 
@@ -435,8 +443,11 @@ mod tests {
         }
 
         fn admit(&mut self, now: Instant) {
-            let mut request =
-                ClientRequest::at(now, RequestHead::NONE, Bytes::from_static(b"12345678"));
+            let mut request = ClientRequest::without_deadline(
+                now,
+                RequestHead::NONE,
+                Bytes::from_static(b"12345678"),
+            );
             self.reads
                 .admit(&mut request, Mark::NONE, usize::MAX, &mut self.parts.out);
         }
@@ -509,7 +520,7 @@ mod tests {
         f.admit(START);
 
         assert_eq!(
-            f.reads.next_query(START, f.parts.replica.raft()),
+            f.reads.next_query_at(START, f.parts.replica.raft()),
             Some(at(2))
         );
         assert_eq!(
@@ -665,7 +676,7 @@ mod tests {
     fn check_finds_a_read_that_is_counted_but_lost() {
         let mut f = Fixture::new();
         f.admit(START);
-        f.reads.fresh.clear();
+        f.reads.awaiting_query.clear();
         assert_broken(f.reads.check(), "are counted");
     }
 }

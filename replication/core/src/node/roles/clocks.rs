@@ -21,10 +21,10 @@ const IGNORING_JUMP_BIT: u64 = 1;
 
 /// The local wall clock, with untrusted jumps filtered out.
 #[derive(Debug, Default)]
-pub(crate) struct OwnClock {
+pub(crate) struct LocalClock {
     /// Trusted time of day at monotonic [`Instant::ZERO`].
     zero: UnixTime,
-    last: Option<Sample>,
+    last_sample: Option<Sample>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -36,23 +36,23 @@ struct Sample {
     trusted: UnixTime,
 }
 
-impl OwnClock {
+impl LocalClock {
     /// Records a reading of the system clock.
     ///
     /// A large jump relative to `uptime` is ignored in favor of extrapolating from the previous
     /// reading, unless it lands close to the cluster's `agreed` time.
-    pub(crate) fn read(
+    pub(crate) fn record_reading(
         &mut self,
         now: Instant,
         uptime: Duration,
         system: UnixTime,
         agreed: Option<UnixTime>,
     ) {
-        let extrapolated = self.last.map_or(system, |last| {
+        let extrapolated = self.last_sample.map_or(system, |last| {
             last.trusted + uptime.saturating_sub(last.uptime)
         });
-        let matches_cluster = agreed.is_some_and(|agreed| !is_far(agreed, system));
-        let is_refused = is_far(extrapolated, system) && !matches_cluster;
+        let matches_cluster = agreed.is_some_and(|agreed| !exceeds_jump_limit(agreed, system));
+        let is_refused = exceeds_jump_limit(extrapolated, system) && !matches_cluster;
 
         self.store(Sample {
             now,
@@ -64,7 +64,7 @@ impl OwnClock {
 
     /// Trusts the latest system clock reading, even if it was refused as a jump.
     pub(crate) fn confirm(&mut self) {
-        if let Some(last) = self.last {
+        if let Some(last) = self.last_sample {
             self.store(Sample {
                 trusted: last.system,
                 ..last
@@ -73,13 +73,13 @@ impl OwnClock {
     }
 
     fn store(&mut self, sample: Sample) {
-        self.zero = at_zero(sample.trusted, sample.now);
-        self.last = Some(sample);
+        self.zero = time_of_day_at_zero(sample.trusted, sample.now);
+        self.last_sample = Some(sample);
     }
 
     /// Size in seconds of the jump being ignored, if any. Negative for a backward jump.
-    pub(crate) fn refused_s(&self) -> Option<i64> {
-        self.last
+    pub(crate) fn ignored_jump_secs(&self) -> Option<i64> {
+        self.last_sample
             .filter(|last| last.system != last.trusted)
             .map(|last| seconds_ahead(last.system, last.trusted))
     }
@@ -91,7 +91,7 @@ impl OwnClock {
     /// Encodes the time of day for an acknowledgement, in nanoseconds.
     pub(crate) fn encode(&self, now: Instant) -> u64 {
         let nanos = self.time(now).as_nanos() & !IGNORING_JUMP_BIT;
-        nanos | u64::from(self.refused_s().is_some())
+        nanos | u64::from(self.ignored_jump_secs().is_some())
     }
 }
 
@@ -100,29 +100,29 @@ impl OwnClock {
 pub(crate) struct Reading {
     /// The member's time of day at log time zero.
     zero: UnixTime,
-    refuses: bool,
+    is_ignoring_jump: bool,
 }
 
 impl Reading {
-    /// Decodes a value from [`OwnClock::encode`] that arrived at log time `time`.
+    /// Decodes a value from [`LocalClock::encode`] that arrived at log time `time`.
     pub(crate) fn new(encoded: u64, time: Instant) -> Self {
         // Tick entries store times in 63 bits.
         let nanos = (encoded & !IGNORING_JUMP_BIT).min(i64::MAX as u64);
         Self {
-            zero: at_zero(UnixTime::from_nanos(nanos), time),
-            refuses: encoded & IGNORING_JUMP_BIT != 0,
+            zero: time_of_day_at_zero(UnixTime::from_nanos(nanos), time),
+            is_ignoring_jump: encoded & IGNORING_JUMP_BIT != 0,
         }
     }
 
     /// Clears the refusal flag, since a silent member may no longer be running.
     pub(crate) fn without_refusal(self) -> Self {
         Self {
-            refuses: false,
+            is_ignoring_jump: false,
             ..self
         }
     }
 
-    pub(crate) fn confirms(self, agreed: AgreedClock) -> bool {
+    pub(crate) fn agrees_with(self, agreed: AgreedClock) -> bool {
         agreed.is_set() && distance(agreed.zero, self.zero) <= CLOCK_ERROR_MAX
     }
 }
@@ -145,8 +145,8 @@ pub(crate) enum Verdict {
 #[derive(Debug)]
 pub(crate) struct Readings {
     /// Sorted in ascending order, and never empty.
-    all: Vec<Reading>,
-    time: Instant,
+    sorted: Vec<Reading>,
+    log_time: Instant,
 }
 
 impl Readings {
@@ -157,50 +157,54 @@ impl Readings {
         }
 
         all.sort_unstable_by_key(|reading| reading.zero);
-        Some(Self { all, time })
+        Some(Self {
+            sorted: all,
+            log_time: time,
+        })
     }
 
     /// The lower and upper median, which coincide for an odd number of readings.
-    fn middle(&self) -> [Reading; 2] {
+    fn medians(&self) -> [Reading; 2] {
         [
-            self.all[(self.all.len() - 1) / 2],
-            self.all[self.all.len() / 2],
+            self.sorted[(self.sorted.len() - 1) / 2],
+            self.sorted[self.sorted.len() / 2],
         ]
     }
 
-    fn date(&self, reading: Reading) -> UnixTime {
-        reading.zero + self.time.since(Instant::ZERO)
+    fn time_of_day(&self, reading: Reading) -> UnixTime {
+        reading.zero + self.log_time.since(Instant::ZERO)
     }
 
     pub(crate) fn median(&self) -> UnixTime {
-        self.date(self.middle()[0])
+        self.time_of_day(self.medians()[0])
     }
 
     /// Whether the clocks split into two equal halves more than `CLOCK_JUMP_MAX` apart.
     pub(crate) fn is_tied(&self) -> bool {
-        let [lower, upper] = self.middle();
-        is_far(lower.zero, upper.zero)
+        let [lower, upper] = self.medians();
+        exceeds_jump_limit(lower.zero, upper.zero)
     }
 
     /// Decides whether to correct the agreed time. No jump is refused if an operator has confirmed
     /// the clocks.
-    pub(crate) fn judge(&self, agreed: AgreedClock, is_confirmed: bool) -> Verdict {
-        let agreed_time = agreed.at(self.time);
-        let [lower, upper] = self.middle();
+    pub(crate) fn decide_correction(&self, agreed: AgreedClock, is_confirmed: bool) -> Verdict {
+        let agreed_time = agreed.at(self.log_time);
+        let [lower, upper] = self.medians();
         if !agreed.is_set() {
             return Verdict::Correct(lower.zero);
         }
 
-        let is_far_behind = |reading| agreed_time.since(self.date(reading)) > CLOCK_JUMP_MAX;
+        let is_far_behind = |reading| agreed_time.since(self.time_of_day(reading)) > CLOCK_JUMP_MAX;
         let median = if is_far_behind(lower) { upper } else { lower };
-        let refusal = Verdict::Refuse(seconds_ahead(self.date(median), agreed_time));
+        let refusal = Verdict::Refuse(seconds_ahead(self.time_of_day(median), agreed_time));
 
         // Log time stops while the cluster is down, so it's normal for clocks to be far ahead. But
         // if a member witnessed the jump, the cluster must have been running.
-        let has_witnessed_jump =
-            |reading: &Reading| reading.refuses && !is_far(self.date(*reading), agreed_time);
-        let is_disputed =
-            is_far(self.date(median), agreed_time) && self.all.iter().any(has_witnessed_jump);
+        let has_witnessed_jump = |reading: &Reading| {
+            reading.is_ignoring_jump && !exceeds_jump_limit(self.time_of_day(*reading), agreed_time)
+        };
+        let is_disputed = exceeds_jump_limit(self.time_of_day(median), agreed_time)
+            && self.sorted.iter().any(has_witnessed_jump);
 
         if is_far_behind(median) {
             if is_confirmed {
@@ -210,7 +214,7 @@ impl Readings {
             }
         } else if is_disputed && !is_confirmed {
             refusal
-        } else if median.confirms(agreed) {
+        } else if median.agrees_with(agreed) {
             Verdict::Keep
         } else {
             Verdict::Correct(median.zero)
@@ -219,7 +223,7 @@ impl Readings {
 }
 
 /// Wall-clock time at monotonic zero, given that it is `date` at monotonic `time`.
-fn at_zero(date: UnixTime, time: Instant) -> UnixTime {
+fn time_of_day_at_zero(date: UnixTime, time: Instant) -> UnixTime {
     UnixTime::from_nanos(date.as_nanos().saturating_sub(time.as_nanos()))
 }
 
@@ -227,7 +231,7 @@ fn distance(a: UnixTime, b: UnixTime) -> Duration {
     a.since(b).max(b.since(a))
 }
 
-fn is_far(a: UnixTime, b: UnixTime) -> bool {
+fn exceeds_jump_limit(a: UnixTime, b: UnixTime) -> bool {
     distance(a, b) > CLOCK_JUMP_MAX
 }
 
@@ -249,25 +253,28 @@ mod tests {
 
     /// Feeds `clock` the system time `shown` after `secs` of uptime.
     fn read(
-        clock: &mut OwnClock,
+        clock: &mut LocalClock,
         secs: u64,
         shown: i64,
         agreed: Option<i64>,
     ) -> (UnixTime, Option<i64>) {
         let uptime = Duration::from_secs(secs);
-        clock.read(
+        clock.record_reading(
             Instant::ZERO + uptime,
             uptime,
             date(shown),
             agreed.map(date),
         );
-        (clock.time(Instant::ZERO + uptime), clock.refused_s())
+        (
+            clock.time(Instant::ZERO + uptime),
+            clock.ignored_jump_secs(),
+        )
     }
 
     #[test]
     fn jumps_at_the_limit_and_one_past_it() {
         for (jump, refused) in [(30, None), (-30, None), (31, Some(31)), (-31, Some(-31))] {
-            let mut clock = OwnClock::default();
+            let mut clock = LocalClock::default();
             read(&mut clock, 0, 0, None);
             let time = if refused.is_some() { 1 } else { 1 + jump };
             assert_eq!(read(&mut clock, 1, 1 + jump, None), (date(time), refused));
@@ -276,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_refusal_ends_when_the_clock_returns_or_is_confirmed() {
-        let mut clock = OwnClock::default();
+        let mut clock = LocalClock::default();
         read(&mut clock, 0, 0, None);
         assert_eq!(
             read(&mut clock, 1, 1 + YEAR, Some(1)),
@@ -297,23 +304,26 @@ mod tests {
 
     #[test]
     fn a_suspension_of_the_machine_is_no_jump() {
-        let mut clock = OwnClock::default();
+        let mut clock = LocalClock::default();
         let now = Instant::ZERO + Duration::from_secs(1);
         read(&mut clock, 0, 0, None);
-        clock.read(
+        clock.record_reading(
             now,
             Duration::from_secs(40_000),
             date(40_000),
             Some(date(1)),
         );
-        assert_eq!((clock.time(now), clock.refused_s()), (date(40_000), None));
+        assert_eq!(
+            (clock.time(now), clock.ignored_jump_secs()),
+            (date(40_000), None)
+        );
     }
 
     /// The verdict on these clocks if the agreed time is 0.
     fn judge(clocks: &[(i64, bool)], is_confirmed: bool) -> Verdict {
         let readings = clocks.iter().map(|&(secs, refuses)| Reading {
             zero: date(secs),
-            refuses,
+            is_ignoring_jump: refuses,
         });
         let agreed = AgreedClock {
             zero: date(0),
@@ -321,7 +331,7 @@ mod tests {
         };
         Readings::new(readings, Instant::ZERO)
             .unwrap()
-            .judge(agreed, is_confirmed)
+            .decide_correction(agreed, is_confirmed)
     }
 
     #[test]

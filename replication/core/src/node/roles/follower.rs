@@ -39,13 +39,13 @@ use crate::node::requests::execution::Execution;
 use crate::requests::fetcher::{Missing, timeout_factor};
 use crate::requests::repliers::QUEUE_MIN;
 
-const GAPS_MAX: usize = 16;
+const REPORTED_GAPS_MAX: usize = 16;
 
 /// Heartbeats without progress after which only the first gap is reported, because the reports
 /// probably aren't reaching the leader.
 const STALLED_HEARTBEATS: u32 = 16;
 
-const SWEEP_EVERY: Duration = Duration::from_millis(100);
+const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) struct Follower {
@@ -56,40 +56,41 @@ pub(crate) struct Follower {
     pending: PendingAppends,
     /// When this node last lagged in its log or in draining its sockets. Requests received around
     /// then may have been ordered long ago.
-    behind: Option<Instant>,
-    term: InTerm,
+    last_lagged_at: Option<Instant>,
+    term_state: TermState,
 }
 
 /// State that is reset on every change of term or role.
 #[derive(PartialEq, Debug, Default)]
-struct InTerm {
+struct TermState {
     /// When an entry last arrived with a congestion mark, which signals an overloaded leader.
-    marked_at: Option<Instant>,
+    congestion_marked_at: Option<Instant>,
     ack_due: bool,
     heartbeat_ack_due: bool,
     /// The unanswered heartbeat arrived by multicast, not just as a unicast copy.
-    heard_group: bool,
+    heard_multicast_heartbeat: bool,
     matched_at_heartbeat: LogIndex,
     /// Highest index received in catch-up Appends since the last acknowledgement, or 0.
-    arrived: LogIndex,
+    highest_arrived: LogIndex,
     /// Report newly overdue gaps after the current batch of inputs.
     new_gaps_due: bool,
-    /// Report the first [`GAPS_MAX`] gaps after the current batch, even if already reported.
+    /// Report the first [`REPORTED_GAPS_MAX`] gaps after the current batch, even if already
+    /// reported.
     all_gaps_due: bool,
     stall: Stall,
     /// Index up to which pending Appends have been searched for missing bodies.
-    searched: LogIndex,
+    searched_up_to: LogIndex,
     searched_appends: VecDeque<SearchedAppend>,
     /// Sum of `body_bytes` over `searched_appends`.
     searched_bytes: usize,
-    sweep_at: Instant,
+    next_eviction_at: Instant,
     /// Highest commit index announced by a notice in this term.
-    notice: LogIndex,
+    notified_commit: LogIndex,
     /// The last AggCommit that couldn't be verified, kept in case it overtook its Append.
-    unproved: Option<AggCommit>,
+    unverified_agg_commit: Option<AggCommit>,
     leader_persisted: LogIndex,
     /// Client replies not yet reported to the leader.
-    unreported: usize,
+    unreported_replies: usize,
     unreported_since: Option<Instant>,
     ids_forwarded_at: Option<Instant>,
     appended_at: Option<Instant>,
@@ -122,8 +123,8 @@ struct AggregatedAck {
 #[derive(Debug)]
 pub(crate) struct PreparedAppend {
     /// Inline bodies that were new to this node.
-    inline: Vec<Digest>,
-    persisted: LogIndex,
+    new_inline_bodies: Vec<Digest>,
+    leader_persisted: LogIndex,
     /// The new arm id, or `None` if the Append is a late duplicate and shouldn't change it.
     arm: Option<u64>,
 }
@@ -134,18 +135,18 @@ impl Follower {
             config: Arc::clone(config),
             fingerprint: config.service.own().fingerprint(),
             pending: PendingAppends::new(config.limits.pending_appends),
-            behind: None,
-            term: InTerm::default(),
+            last_lagged_at: None,
+            term_state: TermState::default(),
         }
     }
 
     /// Clears the per-term state, including acknowledgements owed to the former leader.
     pub(crate) fn reset(&mut self) {
-        self.term = InTerm::default();
+        self.term_state = TermState::default();
     }
 
     pub(crate) fn is_reset(&self) -> bool {
-        self.term == InTerm::default()
+        self.term_state == TermState::default()
     }
 
     /// Discards the pending Appends, on becoming leader or after a snapshot replaces the log.
@@ -156,14 +157,14 @@ impl Follower {
 
     /// Makes the next search for missing bodies start over from the end of the log.
     fn forget_search(&mut self) {
-        self.term.searched = 0;
-        self.term.searched_bytes = 0;
-        self.term.searched_appends.clear();
+        self.term_state.searched_up_to = 0;
+        self.term_state.searched_bytes = 0;
+        self.term_state.searched_appends.clear();
     }
 
     /// Returns `false` if an Append's entries are from a later term than its sender's, which the
     /// `raft` crate doesn't check.
-    pub(crate) fn admits(term: Term, append: &Append, out: &mut Outbox) -> bool {
+    pub(crate) fn should_admit_append(term: Term, append: &Append, out: &mut Outbox) -> bool {
         out.counters_mut().appends_received += 1;
 
         let is_possible = append.entries_term <= term || mutated!(LaterEntriesAccepted);
@@ -186,9 +187,9 @@ impl Follower {
     /// Schedules an acknowledgement that reports the arrival of a catch-up Append, unless the log
     /// is full.
     pub(crate) fn record_arrival(&mut self, append: &Append, is_full: impl FnOnce(&Self) -> bool) {
-        if append.is_reported(self.config.mode.is_spread()) && !is_full(self) {
-            self.term.arrived = self.term.arrived.max(append.last());
-            self.term.ack_due = true;
+        if append.is_catch_up(self.config.mode.is_spread()) && !is_full(self) {
+            self.term_state.highest_arrived = self.term_state.highest_arrived.max(append.last());
+            self.term_state.ack_due = true;
         }
     }
 
@@ -199,7 +200,7 @@ impl Follower {
     /// entries, for Raft to reject.
     pub(crate) fn take_overdue(&mut self, now: Instant, raft: &Consensus) -> Option<Append> {
         if raft.verified() > 0 {
-            self.term.new_gaps_due = true;
+            self.term_state.new_gaps_due = true;
             return None;
         }
 
@@ -222,7 +223,7 @@ impl Follower {
 
         let last = raft.log().last();
         if raft.verified() > 0 {
-            self.pending.next_new_gap(last)
+            self.pending.next_gap_deadline(last)
         } else {
             self.pending.next_overdue(last)
         }
@@ -233,10 +234,10 @@ impl Follower {
     ///
     /// Fetched bodies bypass the unordered set's byte limit, so the search pauses at a quarter of
     /// that limit until some of the searched Appends enter the log.
-    fn search_pending(&mut self, bodies: &mut Bodies, cx: &mut Context<'_>) {
+    fn fetch_pending_bodies(&mut self, bodies: &mut Bodies, cx: &mut Context<'_>) {
         let log = cx.raft.log();
         let limits = &self.config.limits;
-        let state = &mut self.term;
+        let state = &mut self.term_state;
 
         while let Some(oldest) = state.searched_appends.front()
             && oldest.last <= log.last()
@@ -245,10 +246,10 @@ impl Follower {
             state.searched_appends.pop_front();
         }
 
-        let mut searched_up_to = state.searched.max(log.last());
-        while let Some(append) = self.pending.following(searched_up_to) {
+        let mut searched_up_to = state.searched_up_to.max(log.last());
+        while let Some(append) = self.pending.containing_next(searched_up_to) {
             let exceeds_fetch_limit =
-                bodies.missing() + append.entries.0.len() > limits.fetch.wanted_max;
+                bodies.missing_count() + append.entries.0.len() > limits.fetch.wanted_max;
             if exceeds_fetch_limit || state.searched_bytes >= limits.unordered.bytes_max / 4 {
                 break;
             }
@@ -261,7 +262,7 @@ impl Follower {
 
                 let head = &item.entry.request;
                 body_bytes += head.body_len as usize;
-                if bodies.has(&head.identity, log) {
+                if bodies.contains(&head.identity, log) {
                     bodies.mark_referenced(&head.identity);
                 } else {
                     bodies.schedule_fetch(cx.now, Missing::from_entry(head, index), cx.out);
@@ -275,12 +276,12 @@ impl Follower {
             });
             state.searched_bytes += body_bytes;
         }
-        state.searched = searched_up_to;
+        state.searched_up_to = searched_up_to;
     }
 
     /// Whether another Append is likely soon, because entries arrived within the last tick.
     pub(crate) fn expects_append(&self, now: Instant) -> bool {
-        self.term
+        self.term_state
             .appended_at
             .is_some_and(|at| now.since(at) < self.config.timing.tick)
     }
@@ -288,7 +289,7 @@ impl Follower {
     /// Returns the longest prefix of `append` whose bodies are all available, or `None` if Raft
     /// can't append anything yet. The remaining entries are buffered while their bodies are
     /// fetched.
-    pub(crate) fn prepare(
+    pub(crate) fn prepare_append(
         &mut self,
         mut append: Append,
         is_full: bool,
@@ -299,7 +300,7 @@ impl Follower {
         let raft = cx.raft;
 
         if !append.entries.0.is_empty() && is_full {
-            let accepted = accepted_when_full(&append, raft.log());
+            let accepted = count_accepted_when_full(&append, raft.log());
             if accepted < append.entries.0.len() {
                 cx.counters().appends_dropped_log_full += 1;
             }
@@ -310,13 +311,13 @@ impl Follower {
         }
 
         if append.prev > raft.log().last() {
-            self.check_lag(now, append.prev, raft);
-            self.hold(now, raft.term(), append, cx.out);
-            self.search_pending(bodies, cx);
+            self.mark_lagging_if_far_behind(now, append.prev, raft);
+            self.buffer_append(now, raft.term(), append, cx.out);
+            self.fetch_pending_bodies(bodies, cx);
             return None;
         }
 
-        let mut append = self.before_own_removal(after_commit(append, raft));
+        let mut append = self.truncate_before_own_removal(strip_committed_entries(append, raft));
         let inline_bodies: Vec<Digest> = append
             .entries
             .0
@@ -345,19 +346,19 @@ impl Follower {
 
         append.entries.0.truncate(available);
         if let Some(last) = append.entries.0.last() {
-            self.term.appended_at = Some(now);
+            self.term_state.appended_at = Some(now);
             // An overloaded leader has either queued or dropped the requests we're holding, so
             // ForwardIds would only add to its load.
             if last.entry.mark != Mark::NONE {
-                self.term.marked_at = Some(now);
+                self.term_state.congestion_marked_at = Some(now);
             }
         }
 
         // A late copy of an armed Append says nothing about whether later ones are armed.
         let is_late_armed = append.arm != 0 && append.last() < raft.log().last();
         let prepared = PreparedAppend {
-            inline: inline_bodies,
-            persisted: append.persisted,
+            new_inline_bodies: inline_bodies,
+            leader_persisted: append.persisted,
             arm: if is_late_armed {
                 None
             } else {
@@ -390,7 +391,7 @@ impl Follower {
         let is_not_being_fetched = missing
             .first()
             .is_some_and(|first| !bodies.is_fetching(&first.identity()));
-        if is_not_being_fetched && prev < self.term.searched {
+        if is_not_being_fetched && prev < self.term_state.searched_up_to {
             self.forget_search();
         }
 
@@ -401,14 +402,19 @@ impl Follower {
             bodies.mark_referenced(&item.entry.request.identity);
         }
 
-        self.hold(cx.now, cx.raft.term(), rest_of(append, available), cx.out);
-        self.term.searched = self.term.searched.max(append.last());
-        self.search_pending(bodies, cx);
+        self.buffer_append(
+            cx.now,
+            cx.raft.term(),
+            skip_entries(append, available),
+            cx.out,
+        );
+        self.term_state.searched_up_to = self.term_state.searched_up_to.max(append.last());
+        self.fetch_pending_bodies(bodies, cx);
     }
 
-    /// Finishes an Append after Raft has processed the prefix from [`Self::prepare`], and commits
-    /// whatever the longer log allows.
-    pub(crate) fn appended(
+    /// Finishes an Append after Raft has processed the prefix from [`Self::prepare_append`], and
+    /// commits whatever the longer log allows.
+    pub(crate) fn finish_append(
         &mut self,
         prepared: PreparedAppend,
         replica: &mut Replica,
@@ -418,23 +424,26 @@ impl Follower {
     ) {
         // Inline bodies bypass the unordered set's limits, so they can't stay if Raft refused the
         // entries.
-        for identity in &prepared.inline {
+        for identity in &prepared.new_inline_bodies {
             bodies.discard(identity);
         }
 
-        self.term.leader_persisted = self.term.leader_persisted.max(prepared.persisted);
+        self.term_state.leader_persisted = self
+            .term_state
+            .leader_persisted
+            .max(prepared.leader_persisted);
         if let Some(arm) = prepared.arm {
-            self.term.arm = arm;
+            self.term_state.arm = arm;
         }
         self.commit_early(replica, peers, out);
 
         // The new entries may prove an AggCommit that overtook them.
         let mut commit = 0;
-        if let Some(agg_commit) = &self.term.unproved
-            && self.is_proved(agg_commit, replica.raft(), peers)
+        if let Some(agg_commit) = &self.term_state.unverified_agg_commit
+            && self.is_agg_commit_verified(agg_commit, replica.raft(), peers)
         {
             commit = agg_commit.commit;
-            self.term.unproved = None;
+            self.term_state.unverified_agg_commit = None;
         }
         self.apply_notice(commit, replica);
     }
@@ -443,7 +452,7 @@ impl Follower {
     ///
     /// The remaining voters may need this node's vote until that entry commits. Storing it would
     /// make this node's log longer than theirs, so it would refuse to vote for them.
-    fn before_own_removal(&self, mut append: Append) -> Append {
+    fn truncate_before_own_removal(&self, mut append: Append) -> Append {
         let removes_this_node = |item: &AppendEntry| {
             item.entry.kind == EntryKind::Membership
                 && item
@@ -478,7 +487,7 @@ impl Follower {
 
         // After a panic, the decision to skip the entry comes after the leader's entire window, so
         // all of that must fit. See docs/internals/protocol/divergence.md#panics.
-        if execution.halted().is_none() {
+        if execution.halted_at().is_none() {
             bytes_max = bytes_max.min(limits.backlog_bytes_max);
         }
 
@@ -490,15 +499,15 @@ impl Follower {
     ///
     /// Old Appends that are still missing bodies are evicted, because the leader retransmits old
     /// entries with their bodies anyway.
-    fn hold(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
-        if now >= self.term.sweep_at {
-            self.term.sweep_at = now + SWEEP_EVERY;
+    fn buffer_append(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
+        if now >= self.term_state.next_eviction_at {
+            self.term_state.next_eviction_at = now + EVICTION_INTERVAL;
             self.pending
-                .drop_without_bodies(now - self.config.bodies_kept_for());
+                .drop_without_bodies(now - self.config.body_retention());
         }
 
         out.counters_mut().appends_deferred += 1;
-        if !self.pending.hold(now, term, append) {
+        if !self.pending.insert(now, term, append) {
             out.counters_mut().appends_dropped_full += 1;
         }
     }
@@ -526,11 +535,11 @@ impl Follower {
             "the leader has pending Appends"
         );
 
-        let InTerm {
-            unreported,
+        let TermState {
+            unreported_replies: unreported,
             unreported_since,
             ..
-        } = self.term;
+        } = self.term_state;
         invariant!(
             (unreported > 0) == unreported_since.is_some(),
             "{unreported} unreported replies, but `unreported_since` is {unreported_since:?}"
@@ -542,10 +551,14 @@ impl Follower {
 impl Follower {
     /// Whether a heartbeat needs an answer. An optional one doesn't if this node is up to date and
     /// has acknowledged entries since the previous heartbeat.
-    pub(crate) fn must_answer(&mut self, heartbeat: &Heartbeat, raft: &Consensus) -> bool {
+    pub(crate) fn must_answer_heartbeat(
+        &mut self,
+        heartbeat: &Heartbeat,
+        raft: &Consensus,
+    ) -> bool {
         let matched = raft.verified().min(raft.persisted());
-        let has_acknowledged = self.term.matched_at_heartbeat < matched;
-        self.term.matched_at_heartbeat = matched;
+        let has_acknowledged = self.term_state.matched_at_heartbeat < matched;
+        self.term_state.matched_at_heartbeat = matched;
 
         let is_up_to_date = raft.verified() >= heartbeat.commit && self.pending.is_empty();
         let can_skip = heartbeat.is_optional && has_acknowledged && is_up_to_date;
@@ -558,13 +571,13 @@ impl Follower {
         heartbeat: &Heartbeat,
         replica: &mut Replica,
     ) {
-        self.term.heard_group |= !heartbeat.is_copy;
+        self.term_state.heard_multicast_heartbeat |= !heartbeat.is_copy;
         self.apply_notice(heartbeat.commit, replica);
 
         let raft = replica.raft();
-        self.check_lag(now, heartbeat.last, raft);
+        self.mark_lagging_if_far_behind(now, heartbeat.last, raft);
         // An earlier gap report, or the retransmission it triggered, may have been lost.
-        self.term.all_gaps_due |= raft.verified() > 0;
+        self.term_state.all_gaps_due |= raft.verified() > 0;
     }
 
     pub(crate) fn handle_notice(
@@ -593,8 +606,8 @@ impl Follower {
     /// the leader's. See
     /// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
     pub(crate) fn apply_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
-        self.term.notice = self.term.notice.max(commit);
-        replica.commit_by_notice(self.term.notice);
+        self.term_state.notified_commit = self.term_state.notified_commit.max(commit);
+        replica.commit_by_notice(self.term_state.notified_commit);
     }
 
     /// Commits the entries persisted by both this follower and the leader, which form a majority if
@@ -611,7 +624,7 @@ impl Follower {
         if !peers.is_accepted_by_leader(raft) {
             guard!(
                 "early-commit-unaccepted",
-                self.term.leader_persisted.min(raft.persisted()) > raft.commit()
+                self.term_state.leader_persisted.min(raft.persisted()) > raft.commit()
             );
             return;
         }
@@ -629,7 +642,7 @@ impl Follower {
             && (raft.is_voter() || mutated!(EarlyCommitByLearner));
         if is_one_of_three || mutated!(EarlyCommitAnySize) {
             out.counters_mut().entries_committed_without_notice +=
-                replica.commit_with_leader(self.term.leader_persisted);
+                replica.commit_with_leader(self.term_state.leader_persisted);
         }
     }
 
@@ -660,17 +673,22 @@ impl Follower {
         }
 
         out.counters_mut().agg_commits_received += 1;
-        if self.is_proved(commit, replica.raft(), peers) {
+        if self.is_agg_commit_verified(commit, replica.raft(), peers) {
             self.apply_notice(commit.commit, replica);
         } else {
             out.counters_mut().agg_commit_indexes_ignored_unproved += 1;
-            self.term.unproved = Some(commit.clone());
+            self.term_state.unverified_agg_commit = Some(commit.clone());
         }
     }
 
     /// Whether the aggregator's commit index can be trusted. With keys, tags must prove that a
     /// majority stored it in the current term.
-    fn is_proved(&self, agg_commit: &AggCommit, raft: &Consensus, peers: &Peers) -> bool {
+    fn is_agg_commit_verified(
+        &self,
+        agg_commit: &AggCommit,
+        raft: &Consensus,
+        peers: &Peers,
+    ) -> bool {
         let commit = agg_commit.commit;
         if peers.trusts_aggregator() || commit <= raft.commit() {
             return true;
@@ -689,7 +707,7 @@ impl Follower {
 
         let has_stored = |id| {
             // The leader vouches for its copy in its Appends, which we've checked ourselves.
-            if raft.leader() == Some(id) && self.term.leader_persisted >= commit {
+            if raft.leader() == Some(id) && self.term_state.leader_persisted >= commit {
                 return true;
             }
 
@@ -699,7 +717,7 @@ impl Follower {
             else {
                 return false;
             };
-            let is_genuine = peers.is_genuine(agg_commit.arm, progress, raft);
+            let is_genuine = peers.has_valid_ack_tag(agg_commit.arm, progress, raft);
             !guard!("agg-notice-forged-figures", !is_genuine)
         };
         let has_quorum = raft.membership().is_quorum(has_stored);
@@ -709,12 +727,12 @@ impl Follower {
 
 impl Follower {
     pub(crate) fn schedule_ack(&mut self) {
-        self.term.ack_due = true;
+        self.term_state.ack_due = true;
     }
 
     pub(crate) fn schedule_heartbeat_ack(&mut self) {
-        self.term.ack_due = true;
-        self.term.heartbeat_ack_due = true;
+        self.term_state.ack_due = true;
+        self.term_state.heartbeat_ack_due = true;
     }
 
     /// Records that `count` more replies were sent to clients.
@@ -723,33 +741,34 @@ impl Follower {
     /// smallest bound is unreported. Smaller counts are reported after a delay, to avoid doubling
     /// the traffic.
     pub(crate) fn record_replies(&mut self, now: Instant, count: usize) {
-        let state = &mut self.term;
-        state.unreported += count;
-        if state.unreported > 0 {
+        let state = &mut self.term_state;
+        state.unreported_replies += count;
+        if state.unreported_replies > 0 {
             state.unreported_since.get_or_insert(now);
         }
-        self.term.ack_due |= self.would_report(std::iter::empty());
+        self.term_state.ack_due |= self.would_report(std::iter::empty());
     }
 
     /// Whether an acknowledgement would be due immediately after sending `more_replies` replies.
     pub(crate) fn would_report(&self, more_replies: impl Iterator<Item = usize>) -> bool {
         let smallest_queue = self.config.limits.replier_queue_max.min(QUEUE_MIN);
         let threshold = smallest_queue.div_ceil(4);
-        self.term.unreported + more_replies.take(threshold).sum::<usize>() >= threshold
+        self.term_state.unreported_replies + more_replies.take(threshold).sum::<usize>()
+            >= threshold
     }
 
-    pub(crate) fn report_at(&self) -> Option<Instant> {
-        self.term
+    pub(crate) fn reply_report_deadline(&self) -> Option<Instant> {
+        self.term_state
             .unreported_since
             .map(|since| since + self.config.timing.applied_report)
     }
 
     pub(crate) fn cancel_reports(&mut self) {
-        let state = &mut self.term;
+        let state = &mut self.term_state;
         state.ack_due = false;
         state.heartbeat_ack_due = false;
-        state.heard_group = false;
-        state.unreported = 0;
+        state.heard_multicast_heartbeat = false;
+        state.unreported_replies = 0;
         state.unreported_since = None;
         state.new_gaps_due = false;
         state.all_gaps_due = false;
@@ -757,9 +776,9 @@ impl Follower {
 
     /// If an acknowledgement is due, returns the log gaps (possibly none) to report with it.
     pub(crate) fn poll_ack(&mut self, peers: &Peers, cx: &Context<'_>) -> Option<Vec<Reject>> {
-        let is_report_due = self.report_at().is_some_and(|at| cx.now >= at);
-        let gaps = self.due_gaps(cx.now, cx.raft);
-        if !self.term.ack_due && !is_report_due && gaps.is_empty() {
+        let is_report_due = self.reply_report_deadline().is_some_and(|at| cx.now >= at);
+        let gaps = self.take_due_gaps(cx.now, cx.raft);
+        if !self.term_state.ack_due && !is_report_due && gaps.is_empty() {
             return None;
         }
 
@@ -777,7 +796,7 @@ impl Follower {
     }
 
     /// Sends `ack` to the leader or the aggregator, followed by one rejection per gap.
-    pub(crate) fn acknowledge(
+    pub(crate) fn send_ack(
         &mut self,
         ack: AppendAck,
         gaps: Vec<Reject>,
@@ -788,8 +807,8 @@ impl Follower {
             return;
         };
 
-        self.term.heartbeat_ack_due = false;
-        self.term.heard_group = false;
+        self.term_state.heartbeat_ack_due = false;
+        self.term_state.heard_multicast_heartbeat = false;
 
         // Heartbeat replies always go to the leader too, as it has no other way to tell that we're
         // alive.
@@ -802,7 +821,7 @@ impl Follower {
         for gap in gaps {
             let ack = AppendAck {
                 heartbeat: false,
-                of_copy: false,
+                answers_unicast_copy: false,
                 disk_size: None,
                 reject: Some(gap),
                 ..ack
@@ -814,10 +833,10 @@ impl Follower {
 
     /// Returns the gaps that are due to be reported. Call this only after a batch of inputs, since
     /// a later Append in the batch may fill a gap.
-    fn due_gaps(&mut self, now: Instant, raft: &Consensus) -> Vec<Reject> {
-        let are_new_due = std::mem::take(&mut self.term.new_gaps_due);
-        let are_all_due = std::mem::take(&mut self.term.all_gaps_due);
-        let stall = &mut self.term.stall;
+    fn take_due_gaps(&mut self, now: Instant, raft: &Consensus) -> Vec<Reject> {
+        let are_new_due = std::mem::take(&mut self.term_state.new_gaps_due);
+        let are_all_due = std::mem::take(&mut self.term_state.all_gaps_due);
+        let stall = &mut self.term_state.stall;
         if self.pending.is_empty() {
             stall.reports = 0;
             return Vec::new();
@@ -840,7 +859,7 @@ impl Follower {
             let gaps_max = if stall.reports > STALLED_HEARTBEATS {
                 1
             } else {
-                GAPS_MAX
+                REPORTED_GAPS_MAX
             };
             gaps.extend(self.pending.gaps(now, term, log_end).take(gaps_max));
         }
@@ -870,26 +889,26 @@ impl Follower {
         let raft = cx.raft;
 
         cx.counters().acks_sent += 1;
-        self.term.ack_due = false;
-        self.term.unreported = 0;
-        self.term.unreported_since = None;
+        self.term_state.ack_due = false;
+        self.term_state.unreported_replies = 0;
+        self.term_state.unreported_since = None;
 
         guard!(
             "ack-before-term-persisted",
-            !replica.is_term_safe() && raft.verified().min(raft.persisted()) > 0
+            !replica.is_term_persisted() && raft.verified().min(raft.persisted()) > 0
         );
         guard!(
             "ack-beyond-verified",
-            replica.is_term_safe() && raft.persisted() > raft.verified()
+            replica.is_term_persisted() && raft.persisted() > raft.verified()
         );
         guard!(
             "ack-beyond-persisted",
-            replica.is_term_safe() && raft.verified() > raft.persisted()
+            replica.is_term_persisted() && raft.verified() > raft.persisted()
         );
 
         // Until the term is persisted, a restart could revert us to an earlier term whose leader
         // might overwrite the acknowledged entries.
-        let matched = if replica.is_term_safe() {
+        let matched = if replica.is_term_persisted() {
             raft.verified().min(raft.persisted())
         } else {
             0
@@ -905,17 +924,18 @@ impl Follower {
             clock: time.encoded_clock(now),
             version: self.config.service.version(),
             format: self.config.service.own().format(),
-            fingerprint: if execution.agrees_to_upgrade() {
+            fingerprint: if execution.can_upgrade() {
                 self.fingerprint
             } else {
                 0
             },
-            heartbeat: self.term.heartbeat_ack_due,
-            of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
+            heartbeat: self.term_state.heartbeat_ack_due,
+            answers_unicast_copy: self.term_state.heartbeat_ack_due
+                && !self.term_state.heard_multicast_heartbeat,
             disk_wait_us: 0,
             service_wait_us: 0,
             disk_size: None,
-            arrived: std::mem::take(&mut self.term.arrived),
+            arrived: std::mem::take(&mut self.term_state.highest_arrived),
             reject: None,
         }
     }
@@ -930,7 +950,7 @@ impl Follower {
         cx: &mut Context<'_>,
     ) -> bool {
         let raft = cx.raft;
-        let arm = self.term.arm;
+        let arm = self.term_state.arm;
         let membership = raft.membership();
         if arm == 0
             || cx.out.aggregator().is_none()
@@ -951,10 +971,10 @@ impl Follower {
             matched: ack.matched,
             applied: ack.applied,
         };
-        if is_direct && contents == self.term.last_aggregated {
+        if is_direct && contents == self.term_state.last_aggregated {
             return false;
         }
-        self.term.last_aggregated = contents;
+        self.term_state.last_aggregated = contents;
 
         let tag = peers
             .ack_tag(self.config.me, arm, ack.matched, raft)
@@ -966,7 +986,7 @@ impl Follower {
             clock: 0,
             fingerprint: 0,
             heartbeat: false,
-            of_copy: false,
+            answers_unicast_copy: false,
             arrived: 0,
             disk_size: None,
             ..*ack
@@ -980,15 +1000,20 @@ impl Follower {
 
     /// Marks this follower as lagging, which keeps the requests arriving now out of ForwardIds.
     pub(crate) fn mark_lagging(&mut self, now: Instant) {
-        self.behind = Some(now);
+        self.last_lagged_at = Some(now);
     }
 
     pub(crate) fn was_recently_lagging(&self, now: Instant) -> bool {
-        self.behind
+        self.last_lagged_at
             .is_some_and(|at| now < at + self.config.timing.forward_ids_after)
     }
 
-    fn check_lag(&mut self, now: Instant, leader_last: LogIndex, raft: &Consensus) {
+    fn mark_lagging_if_far_behind(
+        &mut self,
+        now: Instant,
+        leader_last: LogIndex,
+        raft: &Consensus,
+    ) {
         // The leader recognizes duplicates among at least twice this many of its newest entries.
         let lag_max = self.config.limits.retention.requests_min as u64 / 2;
         if leader_last > raft.log().last() + lag_max {
@@ -1013,8 +1038,11 @@ impl Follower {
         }
 
         if raft.commit() >= compacted_up_to {
-            if let Some((leader, installed)) = Self::installed(raft)
-                && !guard!("installed-before-term-persisted", !replica.is_term_safe())
+            if let Some((leader, installed)) = Self::installed_message(raft)
+                && !guard!(
+                    "installed-before-term-persisted",
+                    !replica.is_term_persisted()
+                )
             {
                 cx.send(leader, &installed);
             }
@@ -1028,7 +1056,7 @@ impl Follower {
 
     /// Builds an Installed message for the commit index, and returns it with its recipient. Returns
     /// `None` if there is no leader or the index isn't persisted.
-    pub(crate) fn installed(raft: &Consensus) -> Option<(NodeId, Message)> {
+    pub(crate) fn installed_message(raft: &Consensus) -> Option<(NodeId, Message)> {
         let index = raft.commit();
         let leader = raft.other_leader()?;
         let term = raft.log().term_at(index)?;
@@ -1048,14 +1076,14 @@ impl Follower {
         let now = cx.now;
         let delay = self.config.timing.forward_ids_after;
         let is_after_overload = |at| {
-            self.term
-                .marked_at
+            self.term_state
+                .congestion_marked_at
                 .is_none_or(|marked_at| at > marked_at + delay)
         };
         let is_too_soon = |forwarded_at| now.since(forwarded_at) < delay;
         if !self.config.mode.is_spread()
             || !is_after_overload(now)
-            || self.term.ids_forwarded_at.is_some_and(is_too_soon)
+            || self.term_state.ids_forwarded_at.is_some_and(is_too_soon)
         {
             return;
         }
@@ -1064,12 +1092,15 @@ impl Follower {
         // wait.
         let delay_for_len =
             |len| (delay * timeout_factor(len)).min(self.config.timing.order_age_max / 2);
-        let was_lagging = |at| self.behind.is_some_and(|lagged_at| at <= lagged_at + delay);
+        let was_lagging = |at| {
+            self.last_lagged_at
+                .is_some_and(|lagged_at| at <= lagged_at + delay)
+        };
         let identities: Vec<_> = bodies
             .unordered()
             .in_arrival_order()
-            .take_while(|request| now.since(request.at) >= delay)
-            .filter(|request| now.since(request.at) >= delay_for_len(request.body.len()))
+            .take_while(|request| now.since(request.inserted_at) >= delay)
+            .filter(|request| now.since(request.inserted_at) >= delay_for_len(request.body.len()))
             // A body fetched for an entry that a snapshot replaced may be too old for the leader to
             // detect as a duplicate.
             .filter(|request| !guard!("forward-id-of-ordered", request.is_ordered))
@@ -1078,8 +1109,8 @@ impl Follower {
             // it fetch the body again.
             .filter(|request| !request.is_delivered(cx.raft.term()))
             // Requests received while lagging may also have been ordered long ago.
-            .filter(|request| !guard!("forward-id-from-lag", was_lagging(request.at)))
-            .filter(|request| request.is_retransmitted || is_after_overload(request.at))
+            .filter(|request| !guard!("forward-id-from-lag", was_lagging(request.inserted_at)))
+            .filter(|request| request.is_retransmitted || is_after_overload(request.inserted_at))
             .take(crate::message::ITEMS_MAX)
             .map(|request| request.head.identity)
             .collect();
@@ -1088,7 +1119,7 @@ impl Follower {
             return;
         }
 
-        self.term.ids_forwarded_at = Some(now);
+        self.term_state.ids_forwarded_at = Some(now);
         cx.counters().forward_ids_sent += 1;
         cx.send(
             leader.node(),
@@ -1112,7 +1143,7 @@ fn has_body(item: &AppendEntry, index: LogIndex, raft: &Consensus, bodies: &Bodi
 /// After a service panic, the log may fill up before the decision to skip the entry commits. That
 /// decision needs only settings entries, membership entries and the first entry of a term, so these
 /// are exempt from the limit.
-fn accepted_when_full(append: &Append, log: &Log) -> usize {
+fn count_accepted_when_full(append: &Append, log: &Log) -> usize {
     if append.prev > log.last() {
         return 0;
     }
@@ -1135,13 +1166,13 @@ fn accepted_when_full(append: &Append, log: &Log) -> usize {
 ///
 /// The `raft` crate drops an entire Append that starts before the commit index, which the leader
 /// would notice only after a timeout.
-fn after_commit(append: Append, raft: &Consensus) -> Append {
+fn strip_committed_entries(append: Append, raft: &Consensus) -> Append {
     let commit = raft.commit();
     let log = raft.log();
     let overlaps = append.prev < commit && commit < append.last();
     // Matching terms imply that the logs are identical up to this index.
     if overlaps && log.term_at(commit) == Some(append.entries_term) {
-        return rest_of(&append, (commit - append.prev) as usize);
+        return skip_entries(&append, (commit - append.prev) as usize);
     }
     append
 }
@@ -1155,7 +1186,7 @@ fn store_inline_body(
 ) -> Option<Digest> {
     let head = item.entry.request;
     let body = item.body.as_ref()?;
-    if !item.entry.needs_body() || bodies.has(&head.identity, log) {
+    if !item.entry.needs_body() || bodies.contains(&head.identity, log) {
         return None;
     }
 
@@ -1168,7 +1199,7 @@ fn store_inline_body(
     Some(head.identity)
 }
 
-fn rest_of(append: &Append, skip: usize) -> Append {
+fn skip_entries(append: &Append, skip: usize) -> Append {
     Append {
         prev: append.prev + skip as u64,
         prev_term: if skip > 0 {
@@ -1201,10 +1232,11 @@ mod tests {
     /// Delivers an Append from the leader, and returns the index that the follower acknowledges.
     fn deliver(parts: &mut Parts, follower: &mut Follower, append: Append) -> LogIndex {
         let is_full = follower.is_full(parts.replica.raft(), &parts.execution);
-        let prepared = follower.prepare(append, is_full, &mut parts.bodies, context!(parts, START));
+        let prepared =
+            follower.prepare_append(append, is_full, &mut parts.bodies, context!(parts, START));
         if let Some((prefix, prepared_append)) = prepared {
             parts.step(|raft| raft.step_append(member(2), 1, prefix));
-            follower.appended(
+            follower.finish_append(
                 prepared_append,
                 &mut parts.replica,
                 &parts.peers,
@@ -1236,7 +1268,7 @@ mod tests {
             ),
             1
         );
-        assert_eq!(parts.bodies.missing(), 1);
+        assert_eq!(parts.bodies.missing_count(), 1);
 
         parts.insert_request(2);
         let rest = follower.take_ready(parts.replica.raft()).unwrap();
@@ -1285,7 +1317,7 @@ mod tests {
             let cx = context!(parts, START);
             if let Some(gaps) = follower.poll_ack(&parts.peers, cx) {
                 let ack = follower.make_ack(&parts.replica, &parts.execution, &time, cx);
-                follower.acknowledge(ack, gaps, &parts.peers, cx);
+                follower.send_ack(ack, gaps, &parts.peers, cx);
             }
             assert_eq!(parts.sent().len(), acks);
         }
@@ -1320,7 +1352,7 @@ mod tests {
 
             deliver(&mut parts, &mut follower, append(1, blanks(4)));
             assert_eq!(
-                follower.due_gaps(at(1), parts.replica.raft()),
+                follower.take_due_gaps(at(1), parts.replica.raft()),
                 [Reject {
                     index: 9,
                     hint: 5,
@@ -1342,7 +1374,7 @@ mod tests {
             );
         }
         assert_eq!(
-            parts.bodies.missing(),
+            parts.bodies.missing_count(),
             3,
             "the first body, and two more of 5 bytes"
         );
@@ -1354,7 +1386,10 @@ mod tests {
             deliver(&mut parts, &mut follower, ready);
         }
         assert_eq!(
-            (parts.replica.raft().log().last(), follower.term.searched),
+            (
+                parts.replica.raft().log().last(),
+                follower.term_state.searched_up_to
+            ),
             (2, 4)
         );
     }
@@ -1420,7 +1455,7 @@ mod tests {
         );
 
         parts.insert_request(1);
-        let body = settings().skipping(1, crate::Skip::FIRST).unwrap().emit();
+        let body = settings().with_skip(1, crate::Skip::FIRST).unwrap().emit();
         let decision = AppendEntry {
             entry: Entry::settings(body.len(), START),
             body: Some(body),
@@ -1439,7 +1474,7 @@ mod tests {
             ..append(4, blanks(2))
         };
         assert_eq!(
-            accepted_when_full(&next_term, parts.replica.raft().log()),
+            count_accepted_when_full(&next_term, parts.replica.raft().log()),
             1
         );
     }
@@ -1459,7 +1494,7 @@ mod tests {
                 time: START,
             };
             follower.handle_heartbeat(at(1), &heartbeat, &mut parts.replica);
-            follower.due_gaps(at(1), parts.replica.raft()).len()
+            follower.take_due_gaps(at(1), parts.replica.raft()).len()
         };
         for _ in 0..STALLED_HEARTBEATS {
             assert_eq!(reported(&mut parts, &mut follower), 2);
@@ -1556,7 +1591,7 @@ mod tests {
                 matched,
                 ..AppendAck::default()
             };
-            follower.acknowledge(ack, Vec::new(), &parts.peers, context!(parts, START));
+            follower.send_ack(ack, Vec::new(), &parts.peers, context!(parts, START));
             let receivers: Vec<To> = parts.sent().into_iter().map(|(to, _)| to).collect();
             assert_eq!(receivers, [receiver]);
         }

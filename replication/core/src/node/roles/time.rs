@@ -19,7 +19,7 @@ use r2p2::server::Via;
 use r2p2::wire::{Sack, Session};
 use r2p2::{Instant, Shares};
 
-use super::clocks::{OwnClock, Reading, Readings, Verdict, seconds_ahead};
+use super::clocks::{LocalClock, Reading, Readings, Verdict, seconds_ahead};
 use super::leader::Leader;
 use crate::applier::{ApplyReport, Work};
 use crate::collections::fair_queue::FairQueue;
@@ -29,7 +29,7 @@ use crate::id::{LogIndex, MemberId, Term};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
-use crate::log::tick_entry::{ENDS, SessionUpdate, TickEntry, UPDATES_MAX};
+use crate::log::tick_entry::{END_CODES, SessionUpdate, TickEntry, UPDATES_MAX};
 use crate::message::{AppendEntry, Bodies, Message, NUMBER_MAX, Piece};
 use crate::node::context::Context;
 use crate::node::output::Outbox;
@@ -41,19 +41,19 @@ use crate::requests::unordered::Arrival;
 use crate::service::{AgreedClock, SessionEnd, UnixTime};
 
 /// How long session updates are collected, so that many clients share one entry.
-const COLLECT_FOR: Duration = Duration::from_millis(10);
+const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(10);
 
 /// How long session updates wait before they are ordered despite full replier queues. The delay
 /// keeps them from filling the window.
-const OVERDUE_AFTER: Duration = Duration::from_millis(100);
+const UPDATE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Limit on the session updates that a follower remembers to detect retransmissions. All are
 /// forgotten when it is reached, so forwarding may take one more retransmission.
-const SEEN_MAX: usize = 4096;
+const SEEN_UPDATES_MAX: usize = 4096;
 
 /// How long the median clock is trusted unconditionally after an operator's confirmation, which
 /// doesn't reach all members at the same time.
-const CONFIRMED_FOR: Duration = Duration::from_secs(10);
+const CLOCK_CONFIRMATION_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long the leader waits for newer clock readings before it reports a refused median, or gives
 /// up on breaking a tie in a new, restored or recovered cluster.
@@ -61,43 +61,43 @@ const READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum interval between entries in a durable cluster with a pending timer. Elapsed time is
 /// persisted only by writing an entry.
-const UNRECORDED_WITH_TIMERS: Duration = Duration::from_secs(1);
+const ENTRY_INTERVAL_WITH_TIMERS: Duration = Duration::from_secs(1);
 
 /// The same with an open session. It is long because sessions outlast most idle periods, and a late
 /// expiry after a restart is cheap.
-const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
+const ENTRY_INTERVAL_WITH_SESSIONS: Duration = Duration::from_secs(10);
 
 /// How often clients with unacknowledged events are probed, so that they notice losses.
-const PROBE_EVERY: Duration = Duration::from_millis(20);
+const CLIENT_PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub(crate) struct Timekeeper {
     config: Arc<NodeConfig>,
-    own: OwnClock,
+    local_clock: LocalClock,
     confirmed_until: Instant,
-    heard: Option<LeaderTime>,
+    last_leader_time: Option<LeaderTime>,
     apply_report: ApplyReport,
     /// Follower only: recent session updates and SACKs, to detect retransmissions.
-    seen: BTreeSet<UpdateId>,
+    seen_updates: BTreeSet<UpdateId>,
     elected_at: Instant,
     /// The index that the leader must have applied to know the agreed time.
-    agreed_from: LogIndex,
+    agreed_clock_index: LogIndex,
     /// The agreed clock after the last correction proposed by this leader, if any.
-    proposed: Option<AgreedClock>,
+    proposed_clock: Option<AgreedClock>,
     /// Whether the agreed time, which stops while there is no leader, has been checked against a
     /// real clock in this term.
-    is_checked: bool,
-    correction: Option<Correction>,
+    is_clock_checked: bool,
+    correction: Option<ClockCorrection>,
     refusing_since: Option<Instant>,
     /// Seconds by which the refused median is ahead, once the refusal has lasted
     /// `READINGS_TIMEOUT`.
     refused_median_s: Option<i64>,
-    waiting: Waiting,
+    pending_updates: PendingUpdates,
     /// When the next tick entry is due, if that is in the future.
-    wake: Option<Instant>,
+    next_wake_at: Option<Instant>,
     /// Whether a tick entry is already due.
     is_overdue: bool,
-    probe_at: Instant,
+    next_probe_at: Instant,
     /// Probe all clients once this index is applied, because a node failure or leader change may
     /// have left events unsent.
     probe_all_after: Option<LogIndex>,
@@ -111,7 +111,7 @@ struct LeaderTime {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Correction {
+struct ClockCorrection {
     /// The new time of day at log time zero.
     zero: UnixTime,
     goes_back: bool,
@@ -134,7 +134,7 @@ struct SessionKey {
 /// Whether a tick entry causes replies or events that some node has to send.
 #[derive(Clone, Copy, Debug)]
 enum TickKind {
-    Answered,
+    NeedsReplier,
     Silent,
 }
 
@@ -148,16 +148,16 @@ enum SessionRequest {
 
 /// Session updates waiting for the next tick entry.
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingUpdates {
     updates: BTreeMap<SessionKey, SessionUpdate>,
     /// Fair among client keys, so that a flooding client can't make other sessions expire.
-    turns: FairQueue<SessionKey>,
+    queue: FairQueue<SessionKey>,
     shares: Shares,
     /// When the oldest update arrived.
     since: Option<Instant>,
 }
 
-impl Waiting {
+impl PendingUpdates {
     /// Queues an update, or merges it into a queued one for the same session and key.
     ///
     /// Returns `false` if the queue, or the key's fair share of it, is full.
@@ -171,7 +171,7 @@ impl Waiting {
                 return false;
             }
             self.shares.add(update.key, 1);
-            self.turns.push(update.key, session);
+            self.queue.push(update.key, session);
         }
 
         let queued = self.updates.entry(session).or_insert(update);
@@ -194,10 +194,10 @@ impl Waiting {
     }
 
     /// Removes as many updates as fit in one tick entry.
-    fn take(&mut self, now: Instant) -> Vec<SessionUpdate> {
+    fn take_batch(&mut self, now: Instant) -> Vec<SessionUpdate> {
         let mut updates = Vec::new();
         while updates.len() < UPDATES_MAX
-            && let Some(session) = self.turns.pop()
+            && let Some(session) = self.queue.pop()
             && let Some(update) = self.updates.remove(&session)
         {
             self.shares.remove(update.key, 1);
@@ -209,7 +209,7 @@ impl Waiting {
         self.since = if self.updates.is_empty() {
             None
         } else {
-            Some(now - COLLECT_FOR)
+            Some(now - UPDATE_BATCH_DELAY)
         };
         updates
     }
@@ -224,28 +224,28 @@ impl Timekeeper {
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
-            own: OwnClock::default(),
+            local_clock: LocalClock::default(),
             confirmed_until: Instant::ZERO,
-            heard: None,
+            last_leader_time: None,
             apply_report: ApplyReport::default(),
-            seen: BTreeSet::new(),
+            seen_updates: BTreeSet::new(),
             elected_at: Instant::ZERO,
-            agreed_from: 0,
-            proposed: None,
-            is_checked: false,
+            agreed_clock_index: 0,
+            proposed_clock: None,
+            is_clock_checked: false,
             correction: None,
             refusing_since: None,
             refused_median_s: None,
-            waiting: Waiting::default(),
-            wake: None,
+            pending_updates: PendingUpdates::default(),
+            next_wake_at: None,
             is_overdue: false,
-            probe_at: Instant::ZERO,
+            next_probe_at: Instant::ZERO,
             probe_all_after: None,
         }
     }
 
     pub(crate) fn record_leader_time(&mut self, now: Instant, term: Term, time: Instant) {
-        self.heard = Some(LeaderTime {
+        self.last_leader_time = Some(LeaderTime {
             term,
             time,
             received_at: now,
@@ -257,11 +257,11 @@ impl Timekeeper {
     /// The last entry of `log` must be the first of the new term.
     pub(crate) fn become_leader(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
         let last = log.last();
-        self.is_checked = false;
-        self.proposed = None;
+        self.is_clock_checked = false;
+        self.proposed_clock = None;
         self.correction = None;
-        self.waiting = Waiting::default();
-        self.wake = None;
+        self.pending_updates = PendingUpdates::default();
+        self.next_wake_at = None;
         self.elected_at = now;
         self.probe_all_after = Some(last);
 
@@ -273,13 +273,13 @@ impl Timekeeper {
         // The applier reports the clock after executing entries, but not after installing a
         // snapshot.
         let first_after_snapshot = if log.first() > 1 { log.first() } else { 0 };
-        self.agreed_from = (log.first().max(applied + 1)..last)
+        self.agreed_clock_index = (log.first().max(applied + 1)..last)
             .rfind(is_tick_entry)
             .unwrap_or(first_after_snapshot);
 
         // Ignore a heartbeat from an older term, as a later leader may have continued from an
         // earlier time.
-        let extrapolated = match self.heard {
+        let extrapolated = match self.last_leader_time {
             Some(heard) if Some(heard.term) >= log.term_at(last - 1) => {
                 let elapsed = now.since(heard.received_at);
                 heard.time + elapsed.min(self.config.timing.leaderless_max)
@@ -291,8 +291,8 @@ impl Timekeeper {
 
     pub(crate) fn step_down(&mut self, now: Instant, term: Term, log_time: Instant) {
         self.record_leader_time(now, term, log_time);
-        self.waiting = Waiting::default();
-        self.wake = None;
+        self.pending_updates = PendingUpdates::default();
+        self.next_wake_at = None;
         self.refusing_since = None;
         self.refused_median_s = None;
     }
@@ -313,28 +313,28 @@ impl Timekeeper {
         !self.is_overdue
             && self.correction.is_none()
             && self.probe_all_after.is_none()
-            && self.waiting.since.is_none()
+            && self.pending_updates.since.is_none()
     }
 
     pub(crate) fn wake_at(&self) -> Option<Instant> {
-        self.wake
+        self.next_wake_at
     }
 
     pub(crate) fn queue(&self) -> Queue {
         Queue::new(
             "session updates",
-            self.waiting.updates.len(),
+            self.pending_updates.updates.len(),
             self.config.limits.session_updates_max,
         )
     }
 
     pub(crate) fn check(&self, raft: &Consensus) -> Result<(), String> {
-        let Waiting {
+        let PendingUpdates {
             updates,
-            turns,
+            queue: turns,
             shares,
             since,
-        } = &self.waiting;
+        } = &self.pending_updates;
         let count = updates.len();
 
         invariant!(
@@ -364,12 +364,12 @@ impl Timekeeper {
         leader: Option<&Leader>,
         out: &mut Outbox,
     ) {
-        let previous_jump = self.own.refused_s();
+        let previous_jump = self.local_clock.ignored_jump_secs();
         let agreed = self.agreed_time(now, leader);
-        self.own.read(now, uptime, time, agreed);
+        self.local_clock.record_reading(now, uptime, time, agreed);
 
         let node = self.config.me.node();
-        match (previous_jump, self.own.refused_s()) {
+        match (previous_jump, self.local_clock.ignored_jump_secs()) {
             (None, Some(seconds)) => {
                 out.counters_mut().clock_jumps_refused += 1;
                 tracing::warn!(
@@ -389,17 +389,17 @@ impl Timekeeper {
     /// Records an operator's confirmation that the clocks are right, which accepts any ignored
     /// jump.
     pub(crate) fn accept_time(&mut self, now: Instant) {
-        self.own.confirm();
-        self.confirmed_until = now + CONFIRMED_FOR;
+        self.local_clock.confirm();
+        self.confirmed_until = now + CLOCK_CONFIRMATION_PERIOD;
     }
 
     pub(crate) fn encoded_clock(&self, now: Instant) -> u64 {
-        self.own.encode(now)
+        self.local_clock.encode(now)
     }
 
     /// Size in seconds of the local clock jump being ignored, if any.
     pub(crate) fn refused_own_s(&self) -> Option<i64> {
-        self.own.refused_s()
+        self.local_clock.ignored_jump_secs()
     }
 
     /// Seconds by which the median clock is ahead of the agreed time, while the leader refuses it.
@@ -410,13 +410,13 @@ impl Timekeeper {
     /// Seconds by which the agreed time is ahead of this node's clock.
     pub(crate) fn agreed_ahead_s(&self, now: Instant, leader: Option<&Leader>) -> Option<i64> {
         let agreed = self.agreed_time(now, leader)?;
-        Some(seconds_ahead(agreed, self.own.time(now)))
+        Some(seconds_ahead(agreed, self.local_clock.time(now)))
     }
 
     /// Whether the leader has checked or corrected the agreed time in this term. It orders no
     /// requests until then.
     pub(crate) fn knows_time_of_day(&self) -> bool {
-        self.proposed.is_some() || self.is_checked
+        self.proposed_clock.is_some() || self.is_clock_checked
     }
 
     /// The initial log time and time of day for a new, restored or recovered cluster. Returns
@@ -427,7 +427,7 @@ impl Timekeeper {
         leader: &Leader,
         raft: &Consensus,
     ) -> Option<(Instant, UnixTime)> {
-        let readings = self.readings(now, leader, raft)?;
+        let readings = self.quorum_clock_readings(now, leader, raft)?;
         // Don't let one wrong clock determine the fencing tokens while a third reading is on its
         // way.
         if readings.is_tied() && now.since(self.elected_at) < READINGS_TIMEOUT {
@@ -449,18 +449,18 @@ impl Timekeeper {
     ) -> Option<Settings> {
         let now = cx.now;
         let raft = cx.raft;
-        let agreed = self.agreed();
-        let Some(readings) = self.readings(now, leader, raft) else {
+        let agreed = self.latest_agreed_clock();
+        let Some(readings) = self.quorum_clock_readings(now, leader, raft) else {
             // Our own clock is enough, so that a failover doesn't have to wait for the others.
-            let own_reading = self.reading(now, self.config.me, leader);
-            self.is_checked |= own_reading.is_some_and(|reading| reading.confirms(agreed));
+            let own_reading = self.member_clock_reading(now, self.config.me, leader);
+            self.is_clock_checked |= own_reading.is_some_and(|reading| reading.agrees_with(agreed));
             return None;
         };
 
         let is_confirmed = now < self.confirmed_until;
-        let verdict = readings.judge(agreed, is_confirmed);
+        let verdict = readings.decide_correction(agreed, is_confirmed);
         // An unapplied entry may have changed the agreed time.
-        let is_current = applied >= self.agreed_from;
+        let is_current = applied >= self.agreed_clock_index;
         if verdict != Verdict::Keep && !is_current {
             guard!("clock-verdict-before-applied");
             return None;
@@ -491,8 +491,8 @@ impl Timekeeper {
     }
 
     /// The agreed clock, including any correction proposed by this leader.
-    fn agreed(&self) -> AgreedClock {
-        self.proposed.unwrap_or(self.apply_report.clock)
+    fn latest_agreed_clock(&self) -> AgreedClock {
+        self.proposed_clock.unwrap_or(self.apply_report.clock)
     }
 
     /// The current agreed time of day. Returns `None` until it has been set and the log time is
@@ -501,7 +501,7 @@ impl Timekeeper {
         let log_time = match leader {
             Some(leader) => leader.time(now),
             None => {
-                let heard = self.heard?;
+                let heard = self.last_leader_time?;
                 heard.time + now.since(heard.received_at)
             }
         };
@@ -513,9 +513,9 @@ impl Timekeeper {
         Some(clock.at(log_time))
     }
 
-    fn reading(&self, now: Instant, id: MemberId, leader: &Leader) -> Option<Reading> {
+    fn member_clock_reading(&self, now: Instant, id: MemberId, leader: &Leader) -> Option<Reading> {
         if id == self.config.me {
-            return Some(Reading::new(self.own.encode(now), leader.time(now)));
+            return Some(Reading::new(self.local_clock.encode(now), leader.time(now)));
         }
 
         let follower = leader.followers().get(id)?;
@@ -527,9 +527,14 @@ impl Timekeeper {
     }
 
     /// The voters' clock readings, if those of a quorum are known.
-    fn readings(&self, now: Instant, leader: &Leader, raft: &Consensus) -> Option<Readings> {
+    fn quorum_clock_readings(
+        &self,
+        now: Instant,
+        leader: &Leader,
+        raft: &Consensus,
+    ) -> Option<Readings> {
         let membership = raft.membership();
-        let reading = |id| self.reading(now, id, leader);
+        let reading = |id| self.member_clock_reading(now, id, leader);
         if !membership.is_quorum(|id| reading(id).is_some()) {
             return None;
         }
@@ -543,17 +548,17 @@ impl Timekeeper {
     /// `READINGS_TIMEOUT`.
     fn apply_verdict(&mut self, now: Instant, verdict: Verdict) -> Option<i64> {
         self.correction = match verdict {
-            Verdict::Correct(zero) => Some(Correction {
+            Verdict::Correct(zero) => Some(ClockCorrection {
                 zero,
                 goes_back: false,
             }),
-            Verdict::GoBack(zero) => Some(Correction {
+            Verdict::GoBack(zero) => Some(ClockCorrection {
                 zero,
                 goes_back: true,
             }),
             Verdict::Keep | Verdict::Refuse(_) => None,
         };
-        self.is_checked |= self.correction.is_none();
+        self.is_clock_checked |= self.correction.is_none();
 
         let Verdict::Refuse(seconds) = verdict else {
             self.refusing_since = None;
@@ -572,7 +577,7 @@ impl Timekeeper {
 
 impl Timekeeper {
     /// Parses a session update or SACK, and counts it if it is invalid.
-    fn parse(
+    fn parse_session_request(
         now: Instant,
         head: &RequestHead,
         body: &[u8],
@@ -612,7 +617,7 @@ impl Timekeeper {
     }
 
     /// Has the applier retransmit the events missing from a SACK.
-    fn retransmit(work: Work, out: &mut Outbox) {
+    fn retransmit_events(work: Work, out: &mut Outbox) {
         out.counters_mut().sacks_received += 1;
         if !mutated!(MessagesNotRetransmitted) {
             out.apply(work);
@@ -631,7 +636,7 @@ impl Timekeeper {
         body: Bytes,
         cx: &mut Context<'_>,
     ) {
-        let Some((id, request)) = Self::parse(cx.now, &head, &body, cx.out) else {
+        let Some((id, request)) = Self::parse_session_request(cx.now, &head, &body, cx.out) else {
             return;
         };
 
@@ -640,7 +645,7 @@ impl Timekeeper {
             match cx.raft.leader() {
                 Some(leader) if is_retransmitted || via == Via::Unicast => {
                     let bodies = Bodies {
-                        found: vec![Piece::of(head, &body, 0)],
+                        found: vec![Piece::from_body(head, &body, 0)],
                         missing: Vec::new(),
                     };
                     cx.send(leader.node(), &Message::Bodies(bodies));
@@ -651,10 +656,10 @@ impl Timekeeper {
         }
 
         match request {
-            SessionRequest::Sack(work) => Self::retransmit(work, cx.out),
+            SessionRequest::Sack(work) => Self::retransmit_events(work, cx.out),
             SessionRequest::Update(update) => {
                 let count_max = self.config.limits.session_updates_max;
-                if self.waiting.add(cx.now, update, count_max) {
+                if self.pending_updates.add(cx.now, update, count_max) {
                     cx.counters().session_updates_received += 1;
                 } else {
                     cx.counters().session_updates_refused_full += 1;
@@ -664,10 +669,10 @@ impl Timekeeper {
     }
 
     fn record_seen(&mut self, id: UpdateId) -> bool {
-        if self.seen.len() == SEEN_MAX {
-            self.seen.clear();
+        if self.seen_updates.len() == SEEN_UPDATES_MAX {
+            self.seen_updates.clear();
         }
-        !self.seen.insert(id)
+        !self.seen_updates.insert(id)
     }
 
     /// If a probe is due, has the applier ask clients with unacknowledged events which ones they
@@ -677,12 +682,12 @@ impl Timekeeper {
             .probe_all_after
             .take_if(|last| applied >= *last)
             .is_some();
-        let is_due = probe_all || now >= self.probe_at;
+        let is_due = probe_all || now >= self.next_probe_at;
         if !self.apply_report.has_messages || !is_due {
             return;
         }
 
-        self.probe_at = now + PROBE_EVERY;
+        self.next_probe_at = now + CLIENT_PROBE_INTERVAL;
         out.apply(Work::Probe {
             now,
             all: probe_all,
@@ -690,7 +695,7 @@ impl Timekeeper {
     }
 
     /// Decides whether a tick entry is due, and records when to check again.
-    fn tick_entry_due(
+    fn poll_tick_entry(
         &mut self,
         now: Instant,
         leader: &Leader,
@@ -707,8 +712,11 @@ impl Timekeeper {
         } else {
             None
         };
-        let updates_due_at = self.waiting.since.map(|since| since + COLLECT_FOR);
-        let time_until_record = match execution.halted() {
+        let updates_due_at = self
+            .pending_updates
+            .since
+            .map(|since| since + UPDATE_BATCH_DELAY);
+        let time_until_record = match execution.halted_at() {
             None => self.time_until_record(log_time.since(log.time_at(log.last()))),
             Some(_) => None,
         };
@@ -716,7 +724,7 @@ impl Timekeeper {
 
         let deadlines = [updates_due_at, time_until_record.map(|wait| now + wait)];
         let upcoming = deadlines.into_iter().flatten().filter(|at| *at > now);
-        self.wake = upcoming.chain(expires_at).min();
+        self.next_wake_at = upcoming.chain(expires_at).min();
         self.is_overdue = has_expired || must_record;
 
         // The last entry may already be late enough to fire the timer.
@@ -724,13 +732,13 @@ impl Timekeeper {
             && log
                 .get(log.last())
                 .is_none_or(|record| record.entry.time < next_expiry);
-        let are_updates_due =
-            updates_due_at.is_some_and(|at| at <= now) || self.waiting.updates.len() >= UPDATES_MAX;
-        let must_correct =
-            self.correction.is_some() && (leader.pending() > 0 || now < self.confirmed_until);
+        let are_updates_due = updates_due_at.is_some_and(|at| at <= now)
+            || self.pending_updates.updates.len() >= UPDATES_MAX;
+        let must_correct = self.correction.is_some()
+            && (leader.pending_requests() > 0 || now < self.confirmed_until);
 
         if must_fire || are_updates_due {
-            Some(TickKind::Answered)
+            Some(TickKind::NeedsReplier)
         } else if must_correct || must_record {
             Some(TickKind::Silent)
         } else {
@@ -741,8 +749,8 @@ impl Timekeeper {
     /// Returns a tick entry, if one is due and may be proposed.
     ///
     /// An entry that causes replies or events waits for a free replier. Once a session update has
-    /// waited for `OVERDUE_AFTER`, the leader assigns itself.
-    pub(crate) fn next_entry(
+    /// waited for `UPDATE_DELAY_MAX`, the leader assigns itself.
+    pub(crate) fn next_tick_entry(
         &mut self,
         now: Instant,
         leader: &mut Leader,
@@ -753,7 +761,7 @@ impl Timekeeper {
         let me = self.config.me.node();
         let raft = replica.raft();
         let applied = execution.applied();
-        let kind = self.tick_entry_due(now, leader, raft, execution)?;
+        let kind = self.poll_tick_entry(now, leader, raft, execution)?;
         if !leader.may_order(replica, peers)
             || raft.is_transferring()
             || !leader.may_propose_entry(now, replica, applied)
@@ -762,14 +770,14 @@ impl Timekeeper {
         }
 
         let replier = match kind {
-            TickKind::Answered => leader.announce_replier(now, raft, applied),
+            TickKind::NeedsReplier => leader.assign_tick_replier(now, raft, applied),
             TickKind::Silent => Some(me),
         };
         // Sessions keep expiring while the service is paused, so keep-alives can't wait for it.
-        let is_overdue = |since| now.since(since) >= OVERDUE_AFTER;
+        let is_overdue = |since| now.since(since) >= UPDATE_DELAY_MAX;
         let replier = match replier {
             Some(replier) => replier,
-            None if self.waiting.since.is_some_and(is_overdue) => me,
+            None if self.pending_updates.since.is_some_and(is_overdue) => me,
             None => return None,
         };
 
@@ -784,16 +792,16 @@ impl Timekeeper {
     /// Drains the pending correction and session updates into a tick entry.
     fn build_tick_entry(&mut self, now: Instant, log_time: Instant) -> TickEntry {
         let correction = self.correction.take();
-        if let Some(Correction { zero, goes_back }) = correction {
-            let mut agreed = self.agreed();
+        if let Some(ClockCorrection { zero, goes_back }) = correction {
+            let mut agreed = self.latest_agreed_clock();
             agreed.correct(log_time, zero, goes_back);
-            self.proposed = Some(agreed);
+            self.proposed_clock = Some(agreed);
         }
 
         TickEntry {
             clock: correction.map(|correction| correction.zero),
-            goes_back: correction.is_some_and(|correction| correction.goes_back),
-            updates: self.waiting.take(now),
+            may_go_back: correction.is_some_and(|correction| correction.goes_back),
+            updates: self.pending_updates.take_batch(now),
         }
     }
 
@@ -805,9 +813,9 @@ impl Timekeeper {
         }
 
         let age_max = if self.apply_report.has_timers {
-            UNRECORDED_WITH_TIMERS
+            ENTRY_INTERVAL_WITH_TIMERS
         } else {
-            UNRECORDED_WITH_SESSIONS
+            ENTRY_INTERVAL_WITH_SESSIONS
         };
         Some(age_max.saturating_sub(age))
     }
@@ -832,11 +840,11 @@ impl Timekeeper {
 
         self.is_overdue = due <= now;
         let probe_at = if self.apply_report.has_messages {
-            Some(self.probe_at)
+            Some(self.next_probe_at)
         } else {
             None
         };
-        self.wake = probe_at
+        self.next_wake_at = probe_at
             .into_iter()
             .chain([due])
             .filter(|at| *at > now)
@@ -851,8 +859,8 @@ impl Timekeeper {
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
-        let own_reading = Reading::new(self.own.encode(now), now);
-        if !own_reading.confirms(self.agreed()) {
+        let own_reading = Reading::new(self.local_clock.encode(now), now);
+        if !own_reading.agrees_with(self.latest_agreed_clock()) {
             self.correct_time_unreplicated(now, own_reading, execution, out);
         }
     }
@@ -868,7 +876,8 @@ impl Timekeeper {
         let Some(readings) = Readings::new([own_reading].into_iter(), now) else {
             return;
         };
-        let verdict = readings.judge(self.agreed(), now < self.confirmed_until);
+        let verdict =
+            readings.decide_correction(self.latest_agreed_clock(), now < self.confirmed_until);
         self.apply_verdict(now, verdict);
 
         if self.correction.is_some() {
@@ -886,7 +895,7 @@ impl Timekeeper {
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
-        match Self::parse(now, head, body, out) {
+        match Self::parse_session_request(now, head, body, out) {
             Some((_, SessionRequest::Update(update))) => {
                 let tick_entry = TickEntry {
                     updates: vec![update],
@@ -894,7 +903,7 @@ impl Timekeeper {
                 };
                 self.execute_unreplicated(now, &tick_entry, execution, out);
             }
-            Some((_, SessionRequest::Sack(work))) => Self::retransmit(work, out),
+            Some((_, SessionRequest::Sack(work))) => Self::retransmit_events(work, out),
             None => {}
         }
     }
@@ -922,7 +931,7 @@ fn parse_update_body(body: &[u8]) -> Option<(u64, Option<SessionEnd>)> {
     }
 
     let [code] = rest else { return None };
-    let end = *ENDS.get(usize::from(*code))?;
+    let end = *END_CODES.get(usize::from(*code))?;
     Some((acknowledged, end))
 }
 
@@ -948,7 +957,7 @@ mod tests {
         time: &mut Timekeeper,
         millis: u64,
     ) -> Option<TickEntry> {
-        let entry = time.next_entry(
+        let entry = time.next_tick_entry(
             at(millis),
             leader,
             &parts.replica,
@@ -1018,7 +1027,7 @@ mod tests {
 
     #[test]
     fn waiting_updates_at_the_limit_and_one_past_it() {
-        let mut waiting = Waiting::default();
+        let mut waiting = PendingUpdates::default();
         let update = |client| SessionUpdate {
             client,
             key: 0,

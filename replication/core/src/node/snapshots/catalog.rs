@@ -24,7 +24,7 @@ pub(super) struct Catalog {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Pin {
+pub(super) enum PinOwner {
     Peer,
     Backup,
 }
@@ -32,13 +32,15 @@ pub(super) enum Pin {
 #[derive(Clone, Copy, Debug)]
 struct Snapshot {
     info: SnapshotInfo,
-    /// When each kind of [`Pin`] expires.
-    pins: [Instant; 2],
+    /// When each kind of [`PinOwner`] expires.
+    pin_expiries: [Instant; 2],
 }
 
 impl Snapshot {
     fn pinned_until(&self) -> Instant {
-        self.pins.into_iter().fold(Instant::ZERO, Instant::max)
+        self.pin_expiries
+            .into_iter()
+            .fold(Instant::ZERO, Instant::max)
     }
 }
 
@@ -100,7 +102,7 @@ impl Catalog {
         } else if self.snapshots().all(|other| other != info) {
             self.snapshots.push(Snapshot {
                 info,
-                pins: [Instant::ZERO; 2],
+                pin_expiries: [Instant::ZERO; 2],
             });
             self.snapshots.sort_by_key(|snapshot| snapshot.info.index);
         }
@@ -111,13 +113,13 @@ impl Catalog {
         self.damaged.push(info);
     }
 
-    pub(super) fn pin(&mut self, id: u64, owner: Pin, until: Instant) {
+    pub(super) fn pin(&mut self, id: u64, owner: PinOwner, until: Instant) {
         let snapshot = self
             .snapshots
             .iter_mut()
             .find(|snapshot| snapshot.info.id == id);
         if let Some(snapshot) = snapshot {
-            snapshot.pins[owner as usize] = until;
+            snapshot.pin_expiries[owner as usize] = until;
         }
     }
 
@@ -128,13 +130,13 @@ impl Catalog {
             .snapshots
             .partition_point(|snapshot| snapshot.info.index < index);
         let was_keeping = self
-            .replaced()
+            .superseded()
             .iter()
             .take(count)
             .any(|snapshot| now < snapshot.pinned_until());
 
         for snapshot in &mut self.snapshots[..count] {
-            snapshot.pins = [Instant::ZERO; 2];
+            snapshot.pin_expiries = [Instant::ZERO; 2];
         }
         was_keeping
     }
@@ -159,7 +161,7 @@ impl Catalog {
             let is_crowded_out =
                 |snapshot: &Snapshot| self.is_full() && snapshot.info.index < self.snapshot_index();
             let unused = self
-                .replaced()
+                .superseded()
                 .iter()
                 .filter(|snapshot| !is_in_use(snapshot.info.index))
                 .filter(|snapshot| now >= snapshot.pinned_until() || is_crowded_out(snapshot))
@@ -181,7 +183,7 @@ impl Catalog {
     }
 
     /// The snapshots that a restart would not need.
-    fn replaced(&self) -> &[Snapshot] {
+    fn superseded(&self) -> &[Snapshot] {
         match self.snapshots.split_last() {
             Some((newest, older)) if self.is_durable && self.is_after_checkpoint(&newest.info) => {
                 older
@@ -233,8 +235,8 @@ mod tests {
     #[test]
     fn a_snapshot_stays_while_it_is_pinned_or_the_newest_durable_state() {
         let mut catalog = catalog(3);
-        catalog.pin(1, Pin::Backup, at(20));
-        catalog.pin(1, Pin::Peer, at(10));
+        catalog.pin(1, PinOwner::Backup, at(20));
+        catalog.pin(1, PinOwner::Peer, at(10));
         assert_eq!(removed(&mut catalog, 19, None), [2]);
         assert_eq!(removed(&mut catalog, 20, None), [1]);
 
@@ -246,8 +248,8 @@ mod tests {
     #[test]
     fn a_full_catalog_breaks_the_pin_that_expires_first_but_not_that_of_the_applier() {
         let mut catalog = catalog(SNAPSHOTS_MAX as u64);
-        catalog.pin(2, Pin::Peer, at(20));
-        catalog.pin(3, Pin::Peer, at(10));
+        catalog.pin(2, PinOwner::Peer, at(20));
+        catalog.pin(3, PinOwner::Peer, at(10));
         assert_eq!(removed(&mut catalog, 0, Some(1)), [3]);
     }
 

@@ -12,9 +12,9 @@ use crate::storage::DiskSpace;
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     space: Option<DiskSpace>,
-    holds: BTreeMap<MemberId, Hold>,
+    requested_holds: BTreeMap<MemberId, Hold>,
     /// The lowest granted hold, cached for the write path.
-    held: Option<LogIndex>,
+    held_after: Option<LogIndex>,
     refusal: Option<Refusal>,
 }
 
@@ -38,37 +38,37 @@ impl Disk {
         self.space = Some(space);
     }
 
-    pub(crate) fn missing_above_floor(&self, bytes: u64) -> u64 {
-        self.space.map_or(0, |space| space.missing_for(bytes))
+    pub(crate) fn shortfall_above_floor(&self, bytes: u64) -> u64 {
+        self.space.map_or(0, |space| space.shortfall_for(bytes))
     }
 
-    pub(super) fn missing_above_reserve(&self, bytes: u64) -> u64 {
+    pub(super) fn shortfall_above_reserve(&self, bytes: u64) -> u64 {
         self.space
-            .map_or(0, |space| space.missing_above_reserve(bytes))
+            .map_or(0, |space| space.reserve_shortfall_for(bytes))
     }
 
     /// Returns the bytes that must be freed to keep anything for peers or backups.
-    pub(crate) fn missing_for_others(&self) -> u64 {
+    pub(crate) fn shortfall_for_readers(&self) -> u64 {
         let refused = self.refusal.map_or(0, |refusal| refusal.missing_bytes);
-        self.missing_above_reserve(0).max(refused)
+        self.shortfall_above_reserve(0).max(refused)
     }
 
-    pub(super) fn refuse(&mut self, missing_bytes: u64, until: Instant) {
+    pub(super) fn refuse_holds(&mut self, missing_bytes: u64, until: Instant) {
         self.refusal = Some(Refusal {
             missing_bytes,
             until,
         });
-        self.held = None;
+        self.held_after = None;
     }
 
     /// The index after which all entries are kept for other members.
     #[inline]
-    pub(crate) fn held(&self) -> Option<LogIndex> {
-        self.held
+    pub(crate) fn held_after(&self) -> Option<LogIndex> {
+        self.held_after
     }
 
-    pub(crate) fn holds(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
-        self.holds
+    pub(crate) fn requested_holds(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
+        self.requested_holds
             .iter()
             .map(|(member, hold)| (*member, hold.after))
     }
@@ -76,21 +76,21 @@ impl Disk {
     /// Replaces the hold of `member`, or releases it if `after` is `None`.
     pub(super) fn set_hold(&mut self, member: MemberId, after: Option<LogIndex>, until: Instant) {
         match after {
-            Some(after) => self.holds.insert(member, Hold { after, until }),
-            None => self.holds.remove(&member),
+            Some(after) => self.requested_holds.insert(member, Hold { after, until }),
+            None => self.requested_holds.remove(&member),
         };
         self.grant_holds();
     }
 
     pub(super) fn tick(&mut self, now: Instant) {
-        self.holds.retain(|_, hold| now < hold.until);
+        self.requested_holds.retain(|_, hold| now < hold.until);
         self.refusal.take_if(|refusal| now >= refusal.until);
         self.grant_holds();
     }
 
     fn grant_holds(&mut self) {
-        self.held = match self.missing_for_others() {
-            0 => self.holds.values().map(|hold| hold.after).min(),
+        self.held_after = match self.shortfall_for_readers() {
+            0 => self.requested_holds.values().map(|hold| hold.after).min(),
             _ => None,
         };
     }
@@ -105,13 +105,13 @@ mod tests {
     fn a_hold_lasts_until_it_expires_except_during_a_refusal() {
         let mut disk = Disk::default();
         disk.set_hold(member(2), Some(7), at(30));
-        assert_eq!(disk.held(), Some(7));
+        assert_eq!(disk.held_after(), Some(7));
 
-        disk.refuse(100, at(15));
-        assert_eq!(disk.missing_for_others(), 100);
+        disk.refuse_holds(100, at(15));
+        assert_eq!(disk.shortfall_for_readers(), 100);
         for (millis, held) in [(14, None), (15, Some(7)), (30, None)] {
             disk.tick(at(millis));
-            assert_eq!(disk.held(), held);
+            assert_eq!(disk.held_after(), held);
         }
     }
 
@@ -125,7 +125,7 @@ mod tests {
             let mut disk = Disk::default();
             disk.set_space(DiskSpace { available, ..empty });
             disk.set_hold(member(2), Some(7), at(30));
-            assert_eq!(disk.held(), held);
+            assert_eq!(disk.held_after(), held);
         }
     }
 }

@@ -37,7 +37,7 @@ pub(crate) const VERSION: u16 = 4;
 /// execute a late duplicate of an older one; clients that can't accept that use a session.
 pub(crate) const SESSIONLESS_MAX: usize = 65_536;
 
-const HEAD_LEN: usize = 2 + 4 * 8;
+const FIXED_HEADER_LEN: usize = 2 + 4 * 8;
 
 const REQUEST_LEN: usize = Address::LEN + 8 + 16;
 /// Size of the membership length, the settings length and the request count.
@@ -67,7 +67,10 @@ pub struct Meta {
 
 impl Meta {
     /// Parses metadata, and checks that it belongs to the snapshot `info`.
-    pub(crate) fn of(info: &SnapshotInfo, meta: Option<&[u8]>) -> Result<Self, StorageError> {
+    pub(crate) fn parse_for_snapshot(
+        info: &SnapshotInfo,
+        meta: Option<&[u8]>,
+    ) -> Result<Self, StorageError> {
         if let Some(found) = meta.and_then(version_of).filter(|found| *found != VERSION) {
             return Err(StorageError::Version {
                 found,
@@ -87,7 +90,7 @@ impl Meta {
 
     /// Rebuilds the sessionless deduplication table. The snapshot's age is unknown, so requests
     /// stay in it a little longer than necessary.
-    pub(crate) fn remembered(
+    pub(crate) fn to_sessionless_dedup(
         &self,
         now: Instant,
         limits: SessionlessDedupLimits,
@@ -115,7 +118,7 @@ impl Meta {
         } else {
             &self.membership
         };
-        Log::after((self.index, self.term), membership.clone())
+        Log::starting_after((self.index, self.term), membership.clone())
             .with_settings(self.settings.clone())
             .with_time(self.log_time)
     }
@@ -124,7 +127,7 @@ impl Meta {
     pub fn emit(&self) -> Bytes {
         let membership = self.membership.emit();
         let settings = self.settings.emit();
-        let len = HEAD_LEN
+        let len = FIXED_HEADER_LEN
             + LENGTH_FIELDS_LEN
             + membership.len()
             + settings.len()
@@ -158,7 +161,7 @@ impl Meta {
 
     /// Parses metadata, returning `None` if it's malformed or in another format version.
     pub fn parse(mut buf: &[u8]) -> Option<Self> {
-        if !is_readable(buf) {
+        if !has_supported_version(buf) {
             return None;
         }
 
@@ -244,7 +247,7 @@ pub fn service_of_snapshot(meta: &[u8]) -> Option<Arc<Descriptor>> {
     Meta::parse(meta).map(|meta| meta.settings.service)
 }
 
-pub(crate) fn is_readable(meta: &[u8]) -> bool {
+pub(crate) fn has_supported_version(meta: &[u8]) -> bool {
     version_of(meta) == Some(VERSION)
 }
 
@@ -278,7 +281,7 @@ mod tests {
             term: 3,
             known_in: 4,
             log_time: Instant::from_nanos(99),
-            membership: Membership::of_voters([(member, addresses)]),
+            membership: Membership::from_voters([(member, addresses)]),
             settings: Settings::default().with_service_version(2),
             sessionless: vec![
                 (at(9), Digest(5), Duration::from_nanos(3)),
@@ -300,9 +303,9 @@ mod tests {
     #[test]
     fn another_format_version_is_refused() {
         let mut bytes = sample().emit().to_vec();
-        assert!(is_readable(&bytes));
+        assert!(has_supported_version(&bytes));
         bytes[1] += 1;
-        assert!(!is_readable(&bytes) && Meta::parse(&bytes).is_none());
+        assert!(!has_supported_version(&bytes) && Meta::parse(&bytes).is_none());
 
         let info = SnapshotInfo {
             id: 1,
@@ -314,10 +317,13 @@ mod tests {
             found: VERSION + 1,
             known: VERSION,
         });
-        assert_eq!(Meta::of(&info, Some(&bytes)), newer);
-        assert_eq!(Meta::of(&info, Some(&sample().emit())), Ok(sample()));
+        assert_eq!(Meta::parse_for_snapshot(&info, Some(&bytes)), newer);
+        assert_eq!(
+            Meta::parse_for_snapshot(&info, Some(&sample().emit())),
+            Ok(sample())
+        );
         assert!(matches!(
-            Meta::of(&info, Some(&[])),
+            Meta::parse_for_snapshot(&info, Some(&[])),
             Err(StorageError::Damaged(_))
         ));
     }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use r2p2::Instant;
 
-use self::catalog::{Catalog, Pin, SNAPSHOTS_MAX};
+use self::catalog::{Catalog, PinOwner, SNAPSHOTS_MAX};
 use self::disk::Disk;
 use self::meta::SESSIONLESS_MAX;
 use self::pacer::Pacer;
@@ -36,7 +36,7 @@ use crate::node::output::{AdminRequest, Outbox};
 use crate::node::replica::wal::{Growth, WalTracker};
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
-use crate::snapshot::{Chunk, Reader, SnapshotInfo, SnapshotStoreWork, SnapshotWanted};
+use crate::snapshot::{Chunk, ChunkRequester, SnapshotInfo, SnapshotRequest, SnapshotStoreWork};
 use crate::storage::{DiskSpace, StorageError};
 
 pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
@@ -44,11 +44,11 @@ pub(super) use self::transfer::Transfer;
 
 /// Limit on requested indexes. Beyond it, the second highest is dropped, since the highest covers
 /// it.
-const WANTED_MAX: usize = 16;
+const REQUESTED_INDEXES_MAX: usize = 16;
 
 /// An unfinished backup pins a view this many times longer than a peer, so that an operator can
 /// resume it.
-const UNFINISHED_BACKUP_PIN: u32 = 10;
+const UNFINISHED_BACKUP_PIN_PERIODS: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Snapshots {
@@ -57,7 +57,7 @@ pub(super) struct Snapshots {
     state: State,
     /// Indexes that a snapshot must cover. The highest alone isn't enough, because a peer may need
     /// an earlier snapshot before it can help commit that index.
-    wanted: BTreeSet<LogIndex>,
+    requested_indexes: BTreeSet<LogIndex>,
     /// The running export. It reads all tables, which takes too long for checkpoints to wait.
     export: Option<Progress>,
     catalog: Catalog,
@@ -66,7 +66,7 @@ pub(super) struct Snapshots {
     disk: Disk,
     is_execution_paused: bool,
     /// Chunk reads in flight, which are limited so that replication takes priority.
-    reads: usize,
+    reads_in_flight: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -102,14 +102,14 @@ impl Snapshots {
             config: Arc::clone(config),
             checkpoint_limits,
             state: State::Suspended,
-            wanted: BTreeSet::new(),
+            requested_indexes: BTreeSet::new(),
             export: None,
             catalog,
             wal: WalTracker::default(),
             pacer: Pacer::new(now, checkpoint_limits.after_bytes as u64),
             disk: Disk::default(),
             is_execution_paused: false,
-            reads: 0,
+            reads_in_flight: 0,
         }
     }
 
@@ -122,7 +122,9 @@ impl Snapshots {
     pub(super) fn remove_leftovers(&mut self, started_from: SnapshotInfo, out: &mut Outbox) {
         // A checkpoint also supersedes a snapshot at the same index. If that snapshot is in the
         // catalog, it may be pinned, so leave it to `remove_unused`.
-        let is_listed = self.kept().any(|info| info.index == started_from.index);
+        let is_listed = self
+            .fetchable()
+            .any(|info| info.index == started_from.index);
         let first_needed = if started_from.is_checkpoint() && !is_listed {
             started_from.index + 1
         } else {
@@ -134,7 +136,7 @@ impl Snapshots {
     }
 
     /// The states that others can fetch, sorted by index.
-    pub(super) fn kept(&self) -> impl Iterator<Item = SnapshotInfo> {
+    pub(super) fn fetchable(&self) -> impl Iterator<Item = SnapshotInfo> {
         self.catalog.snapshots()
     }
 
@@ -145,21 +147,21 @@ impl Snapshots {
 
     /// Returns the latest index that a restart might find saved, even if damaged or unfinished,
     /// or 0.
-    pub(super) fn newest_begun(&self) -> LogIndex {
+    pub(super) fn newest_started_index(&self) -> LogIndex {
         let damaged = self.catalog.damaged().iter().map(|info| info.index);
-        let saving = self.saving().map(|progress| progress.index);
+        let saving = self.save_progress().map(|progress| progress.index);
         damaged
             .chain(saving)
             .fold(self.catalog.newest_index(), LogIndex::max)
     }
 
-    pub(super) fn keep(&mut self, now: Instant, info: SnapshotInfo) {
+    pub(super) fn register(&mut self, now: Instant, info: SnapshotInfo) {
         self.catalog.insert(info);
         if self.config.durable {
             self.wal.add_point(info);
         } else {
             // Pin it, or it would be removed before its reader arrives.
-            self.pin(now, info.id, Pin::Peer, 1);
+            self.pin(now, info.id, PinOwner::Peer, 1);
         }
     }
 
@@ -179,7 +181,7 @@ impl Snapshots {
     pub(super) fn remove_unused(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         let is_in_use = |index| {
             let is_being_installed = execution
-                .installs()
+                .pending_installs()
                 .is_some_and(|installs| installs.contains(&index));
             // An export reads the store's latest state, which may be a snapshot received since.
             is_being_installed || self.export.is_some_and(|export| index >= export.index)
@@ -193,7 +195,7 @@ impl Snapshots {
 
     /// Stops offering an unreadable snapshot, and saves a replacement.
     pub(super) fn handle_damaged(&mut self, id: u64, error: &StorageError, out: &mut Outbox) {
-        let Some(info) = self.kept().find(|info| info.id == id) else {
+        let Some(info) = self.fetchable().find(|info| info.id == id) else {
             return;
         };
         tracing::warn!(
@@ -201,13 +203,13 @@ impl Snapshots {
             "a snapshot on the disk cannot be read. The state in memory is intact, and a new \
              snapshot replaces the file. Check the disk"
         );
-        self.replace(info, out);
+        self.replace_damaged(info, out);
     }
 
-    pub(super) fn replace(&mut self, info: SnapshotInfo, out: &mut Outbox) {
+    pub(super) fn replace_damaged(&mut self, info: SnapshotInfo, out: &mut Outbox) {
         out.counters_mut().snapshots_damaged += 1;
         self.catalog.mark_damaged(info);
-        self.want(info.index);
+        self.request_snapshot(info.index);
     }
 
     pub(super) fn queues(&self) -> [Queue; 2] {
@@ -215,17 +217,17 @@ impl Snapshots {
             Queue::new("snapshots", self.catalog.snapshots().len(), SNAPSHOTS_MAX),
             Queue::new(
                 "snapshot chunks read for others",
-                self.reads,
+                self.reads_in_flight,
                 self.config.limits.snapshots.reads_in_flight_max,
             ),
         ]
     }
 
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
-        let saving = self.saving().map_or(0, |progress| progress.index);
+        let saving = self.save_progress().map_or(0, |progress| progress.index);
         let compacted = self.wal.compacted();
         invariant!(
-            self.kept().is_sorted_by_key(|info| info.index),
+            self.fetchable().is_sorted_by_key(|info| info.index),
             "the snapshots are not in order"
         );
         invariant!(
@@ -249,8 +251,8 @@ impl Snapshots {
     }
 
     /// Pins a snapshot for `periods` times `keep_after_use`, unless disk space is short.
-    fn pin(&mut self, now: Instant, id: u64, owner: Pin, periods: u32) {
-        if self.disk.missing_for_others() == 0 {
+    fn pin(&mut self, now: Instant, id: u64, owner: PinOwner, periods: u32) {
+        if self.disk.shortfall_for_readers() == 0 {
             let until = now + self.config.limits.snapshots.keep_after_use * periods;
             self.catalog.pin(id, owner, until);
         }
@@ -259,7 +261,7 @@ impl Snapshots {
 
 impl Snapshots {
     /// Requests a snapshot that covers `index`, ending any backoff. Returns `false` if one exists.
-    pub(super) fn want(&mut self, index: LogIndex) -> bool {
+    pub(super) fn request_snapshot(&mut self, index: LogIndex) -> bool {
         if index <= self.catalog.snapshot_index() {
             return false;
         }
@@ -267,35 +269,37 @@ impl Snapshots {
         if let State::Backoff { .. } = self.state {
             self.state = State::Idle;
         }
-        self.add_wanted(index);
+        self.add_requested_index(index);
         true
     }
 
-    fn add_wanted(&mut self, index: LogIndex) {
-        self.wanted.insert(index);
-        if self.wanted.len() > WANTED_MAX
-            && let Some(&covered) = self.wanted.iter().nth_back(1)
+    fn add_requested_index(&mut self, index: LogIndex) {
+        self.requested_indexes.insert(index);
+        if self.requested_indexes.len() > REQUESTED_INDEXES_MAX
+            && let Some(&covered) = self.requested_indexes.iter().nth_back(1)
         {
-            self.wanted.remove(&covered);
+            self.requested_indexes.remove(&covered);
         }
     }
 
     #[inline]
     pub(super) fn advance(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
-        if !self.wanted.is_empty() {
-            self.export_if_wanted(execution, cx.out);
+        if !self.requested_indexes.is_empty() {
+            self.export_if_requested(execution, cx.out);
         } else if !self.config.durable {
             return;
         }
 
         let log = cx.raft.log();
-        self.wal.set_last(log.last());
-        if matches!(self.state, State::Idle) && self.is_due(cx.now, execution.dispatched(), log) {
-            self.save(execution, bodies, cx);
+        self.wal.clamp_damage_to(log.last());
+        if matches!(self.state, State::Idle)
+            && self.is_save_due(cx.now, execution.dispatched(), log)
+        {
+            self.start_save(execution, bodies, cx);
         }
     }
 
-    fn is_due(&self, now: Instant, index: LogIndex, log: &Log) -> bool {
+    fn is_save_due(&self, now: Instant, index: LogIndex, log: &Log) -> bool {
         let has_tables = self.has_tables();
         let saved_index = if has_tables {
             self.catalog.checkpoint_index()
@@ -307,11 +311,16 @@ impl Snapshots {
         if unsaved.is_empty() {
             return false;
         }
-        if self.wanted.iter().any(|wanted| unsaved.contains(wanted)) {
+        if self
+            .requested_indexes
+            .iter()
+            .any(|wanted| unsaved.contains(wanted))
+        {
             return true;
         }
 
-        let has_grown = self.is_wal_due() || (has_tables && self.pacer.is_checkpoint_due(now));
+        let has_grown =
+            self.is_wal_compaction_due() || (has_tables && self.pacer.is_checkpoint_due(now));
         // After an upgrade, a restart must not depend on the previous version.
         let is_upgraded =
             unsaved.contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
@@ -322,8 +331,8 @@ impl Snapshots {
         self.config.durable && (has_grown || is_upgraded || is_received || is_damaged)
     }
 
-    fn is_wal_due(&self) -> bool {
-        self.wal.unsaved().reaches(self.limits(), 1)
+    fn is_wal_compaction_due(&self) -> bool {
+        self.wal.unsaved().has_reached(self.limits(), 1)
     }
 
     fn limits(&self) -> &SnapshotLimits {
@@ -336,20 +345,22 @@ impl Snapshots {
 
     /// Asks the applier to freeze its state, if it's sound and the file would fit.
     #[cold]
-    fn save(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
+    fn start_save(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
         let index = execution.dispatched();
         let Some(term) = cx.raft.log().term_at(index) else {
             return;
         };
-        if !may_freeze(cx.raft.log(), execution) {
+        if !can_freeze_state(cx.raft.log(), execution) {
             return;
         }
 
         if !self.has_tables() {
-            self.protect_reserve(cx.now, self.file_len(), cx.out);
+            self.protect_reserve(cx.now, self.estimated_file_size(), cx.out);
             // Once the WAL is due for compaction, try even if our estimate doesn't fit. Only a
             // snapshot can free the WAL, and the state may have shrunk.
-            if self.catalog.is_full() || (self.missing_for_file() > 0 && !self.is_wal_due()) {
+            if self.catalog.is_full()
+                || (self.shortfall_for_file() > 0 && !self.is_wal_compaction_due())
+            {
                 return;
             }
         }
@@ -359,9 +370,9 @@ impl Snapshots {
             covered: self.wal.unsaved(),
         };
         self.pacer.start(cx.now);
-        let meta = meta_at(cx.now, index, term, cx.raft, bodies).emit();
+        let meta = build_meta(cx.now, index, term, cx.raft, bodies).emit();
         cx.out
-            .apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
+            .apply(Work::Snapshot(SnapshotRequest { index, term, meta }));
     }
 
     pub(super) fn handle_saving(&mut self, bytes: u64) {
@@ -378,7 +389,7 @@ impl Snapshots {
         out: &mut Outbox,
     ) {
         if let State::Saving { covered, .. } = self.state {
-            self.wal.cover(covered, &self.checkpoint_limits);
+            self.wal.mark_saved(covered, &self.checkpoint_limits);
             self.state = State::Idle;
         }
         if info.is_checkpoint() {
@@ -388,7 +399,7 @@ impl Snapshots {
         } else {
             out.counters_mut().snapshots_taken += 1;
         }
-        self.keep(now, info);
+        self.register(now, info);
     }
 
     /// Ends a save that didn't complete, and backs off if it failed with an error.
@@ -398,7 +409,7 @@ impl Snapshots {
         error: Option<StorageError>,
         out: &mut Outbox,
     ) {
-        let Some(Progress { index, .. }) = self.saving() else {
+        let Some(Progress { index, .. }) = self.save_progress() else {
             return;
         };
         let Some(error) = error else {
@@ -443,11 +454,11 @@ impl Snapshots {
         let is_paused = match self.state {
             State::Idle | State::Suspended => false,
             State::Saving { .. } => {
-                execution.halted().is_some()
+                execution.halted_at().is_some()
                     || self.pacer.is_at_limit()
                     || self.wal.is_at_limit(self.limits())
             }
-            State::Backoff { .. } => execution.halted().is_none() && self.pacer.is_at_limit(),
+            State::Backoff { .. } => execution.halted_at().is_none() && self.pacer.is_at_limit(),
         };
 
         if is_paused && !self.is_execution_paused {
@@ -467,7 +478,7 @@ impl Snapshots {
         }
     }
 
-    fn saving(&self) -> Option<Progress> {
+    fn save_progress(&self) -> Option<Progress> {
         match self.state {
             State::Saving { progress, .. } => Some(progress),
             State::Idle | State::Backoff { .. } | State::Suspended => None,
@@ -481,11 +492,11 @@ impl Snapshots {
 }
 
 impl Snapshots {
-    fn export_if_wanted(&mut self, execution: &Execution, out: &mut Outbox) {
-        self.wanted
+    fn export_if_requested(&mut self, execution: &Execution, out: &mut Outbox) {
+        self.requested_indexes
             .retain(|wanted| *wanted > self.catalog.snapshot_index());
         let is_wanted = self
-            .wanted
+            .requested_indexes
             .first()
             .is_some_and(|wanted| self.can_export(*wanted, execution));
         if is_wanted && self.export.is_none() && !self.catalog.is_full() {
@@ -500,15 +511,15 @@ impl Snapshots {
     /// Whether the checkpoint covers `min_index` and may be offered. An export writes nothing, but
     /// needs spare disk space because it pins rows that later checkpoints replace.
     fn can_export(&self, min_index: LogIndex, execution: &Execution) -> bool {
-        let mut trusted = execution.trusted(self.catalog.checkpoint().into_iter());
+        let mut trusted = execution.trusted_snapshots(self.catalog.checkpoint().into_iter());
         trusted.any(|checkpoint| checkpoint.index >= min_index)
-            && self.disk.missing_for_others() == 0
+            && self.disk.shortfall_for_readers() == 0
     }
 
     /// Continues the export, or cancels it if disk space has run low.
     pub(super) fn handle_exporting(&mut self, bytes: u64, out: &mut Outbox) {
         match &mut self.export {
-            Some(export) if self.disk.missing_for_others() == 0 => {
+            Some(export) if self.disk.shortfall_for_readers() == 0 => {
                 export.bytes = bytes;
                 out.snapshot_store(SnapshotStoreWork::Export);
             }
@@ -523,7 +534,7 @@ impl Snapshots {
         out.counters_mut().snapshots_taken += 1;
         self.export = None;
         self.catalog.insert(info);
-        self.pin(now, info.id, Pin::Peer, 1);
+        self.pin(now, info.id, PinOwner::Peer, 1);
     }
 }
 
@@ -537,12 +548,16 @@ impl Snapshots {
     ///
     /// `limit` must be persisted, because one batch must not both write and drop an entry.
     #[inline]
-    pub(super) fn compaction(&mut self, limit: LogIndex, log: &Log) -> Option<(LogIndex, Term)> {
-        if !self.wal.has_released() {
+    pub(super) fn advance_compaction(
+        &mut self,
+        limit: LogIndex,
+        log: &Log,
+    ) -> Option<(LogIndex, Term)> {
+        if !self.wal.has_compactable_entries() {
             return None;
         }
 
-        let held = match self.disk.held() {
+        let held = match self.disk.held_after() {
             Some(held) if !self.wal.is_damaged() => held.max(log.oldest() - 1),
             _ => LogIndex::MAX,
         };
@@ -562,8 +577,9 @@ impl Snapshots {
         compacted
     }
 
-    pub(super) fn log_replaced(&mut self) {
-        self.wal.cover(self.wal.unsaved(), &self.checkpoint_limits);
+    pub(super) fn handle_log_replaced(&mut self) {
+        self.wal
+            .mark_saved(self.wal.unsaved(), &self.checkpoint_limits);
     }
 
     /// Arranges for a saved state to replace the damaged WAL up to `last`. Returns `true` if the
@@ -608,12 +624,12 @@ impl Snapshots {
             return;
         }
 
-        let had_enough_space = self.missing_for_file() == 0;
+        let had_enough_space = self.shortfall_for_file() == 0;
         self.disk.set_space(space);
         self.protect_reserve(now, 0, out);
-        if had_enough_space && self.missing_for_file() > 0 {
+        if had_enough_space && self.shortfall_for_file() > 0 {
             tracing::warn!(
-                node = %self.config.me.node(), missing_bytes = self.missing_for_file(),
+                node = %self.config.me.node(), missing_bytes = self.shortfall_for_file(),
                 "not enough disk space for the next snapshot, so the WAL cannot be compacted. Free \
                  some space or enlarge the disk"
             );
@@ -626,48 +642,48 @@ impl Snapshots {
         self.disk.set_hold(from, hold.after, now + lifetime);
     }
 
-    pub(super) fn missing_for_file(&self) -> u64 {
-        if self.has_tables() || self.saving().is_some() {
+    pub(super) fn shortfall_for_file(&self) -> u64 {
+        if self.has_tables() || self.save_progress().is_some() {
             return 0;
         }
-        self.disk.missing_above_floor(self.file_len())
+        self.disk.shortfall_above_floor(self.estimated_file_size())
     }
 
     /// Returns the shortfall in bytes for serving a new snapshot to a peer or backup.
-    pub(super) fn missing_to_serve(&self) -> u64 {
+    pub(super) fn shortfall_to_serve(&self) -> u64 {
         if self.has_tables() {
-            self.disk.missing_for_others()
+            self.disk.shortfall_for_readers()
         } else {
-            self.missing_for_file()
+            self.shortfall_for_file()
         }
     }
 
-    fn file_len(&self) -> u64 {
+    fn estimated_file_size(&self) -> u64 {
         self.catalog
             .snapshots()
             .next_back()
-            .map_or(0, transfer::space_for)
+            .map_or(0, transfer::estimated_disk_usage)
     }
 
     /// Releases everything kept for peers and backups if writing `bytes` would cut into the disk
     /// reserve.
     fn protect_reserve(&mut self, now: Instant, bytes: u64, out: &mut Outbox) {
-        let missing_bytes = self.disk.missing_above_reserve(bytes);
+        let missing_bytes = self.disk.shortfall_above_reserve(bytes);
         if missing_bytes == 0 {
             return;
         }
 
-        self.wal.release();
+        self.wal.release_all();
         // A reader that still needs a view will ask again.
         let checkpoint = self.catalog.checkpoint_index();
         let had_request = self
-            .wanted
+            .requested_indexes
             .first()
             .is_some_and(|wanted| *wanted <= checkpoint);
-        self.wanted.retain(|wanted| *wanted > checkpoint);
+        self.requested_indexes.retain(|wanted| *wanted > checkpoint);
         let had_pin = self.catalog.unpin_before(now, LogIndex::MAX);
 
-        if had_request || had_pin || self.disk.held().is_some() {
+        if had_request || had_pin || self.disk.held_after().is_some() {
             tracing::warn!(
                 node = %self.config.me.node(), missing_bytes,
                 "disk space is below the reserve, so this node drops the log and the snapshots \
@@ -675,7 +691,7 @@ impl Snapshots {
             );
             out.counters_mut().holds_abandoned += 1;
             let until = now + self.config.limits.snapshots.retry_after;
-            self.disk.refuse(missing_bytes, until);
+            self.disk.refuse_holds(missing_bytes, until);
         }
     }
 }
@@ -692,7 +708,7 @@ impl Snapshots {
         let wants_any_snapshot = fetch.id == 0;
         wants_any_snapshot
             && fetch.min == raft.log().last() + 1
-            && self.find(fetch, execution).is_none()
+            && self.find_snapshot(fetch, execution).is_none()
     }
 
     /// Starts reading the requested chunks, or replies that the snapshot is missing.
@@ -710,23 +726,27 @@ impl Snapshots {
             count,
         } = *fetch;
 
-        let Some(info) = self.find(fetch, execution) else {
+        let Some(info) = self.find_snapshot(fetch, execution) else {
             let soon = id == 0
                 && (self.can_export(min, execution) || self.can_save(min, execution, cx.raft));
             if soon {
-                self.add_wanted(min);
+                self.add_requested_index(min);
             }
 
-            let progress = self.export.or(self.saving());
+            let progress = self.export.or(self.save_progress());
             let written = progress.map_or(0, |progress| progress.bytes);
-            let missing = SnapshotMissing { id, written, soon };
+            let missing = SnapshotMissing {
+                id,
+                written,
+                is_in_progress: soon,
+            };
             cx.send(from.node(), &Message::SnapshotMissing(missing));
             return;
         };
 
-        self.pin(cx.now, info.id, Pin::Peer, 1);
+        self.pin(cx.now, info.id, PinOwner::Peer, 1);
         for number in (first..info.chunks()).take(count as usize) {
-            if !self.start_read(Reader::Peer(from.node()), info.id, number, cx.out) {
+            if !self.start_read(ChunkRequester::Peer(from.node()), info.id, number, cx.out) {
                 break;
             }
         }
@@ -742,16 +762,16 @@ impl Snapshots {
         out: &mut Outbox,
     ) {
         let is_unfinished = self
-            .kept()
+            .fetchable()
             .any(|info| info.id == id && number.saturating_add(1) < info.chunks());
         let periods = if is_unfinished && self.has_tables() {
-            UNFINISHED_BACKUP_PIN
+            UNFINISHED_BACKUP_PIN_PERIODS
         } else {
             1
         };
-        self.pin(now, id, Pin::Backup, periods);
+        self.pin(now, id, PinOwner::Backup, periods);
 
-        let to = Reader::Operator {
+        let to = ChunkRequester::Operator {
             from: request.from,
             rid: request.rid,
             key: request.key,
@@ -761,12 +781,12 @@ impl Snapshots {
     }
 
     /// Starts reading a chunk. Returns `false` if too many reads are in flight.
-    fn start_read(&mut self, to: Reader, id: u64, number: u64, out: &mut Outbox) -> bool {
-        if self.reads >= self.config.limits.snapshots.reads_in_flight_max {
+    fn start_read(&mut self, to: ChunkRequester, id: u64, number: u64, out: &mut Outbox) -> bool {
+        if self.reads_in_flight >= self.config.limits.snapshots.reads_in_flight_max {
             out.counters_mut().snapshot_chunks_refused += 1;
             return false;
         }
-        self.reads += 1;
+        self.reads_in_flight += 1;
         out.snapshot_store(SnapshotStoreWork::Read { to, id, number });
         true
     }
@@ -774,7 +794,7 @@ impl Snapshots {
     /// Sends a chunk that the store has read, unless its snapshot may hold a diverged state.
     pub(super) fn send_chunk(
         &mut self,
-        to: Reader,
+        to: ChunkRequester,
         info: SnapshotInfo,
         chunk: Chunk,
         execution: &Execution,
@@ -786,14 +806,14 @@ impl Snapshots {
             return;
         }
 
-        self.reads = self.reads.saturating_sub(1);
+        self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
         cx.counters().snapshot_chunks_sent += 1;
 
         match to {
-            Reader::Peer(to) => {
+            ChunkRequester::Peer(to) => {
                 cx.send(to, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
             }
-            Reader::Operator {
+            ChunkRequester::Operator {
                 from,
                 rid,
                 key,
@@ -815,18 +835,18 @@ impl Snapshots {
 
     /// Tells `to` that snapshot `id` is unavailable, because it's damaged, possibly diverged, or
     /// gone.
-    pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, cx: &mut Context<'_>) {
-        self.reads = self.reads.saturating_sub(1);
+    pub(super) fn refuse_chunk(&mut self, to: ChunkRequester, id: u64, cx: &mut Context<'_>) {
+        self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
         match to {
-            Reader::Peer(to) => {
+            ChunkRequester::Peer(to) => {
                 let missing = SnapshotMissing {
                     id,
                     written: 0,
-                    soon: false,
+                    is_in_progress: false,
                 };
                 cx.send(to, &Message::SnapshotMissing(missing));
             }
-            Reader::Operator {
+            ChunkRequester::Operator {
                 from,
                 rid,
                 key,
@@ -853,14 +873,14 @@ impl Snapshots {
     ///
     /// If we can't save a new one, we also offer damaged ones, whose intact chunks may fill the
     /// gaps in a peer's copy.
-    fn find(&self, fetch: &SnapshotFetch, execution: &Execution) -> Option<SnapshotInfo> {
+    fn find_snapshot(&self, fetch: &SnapshotFetch, execution: &Execution) -> Option<SnapshotInfo> {
         let damaged = if matches!(self.state, State::Suspended) {
             self.catalog.damaged()
         } else {
             &[]
         };
         let mut offered = execution
-            .trusted(self.catalog.snapshots().rev())
+            .trusted_snapshots(self.catalog.snapshots().rev())
             .chain(damaged.iter().copied());
         offered.find(|info| {
             if fetch.id == 0 {
@@ -874,12 +894,15 @@ impl Snapshots {
     /// Whether a peer can expect this node to save and offer a state that covers `min`.
     fn can_save(&self, min: LogIndex, execution: &Execution, raft: &Consensus) -> bool {
         let is_active = matches!(self.state, State::Idle | State::Saving { .. });
-        is_active && execution.is_sound() && raft.commit() >= min && self.missing_to_serve() == 0
+        is_active
+            && execution.is_healthy()
+            && raft.commit() >= min
+            && self.shortfall_to_serve() == 0
     }
 }
 
 /// Whether the state at the dispatched index may be saved.
-fn may_freeze(log: &Log, execution: &Execution) -> bool {
+fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
     // Until we've dispatched the decision to skip an entry, we may have executed that entry.
     let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
@@ -889,7 +912,7 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
     // Saving an unverified state would compact the entries that the previous build needs to restore
     // it.
     is_in_memory
-        && !guard!("snapshot-of-unsound-state", !execution.is_sound())
+        && !guard!("snapshot-of-unsound-state", !execution.is_healthy())
         && !guard!("snapshot-of-unverified-replay", !execution.is_verified())
         && !guard!("snapshot-before-skip-decision", !knows_skips)
         && !guard!(
@@ -899,10 +922,16 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
 }
 
 /// Builds the metadata for a snapshot at `index`.
-fn meta_at(now: Instant, index: LogIndex, term: Term, raft: &Consensus, bodies: &Bodies) -> Meta {
+fn build_meta(
+    now: Instant,
+    index: LogIndex,
+    term: Term,
+    raft: &Consensus,
+    bodies: &Bodies,
+) -> Meta {
     let log = raft.log();
     assert!(
-        index <= raft.applicable(),
+        index <= raft.applicable_index(),
         "a snapshot has only committed and persisted entries"
     );
     verify!(

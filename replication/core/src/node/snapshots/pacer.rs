@@ -8,12 +8,12 @@ use r2p2::Instant;
 use crate::id::LogIndex;
 
 /// Limit on unsaved changes, as a multiple of the checkpoint threshold.
-const UNSAVED_MAX: u64 = 4;
+const UNSAVED_LIMIT_FACTOR: u64 = 4;
 /// Checkpoint at least this often, because deleted rows occupy disk space until then.
-const UNSAVED_FOR_MAX: Duration = Duration::from_secs(60);
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The window while nothing is known about the changes per entry.
-const WINDOW_AT_START: u64 = 32;
+const INITIAL_WINDOW: u64 = 32;
 /// Window bounds for a service with tables. The upper one keeps workers and prefetching busy.
 const WINDOW_MIN: u64 = 4;
 const WINDOW_MAX: u64 = 256;
@@ -37,7 +37,7 @@ pub(super) struct Pacer {
     /// The applier's latest [`table_growth`](crate::applier::ApplyReport::table_growth).
     growth: u64,
     saved_growth: u64,
-    started: Instant,
+    save_started_at: Instant,
     unsaved_at_start: u64,
     last_duration: Duration,
     /// Bytes of unsaved changes at which execution pauses.
@@ -54,11 +54,11 @@ impl Pacer {
             threshold,
             growth: 0,
             saved_growth: 0,
-            started: now,
+            save_started_at: now,
             unsaved_at_start: 0,
             last_duration: Duration::ZERO,
             limit: u64::MAX,
-            window: WINDOW_AT_START,
+            window: INITIAL_WINDOW,
             measured_index: 0,
             measured_growth: 0,
         }
@@ -70,15 +70,16 @@ impl Pacer {
     }
 
     pub(super) fn has_changes(&self) -> bool {
-        self.unsaved() > 0
+        self.unsaved_bytes() > 0
     }
 
     pub(super) fn is_checkpoint_due(&self, now: Instant) -> bool {
-        self.unsaved() >= self.threshold || now >= self.started + UNSAVED_FOR_MAX
+        self.unsaved_bytes() >= self.threshold
+            || now >= self.save_started_at + CHECKPOINT_INTERVAL_MAX
     }
 
     pub(super) fn is_at_limit(&self) -> bool {
-        self.unsaved() >= self.limit
+        self.unsaved_bytes() >= self.limit
     }
 
     /// Adapts the window to the entries applied since the last call, and returns it.
@@ -109,18 +110,18 @@ impl Pacer {
     }
 
     pub(super) fn start(&mut self, now: Instant) {
-        self.started = now;
-        self.unsaved_at_start = self.unsaved();
+        self.save_started_at = now;
+        self.unsaved_at_start = self.unsaved_bytes();
         self.tick(now);
     }
 
     /// Raises the limit on unsaved changes, ever more slowly as the checkpoint takes longer.
     pub(super) fn tick(&mut self, now: Instant) {
-        let unsaved_max = self.threshold.saturating_mul(UNSAVED_MAX);
+        let unsaved_max = self.threshold.saturating_mul(UNSAVED_LIMIT_FACTOR);
         let allowance = unsaved_max.saturating_sub(self.unsaved_at_start) as f64;
 
         let expected_s = self.last_duration.as_secs_f64() + DURATION_MARGIN_S;
-        let elapsed_s = now.since(self.started).as_secs_f64();
+        let elapsed_s = now.since(self.save_started_at).as_secs_f64();
         let withheld = allowance * WITHHELD_SHARE * expected_s / (expected_s + elapsed_s);
         self.limit = unsaved_max - withheld as u64;
     }
@@ -129,10 +130,10 @@ impl Pacer {
     pub(super) fn finish(&mut self, now: Instant, growth: u64) {
         self.set_growth(growth);
         self.saved_growth = growth;
-        self.last_duration = now.since(self.started);
+        self.last_duration = now.since(self.save_started_at);
     }
 
-    fn unsaved(&self) -> u64 {
+    fn unsaved_bytes(&self) -> u64 {
         self.growth - self.saved_growth
     }
 }
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_shrinks_at_once_and_reopens_gradually() {
+    fn the_window_shrinks_immediately_and_reopens_gradually() {
         let mut pacer = Pacer::new(at(0), 10_000);
         assert_eq!(
             [0, 1_000_000].map(|applied| pacer.adapt_window(applied)),

@@ -58,7 +58,7 @@ fn a_state_that_cannot_be_written_does_not_stop_the_node() {
         }
     }
 
-    let wanted = SnapshotWanted {
+    let wanted = SnapshotRequest {
         index: 3,
         term: 1,
         meta: Bytes::new(),
@@ -80,14 +80,17 @@ fn a_state_that_cannot_be_written_does_not_stop_the_node() {
 #[test]
 fn high_wanted_indexes_do_not_hide_a_low_one() {
     let mut parts = executed(2);
-    parts.snapshots.want(100);
+    parts.snapshots.request_snapshot(100);
     assert!(!saves(&mut parts, START));
 
     for index in 2..50 {
-        parts.snapshots.want(index);
+        parts.snapshots.request_snapshot(index);
     }
-    assert_eq!(parts.snapshots.wanted.len(), WANTED_MAX);
-    assert_eq!(parts.snapshots.wanted.last(), Some(&100));
+    assert_eq!(
+        parts.snapshots.requested_indexes.len(),
+        REQUESTED_INDEXES_MAX
+    );
+    assert_eq!(parts.snapshots.requested_indexes.last(), Some(&100));
     assert!(saves(&mut parts, START));
 }
 
@@ -106,8 +109,8 @@ fn the_wal_is_compacted_once_and_only_after_the_store_has_the_snapshot() {
 #[test]
 fn the_wal_is_not_compacted_up_to_a_damaged_snapshot() {
     let mut parts = executed(3);
-    parts.snapshots.keep(START, INFO);
-    parts.snapshots.replace(INFO, &mut parts.out);
+    parts.snapshots.register(START, INFO);
+    parts.snapshots.replace_damaged(INFO, &mut parts.out);
     assert_eq!(compaction(&mut parts, 3), None);
 }
 
@@ -142,8 +145,8 @@ fn a_start_from_a_checkpoint_removes_the_snapshot_of_the_same_index() {
     );
 
     // At the end of a repair, a peer may be fetching a view of the checkpoint.
-    parts.snapshots.keep(START, INFO);
-    parts.snapshots.pin(START, INFO.id, Pin::Peer, 1);
+    parts.snapshots.register(START, INFO);
+    parts.snapshots.pin(START, INFO.id, PinOwner::Peer, 1);
     parts.snapshots.remove_leftovers(CHECKPOINT, &mut parts.out);
     assert_eq!(
         store_work(&mut parts, START),
@@ -203,14 +206,14 @@ fn an_export_that_is_cancelled_below_the_reserve_does_not_restart_by_itself() {
 fn a_snapshot_file_starts_only_if_it_fits_above_the_floor() {
     let mut parts = executed(4);
     parts.snapshots.resume(WalTracker::default());
-    parts.snapshots.keep(START, INFO);
-    parts.snapshots.want(4);
+    parts.snapshots.register(START, INFO);
+    parts.snapshots.request_snapshot(4);
     for missing in [1, 0] {
         measure(
             &mut parts,
-            DISK.floor() + transfer::space_for(INFO) - missing,
+            DISK.floor() + transfer::estimated_disk_usage(INFO) - missing,
         );
-        assert_eq!(parts.snapshots.missing_for_file(), missing);
+        assert_eq!(parts.snapshots.shortfall_for_file(), missing);
         assert_eq!(saves(&mut parts, START), missing == 0);
     }
 }
@@ -218,7 +221,7 @@ fn a_snapshot_file_starts_only_if_it_fits_above_the_floor() {
 #[test]
 fn the_size_of_an_old_snapshot_never_keeps_the_wal_from_being_freed() {
     let mut parts = executed(4);
-    parts.snapshots.keep(START, INFO);
+    parts.snapshots.register(START, INFO);
     measure(&mut parts, DISK.floor() + INFO.len / 2);
     assert!(saves(&mut parts, START));
 }
@@ -262,7 +265,7 @@ fn execution_waits_for_a_running_save_at_the_limit_of_the_wal() {
 fn chunks_that_are_read_at_the_limit_and_one_past_it() {
     for (count, refused) in [(2, 0), (3, 1)] {
         let mut parts = executed(3);
-        parts.snapshots.keep(START, INFO);
+        parts.snapshots.register(START, INFO);
         fetch(&mut parts, 3, count);
         assert!(matches!(
             parts.outputs()[..],
@@ -299,7 +302,7 @@ fn executed(entries: usize) -> Parts {
 /// A node that has started to export its checkpoint of entry 3.
 fn exporting() -> Parts {
     let mut parts = executed(3);
-    parts.snapshots.keep(START, CHECKPOINT);
+    parts.snapshots.register(START, CHECKPOINT);
     assert!(promises(&mut parts, 3));
     assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::Export]);
     parts
@@ -343,7 +346,15 @@ fn fetch(parts: &mut Parts, min: LogIndex, count: u32) {
 fn promises(parts: &mut Parts, min: LogIndex) -> bool {
     fetch(parts, min, 1);
     match parts.sent()[..] {
-        [(To::Member(3), Message::SnapshotMissing(SnapshotMissing { soon, .. }))] => soon,
+        [
+            (
+                To::Member(3),
+                Message::SnapshotMissing(SnapshotMissing {
+                    is_in_progress: soon,
+                    ..
+                }),
+            ),
+        ] => soon,
         ref other => panic!("{other:?}"),
     }
 }
@@ -357,5 +368,5 @@ fn measure(parts: &mut Parts, available: u64) {
 fn compaction(parts: &mut Parts, limit: LogIndex) -> Option<(LogIndex, Term)> {
     parts
         .snapshots
-        .compaction(limit, parts.replica.raft().log())
+        .advance_compaction(limit, parts.replica.raft().log())
 }

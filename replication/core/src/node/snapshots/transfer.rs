@@ -31,20 +31,20 @@ use crate::snapshot::{
 use crate::table::EARLY_CHUNKS_MAX;
 
 /// Limit on chunks in flight from a source that has just timed out.
-const PROBE: usize = 2;
+const PROBE_CHUNKS_MAX: usize = 2;
 
-const ATTEMPTS_MAX: u32 = 4;
+const CONSECUTIVE_TIMEOUTS_MAX: u32 = 4;
 
 /// Polls of a source that's still taking its snapshot (about 7 s in total) before we assume that
 /// its disk is stuck and try another. Progress reports lower the count.
-const POLLS_MAX: u32 = 32;
+const INITIAL_POLL_LIMIT: u32 = 32;
 
 /// Cap on the poll limit (about a minute). The limit doubles whenever all sources were too slow.
 /// Otherwise each source's snapshot would be stale by the time we came back to it.
-const POLLS_CEILING: u32 = 8 * POLLS_MAX;
+const POLL_LIMIT_MAX: u32 = 8 * INITIAL_POLL_LIMIT;
 
-const WAIT_MIN: Duration = Duration::from_millis(4);
-const WAIT_MAX: Duration = Duration::from_secs(2);
+const CHUNK_TIMEOUT_MIN: Duration = Duration::from_millis(4);
+const CHUNK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
@@ -53,23 +53,23 @@ const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
 /// Minimum wait for a silent source whose snapshot nobody else has. We wait as long as the transfer
 /// has run so far, since starting over would cost as much, but at most `keep_after_use`.
-const SILENCE_MIN: Duration = Duration::from_secs(2);
+const SILENCE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-const HOLD_EVERY: Duration = Duration::from_millis(100);
+const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Minimum lifetime of a [`Hold`], so that it survives a few lost repetitions.
 pub(super) const HOLD_LIFETIME_MIN: Duration = Duration::from_secs(1);
 
 /// Pause, as a multiple of `retry_after`, before checking whether a snapshot that didn't fit has
 /// shrunk. That's expensive, because the source must read its whole state.
-const SIZE_RECHECK_AFTER: u32 = 6;
+const SIZE_RECHECK_PERIODS: u32 = 6;
 
 #[derive(Debug)]
 pub(crate) struct Transfer {
     config: Arc<NodeConfig>,
     receiver: Option<Receiver>,
     catching_up: Option<CatchUp>,
-    progress_at: Instant,
+    last_progress_at: Instant,
     /// When to repeat our hold, if we have one.
     repeat_hold_at: Option<Instant>,
 }
@@ -87,21 +87,21 @@ impl Transfer {
             config: Arc::clone(config),
             receiver: None,
             catching_up: None,
-            progress_at: Instant::ZERO,
+            last_progress_at: Instant::ZERO,
             repeat_hold_at: None,
         }
     }
 
     /// Starts or continues fetching a snapshot that covers `min`, because the leader has compacted
     /// entries that we need.
-    pub(crate) fn catch_up(
+    pub(crate) fn fetch_for_catch_up(
         &mut self,
         min: LogIndex,
         members: &[MemberId],
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
-        if execution.keeps_state() {
+        if execution.must_keep_state() {
             guard!("transfer-over-kept-state");
             return;
         }
@@ -114,29 +114,29 @@ impl Transfer {
             return;
         };
 
-        let is_too_old = |chunks: &Chunks| chunks.info.index < min;
+        let is_too_old = |chunks: &Download| chunks.info.index < min;
         if self.chunks().is_some_and(is_too_old) {
             cx.counters().snapshot_transfers_abandoned += 1;
             self.abandon(cx.out);
         }
 
-        let sources = self.sources(leader, members, cx.raft);
+        let sources = self.order_sources(leader, members, cx.raft);
         match &mut self.receiver {
             Some(receiver) => {
                 // If the snapshot that the source is taking is now too old, count that as progress
                 // to keep our hold alive. Otherwise the hold would lapse, and every later snapshot
                 // would also be too old by the time it's ready.
-                if min > receiver.min && receiver.polls > 0 {
-                    self.progress_at = cx.now;
+                if min > receiver.min_index && receiver.polls > 0 {
+                    self.last_progress_at = cx.now;
                 }
                 // The minimum may decrease after a leader change. We must accept that, because the
                 // new leader may be unable to take a newer snapshot until we help it commit.
-                receiver.min = min;
+                receiver.min_index = min;
                 receiver.set_sources(sources);
             }
             None => {
                 self.receiver = Some(Receiver::new(cx.now, min, sources));
-                self.progress_at = cx.now;
+                self.last_progress_at = cx.now;
             }
         }
 
@@ -145,7 +145,7 @@ impl Transfer {
 
     /// Starts fetching a snapshot that covers `min`, to replace a diverged state. A no-op unless
     /// another node is known to lead.
-    pub(crate) fn fetch(
+    pub(crate) fn fetch_for_divergence(
         &mut self,
         now: Instant,
         min: LogIndex,
@@ -156,7 +156,7 @@ impl Transfer {
             return;
         };
 
-        let sources = self.sources(leader, members, raft);
+        let sources = self.order_sources(leader, members, raft);
         match &mut self.receiver {
             Some(receiver) => receiver.set_sources(sources),
             None => self.receiver = Some(Receiver::new(now, min, sources)),
@@ -165,7 +165,7 @@ impl Transfer {
 
     /// Starts fetching a snapshot that covers `min`, to replace a lost part of the log. Needs no
     /// leader.
-    pub(crate) fn repair(&mut self, now: Instant, min: LogIndex, members: &[MemberId]) {
+    pub(crate) fn fetch_for_repair(&mut self, now: Instant, min: LogIndex, members: &[MemberId]) {
         if members.is_empty() {
             return;
         }
@@ -173,7 +173,7 @@ impl Transfer {
         let receiver = self
             .receiver
             .get_or_insert_with(|| Receiver::new(now, min, Vec::new()));
-        receiver.min = min;
+        receiver.min_index = min;
         receiver.set_sources(members.to_vec());
     }
 
@@ -193,7 +193,7 @@ impl Transfer {
             return;
         };
         if receiver.next_due().is_some_and(|at| now >= at) {
-            self.attempt(now, raft.term(), cx.out);
+            self.start_next_attempt(now, raft.term(), cx.out);
         }
         self.fill_window(now, raft.term(), cx.out);
     }
@@ -210,7 +210,7 @@ impl Transfer {
     ) {
         let now = cx.now;
         let SnapshotChunk { info, chunk } = message;
-        let useful_from = useful_from(cx.raft, execution);
+        let useful_from = min_useful_index(cx.raft, execution);
         let chunks_max = self.config.limits.snapshots.chunks_in_flight_max;
         let number = chunk.number;
         let me = self.config.me;
@@ -221,7 +221,11 @@ impl Transfer {
 
         // Check the metadata version in the first chunk, rather than after the whole transfer. The
         // metadata follows its 4-byte length.
-        let is_readable = number != 0 || chunk.bytes.get(4..).is_some_and(super::meta::is_readable);
+        let is_readable = number != 0
+            || chunk
+                .bytes
+                .get(4..)
+                .is_some_and(super::meta::has_supported_version);
         let is_damaged = chunk_checksum(number, &chunk.bytes) != chunk.checksum;
         if is_damaged || chunk.bytes.len() != info.chunk_len(number) || number >= info.chunks() {
             cx.counters().snapshot_chunks_ignored_damaged += 1;
@@ -234,23 +238,26 @@ impl Transfer {
                 || !is_readable
                 || guard!(
                     "offered-snapshot-too-old",
-                    info.index < receiver.min.max(useful_from)
+                    info.index < receiver.min_index.max(useful_from)
                 )
             {
                 cx.counters().snapshot_chunks_ignored_unexpected += 1;
                 return;
             }
-            if receiver.needed_space.is_some() && now < receiver.ask_at && receiver.is_paused {
+            if receiver.needed_space.is_some()
+                && now < receiver.next_attempt_at
+                && receiver.is_paused
+            {
                 return;
             }
-            if disk.missing_above_floor(space_for(info)) > 0 {
+            if disk.shortfall_above_floor(estimated_disk_usage(info)) > 0 {
                 self.wait_for_space(now, info, disk, cx.out);
                 return;
             }
 
             receiver.needed_space = None;
-            receiver.chunks = Some(Chunks::new(
-                receiver.asked_at,
+            receiver.chunks = Some(Download::new(
+                receiver.initial_request_at,
                 receiver.has_retransmitted,
                 info,
                 chunks_max,
@@ -279,7 +286,8 @@ impl Transfer {
         }
 
         // A chunk that is queued for a retry has merely arrived late.
-        let was_requested = chunks.window.awaits(number) || chunks.again.remove(&number);
+        let was_requested =
+            chunks.window.is_in_flight(number) || chunks.retry_queue.remove(&number);
         if !was_requested {
             cx.counters().snapshot_chunks_ignored_unexpected += 1;
             return;
@@ -292,13 +300,13 @@ impl Transfer {
             chunks.window.forget(number);
         }
 
-        let round_trip = chunks.window.arrived(now, number);
+        let round_trip = chunks.window.on_received(now, number);
         let overtaken = chunks.window.take_overtaken(now);
-        cx.counters().snapshot_chunks_timed_out += chunks.ask_again(overtaken);
-        receiver.answered(now, round_trip);
+        cx.counters().snapshot_chunks_timed_out += chunks.queue_retries(overtaken);
+        receiver.record_chunk_received(now, round_trip);
 
         cx.out.snapshot_store(SnapshotStoreWork::Receive(chunk));
-        self.progress_at = now;
+        self.last_progress_at = now;
         self.advance(execution, cx);
     }
 
@@ -320,12 +328,13 @@ impl Transfer {
             return;
         }
 
-        if missing.soon && missing.written > receiver.written {
-            self.progress_at = cx.now;
+        if missing.is_in_progress && missing.written > receiver.source_bytes_written {
+            self.last_progress_at = cx.now;
         }
-        let should_wait = missing.soon && receiver.waits_for_source(cx.now, missing.written);
+        let should_wait =
+            missing.is_in_progress && receiver.try_schedule_poll(cx.now, missing.written);
         if !should_wait {
-            let is_missing = !missing.soon;
+            let is_missing = !missing.is_in_progress;
             self.change_source(cx.now, is_missing, cx.out);
         }
         self.advance(execution, cx);
@@ -346,7 +355,7 @@ impl Transfer {
         let was_writing = chunks.writing.remove(&number);
         if was_writing && matches!(received, Received::Refused(_)) {
             cx.counters().snapshot_chunks_ignored_damaged += 1;
-            chunks.again.insert(number);
+            chunks.retry_queue.insert(number);
         }
         self.advance(execution, cx);
     }
@@ -379,7 +388,7 @@ impl Transfer {
             return;
         };
         let SnapshotInfo { index, len, .. } = info;
-        let missing_bytes = disk.missing_above_floor(space_for(info));
+        let missing_bytes = disk.shortfall_above_floor(estimated_disk_usage(info));
 
         tracing::warn!(
             node = %self.config.me.node(), index, len, missing_bytes,
@@ -389,16 +398,16 @@ impl Transfer {
         );
 
         out.counters_mut().snapshots_out_of_space += 1;
-        receiver.needed_space = Some(space_for(info));
+        receiver.needed_space = Some(estimated_disk_usage(info));
         receiver.check_space_at = now;
-        receiver.pause_until(now + self.config.limits.snapshots.retry_after * SIZE_RECHECK_AFTER);
+        receiver.pause_until(now + self.config.limits.snapshots.retry_after * SIZE_RECHECK_PERIODS);
     }
 
-    pub(crate) fn missing_space(&self, disk: &Disk) -> u64 {
+    pub(crate) fn space_shortfall(&self, disk: &Disk) -> u64 {
         self.receiver
             .as_ref()
             .and_then(|receiver| receiver.needed_space)
-            .map_or(0, |bytes| disk.missing_above_floor(bytes))
+            .map_or(0, |bytes| disk.shortfall_above_floor(bytes))
     }
 
     /// Resumes a transfer that was waiting for disk space. Returns a hold to broadcast, if one is
@@ -411,7 +420,7 @@ impl Transfer {
     ) -> Option<Hold> {
         let now = cx.now;
         let commit = cx.raft.commit();
-        let missing_bytes = self.missing_space(disk);
+        let missing_bytes = self.space_shortfall(disk);
 
         self.catching_up
             .take_if(|catch_up| execution.up_to_date_at() >= Some(catch_up.since));
@@ -419,14 +428,14 @@ impl Transfer {
             && commit > catch_up.commit
         {
             catch_up.commit = commit;
-            self.progress_at = now;
+            self.last_progress_at = now;
         }
 
         let hold_after = match &mut self.receiver {
             Some(receiver) if receiver.needed_space.is_some() => {
                 if missing_bytes == 0 && now >= receiver.check_space_at {
                     receiver.needed_space = None;
-                    self.progress_at = now;
+                    self.last_progress_at = now;
                     receiver.pause_until(now);
                 }
                 None
@@ -439,7 +448,7 @@ impl Transfer {
         };
 
         let has_progress =
-            now.since(self.progress_at) < self.config.limits.snapshots.keep_after_use;
+            now.since(self.last_progress_at) < self.config.limits.snapshots.keep_after_use;
         if hold_after.is_none() || !has_progress {
             // Release our hold, if we have one.
             return self.repeat_hold_at.take().map(|_| Hold { after: None });
@@ -448,7 +457,7 @@ impl Transfer {
         if self.repeat_hold_at.is_some_and(|at| now < at) {
             return None;
         }
-        self.repeat_hold_at = Some(now + HOLD_EVERY);
+        self.repeat_hold_at = Some(now + HOLD_RENEWAL_INTERVAL);
         Some(Hold { after: hold_after })
     }
 
@@ -467,7 +476,7 @@ impl Transfer {
         match (sealed, &mut receiver.chunks) {
             (Sealed::Missing(first), Some(chunks)) => {
                 chunks.is_sealing = false;
-                chunks.next = chunks.next.min(first);
+                chunks.next_unrequested = chunks.next_unrequested.min(first);
             }
             _ => {
                 cx.counters().snapshot_transfers_abandoned += 1;
@@ -492,7 +501,7 @@ impl Transfer {
     pub(crate) fn queue(&self) -> Queue {
         Queue::new(
             "snapshot chunks in flight to this node",
-            self.chunks().map_or(0, Chunks::in_flight),
+            self.chunks().map_or(0, Download::in_flight),
             self.config.limits.snapshots.chunks_in_flight_max,
         )
     }
@@ -509,7 +518,7 @@ impl Transfer {
             return Ok(());
         };
 
-        let pending = chunks.again.iter().chain(&chunks.writing).copied();
+        let pending = chunks.retry_queue.iter().chain(&chunks.writing).copied();
         let last = pending.chain(chunks.window.highest()).max();
         invariant!(
             last.is_none_or(|last| last < chunks.info.chunks()),
@@ -518,17 +527,22 @@ impl Transfer {
         Ok(())
     }
 
-    fn chunks(&self) -> Option<&Chunks> {
+    fn chunks(&self) -> Option<&Download> {
         self.receiver.as_ref()?.chunks.as_ref()
     }
 
-    fn chunks_mut(&mut self) -> Option<&mut Chunks> {
+    fn chunks_mut(&mut self) -> Option<&mut Download> {
         self.receiver.as_mut()?.chunks.as_mut()
     }
 
     /// Lists the members to download from. The leader comes last because it is busy, and the others
     /// are rotated by our seed to spread the load.
-    fn sources(&self, leader: MemberId, members: &[MemberId], raft: &Consensus) -> Vec<MemberId> {
+    fn order_sources(
+        &self,
+        leader: MemberId,
+        members: &[MemberId],
+        raft: &Consensus,
+    ) -> Vec<MemberId> {
         let mut sources: Vec<MemberId> = members
             .iter()
             .copied()
@@ -559,25 +573,25 @@ impl Transfer {
         let is_sealing = self.chunks().is_some_and(|chunks| chunks.is_sealing);
         let is_held = execution.divergence().is_repair_held();
         let is_obsolete =
-            raft.is_leader() || receiver.index() < useful_from(raft, execution) || is_held;
+            raft.is_leader() || receiver.index() < min_useful_index(raft, execution) || is_held;
         is_obsolete && !is_sealing
     }
 
     /// Handles an expired timeout or pause. If no download has started yet, asks the current source
     /// for any snapshot that is new enough.
-    fn attempt(&mut self, now: Instant, term: Term, out: &mut Outbox) {
+    fn start_next_attempt(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else {
             return;
         };
 
         let was_paused = std::mem::take(&mut receiver.is_paused);
         if !was_paused {
-            receiver.failed();
+            receiver.record_timeout();
             if let Some(chunks) = &mut receiver.chunks {
                 let lost = chunks.window.take_all(now);
-                out.counters_mut().snapshot_chunks_timed_out += chunks.ask_again(lost);
+                out.counters_mut().snapshot_chunks_timed_out += chunks.queue_retries(lost);
             }
-            if receiver.attempts > ATTEMPTS_MAX {
+            if receiver.consecutive_timeouts > CONSECUTIVE_TIMEOUTS_MAX {
                 let is_missing = false;
                 self.change_source(now, is_missing, out);
             }
@@ -588,19 +602,19 @@ impl Transfer {
         let Some(receiver) = &mut self.receiver else {
             return;
         };
-        if (receiver.is_paused && now < receiver.ask_at) || receiver.chunks.is_some() {
+        if (receiver.is_paused && now < receiver.next_attempt_at) || receiver.chunks.is_some() {
             return;
         }
 
         receiver.is_paused = false;
-        receiver.asked(now);
-        receiver.asked_at = now;
+        receiver.start_timeout(now);
+        receiver.initial_request_at = now;
         let Some(source) = receiver.source() else {
             return;
         };
         let fetch = SnapshotFetch {
             id: 0,
-            min: receiver.min,
+            min: receiver.min_index,
             first: 0,
             count,
         };
@@ -612,7 +626,7 @@ impl Transfer {
         let Some(receiver) = &mut self.receiver else {
             return;
         };
-        if receiver.is_paused && now < receiver.ask_at {
+        if receiver.is_paused && now < receiver.next_attempt_at {
             return;
         }
         receiver.is_paused = false;
@@ -629,28 +643,28 @@ impl Transfer {
             return;
         }
 
-        let chunks_max = if receiver.attempts > 0 {
-            chunks.max.min(PROBE)
+        let chunks_max = if receiver.consecutive_timeouts > 0 {
+            chunks.in_flight_max.min(PROBE_CHUNKS_MAX)
         } else {
-            chunks.max
+            chunks.in_flight_max
         };
         let free_slots = chunks_max.saturating_sub(chunks.in_flight());
-        let numbers = chunks.take(chunks.window.available().min(free_slots));
+        let numbers = chunks.take_next_requests(chunks.window.available().min(free_slots));
         if numbers.is_empty() {
             return;
         }
 
         let was_idle = chunks.window.in_flight() == 0;
         for number in &numbers {
-            chunks.window.ask(now, *number);
+            chunks.window.on_requested(now, *number);
         }
         let id = chunks.info.id;
-        let min = receiver.min;
+        let min = receiver.min_index;
         if was_idle {
-            receiver.asked(now);
+            receiver.start_timeout(now);
         }
 
-        for (first, count) in ranges(&numbers) {
+        for (first, count) in group_into_ranges(&numbers) {
             out.counters_mut().snapshot_chunks_requested += u64::from(count);
             let fetch = SnapshotFetch {
                 id,
@@ -679,7 +693,7 @@ impl Transfer {
 
         let is_missing_everywhere = receiver.next_source(now, is_missing);
         let silence_max = self.config.limits.snapshots.keep_after_use;
-        if !is_missing_everywhere || receiver.waits_for_silent_source(now, silence_max) {
+        if !is_missing_everywhere || receiver.should_await_silent_source(now, silence_max) {
             return;
         }
 
@@ -687,7 +701,7 @@ impl Transfer {
         if discarded.is_some() {
             // Rotate the first source, since one may keep offering a damaged snapshot.
             receiver.restarts += 1;
-            receiver.at = receiver.restarts % receiver.sources.len().max(1);
+            receiver.source_index = receiver.restarts % receiver.sources.len().max(1);
             out.counters_mut().snapshot_transfers_abandoned += 1;
             out.snapshot_store(SnapshotStoreWork::Abandon);
         }
@@ -695,11 +709,11 @@ impl Transfer {
 }
 
 /// The extra eighth covers the snapshot's index and checksums.
-pub(super) fn space_for(info: SnapshotInfo) -> u64 {
+pub(super) fn estimated_disk_usage(info: SnapshotInfo) -> u64 {
     info.len.saturating_add(info.len / 8)
 }
 
-fn useful_from(raft: &Consensus, execution: &Execution) -> LogIndex {
+fn min_useful_index(raft: &Consensus, execution: &Execution) -> LogIndex {
     let divergence = execution.divergence();
     if divergence.diverged_at().is_some() {
         divergence.trusted_from()
@@ -711,26 +725,26 @@ fn useful_from(raft: &Consensus, execution: &Execution) -> LogIndex {
 /// Decides which source to ask for which chunks, and when.
 #[derive(Debug)]
 struct Receiver {
-    min: LogIndex,
+    min_index: LogIndex,
     sources: Vec<MemberId>,
-    at: usize,
+    source_index: usize,
     restarts: usize,
     /// Consecutive sources tried without success.
     failed_sources: usize,
     /// Whether any source in this round reported the snapshot missing.
-    is_missing: bool,
-    attempts: u32,
+    was_reported_missing: bool,
+    consecutive_timeouts: u32,
     /// How often the current source has replied that it's still taking its snapshot.
     polls: u32,
-    written: u64,
-    polls_max: u32,
+    source_bytes_written: u64,
+    poll_limit: u32,
     /// Sources that reached the poll limit in this round.
-    slow: usize,
+    slow_sources: usize,
     rtt: RoundTrip,
-    wait: Duration,
-    ask_at: Instant,
+    timeout: Duration,
+    next_attempt_at: Instant,
     /// When we last asked for any sufficiently new snapshot, rather than a specific one.
-    asked_at: Instant,
+    initial_request_at: Instant,
     /// Whether a request to the current source has timed out, which makes replies ambiguous.
     has_retransmitted: bool,
     /// Whether requests are paused until the next attempt.
@@ -740,28 +754,28 @@ struct Receiver {
     /// Earliest time to resume once `needed_space` is free.
     check_space_at: Instant,
     /// `None` until a source has offered a snapshot.
-    chunks: Option<Chunks>,
+    chunks: Option<Download>,
 }
 
 impl Receiver {
     fn new(now: Instant, min: LogIndex, sources: Vec<MemberId>) -> Self {
         let rtt = initial_rtt();
         Self {
-            min,
+            min_index: min,
             sources,
-            at: 0,
+            source_index: 0,
             restarts: 0,
             failed_sources: 0,
-            is_missing: false,
-            attempts: 0,
+            was_reported_missing: false,
+            consecutive_timeouts: 0,
             polls: 0,
-            written: 0,
-            polls_max: POLLS_MAX,
-            slow: 0,
-            wait: rtt.timeout(),
+            source_bytes_written: 0,
+            poll_limit: INITIAL_POLL_LIMIT,
+            slow_sources: 0,
+            timeout: rtt.timeout(),
             rtt,
-            ask_at: now,
-            asked_at: now,
+            next_attempt_at: now,
+            initial_request_at: now,
             has_retransmitted: false,
             is_paused: true,
             needed_space: None,
@@ -774,14 +788,14 @@ impl Receiver {
     fn index(&self) -> LogIndex {
         self.chunks
             .as_ref()
-            .map_or(self.min, |chunks| chunks.info.index)
+            .map_or(self.min_index, |chunks| chunks.info.index)
     }
 
     fn next_due(&self) -> Option<Instant> {
         // The store always answers, so chunks that are being written need no timeout.
         match &self.chunks {
             Some(chunks) if !self.is_paused && chunks.window.in_flight() == 0 => None,
-            _ => Some(self.ask_at),
+            _ => Some(self.next_attempt_at),
         }
     }
 
@@ -789,7 +803,7 @@ impl Receiver {
     /// listed.
     fn set_sources(&mut self, sources: Vec<MemberId>) {
         let source = self.source();
-        self.at = sources
+        self.source_index = sources
             .iter()
             .position(|other| Some(*other) == source)
             .unwrap_or(0);
@@ -797,54 +811,54 @@ impl Receiver {
     }
 
     fn source(&self) -> Option<MemberId> {
-        self.sources.get(self.at).copied()
+        self.sources.get(self.source_index).copied()
     }
 
-    fn asked(&mut self, now: Instant) {
-        self.ask_at = now + self.wait;
+    fn start_timeout(&mut self, now: Instant) {
+        self.next_attempt_at = now + self.timeout;
     }
 
-    fn answered(&mut self, now: Instant, round_trip: Option<Duration>) {
+    fn record_chunk_received(&mut self, now: Instant, round_trip: Option<Duration>) {
         if let Some(round_trip) = round_trip {
-            self.rtt.answered(round_trip, false);
+            self.rtt.on_reply(round_trip, false);
         }
 
         self.failed_sources = 0;
-        self.is_missing = false;
-        self.attempts = 0;
+        self.was_reported_missing = false;
+        self.consecutive_timeouts = 0;
         self.polls = 0;
-        self.polls_max = POLLS_MAX;
-        self.slow = 0;
-        self.wait = self.rtt.timeout();
-        self.asked(now);
+        self.poll_limit = INITIAL_POLL_LIMIT;
+        self.slow_sources = 0;
+        self.timeout = self.rtt.timeout();
+        self.start_timeout(now);
     }
 
     /// Handles a source that's still taking its snapshot, and returns whether to keep waiting for
     /// it.
-    fn waits_for_source(&mut self, now: Instant, written: u64) -> bool {
-        if written > self.written {
+    fn try_schedule_poll(&mut self, now: Instant, written: u64) -> bool {
+        if written > self.source_bytes_written {
             // The source is making progress, so give it more time. Resetting the count to zero
             // would make the polls frequent again.
-            self.polls = self.polls.min(POLLS_MAX / 4);
-            self.written = written;
+            self.polls = self.polls.min(INITIAL_POLL_LIMIT / 4);
+            self.source_bytes_written = written;
         }
 
-        if self.polls >= self.polls_max {
-            self.slow += 1;
+        if self.polls >= self.poll_limit {
+            self.slow_sources += 1;
             return false;
         }
 
         self.polls += 1;
-        self.attempts = 0;
+        self.consecutive_timeouts = 0;
         // Start with short waits. A small snapshot is ready immediately, and becomes useless once
         // the leader drops the entries after it.
-        let pause = WAIT_MIN * 2u32.saturating_pow(self.polls);
+        let pause = CHUNK_TIMEOUT_MIN * 2u32.saturating_pow(self.polls);
         self.pause_until(now + pause.min(POLL_INTERVAL_MAX));
         true
     }
 
-    /// Whether to keep waiting for the sender of the last chunk; see [`SILENCE_MIN`].
-    fn waits_for_silent_source(&self, now: Instant, silence_max: Duration) -> bool {
+    /// Whether to keep waiting for the sender of the last chunk; see [`SILENCE_TIMEOUT_MIN`].
+    fn should_await_silent_source(&self, now: Instant, silence_max: Duration) -> bool {
         let Some(chunks) = &self.chunks else {
             return false;
         };
@@ -852,42 +866,42 @@ impl Receiver {
             return false;
         };
 
-        let download_time = last.at.since(chunks.began);
-        let timeout = download_time.max(SILENCE_MIN).min(silence_max);
+        let download_time = last.at.since(chunks.started_at);
+        let timeout = download_time.max(SILENCE_TIMEOUT_MIN).min(silence_max);
         self.sources.contains(&last.from) && now.since(last.at) < timeout
     }
 
     fn pause_until(&mut self, until: Instant) {
         self.is_paused = true;
-        self.ask_at = until;
+        self.next_attempt_at = until;
     }
 
-    fn failed(&mut self) {
-        self.attempts += 1;
+    fn record_timeout(&mut self) {
+        self.consecutive_timeouts += 1;
         self.has_retransmitted = true;
-        let doubled = self.rtt.timed_out(self.wait);
-        if self.attempts > 1 {
-            self.wait = doubled;
+        let doubled = self.rtt.on_timeout(self.timeout);
+        if self.consecutive_timeouts > 1 {
+            self.timeout = doubled;
         }
     }
 
     /// Moves to the next source. Returns `true` if that ends a failed round in which some source
     /// reported the snapshot missing.
     fn next_source(&mut self, now: Instant, is_missing: bool) -> bool {
-        self.at = (self.at + 1) % self.sources.len().max(1);
+        self.source_index = (self.source_index + 1) % self.sources.len().max(1);
         self.failed_sources += 1;
-        self.attempts = 0;
+        self.consecutive_timeouts = 0;
         self.polls = 0;
-        self.written = 0;
-        self.is_missing |= is_missing;
+        self.source_bytes_written = 0;
+        self.was_reported_missing |= is_missing;
 
         if let Some(chunks) = &mut self.chunks {
-            let in_flight = chunks.window.change_source(chunks.max);
-            chunks.ask_again(in_flight);
+            let in_flight = chunks.window.change_source(chunks.in_flight_max);
+            chunks.queue_retries(in_flight);
         }
         self.rtt = initial_rtt();
         self.has_retransmitted = false;
-        self.wait = self.rtt.timeout();
+        self.timeout = self.rtt.timeout();
 
         if self.failed_sources < self.sources.len() {
             self.pause_until(now);
@@ -895,31 +909,31 @@ impl Receiver {
         }
 
         self.failed_sources = 0;
-        let slow_sources = std::mem::take(&mut self.slow);
+        let slow_sources = std::mem::take(&mut self.slow_sources);
         if slow_sources >= self.sources.len() {
-            self.polls_max = (self.polls_max * 2).min(POLLS_CEILING);
+            self.poll_limit = (self.poll_limit * 2).min(POLL_LIMIT_MAX);
         }
         self.pause_until(now + ROUND_PAUSE);
-        std::mem::take(&mut self.is_missing)
+        std::mem::take(&mut self.was_reported_missing)
     }
 }
 
 fn initial_rtt() -> RoundTrip {
-    RoundTrip::new(WAIT_MIN * 8, WAIT_MIN, WAIT_MAX)
+    RoundTrip::new(CHUNK_TIMEOUT_MIN * 8, CHUNK_TIMEOUT_MIN, CHUNK_TIMEOUT_MAX)
 }
 
 #[derive(Debug)]
-struct Chunks {
+struct Download {
     info: SnapshotInfo,
     /// The first chunk that hasn't been requested yet.
-    next: u64,
+    next_unrequested: u64,
     /// Includes the chunks that are being written.
-    max: usize,
+    in_flight_max: usize,
     window: ChunkWindow,
-    again: BTreeSet<u64>,
+    retry_queue: BTreeSet<u64>,
     writing: BTreeSet<u64>,
     is_sealing: bool,
-    began: Instant,
+    started_at: Instant,
     /// Cleared when its sender reports the snapshot missing.
     last_received: Option<LastChunk>,
 }
@@ -930,7 +944,7 @@ struct LastChunk {
     at: Instant,
 }
 
-impl Chunks {
+impl Download {
     /// Starts a download. The initial request at `asked_at` already covered the first window, so
     /// those chunks count as in flight. They yield no round-trip sample if that request was
     /// retransmitted.
@@ -941,18 +955,18 @@ impl Chunks {
             window.mark_requested_below(next);
         }
         for number in 0..next {
-            window.ask(asked_at, number);
+            window.on_requested(asked_at, number);
         }
 
         Self {
             info,
-            next,
-            max,
+            next_unrequested: next,
+            in_flight_max: max,
             window,
-            again: BTreeSet::new(),
+            retry_queue: BTreeSet::new(),
             writing: BTreeSet::new(),
             is_sealing: false,
-            began: asked_at,
+            started_at: asked_at,
             last_received: None,
         }
     }
@@ -961,42 +975,47 @@ impl Chunks {
         self.window.in_flight() + self.writing.len()
     }
 
-    fn ask_again(&mut self, numbers: Vec<u64>) -> u64 {
-        self.again.extend(&numbers);
+    fn queue_retries(&mut self, numbers: Vec<u64>) -> u64 {
+        self.retry_queue.extend(&numbers);
         numbers.len() as u64
     }
 
     /// Takes up to `count` chunk numbers to request next, starting with the retries.
-    fn take(&mut self, count: usize) -> Vec<u64> {
-        let mut numbers: Vec<u64> = self.again.iter().copied().take(count).collect();
+    fn take_next_requests(&mut self, count: usize) -> Vec<u64> {
+        let mut numbers: Vec<u64> = self.retry_queue.iter().copied().take(count).collect();
 
         // Tables are written in order, so chunks after a missing one wait in memory. Limit how far
         // ahead we get.
         let outstanding = [
-            self.again.first().copied(),
+            self.retry_queue.first().copied(),
             self.window.lowest(),
             self.writing.first().copied(),
         ];
-        let first_missing = outstanding.into_iter().flatten().fold(self.next, u64::min);
+        let first_missing = outstanding
+            .into_iter()
+            .flatten()
+            .fold(self.next_unrequested, u64::min);
         let end = self.info.chunks().min(first_missing + EARLY_CHUNKS_MAX);
 
         for number in &numbers {
-            self.again.remove(number);
+            self.retry_queue.remove(number);
         }
-        while numbers.len() < count && self.next < end {
-            numbers.push(self.next);
-            self.next += 1;
+        while numbers.len() < count && self.next_unrequested < end {
+            numbers.push(self.next_unrequested);
+            self.next_unrequested += 1;
         }
         numbers
     }
 
     fn is_complete(&self) -> bool {
-        self.next >= self.info.chunks() && self.in_flight() == 0 && self.again.is_empty()
+        self.next_unrequested >= self.info.chunks()
+            && self.in_flight() == 0
+            && self.retry_queue.is_empty()
     }
 }
 
 /// Groups ascending numbers into `(first, count)` ranges of at most [`CHUNKS_MAX`].
-fn ranges(numbers: &[u64]) -> Vec<(u64, u32)> {
+fn group_into_ranges(numbers: &[u64]) -> Vec<(u64, u32)> {
     let mut ranges: Vec<(u64, u32)> = Vec::new();
     for number in numbers {
         match ranges.last_mut() {
@@ -1023,18 +1042,27 @@ mod tests {
 
     #[test]
     fn consecutive_chunks_are_asked_for_together() {
-        assert_eq!(ranges(&[]), []);
-        assert_eq!(ranges(&[3, 4, 5, 9, 11, 12]), [(3, 3), (9, 1), (11, 2)]);
+        assert_eq!(group_into_ranges(&[]), []);
+        assert_eq!(
+            group_into_ranges(&[3, 4, 5, 9, 11, 12]),
+            [(3, 3), (9, 1), (11, 2)]
+        );
         let many: Vec<u64> = (0..=u64::from(CHUNKS_MAX)).collect();
-        assert_eq!(ranges(&many), [(0, CHUNKS_MAX), (u64::from(CHUNKS_MAX), 1)]);
+        assert_eq!(
+            group_into_ranges(&many),
+            [(0, CHUNKS_MAX), (u64::from(CHUNKS_MAX), 1)]
+        );
     }
 
     #[test]
     fn a_source_keeps_its_turn_for_as_long_as_its_snapshot_grows() {
         let mut receiver = Receiver::new(Instant::ZERO, 1, [2, 3].map(member).to_vec());
         let left_at =
-            (0..).find(|poll| !receiver.waits_for_source(Instant::ZERO, (poll / 10).min(100)));
-        assert_eq!(left_at, Some(1000 + u64::from(POLLS_MAX - POLLS_MAX / 4)));
+            (0..).find(|poll| !receiver.try_schedule_poll(Instant::ZERO, (poll / 10).min(100)));
+        assert_eq!(
+            left_at,
+            Some(1000 + u64::from(INITIAL_POLL_LIMIT - INITIAL_POLL_LIMIT / 4))
+        );
     }
 
     #[test]
@@ -1042,24 +1070,24 @@ mod tests {
         let sources = [2, 3].map(member);
         let mut receiver = Receiver::new(Instant::ZERO, 1, sources.to_vec());
         let polls =
-            |receiver: &mut Receiver| (0..).find(|_| !receiver.waits_for_source(Instant::ZERO, 0));
-        assert_eq!(polls(&mut receiver), Some(POLLS_MAX));
+            |receiver: &mut Receiver| (0..).find(|_| !receiver.try_schedule_poll(Instant::ZERO, 0));
+        assert_eq!(polls(&mut receiver), Some(INITIAL_POLL_LIMIT));
         assert!(!receiver.next_source(Instant::ZERO, false));
         assert_eq!(receiver.source(), Some(sources[1]));
-        assert_eq!(polls(&mut receiver), Some(POLLS_MAX));
+        assert_eq!(polls(&mut receiver), Some(INITIAL_POLL_LIMIT));
         assert!(
             !receiver.next_source(Instant::ZERO, false),
             "no source has said that the snapshot is missing"
         );
         assert_eq!(
             polls(&mut receiver),
-            Some(2 * POLLS_MAX),
+            Some(2 * INITIAL_POLL_LIMIT),
             "all sources were slow, so each gets more time"
         );
     }
 
     #[test]
-    fn the_transfer_begins_anew_when_all_sources_failed_and_one_has_no_such_snapshot() {
+    fn the_transfer_restarts_when_all_sources_failed_and_one_has_no_such_snapshot() {
         let sources = [2, 3].map(member);
         let mut receiver = Receiver::new(Instant::ZERO, 1, sources.to_vec());
         assert!(!receiver.next_source(Instant::ZERO, true));
@@ -1074,7 +1102,7 @@ mod tests {
     fn asking() -> (Parts, Transfer) {
         let mut parts = Parts::following(|_| {});
         let mut transfer = Transfer::new(&parts.config);
-        transfer.catch_up(
+        transfer.fetch_for_catch_up(
             3,
             parts.peers.sources(),
             &parts.execution,
@@ -1153,11 +1181,11 @@ mod tests {
             parts.extend(blanks(2));
             let program = BuildInfo {
                 build,
-                ..parts.config.program()
+                ..parts.config.build_info()
             };
             let stored = StateHash {
                 index: 2,
-                program,
+                build_info: program,
                 ..StateHash::default()
             };
             parts.execution.expect_hashes(
@@ -1167,7 +1195,7 @@ mod tests {
             );
 
             let mut transfer = Transfer::new(&parts.config);
-            transfer.catch_up(
+            transfer.fetch_for_catch_up(
                 3,
                 parts.peers.sources(),
                 &parts.execution,
@@ -1189,8 +1217,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_asked_again_to_keep_their_logs_if_the_log_outruns_a_source_that_takes_a_snapshot()
-     {
+    fn members_are_asked_again_to_keep_their_logs_if_the_log_outruns_a_snapshotting_source() {
         for (is_taking, min, needs_after) in [(true, 5, Some(5)), (true, 3, None), (false, 5, None)]
         {
             let (mut parts, mut transfer) = asking();
@@ -1198,7 +1225,7 @@ mod tests {
             if is_taking {
                 let missing = SnapshotMissing {
                     id: 0,
-                    soon: true,
+                    is_in_progress: true,
                     written: 0,
                 };
                 transfer.handle_missing(
@@ -1209,7 +1236,7 @@ mod tests {
                 );
             }
 
-            transfer.catch_up(
+            transfer.fetch_for_catch_up(
                 min,
                 parts.peers.sources(),
                 &parts.execution,
@@ -1245,8 +1272,8 @@ mod tests {
     #[test]
     fn a_transfer_outlasts_a_short_silence_of_the_only_source_that_has_its_snapshot() {
         for (silence, is_missing, abandoned) in [
-            (SILENCE_MIN / 2, false, 0),
-            (SILENCE_MIN, false, 1),
+            (SILENCE_TIMEOUT_MIN / 2, false, 0),
+            (SILENCE_TIMEOUT_MIN, false, 1),
             (Duration::ZERO, true, 1),
         ] {
             let (mut parts, mut transfer) = asking();
@@ -1267,7 +1294,7 @@ mod tests {
         receive(&mut parts, &mut transfer, 3, 3);
         assert_eq!(transfer.check(), Ok(()));
 
-        transfer.chunks_mut().unwrap().again.insert(4);
+        transfer.chunks_mut().unwrap().retry_queue.insert(4);
         assert_broken(transfer.check(), "beyond the snapshot");
     }
 }

@@ -10,7 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::Instant;
 
-use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
+use super::{
+    Layer, Needs, Parallel, Partitions, Parts, check_partition_count, panic_unimplemented,
+    restore_timer,
+};
 use crate::service::{
     BoxError, Bytewise, Class, ClientId, Context, Descriptor, Metrics, QueryContext, Reply,
     SessionEnd, SnapshotView, StateMachine, Timers, Versions,
@@ -55,7 +58,7 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         reply: &mut Reply,
     ) {
         let _ = (parts, context, request, reply);
-        missing("apply_across")
+        panic_unimplemented("apply_across")
     }
 
     /// Executes a read that accesses several partitions. The default implementation panics.
@@ -66,13 +69,13 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         reply: &mut Reply,
     ) {
         let _ = (parts, context, request, reply);
-        missing("query_across")
+        panic_unimplemented("query_across")
     }
 
     /// Called when a timer set with [`Parts::set_timer`] fires. The default implementation panics.
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {
         let _ = (parts, id, context);
-        missing("timer_across")
+        panic_unimplemented("timer_across")
     }
 }
 
@@ -88,7 +91,7 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        self.write(
+        self.execute_write(
             M::needs(request),
             reply,
             context,
@@ -98,7 +101,7 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        self.read(
+        self.execute_read(
             M::needs(request),
             reply,
             |state, reply| state.query(request, context, reply),
@@ -111,23 +114,23 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn timer(&mut self, partition: u64, context: &mut Context<'_>) {
-        self.fire(partition, context, M::timer, M::timer_across);
+        self.fire_next_timer(partition, context, M::timer, M::timer_across);
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.notify(client, None, context, |state, context| {
+        self.run_session_callback(client, None, context, |state, context| {
             state.session_opened(client, context)
         });
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.notify(client, Some(reason), context, |state, context| {
+        self.run_session_callback(client, Some(reason), context, |state, context| {
             state.session_closed(client, reason, context)
         });
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.hash(M::state_hash)
+        self.combined_hash(M::state_hash)
     }
 
     fn metrics(&self, metrics: &mut Metrics) {
@@ -147,51 +150,51 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        let views = self.parts.present().map(|partition| PartitionView {
+        let views = self.parts.all_partitions().map(|partition| PartitionView {
             timers: partition.timers.clone(),
             state: partition.state.view(),
         });
-        Box::new(Views(views.collect()))
+        Box::new(PartitionViews(views.collect()))
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
-        check_count(read_number(from)? as usize, M::PARTITIONS)?;
+        check_partition_count(read_u64(from)? as usize, M::PARTITIONS)?;
 
         for number in 0..M::PARTITIONS as u64 {
-            let (state, timers) = self.parts.partition_mut(number).exclusive();
+            let (state, timers) = self.parts.partition_mut(number).split_mut();
             *timers = read_timers(from, number, M::PARTITIONS)?;
 
             let mut blocks = BlockReader::new(from);
             state.restore_from(&mut blocks)?;
-            read_end(&mut blocks)?;
+            expect_end(&mut blocks)?;
 
-            self.update_across(number);
+            self.refresh_multi_partition_timer(number);
         }
-        Ok(read_end(from)?)
+        Ok(expect_end(from)?)
     }
 
     fn engine(&self) -> String {
         (0..M::PARTITIONS as u64)
-            .find_map(|number| self.parts.state(number))
+            .find_map(|number| self.parts.state_if_available(number))
             .map(M::engine)
             .unwrap_or_default()
     }
 
     fn versions(name: &str) -> Result<Versions, String> {
         let descriptor = Descriptor::bytewise(name, M::VERSION).with_partitions(M::PARTITIONS);
-        Ok(Versions::only(descriptor))
+        Ok(Versions::single(descriptor))
     }
 
-    fn follow(&mut self, active: &Descriptor) {
+    fn set_active_version(&mut self, active: &Descriptor) {
         for number in 0..M::PARTITIONS as u64 {
-            let (state, _) = self.parts.partition_mut(number).exclusive();
-            state.follow(active);
+            let (state, _) = self.parts.partition_mut(number).split_mut();
+            state.set_active_version(active);
         }
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
         for number in 0..M::PARTITIONS as u64 {
-            let (state, _) = self.parts.partition_mut(number).exclusive();
+            let (state, _) = self.parts.partition_mut(number).split_mut();
             state.upgrade(to, &context.for_upgrade_of(number))?;
         }
         Ok(())
@@ -235,20 +238,20 @@ impl<M: ParallelMachine> Layer<M> for Bytewise {
     }
 }
 
-struct Views(Vec<PartitionView>);
+struct PartitionViews(Vec<PartitionView>);
 
 struct PartitionView {
     timers: Timers,
     state: Box<dyn SnapshotView>,
 }
 
-impl SnapshotView for Views {
+impl SnapshotView for PartitionViews {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&(self.0.len() as u64).to_be_bytes())?;
 
         for PartitionView { timers, state } in self.0 {
             to.write_all(&(timers.len() as u64).to_be_bytes())?;
-            for (at, id, partitions) in timers.with_partitions() {
+            for (at, id, partitions) in timers.iter_with_partitions() {
                 let fields = [at.as_nanos(), id, partitions].map(u64::to_be_bytes);
                 to.write_all(fields.as_flattened())?;
             }
@@ -262,24 +265,24 @@ impl SnapshotView for Views {
 }
 
 fn read_timers(from: &mut dyn Read, number: u64, count: usize) -> Result<Timers, String> {
-    let mut timers = Timers::share(count);
-    for _ in 0..read_number(from)? {
-        let at = Instant::from_nanos(read_number(from)?);
-        let id = read_number(from)?;
-        let partitions = read_number(from)?;
+    let mut timers = Timers::per_partition(count);
+    for _ in 0..read_u64(from)? {
+        let at = Instant::from_nanos(read_u64(from)?);
+        let id = read_u64(from)?;
+        let partitions = read_u64(from)?;
         restore_timer(&mut timers, number, count, (at, id, partitions))?;
     }
     Ok(timers)
 }
 
-fn read_number(from: &mut dyn Read) -> Result<u64, String> {
+fn read_u64(from: &mut dyn Read) -> Result<u64, String> {
     let mut bytes = [0; 8];
     from.read_exact(&mut bytes)
         .map_err(|error| format!("the snapshot is truncated: {error}"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 
-fn read_end(from: &mut dyn Read) -> Result<(), String> {
+fn expect_end(from: &mut dyn Read) -> Result<(), String> {
     match from.read(&mut [0]) {
         Ok(0) => Ok(()),
         Ok(_) => Err("more bytes follow the end of a partition".to_owned()),

@@ -23,14 +23,14 @@ pub trait Partitions {
     /// Returns the partitions that a request needs, or `None` if it can't run on a worker because
     /// it has an idempotency key or is unknown to the active version.
     #[doc(hidden)]
-    fn of_request(&self, request: &[u8]) -> Option<PartitionSet>;
+    fn needed_by_request(&self, request: &[u8]) -> Option<PartitionSet>;
 
     #[doc(hidden)]
     fn restrict(&mut self, filter: Option<Filter>);
 
     /// Returns the partitions to notify when a session opens (`end` is `None`) or ends.
     #[doc(hidden)]
-    fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
+    fn needed_by_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
 
     /// Lends `set` to a worker. Returns `None` if `access` is `View` and the service has no read
     /// views.
@@ -61,17 +61,20 @@ pub trait Partitions {
 /// Limits workers to the requests and row layouts of an older active version.
 #[derive(Clone)]
 pub struct Filter {
-    accepts: Arc<Accepts>,
-    tables: Arc<ActiveLayouts>,
+    accepts: Arc<RequestPredicate>,
+    layouts: Arc<ActiveLayouts>,
 }
 
-type Accepts = dyn Fn(&[u8]) -> bool + Send + Sync;
+type RequestPredicate = dyn Fn(&[u8]) -> bool + Send + Sync;
 
 impl Filter {
-    pub(in crate::service) fn new(accepts: Arc<Accepts>, tables: &Arc<ActiveLayouts>) -> Self {
+    pub(in crate::service) fn new(
+        accepts: Arc<RequestPredicate>,
+        tables: &Arc<ActiveLayouts>,
+    ) -> Self {
         Self {
             accepts,
-            tables: Arc::clone(tables),
+            layouts: Arc::clone(tables),
         }
     }
 }
@@ -140,21 +143,21 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         items.all(|item| Kind::cost(&body[item.body]) < limit)
     }
 
-    fn of_request(&self, request: &[u8]) -> Option<PartitionSet> {
+    fn needed_by_request(&self, request: &[u8]) -> Option<PartitionSet> {
         let needs = Kind::needs(request)?;
         if let Some(filter) = &self.filter
             && !(filter.accepts)(request)
         {
             return None;
         }
-        Some(needs.of_request(Kind::COUNT))
+        Some(needs.for_request(Kind::COUNT))
     }
 
     fn restrict(&mut self, filter: Option<Filter>) {
         self.filter = filter;
     }
 
-    fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet {
+    fn needed_by_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet {
         Kind::session_needs(client, end).for_callback(Kind::COUNT)
     }
 
@@ -168,7 +171,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         };
         Some(Box::new(Self {
             filter: self.filter.clone(),
-            ..Self::holding(parts)
+            ..Self::from_parts(parts)
         }))
     }
 
@@ -182,7 +185,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
 
     fn update_wakeup(&mut self, partition: u64, wakeups: &mut Timers) {
         wakeups.set_wakeup(partition, self.next_timer(partition));
-        self.update_across(partition);
+        self.refresh_multi_partition_timer(partition);
     }
 
     fn next_timer(&self, partition: u64) -> Option<Instant> {
@@ -190,7 +193,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
     }
 
     fn next_timer_across(&self) -> Option<Instant> {
-        self.across.next()
+        self.multi_partition_timers.next()
     }
 
     fn drop_timer(&mut self, partition: u64, wakeups: &mut Timers) {
@@ -206,7 +209,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Loan for Parallel<S, Kind> {
         request: &Bytes,
         reply: &mut Reply,
     ) {
-        let _layouts = self.filter.as_ref().map(|filter| filter.tables.enter());
+        let _layouts = self.filter.as_ref().map(|filter| filter.layouts.enter());
         Kind::execute(self, class, context, request, reply);
     }
 }

@@ -48,7 +48,7 @@ pub struct Parallel<S, Kind = Valuewise> {
     parts: Parts<S>,
     /// Each partition's next multi-partition timer. The scheduler needs this even while the
     /// partition and its timers are lent to a write.
-    across: Timers,
+    multi_partition_timers: Timers,
     filter: Option<Filter>,
     kind: PhantomData<fn(Kind)>,
 }
@@ -57,7 +57,7 @@ impl<S: fmt::Debug, Kind> fmt::Debug for Parallel<S, Kind> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Parallel")
             .field("parts", &self.parts)
-            .field("across", &self.across)
+            .field("across", &self.multi_partition_timers)
             .finish_non_exhaustive()
     }
 }
@@ -72,12 +72,16 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     /// Creates the service, calling `partition` with each partition's number for its initial state.
     pub fn new(mut partition: impl FnMut(u64) -> S) -> Self {
         let numbers = 0..Kind::COUNT as u64;
-        Self::whole(numbers.map(|number| (partition(number), Timers::share(Kind::COUNT))))
+        Self::from_partitions(
+            numbers.map(|number| (partition(number), Timers::per_partition(Kind::COUNT))),
+        )
     }
 
     /// Iterates over all partitions, for tests and invariants.
     pub fn iter(&self) -> impl Iterator<Item = &S> {
-        self.parts.present().map(|partition| &*partition.state)
+        self.parts
+            .all_partitions()
+            .map(|partition| &*partition.state)
     }
 
     pub(super) fn map<T>(self, convert: impl Fn(S, u64) -> T) -> Parallel<T, Kind>
@@ -85,11 +89,13 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         Kind: Layer<T>,
     {
         let states = self.parts.into_states().zip(0..);
-        Parallel::whole(states.map(|((state, timers), number)| (convert(state, number), timers)))
+        Parallel::from_partitions(
+            states.map(|((state, timers), number)| (convert(state, number), timers)),
+        )
     }
 
     /// Assembles a service from the state and timers of all its partitions, in order.
-    fn whole(partitions: impl Iterator<Item = (S, Timers)>) -> Self {
+    fn from_partitions(partitions: impl Iterator<Item = (S, Timers)>) -> Self {
         const {
             let is_valid = Kind::COUNT.is_power_of_two() && Kind::COUNT <= PARTITIONS_MAX;
             assert!(is_valid, "PARTITIONS must be 1, 2, 4, 8, 16, 32 or 64");
@@ -102,17 +108,17 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
             })
         });
         let all = Needs::ALL.for_callback(Kind::COUNT);
-        let mut service = Self::holding(Parts::new(Kind::COUNT, all, partitions.collect()));
+        let mut service = Self::from_parts(Parts::new(Kind::COUNT, all, partitions.collect()));
         for number in all.iter() {
-            service.update_across(number);
+            service.refresh_multi_partition_timer(number);
         }
         service
     }
 
-    fn holding(parts: Parts<S>) -> Self {
+    fn from_parts(parts: Parts<S>) -> Self {
         Self {
             parts,
-            across: Timers::default(),
+            multi_partition_timers: Timers::default(),
             filter: None,
             kind: PhantomData,
         }
@@ -121,7 +127,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     /// Executes a write with its partitions' token and seed. Calls `in_one` for a `Needs::one`, and
     /// `across` otherwise.
     #[inline]
-    fn write<Input, E, R>(
+    fn execute_write<Input, E, R>(
         &mut self,
         needs: Needs,
         input: Input,
@@ -129,16 +135,16 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         in_one: impl FnOnce(&mut S, Input, &mut Context<'_, E>) -> R,
         across: impl FnOnce(&mut Parts<S>, Input, &mut Context<'_, E>) -> R,
     ) -> R {
-        let set = needs.of_request(Kind::COUNT);
-        let scope = PartitionScope::new(set, context.tokens_mut().for_write(set));
+        let set = needs.for_request(Kind::COUNT);
+        let scope = PartitionScope::new(set, context.tokens_mut().offset_for_write(set));
         let outer_scope = context.replace_scope(scope);
 
-        let result = if needs.is_one {
-            self.change_one(set.first(), context, |state, context| {
+        let result = if needs.is_single {
+            self.with_partition_mut(set.first(), context, |state, context| {
                 in_one(state, input, context)
             })
         } else {
-            self.change_several(set, context, |parts, context| across(parts, input, context))
+            self.with_partitions_mut(set, context, |parts, context| across(parts, input, context))
         };
 
         context.replace_scope(outer_scope);
@@ -146,15 +152,15 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     }
 
     #[inline]
-    fn read<Input, R>(
+    fn execute_read<Input, R>(
         &self,
         needs: Needs,
         input: Input,
         in_one: impl FnOnce(&S, Input) -> R,
         across: impl FnOnce(&Parts<S>, Input) -> R,
     ) -> R {
-        let set = needs.of_request(Kind::COUNT);
-        if needs.is_one {
+        let set = needs.for_request(Kind::COUNT);
+        if needs.is_single {
             in_one(&self.parts.partition(set.first()).state, input)
         } else {
             across(&self.parts.share(set), input)
@@ -163,15 +169,15 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
 
     /// Calls `visit` on the partitions in `needs`, skipping those lent to a write.
     fn for_each_available(&self, needs: Needs, visit: impl Fn(&S)) {
-        for number in needs.of_request(Kind::COUNT).iter() {
-            if let Some(state) = self.parts.state(number) {
+        for number in needs.for_request(Kind::COUNT).iter() {
+            if let Some(state) = self.parts.state_if_available(number) {
                 visit(state);
             }
         }
     }
 
     /// Runs a session callback on each interested partition. `end` is `None` for a new session.
-    fn notify<E>(
+    fn run_session_callback<E>(
         &mut self,
         client: ClientId,
         end: Option<SessionEnd>,
@@ -180,33 +186,33 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     ) {
         let set = Kind::session_needs(client, end).for_callback(Kind::COUNT);
         for number in set.iter() {
-            as_callback(PartitionSet::single(number), context, |context| {
-                self.change_one(number, context, &callback)
+            run_as_callback(PartitionSet::single(number), context, |context| {
+                self.with_partition_mut(number, context, &callback)
             });
         }
     }
 
     /// Runs `call` with mutable access to one partition and its timers.
     #[inline]
-    fn change_one<E, R>(
+    fn with_partition_mut<E, R>(
         &mut self,
         number: u64,
         context: &mut Context<'_, E>,
         call: impl FnOnce(&mut S, &mut Context<'_, E>) -> R,
     ) -> R {
-        let (state, timers) = self.parts.partition_mut(number).exclusive();
+        let (state, timers) = self.parts.partition_mut(number).split_mut();
         let result = with_timers(number, timers, context, |context| call(state, context));
 
         // The call cannot set a timer for several partitions, but it may have cancelled one.
-        if !self.across.is_empty() {
-            self.update_across(number);
+        if !self.multi_partition_timers.is_empty() {
+            self.refresh_multi_partition_timer(number);
         }
         result
     }
 
     /// Runs `call` with mutable access to the partitions in `set`, and to the timers of the first
     /// one.
-    fn change_several<E, R>(
+    fn with_partitions_mut<E, R>(
         &mut self,
         set: PartitionSet,
         context: &mut Context<'_, E>,
@@ -219,13 +225,13 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         });
 
         self.parts.partition_mut(first).timers = timers;
-        self.update_across(first);
+        self.refresh_multi_partition_timer(first);
         result
     }
 
     /// Fires the partition's next timer. Calls `across` if it was set with `Parts::set_timer`, and
     /// `in_one` otherwise.
-    fn fire<E>(
+    fn fire_next_timer<E>(
         &mut self,
         number: u64,
         context: &mut Context<'_, E>,
@@ -237,12 +243,14 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         };
 
         if set == PartitionSet::EMPTY {
-            as_callback(PartitionSet::single(number), context, |context| {
-                self.change_one(number, context, |state, context| in_one(state, id, context));
+            run_as_callback(PartitionSet::single(number), context, |context| {
+                self.with_partition_mut(number, context, |state, context| {
+                    in_one(state, id, context)
+                });
             });
         } else {
-            as_callback(set, context, |context| {
-                self.change_several(set, context, |parts, context| across(parts, id, context));
+            run_as_callback(set, context, |context| {
+                self.with_partitions_mut(set, context, |parts, context| across(parts, id, context));
             });
         }
     }
@@ -251,16 +259,16 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     /// declared partitions, which are empty for an ordinary timer.
     fn pop_timer(&mut self, number: u64, wakeups: &mut Timers) -> Option<(u64, PartitionSet)> {
         let timers = &mut self.parts.partition_mut(number).timers;
-        let (_, id, partitions) = timers.with_partitions().next()?;
+        let (_, id, partitions) = timers.iter_with_partitions().next()?;
         timers.cancel(id);
         wakeups.set_wakeup(number, timers.next());
-        self.update_across(number);
+        self.refresh_multi_partition_timer(number);
         Some((id, PartitionSet(partitions)))
     }
 
-    fn update_across(&mut self, number: u64) {
-        let next = self.parts.partition(number).timers.next_across();
-        self.across.set_wakeup(number, next);
+    fn refresh_multi_partition_timer(&mut self, number: u64) {
+        let next = self.parts.partition(number).timers.next_multi_partition();
+        self.multi_partition_timers.set_wakeup(number, next);
     }
 
     fn collect_metrics(&self, collect: fn(&S, &mut Metrics), metrics: &mut Metrics) {
@@ -271,23 +279,23 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
 
     /// Combines the state hashes and timers of all partitions, or returns `None` if one has no
     /// hash.
-    fn hash(&self, state_hash: fn(&S) -> Option<u64>) -> Option<u64> {
+    fn combined_hash(&self, state_hash: fn(&S) -> Option<u64>) -> Option<u64> {
         let mut hash = 0;
-        for partition in self.parts.present() {
+        for partition in self.parts.all_partitions() {
             let state = state_hash(&partition.state)?;
-            hash = mix(&[hash, state, partition.timers.hash()]);
+            hash = mix(&[hash, state, partition.timers.timer_hash()]);
         }
         Some(hash)
     }
 }
 
 /// Runs `call` as a timer or session callback on `set`, with a token and seed of its own.
-fn as_callback<E>(
+fn run_as_callback<E>(
     set: PartitionSet,
     context: &mut Context<'_, E>,
     call: impl FnOnce(&mut Context<'_, E>),
 ) {
-    let scope = PartitionScope::new(set, context.tokens_mut().for_callback(set));
+    let scope = PartitionScope::new(set, context.tokens_mut().offset_for_callback(set));
     let outer_scope = context.replace_scope(scope);
     call(context);
     context.replace_scope(outer_scope);
@@ -331,11 +339,11 @@ fn restore_timer(
             "a timer of partition {number} declares invalid partitions ({partitions:#x})"
         ));
     }
-    timers.widen(id, partitions);
+    timers.set_partitions(id, partitions);
     Ok(())
 }
 
-fn check_count(found: usize, expected: usize) -> Result<(), String> {
+fn check_partition_count(found: usize, expected: usize) -> Result<(), String> {
     if found == expected {
         return Ok(());
     }
@@ -345,6 +353,6 @@ fn check_count(found: usize, expected: usize) -> Result<(), String> {
     ))
 }
 
-fn missing(method: &str) -> ! {
+fn panic_unimplemented(method: &str) -> ! {
     panic!("the call needs several partitions, so the service must implement `{method}`")
 }

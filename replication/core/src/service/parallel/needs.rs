@@ -9,21 +9,21 @@ pub const PARTITIONS_MAX: usize = 64;
 pub struct Needs {
     bits: u64,
     /// Selects `apply` and `query` rather than `apply_across` and `query_across`.
-    pub(super) is_one: bool,
+    pub(super) is_single: bool,
 }
 
 impl Needs {
     /// All partitions.
     pub const ALL: Self = Self {
         bits: u64::MAX,
-        is_one: false,
+        is_single: false,
     };
 
     /// No partitions, for callbacks that the service ignores. A request that declares this runs in
     /// `apply_across` or `query_across` with partition 0.
     pub const NONE: Self = Self {
         bits: 0,
-        is_one: false,
+        is_single: false,
     };
 
     /// A single partition, whose `apply` or `query` executes the request.
@@ -31,7 +31,7 @@ impl Needs {
     pub const fn one(partition: u64) -> Self {
         Self {
             bits: 1 << (partition % PARTITIONS_MAX as u64),
-            is_one: true,
+            is_single: true,
         }
     }
 
@@ -42,7 +42,7 @@ impl Needs {
             bits: partitions
                 .into_iter()
                 .fold(0, |bits, partition| bits | Self::one(partition).bits),
-            is_one: false,
+            is_single: false,
         }
     }
 
@@ -62,7 +62,7 @@ impl Needs {
 
     /// Like [`Self::for_callback`], but never empty, because the request's timers need a partition.
     #[inline]
-    pub(super) fn of_request(self, count: usize) -> PartitionSet {
+    pub(super) fn for_request(self, count: usize) -> PartitionSet {
         PartitionSet(self.for_callback(count).0.max(1))
     }
 }
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn numbers_count_modulo_the_partitions() {
-        let of = |needs: Needs, count| needs.of_request(count).iter().collect::<Vec<_>>();
+        let of = |needs: Needs, count| needs.for_request(count).iter().collect::<Vec<_>>();
         assert_eq!(of(Needs::several([1, 9, 70, u64::MAX]), 8), [1, 6, 7]);
         assert_eq!(of(Needs::one(127), 64), [63]);
         assert_eq!(of(Needs::ALL, 2), [0, 1]);

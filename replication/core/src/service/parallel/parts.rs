@@ -31,7 +31,7 @@ pub(super) struct Partition<S> {
 }
 
 impl<S> Partition<S> {
-    pub(super) fn exclusive(&mut self) -> (&mut S, &mut Timers) {
+    pub(super) fn split_mut(&mut self) -> (&mut S, &mut Timers) {
         let state = Arc::get_mut(&mut self.state)
             .expect("a write waits for the reads that share its partition");
         (state, &mut self.timers)
@@ -52,13 +52,13 @@ impl<S> Parts<S> {
             .iter()
             .zip(&mut self.partitions)
             .filter(move |(number, _)| declared.contains(*number));
-        slots.map(|(_, slot)| slot.as_mut().expect(PRESENT).exclusive().0)
+        slots.map(|(_, slot)| slot.as_mut().expect(NOT_ON_LOAN).split_mut().0)
     }
 
     /// Takes the state and timers out of each partition. Panics if one is on loan.
     pub(super) fn into_states(self) -> impl Iterator<Item = (S, Timers)> {
         self.partitions.into_iter().map(|slot| {
-            let Partition { state, timers } = slot.expect(PRESENT);
+            let Partition { state, timers } = slot.expect(NOT_ON_LOAN);
             let state = Arc::into_inner(state).expect("no read shares the partition");
             (state, timers)
         })
@@ -78,7 +78,7 @@ impl<S> Parts<S> {
         at: Instant,
     ) -> Result<(), TooManyTimers> {
         context.set_timer(id, at)?;
-        context.timers_mut().widen(id, self.declared.0);
+        context.timers_mut().set_partitions(id, self.declared.0);
         Ok(())
     }
 
@@ -124,44 +124,47 @@ impl<S> Parts<S> {
     }
 
     pub(super) fn split_off(&mut self, set: PartitionSet) -> Self {
-        let slots = set.iter().map(|number| self.slot(number).take()).collect();
+        let slots = set
+            .iter()
+            .map(|number| self.slot_mut(number).take())
+            .collect();
         Self::new(self.count, set, slots)
     }
 
     pub(super) fn join(&mut self, other: Self) {
         for (number, partition) in other.held.iter().zip(other.partitions) {
-            *self.slot(number) = partition;
+            *self.slot_mut(number) = partition;
         }
     }
 
-    pub(super) fn present(&self) -> impl ExactSizeIterator<Item = &Partition<S>> {
+    pub(super) fn all_partitions(&self) -> impl ExactSizeIterator<Item = &Partition<S>> {
         self.partitions
             .iter()
-            .map(|slot| slot.as_ref().expect(PRESENT))
+            .map(|slot| slot.as_ref().expect(NOT_ON_LOAN))
     }
 
-    pub(super) fn state(&self, number: u64) -> Option<&S> {
-        self.partitions[self.position(number)]
+    pub(super) fn state_if_available(&self, number: u64) -> Option<&S> {
+        self.partitions[self.slot_index(number)]
             .as_ref()
             .map(|partition| &*partition.state)
     }
 
     pub(super) fn partition(&self, number: u64) -> &Partition<S> {
-        self.partitions[self.position(number)]
+        self.partitions[self.slot_index(number)]
             .as_ref()
-            .expect(PRESENT)
+            .expect(NOT_ON_LOAN)
     }
 
     pub(super) fn partition_mut(&mut self, number: u64) -> &mut Partition<S> {
-        self.slot(number).as_mut().expect(PRESENT)
+        self.slot_mut(number).as_mut().expect(NOT_ON_LOAN)
     }
 
-    fn slot(&mut self, number: u64) -> &mut Option<Partition<S>> {
-        let position = self.position(number);
+    fn slot_mut(&mut self, number: u64) -> &mut Option<Partition<S>> {
+        let position = self.slot_index(number);
         &mut self.partitions[position]
     }
 
-    fn position(&self, number: u64) -> usize {
+    fn slot_index(&self, number: u64) -> usize {
         let holds_all = self.partitions.len() == self.count;
         if holds_all {
             return number as usize;
@@ -173,7 +176,7 @@ impl<S> Parts<S> {
 
     /// Reduces `number` modulo the partition count, and panics unless that partition was declared.
     #[track_caller]
-    fn checked(&self, number: u64) -> u64 {
+    fn check_declared(&self, number: u64) -> u64 {
         let number = number % self.count as u64;
         assert!(
             self.declared.contains(number),
@@ -191,18 +194,20 @@ impl<S: Serialize> Serialize for Parts<S> {
     }
 }
 
-const PRESENT: &str = "a call waits for the write that borrowed its partition";
+const NOT_ON_LOAN: &str = "a call waits for the write that borrowed its partition";
 
 impl<S> Index<u64> for Parts<S> {
     type Output = S;
 
     fn index(&self, number: u64) -> &S {
-        &self.partition(self.checked(number)).state
+        &self.partition(self.check_declared(number)).state
     }
 }
 
 impl<S> IndexMut<u64> for Parts<S> {
     fn index_mut(&mut self, number: u64) -> &mut S {
-        self.partition_mut(self.checked(number)).exclusive().0
+        self.partition_mut(self.check_declared(number))
+            .split_mut()
+            .0
     }
 }

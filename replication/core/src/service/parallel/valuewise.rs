@@ -7,9 +7,12 @@ use r2p2::Instant;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
-use crate::service::adapter::{read, refuse_unknown};
-use crate::service::codec::{decode_request, encode_into};
+use super::{
+    Layer, Needs, Parallel, Partitions, Parts, check_partition_count, panic_unimplemented,
+    restore_timer,
+};
+use crate::service::adapter::{execute_read, refuse_unknown};
+use crate::service::codec::{decode_request, encode_reply};
 use crate::service::{
     Class, ClientId, Context, Metrics, Migration, QueryContext, Reply, Service, SessionEnd, Timers,
     Valuewise,
@@ -71,7 +74,7 @@ pub trait ParallelService: Service + Sync {
         context: &mut Context<'_, Self::Event>,
     ) -> Self::Reply {
         let _ = (parts, request, context);
-        missing("apply_across")
+        panic_unimplemented("apply_across")
     }
 
     /// Executes a read that needs [several](Needs::several) or all partitions.
@@ -84,7 +87,7 @@ pub trait ParallelService: Service + Sync {
         context: &QueryContext,
     ) -> Self::Reply {
         let _ = (parts, request, context);
-        missing("query_across")
+        panic_unimplemented("query_across")
     }
 
     /// Called when a timer set with [`Parts::set_timer`] fires, with the partitions it was set on.
@@ -96,7 +99,7 @@ pub trait ParallelService: Service + Sync {
     /// The default implementation panics. See [`Service::apply`] for the consequences.
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_, Self::Event>) {
         let _ = (parts, id, context);
-        missing("timer_across")
+        panic_unimplemented("timer_across")
     }
 
     /// Returns the [migration](Service::migration) from the previous version, created with
@@ -124,11 +127,11 @@ impl<S: ParallelService> Service for Parallel<S> {
 
     fn apply(&mut self, request: S::Request, context: &mut Context<'_, S::Event>) -> S::Reply {
         let needs = S::needs(&request);
-        self.write(needs, request, context, S::apply, S::apply_across)
+        self.execute_write(needs, request, context, S::apply, S::apply_across)
     }
 
     fn query(&self, request: S::Request, context: &QueryContext) -> S::Reply {
-        self.read(
+        self.execute_read(
             S::needs(&request),
             request,
             |state, request| state.query(request, context),
@@ -141,11 +144,11 @@ impl<S: ParallelService> Service for Parallel<S> {
     }
 
     fn timer(&mut self, partition: u64, context: &mut Context<'_, S::Event>) {
-        self.fire(partition, context, S::timer, S::timer_across);
+        self.fire_next_timer(partition, context, S::timer, S::timer_across);
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_, S::Event>) {
-        self.notify(client, None, context, |state, context| {
+        self.run_session_callback(client, None, context, |state, context| {
             state.session_opened(client, context)
         });
     }
@@ -156,13 +159,13 @@ impl<S: ParallelService> Service for Parallel<S> {
         reason: SessionEnd,
         context: &mut Context<'_, S::Event>,
     ) {
-        self.notify(client, Some(reason), context, |state, context| {
+        self.run_session_callback(client, Some(reason), context, |state, context| {
             state.session_closed(client, reason, context)
         });
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.hash(S::state_hash)
+        self.combined_hash(S::state_hash)
     }
 
     fn metrics(&self, metrics: &mut Metrics) {
@@ -218,16 +221,18 @@ impl<S: ParallelService> Layer<S> for Valuewise {
         };
 
         match class {
-            Class::Read => read(service, request, context, reply),
-            Class::Write => encode_into(&service.apply(request, &mut context.with_events()), reply),
+            Class::Read => execute_read(service, request, context, reply),
+            Class::Write => {
+                encode_reply(&service.apply(request, &mut context.with_events()), reply)
+            }
         }
     }
 }
 
 impl<S: ParallelService> Serialize for Parallel<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
-        serializer.collect_seq(self.parts.present().map(|partition| {
-            let timers: Vec<_> = partition.timers.with_partitions().collect();
+        serializer.collect_seq(self.parts.all_partitions().map(|partition| {
+            let timers: Vec<_> = partition.timers.iter_with_partitions().collect();
             // The state goes last, because schema tracing stops at a type that validates its input.
             (timers, &*partition.state)
         }))
@@ -237,16 +242,16 @@ impl<S: ParallelService> Serialize for Parallel<S> {
 impl<'de, S: ParallelService> Deserialize<'de> for Parallel<S> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let stored = Vec::<(Vec<(Instant, u64, u64)>, S)>::deserialize(deserializer)?;
-        check_count(stored.len(), S::PARTITIONS).map_err(Error::custom)?;
+        check_partition_count(stored.len(), S::PARTITIONS).map_err(Error::custom)?;
 
         let mut partitions = Vec::new();
         for (number, (stored_timers, state)) in (0..).zip(stored) {
-            let mut timers = Timers::share(S::PARTITIONS);
+            let mut timers = Timers::per_partition(S::PARTITIONS);
             for timer in stored_timers {
                 restore_timer(&mut timers, number, S::PARTITIONS, timer).map_err(Error::custom)?;
             }
             partitions.push((state, timers));
         }
-        Ok(Self::whole(partitions.into_iter()))
+        Ok(Self::from_partitions(partitions.into_iter()))
     }
 }

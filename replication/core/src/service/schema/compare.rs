@@ -74,10 +74,10 @@ struct Part {
 }
 
 /// The step index for types that need no conversion.
-const SAME: usize = u32::MAX as usize;
+const IDENTITY_STEP: usize = u32::MAX as usize;
 
 impl Part {
-    fn at(step: usize) -> Self {
+    fn with_step(step: usize) -> Self {
         Self {
             step: Some(step),
             ..Self::default()
@@ -135,11 +135,11 @@ impl Mapping {
         self.steps
             .get(step)
             .and_then(|step| step.parts.get(position))
-            .map_or(Some(SAME), |part| part.step)
+            .map_or(Some(IDENTITY_STEP), |part| part.step)
     }
 
     pub(super) fn set_default(&mut self, step: usize, position: usize, bytes: Vec<u8>) {
-        self.steps[step].parts[position].default = Some((bytes, SAME));
+        self.steps[step].parts[position].default = Some((bytes, IDENTITY_STEP));
     }
 
     /// Names the first new field without a recorded default, which only a binary with the new type
@@ -155,7 +155,7 @@ impl Mapping {
     ///
     /// Fields are matched by position, so they may be renamed in between. The defaults in `next`
     /// must use its new layout.
-    pub(crate) fn then(&self, next: &Self) -> Self {
+    pub(crate) fn compose(&self, next: &Self) -> Self {
         // Each composed step stands for a pair of steps, one from each mapping. Starting at the
         // roots, we compose each pair in turn, which may queue further pairs.
         let mut pairs = vec![(0, 0)];
@@ -185,13 +185,13 @@ impl Mapping {
         self.steps.get(step).map_or(&[], |step| &step.parts)
     }
 
-    pub(super) fn root(&self, new_variants: NewVariants) -> Cursor<'_> {
+    pub(super) fn root_cursor(&self, new_variants: NewVariants) -> Cursor<'_> {
         Cursor {
             steps: &self.steps,
             step: None,
             new_variants,
         }
-        .at(0)
+        .at_step(0)
     }
 }
 
@@ -206,7 +206,7 @@ fn compose_parts(
     // If the later mapping leaves this type alone, the type keeps its earlier parts.
     let unchanged = Vec::from_iter(earlier.iter().map(|part| Part {
         name: part.name.clone(),
-        ..Part::at(SAME)
+        ..Part::with_step(IDENTITY_STEP)
     }));
     let later = if later.is_empty() { &unchanged } else { later };
 
@@ -217,7 +217,7 @@ fn compose_parts(
         }
         let Some(later_step) = later_part.step else {
             // A new variant keeps the layout of the version that wrote it.
-            return Part::at(SAME);
+            return Part::with_step(IDENTITY_STEP);
         };
 
         let name = later_part.name.clone();
@@ -239,10 +239,12 @@ fn compose_parts(
                 }
             }
             earlier_part => {
-                let earlier_step = earlier_part.and_then(|part| part.step).unwrap_or(SAME);
+                let earlier_step = earlier_part
+                    .and_then(|part| part.step)
+                    .unwrap_or(IDENTITY_STEP);
                 Part {
                     name,
-                    ..Part::at(intern_pair((earlier_step, later_step)))
+                    ..Part::with_step(intern_pair((earlier_step, later_step)))
                 }
             }
         }
@@ -251,46 +253,46 @@ fn compose_parts(
 }
 
 impl<'a> Cursor<'a> {
-    fn at(self, step: usize) -> Self {
+    fn at_step(self, step: usize) -> Self {
         Self {
             step: self.steps.get(step).filter(|step| step.differs),
             ..self
         }
     }
 
-    pub(super) fn is_same(self) -> bool {
+    pub(super) fn is_identity(self) -> bool {
         self.step.is_none()
     }
 
     /// Descends into the part at `position` in the new schema, or returns `None` if it is new.
     pub(super) fn part(self, position: usize) -> Option<Self> {
         match self.parts().get(position) {
-            Some(part) => part.step.map(|step| self.at(step)),
+            Some(part) => part.step.map(|step| self.at_step(step)),
             None => Some(Self { step: None, ..self }),
         }
     }
 
     /// Like [`part`](Self::part), but a new part keeps its new layout.
-    pub(super) fn kept(self, position: usize) -> Self {
+    pub(super) fn part_or_identity(self, position: usize) -> Self {
         self.part(position).unwrap_or(Self { step: None, ..self })
     }
 
     /// Descends into variant `index`, or returns `None` if it is new and those are refused.
     pub(super) fn variant(self, index: u32) -> Option<Self> {
         match self.new_variants {
-            NewVariants::Kept => Some(self.kept(index as usize)),
+            NewVariants::Kept => Some(self.part_or_identity(index as usize)),
             NewVariants::Refused => self.part(index as usize),
         }
     }
 
-    pub(super) fn name(self, position: usize) -> Option<&'a str> {
+    pub(super) fn field_name(self, position: usize) -> Option<&'a str> {
         self.parts().get(position).map(|part| part.name.as_str())
     }
 
     /// Returns the recorded default of a new field, and the cursor to decode it with.
-    pub(super) fn default(self, position: usize) -> Option<(&'a [u8], Self)> {
+    pub(super) fn recorded_default(self, position: usize) -> Option<(&'a [u8], Self)> {
         let (bytes, step) = self.parts().get(position)?.default.as_ref()?;
-        Some((bytes, self.at(*step)))
+        Some((bytes, self.at_step(*step)))
     }
 
     /// Whether serde must supply a default that the mapping hasn't recorded.
@@ -315,7 +317,7 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
     if rules == Rules::Event && is_unit(old) != is_unit(new) {
         // One side has no events. No encoding is valid as both an event and `()`, so neither side
         // can misread the other.
-        let describe = |schema: &Schema| format!("the type `{}`", schema.text(Schema::ROOT));
+        let describe = |schema: &Schema| format!("the type `{}`", schema.format_type(Schema::ROOT));
         let mut mapping = Mapping::default();
         if is_unit(old) {
             mapping.added = Some(describe(new));
@@ -329,22 +331,22 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
         Shape::Newtype(name, _) => Some(name.as_str()),
         _ => None,
     });
-    let mut walk = Walk {
+    let mut walk = Comparison {
         old,
         new,
         rules,
-        newtypes: newtypes.collect(),
+        new_newtype_names: newtypes.collect(),
         pairs: Vec::new(),
-        known: BTreeMap::new(),
+        step_by_pair: BTreeMap::new(),
         table: None,
         mapping: Mapping::default(),
     };
-    walk.step_of(Schema::ROOT, Schema::ROOT, None);
+    walk.intern_pair(Schema::ROOT, Schema::ROOT, None);
 
     // Comparing a pair queues its nested types, so this runs until each pair has a step.
     let mut parts_seen = 0;
     while let Some(&pair) = walk.pairs.get(walk.mapping.steps.len()) {
-        let parts = walk.parts(pair)?;
+        let parts = walk.compare_pair(pair)?;
         parts_seen += parts.len();
         if parts_seen > PARTS_MAX {
             return Err("the types are too large to be compared".to_owned());
@@ -363,7 +365,7 @@ fn propagate_differences(steps: &mut [Step]) {
     let mut parents = vec![Vec::new(); steps.len()];
     for (parent, step) in steps.iter().enumerate() {
         for child in step.parts.iter().filter_map(|part| part.step) {
-            if child != SAME {
+            if child != IDENTITY_STEP {
                 parents[child].push(parent);
             }
         }
@@ -383,44 +385,44 @@ fn propagate_differences(steps: &mut [Step]) {
 }
 
 #[derive(Clone, Copy)]
-struct Pair<'a> {
+struct TypePair<'a> {
     old: ShapeId,
     new: ShapeId,
     /// The innermost enclosing type name and field or variant.
     within: Option<(&'a str, &'a Names)>,
-    table: Option<InTable>,
+    table: Option<EnclosingTable>,
 }
 
 #[derive(Clone, Copy)]
-struct InTable {
+struct EnclosingTable {
     /// The enclosing table's id in the new schema.
     id: ShapeId,
     is_key: bool,
 }
 
-struct Walk<'a> {
+struct Comparison<'a> {
     old: &'a Schema,
     new: &'a Schema,
     rules: Rules,
-    newtypes: BTreeSet<&'a str>,
+    new_newtype_names: BTreeSet<&'a str>,
     /// The pairs found so far, indexed by step. Those beyond `mapping.steps` await comparison.
-    pairs: Vec<Pair<'a>>,
-    known: BTreeMap<(ShapeId, ShapeId, bool), usize>,
-    table: Option<InTable>,
+    pairs: Vec<TypePair<'a>>,
+    step_by_pair: BTreeMap<(ShapeId, ShapeId, bool), usize>,
+    table: Option<EnclosingTable>,
     mapping: Mapping,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> Comparison<'a> {
     /// Returns the step that maps `old` to `new`, queueing the pair if it hasn't been seen.
-    fn step_of(
+    fn intern_pair(
         &mut self,
         old: ShapeId,
         new: ShapeId,
         within: Option<(&'a str, &'a Names)>,
     ) -> usize {
         let key = (old, new, self.is_in_key());
-        *self.known.entry(key).or_insert_with(|| {
-            self.pairs.push(Pair {
+        *self.step_by_pair.entry(key).or_insert_with(|| {
+            self.pairs.push(TypePair {
                 old,
                 new,
                 within,
@@ -444,7 +446,7 @@ impl<'a> Walk<'a> {
             return Ok(());
         }
 
-        let row_schema = |table| self.old.pair_of(table).map(|[_, row]| row);
+        let row_schema = |table| self.old.key_and_row_schemas(table).map(|[_, row]| row);
         let Some((first_row, second_row)) = row_schema(first_match).zip(row_schema(old)) else {
             return Ok(());
         };
@@ -454,7 +456,7 @@ impl<'a> Walk<'a> {
             return Err(format!(
                 "the tables `{}` now have the same type, but had different row types; keep a \
                  separate row type for each",
-                self.new.place_of(new).replace("` or `", "` and `")
+                self.new.describe_location(new).replace("` or `", "` and `")
             ));
         }
         Ok(())
@@ -462,22 +464,22 @@ impl<'a> Walk<'a> {
 
     /// Compares one pair of types, queues the types nested in them, and returns the parts of the
     /// pair's step.
-    fn parts(&mut self, pair: Pair<'a>) -> Result<Vec<Part>, String> {
+    fn compare_pair(&mut self, pair: TypePair<'a>) -> Result<Vec<Part>, String> {
         // A newtype may be renamed. But if its old name is still in use, it was replaced with a
         // different newtype, such as another kind of id.
         if let Shape::Newtype(old_name, _) = self.old.shape(pair.old)
             && let Shape::Newtype(new_name, _) = self.new.shape(pair.new)
             && old_name != new_name
-            && self.newtypes.contains(old_name.as_str())
+            && self.new_newtype_names.contains(old_name.as_str())
         {
             return Err(self.describe_change(pair));
         }
 
         self.table = pair.table;
-        let old_table = table_in(self.old, pair.old);
-        let new_table = table_in(self.new, pair.new);
-        let old = unwrapped(self.old, pair.old);
-        let new = unwrapped(self.new, pair.new);
+        let old_table = find_table(self.old, pair.old);
+        let new_table = find_table(self.new, pair.new);
+        let old = strip_newtypes(self.old, pair.old);
+        let new = strip_newtypes(self.new, pair.new);
         let old_shape = self.old.shape(old);
         let new_shape = self.new.shape(new);
 
@@ -490,65 +492,65 @@ impl<'a> Walk<'a> {
                 let id = new_table.unwrap_or_default();
                 self.match_tables(old_table.unwrap_or_default(), id)?;
 
-                self.table = Some(InTable { id, is_key: true });
-                let key_step = self.step_of(*old_key, *key, None);
-                self.table = Some(InTable { id, is_key: false });
-                let row_step = self.step_of(*old_row, *row, None);
-                return Ok(vec![Part::at(key_step), Part::at(row_step)]);
+                self.table = Some(EnclosingTable { id, is_key: true });
+                let key_step = self.intern_pair(*old_key, *key, None);
+                self.table = Some(EnclosingTable { id, is_key: false });
+                let row_step = self.intern_pair(*old_row, *row, None);
+                return Ok(vec![Part::with_step(key_step), Part::with_step(row_step)]);
             }
             (Shape::Struct(_, old_fields), Shape::Struct(name, new_fields)) => {
-                return self.fields(name, old_fields, new_fields);
+                return self.compare_fields(name, old_fields, new_fields);
             }
             (Shape::Primitive(Primitive::Unit), Shape::Struct(name, new_fields)) => {
-                return self.fields(name, &[], new_fields);
+                return self.compare_fields(name, &[], new_fields);
             }
             (Shape::Enum(_, old_variants), Shape::Enum(name, new_variants)) => {
-                return self.variants(name, old_variants, new_variants);
+                return self.compare_variants(name, old_variants, new_variants);
             }
             (Shape::Primitive(old), Shape::Primitive(new)) if old == new => {}
             // Tuple elements may become named fields.
             (Shape::Tuple(_) | Shape::Struct(..), Shape::Tuple(_) | Shape::Struct(..))
-                if old_shape.parts().count() == new_shape.parts().count() => {}
+                if old_shape.children().count() == new_shape.children().count() => {}
             (Shape::Option(_), Shape::Option(_)) | (Shape::Seq(_), Shape::Seq(_)) => {}
             (Shape::Map(..), Shape::Map(..)) => {}
-            _ => return Err(self.describe_change(Pair { old, new, ..pair })),
+            _ => return Err(self.describe_change(TypePair { old, new, ..pair })),
         }
 
         // The remaining shapes match their nested types by position.
-        let nested_pairs = old_shape.parts().zip(new_shape.parts());
+        let nested_pairs = old_shape.children().zip(new_shape.children());
         Ok(nested_pairs
-            .map(|(old, new)| Part::at(self.step_of(old, new, pair.within)))
+            .map(|(old, new)| Part::with_step(self.intern_pair(old, new, pair.within)))
             .collect())
     }
 
-    fn describe_change(&self, pair: Pair<'a>) -> String {
+    fn describe_change(&self, pair: TypePair<'a>) -> String {
         let mut place = String::new();
         if let Some(table) = pair.table {
             let side = if table.is_key { "keys" } else { "rows" };
             place += &format!(
                 "in the {side} of the table `{}`, ",
-                self.new.place_of(table.id)
+                self.new.describe_location(table.id)
             );
         }
         if let Some((name, part)) = pair.within {
             place += &format!("in `{name}::{part}`, ");
         }
 
-        let was = self.old.text(pair.old);
-        let is = self.new.text(pair.new);
+        let was = self.old.format_type(pair.old);
+        let is = self.new.format_type(pair.new);
         if was != is {
             return format!("{place}`{was}` has become `{is}`");
         }
         format!(
             "{place}`{was}` was {} and is now {}",
-            kind(self.old, pair.old),
-            kind(self.new, pair.new)
+            describe_contents(self.old, pair.old),
+            describe_contents(self.new, pair.new)
         )
     }
 
     /// Matches the fields of struct `name`. Every old field must remain, in the same order, but new
     /// fields may appear anywhere.
-    fn fields(
+    fn compare_fields(
         &mut self,
         name: &'a str,
         old_fields: &'a [Field],
@@ -560,7 +562,7 @@ impl<'a> Walk<'a> {
                 .iter()
                 .position(|field| field.names.overlaps(names))
             else {
-                return Err(gone("field", name, names));
+                return Err(describe_removal("field", name, names));
             };
             if new_positions.last().is_some_and(|last| *last >= position) {
                 return Err(format!(
@@ -576,7 +578,7 @@ impl<'a> Walk<'a> {
         for (position, field) in new_fields.iter().enumerate() {
             let step = match retained.next_if(|(_, new_position)| *new_position == position) {
                 Some((old, _)) => {
-                    Some(self.step_of(old.shape, field.shape, Some((name, &field.names))))
+                    Some(self.intern_pair(old.shape, field.shape, Some((name, &field.names))))
                 }
                 None => {
                     self.add_field(name, field)?;
@@ -595,11 +597,11 @@ impl<'a> Walk<'a> {
     /// Records a new field of the struct `name`, if the rules allow one here.
     fn add_field(&mut self, name: &str, field: &Field) -> Result<(), String> {
         let names = &field.names;
-        if let Some(InTable { id, is_key: true }) = self.table {
+        if let Some(EnclosingTable { id, is_key: true }) = self.table {
             return Err(format!(
                 "the field `{name}::{names}` is new, and the keys of the table `{}` cannot get \
                          new fields; move the rows to a new table",
-                self.new.place_of(id)
+                self.new.describe_location(id)
             ));
         }
         if self.rules != Rules::State {
@@ -610,7 +612,7 @@ impl<'a> Walk<'a> {
         }
         if field.has_default == Some(false) {
             let table = match self.table {
-                Some(table) => format!(" in the table `{}`", self.new.place_of(table.id)),
+                Some(table) => format!(" in the table `{}`", self.new.describe_location(table.id)),
                 None => String::new(),
             };
             return Err(format!(
@@ -633,7 +635,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Matches the variants of enum `name` by position, and records any that only one side has.
-    fn variants(
+    fn compare_variants(
         &mut self,
         name: &'a str,
         old_variants: &'a [Variant],
@@ -647,7 +649,7 @@ impl<'a> Walk<'a> {
                     .iter()
                     .position(|variant| variant.names.overlaps(names));
                 return Err(match moved_to {
-                    None => gone("variant", name, names),
+                    None => describe_removal("variant", name, names),
                     Some(now) => format!(
                         "`{name}::{names}` was variant {at} and is now variant {now}; append new \
                                          variants at the end"
@@ -655,12 +657,12 @@ impl<'a> Walk<'a> {
                 });
             }
 
-            let step = self.step_of(
+            let step = self.intern_pair(
                 old.shape.unwrap_or(UNIT),
                 new.shape.unwrap_or(UNIT),
                 Some((name, &new.names)),
             );
-            parts.push(Part::at(step));
+            parts.push(Part::with_step(step));
         }
 
         let describe = |variant: &Variant| format!("the variant `{name}::{}`", variant.names);
@@ -675,7 +677,7 @@ impl<'a> Walk<'a> {
     }
 }
 
-fn kind(schema: &Schema, id: ShapeId) -> String {
+fn describe_contents(schema: &Schema, id: ShapeId) -> String {
     match schema.shape(id) {
         Shape::Enum(..) => "an enum".to_owned(),
         Shape::Struct(_, fields) => {
@@ -685,12 +687,12 @@ fn kind(schema: &Schema, id: ShapeId) -> String {
                 Vec::from_iter(names).join(", ")
             )
         }
-        Shape::Newtype(_, inner) => format!("a name for `{}`", schema.text(*inner)),
-        other => format!("a type with {} parts", other.parts().count()),
+        Shape::Newtype(_, inner) => format!("a name for `{}`", schema.format_type(*inner)),
+        other => format!("a type with {} parts", other.children().count()),
     }
 }
 
-fn gone(kind: &str, name: &str, names: &Names) -> String {
+fn describe_removal(kind: &str, name: &str, names: &Names) -> String {
     format!(
         "the {kind} `{name}::{names}` is gone; keep it, or if it only has another name, add \
          `#[serde(alias = \"{}\")]`",
@@ -698,17 +700,19 @@ fn gone(kind: &str, name: &str, names: &Names) -> String {
     )
 }
 
-fn unwrapped(schema: &Schema, id: ShapeId) -> ShapeId {
-    newtypes(schema, id).last().map_or(id, |(inner, _)| inner)
+fn strip_newtypes(schema: &Schema, id: ShapeId) -> ShapeId {
+    newtype_chain(schema, id)
+        .last()
+        .map_or(id, |(inner, _)| inner)
 }
 
-fn table_in(schema: &Schema, id: ShapeId) -> Option<ShapeId> {
-    newtypes(schema, id)
+fn find_table(schema: &Schema, id: ShapeId) -> Option<ShapeId> {
+    newtype_chain(schema, id)
         .find(|(_, shape)| shape.is_table())
         .map(|(id, _)| id)
 }
 
-fn newtypes(schema: &Schema, id: ShapeId) -> impl Iterator<Item = (ShapeId, &Shape)> {
+fn newtype_chain(schema: &Schema, id: ShapeId) -> impl Iterator<Item = (ShapeId, &Shape)> {
     // The bound is needed because a client may send a cycle of newtypes.
     const NEWTYPES_MAX: usize = 64;
 

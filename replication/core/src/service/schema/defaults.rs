@@ -13,11 +13,11 @@ use crate::service::Message;
 #[derive(Clone, Debug)]
 pub(crate) struct Defaults {
     change: Mapping,
-    found: Found,
+    found: EncodedDefaults,
 }
 
 /// Encoded defaults by step and field position. `None` if rows disagreed on the value.
-type Found = BTreeMap<(usize, usize), Option<Vec<u8>>>;
+type EncodedDefaults = BTreeMap<(usize, usize), Option<Vec<u8>>>;
 
 impl Defaults {
     /// Collects defaults from generated values of `T`.
@@ -31,22 +31,22 @@ impl Defaults {
     ) -> Self {
         let mut defaults = Self {
             change,
-            found: Found::new(),
+            found: EncodedDefaults::new(),
         };
 
         for sample in generate_older::<T>(before, before_to_own) {
             if let Ok(row) = encode_older(&sample, after_to_own, NewVariants::Kept, Vec::new()) {
-                defaults.add(after, &row);
+                defaults.collect_from_row(after, &row);
             }
         }
         defaults
     }
 
-    pub(crate) fn add(&mut self, after: &Schema, row: &[u8]) {
-        let mut walk = Walk {
+    pub(crate) fn collect_from_row(&mut self, after: &Schema, row: &[u8]) {
+        let mut walk = DefaultScanner {
             schema: after,
             change: &self.change,
-            rest: row,
+            remaining: row,
             found: &mut self.found,
         };
         walk.visit(Schema::ROOT, Some(0));
@@ -64,17 +64,17 @@ impl Defaults {
     }
 }
 
-struct Walk<'a> {
+struct DefaultScanner<'a> {
     schema: &'a Schema,
     change: &'a Mapping,
-    rest: &'a [u8],
-    found: &'a mut Found,
+    remaining: &'a [u8],
+    found: &'a mut EncodedDefaults,
 }
 
-impl Walk<'_> {
-    fn take<T: Message>(&mut self) -> Option<T> {
-        let (value, rest) = postcard::take_from_bytes(self.rest).ok()?;
-        self.rest = rest;
+impl DefaultScanner<'_> {
+    fn decode_next<T: Message>(&mut self) -> Option<T> {
+        let (value, rest) = postcard::take_from_bytes(self.remaining).ok()?;
+        self.remaining = rest;
         Some(value)
     }
 
@@ -91,30 +91,30 @@ impl Walk<'_> {
             Shape::Unknown => return None,
             Shape::Primitive(Primitive::Unit) => return Some(()),
             Shape::Primitive(Primitive::Bool | Primitive::I8 | Primitive::U8) => {
-                return self.take::<u8>().map(drop);
+                return self.decode_next::<u8>().map(drop);
             }
-            Shape::Primitive(Primitive::F32) => return self.take::<f32>().map(drop),
-            Shape::Primitive(Primitive::F64) => return self.take::<f64>().map(drop),
+            Shape::Primitive(Primitive::F32) => return self.decode_next::<f32>().map(drop),
+            Shape::Primitive(Primitive::F64) => return self.decode_next::<f64>().map(drop),
             Shape::Primitive(Primitive::Char | Primitive::String | Primitive::Bytes) => {
-                return self.take::<Vec<u8>>().map(drop);
+                return self.decode_next::<Vec<u8>>().map(drop);
             }
-            Shape::Primitive(_) => return self.take::<u128>().map(drop),
+            Shape::Primitive(_) => return self.decode_next::<u128>().map(drop),
             Shape::Newtype(_, inner) => return self.visit(*inner, step),
             Shape::Enum(_, variants) => {
-                let index: usize = self.take()?;
+                let index: usize = self.decode_next()?;
                 return self.visit(variants.get(index)?.shape.unwrap_or(UNIT), step_of(index));
             }
-            Shape::Option(_) | Shape::Seq(_) | Shape::Map(..) => self.take()?,
+            Shape::Option(_) | Shape::Seq(_) | Shape::Map(..) => self.decode_next()?,
             Shape::Tuple(_) | Shape::Struct(..) => 1_usize,
         };
 
-        for (position, part) in (0..count).flat_map(|_| shape.parts().enumerate()) {
-            let start = self.rest;
+        for (position, part) in (0..count).flat_map(|_| shape.children().enumerate()) {
+            let start = self.remaining;
             self.visit(part, step_of(position))?;
             if let Some(step) = step
                 && step_of(position).is_none()
             {
-                let bytes = &start[..start.len() - self.rest.len()];
+                let bytes = &start[..start.len() - self.remaining.len()];
                 let default = self
                     .found
                     .entry((step, position))

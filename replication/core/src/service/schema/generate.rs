@@ -7,16 +7,16 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::read::try_older;
-use super::trace::{PANICS_MAX, TEXTS};
+use super::read::try_decode_older;
+use super::trace::{PANICS_MAX, SAMPLE_STRINGS};
 use super::{Mapping, Primitive, Schema, Shape, ShapeId, UNIT};
 use crate::mixing::mix;
 use crate::panics::catch;
 use crate::service::{Message, encode_append, type_name};
 
 const ATTEMPTS_MAX: u64 = 20_000;
-const STARTS: usize = 3;
-const FILLS_MAX: usize = 600;
+const INITIAL_VALUES: usize = 3;
+const COMPLETION_ATTEMPTS_MAX: usize = 600;
 const DEPTH_MAX: u32 = 20;
 
 /// Numbers on both sides of each change in sign, digit count and byte count, all too small to cause
@@ -25,11 +25,11 @@ const NUMBERS: &[i32] = &[
     0, 1, 2, 9, 10, 12, 100, 127, 128, 255, 256, 1000, 2001, 3600, 40_000, -1, -2, -10, -3600,
 ];
 /// Byte string lengths, including those of common ids and hashes.
-const LENS: &[usize] = &[0, 1, 2, 4, 8, 9, 12, 16, 16, 16, 20, 32];
+const BYTE_STRING_LENS: &[usize] = &[0, 1, 2, 4, 8, 9, 12, 16, 16, 16, 20, 32];
 
 /// Strings that sort differently from the numbers, dates and addresses they represent.
 #[rustfmt::skip]
-const MORE_TEXTS: &[&str] = &[
+const SORT_ORDER_STRINGS: &[&str] = &[
     "a", "A", "b", "B", "ab", "a b", " a", "a-b", "a/", "a2", "a10", "é", "EUR", "2", "9", "10",
     "-1", "-2", "1.0", "1.50", "1.9.0", "1.10.0", "2s", "10s", "Tue", "Fri", "9.0.0.0", "10.0.0.0",
     "9.0.0.0/8", "01:01:01.500", "2001-02-01", "-0001-01-01", "-0002-01-01",
@@ -49,7 +49,7 @@ pub(super) fn generate_older<T: Message>(
     mapping: &Mapping,
 ) -> impl Iterator<Item = T> {
     Search::new(schema, mapping)
-        .run(|choice| choice.is_structure)
+        .run(|choice| choice.is_structural)
         .into_iter()
         .map(|(value, _)| value)
 }
@@ -57,9 +57,9 @@ pub(super) fn generate_older<T: Message>(
 #[derive(Clone, Copy)]
 struct Choice {
     option: usize,
-    count: usize,
+    option_count: usize,
     /// Whether this determines which other parts exist, as a variant or length does.
-    is_structure: bool,
+    is_structural: bool,
     /// Byte offset in the encoded value.
     offset: usize,
 }
@@ -89,7 +89,8 @@ impl<'a, T: Message> Search<'a, T> {
     /// Generates values by trying every option of each choice that `should_vary` selects.
     fn run(mut self, should_vary: fn(&Choice) -> bool) -> Vec<(T, String)> {
         let mut queue = VecDeque::from_iter(
-            (0..STARTS).filter_map(|_| self.fill(&Choices::new(), 5 * FILLS_MAX)),
+            (0..INITIAL_VALUES)
+                .filter_map(|_| self.complete_value(&Choices::new(), 5 * COMPLETION_ATTEMPTS_MAX)),
         );
         let mut seen_paths = BTreeSet::from_iter(queue.iter().flat_map(Choices::keys).copied());
 
@@ -97,10 +98,11 @@ impl<'a, T: Message> Search<'a, T> {
             && self.attempts < ATTEMPTS_MAX
         {
             for (path, choice) in base.iter().filter(|(_, choice)| should_vary(choice)) {
-                for option in (0..choice.count).filter(|option| *option != choice.option) {
+                for option in (0..choice.option_count).filter(|option| *option != choice.option) {
                     let mut choices = base.clone();
                     choices.insert(*path, Choice { option, ..*choice });
-                    let Some(accepted) = self.fill(&choices, FILLS_MAX) else {
+                    let Some(accepted) = self.complete_value(&choices, COMPLETION_ATTEMPTS_MAX)
+                    else {
                         continue;
                     };
 
@@ -125,7 +127,7 @@ impl<'a, T: Message> Search<'a, T> {
 
     /// Varies the parts that aren't `given` until `T` accepts the value. Stores that value and
     /// returns its choices, or returns `None` after giving up.
-    fn fill(&mut self, given: &Choices, attempts_max: usize) -> Option<Choices> {
+    fn complete_value(&mut self, given: &Choices, attempts_max: usize) -> Option<Choices> {
         let mut fixed = given.clone();
         for attempt in 1..=attempts_max {
             self.attempts += 1;
@@ -137,35 +139,38 @@ impl<'a, T: Message> Search<'a, T> {
                 schema: self.schema,
                 given: &fixed,
                 attempt: self.attempts,
-                made: Choices::new(),
+                choices: Choices::new(),
                 bytes: Vec::new(),
-                parts: Vec::new(),
+                description: Vec::new(),
             };
             let mut consumed = 0;
-            if generator.make(Schema::ROOT, 0, 0).is_some() {
+            if generator.write_value(Schema::ROOT, 0, 0).is_some() {
                 // A type may reject a value by panicking.
-                match catch(|| try_older(&generator.bytes, self.mapping)) {
+                match catch(|| try_decode_older(&generator.bytes, self.mapping)) {
                     Ok(Ok(value)) => {
-                        self.values.push((value, generator.parts.join(", ")));
-                        return Some(generator.made);
+                        self.values.push((value, generator.description.join(", ")));
+                        return Some(generator.choices);
                     }
                     Ok(Err(len)) => consumed = len,
                     Err(_) => self.panics += 1,
                 }
             }
 
-            let has_free_choices = generator.made.keys().any(|path| !given.contains_key(path));
+            let has_free_choices = generator
+                .choices
+                .keys()
+                .any(|path| !given.contains_key(path));
             if !has_free_choices {
                 return None;
             }
 
             // The last part that was read probably caused the rejection, so keep the ones before
             // it. Start over occasionally, in case a constraint spans several parts.
-            let choices = generator.made;
+            let choices = generator.choices;
             let offsets = choices.values().map(|choice| choice.offset);
             let rejected_offset = offsets.filter(|offset| *offset < consumed).max();
             fixed = given.clone();
-            if attempt % FILLS_MAX > 0 {
+            if attempt % COMPLETION_ATTEMPTS_MAX > 0 {
                 fixed.extend(
                     choices
                         .into_iter()
@@ -181,9 +186,9 @@ struct Generator<'a> {
     schema: &'a Schema,
     given: &'a Choices,
     attempt: u64,
-    made: Choices,
+    choices: Choices,
     bytes: Vec<u8>,
-    parts: Vec<String>,
+    description: Vec<String>,
 }
 
 impl Generator<'_> {
@@ -194,11 +199,11 @@ impl Generator<'_> {
         let option = self.given.get(&path).map_or(random, |given| given.option);
         let choice = Choice {
             option,
-            count,
-            is_structure,
+            option_count: count,
+            is_structural: is_structure,
             offset: self.bytes.len(),
         };
-        self.made.insert(path, choice);
+        self.choices.insert(path, choice);
         option
     }
 
@@ -211,11 +216,11 @@ impl Generator<'_> {
 
     fn write(&mut self, value: impl serde::Serialize + std::fmt::Debug) {
         encode_append(&mut self.bytes, &value);
-        self.parts.push(format!("{value:?}"));
+        self.description.push(format!("{value:?}"));
     }
 
     /// Appends a value of type `id`. Returns `None` if it is too deep or contains an unknown type.
-    fn make(&mut self, id: ShapeId, path: u64, depth: u32) -> Option<()> {
+    fn write_value(&mut self, id: ShapeId, path: u64, depth: u32) -> Option<()> {
         if depth > DEPTH_MAX {
             return None;
         }
@@ -225,31 +230,35 @@ impl Generator<'_> {
         let repetitions = match shape {
             Shape::Unknown => return None,
             Shape::Primitive(primitive) => {
-                self.primitive(path, *primitive);
+                self.write_primitive(path, *primitive);
                 0
             }
             Shape::Enum(_, variants) => {
                 let index = self.choose_prefix(path, variants.len());
                 let variant = variants.get(index)?;
-                self.parts.push(variant.names.first().to_owned());
-                return self.make(variant.shape.unwrap_or(UNIT), child_path(index), depth + 1);
+                self.description.push(variant.names.first().to_owned());
+                return self.write_value(
+                    variant.shape.unwrap_or(UNIT),
+                    child_path(index),
+                    depth + 1,
+                );
             }
             Shape::Option(_) => self.choose_prefix(path, 2),
             Shape::Seq(_) | Shape::Map(..) => self.choose_prefix(path, 3),
             Shape::Tuple(_) | Shape::Newtype(..) | Shape::Struct(..) => 1,
         };
 
-        for (position, part) in (0..repetitions).flat_map(|_| shape.parts()).enumerate() {
-            self.make(part, child_path(position), depth + 1)?;
+        for (position, part) in (0..repetitions).flat_map(|_| shape.children()).enumerate() {
+            self.write_value(part, child_path(position), depth + 1)?;
         }
         Some(())
     }
 
-    fn primitive(&mut self, path: u64, primitive: Primitive) {
+    fn write_primitive(&mut self, path: u64, primitive: Primitive) {
         const CHARS: [char; 6] = ['a', 'A', 'b', 'B', '1', 'é'];
 
         let count = if primitive == Primitive::String {
-            TEXTS.len() + MORE_TEXTS.len()
+            SAMPLE_STRINGS.len() + SORT_ORDER_STRINGS.len()
         } else {
             NUMBERS.len()
         };
@@ -271,13 +280,17 @@ impl Generator<'_> {
             Primitive::F32 => self.write(number as f32 / 4.0),
             Primitive::F64 => self.write(f64::from(number) / 4.0),
             Primitive::Char => self.write(CHARS[option % CHARS.len()]),
-            Primitive::String if option < TEXTS.len() => self.write(TEXTS[option]),
-            Primitive::String => self.write(MORE_TEXTS[option - TEXTS.len()]),
-            Primitive::Bytes => self.byte_string(path, LENS[option % LENS.len()]),
+            Primitive::String if option < SAMPLE_STRINGS.len() => {
+                self.write(SAMPLE_STRINGS[option])
+            }
+            Primitive::String => self.write(SORT_ORDER_STRINGS[option - SAMPLE_STRINGS.len()]),
+            Primitive::Bytes => {
+                self.write_byte_string(path, BYTE_STRING_LENS[option % BYTE_STRING_LENS.len()])
+            }
         }
     }
 
-    fn byte_string(&mut self, path: u64, len: usize) {
+    fn write_byte_string(&mut self, path: u64, len: usize) {
         const OPTIONS: [u8; 6] = [0, 1, b'A', b'B', b'a', 255];
 
         // Varying the first and last byte is enough to reveal the sort order.
@@ -291,6 +304,6 @@ impl Generator<'_> {
         let hex = bytes
             .iter()
             .fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}"));
-        self.parts.push(hex);
+        self.description.push(hex);
     }
 }

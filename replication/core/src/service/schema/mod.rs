@@ -27,7 +27,7 @@ use crate::service::table::TableType;
 pub(crate) use compare::{Mapping, NewVariants, Rules, compare};
 pub(crate) use defaults::Defaults;
 pub(crate) use generate::generate;
-pub(crate) use read::{decode_older, is_older};
+pub(crate) use read::{decode_older, uses_only_old_variants};
 pub(crate) use write::encode_older;
 
 /// The structure of a serde type, as a graph of [`Shape`]s. Recursive types form cycles.
@@ -144,7 +144,7 @@ const UNIT: ShapeId = ShapeId::MAX;
 const NAMES_MAX: usize = 32;
 
 /// How many shapes a formatted type shows before the rest is elided with `…`.
-const TEXT_SHAPES_MAX: usize = 12;
+const FORMATTED_SHAPES_MAX: usize = 12;
 
 impl Schema {
     /// The id of the top-level type.
@@ -155,15 +155,15 @@ impl Schema {
     /// # Errors
     /// If postcard can't encode part of `T`, the message says which part and how to fix it.
     pub fn of<T: Message>() -> Result<Self, String> {
-        trace::binary::<T>(false).map(|(schema, _)| schema)
+        trace::trace_binary::<T>(false).map(|(schema, _)| schema)
     }
 
     /// Like [`of`](Self::of), but also checks and returns the table types in a service's state.
     pub(super) fn of_state<T: Message>() -> Result<(Self, Vec<(ShapeId, TableType)>), String> {
-        trace::binary::<T>(true)
+        trace::trace_binary::<T>(true)
     }
 
-    pub(crate) fn pair_of(&self, table: ShapeId) -> Option<[Self; 2]> {
+    pub(crate) fn key_and_row_schemas(&self, table: ShapeId) -> Option<[Self; 2]> {
         let Shape::Newtype(_, map) = self.shape(table) else {
             return None;
         };
@@ -183,7 +183,7 @@ impl Schema {
         // Other shapes may refer to the former root, so keep it under a new id.
         shapes.push(self.shapes[Self::ROOT].clone());
         let former_root = shapes.len() - 1;
-        for id in shapes.iter_mut().flat_map(Shape::parts_mut) {
+        for id in shapes.iter_mut().flat_map(Shape::children_mut) {
             if *id == Self::ROOT {
                 *id = former_root;
             }
@@ -191,21 +191,21 @@ impl Schema {
         Self { shapes }
     }
 
-    pub(super) fn rows(&self) -> impl Iterator<Item = (ShapeId, Self)> {
+    pub(super) fn row_schemas(&self) -> impl Iterator<Item = (ShapeId, Self)> {
         let tables = (0..self.shapes.len()).filter(|id| self.shapes[*id].is_table());
-        tables.filter_map(|id| self.pair_of(id).map(|[_, rows]| (id, rows)))
+        tables.filter_map(|id| self.key_and_row_schemas(id).map(|[_, rows]| (id, rows)))
     }
 
     /// Names the fields that contain shape `id`, for an error message. Falls back to the name of
     /// its type.
-    pub(crate) fn place_of(&self, id: ShapeId) -> String {
+    pub(crate) fn describe_location(&self, id: ShapeId) -> String {
         // Search outwards through unnamed containers, until a struct or newtype provides a name.
         let mut queue = vec![id];
         let mut locations = Vec::new();
         let mut visited = 0;
         while let Some(&inner) = queue.get(visited) {
             for (outer, shape) in self.shapes.iter().enumerate() {
-                if !shape.parts().any(|part| part == inner) {
+                if !shape.children().any(|part| part == inner) {
                     continue;
                 }
                 match shape {
@@ -223,7 +223,7 @@ impl Schema {
         }
 
         if locations.is_empty() {
-            self.text(id)
+            self.format_type(id)
         } else {
             locations.join("` or `")
         }
@@ -232,7 +232,7 @@ impl Schema {
     /// Traces the schema of `T` in human-readable formats such as JSON, where a UUID, for example,
     /// is a string.
     pub fn of_text<T: DeserializeOwned>() -> Self {
-        trace::text::<T>()
+        trace::trace_text::<T>()
     }
 
     /// Returns the shape with this id.
@@ -260,13 +260,16 @@ impl Schema {
     pub fn gaps(&self) -> Vec<String> {
         let has_gap = |id: &ShapeId| {
             self.shapes[*id]
-                .parts()
+                .children()
                 .any(|part| self.shapes[part] == Shape::Unknown)
         };
 
         (0..self.shapes.len())
             .filter(has_gap)
-            .map(|id| self.variant_name(id).unwrap_or_else(|| self.text(id)))
+            .map(|id| {
+                self.variant_name(id)
+                    .unwrap_or_else(|| self.format_type(id))
+            })
             .collect()
     }
 
@@ -281,18 +284,18 @@ impl Schema {
     }
 
     /// Formats a type in Rust syntax, showing structs and enums by name only.
-    pub(super) fn text(&self, id: ShapeId) -> String {
-        self.text_within(id, &Cell::new(TEXT_SHAPES_MAX))
+    pub(super) fn format_type(&self, id: ShapeId) -> String {
+        self.format_type_within(id, &Cell::new(FORMATTED_SHAPES_MAX))
     }
 
     /// Formats a type, spending one unit of `budget` per shape so that the output stays short.
-    fn text_within(&self, id: ShapeId, budget: &Cell<usize>) -> String {
+    fn format_type_within(&self, id: ShapeId, budget: &Cell<usize>) -> String {
         let Some(remaining) = budget.get().checked_sub(1) else {
             return "…".to_owned();
         };
         budget.set(remaining);
 
-        let nested = |id: &ShapeId| self.text_within(*id, budget);
+        let nested = |id: &ShapeId| self.format_type_within(*id, budget);
         match self.shape(id) {
             Shape::Unknown => "?".to_owned(),
             Shape::Primitive(Primitive::Unit) => "()".to_owned(),
@@ -319,23 +322,24 @@ impl Schema {
 /// Prints the type, followed by one line for each named type in it.
 impl fmt::Display for Schema {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let format_field = |field: &Field| format!("{}: {}", field.names, self.text(field.shape));
+        let format_field =
+            |field: &Field| format!("{}: {}", field.names, self.format_type(field.shape));
         let format_variant = |Variant { names, shape }: &Variant| {
             let Some(id) = *shape else {
                 return names.to_string();
             };
             match &self.shapes[id] {
                 Shape::Struct(name, _) if name.contains("::") => format!("{names} {{ .. }}"),
-                Shape::Tuple(_) => format!("{names}{}", self.text(id)),
-                _ => format!("{names}({})", self.text(id)),
+                Shape::Tuple(_) => format!("{names}{}", self.format_type(id)),
+                _ => format!("{names}({})", self.format_type(id)),
             }
         };
 
-        f.write_str(&self.text(Self::ROOT))?;
+        f.write_str(&self.format_type(Self::ROOT))?;
         for shape in &self.shapes {
             match shape {
                 Shape::Newtype(name, inner) if !shape.is_table() => {
-                    write!(f, "\n  struct {name}({})", self.text(*inner))?;
+                    write!(f, "\n  struct {name}({})", self.format_type(*inner))?;
                 }
                 Shape::Struct(name, fields) => {
                     let fields: Vec<_> = fields.iter().map(format_field).collect();
@@ -357,7 +361,7 @@ impl Shape {
         matches!(self, Self::Newtype(name, _) if name == crate::service::table::TYPE_NAME)
     }
 
-    fn parts_mut(&mut self) -> Vec<&mut ShapeId> {
+    fn children_mut(&mut self) -> Vec<&mut ShapeId> {
         match self {
             Self::Unknown | Self::Primitive(_) => Vec::new(),
             Self::Option(item) | Self::Seq(item) | Self::Newtype(_, item) => vec![item],
@@ -371,7 +375,7 @@ impl Shape {
         }
     }
 
-    fn parts(&self) -> Box<dyn Iterator<Item = ShapeId> + '_> {
+    fn children(&self) -> Box<dyn Iterator<Item = ShapeId> + '_> {
         match self {
             Self::Unknown | Self::Primitive(_) => Box::new([].into_iter()),
             Self::Option(item) | Self::Seq(item) | Self::Newtype(_, item) => {
@@ -400,7 +404,7 @@ impl TryFrom<Vec<Shape>> for Schema {
         };
         let are_ids_valid = shapes
             .iter()
-            .flat_map(Shape::parts)
+            .flat_map(Shape::children)
             .all(|part| part < shapes.len());
 
         if shapes.is_empty() || !are_ids_valid || !shapes.iter().all(is_within_names_max) {

@@ -28,7 +28,7 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     seed: T,
 ) -> Result<T::Value, String> {
     let mut input = postcard::Deserializer::from_bytes(bytes);
-    let value = read(&mut input, mapping.root(NewVariants::Kept), seed)
+    let value = read(&mut input, mapping.root_cursor(NewVariants::Kept), seed)
         .map_err(|error| error.to_string())?;
     match input.finalize().map_err(|error| error.to_string())? {
         [] => Ok(value),
@@ -40,15 +40,27 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
 ///
 /// This checks the bytes rather than the decoded value, because a duplicate map key could hide a
 /// new variant in the value it overwrites.
-pub(crate) fn is_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
+pub(crate) fn uses_only_old_variants<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
     let input = &mut postcard::Deserializer::from_bytes(bytes);
-    read(input, mapping.root(NewVariants::Refused), PhantomData::<T>).is_ok()
+    read(
+        input,
+        mapping.root_cursor(NewVariants::Refused),
+        PhantomData::<T>,
+    )
+    .is_ok()
 }
 
 /// Like [`decode_older`], but fails with the number of bytes consumed.
-pub(super) fn try_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, usize> {
+pub(super) fn try_decode_older<T: DeserializeOwned>(
+    bytes: &[u8],
+    mapping: &Mapping,
+) -> Result<T, usize> {
     let mut input = postcard::Deserializer::from_bytes(bytes);
-    let value = read(&mut input, mapping.root(NewVariants::Kept), PhantomData);
+    let value = read(
+        &mut input,
+        mapping.root_cursor(NewVariants::Kept),
+        PhantomData,
+    );
     value.map_err(|_| bytes.len() - input.finalize().map_or(0, <[u8]>::len))
 }
 
@@ -60,7 +72,7 @@ fn read<'de, T: DeserializeSeed<'de>>(
     cursor: Cursor<'de>,
     seed: T,
 ) -> Result<T::Value, Error> {
-    if cursor.is_same() {
+    if cursor.is_identity() {
         seed.deserialize(input).map_err(Error::custom)
     } else {
         seed.deserialize(Reader { input, cursor })
@@ -73,12 +85,12 @@ struct Reader<'a, 'de> {
 }
 
 impl<'a, 'de> Reader<'a, 'de> {
-    fn number<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
+    fn read_prefix<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
         T::deserialize(&mut *self.input).map_err(Error::custom)
     }
 
-    fn parts(self, remaining: usize, kind: Kind) -> Parts<'a, 'de> {
-        Parts {
+    fn into_elements(self, remaining: usize, kind: Kind) -> Elements<'a, 'de> {
+        Elements {
             input: self.input,
             cursor: self.cursor,
             kind,
@@ -128,9 +140,9 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        if self.number()? {
+        if self.read_prefix()? {
             visitor.visit_some(Reader {
-                cursor: self.cursor.kept(0),
+                cursor: self.cursor.part_or_identity(0),
                 ..self
             })
         } else {
@@ -139,17 +151,17 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        let len = self.number()?;
-        visitor.visit_seq(self.parts(len, Kind::Items))
+        let len = self.read_prefix()?;
+        visitor.visit_seq(self.into_elements(len, Kind::Items))
     }
 
     fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        let len = self.number()?;
-        visitor.visit_map(self.parts(len, Kind::Items))
+        let len = self.read_prefix()?;
+        visitor.visit_map(self.into_elements(len, Kind::Items))
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(self.parts(len, Kind::Fields))
+        visitor.visit_seq(self.into_elements(len, Kind::Fields))
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -185,7 +197,7 @@ impl<'de> EnumAccess<'de> for Reader<'_, 'de> {
     type Variant = Self;
 
     fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Result<(V::Value, Self), Error> {
-        let index: u32 = self.number()?;
+        let index: u32 = self.read_prefix()?;
         let cursor = self
             .cursor
             .variant(index)
@@ -216,7 +228,7 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         let needs_defaults = self.cursor.needs_defaults();
-        let parts = self.parts(fields.len(), Kind::Fields);
+        let parts = self.into_elements(fields.len(), Kind::Fields);
         if needs_defaults {
             visitor.visit_map(parts)
         } else {
@@ -232,7 +244,7 @@ enum Kind {
     Fields,
 }
 
-struct Parts<'a, 'de> {
+struct Elements<'a, 'de> {
     input: &'a mut Input<'de>,
     cursor: Cursor<'de>,
     kind: Kind,
@@ -240,23 +252,23 @@ struct Parts<'a, 'de> {
     remaining: usize,
 }
 
-impl<'de> Parts<'_, 'de> {
+impl<'de> Elements<'_, 'de> {
     /// Decodes the part at `position` from the input, or from its default if it is new.
-    fn read<T: DeserializeSeed<'de>>(
+    fn read_element<T: DeserializeSeed<'de>>(
         &mut self,
         position: usize,
         seed: T,
     ) -> Result<T::Value, Error> {
-        match self.cursor.default(position) {
+        match self.cursor.recorded_default(position) {
             Some((bytes, cursor)) => {
                 read(&mut postcard::Deserializer::from_bytes(bytes), cursor, seed)
             }
-            None => read(self.input, self.cursor.kept(position), seed),
+            None => read(self.input, self.cursor.part_or_identity(position), seed),
         }
     }
 }
 
-impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
+impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -272,11 +284,11 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
         if self.kind == Kind::Fields {
             self.next += 1;
         }
-        self.read(position, seed).map(Some)
+        self.read_element(position, seed).map(Some)
     }
 }
 
-impl<'de> MapAccess<'de> for Parts<'_, 'de> {
+impl<'de> MapAccess<'de> for Elements<'_, 'de> {
     type Error = Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -288,22 +300,24 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
         }
 
         // Skip new fields without a recorded default, so that serde supplies it.
-        while self.cursor.part(self.next).is_none() && self.cursor.default(self.next).is_none() {
+        while self.cursor.part(self.next).is_none()
+            && self.cursor.recorded_default(self.next).is_none()
+        {
             self.next += 1;
         }
         self.cursor
-            .name(self.next)
+            .field_name(self.next)
             .map(|name| seed.deserialize(StrDeserializer::new(name)))
             .transpose()
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
         if self.kind == Kind::Items {
-            return read(self.input, self.cursor.kept(1), seed);
+            return read(self.input, self.cursor.part_or_identity(1), seed);
         }
 
         let position = self.next;
         self.next += 1;
-        self.read(position, seed)
+        self.read_element(position, seed)
     }
 }

@@ -16,10 +16,10 @@ pub(crate) fn encode_older<T: Serialize>(
 ) -> Result<Vec<u8>, String> {
     let refused = &Cell::new(None);
     let place = Place {
-        cursor: mapping.root(new_variants),
+        cursor: mapping.root_cursor(new_variants),
         refused,
     };
-    postcard::to_extend(&Older(value, place), to).map_err(|error| match refused.get() {
+    postcard::to_extend(&InOlderLayout(value, place), to).map_err(|error| match refused.get() {
         Some((name, variant)) => format!("it contains the new variant `{name}::{variant}`"),
         None => error.to_string(),
     })
@@ -39,9 +39,9 @@ impl Place<'_> {
             .map(|cursor| Self { cursor, ..self })
     }
 
-    fn kept(self, position: usize) -> Self {
+    fn part_or_identity(self, position: usize) -> Self {
         Self {
-            cursor: self.cursor.kept(position),
+            cursor: self.cursor.part_or_identity(position),
             ..self
         }
     }
@@ -61,12 +61,12 @@ impl Place<'_> {
     }
 }
 
-struct Older<'a, T: ?Sized>(&'a T, Place<'a>);
+struct InOlderLayout<'a, T: ?Sized>(&'a T, Place<'a>);
 
-impl<T: Serialize + ?Sized> Serialize for Older<'_, T> {
+impl<T: Serialize + ?Sized> Serialize for InOlderLayout<'_, T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let Self(value, place) = *self;
-        if place.cursor.is_same() {
+        if place.cursor.is_identity() {
             value.serialize(to)
         } else {
             value.serialize(Writer::new(to, place))
@@ -92,17 +92,17 @@ impl<'a, S> Writer<'a, S> {
     }
 }
 
-struct Collection<'a, S> {
+struct CollectionWriter<'a, S> {
     to: S,
     /// The item's place, or the key's and the value's.
     parts: [Place<'a>; 2],
 }
 
-impl<'a, S> Collection<'a, S> {
+impl<'a, S> CollectionWriter<'a, S> {
     fn new(to: S, place: Place<'a>) -> Self {
         Self {
             to,
-            parts: [place.kept(0), place.kept(1)],
+            parts: [place.part_or_identity(0), place.part_or_identity(1)],
         }
     }
 }
@@ -118,11 +118,11 @@ macro_rules! forward {
 impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     type Ok = S::Ok;
     type Error = S::Error;
-    type SerializeSeq = Collection<'a, S::SerializeSeq>;
+    type SerializeSeq = CollectionWriter<'a, S::SerializeSeq>;
     type SerializeTuple = Writer<'a, S::SerializeTuple>;
     type SerializeTupleStruct = Writer<'a, S::SerializeTupleStruct>;
     type SerializeTupleVariant = Writer<'a, S::SerializeTupleVariant>;
-    type SerializeMap = Collection<'a, S::SerializeMap>;
+    type SerializeMap = CollectionWriter<'a, S::SerializeMap>;
     type SerializeStruct = Writer<'a, S::SerializeStruct>;
     type SerializeStructVariant = Writer<'a, S::SerializeStructVariant>;
 
@@ -140,7 +140,8 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
-        self.to.serialize_some(&Older(value, self.place.kept(0)))
+        self.to
+            .serialize_some(&InOlderLayout(value, self.place.part_or_identity(0)))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -149,7 +150,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         value: &T,
     ) -> Result<S::Ok, S::Error> {
         self.to
-            .serialize_newtype_struct(name, &Older(value, self.place))
+            .serialize_newtype_struct(name, &InOlderLayout(value, self.place))
     }
 
     fn serialize_unit_variant(
@@ -171,7 +172,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     ) -> Result<S::Ok, S::Error> {
         let place = self.place.variant(name, index, variant)?;
         self.to
-            .serialize_newtype_variant(name, index, variant, &Older(value, place))
+            .serialize_newtype_variant(name, index, variant, &InOlderLayout(value, place))
     }
 
     fn serialize_tuple_variant(
@@ -201,11 +202,17 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
-        Ok(Collection::new(self.to.serialize_seq(len)?, self.place))
+        Ok(CollectionWriter::new(
+            self.to.serialize_seq(len)?,
+            self.place,
+        ))
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
-        Ok(Collection::new(self.to.serialize_map(len)?, self.place))
+        Ok(CollectionWriter::new(
+            self.to.serialize_map(len)?,
+            self.place,
+        ))
     }
 
     fn serialize_tuple(self, len: usize) -> Result<Self::SerializeTuple, S::Error> {
@@ -249,7 +256,7 @@ macro_rules! parts {
                 value: &T,
             ) -> Result<(), S::Error> {
                 let $writer = self;
-                $place.map_or(Ok(()), |place| $writer.to.$method($($key,)? &Older(value, place)))
+                $place.map_or(Ok(()), |place| $writer.to.$method($($key,)? &InOlderLayout(value, place)))
             })*
 
             fn end(self) -> Result<S::Ok, S::Error> {
@@ -259,7 +266,7 @@ macro_rules! parts {
     };
 }
 
-parts! { writer: Collection;
+parts! { writer: CollectionWriter;
     SerializeSeq { serialize_element() => Some(writer.parts[0]); }
     SerializeMap {
         serialize_key() => Some(writer.parts[0]);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::layers::Layers;
-use super::scope::{self, Read};
+use super::scope::{self, Deserialized};
 use super::{Meter, Scan, undo};
 use crate::small_bytes::SmallBytes;
 
@@ -57,7 +57,7 @@ impl Drop for Shared {
     }
 }
 
-type End = Bound<Vec<u8>>;
+type KeyBound = Bound<Vec<u8>>;
 
 pub(crate) struct WeakTable(Weak<Shared>);
 
@@ -107,14 +107,14 @@ impl ByteTable {
     #[inline(always)]
     fn change(&mut self, key: &[u8], value: Option<&[u8]>, mut on_old: impl FnMut(&SmallBytes)) {
         if undo::is_recording() {
-            self.change_undoably(key, value, &mut on_old);
+            self.change_in_transaction(key, value, &mut on_old);
         } else {
             self.change_layers(key, value, on_old);
         }
     }
 
     #[inline(never)]
-    fn change_undoably(
+    fn change_in_transaction(
         &mut self,
         key: &[u8],
         value: Option<&[u8]>,
@@ -154,7 +154,7 @@ impl ByteTable {
     /// Iterates over the rows in a key range, such as `&b"a"[..]..&b"b"[..]`. An inverted range is
     /// empty.
     pub fn range<'k>(&self, keys: impl RangeBounds<&'k [u8]>) -> Pairs<'_> {
-        self.between(
+        self.range_between(
             keys.start_bound().map(|key| key.to_vec()),
             keys.end_bound().map(|key| key.to_vec()),
         )
@@ -167,7 +167,7 @@ impl ByteTable {
             Some(index) => Bound::Excluded([&prefix[..index], &[prefix[index] + 1]].concat()),
             None => Bound::Unbounded,
         };
-        self.between(Bound::Included(prefix.to_vec()), end)
+        self.range_between(Bound::Included(prefix.to_vec()), end)
     }
 
     /// Iterates over all rows in key order.
@@ -218,20 +218,20 @@ impl ByteTable {
         if layers.depth() >= VIEW_DEPTH_MAX {
             return None;
         }
-        Some(Self::of(layers.view()))
+        Some(Self::from_layers(layers.view()))
     }
 
-    pub(crate) fn between(&self, start: End, end: End) -> Pairs<'_> {
+    pub(crate) fn range_between(&self, start: KeyBound, end: KeyBound) -> Pairs<'_> {
         Pairs {
             table: self,
             unread: Some((start, end)),
             front: VecDeque::new(),
             back: VecDeque::new(),
-            page_len: PAGE_MIN,
+            next_page_len: PAGE_MIN,
         }
     }
 
-    pub(crate) fn of(layers: Layers) -> Self {
+    pub(crate) fn from_layers(layers: Layers) -> Self {
         let totals = layers.totals();
         Self(Arc::new(Shared {
             layers: RwLock::new(layers),
@@ -241,11 +241,11 @@ impl ByteTable {
         }))
     }
 
-    pub(crate) fn alias(&self) -> Self {
+    pub(crate) fn clone_handle(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
@@ -277,7 +277,7 @@ impl WeakTable {
 /// clone becomes part of the service's state, the next checkpoint writes all its rows.
 impl Clone for ByteTable {
     fn clone(&self) -> Self {
-        let copy = Self::of(self.read().copy());
+        let copy = Self::from_layers(self.read().copy());
         copy.attach_to_meter();
         copy
     }
@@ -314,8 +314,8 @@ impl<'de> Deserialize<'de> for ByteTable {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let put = |table: &mut Self, key: Vec<u8>, value: Vec<u8>| table.set(&key, &value);
         Ok(match scope::deserialize(None, put, deserializer)? {
-            Read::Map(table) => table,
-            Read::Parts(parts) => parts.pairs,
+            Deserialized::Map(table) => table,
+            Deserialized::Parts(parts) => parts.pairs,
         })
     }
 }
@@ -335,17 +335,17 @@ impl<'a> IntoIterator for &'a ByteTable {
 pub struct Pairs<'a> {
     table: &'a ByteTable,
     /// The range between `front` and `back`, or `None` once it is exhausted.
-    unread: Option<(End, End)>,
+    unread: Option<(KeyBound, KeyBound)>,
     front: VecDeque<(Bytes, Bytes)>,
     /// In descending order.
     back: VecDeque<(Bytes, Bytes)>,
-    page_len: usize,
+    next_page_len: usize,
 }
 
 impl Pairs<'_> {
     /// Shrinks the range so that it ends just before `key` if `is_end`, or else starts just after
     /// it.
-    pub(super) fn cut(&mut self, key: &[u8], is_end: bool) {
+    pub(super) fn shrink_range(&mut self, key: &[u8], is_end: bool) {
         let is_kept = |other: &[u8]| if is_end { other < key } else { other > key };
         self.front.retain(|(other, _)| is_kept(other));
         self.back.retain(|(other, _)| is_kept(other));
@@ -385,7 +385,7 @@ impl Pairs<'_> {
             let Some((start, end)) = self.unread.take() else {
                 break;
             };
-            if !has_keys(&start, &end) {
+            if !can_contain_keys(&start, &end) {
                 break;
             }
 
@@ -394,9 +394,9 @@ impl Pairs<'_> {
                 end.as_ref().map(Vec::as_slice),
             );
             let scan = Scan { keys, is_reversed };
-            let page = self.table.read().page(scan, self.page_len);
+            let page = self.table.read().read_page(scan, self.next_page_len);
 
-            if let Some(last) = page.last_key() {
+            if let Some(last) = page.resume_key() {
                 let resume_at = Bound::Excluded(last.to_vec());
                 self.unread = Some(if is_reversed {
                     (start, resume_at)
@@ -405,7 +405,7 @@ impl Pairs<'_> {
                 });
             }
             *buffer = page.into_rows().into();
-            self.page_len = (self.page_len * PAGE_GROWTH).min(PAGE_MAX);
+            self.next_page_len = (self.next_page_len * PAGE_GROWTH).min(PAGE_MAX);
         }
 
         // Once the range has been read, any remaining rows are buffered at the opposite end.
@@ -414,7 +414,7 @@ impl Pairs<'_> {
 }
 
 /// Whether the range can contain a key. `BTreeMap::range` panics on some empty ranges.
-fn has_keys(start: &End, end: &End) -> bool {
+fn can_contain_keys(start: &KeyBound, end: &KeyBound) -> bool {
     match (start, end) {
         (Bound::Included(start), Bound::Included(end)) => start <= end,
         (

@@ -128,7 +128,7 @@ pub struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    pub(crate) fn from(key: Option<&'a [u8]>) -> Self {
+    pub(crate) fn ascending_from(key: Option<&'a [u8]>) -> Self {
         let start = key.map_or(Bound::Unbounded, Bound::Included);
         Self {
             keys: (start, Bound::Unbounded),
@@ -136,7 +136,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    pub(super) fn order<K: Ord>(self, one: &K, other: &K) -> Ordering {
+    pub(super) fn compare<K: Ord>(self, one: &K, other: &K) -> Ordering {
         if self.is_reversed {
             other.cmp(one)
         } else {
@@ -145,7 +145,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Iterates over the ascending `pairs` in the direction of this scan.
-    pub fn direct<I: DoubleEndedIterator>(
+    pub fn in_scan_order<I: DoubleEndedIterator>(
         self,
         mut pairs: I,
     ) -> impl Iterator<Item = I::Item> + use<I> {
@@ -179,7 +179,7 @@ impl Version for MemoryVersion {
             return Ok(());
         };
 
-        for (key, value) in scan.direct(rows.range::<[u8], _>(scan.keys)) {
+        for (key, value) in scan.in_scan_order(rows.range::<[u8], _>(scan.keys)) {
             if !each(key, Some(value)) {
                 break;
             }

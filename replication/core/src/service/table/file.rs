@@ -17,7 +17,7 @@ pub(crate) struct Directory {
     pub(crate) files: Box<dyn EngineFiles>,
     pub(crate) failure: OnceLock<StorageError>,
     /// Held from renaming a damaged file until `failure` is set, and while removing such a file.
-    pub(crate) setting_aside: Mutex<()>,
+    pub(crate) set_aside_lock: Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -25,18 +25,18 @@ pub(crate) struct TableFile {
     engine: Arc<dyn Engine>,
     last_id: AtomicU64,
     /// Must be the last field, so that the engine closes the file before it is deleted.
-    name: Name,
+    guard: FileGuard,
 }
 
 /// Identifies a file, and deletes it on drop if it is obsolete.
 #[derive(Debug)]
-struct Name {
+struct FileGuard {
     directory: Arc<Directory>,
     number: u64,
     is_obsolete: AtomicBool,
 }
 
-impl Drop for Name {
+impl Drop for FileGuard {
     fn drop(&mut self) {
         if *self.is_obsolete.get_mut() {
             // If this fails, the next start removes it.
@@ -48,7 +48,7 @@ impl Drop for Name {
 impl TableFile {
     pub(crate) fn open(directory: &Arc<Directory>, number: u64) -> Result<Arc<Self>, StorageError> {
         let engine = directory.files.open(number)?;
-        let name = Name {
+        let name = FileGuard {
             directory: Arc::clone(directory),
             number,
             is_obsolete: AtomicBool::new(false),
@@ -56,17 +56,17 @@ impl TableFile {
         Ok(Arc::new(Self {
             engine,
             last_id: AtomicU64::new(0),
-            name,
+            guard: name,
         }))
     }
 
     pub(crate) fn number(&self) -> u64 {
-        self.name.number
+        self.guard.number
     }
 
     /// An obsolete file is deleted once its last reader is dropped.
     pub(crate) fn set_obsolete(&self, is_obsolete: bool) {
-        self.name.is_obsolete.store(is_obsolete, Ordering::Relaxed);
+        self.guard.is_obsolete.store(is_obsolete, Ordering::Relaxed);
     }
 
     pub(crate) fn engine(&self) -> &dyn Engine {
@@ -82,15 +82,15 @@ impl TableFile {
         self.last_id.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn reserve(&self, id: TableId) {
+    pub(crate) fn reserve_ids_through(&self, id: TableId) {
         self.last_id.fetch_max(id, Ordering::Relaxed);
     }
 
     /// Records a read failure, and returns the error to stop the node with. A damaged file is set
     /// aside so that the next start doesn't fail the same way.
     #[cold]
-    pub(crate) fn fail(&self, error: &StorageError) -> StorageError {
-        let failure = &self.name.directory.failure;
+    pub(crate) fn record_failure(&self, error: &StorageError) -> StorageError {
+        let failure = &self.guard.directory.failure;
         match error {
             StorageError::Damaged(details) => self.set_aside(format!("{UNREADABLE}: {details}")),
             // An engine may refuse reads after a failed write, even though its last commit is
@@ -101,10 +101,10 @@ impl TableFile {
 
     /// Renames the damaged file and records the failure, unless one has already been recorded.
     fn set_aside(&self, mut message: String) -> StorageError {
-        let Name {
+        let FileGuard {
             directory, number, ..
-        } = &self.name;
-        let _guard = directory.setting_aside.lock();
+        } = &self.guard;
+        let _guard = directory.set_aside_lock.lock();
 
         let failure = directory.failure.get_or_init(|| {
             if let Ok(path) = directory.files.set_aside(*number) {
@@ -174,7 +174,7 @@ impl Base {
     /// fault.
     fn or_unwind<T>(&self, result: Result<T, StorageError>) -> T {
         result.unwrap_or_else(|error| {
-            self.file.fail(&error);
+            self.file.record_failure(&error);
             resume_unwind(Box::new(UNREADABLE))
         })
     }

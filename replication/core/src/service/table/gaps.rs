@@ -23,7 +23,7 @@ pub(super) struct Span {
 }
 
 impl Span {
-    pub(super) fn of(scan: Scan<'_>) -> Self {
+    pub(super) fn from_scan(scan: Scan<'_>) -> Self {
         let start = match scan.keys.0 {
             Bound::Included(key) => key.to_vec(),
             Bound::Excluded(key) => successor(key),
@@ -37,7 +37,7 @@ impl Span {
         Self { start, end }
     }
 
-    pub(super) fn scan(&self, is_reversed: bool) -> Scan<'_> {
+    pub(super) fn to_scan(&self, is_reversed: bool) -> Scan<'_> {
         let end = self
             .end
             .as_deref()
@@ -55,7 +55,7 @@ impl Span {
     /// Truncates the span after `key`, in the direction of the scan.
     ///
     /// This ends a gap at its last tombstone, so that appending to an empty queue doesn't split it.
-    pub(super) fn through(self, key: &[u8], is_reversed: bool) -> Self {
+    pub(super) fn truncate_after(self, key: &[u8], is_reversed: bool) -> Self {
         if is_reversed {
             Self {
                 start: key.to_vec(),
@@ -69,7 +69,7 @@ impl Span {
         }
     }
 
-    pub(super) fn after(&self, inner: &Self, is_reversed: bool) -> Self {
+    pub(super) fn remainder_after(&self, inner: &Self, is_reversed: bool) -> Self {
         if is_reversed {
             self.below(inner)
         } else {
@@ -102,7 +102,7 @@ impl Span {
         self.end.as_deref().is_none_or(|end| key < end)
     }
 
-    fn memory(&self) -> usize {
+    fn memory_usage(&self) -> usize {
         2 * self.start.len() + self.end.as_ref().map_or(0, Vec::len) + GAP_OVERHEAD
     }
 }
@@ -126,7 +126,7 @@ impl Gaps {
         }
 
         // A reverse scan starts at the span's end, so the last gap before the end must reach it.
-        let (_, end) = span.scan(true).keys;
+        let (_, end) = span.to_scan(true).keys;
         let (_, last_gap) = self
             .by_start
             .range::<[u8], _>((Bound::Unbounded, end))
@@ -151,11 +151,11 @@ impl Gaps {
             span.end = span.end.zip(old.end).map(|(new, old)| new.max(old));
         }
 
-        self.add(span);
+        self.insert_disjoint(span);
         self.enforce_limit();
     }
 
-    pub(super) fn fill(&mut self, key: &[u8]) {
+    pub(super) fn split_around(&mut self, key: &[u8]) {
         let Some(gap) = self.containing(key).cloned() else {
             return;
         };
@@ -167,7 +167,7 @@ impl Gaps {
         };
         for part in [gap.below(&row), gap.above(&row)] {
             if !part.is_empty() {
-                self.add(part);
+                self.insert_disjoint(part);
             }
         }
         self.enforce_limit();
@@ -180,7 +180,7 @@ impl Gaps {
 
         let (_, gap) = self
             .by_start
-            .range::<[u8], _>(span.scan(false).keys)
+            .range::<[u8], _>(span.to_scan(false).keys)
             .next()?;
         Some(gap)
     }
@@ -191,14 +191,14 @@ impl Gaps {
         }
     }
 
-    fn add(&mut self, gap: Span) {
-        self.bytes += gap.memory();
+    fn insert_disjoint(&mut self, gap: Span) {
+        self.bytes += gap.memory_usage();
         self.by_start.insert(gap.start.clone(), gap);
     }
 
     fn remove(&mut self, gap: &Span) {
         self.by_start.remove(&gap.start);
-        self.bytes -= gap.memory();
+        self.bytes -= gap.memory_usage();
     }
 }
 
@@ -213,14 +213,14 @@ mod tests {
             start: Vec::new(),
             end: None,
         });
-        gaps.fill(b"b");
+        gaps.split_around(b"b");
         assert_eq!(
             [b"a", b"b", b"c"].map(|key| gaps.containing(key).is_some()),
             [true, false, true]
         );
 
         for number in 0..5000_u32 {
-            gaps.fill(&number.to_be_bytes());
+            gaps.split_around(&number.to_be_bytes());
             assert!(gaps.bytes <= BYTES_MAX && gaps.containing(&number.to_be_bytes()).is_none());
         }
         assert!(

@@ -1,7 +1,7 @@
 use std::cmp::Ordering;
 
 const HEAD_LEN: usize = 16;
-const TAIL_LEN: usize = 22;
+const INLINE_TAIL_LEN: usize = 22;
 
 /// A lexicographically ordered byte string, optimized for fast comparison.
 ///
@@ -19,7 +19,7 @@ enum Tail {
     /// Zero-padded. `len` is the length of the whole key.
     Short {
         len: u8,
-        bytes: [u8; TAIL_LEN],
+        bytes: [u8; INLINE_TAIL_LEN],
     },
     Long(Box<[u8]>),
 }
@@ -28,7 +28,7 @@ impl Tail {
     /// Returns an inline tail as integers that sort like its bytes, with the length as the
     /// tiebreaker.
     #[inline]
-    fn as_numbers(&self) -> Option<(u64, u64, u64)> {
+    fn as_words(&self) -> Option<(u64, u64, u64)> {
         let Self::Short { len, bytes } = self else {
             return None;
         };
@@ -37,7 +37,7 @@ impl Tail {
         };
 
         // The last word overlaps the second by two bytes. Shifting them out makes room for `len`.
-        let last_word = word_at(TAIL_LEN - 8) << 16 | u64::from(*len);
+        let last_word = word_at(INLINE_TAIL_LEN - 8) << 16 | u64::from(*len);
         Some((word_at(0), word_at(8), last_word))
     }
 }
@@ -53,9 +53,9 @@ impl Key {
         let tail = match tail.len() {
             0 => Tail::Short {
                 len: bytes.len() as u8,
-                bytes: [0; TAIL_LEN],
+                bytes: [0; INLINE_TAIL_LEN],
             },
-            1..=TAIL_LEN => Tail::Short {
+            1..=INLINE_TAIL_LEN => Tail::Short {
                 len: bytes.len() as u8,
                 bytes: padded(tail),
             },
@@ -75,7 +75,7 @@ impl Key {
 
     pub(super) fn copy_to(&self, bytes: &mut Vec<u8>) {
         let head = [self.head.0, self.head.1].map(u64::to_be_bytes);
-        let (head_len, tail) = self.rest();
+        let (head_len, tail) = self.head_len_and_tail();
         bytes.clear();
         bytes.reserve_exact(head_len + tail.len());
         bytes.extend_from_slice(&head.as_flattened()[..head_len]);
@@ -83,7 +83,7 @@ impl Key {
     }
 
     /// Returns how many bytes of `head` are in use, and the bytes after it.
-    fn rest(&self) -> (usize, &[u8]) {
+    fn head_len_and_tail(&self) -> (usize, &[u8]) {
         match &self.tail {
             Tail::Short { len, bytes } => {
                 let len = usize::from(*len);
@@ -94,8 +94,8 @@ impl Key {
     }
 
     #[inline(never)]
-    fn cmp_rest(&self, other: &Self) -> Ordering {
-        self.rest().cmp(&other.rest())
+    fn cmp_tails(&self, other: &Self) -> Ordering {
+        self.head_len_and_tail().cmp(&other.head_len_and_tail())
     }
 }
 
@@ -107,12 +107,12 @@ impl Ord for Key {
             Ordering::Greater
         } else if self.head != other.head {
             Ordering::Less
-        } else if let Some(tail) = self.tail.as_numbers()
-            && let Some(other_tail) = other.tail.as_numbers()
+        } else if let Some(tail) = self.tail.as_words()
+            && let Some(other_tail) = other.tail.as_words()
         {
             tail.cmp(&other_tail)
         } else {
-            self.cmp_rest(other)
+            self.cmp_tails(other)
         }
     }
 }

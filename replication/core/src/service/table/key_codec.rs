@@ -14,16 +14,18 @@ use crate::panics::catch;
 use crate::service::schema::{Schema, generate};
 use crate::service::{Message, type_name};
 
-pub(super) const REMEDY: &str = "Build the key from numbers, strings, bytes, UUIDs and addresses, \
-                                 with a derived `Ord` and no explicit discriminants. For a time, \
-                                 a decimal or a descending order, use a number \
-                                 (docs/guide/tables.md, \"Keys\")";
+pub(super) const KEY_TYPE_ADVICE: &str = "Build the key from numbers, strings, bytes, UUIDs and \
+    addresses, with a derived `Ord` and no explicit discriminants. For a time, a decimal or a \
+    descending order, use a number (docs/guide/tables.md, \"Keys\")";
 
 pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
-    with_key(key, |key| key.clone())
+    with_encoded_key(key, |key| key.clone())
 }
 
-pub(super) fn with_key<K: Serialize + ?Sized, R>(key: &K, f: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+pub(super) fn with_encoded_key<K: Serialize + ?Sized, R>(
+    key: &K,
+    f: impl FnOnce(&mut Vec<u8>) -> R,
+) -> R {
     const REUSED_CAPACITY_MAX: usize = 64 << 10;
     thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
@@ -67,20 +69,20 @@ pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), Strin
         );
     }
 
-    let fault = match catch(|| order_fault(keys)) {
+    let fault = match catch(|| find_order_violation(keys)) {
         Ok(None) => return Ok(()),
         Ok(Some(fault)) => fault,
         Err(panic) => format!("a generated key panics ({panic})"),
     };
     Err(format!(
-        "cannot have keys of the type `{}`: {fault}. {REMEDY}",
+        "cannot have keys of the type `{}`: {fault}. {KEY_TYPE_ADVICE}",
         type_name::<K>()
     ))
 }
 
 /// Describes the first key that doesn't round-trip, or whose encoding sorts differently from its
 /// `Ord`. Each key comes with a description for that message.
-fn order_fault<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
+fn find_order_violation<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
     keys.sort_by(|(one, _), (other, _)| one.cmp(other));
 
     let mut previous: Option<(&K, &str, Vec<u8>)> = None;

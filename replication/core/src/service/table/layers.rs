@@ -80,12 +80,12 @@ pub(crate) struct Layers {
     /// Copy-on-write, and `None` until a scan finds a gap.
     gaps: Mutex<Option<Arc<Gaps>>>,
     /// Gaps found by [views](Self::view), which share this list with the table.
-    reported: Arc<Mutex<Vec<Span>>>,
+    reported_gaps: Arc<Mutex<Vec<Span>>>,
     is_view: bool,
 }
 
 impl Layers {
-    pub(crate) fn stored(base: Base, totals: Totals) -> Self {
+    pub(crate) fn on_disk(base: Base, totals: Totals) -> Self {
         Self {
             base: Some(base),
             totals,
@@ -106,7 +106,7 @@ impl Layers {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<SmallBytes> {
-        match find(&self.layers, &Key::new(key)) {
+        match find_change(&self.layers, &Key::new(key)) {
             Some(change) => change.map(|value| value.bytes.clone()),
             None => self.base.as_ref()?.get(key).map(SmallBytes::Long),
         }
@@ -133,13 +133,13 @@ impl Layers {
         if let Some(gaps) = self.gaps.get_mut().unwrap_or_else(PoisonError::into_inner)
             && value.is_some()
         {
-            fill_gap(gaps, key_bytes);
+            split_gap_around(gaps, key_bytes);
         }
 
         // Layers that haven't been merged down yet would shadow this write, so remove the key from
         // them.
         let key = Key::new(key_bytes);
-        let index = self.writable();
+        let index = self.prepare_writable_layer();
         let (lower, unshared_layers) = self.layers.split_at_mut(index);
         let (layer, upper) = unshared_layers
             .split_first_mut()
@@ -169,7 +169,7 @@ impl Layers {
             }
         };
 
-        match unshared(layer).entry(key) {
+        match unshared_mut(layer).entry(key) {
             Entry::Occupied(mut entry) => {
                 retire_old_row(entry.get().as_ref());
                 let old_len = entry.get().as_ref().map_or(0, |old| old.bytes.len());
@@ -193,7 +193,7 @@ impl Layers {
                 }
             }
             Entry::Vacant(entry) => {
-                let lower_change = find(lower, entry.key());
+                let lower_change = find_change(lower, entry.key());
                 let on_disk = match &self.base {
                     Some(base) if lower_change.is_none() => base.get(key_bytes),
                     _ => None,
@@ -215,18 +215,18 @@ impl Layers {
 
     /// Returns the index of the layer to write to, which is the lowest one above all shared layers.
     #[inline]
-    fn writable(&mut self) -> usize {
+    fn prepare_writable_layer(&mut self) -> usize {
         if matches!(&self.layers[..], [only] if Arc::strong_count(only) == 1) {
             0
         } else {
-            self.merge()
+            self.add_or_merge_layer()
         }
     }
 
-    /// Slow path of [`writable`](Self::writable). Adds a layer if the top one is shared, or else
-    /// merges a few changes into the writable one.
+    /// Slow path of [`prepare_writable_layer`](Self::prepare_writable_layer). Adds a layer if the
+    /// top one is shared, or else merges a few changes into the writable one.
     #[inline(never)]
-    fn merge(&mut self) -> usize {
+    fn add_or_merge_layer(&mut self) -> usize {
         let highest_shared = self
             .layers
             .iter()
@@ -238,8 +238,8 @@ impl Layers {
             [] => self.layers.push(Arc::default()),
             [_] => {}
             [layer, upper, ..] => {
-                let layer = unshared(layer);
-                let upper = unshared(upper);
+                let layer = unshared_mut(layer);
+                let upper = unshared_mut(upper);
                 for _ in 0..MERGES_PER_CHANGE {
                     let Some((key, value)) = upper.pop_first() else {
                         break;
@@ -262,16 +262,16 @@ impl Layers {
 
     /// Reads up to `rows_max` rows from the start of a range, and at least one if there is any.
     /// Remembers a run of tombstones before the first row as a gap.
-    pub(super) fn page(&self, scan: Scan<'_>, rows_max: usize) -> Page {
+    pub(super) fn read_page(&self, scan: Scan<'_>, rows_max: usize) -> Page {
         let mut page = Page::new(rows_max);
         let known_gaps = self.gaps().clone();
         match known_gaps {
-            Some(gaps) => self.fill_page_around(&gaps, scan, &mut page),
+            Some(gaps) => self.fill_page_skipping_gaps(&gaps, scan, &mut page),
             None => _ = self.visit(scan, &mut |key, value| page.visit(key, value)),
         }
 
         if let Some(key) = page.gap_end() {
-            let gap = Span::of(scan).through(key, scan.is_reversed);
+            let gap = Span::from_scan(scan).truncate_after(key, scan.is_reversed);
             if self.is_view {
                 self.report_gap(&gap);
             }
@@ -280,20 +280,20 @@ impl Layers {
         page
     }
 
-    fn fill_page_around(&self, gaps: &Gaps, scan: Scan<'_>, page: &mut Page) {
-        let mut remaining = Span::of(scan);
+    fn fill_page_skipping_gaps(&self, gaps: &Gaps, scan: Scan<'_>, page: &mut Page) {
+        let mut remaining = Span::from_scan(scan);
         let mut gap_to_skip = gaps.at_start_of(&remaining, scan.is_reversed);
         loop {
             if let Some(gap) = gap_to_skip.take() {
-                remaining = remaining.after(gap, scan.is_reversed);
+                remaining = remaining.remainder_after(gap, scan.is_reversed);
             }
             if remaining.is_empty() {
                 return;
             }
 
-            _ = self.visit(remaining.scan(scan.is_reversed), &mut |key, value| {
+            _ = self.visit(remaining.to_scan(scan.is_reversed), &mut |key, value| {
                 page.visit(key, value)?;
-                if page.should_jump() {
+                if page.should_look_for_gap() {
                     gap_to_skip = gaps.containing(key);
                 }
                 if gap_to_skip.is_some() {
@@ -325,7 +325,7 @@ impl Layers {
             let mut visit_stored = |key_bytes: &[u8], value: Option<&[u8]>| {
                 let stored_key = Key::new(key_bytes);
                 while let Some(change) =
-                    changes.next_if(|(key, _)| scan.order(*key, &stored_key).is_lt())
+                    changes.next_if(|(key, _)| scan.compare(*key, &stored_key).is_lt())
                 {
                     visit_change(callback, change)?;
                 }
@@ -352,12 +352,12 @@ impl Layers {
         let mut layers = Vec::from_iter(
             self.layers
                 .iter()
-                .map(|layer| scan.direct(layer.range(keys.clone())).peekable()),
+                .map(|layer| scan.in_scan_order(layer.range(keys.clone())).peekable()),
         );
 
         std::iter::from_fn(move || {
             let heads = layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0));
-            let next_key = heads.min_by(|one, other| scan.order(one, other))?;
+            let next_key = heads.min_by(|one, other| scan.compare(one, other))?;
 
             // Advance every layer that has this key. The last of them is the newest.
             let changes = layers
@@ -376,20 +376,20 @@ impl Layers {
     pub(super) fn view(&self) -> Self {
         // Rows may have been inserted into the gaps that earlier views reported, so rescan them.
         // This records the parts that are still empty.
-        let reported = std::mem::take(&mut *lock(&self.reported));
+        let reported = std::mem::take(&mut *lock(&self.reported_gaps));
         for gap in reported {
-            self.page(gap.scan(false), 1);
+            self.read_page(gap.to_scan(false), 1);
         }
 
         Self {
-            reported: Arc::clone(&self.reported),
+            reported_gaps: Arc::clone(&self.reported_gaps),
             is_view: true,
             ..self.copy()
         }
     }
 
     fn report_gap(&self, gap: &Span) {
-        let mut reported = lock(&self.reported);
+        let mut reported = lock(&self.reported_gaps);
         if reported.len() < REPORTED_GAPS_MAX {
             reported.push(gap.clone());
         }
@@ -436,7 +436,7 @@ impl Layers {
 
     /// Returns the latest in-memory change to each key in order, with `None` for a deletion.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
-        let changes = self.newest_changes(Scan::from(None));
+        let changes = self.newest_changes(Scan::ascending_from(None));
         changes.map(|(key, value)| {
             (
                 key.to_vec(),
@@ -456,7 +456,7 @@ impl Layers {
 }
 
 /// Returns the latest change to `key`, which is `Some(None)` for a deletion.
-fn find<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
+fn find_change<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
     layers
         .iter()
         .rev()
@@ -467,17 +467,17 @@ fn find<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
 /// Whether deleting `key` needs a tombstone to hide a row in these layers or the file.
 #[inline(never)]
 fn has_row(layers: &[Arc<Layer>], base: Option<&Base>, key: &[u8]) -> bool {
-    match find(layers, &Key::new(key)) {
+    match find_change(layers, &Key::new(key)) {
         Some(change) => change.is_some(),
         None => base.is_some_and(|base| base.get(key).is_some()),
     }
 }
 
 #[inline(never)]
-fn fill_gap(gaps: &mut Arc<Gaps>, key: &[u8]) {
+fn split_gap_around(gaps: &mut Arc<Gaps>, key: &[u8]) {
     if gaps.containing(key).is_some() {
         guard!("row-hidden-by-gap");
-        Arc::make_mut(gaps).fill(key);
+        Arc::make_mut(gaps).split_around(key);
     }
 }
 
@@ -486,11 +486,11 @@ fn fill_gap(gaps: &mut Arc<Gaps>, key: &[u8]) {
 fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
     layers
         .iter_mut()
-        .filter_map(|layer| unshared(layer).remove(key))
+        .filter_map(|layer| unshared_mut(layer).remove(key))
         .reduce(|_, newer| newer)
 }
 
 #[inline]
-fn unshared(layer: &mut Arc<Layer>) -> &mut Layer {
+fn unshared_mut(layer: &mut Arc<Layer>) -> &mut Layer {
     Arc::get_mut(layer).expect("no copy shares this layer")
 }

@@ -30,7 +30,7 @@ use crate::service::{Message, decode, encode, without_paths};
 /// recorded default.
 pub(crate) const ROWS_CHECKED: usize = 64;
 
-const COMPATIBLE: &str = "this build's state extends the active version's";
+const COMPATIBILITY_CHECKED: &str = "this build's state extends the active version's";
 
 /// A type-erased description of a `Table<K, V>`.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +72,7 @@ impl TableType {
 
     /// Re-encodes the first `ROWS_CHECKED` rows, to test new fields on real data. Generated rows
     /// aren't enough, because a type that validates its input may reject them all.
-    fn rewrite_first(
+    fn rewrite_sample_rows(
         &self,
         rows: &ByteTable,
         mappings: [&Mapping; 2],
@@ -129,29 +129,29 @@ struct Layout {
 pub(crate) struct ActiveLayouts {
     layouts: Vec<Arc<Layout>>,
     /// The table types that gain fields. Only set during the upgrade to this version.
-    changes: Option<Vec<Change>>,
+    changes: Option<Vec<LayoutChange>>,
 }
 
 #[derive(Debug)]
-struct Change {
+struct LayoutChange {
     before: Arc<Layout>,
     after: Arc<Layout>,
     defaults: Defaults,
 }
 
-impl Change {
+impl LayoutChange {
     /// Extends the mapping of each stored layout to the new one, recording defaults for the new
     /// fields.
-    fn make(&self, stored: &mut [(ByteTable, Mapping)]) -> Result<(), String> {
+    fn apply(&self, stored: &mut [(ByteTable, Mapping)]) -> Result<(), String> {
         let Self { before, after, .. } = self;
         let mut defaults = self.defaults.clone();
         for (rows, mapping) in &*stored {
-            let stored_to_own = mapping.then(&before.rows);
+            let stored_to_own = mapping.compose(&before.rows);
             for row in before
                 .table
-                .rewrite_first(rows, [&stored_to_own, &after.rows])?
+                .rewrite_sample_rows(rows, [&stored_to_own, &after.rows])?
             {
-                defaults.add(&after.row_schema, &row);
+                defaults.collect_from_row(&after.row_schema, &row);
             }
         }
 
@@ -168,21 +168,21 @@ impl Change {
         }
 
         for (_, mapping) in stored {
-            *mapping = mapping.then(&change);
+            *mapping = mapping.compose(&change);
         }
         Ok(())
     }
 }
 
 thread_local! {
-    static ACTIVE: RefCell<Option<Arc<ActiveLayouts>>> = const { RefCell::new(None) };
+    static ACTIVE_LAYOUTS: RefCell<Option<Arc<ActiveLayouts>>> = const { RefCell::new(None) };
 }
 
-pub(crate) struct Entered(Option<Arc<ActiveLayouts>>);
+pub(crate) struct LayoutsGuard(Option<Arc<ActiveLayouts>>);
 
-impl Drop for Entered {
+impl Drop for LayoutsGuard {
     fn drop(&mut self) {
-        ACTIVE.set(self.0.take());
+        ACTIVE_LAYOUTS.set(self.0.take());
     }
 }
 
@@ -195,13 +195,15 @@ impl ActiveLayouts {
         tables: &[(ShapeId, TableType)],
     ) -> Self {
         let layout_of = |&(id, table): &(ShapeId, TableType)| {
-            let [key_schema, row_schema] = old.pair_of(mapping.old_table(id)?)?;
+            let [key_schema, row_schema] = old.key_and_row_schemas(mapping.old_table(id)?)?;
             let schemas = table.schemas().ok()?;
-            let keys = compare(&key_schema, &schemas[0], Rules::State).expect(COMPATIBLE);
-            let rows = compare(&row_schema, &schemas[1], Rules::State).expect(COMPATIBLE);
+            let keys =
+                compare(&key_schema, &schemas[0], Rules::State).expect(COMPATIBILITY_CHECKED);
+            let rows =
+                compare(&row_schema, &schemas[1], Rules::State).expect(COMPATIBILITY_CHECKED);
             Some(Arc::new(Layout {
                 table,
-                name: own.place_of(id),
+                name: own.describe_location(id),
                 row_schema,
                 keys,
                 rows,
@@ -214,23 +216,23 @@ impl ActiveLayouts {
         }
     }
 
-    pub(crate) fn differs(&self) -> bool {
+    pub(crate) fn differs_from_own(&self) -> bool {
         self.layouts
             .iter()
-            .any(|layout| self.find(layout.table.id).is_some())
+            .any(|layout| self.find_differing(layout.table.id).is_some())
     }
 
     /// Returns the layouts of `next`, along with the changes that lead there from `self`. While the
     /// result is entered, tables are converted as they are deserialized.
-    pub(crate) fn change_to(&self, next: &Self) -> Self {
+    pub(crate) fn for_upgrade_to(&self, next: &Self) -> Self {
         let change_for = |before: &Arc<Layout>| {
             // Both schemas come from the log, so all binaries write the same catalog.
             let after = next
                 .layouts
                 .iter()
                 .find(|after| after.table.id == before.table.id)?;
-            let mapping =
-                compare(&before.row_schema, &after.row_schema, Rules::State).expect(COMPATIBLE);
+            let mapping = compare(&before.row_schema, &after.row_schema, Rules::State)
+                .expect(COMPATIBILITY_CHECKED);
             if !mapping.has_new_fields() {
                 return None;
             }
@@ -238,7 +240,7 @@ impl ActiveLayouts {
             let schemas = [&before.row_schema, &after.row_schema];
             let to_own = [&before.rows, &after.rows];
             let defaults = (before.table.defaults)(mapping, schemas, to_own);
-            Some(Change {
+            Some(LayoutChange {
                 before: Arc::clone(before),
                 after: Arc::clone(after),
                 defaults,
@@ -251,11 +253,11 @@ impl ActiveLayouts {
         }
     }
 
-    pub(crate) fn enter(self: &Arc<Self>) -> Entered {
-        Entered(ACTIVE.replace(Some(Arc::clone(self))))
+    pub(crate) fn enter(self: &Arc<Self>) -> LayoutsGuard {
+        LayoutsGuard(ACTIVE_LAYOUTS.replace(Some(Arc::clone(self))))
     }
 
-    fn find(&self, id: TypeId) -> Option<&Arc<Layout>> {
+    fn find_differing(&self, id: TypeId) -> Option<&Arc<Layout>> {
         self.layouts.iter().find(|layout| {
             layout.table.id == id && layout.keys.added().or(layout.rows.added()).is_some()
         })
@@ -264,7 +266,7 @@ impl ActiveLayouts {
 
 #[inline]
 pub(super) fn is_older_active() -> bool {
-    ACTIVE.with_borrow(Option::is_some)
+    ACTIVE_LAYOUTS.with_borrow(Option::is_some)
 }
 
 /// Extra state for a table whose row layout differs between versions. Most tables have none.
@@ -283,8 +285,9 @@ pub(super) struct Layouts {
 impl Layouts {
     /// Returns the layouts for a table that is receiving its first row, or `None` if the active
     /// layout equals ours.
-    pub(super) fn of_new(table: TableType) -> Option<Box<Self>> {
-        let active = ACTIVE.with_borrow(|active| active.as_ref()?.find(table.id).cloned())?;
+    pub(super) fn for_new_table(table: TableType) -> Option<Box<Self>> {
+        let active = ACTIVE_LAYOUTS
+            .with_borrow(|active| active.as_ref()?.find_differing(table.id).cloned())?;
         Some(Box::new(Self {
             active: Some(active),
             ..Self::default()
@@ -295,15 +298,17 @@ impl Layouts {
     /// existing rows become an earlier layout instead of being re-encoded.
     pub(super) fn restore(
         table: TableType,
-        parts: scope::Parts,
+        parts: scope::TableParts,
     ) -> Result<(ByteTable, Option<Box<Self>>), String> {
-        let scope::Parts {
+        let scope::TableParts {
             mut pairs,
             others,
             premature,
         } = parts;
-        let active_layouts = ACTIVE.with_borrow(Option::clone).unwrap_or_default();
-        let active = active_layouts.find(table.id).cloned();
+        let active_layouts = ACTIVE_LAYOUTS
+            .with_borrow(Option::clone)
+            .unwrap_or_default();
+        let active = active_layouts.find_differing(table.id).cloned();
 
         // The catalog comes first, followed by the rows in each earlier layout.
         let mut others = others.into_iter();
@@ -318,7 +323,7 @@ impl Layouts {
         if let Some(change) = changes.find(|change| change.before.table.id == table.id) {
             stored.insert(0, (std::mem::take(&mut pairs), Mapping::default()));
             stored.retain(|(rows, _)| !rows.is_empty());
-            change.make(&mut stored)?;
+            change.apply(&mut stored)?;
 
             catalog = ByteTable::new();
             for ((_, mapping), index) in stored.iter().zip(0_u32..) {
@@ -337,7 +342,7 @@ impl Layouts {
         };
         let earlier = stored
             .into_iter()
-            .map(|(rows, mapping)| (rows, Arc::new(mapping.then(&active_to_own))))
+            .map(|(rows, mapping)| (rows, Arc::new(mapping.compose(&active_to_own))))
             .collect();
 
         let is_upgrading = active_layouts.changes.is_some();
@@ -356,7 +361,7 @@ impl Layouts {
         let current = layouts.mapping().map(|mapping| (&pairs, mapping));
         for (rows, mapping) in current.into_iter().chain(layouts.earlier()) {
             if mapping.field_without_default().is_some() {
-                table.rewrite_first(rows, [mapping, &Mapping::default()])?;
+                table.rewrite_sample_rows(rows, [mapping, &Mapping::default()])?;
             }
         }
         Ok((pairs, Some(Box::new(layouts))))
@@ -369,12 +374,12 @@ impl Layouts {
         } else {
             Some((name, &self.premature))
         };
-        scope::register(pairs, &Vec::from_iter(self.hashed()), premature)
+        scope::register(pairs, &Vec::from_iter(self.hashed_tables()), premature)
     }
 
     /// Iterates over the auxiliary tables covered by the state hash: the catalog and the earlier
     /// layouts, if there are any.
-    pub(super) fn hashed(&self) -> impl Iterator<Item = &ByteTable> {
+    pub(super) fn hashed_tables(&self) -> impl Iterator<Item = &ByteTable> {
         let catalog = (!self.earlier.is_empty()).then_some(&self.catalog);
         catalog
             .into_iter()
@@ -414,7 +419,7 @@ impl Layouts {
 
     /// Encodes a row in the active layout, marking it as premature if the active version couldn't
     /// decode it or its key.
-    pub(super) fn encode<K: serde::Serialize + ?Sized, V: Message>(
+    pub(super) fn encode_row<K: serde::Serialize + ?Sized, V: Message>(
         &mut self,
         key: &K,
         encoded_key: &[u8],
@@ -457,7 +462,7 @@ impl Layouts {
 #[inline]
 pub(super) fn decode_row<V: Message>(bytes: &[u8], mapping: Option<&Mapping>) -> V {
     match mapping {
-        None => decode(bytes).unwrap_or_else(|why| undecodable::<V>(&why)),
+        None => decode(bytes).unwrap_or_else(|why| panic_undecodable::<V>(&why)),
         Some(mapping) => decode_older_row(bytes, mapping),
     }
 }
@@ -465,11 +470,11 @@ pub(super) fn decode_row<V: Message>(bytes: &[u8], mapping: Option<&Mapping>) ->
 #[inline(never)]
 fn decode_older_row<V: Message>(bytes: &[u8], mapping: &Mapping) -> V {
     guard!("row-lacks-added-field");
-    decode_older(bytes, mapping).unwrap_or_else(|why| undecodable::<V>(&why))
+    decode_older(bytes, mapping).unwrap_or_else(|why| panic_undecodable::<V>(&why))
 }
 
 #[cold]
-fn undecodable<V>(why: &dyn std::fmt::Display) -> ! {
+fn panic_undecodable<V>(why: &dyn std::fmt::Display) -> ! {
     panic!(
         "a stored `{}` of a table cannot be decoded: {why}",
         crate::service::type_name::<V>()

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::key_codec::{decode_key, encode_key};
 use super::layout::decode_row;
-use super::typed::between;
+use super::typed::range_selector;
 use super::{ByteTable, Pairs, Range, StartsWith, Table, undo};
 use crate::mixing::mix;
 use crate::service::{Context, MIGRATION_TIMER, Message, encode};
 
-const STEP_PAIRS_MAX: usize = 128;
+const STEP_ROWS_MAX: usize = 128;
 const STEP_BYTES_MAX: usize = 128 << 10;
 /// Log time between steps, during which the service executes requests.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
@@ -57,22 +57,22 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
             return;
         }
 
-        self.step();
+        self.convert_batch();
         if !self.is_complete() {
             // If we're out of timers, each write runs a step instead.
             _ = context.set_any_timer(MIGRATION_TIMER, context.now() + STEP_PAUSE);
         }
     }
 
-    fn step(&mut self) {
+    fn convert_batch(&mut self) {
         let start = self.last.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let mut unconverted = self
             .old
-            .select(|rows| rows.between(start.clone(), Bound::Unbounded));
+            .select(|rows| rows.range_between(start.clone(), Bound::Unbounded));
 
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
-        while batch.len() < STEP_PAIRS_MAX && batch_bytes < STEP_BYTES_MAX {
+        while batch.len() < STEP_ROWS_MAX && batch_bytes < STEP_BYTES_MAX {
             let Some((key, row_len, row)) = unconverted.next_from(false) else {
                 break;
             };
@@ -81,7 +81,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         }
 
         for (key, row) in batch {
-            self.old.remove(&key);
+            self.old.delete_encoded(&key);
             self.new.store(&decode_key::<K>(&key), &New::from(row));
             // Inside a transaction, leave `last` alone: a rollback would restore the row but not
             // this field, and the row would be skipped.
@@ -105,7 +105,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
     /// use in a later version's migration.
     pub fn into_table(mut self) -> Table<K, New> {
         while !self.is_complete() {
-            self.step();
+            self.convert_batch();
         }
         self.new
     }
@@ -137,7 +137,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
 
     /// Iterates over the rows in a key range, in key order.
     pub fn range(&self, keys: impl RangeBounds<K>) -> Range<'_, K, New> {
-        self.select(between(keys))
+        self.select(range_selector(keys))
     }
 
     /// Iterates over all rows in key order.

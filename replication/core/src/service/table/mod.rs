@@ -30,7 +30,7 @@ pub use engine::{
     Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit,
 };
 pub use file::UNREADABLE;
-pub(crate) use layout::{ActiveLayouts, Entered, TableType};
+pub(crate) use layout::{ActiveLayouts, LayoutsGuard, TableType};
 pub(crate) use meter::Meter;
 pub use migrating::MigratingTable;
 pub use range::{Range, StartsWith};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 /// The number of consecutive tombstones that justifies a [gap](super::gaps). Skipping a gap takes a
 /// seek, which costs about as much as visiting this many.
-const GAP_ROWS_MIN: usize = 16;
+const GAP_TOMBSTONES_MIN: usize = 16;
 
 /// Ends a page early at this many bytes per requested row, to avoid reading large rows ahead.
 const BYTES_PER_ROW_MAX: usize = 4 << 10;
@@ -19,10 +19,10 @@ pub(super) struct Page {
     rows_max: usize,
     bytes: usize,
     /// Whether the range may have more rows.
-    is_cut: bool,
-    deleted: usize,
-    skipped: usize,
-    last_skipped: Vec<u8>,
+    is_truncated: bool,
+    trailing_tombstones: usize,
+    leading_tombstones: usize,
+    last_leading_tombstone: Vec<u8>,
 }
 
 impl Page {
@@ -31,10 +31,10 @@ impl Page {
             rows: Vec::new(),
             rows_max,
             bytes: 0,
-            is_cut: false,
-            deleted: 0,
-            skipped: 0,
-            last_skipped: Vec::new(),
+            is_truncated: false,
+            trailing_tombstones: 0,
+            leading_tombstones: 0,
+            last_leading_tombstone: Vec::new(),
         }
     }
 
@@ -45,41 +45,41 @@ impl Page {
                 self.rows
                     .push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
                 self.bytes += key.len() + value.len();
-                self.deleted = 0;
-                self.is_cut = self.rows.len() >= self.rows_max
+                self.trailing_tombstones = 0;
+                self.is_truncated = self.rows.len() >= self.rows_max
                     || self.bytes >= self.rows_max * BYTES_PER_ROW_MAX;
             }
             None if self.rows.is_empty() => {
-                self.skipped += 1;
-                key.clone_into(&mut self.last_skipped);
+                self.leading_tombstones += 1;
+                key.clone_into(&mut self.last_leading_tombstone);
             }
             None => {
-                self.deleted += 1;
-                self.is_cut = self.deleted >= GAP_ROWS_MIN;
+                self.trailing_tombstones += 1;
+                self.is_truncated = self.trailing_tombstones >= GAP_TOMBSTONES_MIN;
             }
         }
 
-        if self.is_cut {
+        if self.is_truncated {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
         }
     }
 
-    pub(super) fn should_jump(&self) -> bool {
-        self.rows.is_empty() && self.skipped.is_multiple_of(GAP_ROWS_MIN)
+    pub(super) fn should_look_for_gap(&self) -> bool {
+        self.rows.is_empty() && self.leading_tombstones.is_multiple_of(GAP_TOMBSTONES_MIN)
     }
 
     /// Returns the last tombstone before the first row, if there were enough for a gap.
     pub(super) fn gap_end(&self) -> Option<&[u8]> {
-        if self.skipped < GAP_ROWS_MIN {
+        if self.leading_tombstones < GAP_TOMBSTONES_MIN {
             return None;
         }
-        Some(&self.last_skipped)
+        Some(&self.last_leading_tombstone)
     }
 
-    pub(super) fn last_key(&self) -> Option<&[u8]> {
-        if !self.is_cut {
+    pub(super) fn resume_key(&self) -> Option<&[u8]> {
+        if !self.is_truncated {
             return None;
         }
         self.rows.last().map(|(key, _)| &key[..])

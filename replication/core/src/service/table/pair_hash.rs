@@ -23,19 +23,20 @@ pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
         // Fill up the key's last word from the value.
         let (value_head, rest) = value.split_at(value.len().min(8 - key_tail.len()));
         value = rest;
-        let word = word_of(key_tail) | word_of(value_head) << (8 * key_tail.len());
+        let word =
+            read_partial_word(key_tail) | read_partial_word(value_head) << (8 * key_tail.len());
         if key_tail.len() + value_head.len() == 8 {
             absorb(&mut state, word)
         } else {
             last_word |= word
         }
     }
-    last_word |= word_of(absorb_words(&mut state, value));
+    last_word |= read_partial_word(absorb_words(&mut state, value));
 
     absorb(&mut state, last_word);
     state[2] ^= 0xff;
     for _ in 0..3 {
-        round(&mut state);
+        sip_round(&mut state);
     }
     state.into_iter().fold(0, |hash, word| hash ^ word)
 }
@@ -52,12 +53,12 @@ fn absorb_words<'a>(state: &mut [u64; 4], bytes: &'a [u8]) -> &'a [u8] {
 #[inline(always)]
 fn absorb(state: &mut [u64; 4], word: u64) {
     state[3] ^= word;
-    round(state);
+    sip_round(state);
     state[0] ^= word;
 }
 
 #[inline(always)]
-fn round([a, b, c, d]: &mut [u64; 4]) {
+fn sip_round([a, b, c, d]: &mut [u64; 4]) {
     *a = a.wrapping_add(*b);
     *c = c.wrapping_add(*d);
     *b = b.rotate_left(13) ^ *a;
@@ -72,7 +73,7 @@ fn round([a, b, c, d]: &mut [u64; 4]) {
 
 /// Reads fewer than eight bytes as a little-endian number.
 #[inline(always)]
-fn word_of(bytes: &[u8]) -> u64 {
+fn read_partial_word(bytes: &[u8]) -> u64 {
     bytes
         .iter()
         .rfold(0, |word, byte| word << 8 | u64::from(*byte))

@@ -96,7 +96,7 @@ impl<'a, K: Message, V> Range<'a, K, V> {
     fn narrow(mut self, key: Option<K>, is_end: bool) -> Self {
         if let Some(key) = key.as_ref().map(encode_key) {
             for source in self.sources() {
-                source.pairs.cut(&key, is_end);
+                source.pairs.shrink_range(&key, is_end);
             }
         }
         self

@@ -37,15 +37,15 @@ pub struct Summary {
 
 thread_local! {
     static SCOPE: RefCell<Scope> = RefCell::default();
-    static DESERIALIZED: Cell<Option<TableType>> = const { Cell::new(None) };
-    static REFUSAL: Cell<Option<String>> = const { Cell::new(None) };
+    static LAST_TABLE_TYPE: Cell<Option<TableType>> = const { Cell::new(None) };
+    static SAVED_ERROR: Cell<Option<String>> = const { Cell::new(None) };
     static GROWTH: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Restores the previous scope on drop, even if the service panics.
-struct Outer(Scope);
+struct ScopeGuard(Scope);
 
-impl Drop for Outer {
+impl Drop for ScopeGuard {
     fn drop(&mut self) {
         SCOPE.set(std::mem::take(&mut self.0));
     }
@@ -53,7 +53,7 @@ impl Drop for Outer {
 
 /// Runs `serialize`, and returns its result with handles to the tables that it serialized.
 pub(crate) fn collect<R>(serialize: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
-    let _guard = Outer(SCOPE.replace(Scope::Collecting(Vec::new())));
+    let _guard = ScopeGuard(SCOPE.replace(Scope::Collecting(Vec::new())));
     let result = serialize();
     let Scope::Collecting(tables) = SCOPE.take() else {
         unreachable!("an inner scope restores this one")
@@ -63,7 +63,7 @@ pub(crate) fn collect<R>(serialize: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
 
 /// Runs `serialize`, and summarizes the tables that it serialized. Returns `None` if it fails.
 pub(crate) fn inspect<T, E>(serialize: impl FnOnce() -> Result<T, E>) -> Option<Summary> {
-    let _guard = Outer(SCOPE.replace(Scope::Inspecting(Summary::default())));
+    let _guard = ScopeGuard(SCOPE.replace(Scope::Inspecting(Summary::default())));
     serialize().ok()?;
     let Scope::Inspecting(summary) = SCOPE.take() else {
         unreachable!("an inner scope restores this one")
@@ -91,7 +91,7 @@ pub(crate) fn provide<R>(tables: Vec<ByteTable>, deserialize: impl FnOnce() -> R
     } else {
         Scope::Providing(tables.into_iter().map(Some).collect())
     };
-    let _guard = Outer(SCOPE.replace(scope));
+    let _guard = ScopeGuard(SCOPE.replace(scope));
     deserialize()
 }
 
@@ -108,7 +108,7 @@ pub(super) fn count_growth(bytes: usize) {
 }
 
 /// The byte tables that make up one `Table`.
-pub(super) struct Parts {
+pub(super) struct TableParts {
     pub(super) pairs: ByteTable,
     /// The catalog and the rows in earlier layouts, if any.
     pub(super) others: Vec<ByteTable>,
@@ -137,7 +137,7 @@ pub(super) fn register(
                 | u64::from(premature.is_some()) << PREMATURE_SHIFT
                 | (others.len() as u64) << OTHERS_SHIFT;
             let parts = hashed.chain(premature.map(|(_, keys)| keys));
-            tables.extend(parts.map(ByteTable::alias));
+            tables.extend(parts.map(ByteTable::clone_handle));
             Some(number)
         }
         Scope::Inspecting(summary) => {
@@ -158,7 +158,7 @@ pub(super) fn register(
     })
 }
 
-fn take(number: u64) -> Option<Parts> {
+fn take_registered(number: u64) -> Option<TableParts> {
     SCOPE.with_borrow_mut(|scope| {
         let Scope::Providing(tables) = scope else {
             return None;
@@ -179,7 +179,7 @@ fn take(number: u64) -> Option<Parts> {
         } else {
             None
         };
-        Some(Parts {
+        Some(TableParts {
             pairs,
             others,
             premature,
@@ -200,9 +200,9 @@ pub(super) fn serialize<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, 
     }
 }
 
-pub(super) enum Read<T> {
+pub(super) enum Deserialized<T> {
     Map(T),
-    Parts(Parts),
+    Parts(TableParts),
 }
 
 /// Inverse of [`serialize`]. `put` inserts the rows of a map, and `table` is `None` for a
@@ -217,26 +217,27 @@ pub(super) fn deserialize<
     table: Option<TableType>,
     put: fn(&mut T, K, V),
     deserializer: D,
-) -> Result<Read<T>, D::Error> {
-    DESERIALIZED.set(table);
+) -> Result<Deserialized<T>, D::Error> {
+    LAST_TABLE_TYPE.set(table);
     deserializer.deserialize_newtype_struct(TYPE_NAME, TableVisitor { put })
 }
 
-/// Creates a serde error, and saves `why` for [`explain`] because postcard discards error messages.
-pub(super) fn refuse<E: serde::de::Error>(why: String) -> E {
+/// Creates a serde error, and saves `why` for [`take_saved_error`] because postcard discards error
+/// messages.
+pub(super) fn save_error<E: serde::de::Error>(why: String) -> E {
     let error = E::custom(&why);
-    REFUSAL.set(Some(why));
+    SAVED_ERROR.set(Some(why));
     error
 }
 
-pub(crate) fn explain(error: impl Into<String>) -> String {
-    REFUSAL.take().unwrap_or_else(|| error.into())
+pub(crate) fn take_saved_error(error: impl Into<String>) -> String {
+    SAVED_ERROR.take().unwrap_or_else(|| error.into())
 }
 
 /// Returns the type of the table this thread last started deserializing, or `None` for a
 /// [`ByteTable`].
-pub(crate) fn deserialized() -> Option<TableType> {
-    DESERIALIZED.get()
+pub(crate) fn last_table_type() -> Option<TableType> {
+    LAST_TABLE_TYPE.get()
 }
 
 struct AsMap<F> {
@@ -261,7 +262,7 @@ struct TableVisitor<T, K, V> {
 impl<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de>
     for TableVisitor<T, K, V>
 {
-    type Value = Read<T>;
+    type Value = Deserialized<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a table")
@@ -270,22 +271,22 @@ impl<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de>
     fn visit_newtype_struct<D: Deserializer<'de>>(
         self,
         deserializer: D,
-    ) -> Result<Read<T>, D::Error> {
+    ) -> Result<Deserialized<T>, D::Error> {
         let is_providing = SCOPE.with_borrow(|scope| matches!(scope, Scope::Providing(_)));
         if !is_providing {
             return deserializer.deserialize_map(self);
         }
         let number = u64::deserialize(deserializer)?;
-        take(number)
-            .map(Read::Parts)
+        take_registered(number)
+            .map(Deserialized::Parts)
             .ok_or_else(|| D::Error::custom(format!("the snapshot has no table {number}")))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Read<T>, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Deserialized<T>, A::Error> {
         let mut table = T::default();
         while let Some((key, value)) = map.next_entry()? {
             (self.put)(&mut table, key, value);
         }
-        Ok(Read::Map(table))
+        Ok(Deserialized::Map(table))
     }
 }

@@ -5,10 +5,10 @@ use std::ops::{Bound, RangeBounds};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::key_codec::{REMEDY, decode_key, encode_key, with_key};
+use super::key_codec::{KEY_TYPE_ADVICE, decode_key, encode_key, with_encoded_key};
 use super::layout::{Layouts, TableType, decode_row, is_older_active};
 use super::range::{Decode, Source};
-use super::scope::{self, Read};
+use super::scope::{self, Deserialized};
 use super::{ByteTable, Pairs, Range, StartsWith};
 use crate::service::audit::{self, Mistake};
 use crate::service::schema::Mapping;
@@ -57,25 +57,26 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
     /// Returns a copy of the row for `key`. To modify the row, [`put`](Self::put) it back.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
-        if let Some(row) = with_key(key, |key| self.pairs.get_pinned(key)) {
+        if let Some(row) = with_encoded_key(key, |key| self.pairs.get_pinned(key)) {
             return Some(decode_row(&row, self.mapping()));
         }
 
         let layouts = self.layouts.as_ref()?;
-        with_key(key, |key| layouts.get_earlier(key))
+        with_encoded_key(key, |key| layouts.get_earlier(key))
     }
 
     /// Returns whether there is a row for `key`.
     pub fn contains<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
-        with_key(key, |key| {
-            self.parts().any(|rows| rows.get_pinned(key).is_some())
+        with_encoded_key(key, |key| {
+            self.byte_tables()
+                .any(|rows| rows.get_pinned(key).is_some())
         })
     }
 
     /// Inserts or replaces the row for `key`.
     pub fn put<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
         self.store(key, row);
-        if audit::is_on() {
+        if audit::is_enabled() {
             self.audit_order(&key.to_owned());
         }
     }
@@ -84,9 +85,9 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// layout.
     #[inline]
     pub(super) fn store<Q: Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
-        with_key(key, |buffer| {
+        with_encoded_key(key, |buffer| {
             if self.layouts.is_none() && is_older_active() && self.pairs.is_empty() {
-                self.layouts = Layouts::of_new(TableType::of::<K, V>());
+                self.layouts = Layouts::for_new_table(TableType::of::<K, V>());
             }
 
             // In the common case, all rows have this binary's layout, so reuse the key's buffer.
@@ -97,7 +98,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
                 return;
             };
 
-            let encoded = layouts.encode(key, buffer, row);
+            let encoded = layouts.encode_row(key, buffer, row);
             if self.pairs.put(buffer, &encoded).is_none() {
                 let was_earlier = layouts.delete_earlier(buffer).is_some();
                 guard!("row-stays-in-earlier-layout", was_earlier);
@@ -110,10 +111,14 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     fn audit_order(&self, key: &K) {
         let encoded_key = encode_key(key);
         let below = self
-            .select(|rows| rows.between(Bound::Unbounded, Bound::Excluded(encoded_key.clone())))
+            .select(|rows| {
+                rows.range_between(Bound::Unbounded, Bound::Excluded(encoded_key.clone()))
+            })
             .next_back();
         let above = self
-            .select(|rows| rows.between(Bound::Excluded(encoded_key.clone()), Bound::Unbounded))
+            .select(|rows| {
+                rows.range_between(Bound::Excluded(encoded_key.clone()), Bound::Unbounded)
+            })
             .next();
         let is_between = below.is_none_or(|(below, _)| below < *key)
             && above.is_none_or(|(above, _)| *key < above);
@@ -125,7 +130,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
             let rank = lower.count() + 1;
             audit::report(Mistake::KeyOrder(format!(
                 "a new key of a `Table<{}, {}>` is number {rank} of {} in its stored form, which \
-                 contradicts its `Ord`. {REMEDY}",
+                 contradicts its `Ord`. {KEY_TYPE_ADVICE}",
                 type_name::<K>(),
                 type_name::<V>(),
                 self.len()
@@ -135,13 +140,13 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
     /// Deletes the row for `key`, and returns it.
     pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<V> {
-        with_key(key, |key| {
-            self.remove(key)
+        with_encoded_key(key, |key| {
+            self.delete_encoded(key)
                 .map(|(row, mapping)| decode_row(&row, mapping))
         })
     }
 
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<(Bytes, Option<&Mapping>)> {
+    pub(super) fn delete_encoded(&mut self, key: &[u8]) -> Option<(Bytes, Option<&Mapping>)> {
         let row = self.pairs.delete(key);
         let Some(layouts) = &mut self.layouts else {
             return row.map(|row| (row, None));
@@ -158,7 +163,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
     /// Iterates over the rows in a key range, in key order.
     pub fn range(&self, keys: impl RangeBounds<K>) -> Range<'_, K, V> {
-        self.select(between(keys))
+        self.select(range_selector(keys))
     }
 
     /// Iterates over all rows in key order.
@@ -199,7 +204,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
     /// Returns the number of rows.
     pub fn len(&self) -> u64 {
-        self.parts().map(ByteTable::len).sum()
+        self.byte_tables().map(ByteTable::len).sum()
     }
 
     /// Returns whether the table has no rows.
@@ -210,12 +215,15 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// Returns the total size of all keys and rows as they were encoded, in bytes. This is the same
     /// on all replicas.
     pub fn size(&self) -> u64 {
-        self.parts().map(ByteTable::size).sum()
+        self.byte_tables().map(ByteTable::size).sum()
     }
 
     /// Returns a hash of all rows, for use in your own [`state_hash`](crate::Service::state_hash).
     pub fn state_hash(&self) -> u64 {
-        let others = self.layouts.iter().flat_map(|layouts| layouts.hashed());
+        let others = self
+            .layouts
+            .iter()
+            .flat_map(|layouts| layouts.hashed_tables());
         others.fold(self.pairs.state_hash(), |hash, other| {
             crate::mixing::mix(&[hash, other.state_hash()])
         })
@@ -226,8 +234,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// This returns immediately and never affects results. Call it from
     /// [`Service::prefetch`](crate::Service::prefetch).
     pub fn prefetch<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) {
-        with_key(key, |key| {
-            for rows in self.parts() {
+        with_encoded_key(key, |key| {
+            for rows in self.byte_tables() {
                 rows.prefetch(key);
             }
         });
@@ -243,11 +251,11 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
             Some(layouts) => Some(Box::new(layouts.read_view()?)),
             None => None,
         };
-        Some(Self::of(self.pairs.read_view()?, layouts))
+        Some(Self::from_parts(self.pairs.read_view()?, layouts))
     }
 
     #[inline]
-    fn parts(&self) -> impl Iterator<Item = &ByteTable> {
+    fn byte_tables(&self) -> impl Iterator<Item = &ByteTable> {
         let earlier = self.layouts.iter().flat_map(|layouts| layouts.earlier());
         std::iter::once(&self.pairs).chain(earlier.map(|(rows, _)| rows))
     }
@@ -259,7 +267,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 }
 
 impl<K, V> Table<K, V> {
-    fn of(pairs: ByteTable, layouts: Option<Box<Layouts>>) -> Self {
+    fn from_parts(pairs: ByteTable, layouts: Option<Box<Layouts>>) -> Self {
         Self {
             pairs,
             layouts,
@@ -268,11 +276,11 @@ impl<K, V> Table<K, V> {
     }
 }
 
-pub(super) fn between<'a, K: Serialize>(
+pub(super) fn range_selector<'a, K: Serialize>(
     keys: impl RangeBounds<K>,
 ) -> impl Fn(&'a ByteTable) -> Pairs<'a> {
     move |rows| {
-        rows.between(
+        rows.range_between(
             keys.start_bound().map(encode_key),
             keys.end_bound().map(encode_key),
         )
@@ -281,7 +289,7 @@ pub(super) fn between<'a, K: Serialize>(
 
 impl<K, V> Default for Table<K, V> {
     fn default() -> Self {
-        Self::of(ByteTable::new(), None)
+        Self::from_parts(ByteTable::new(), None)
     }
 }
 
@@ -289,7 +297,7 @@ impl<K, V> Default for Table<K, V> {
 /// clone becomes part of the service's state, the next checkpoint writes all its rows.
 impl<K, V> Clone for Table<K, V> {
     fn clone(&self) -> Self {
-        Self::of(self.pairs.clone(), self.layouts.clone())
+        Self::from_parts(self.pairs.clone(), self.layouts.clone())
     }
 }
 
@@ -353,10 +361,10 @@ impl<'de, K: Message + Ord, V: Message> Deserialize<'de> for Table<K, V> {
         let put = |table: &mut Self, key: K, row: V| table.store(&key, &row);
 
         match scope::deserialize(Some(table_type), put, deserializer)? {
-            Read::Map(table) => Ok(table),
-            Read::Parts(parts) => Layouts::restore(table_type, parts)
-                .map(|(pairs, layouts)| Self::of(pairs, layouts))
-                .map_err(scope::refuse),
+            Deserialized::Map(table) => Ok(table),
+            Deserialized::Parts(parts) => Layouts::restore(table_type, parts)
+                .map(|(pairs, layouts)| Self::from_parts(pairs, layouts))
+                .map_err(scope::save_error),
         }
     }
 }

@@ -17,20 +17,20 @@ struct Change {
     old: Option<SmallBytes>,
 }
 
-const KEPT_MAX: usize = 1024;
+const RETAINED_CAPACITY_MAX: usize = 1024;
 
 /// Records this thread's table changes until dropped. A nested log hands its changes to the
 /// enclosing one.
 pub(crate) struct UndoLog {
     start: usize,
-    is_inner: bool,
+    is_nested: bool,
 }
 
 impl UndoLog {
     pub(crate) fn begin() -> Self {
         Self {
             start: LOG.with_borrow(Vec::len),
-            is_inner: IS_RECORDING.replace(true),
+            is_nested: IS_RECORDING.replace(true),
         }
     }
 
@@ -61,11 +61,11 @@ impl UndoLog {
 
 impl Drop for UndoLog {
     fn drop(&mut self) {
-        IS_RECORDING.set(self.is_inner);
-        if !self.is_inner {
+        IS_RECORDING.set(self.is_nested);
+        if !self.is_nested {
             LOG.with_borrow_mut(|log| {
                 log.clear();
-                log.shrink_to(KEPT_MAX);
+                log.shrink_to(RETAINED_CAPACITY_MAX);
             });
         }
     }
@@ -78,7 +78,7 @@ pub(super) fn is_recording() -> bool {
 
 pub(super) fn record(table: &ByteTable, key: &[u8], old: Option<SmallBytes>) {
     let change = Change {
-        table: table.alias(),
+        table: table.clone_handle(),
         key: SmallBytes::new(key),
         old,
     };

@@ -1,7 +1,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::descriptor::MESSAGES;
+use super::descriptor::MESSAGE_KINDS;
 use super::{DESCRIPTOR_LEN_MAX, Descriptor, Schemas};
 use crate::mixing::mix_bytes;
 use crate::service::schema::{Schema, compare};
@@ -88,7 +88,7 @@ impl ClientHello {
 
         let mut fit = Fit::Covered;
         let schema_pairs = client_schemas.iter().zip(service_schemas);
-        for ((role, rules), (client, service)) in MESSAGES.into_iter().zip(schema_pairs) {
+        for ((role, rules), (client, service)) in MESSAGE_KINDS.into_iter().zip(schema_pairs) {
             match compare(client, service, rules) {
                 Ok(mapping) if mapping.removed().is_some() => fit = Fit::Ahead,
                 Ok(_) => {}

@@ -21,7 +21,7 @@ pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
 
 /// Precedes an encoded format number. It never occurs in UTF-8, so it can't be mistaken for the
 /// start of `engine`.
-const FORMAT_FOLLOWS: u8 = 0xff;
+const FORMAT_MARKER: u8 = 0xff;
 
 /// Describes one version of a service: its name, its number and, for a [`Service`], its schemas.
 ///
@@ -48,14 +48,14 @@ pub struct Descriptor {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(in crate::service) struct Schemas {
-    /// In the order of [`MESSAGES`].
+    /// In the order of [`MESSAGE_KINDS`].
     messages: [Schema; 3],
     state: Schema,
 }
 
 type Traced = (Arc<Schemas>, Arc<[(ShapeId, TableType)]>);
 
-pub(super) const MESSAGES: [(&str, Rules); 3] = [
+pub(super) const MESSAGE_KINDS: [(&str, Rules); 3] = [
     ("requests", Rules::Message),
     ("replies", Rules::Message),
     ("events", Rules::Event),
@@ -139,7 +139,7 @@ impl Descriptor {
         self.partitions
     }
 
-    pub(super) fn migrates(&self, from: u32) -> bool {
+    pub(super) fn has_migration_from(&self, from: u32) -> bool {
         (1..=self.migrates_from).contains(&from)
     }
 
@@ -168,7 +168,7 @@ impl Descriptor {
     /// have a default.
     #[doc(hidden)]
     pub fn default_warning(&self, older: &Self) -> Option<String> {
-        if self.migrates(older.version) {
+        if self.has_migration_from(older.version) {
             return None;
         }
 
@@ -205,7 +205,7 @@ impl Descriptor {
         let format: &[u8] = if self.format == Format::FIRST {
             &[]
         } else {
-            &[FORMAT_FOLLOWS, self.format.number()]
+            &[FORMAT_MARKER, self.format.number()]
         };
         [&encode(self), format, self.engine.as_bytes()]
             .concat()
@@ -223,7 +223,7 @@ impl Descriptor {
         // name.
         let (descriptor, rest) = postcard::take_from_bytes(bytes).ok()?;
         let (format, engine) = match rest {
-            [FORMAT_FOLLOWS, number @ 2..=u8::MAX, engine @ ..] => (Format::new(*number)?, engine),
+            [FORMAT_MARKER, number @ 2..=u8::MAX, engine @ ..] => (Format::new(*number)?, engine),
             engine => (Format::FIRST, engine),
         };
         Some(Self {
@@ -275,7 +275,7 @@ impl Schemas {
             traced.map_err(|why| format!("the {role} of the service cannot be encoded: {why}"))
         }
 
-        let [requests, replies, events] = MESSAGES.map(|(role, _)| role);
+        let [requests, replies, events] = MESSAGE_KINDS.map(|(role, _)| role);
         let messages = [
             explain(requests, Schema::of::<S::Request>())?,
             explain(replies, Schema::of::<S::Reply>())?,
@@ -302,7 +302,7 @@ impl Schemas {
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = ((&'static str, Rules), &Schema)> {
-        MESSAGES
+        MESSAGE_KINDS
             .into_iter()
             .zip(&self.messages)
             .chain([(("state", Rules::State), &self.state)])

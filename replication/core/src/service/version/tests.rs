@@ -135,7 +135,7 @@ fn descriptor<S: Service + Default>() -> Descriptor {
 fn running<S: Service + Default, Active: Service + Default>() -> Box<dyn Machine> {
     let mut machine = machine::<S>();
     assert_eq!(versions::<S>().check(&descriptor::<Active>()), Ok(()));
-    machine.follow(&descriptor::<Active>());
+    machine.set_active_version(&descriptor::<Active>());
     machine
 }
 
@@ -156,7 +156,7 @@ fn snapshot(machine: &dyn Machine) -> Vec<u8> {
 }
 
 #[test]
-fn a_program_fits_the_versions_that_it_extends_or_contains() {
+fn a_build_is_compatible_with_the_versions_that_it_extends_or_contains() {
     let fits =
         |binary: Versions, active: Descriptor| binary.check(&active).map_err(|why| why.to_string());
     for active in [
@@ -229,7 +229,7 @@ fn a_change_needs_the_migration_that_the_cluster_has_run() {
 }
 
 #[test]
-fn a_new_field_behind_one_that_accepts_no_made_up_value_is_a_doubt() {
+fn a_new_field_after_one_that_accepts_no_synthetic_value_is_a_doubt() {
     #[derive(Default, Serialize, Deserialize)]
     #[serde(try_from = "u32")]
     struct Picky(u32);
@@ -260,7 +260,7 @@ fn a_new_field_behind_one_that_accepts_no_made_up_value_is_a_doubt() {
 }
 
 #[test]
-fn until_the_change_all_programs_give_the_same_replies_refusals_and_snapshots() {
+fn until_the_change_all_builds_give_the_same_replies_refusals_and_snapshots() {
     let mut all = [
         running::<V1, V1>(),
         running::<V2, V1>(),
@@ -338,7 +338,7 @@ fn a_migration_gets_the_state_of_the_previous_service_and_keeps_idempotency_keys
 }
 
 #[test]
-fn workers_get_no_request_that_the_version_in_force_does_not_know() {
+fn workers_get_no_request_that_the_active_version_does_not_know() {
     let mut machine = running::<Parallel<V2>, Parallel<V1>>();
     let bump = encode(&Request2::Bump(1));
     assert!(versions::<Parallel<V2>>().warnings().is_empty());
@@ -346,18 +346,26 @@ fn workers_get_no_request_that_the_version_in_force_does_not_know() {
 
     let partitions = machine.partitions().unwrap();
     assert!(
-        partitions.of_request(&bump).is_none()
-            && partitions.of_request(&encode(&Request2::Add(1))).is_some()
+        partitions.needed_by_request(&bump).is_none()
+            && partitions
+                .needed_by_request(&encode(&Request2::Add(1)))
+                .is_some()
     );
 
     machine
         .upgrade(&descriptor::<Parallel<V2>>(), &QueryContext::at(1))
         .unwrap();
-    assert!(machine.partitions().unwrap().of_request(&bump).is_some());
+    assert!(
+        machine
+            .partitions()
+            .unwrap()
+            .needed_by_request(&bump)
+            .is_some()
+    );
 }
 
 #[test]
-fn a_client_fits_by_its_types_and_the_name_that_it_states() {
+fn a_client_is_compatible_by_its_types_and_the_name_that_it_states() {
     let [old, new] = [ClientHello::of::<V1>(), ClientHello::of::<V2>()].map(Result::unwrap);
     let v1 = descriptor::<V1>();
     let v2 = descriptor::<V2>();
@@ -405,7 +413,7 @@ proptest! {
 }
 
 #[test]
-fn a_node_with_another_engine_does_not_fit_and_the_error_names_both() {
+fn a_node_with_another_engine_is_incompatible_and_the_error_names_both() {
     let on = |engine| Versions::bytewise("redis", 1).with_engine(engine);
     let active = Descriptor::parse(&on("Redis 7.0").own().emit()).unwrap();
     assert_eq!(on("Redis 7.0").check(&active), Ok(()));

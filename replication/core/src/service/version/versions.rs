@@ -12,7 +12,7 @@ use crate::service::schema::{Rules, Schema, compare};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Versions {
     /// Oldest first, ending with the binary's own version.
-    contained: Vec<Arc<Descriptor>>,
+    descriptors: Vec<Arc<Descriptor>>,
 }
 
 /// Why this binary can't execute the version used by a log, snapshot or running cluster.
@@ -135,12 +135,12 @@ pub enum Incompatibility {
 impl Versions {
     /// Returns the single version of a [`StateMachine`](crate::StateMachine).
     pub fn bytewise(name: &str, version: u32) -> Self {
-        Self::only(Descriptor::bytewise(name, version))
+        Self::single(Descriptor::bytewise(name, version))
     }
 
-    pub(in crate::service) fn only(own: Descriptor) -> Self {
+    pub(in crate::service) fn single(own: Descriptor) -> Self {
         Self {
-            contained: vec![Arc::new(own)],
+            descriptors: vec![Arc::new(own)],
         }
     }
 
@@ -158,7 +158,7 @@ impl Versions {
         }
 
         let Some(migration) = S::migration() else {
-            return Ok(Self::only(own));
+            return Ok(Self::single(own));
         };
         if migration.version() >= version {
             return Err(format!(
@@ -174,20 +174,20 @@ impl Versions {
                 "a migration cannot change the number of partitions; restore it".to_owned(),
             );
         }
-        versions.contained.push(Arc::new(own));
+        versions.descriptors.push(Arc::new(own));
         Ok(versions)
     }
 
     /// For tests: renumbers the binary's own version, keeping only the lower ones.
     #[must_use]
     pub fn with_version(&self, version: u32) -> Self {
-        let earlier = &self.contained[..self.contained.len() - 1];
+        let earlier = &self.descriptors[..self.descriptors.len() - 1];
         let lower = earlier
             .iter()
             .filter(|descriptor| descriptor.version() < version);
         let own = Arc::new(self.own().with_version(version));
         Self {
-            contained: lower.cloned().chain([own]).collect(),
+            descriptors: lower.cloned().chain([own]).collect(),
         }
     }
 
@@ -195,8 +195,8 @@ impl Versions {
     #[must_use]
     pub fn with_format(&self, format: Format) -> Self {
         Self {
-            contained: self
-                .contained
+            descriptors: self
+                .descriptors
                 .iter()
                 .map(|version| Arc::new(version.with_format(format)))
                 .collect(),
@@ -205,8 +205,8 @@ impl Versions {
 
     pub(in crate::service) fn with_engine(&self, engine: &str) -> Self {
         Self {
-            contained: self
-                .contained
+            descriptors: self
+                .descriptors
                 .iter()
                 .map(|version| Arc::new(version.with_engine(engine)))
                 .collect(),
@@ -215,7 +215,7 @@ impl Versions {
 
     /// Returns the binary's own version.
     pub fn own(&self) -> &Arc<Descriptor> {
-        self.contained
+        self.descriptors
             .last()
             .expect("a binary contains its own version")
     }
@@ -258,7 +258,10 @@ impl Versions {
         }
 
         // The oldest version that is at least the active one would execute the log.
-        let ours = self.contained.iter().find(|ours| ours.version() >= version);
+        let ours = self
+            .descriptors
+            .iter()
+            .find(|ours| ours.version() >= version);
         let ours = ours.ok_or(Incompatibility::TooOld {
             has: self.version(),
             needed: version,
@@ -341,13 +344,13 @@ impl Versions {
     fn migrates_differently(&self, from: u32, to: &Descriptor) -> bool {
         // This binary runs a migration if it uses different services for the two versions.
         let service_for = |version| {
-            self.contained
+            self.descriptors
                 .iter()
                 .position(|ours| ours.version() >= version)
         };
         let new_service = service_for(to.version());
         let would_migrate = service_for(from) != new_service;
-        if would_migrate != to.migrates(from) {
+        if would_migrate != to.has_migration_from(from) {
             return true;
         }
         if !would_migrate {
@@ -359,8 +362,8 @@ impl Versions {
             return false;
         };
         match (
-            self.contained[index - 1].schemas(),
-            self.contained[index].schemas(),
+            self.descriptors[index - 1].schemas(),
+            self.descriptors[index].schemas(),
             to.schemas(),
         ) {
             (Some(previous), Some(own), Some(to)) => {
@@ -416,11 +419,13 @@ fn shares_extended_rows(previous: &Schema, own: &Schema, to: &Schema) -> bool {
         return false;
     };
 
-    own.rows().any(|(id, own_row)| {
+    own.row_schemas().any(|(id, own_row)| {
         let gains_fields = |from: &Schema| {
             compare(from, &own_row, Rules::State).map(|mapping| mapping.has_new_fields())
         };
-        let Some([_, logged_row]) = mapping.old_table(id).and_then(|table| to.pair_of(table))
+        let Some([_, logged_row]) = mapping
+            .old_table(id)
+            .and_then(|table| to.key_and_row_schemas(table))
         else {
             return false;
         };
@@ -428,7 +433,7 @@ fn shares_extended_rows(previous: &Schema, own: &Schema, to: &Schema) -> bool {
         let is_extended = gains_fields(&logged_row) == Ok(true);
         is_extended
             && previous
-                .rows()
+                .row_schemas()
                 .any(|(_, row)| gains_fields(&row) == Ok(false))
     })
 }

@@ -106,7 +106,7 @@ fn a_limit_of_one_session_works() {
 
 #[test]
 fn replies_are_evicted_in_log_order() {
-    let capacity = 3 * (REPLY_COST + 10);
+    let capacity = 3 * (REPLY_OVERHEAD + 10);
     let mut log = Log::new(SessionLimits {
         cache_bytes_max: capacity,
         ..limits()
@@ -147,7 +147,7 @@ fn replies_are_evicted_in_log_order() {
 
     // A long reply replaces several others.
     assert_eq!(log.write(b, 2, 1), Admission::Execute);
-    log.record(b, 2, &vec![0; capacity - REPLY_COST]);
+    log.record(b, 2, &vec![0; capacity - REPLY_OVERHEAD]);
     assert_eq!(
         (log.table.cached_replies(), log.table.cached_bytes()),
         (1, capacity)
@@ -156,7 +156,7 @@ fn replies_are_evicted_in_log_order() {
 
 #[test]
 fn a_reply_longer_than_the_cache_evicts_nothing() {
-    let capacity = 2 * REPLY_COST;
+    let capacity = 2 * REPLY_OVERHEAD;
     let mut log = Log::new(SessionLimits {
         cache_bytes_max: capacity,
         ..limits()
@@ -165,7 +165,7 @@ fn a_reply_longer_than_the_cache_evicts_nothing() {
     assert_eq!(log.write(client, 1, 1), Admission::Execute);
     log.record(client, 1, b"short");
     assert_eq!(log.write(client, 2, 1), Admission::Execute);
-    log.record(client, 2, &vec![0; capacity - REPLY_COST + 1]);
+    log.record(client, 2, &vec![0; capacity - REPLY_OVERHEAD + 1]);
     assert_eq!(body(log.write(client, 1, 1)), b"short"[..]);
     assert_eq!(
         log.write(client, 2, 1),
@@ -200,7 +200,7 @@ fn the_end_of_a_session_frees_its_replies() {
         assert_eq!(log.write(client, seq, 1), Admission::Execute);
         log.record(client, seq, b"reply");
     }
-    assert_eq!(log.table.cached_bytes(), 4 * (REPLY_COST + 5));
+    assert_eq!(log.table.cached_bytes(), 4 * (REPLY_OVERHEAD + 5));
     log.open();
     assert_eq!(
         (log.table.cached_bytes(), log.table.cached_replies()),
@@ -254,7 +254,7 @@ fn a_full_cache_evicts_replies_of_the_key_that_has_the_most() {
     // With 100, none of the greedy key's replies is among the oldest.
     for modest in [1, 100] {
         let mut table = SessionTable::new(SessionLimits {
-            cache_bytes_max: 300 * REPLY_COST,
+            cache_bytes_max: 300 * REPLY_OVERHEAD,
             ..Default::default()
         });
         let mut indexes = 1..;
@@ -281,7 +281,7 @@ fn a_full_cache_evicts_replies_of_the_key_that_has_the_most() {
 #[test]
 fn a_refusal_that_leaves_the_cache_stays_a_refusal() {
     let mut log = Log::new(SessionLimits {
-        cache_bytes_max: REPLY_COST + 1,
+        cache_bytes_max: REPLY_OVERHEAD + 1,
         ..limits()
     });
     let client = log.open();

@@ -12,7 +12,7 @@ proptest! {
         steps in prop::collection::vec(step(), 1..300),
         sessions_max in 1usize..5,
         seq_window in 1u64..12,
-        cache_bytes_max in 0usize..(6 * REPLY_COST),
+        cache_bytes_max in 0usize..(6 * REPLY_OVERHEAD),
         restore_at in any::<prop::sample::Index>(),
     ) {
         let limits = SessionLimits { sessions_max, seq_window, cache_bytes_max, ..limits() };
@@ -162,7 +162,7 @@ fn step() -> impl Strategy<Value = Step> {
         0u64..14,
         0u64..4,
         any::<bool>(),
-        prop::option::of(0usize..REPLY_COST),
+        prop::option::of(0usize..REPLY_OVERHEAD),
     )
         .prop_map(
             |(client, seq, first_unacked, read_only, reply)| Event::Request {
@@ -267,7 +267,7 @@ impl Model {
     }
 
     fn record(&mut self, client: u64, seq: u64, index: u64, body: &[u8]) {
-        if cost(body) <= self.limits.cache_bytes_max {
+        if charged_bytes(body) <= self.limits.cache_bytes_max {
             let reply = CachedReply {
                 index,
                 status: None,
@@ -277,7 +277,7 @@ impl Model {
             while self
                 .replies
                 .iter()
-                .map(|cached| cost(&cached.2.body))
+                .map(|cached| charged_bytes(&cached.2.body))
                 .sum::<usize>()
                 > self.limits.cache_bytes_max
             {

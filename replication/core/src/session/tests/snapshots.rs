@@ -17,7 +17,7 @@ fn lower_limits_end_what_exceeds_them() {
     assert_eq!(lowered(|_| ()), (whole.len(), whole.cached_replies()));
     assert_eq!(lowered(|limits| limits.sessions_max = 1).0, 1);
     assert_eq!(
-        lowered(|limits| limits.cache_bytes_max = REPLY_COST + 5),
+        lowered(|limits| limits.cache_bytes_max = REPLY_OVERHEAD + 5),
         (2, 1)
     );
     assert_eq!(

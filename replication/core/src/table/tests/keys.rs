@@ -243,7 +243,7 @@ fn a_panic_of_a_key_is_a_refusal() {
 }
 
 #[test]
-fn an_audit_finds_real_keys_that_no_made_up_one_resembles() {
+fn an_audit_finds_real_keys_that_no_synthetic_one_resembles() {
     #[derive(Clone, Serialize, Deserialize)]
     struct Wrapping(u32);
     ordered_by!(Wrapping, |it: &Self| it.0 as i32);

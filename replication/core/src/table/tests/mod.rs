@@ -21,7 +21,7 @@ use crate::service::{
     BoxError, Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed,
 };
 use crate::snapshot::{
-    MemorySnapshotStore, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotWanted,
+    MemorySnapshotStore, Sealed, SnapshotInfo, SnapshotRequest, SnapshotStore, SnapshotStoreEvent,
     chunk_checksum,
 };
 use crate::storage::StorageError;
@@ -192,7 +192,7 @@ impl Replica {
             .downcast::<Typed<Holder>>()
             .0
             .table
-            .alias()
+            .clone_handle()
     }
 
     fn save(&self, frozen: Frozen) -> SnapshotStoreEvent {
@@ -226,8 +226,8 @@ impl Disk {
     }
 }
 
-fn wanted_at(index: u64) -> SnapshotWanted {
-    SnapshotWanted {
+fn wanted_at(index: u64) -> SnapshotRequest {
+    SnapshotRequest {
         index,
         term: 1,
         meta: Bytes::new(),
@@ -335,7 +335,7 @@ proptest! {
                         .into_iter()
                         .filter(|(key, _)| std::ops::RangeBounds::contains(&range, key));
                     let mut found = table
-                        .between(start, end)
+                        .range_between(start, end)
                         .map(|(key, value)| (key.into(), value.into()));
 
                     for is_back in ends {
@@ -663,7 +663,7 @@ fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_writt
             .unwrap();
     }
 
-    assert_eq!(snapshot_store.seal(), Ok(Sealed::Whole(info)));
+    assert_eq!(snapshot_store.seal(), Ok(Sealed::Complete(info)));
     assert!(to.engine().written.load(Ordering::Relaxed) <= written);
     assert!(Replica::start(&to, Holder::default()).applier.snapshot() == snapshot);
     receiver.applier.resume(&info).unwrap();
@@ -697,7 +697,7 @@ fn tables_that_are_not_the_announced_ones_leave_no_file() {
 }
 
 #[test]
-fn a_pair_that_the_engine_has_changed_is_in_no_view() {
+fn a_row_that_the_engine_has_changed_is_in_no_view() {
     let disk = Disk::default();
     drop(large_replica(&disk));
     let changed = (3_u32.to_be_bytes().to_vec(), Some(Bytes::from(vec![9; 8])));
@@ -712,7 +712,7 @@ fn a_pair_that_the_engine_has_changed_is_in_no_view() {
 }
 
 #[test]
-fn a_trial_without_pairs_compares_their_hash() {
+fn a_trial_without_rows_compares_their_hash() {
     let mut snapshot = large_replica(&Disk::default()).applier.snapshot();
     let restore = |mut snapshot: &[u8]| {
         let applier = Applier::new(
@@ -743,7 +743,7 @@ fn the_file_of_another_wal_is_not_used() {
 }
 
 #[test]
-fn stored_pairs_get_new_variants_but_no_new_fields() {
+fn stored_rows_get_new_variants_but_no_new_fields() {
     #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
     struct Row {
         a: u8,
@@ -789,7 +789,11 @@ fn stored_pairs_get_new_variants_but_no_new_fields() {
             .contains("the keys of the table `Table<LongerRow, LongerRow>` cannot get new fields")
     );
     let merged = difference::<(Table<u8, Row>, Table<u8, LongerRow>), [Table<u8, LongerRow>; 2]>();
-    assert!(merged.unwrap().contains("keep a separate row type for each"));
+    assert!(
+        merged
+            .unwrap()
+            .contains("keep a separate row type for each")
+    );
 
     #[derive(Serialize, Deserialize)]
     struct S<T>(T);

@@ -115,7 +115,7 @@ fn build<R: Row>(active: &Descriptor) -> Build {
     .into_state_machine()
     .into();
     assert_eq!(machine.versions("store").unwrap().check(active), Ok(()));
-    machine.follow(active);
+    machine.set_active_version(active);
     machine
 }
 
@@ -142,7 +142,7 @@ fn table<R: Row>(build: &Build) -> &Table<u8, R> {
 }
 
 #[test]
-fn until_the_change_both_programs_store_the_same_bytes() {
+fn until_the_change_both_builds_store_the_same_bytes() {
     let first = descriptor::<v1::Entry>();
     let mut old = build::<v1::Entry>(&first);
     let mut new = build::<v2::Entry>(&first);
@@ -216,7 +216,7 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
 }
 
 #[test]
-fn a_pair_that_the_version_in_force_cannot_decode_is_reported_until_it_can() {
+fn a_row_that_the_active_version_cannot_decode_is_reported_until_it_can() {
     let first = descriptor::<v1::Entry>();
     let premature = |of: &Build| of.tables(true).unwrap().premature;
     let mut running = build::<v2::Entry>(&first);
@@ -263,7 +263,7 @@ version!(w3 3 { #[serde(default)] last: Option<Kind>, kinds: Vec<Kind> } {}
 });
 
 #[test]
-fn a_later_program_makes_a_change_as_its_own_program_did() {
+fn a_later_build_makes_a_change_as_its_own_build_did() {
     let first = descriptor::<w1::Entry>();
     let second = descriptor::<w2::Entry>();
     let mut own = build::<w2::Entry>(&first);
@@ -343,7 +343,7 @@ version!(varying 2 { code: Code, #[serde(default = "ticket")] by: u8 } {} { Any 
     |by| Self { code: Code(4711), by });
 
 #[test]
-fn stored_rows_show_the_defaults_that_no_made_up_one_does() {
+fn stored_rows_show_the_defaults_that_no_synthetic_one_does() {
     let first = descriptor::<coded::Entry>();
     let second = descriptor::<priced::Entry>();
     let old = build::<coded::Entry>(&first);

@@ -186,14 +186,14 @@ proptest! {
                             keys: (Bound::Unbounded, Bound::Unbounded),
                             is_reversed,
                         };
-                        let found = direction.direct(table.between(keys.0.clone(), keys.1.clone()));
+                        let found = direction.in_scan_order(table.range_between(keys.0.clone(), keys.1.clone()));
                         let expected = map
                             .clone()
                             .into_iter()
                             .filter(|(key, _)| std::ops::RangeBounds::contains(&keys, key));
                         prop_assert_eq!(
                             map_of(found.take(count)),
-                            Vec::from_iter(direction.direct(expected).take(count))
+                            Vec::from_iter(direction.in_scan_order(expected).take(count))
                         );
                     }
                 }

@@ -22,7 +22,7 @@ mod stopwatch;
 mod trace;
 
 pub(crate) use recorder::Recorder;
-pub use recorder::{OperationCounters, STAGES, TOTAL, stage_name};
+pub use recorder::{OperationCounters, STAGES, TOTAL_HISTOGRAM_NAME, stage_histogram_name};
 pub(crate) use stopwatch::{StageTimes, Stopwatch};
 pub(crate) use trace::ClientTracer;
 pub use trace::TRACE_TARGET;

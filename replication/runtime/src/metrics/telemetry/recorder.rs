@@ -14,17 +14,17 @@ use super::trace::Trace;
 /// The stages of an operation, in order.
 pub const STAGES: [&str; 4] = ["order", "commit", "execute", "reply"];
 /// Name of the end-to-end duration histogram in status reports.
-pub const TOTAL: &str = "operation.duration";
+pub const TOTAL_HISTOGRAM_NAME: &str = "operation.duration";
 
 /// Returns the name of the histogram for `stage` in status reports.
-pub fn stage_name(stage: &str) -> String {
+pub fn stage_histogram_name(stage: &str) -> String {
     format!("operation.stage_duration.{stage}")
 }
 
 /// Rate limit for logging slow operations, since under overload all of them are slow.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-const MERGED_MAX: u8 = 8;
+const SAMPLE_OPERATIONS_MAX: u8 = 8;
 // Indexes of an operation's timestamps.
 const RECEIVED: usize = 0;
 const ORDERED: usize = 1;
@@ -64,12 +64,12 @@ impl Sample {
             && current.received == next.received
             && current.is_replier == next.is_replier
             && !(current.is_traced || next.is_traced)
-            && current.operations.saturating_add(next.operations) <= MERGED_MAX
+            && current.operations.saturating_add(next.operations) <= SAMPLE_OPERATIONS_MAX
             && now < self.first_executed + SLICE
     }
 
     /// The end of execution attributed to every operation in the sample.
-    fn executed(&self) -> Instant {
+    fn executed_at(&self) -> Instant {
         let first = self.first_executed.as_nanos();
         let last = self.last_executed.as_nanos();
         Instant::from_nanos(first.midpoint(last))
@@ -81,11 +81,11 @@ impl Sample {
 pub(crate) struct Recorder {
     node: NodeId,
     clock: Clock,
-    slow_ns: u64,
+    slow_threshold_ns: u64,
     unanswered: Vec<Sample>,
     stages: [Histogram; 4],
     total: Histogram,
-    next_line: Instant,
+    next_log_at: Instant,
     pub(crate) counters: OperationCounters,
 }
 
@@ -94,18 +94,18 @@ impl Recorder {
         Self {
             node,
             clock,
-            slow_ns: slow_ms * 1_000_000,
+            slow_threshold_ns: slow_ms * 1_000_000,
             unanswered: Vec::new(),
-            stages: STAGES.map(|stage| Histogram::new(&stage_name(stage))),
-            total: Histogram::new(TOTAL),
-            next_line: Instant::ZERO,
+            stages: STAGES.map(|stage| Histogram::new(&stage_histogram_name(stage))),
+            total: Histogram::new(TOTAL_HISTOGRAM_NAME),
+            next_log_at: Instant::ZERO,
             counters: OperationCounters::default(),
         }
     }
 
     /// Records that an operation finished executing at `now`. No-op without `stage_times`.
     #[inline]
-    pub(crate) fn executed(&mut self, now: Instant, stage_times: Option<StageTimes>) {
+    pub(crate) fn record_executed(&mut self, now: Instant, stage_times: Option<StageTimes>) {
         let Some(stage_times) = stage_times else {
             return;
         };
@@ -125,14 +125,14 @@ impl Recorder {
 
     /// Records that the replies to all executed operations were sent at `now`, by updating the
     /// histograms, emitting traces and logging slow operations.
-    pub(crate) fn answered(&mut self, now: Instant) {
+    pub(crate) fn record_replies_sent(&mut self, now: Instant) {
         for sample in &self.unanswered {
             let stage_times = &sample.stage_times;
             let times = [
                 stage_times.received,
                 stage_times.ordered,
                 stage_times.committed,
-                sample.executed(),
+                sample.executed_at(),
                 now,
             ];
 
@@ -144,7 +144,7 @@ impl Recorder {
                     &times[..=EXECUTED]
                 };
                 let trace = Trace::new(stage_times.cluster, stage_times.index, self.clock.now());
-                trace.node(self.node, stage_times, &STAGES, times);
+                trace.emit_node_spans(self.node, stage_times, &STAGES, times);
             }
             if !stage_times.is_replier {
                 continue;
@@ -159,13 +159,13 @@ impl Recorder {
             let total_ns = nanos(RECEIVED, ANSWERED);
             self.total.record_many(total_ns, stage_times.operations);
 
-            if total_ns < self.slow_ns {
+            if total_ns < self.slow_threshold_ns {
                 continue;
             }
 
             self.counters.slow += u64::from(stage_times.operations);
-            if now >= self.next_line {
-                self.next_line = now + LOG_INTERVAL;
+            if now >= self.next_log_at {
+                self.next_log_at = now + LOG_INTERVAL;
                 tracing::warn!(
                     node = %self.node,
                     index = stage_times.index,
@@ -206,8 +206,8 @@ mod tests {
                     is_replier,
                     ..StageTimes::default()
                 };
-                recorder.executed(executed, Some(stage_times));
-                recorder.answered(answered);
+                recorder.record_executed(executed, Some(stage_times));
+                recorder.record_replies_sent(answered);
             }
             let sums: Vec<f64> = recorder
                 .histograms()
@@ -225,7 +225,7 @@ mod tests {
     fn merged_operations_keep_their_count_and_total_duration() {
         let mut recorder = Recorder::new(NodeId(1), Clock::new(), 1);
         for executed in 1..=20 {
-            recorder.executed(at(executed), Some(operation()));
+            recorder.record_executed(at(executed), Some(operation()));
         }
         let weights: Vec<_> = recorder
             .unanswered
@@ -234,7 +234,7 @@ mod tests {
             .collect();
         assert_eq!(weights, [8, 8, 4]);
 
-        recorder.answered(at(1000));
+        recorder.record_replies_sent(at(1000));
         let histograms = recorder.histograms();
         assert!(histograms.iter().all(|histogram| histogram.count() == 20));
         let sums_us: Vec<f64> = histograms
@@ -287,8 +287,8 @@ mod tests {
         ];
         for (executed, next) in cases {
             let mut recorder = Recorder::new(NodeId(1), Clock::new(), 1);
-            recorder.executed(Instant::ZERO, Some(operation()));
-            recorder.executed(executed, Some(next));
+            recorder.record_executed(Instant::ZERO, Some(operation()));
+            recorder.record_executed(executed, Some(next));
             assert_eq!(recorder.unanswered.len(), 2, "{next:?}");
         }
     }

@@ -12,7 +12,7 @@ use r2p2::Instant;
 use super::trace::is_sampled;
 
 /// Maximum number of appends tracked. Beyond it, new ones are merged into the last.
-const ENDS_MAX: usize = 4096;
+const APPENDS_MAX: usize = 4096;
 
 /// When an operation was received, ordered and committed. Shared by all operations in a bundle.
 #[derive(Clone, Copy, Debug, Default)]
@@ -45,20 +45,20 @@ impl StageTimes {
 #[derive(Debug)]
 pub(crate) struct Stopwatch {
     /// Appends whose entries haven't been executed yet.
-    ends: VecDeque<Append>,
+    appends: VecDeque<Append>,
     trace_one_in: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Append {
-    last: LogIndex,
+    last_index: LogIndex,
     at: Instant,
 }
 
 impl Stopwatch {
     pub(crate) fn new(trace_one_in: u64) -> Self {
         Self {
-            ends: VecDeque::new(),
+            appends: VecDeque::new(),
             trace_one_in,
         }
     }
@@ -69,21 +69,36 @@ impl Stopwatch {
         // Drop the appends that a new leader has truncated, and make space if the queue is full.
         // The new append inherits the time of the oldest one dropped.
         let mut dropped = None;
-        while self.ends.back().is_some_and(|append| append.last > last)
-            || self.ends.len() >= ENDS_MAX
+        while self
+            .appends
+            .back()
+            .is_some_and(|append| append.last_index > last)
+            || self.appends.len() >= APPENDS_MAX
         {
-            dropped = self.ends.pop_back();
+            dropped = self.appends.pop_back();
         }
 
-        if self.ends.back().is_none_or(|append| append.last < last) {
+        if self
+            .appends
+            .back()
+            .is_none_or(|append| append.last_index < last)
+        {
             let at = dropped.map_or(now, |append| append.at);
-            self.ends.push_back(Append { last, at });
+            self.appends.push_back(Append {
+                last_index: last,
+                at,
+            });
         }
     }
 
     /// Returns the timestamps for `work`, if this node replies to it or traces it.
     #[inline]
-    pub(crate) fn time(&mut self, now: Instant, node: &Node, work: &Work) -> Option<StageTimes> {
+    pub(crate) fn stage_times(
+        &mut self,
+        now: Instant,
+        node: &Node,
+        work: &Work,
+    ) -> Option<StageTimes> {
         let base = StageTimes {
             committed: now,
             operations: 1,
@@ -103,7 +118,7 @@ impl Stopwatch {
                 replayed,
                 ..
             }) => {
-                let ordered = self.ordered(index).unwrap_or(now);
+                let ordered = self.append_time(index).unwrap_or(now);
                 let is_replier = entry.replier == node.me().node();
                 let is_traced = is_sampled(index, self.trace_one_in);
                 if !(is_replier || is_traced) || replayed || entry.kind != EntryKind::Request {
@@ -115,7 +130,7 @@ impl Stopwatch {
                     .consensus()
                     .log()
                     .get(index)
-                    .map_or(now, |record| record.at);
+                    .map_or(now, |record| record.arrived_at);
                 let ordered = ordered.max(received);
                 let (cluster, is_leader) = if is_traced {
                     (node.cluster().0, node.role() == Role::Leader)
@@ -143,11 +158,11 @@ impl Stopwatch {
     /// Returns when `index` was appended, or `None` if that was in this turn. Forgets earlier
     /// appends.
     #[inline]
-    fn ordered(&mut self, index: LogIndex) -> Option<Instant> {
-        while self.ends.front()?.last < index {
-            self.ends.pop_front();
+    fn append_time(&mut self, index: LogIndex) -> Option<Instant> {
+        while self.appends.front()?.last_index < index {
+            self.appends.pop_front();
         }
-        self.ends.front().map(|append| append.at)
+        self.appends.front().map(|append| append.at)
     }
 }
 
@@ -161,20 +176,21 @@ mod tests {
         for (now, last) in [(10, 2), (15, 2), (20, 5), (30, 3), (40, 4)] {
             stopwatch.record_log_end(Instant::from_nanos(now), last);
         }
-        let times = [1, 2, 3, 4, 5].map(|index| stopwatch.ordered(index).map(Instant::as_nanos));
+        let times =
+            [1, 2, 3, 4, 5].map(|index| stopwatch.append_time(index).map(Instant::as_nanos));
         assert_eq!(times, [Some(10), Some(10), Some(20), Some(40), None]);
     }
 
     #[test]
     fn memory_is_bounded_while_nothing_is_executed() {
         let mut stopwatch = Stopwatch::new(0);
-        let limit = ENDS_MAX as u64;
+        let limit = APPENDS_MAX as u64;
         for last in 1..=limit + 1 {
             stopwatch.record_log_end(Instant::from_nanos(last), last);
         }
-        assert_eq!(stopwatch.ends.len(), ENDS_MAX);
+        assert_eq!(stopwatch.appends.len(), APPENDS_MAX);
         assert_eq!(
-            stopwatch.ordered(limit + 1),
+            stopwatch.append_time(limit + 1),
             Some(Instant::from_nanos(limit))
         );
     }

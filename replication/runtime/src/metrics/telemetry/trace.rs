@@ -29,11 +29,11 @@ const CLIENT_SPAN: u64 = 1;
 /// if that is 0.
 #[inline]
 pub(super) fn is_sampled(index: LogIndex, one_in: u64) -> bool {
-    one_in != 0 && scrambled(index) <= u64::MAX / one_in
+    one_in != 0 && hash_index(index) <= u64::MAX / one_in
 }
 
 /// Fibonacci hashing. Raw indexes would always sample the same step of a periodic workload.
-fn scrambled(index: LogIndex) -> u64 {
+fn hash_index(index: LogIndex) -> u64 {
     index.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -51,14 +51,14 @@ impl Trace {
             .saturating_mul(1000)
             .saturating_sub(now.as_nanos());
         Self {
-            id: format!("{cluster:016x}{:016x}", scrambled(index)),
+            id: format!("{cluster:016x}{:016x}", hash_index(index)),
             index,
             zero_unix_ns,
         }
     }
 
     /// Emits a node's span, with a child for each stage `i` from `times[i]` to `times[i + 1]`.
-    pub(super) fn node(
+    pub(super) fn emit_node_spans(
         &self,
         node: NodeId,
         stage_times: &StageTimes,
@@ -133,7 +133,7 @@ impl ClientTracer {
         })
     }
 
-    pub(crate) fn submitted(&mut self, ticket: Ticket, class: Class) {
+    pub(crate) fn on_submitted(&mut self, ticket: Ticket, class: Class) {
         if let Some(reads) = &mut self.direct_reads
             && class == Class::Read
         {
@@ -142,7 +142,7 @@ impl ClientTracer {
     }
 
     /// Emits the client's span for a completed operation, if it is sampled.
-    pub(crate) fn completed(&mut self, now: Instant, cluster: u64, completion: &Completion) {
+    pub(crate) fn on_completed(&mut self, now: Instant, cluster: u64, completion: &Completion) {
         let is_direct = self
             .direct_reads
             .as_mut()

@@ -28,11 +28,13 @@ use r2p2::server::Via;
 use r2p2_udp::datapath::ReceiveBatch;
 
 use destinations::Destinations;
-use execution::{Execution, Inline, Job, OnPanic, Progress, Setup, Threaded, default_workers};
+use execution::{
+    Execution, ExecutionSetup, Inline, Job, OnPanic, Progress, Threaded, default_workers,
+};
 use snapshot_store::SnapshotThread;
 use status_requests::StatusRequests;
 
-use super::data::Data;
+use super::data::LoadedData;
 use super::error::{RunError, StartError};
 use super::local::{Attachment, LocalReplica};
 use super::process::{Endpoint, NetworkChange, PeerProcess, Process, REQUESTS};
@@ -43,7 +45,7 @@ use crate::metrics::telemetry::{Recorder, Stopwatch};
 
 /// Bounds the age of the core's wall-clock reading. Refreshing it only on timeouts isn't enough,
 /// because an unreplicated node may have none.
-const TIME_OF_DAY_EVERY: Duration = Duration::from_millis(100);
+const TIME_OF_DAY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Group {
     /// Declared first so that pending local reads fail before the service's memory is freed.
@@ -57,12 +59,12 @@ pub(super) struct Group {
     destinations: Destinations,
     status_requests: StatusRequests,
     stopwatch: Stopwatch,
-    service: String,
+    service_name: String,
     stamp: Option<Stamp>,
     durability: Durability,
-    resignation: Duration,
-    timeout: Instant,
-    time_of_day_due: Instant,
+    resign_timeout: Duration,
+    next_timer_at: Instant,
+    next_time_of_day_at: Instant,
 }
 
 impl Group {
@@ -70,11 +72,11 @@ impl Group {
     pub(super) fn start(
         config: &ClusterConfig,
         startup: Startup,
-        Data {
+        LoadedData {
             stored,
             snapshot_store,
             mut durable,
-        }: Data,
+        }: LoadedData,
         (mut service, versions, stamp): (Box<dyn Machine>, Arc<Versions>, Option<Stamp>),
         publisher: Publisher,
         local: LocalReplica,
@@ -186,8 +188,8 @@ impl Group {
         }
 
         // Disk reads must not delay heartbeats.
-        let has_apply_thread = reads_disk || config.threads.are_two(cores);
-        let setup = Setup {
+        let has_apply_thread = reads_disk || config.threads.uses_two_threads(cores);
+        let setup = ExecutionSetup {
             applier,
             snapshot_store: snapshot_store.handle(),
             local: local.clone(),
@@ -198,7 +200,7 @@ impl Group {
             recorder,
         };
         let execution: Box<dyn Execution> = if has_apply_thread {
-            let replies = endpoint.take_replies(config);
+            let replies = endpoint.take_reply_sender(config);
             Box::new(Threaded::spawn(setup, replies).map_err(StartError::Thread)?)
         } else {
             Box::new(Inline::new(setup))
@@ -215,12 +217,12 @@ impl Group {
             destinations: Destinations::new(config),
             status_requests: StatusRequests::new(),
             stopwatch: Stopwatch::new(config.telemetry.trace_one_in),
-            service: versions.own().name().to_owned(),
+            service_name: versions.own().name().to_owned(),
             stamp,
             durability: config.durability(),
-            resignation,
-            timeout: Instant::ZERO,
-            time_of_day_due: Instant::ZERO,
+            resign_timeout: resignation,
+            next_timer_at: Instant::ZERO,
+            next_time_of_day_at: Instant::ZERO,
         })
     }
 
@@ -244,9 +246,9 @@ impl Group {
         from_peers: &ReceiveBatch,
         exited_peers: Vec<PeerProcess>,
     ) {
-        if now >= self.timeout.min(self.time_of_day_due) {
+        if now >= self.next_timer_at.min(self.next_time_of_day_at) {
             self.node.set_time_of_day(now, uptime(), time_of_day());
-            self.time_of_day_due = now + TIME_OF_DAY_EVERY;
+            self.next_time_of_day_at = now + TIME_OF_DAY_INTERVAL;
         }
         self.report_progress(now);
 
@@ -269,7 +271,7 @@ impl Group {
                 .handle_peer_packet(now, received.from, received.bytes);
         }
 
-        self.stale_store.follow(&self.node);
+        self.stale_store.sync_with(&self.node);
         for PeerProcess { member, boot_id } in exited_peers {
             self.node.handle_peer_exit(now, member, boot_id);
         }
@@ -291,7 +293,7 @@ impl Group {
 
         // An unreplicated node may have no timers, so the network check is tested separately.
         let is_slow_path =
-            process.has_events() || now >= self.timeout || process.is_network_check_due(now);
+            process.has_events() || now >= self.next_timer_at || process.is_network_check_due(now);
         if is_slow_path {
             self.handle_slow_events(now, process);
         }
@@ -300,11 +302,11 @@ impl Group {
 
         let has_executed = self
             .execution
-            .advance(process.answers(), self.node.load())?;
+            .advance(process.client_batch(), self.node.load())?;
         if has_executed {
             process.transmit(self.node.load())?;
             now = process.now();
-            self.execution.answered(now);
+            self.execution.on_replies_sent(now);
             if self.report_progress(now) {
                 self.flush_outputs(now, process)?;
             }
@@ -315,7 +317,7 @@ impl Group {
             self.answer_status_requests(now, process)?;
         }
         if is_slow_path || !self.node.is_steady() {
-            self.housekeeping(now, process)?;
+            self.run_housekeeping(now, process)?;
         }
         self.publisher.publish(self.node.role(), self.ready_until);
         Ok(now)
@@ -334,10 +336,10 @@ impl Group {
     #[inline(never)]
     fn handle_slow_events(&mut self, now: Instant, process: &mut Process) {
         if process.is_network_check_due(now) {
-            self.follow_network(now, process);
+            self.apply_network_changes(now, process);
         }
 
-        if now >= self.timeout {
+        if now >= self.next_timer_at {
             if let Some(space) = process.take_disk_space() {
                 self.node.handle_disk_space(space);
             }
@@ -364,7 +366,7 @@ impl Group {
         process: &mut Process,
     ) -> Result<(), RunError> {
         let report = self.execution.take_report();
-        if !self.status_requests.are_due(now, report) {
+        if !self.status_requests.poll_due(now, report) {
             return Ok(());
         }
 
@@ -379,7 +381,7 @@ impl Group {
     }
 
     #[inline(never)]
-    fn housekeeping(&mut self, now: Instant, process: &mut Process) -> Result<(), RunError> {
+    fn run_housekeeping(&mut self, now: Instant, process: &mut Process) -> Result<(), RunError> {
         let bodies_fetched = self
             .node
             .consensus()
@@ -397,7 +399,7 @@ impl Group {
             None
         };
         self.publisher
-            .explain(not_ready.map_or(Unready::Lagging, Unready::Protocol));
+            .set_unready_reason(not_ready.map_or(Unready::Lagging, Unready::Protocol));
         Ok(())
     }
 
@@ -411,7 +413,7 @@ impl Group {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        self.timeout.min(self.status_requests.deadline())
+        self.next_timer_at.min(self.status_requests.deadline())
     }
 
     /// Whether multicast requests needn't wake this node, because the leader's Append will.
@@ -434,7 +436,7 @@ impl Group {
     /// Starts handing over leadership, and returns the deadline for a successor.
     pub(super) fn resign(&mut self, now: Instant, process: &mut Process) -> Instant {
         let deadline = if self.node.resign(now) {
-            now + self.resignation
+            now + self.resign_timeout
         } else {
             now
         };
@@ -470,9 +472,9 @@ impl Group {
                     self.destinations.set_members(self.node.me(), &members);
                     process.set_members(&members);
                 }
-                Output::Client { to, packet } => process.answers().push(REQUESTS, to, packet),
+                Output::Client { to, packet } => process.client_batch().push(REQUESTS, to, packet),
                 Output::Apply(work) => {
-                    let stage_times = self.stopwatch.time(now, &self.node, &work);
+                    let stage_times = self.stopwatch.stage_times(now, &self.node, &work);
                     self.execution.push(Job { work, stage_times });
                 }
                 Output::SnapshotStore(work) => self.snapshot_store.push(work),
@@ -486,14 +488,14 @@ impl Group {
                 Output::LocalReadFailed { id, error } => self.local.fail(id, error),
                 Output::Persist(batch) => process.persist(batch),
                 Output::Stop(reason) => {
-                    self.stale_store.follow(&self.node);
+                    self.stale_store.sync_with(&self.node);
                     if let (StopReason::Incompatible(_), Some(stamp)) = (&reason, &self.stamp) {
                         stamp.remove();
                     }
                     return Err(reason.into());
                 }
                 Output::Timeout(deadline, _) => {
-                    self.timeout = deadline;
+                    self.next_timer_at = deadline;
                     self.stopwatch
                         .record_log_end(now, self.node.consensus().log().last());
                     return process.transmit(self.node.load());
@@ -503,7 +505,7 @@ impl Group {
     }
 
     /// Passes changes of the packet size limit and of addresses to the core.
-    fn follow_network(&mut self, now: Instant, process: &mut Process) {
+    fn apply_network_changes(&mut self, now: Instant, process: &mut Process) {
         let has_unreachable_member = self.node.has_unreachable_member(now);
         let changes = process.take_network_changes(
             now,
@@ -569,7 +571,7 @@ impl Group {
         let mut status = self.node.status(now);
         let report = self.status_requests.report();
         status.durability = self.durability.name().to_owned();
-        status.service.clone_from(&self.service);
+        status.service.clone_from(&self.service_name);
         status.premature_pair.clone_from(&report.premature_pair);
         if let Some(hash) = report.state_hash {
             // Report the index that the hash belongs to, which may lag the current one.

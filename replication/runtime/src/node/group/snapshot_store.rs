@@ -20,21 +20,21 @@ use hovercraft_core::applier::{Applier, Frozen, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{
-    MemorySnapshotStore, Opened, Received, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
-    SnapshotStoreWork, SnapshotWanted, save_snapshot,
+    MemorySnapshotStore, Opened, Received, SnapshotInfo, SnapshotRequest, SnapshotStore,
+    SnapshotStoreEvent, SnapshotStoreWork, save_snapshot,
 };
 use hovercraft_core::storage::{MemoryWal, StorageError, Wal};
 use hovercraft_core::table::execute_work;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::Waker;
 
-use crate::metrics::{SnapshotStoreCounters, SnapshotStoreGauges, of_part};
+use crate::metrics::{SnapshotStoreCounters, SnapshotStoreGauges, with_prefix};
 use crate::node::RunError;
-use crate::node::data::Durable;
-use crate::node::failure::Failure;
+use crate::node::data::DurableStorage;
+use crate::node::failure::ThreadFailure;
 use crate::storage::Tables;
 
-const REPORT_EVERY: u64 = 4 << 20;
+const PROGRESS_INTERVAL_BYTES: u64 = 4 << 20;
 
 /// The network thread's interface to the snapshot, WAL reader and checkpoint threads.
 pub(super) struct SnapshotThread {
@@ -43,7 +43,7 @@ pub(super) struct SnapshotThread {
     node: NodeId,
     thread: Option<JoinHandle<()>>,
     reader: Option<WalReader>,
-    saver: Option<JoinHandle<()>>,
+    checkpoint_thread: Option<JoinHandle<()>>,
 }
 
 struct WalReader {
@@ -64,40 +64,40 @@ pub(super) struct SnapshotStoreHandle {
 
 enum Job {
     Work(SnapshotStoreWork),
-    Take(SnapshotWanted, Box<Frozen>),
-    Save(SnapshotWanted, Box<Frozen>),
+    TakeSnapshot(SnapshotRequest, Box<Frozen>),
+    SaveCheckpoint(SnapshotRequest, Box<Frozen>),
     Open(SnapshotInfo, Box<dyn FnOnce(Opened) + Send>),
-    End,
+    Exit,
 }
 
 #[derive(Default)]
 struct Shared {
     /// Cancels the current job when the node stops.
     stop: AtomicBool,
-    failure: Failure,
-    pushed: AtomicU64,
-    done: AtomicU64,
-    taken: AtomicU64,
+    failure: ThreadFailure,
+    jobs_pushed: AtomicU64,
+    jobs_done: AtomicU64,
+    snapshots_taken: AtomicU64,
     installed: AtomicU64,
-    read: AtomicU64,
-    received: AtomicU64,
-    refused: AtomicU64,
+    chunks_read: AtomicU64,
+    chunks_received: AtomicU64,
+    chunks_refused: AtomicU64,
 }
 
 impl Shared {
-    fn count(&self, event: &SnapshotStoreEvent) {
+    fn count_event(&self, event: &SnapshotStoreEvent) {
         let counter = match event {
             SnapshotStoreEvent::Saved { info, .. } | SnapshotStoreEvent::Exported(info)
                 if !info.is_checkpoint() =>
             {
-                &self.taken
+                &self.snapshots_taken
             }
-            SnapshotStoreEvent::Read { .. } => &self.read,
+            SnapshotStoreEvent::Read { .. } => &self.chunks_read,
             SnapshotStoreEvent::Received {
                 received: Received::Refused(_),
                 ..
-            } => &self.refused,
-            SnapshotStoreEvent::Received { .. } => &self.received,
+            } => &self.chunks_refused,
+            SnapshotStoreEvent::Received { .. } => &self.chunks_received,
             _ => return,
         };
         counter.fetch_add(1, Ordering::Relaxed);
@@ -108,7 +108,7 @@ impl SnapshotThread {
     /// Starts the snapshot thread and, for a durable node, the WAL reader and checkpoint threads.
     pub(super) fn spawn(
         snapshot_store: Box<dyn SnapshotStore>,
-        durable: Option<Durable>,
+        durable: Option<DurableStorage>,
         waker: Waker,
         node: NodeId,
     ) -> io::Result<Self> {
@@ -137,7 +137,7 @@ impl SnapshotThread {
             node,
             thread: Some(thread),
             reader: None,
-            saver: None,
+            checkpoint_thread: None,
         };
 
         if let Some(wal) = wal {
@@ -151,7 +151,7 @@ impl SnapshotThread {
 
             let name = format!("{node}-checkpoint");
             let unused_store = Box::new(MemorySnapshotStore::new());
-            threads.saver = Some(threads.handle.spawn(
+            threads.checkpoint_thread = Some(threads.handle.spawn(
                 name,
                 unused_store,
                 MemoryWal::default(),
@@ -186,15 +186,15 @@ impl SnapshotThread {
     /// Cancels all jobs and joins the threads.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.handle.shared.stop.store(true, Ordering::Relaxed);
-        self.handle.push(Job::End);
-        self.handle.push_to(&self.handle.checkpoints, Job::End);
+        self.handle.push(Job::Exit);
+        self.handle.push_to(&self.handle.checkpoints, Job::Exit);
 
         // The reader exits when its channel closes, which happens here.
         let reader = self
             .reader
             .take()
             .map(|WalReader { thread, jobs: _ }| thread);
-        let exited_cleanly = [self.thread.take(), reader, self.saver.take()]
+        let exited_cleanly = [self.thread.take(), reader, self.checkpoint_thread.take()]
             .map(|thread| thread.is_none_or(|thread| thread.join().is_ok()));
 
         if exited_cleanly.contains(&false) {
@@ -211,14 +211,14 @@ impl SnapshotThread {
         let shared = &self.handle.shared;
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let counters = SnapshotStoreCounters {
-            snapshots_taken: value(&shared.taken),
+            snapshots_taken: value(&shared.snapshots_taken),
             snapshots_installed: value(&shared.installed),
-            snapshot_chunks_read: value(&shared.read),
-            snapshot_chunks_received: value(&shared.received),
-            snapshot_chunks_refused: value(&shared.refused),
+            snapshot_chunks_read: value(&shared.chunks_read),
+            snapshot_chunks_received: value(&shared.chunks_received),
+            snapshot_chunks_refused: value(&shared.chunks_refused),
         };
         let gauges = SnapshotStoreGauges {
-            jobs_waiting: value(&shared.pushed).saturating_sub(value(&shared.done)),
+            jobs_waiting: value(&shared.jobs_pushed).saturating_sub(value(&shared.jobs_done)),
         };
         let tables = self
             .handle
@@ -227,8 +227,8 @@ impl SnapshotThread {
             .map(Tables::counters)
             .unwrap_or_default();
 
-        of_part("snapshot_store", counters.iter().chain(gauges.iter()))
-            .chain(of_part("tables", tables.iter()))
+        with_prefix("snapshot_store", counters.iter().chain(gauges.iter()))
+            .chain(with_prefix("tables", tables.iter()))
             .collect()
     }
 }
@@ -242,13 +242,16 @@ impl Drop for SnapshotThread {
 
 impl SnapshotStoreHandle {
     /// Queues `frozen` to be written as a checkpoint or a snapshot file.
-    pub(super) fn save(&self, wanted: SnapshotWanted, frozen: Frozen) {
+    pub(super) fn save(&self, wanted: SnapshotRequest, frozen: Frozen) {
         if let Some(tables) = &self.tables
             && frozen.belongs_in(tables.store())
         {
-            self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
+            self.push_to(
+                &self.checkpoints,
+                Job::SaveCheckpoint(wanted, Box::new(frozen)),
+            );
         } else {
-            self.push(Job::Take(wanted, Box::new(frozen)));
+            self.push(Job::TakeSnapshot(wanted, Box::new(frozen)));
         }
     }
 
@@ -308,12 +311,12 @@ impl SnapshotStoreHandle {
         opened: Opened,
         applier: &mut Applier,
     ) -> Result<bool, RestoreError> {
-        let mut state = Interrupted {
+        let mut state = InterruptibleIo {
             inner: opened.state,
             handle: self,
-            len: 0,
+            bytes_written: 0,
         };
-        let restored = if self.is_in_store(&opened.info) {
+        let restored = if self.is_in_tables(&opened.info) {
             applier.resume(&opened.info)
         } else {
             applier.restore(&mut state)
@@ -334,7 +337,7 @@ impl SnapshotStoreHandle {
     }
 
     /// Whether the on-disk tables already hold this state, so that there is no file to read.
-    fn is_in_store(&self, info: &SnapshotInfo) -> bool {
+    fn is_in_tables(&self, info: &SnapshotInfo) -> bool {
         self.tables
             .as_ref()
             .is_some_and(|tables| tables.store().has(info))
@@ -353,7 +356,7 @@ impl SnapshotStoreHandle {
     ) -> io::Result<JoinHandle<()>> {
         let handle = self.clone();
         let work = move || {
-            handle.shared.failure.watch(&handle.waker, || {
+            handle.shared.failure.run_and_record(&handle.waker, || {
                 run_jobs(snapshot_store, &mut wal, &jobs, &handle)
             })
         };
@@ -365,7 +368,7 @@ impl SnapshotStoreHandle {
     }
 
     fn push_to(&self, jobs: &Sender<Job>, job: Job) {
-        self.shared.pushed.fetch_add(1, Ordering::Relaxed);
+        self.shared.jobs_pushed.fetch_add(1, Ordering::Relaxed);
         // Fails only if the thread has exited, which `next_event` reports.
         _ = jobs.send(job);
     }
@@ -391,8 +394,8 @@ fn run_jobs(
         let store = handle.tables.as_ref().map(|tables| &**tables.store());
         let table_store = || store.expect("only a durable node has checkpoints");
         let event = match job {
-            Job::Take(wanted, view) => {
-                let view = Interruptible {
+            Job::TakeSnapshot(wanted, view) => {
+                let view = InterruptibleView {
                     view,
                     handle: handle.clone(),
                 };
@@ -400,8 +403,8 @@ fn run_jobs(
                     .map(Some)
             }
             Job::Work(work) => execute_work(&mut *snapshot_store, (wal, store), work),
-            Job::Save(wanted, frozen) => frozen.save(table_store(), &wanted).map(Some),
-            Job::Open(info, on_opened) if handle.is_in_store(&info) => {
+            Job::SaveCheckpoint(wanted, frozen) => frozen.save(table_store(), &wanted).map(Some),
+            Job::Open(info, on_opened) if handle.is_in_tables(&info) => {
                 on_opened(Opened {
                     info,
                     meta: Bytes::new(),
@@ -424,7 +427,7 @@ fn run_jobs(
                         None
                     })
             }
-            Job::End => break,
+            Job::Exit => break,
         };
 
         if handle.is_stopping() {
@@ -432,9 +435,9 @@ fn run_jobs(
         }
 
         let shared = &handle.shared;
-        shared.done.fetch_add(1, Ordering::Relaxed);
+        shared.jobs_done.fetch_add(1, Ordering::Relaxed);
         if let Some(event) = event? {
-            shared.count(&event);
+            shared.count_event(&event);
             handle.report(event);
         }
     }
@@ -466,30 +469,30 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     outcome.unwrap_or_else(run)
 }
 
-struct Interruptible {
+struct InterruptibleView {
     view: Box<dyn SnapshotView>,
     handle: SnapshotStoreHandle,
 }
 
-impl SnapshotView for Interruptible {
+impl SnapshotView for InterruptibleView {
     fn write(self: Box<Self>, writer: &mut dyn Write) -> io::Result<()> {
-        self.view.write(&mut Interrupted {
+        self.view.write(&mut InterruptibleIo {
             inner: writer,
             handle: &self.handle,
-            len: 0,
+            bytes_written: 0,
         })
     }
 }
 
 /// A reader or writer that fails once the node stops. As a writer, it also reports progress.
-struct Interrupted<'a, T> {
+struct InterruptibleIo<'a, T> {
     inner: T,
     handle: &'a SnapshotStoreHandle,
-    len: u64,
+    bytes_written: u64,
 }
 
-impl<T> Interrupted<'_, T> {
-    fn check(&self) -> io::Result<()> {
+impl<T> InterruptibleIo<'_, T> {
+    fn check_not_stopping(&self) -> io::Result<()> {
         if self.handle.is_stopping() {
             Err(io::Error::other("the node is stopping"))
         } else {
@@ -498,21 +501,22 @@ impl<T> Interrupted<'_, T> {
     }
 }
 
-impl<T: Read> Read for Interrupted<'_, T> {
+impl<T: Read> Read for InterruptibleIo<'_, T> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.check()?;
+        self.check_not_stopping()?;
         self.inner.read(buffer)
     }
 }
 
-impl<T: Write> Write for Interrupted<'_, T> {
+impl<T: Write> Write for InterruptibleIo<'_, T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.check()?;
-        let intervals_before = self.len / REPORT_EVERY;
+        self.check_not_stopping()?;
+        let intervals_before = self.bytes_written / PROGRESS_INTERVAL_BYTES;
         let written = self.inner.write(bytes)?;
-        self.len += written as u64;
-        if self.len / REPORT_EVERY > intervals_before {
-            self.handle.report(SnapshotStoreEvent::Saving(self.len));
+        self.bytes_written += written as u64;
+        if self.bytes_written / PROGRESS_INTERVAL_BYTES > intervals_before {
+            self.handle
+                .report(SnapshotStoreEvent::Saving(self.bytes_written));
         }
         Ok(written)
     }

@@ -6,7 +6,7 @@ use hovercraft_core::node::AdminRequest;
 use r2p2::Instant;
 
 use super::execution::Report;
-use crate::metrics::{AdminCounters, of_part};
+use crate::metrics::{AdminCounters, with_prefix};
 
 const WAITING_MAX: usize = 64;
 /// How long to wait for a busy apply thread before answering with its previous report.
@@ -55,7 +55,7 @@ impl StatusRequests {
     }
 
     /// Stores a new `report`, and returns whether the waiting requests must be answered now.
-    pub(super) fn are_due(&mut self, now: Instant, report: Option<Report>) -> bool {
+    pub(super) fn poll_due(&mut self, now: Instant, report: Option<Report>) -> bool {
         match report {
             Some(report) => self.report = report,
             None if now < self.deadline => return false,
@@ -84,6 +84,6 @@ impl StatusRequests {
     }
 
     pub(super) fn counters(&self) -> impl Iterator<Item = (String, u64)> {
-        of_part("runtime", self.counters.iter())
+        with_prefix("runtime", self.counters.iter())
     }
 }

@@ -11,7 +11,7 @@ mod return_ring;
 mod wake_flag;
 
 pub use job_queue::JobQueue;
-pub use return_ring::{Returner, Returns, return_ring};
+pub use return_ring::{ReturnReceiver, ReturnSender, return_ring};
 pub use wake_flag::WakeFlag;
 
 mod sync {

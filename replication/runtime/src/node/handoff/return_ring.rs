@@ -14,36 +14,36 @@ use super::sync::Mutex;
 /// full or empty. Each side keeps its own position, so there is no shared index to order and no
 /// `unsafe`.
 #[must_use]
-pub fn return_ring<T: Send>(slots: usize) -> (Returner<T>, Returns<T>) {
+pub fn return_ring<T: Send>(slots: usize) -> (ReturnSender<T>, ReturnReceiver<T>) {
     assert!(slots > 0, "a ring needs at least one slot");
     let slots: Arc<[Mutex<Option<T>>]> = (0..slots)
         .map(|_| Mutex::new(None))
         .collect::<Vec<_>>()
         .into();
 
-    let returner = Returner {
+    let returner = ReturnSender {
         slots: Arc::clone(&slots),
         next: 0,
     };
-    let returns = Returns { slots, next: 0 };
+    let returns = ReturnReceiver { slots, next: 0 };
     (returner, returns)
 }
 
 /// The sending end of a [`return_ring`].
 #[derive(Debug)]
-pub struct Returner<T> {
+pub struct ReturnSender<T> {
     slots: Arc<[Mutex<Option<T>>]>,
     next: usize,
 }
 
 /// The receiving end of a [`return_ring`].
 #[derive(Debug)]
-pub struct Returns<T> {
+pub struct ReturnReceiver<T> {
     slots: Arc<[Mutex<Option<T>>]>,
     next: usize,
 }
 
-impl<T: Send> Returner<T> {
+impl<T: Send> ReturnSender<T> {
     /// Returns a buffer to the other side, or hands it back if the ring is full.
     pub fn give(&mut self, buffer: T) -> Result<(), T> {
         // A locked slot is being emptied and a poisoned one is never reused, so both count as full.
@@ -61,7 +61,7 @@ impl<T: Send> Returner<T> {
     }
 }
 
-impl<T: Send> Returns<T> {
+impl<T: Send> ReturnReceiver<T> {
     /// Takes the oldest returned buffer, if any.
     pub fn take(&mut self) -> Option<T> {
         // A locked slot is being filled, so it counts as empty.

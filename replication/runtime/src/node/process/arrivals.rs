@@ -11,12 +11,12 @@ use r2p2_udp::datapath::SocketId;
 
 use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches the group addresses for client requests and for peer messages.
 #[derive(Debug, Default)]
-pub(super) struct Arrivals {
-    next: Instant,
+pub(super) struct SilenceDetector {
+    next_check_at: Instant,
     requests: GroupAddress,
     messages: GroupAddress,
 }
@@ -24,36 +24,37 @@ pub(super) struct Arrivals {
 /// Counts the datagrams received at a multicast address, and those that took a fallback route.
 #[derive(Debug, Default)]
 struct GroupAddress {
-    here: u64,
-    elsewhere: u64,
+    direct: u64,
+    fallback: u64,
     /// Whether the current interval can show that the address is silent, which requires a leader
     /// throughout.
-    is_evidence: bool,
+    is_interval_valid: bool,
     silence: Recurring,
 }
 
 impl GroupAddress {
     fn skip_interval(&mut self) {
-        self.is_evidence = false;
+        self.is_interval_valid = false;
     }
 
     /// Records the running totals, and returns whether to warn that traffic keeps bypassing this
     /// address.
-    fn is_silent(&mut self, now: Instant, direct: u64, fallback: u64) -> bool {
-        let is_silent = self.is_evidence && direct == self.here && fallback > self.elsewhere;
-        self.here = direct;
-        self.elsewhere = fallback;
-        self.is_evidence = true;
+    fn record_totals(&mut self, now: Instant, direct: u64, fallback: u64) -> bool {
+        let is_silent = self.is_interval_valid && direct == self.direct && fallback > self.fallback;
+        self.direct = direct;
+        self.fallback = fallback;
+        self.is_interval_valid = true;
         is_silent && self.silence.occurs(now)
     }
 }
 
-impl Arrivals {
-    /// Warns about persistently silent addresses, checking at most once per [`INTERVAL`].
+impl SilenceDetector {
+    /// Warns about persistently silent addresses, checking at most once per
+    /// [`MULTICAST_PROBE_INTERVAL`].
     ///
     /// `bodies_fetched` counts the bodies that this node had to fetch from peers. It's `None`
     /// without a leader, because nodes then use only unicast.
-    pub(super) fn report(
+    pub(super) fn warn_if_silent(
         &mut self,
         now: Instant,
         sockets: &Sockets,
@@ -70,10 +71,10 @@ impl Arrivals {
             return;
         };
 
-        if now < self.next {
+        if now < self.next_check_at {
             return;
         }
-        self.next = now + INTERVAL;
+        self.next_check_at = now + CHECK_INTERVAL;
 
         let received = |socket: SocketId| sockets.datapath().counters(socket).received_datagrams;
         let address = |socket| sockets.datapath().local_address(socket);
@@ -84,7 +85,7 @@ impl Arrivals {
             requests += received(REQUESTS);
         }
         let is_bound = address(GROUP_REQUESTS).port() != 0;
-        if is_bound && self.requests.is_silent(now, requests, bodies_fetched) {
+        if is_bound && self.requests.record_totals(now, requests, bodies_fetched) {
             tracing::warn!(
                 address = %address(GROUP_REQUESTS),
                 "client requests reach other nodes but not this one, which has to fetch each of \
@@ -96,7 +97,7 @@ impl Arrivals {
         if sockets.has(PEER_GROUP)
             && self
                 .messages
-                .is_silent(now, received(PEER_GROUP), received(PEERS))
+                .record_totals(now, received(PEER_GROUP), received(PEERS))
         {
             tracing::warn!(
                 address = %address(PEER_GROUP),
@@ -117,7 +118,9 @@ mod tests {
         let reported = |here: fn(u64) -> u64, elsewhere: fn(u64) -> u64| {
             let mut address = GroupAddress::default();
             (1..20)
-                .filter(|second| address.is_silent(at(*second), here(*second), elsewhere(*second)))
+                .filter(|second| {
+                    address.record_totals(at(*second), here(*second), elsewhere(*second))
+                })
                 .count()
         };
         assert_eq!(reported(|_| 0, |second| second), 1);
@@ -130,7 +133,7 @@ mod tests {
         let mut address = GroupAddress::default();
         for second in 1..20 {
             address.skip_interval();
-            assert!(!address.is_silent(Instant::ZERO + Duration::from_secs(second), 0, second));
+            assert!(!address.record_totals(Instant::ZERO + Duration::from_secs(second), 0, second));
         }
     }
 }

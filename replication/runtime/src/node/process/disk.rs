@@ -14,16 +14,16 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::storage::{Persist, Storage, StorageError};
 use hovercraft_platform::thread::minimize_wake_latency;
-use hovercraft_storage::group_commit::{REST_AFTER, commit};
+use hovercraft_storage::group_commit::{IDLE_DELAY, commit};
 use r2p2_udp::{Clock, Waker};
 
-use crate::metrics::{DiskCounters, DiskGauges, of_part};
+use crate::metrics::{DiskCounters, DiskGauges, with_prefix};
 use crate::node::RunError;
-use crate::node::failure::Failure;
+use crate::node::failure::ThreadFailure;
 
 pub(super) struct Disk {
-    pushed: u64,
-    reported: u64,
+    last_pushed: u64,
+    last_reported: u64,
     shared: Arc<Shared>,
     node: NodeId,
     thread: Option<JoinHandle<()>>,
@@ -31,9 +31,9 @@ pub(super) struct Disk {
 
 struct Shared {
     queue: Queue,
-    safe: AtomicU64,
-    failure: Failure,
-    batches: AtomicU64,
+    last_persisted: AtomicU64,
+    failure: ThreadFailure,
+    batches_written: AtomicU64,
     syncs: AtomicU64,
     sync_durations: Mutex<Histogram>,
 }
@@ -47,9 +47,9 @@ impl Disk {
     ) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             queue: Queue::default(),
-            safe: AtomicU64::new(0),
-            failure: Failure::default(),
-            batches: AtomicU64::new(0),
+            last_persisted: AtomicU64::new(0),
+            failure: ThreadFailure::default(),
+            batches_written: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
             sync_durations: Mutex::new(Histogram::new("disk.sync_duration")),
         });
@@ -63,15 +63,15 @@ impl Disk {
             }
             thread_shared
                 .failure
-                .watch(&waker, || write_all(store, &thread_shared, &waker));
+                .run_and_record(&waker, || write_batches(store, &thread_shared, &waker));
         };
 
         let thread = thread::Builder::new()
             .name(format!("{node}-disk"))
             .spawn(write)?;
         Ok(Self {
-            pushed: 0,
-            reported: 0,
+            last_pushed: 0,
+            last_reported: 0,
             shared,
             node,
             thread: Some(thread),
@@ -79,17 +79,17 @@ impl Disk {
     }
 
     pub(super) fn push(&mut self, batch: Persist) {
-        self.pushed = batch.number;
+        self.last_pushed = batch.number;
         self.shared.queue.push(batch);
     }
 
     /// Returns the last persisted batch number, if it changed. Fails if a write failed or the
     /// thread panicked.
-    pub(super) fn progress(&mut self) -> Result<Option<u64>, StorageError> {
+    pub(super) fn take_persisted(&mut self) -> Result<Option<u64>, StorageError> {
         self.shared.failure.check("disk")?;
 
-        let persisted = self.shared.safe.load(Ordering::Acquire);
-        let previous = std::mem::replace(&mut self.reported, persisted);
+        let persisted = self.shared.last_persisted.load(Ordering::Acquire);
+        let previous = std::mem::replace(&mut self.last_reported, persisted);
         Ok((persisted > previous).then_some(persisted))
     }
 
@@ -103,13 +103,13 @@ impl Disk {
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
         let counters = DiskCounters {
-            batches_written: self.shared.batches.load(Ordering::Relaxed),
+            batches_written: self.shared.batches_written.load(Ordering::Relaxed),
             syncs: self.shared.syncs.load(Ordering::Relaxed),
         };
         let gauges = DiskGauges {
-            batches_waiting: self.pushed - self.reported,
+            batches_waiting: self.last_pushed - self.last_reported,
         };
-        of_part("disk", counters.iter().chain(gauges.iter())).collect()
+        with_prefix("disk", counters.iter().chain(gauges.iter())).collect()
     }
 
     /// Writes all remaining batches and joins the thread.
@@ -192,30 +192,34 @@ impl Queue {
 
 /// The disk thread's loop: commits all waiting batches with one sync, until the queue is closed and
 /// empty.
-fn write_all(mut store: impl Storage, shared: &Shared, waker: &Waker) -> Result<(), StorageError> {
+fn write_batches(
+    mut store: impl Storage,
+    shared: &Shared,
+    waker: &Waker,
+) -> Result<(), StorageError> {
     let mut batches = Vec::new();
-    let mut timeout = REST_AFTER;
+    let mut timeout = IDLE_DELAY;
     loop {
         let is_open = shared.queue.take(&mut batches, timeout);
         let Some(number) = batches.last().map(|batch| batch.number) else {
             if !is_open {
                 return Ok(());
             }
-            // Nothing arrived for `REST_AFTER`. Tell the store once, then wait indefinitely.
+            // Nothing arrived for `IDLE_DELAY`. Tell the store once, then wait indefinitely.
             store.on_idle()?;
             timeout = Duration::MAX;
             continue;
         };
-        timeout = REST_AFTER;
+        timeout = IDLE_DELAY;
 
         let stopwatch = Clock::new();
         commit(&mut store, &batches)?;
         let sync_ns = stopwatch.now().as_nanos();
         shared.syncs.fetch_add(1, Ordering::Relaxed);
         shared
-            .batches
+            .batches_written
             .fetch_add(batches.len() as u64, Ordering::Relaxed);
-        shared.safe.store(number, Ordering::Release);
+        shared.last_persisted.store(number, Ordering::Release);
         waker.wake();
 
         batches.clear();
@@ -307,7 +311,7 @@ mod tests {
                 disk.push(batch(next));
                 next += 1;
             }
-            if let Some(number) = disk.progress().unwrap() {
+            if let Some(number) = disk.take_persisted().unwrap() {
                 assert!(safe < number && number < next, "{safe}, {number}");
                 assert!(
                     seen.lock().unwrap().len() as u64 >= number,
@@ -338,7 +342,7 @@ mod tests {
                     disk.push(batch(next));
                     next += 1;
                 }
-                match disk.progress() {
+                match disk.take_persisted() {
                     Ok(Some(number)) => safe = number,
                     Ok(None) => _ = sockets.wait(Some(end)).unwrap(),
                     Err(error) => break error,

@@ -32,15 +32,15 @@ pub use sockets::{Sockets, open as open_sockets, protectors};
 pub use waiting::WaitingSockets;
 pub(super) use watch::PeerProcess;
 
-use arrivals::Arrivals;
+use arrivals::SilenceDetector;
 use disk::Disk;
 use network_changes::NetworkChanges;
 use sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS};
 use vitals::Vitals;
-use watch::{Hello, Watch};
+use watch::{ExitWatcher, Hello};
 
 use super::error::{RunError, StartError};
-use crate::metrics::{LoopCounters, of_part};
+use crate::metrics::{LoopCounters, with_prefix};
 use crate::storage::{Activity, DiskStorage};
 
 /// Datagrams read from a client socket per turn. Larger than [`PEER_BUDGET`], so that bodies are
@@ -59,7 +59,7 @@ pub struct Endpoint {
     keys: Option<Keys>,
     sockets: Sockets,
     /// Multicast sockets, which must rejoin their groups when the interface changes.
-    attached: Vec<Attachment>,
+    attachments: Vec<Attachment>,
     replies_protector: Option<ProtectorConfig>,
 }
 
@@ -89,7 +89,7 @@ impl Endpoint {
             entry,
             keys,
             sockets,
-            attached,
+            attachments: attached,
             replies_protector,
         })
     }
@@ -101,7 +101,7 @@ impl Endpoint {
 
     /// Returns the name of the datapath in use.
     pub fn datapath(&self) -> &'static str {
-        self.sockets.name()
+        self.sockets.datapath_name()
     }
 
     /// Returns a handle that wakes the network thread.
@@ -109,10 +109,10 @@ impl Endpoint {
         self.sockets.waker()
     }
 
-    fn secrets(&self) -> Vec<Secret> {
+    fn connection_secrets(&self) -> Vec<Secret> {
         self.keys
             .as_ref()
-            .map(Keys::connections)
+            .map(Keys::connection_secrets)
             .unwrap_or_default()
     }
 
@@ -122,9 +122,9 @@ impl Endpoint {
 
     /// Creates the apply thread's reply sender. There can be only one, since it takes the
     /// protector.
-    pub(super) fn take_replies(&mut self, config: &ClusterConfig) -> ReplySender {
+    pub(super) fn take_reply_sender(&mut self, config: &ClusterConfig) -> ReplySender {
         self.sockets
-            .answers(config, &self.entry, self.replies_protector.take())
+            .reply_sender(config, &self.entry, self.replies_protector.take())
     }
 }
 
@@ -137,12 +137,12 @@ pub(super) struct Unread {
 
 pub(super) struct Process {
     /// Declared before `sockets`, because its thread uses their wakeup descriptor until dropped.
-    watch: Watch,
+    watch: ExitWatcher,
     sockets: Sockets,
     disk: Option<Disk>,
     network_changes: NetworkChanges,
     vitals: Vitals,
-    arrivals: Arrivals,
+    arrivals: SilenceDetector,
     clock: Clock,
     from_clients: ReceiveBatch,
     from_peers: ReceiveBatch,
@@ -166,13 +166,13 @@ impl Process {
         tables: Option<Arc<Activity>>,
         process_counters: ExtraCounters,
     ) -> Result<Self, StartError> {
-        let secrets = endpoint.secrets();
+        let secrets = endpoint.connection_secrets();
         let clock = endpoint.clock();
         let node = me.node();
         let Endpoint {
             entry,
             sockets,
-            attached,
+            attachments: attached,
             ..
         } = endpoint;
         let directory = match &wal {
@@ -196,8 +196,8 @@ impl Process {
             member: me,
             boot_id,
         };
-        let local = entry.local(entry.peers);
-        let watch = Watch::spawn(
+        let local = entry.bind_address(entry.peers);
+        let watch = ExitWatcher::spawn(
             hello,
             secrets,
             entry.peers,
@@ -213,7 +213,7 @@ impl Process {
             disk,
             network_changes,
             vitals,
-            arrivals: Arrivals::default(),
+            arrivals: SilenceDetector::default(),
             clock,
             from_clients: ReceiveBatch::new(),
             from_peers: ReceiveBatch::new(),
@@ -245,7 +245,7 @@ impl Process {
     }
 
     /// Returns the members, with their boot ids, whose processes have exited since the last call.
-    pub(super) fn ended_peers(&self) -> Vec<PeerProcess> {
+    pub(super) fn take_exited_peers(&self) -> Vec<PeerProcess> {
         if self.has_events {
             self.watch.ended().collect()
         } else {
@@ -327,7 +327,7 @@ impl Process {
     }
 
     /// Datagrams queued for clients, which leave through [`REQUESTS`].
-    pub(super) fn answers(&mut self) -> &mut TransmitBatch {
+    pub(super) fn client_batch(&mut self) -> &mut TransmitBatch {
         &mut self.to_clients
     }
 
@@ -388,7 +388,7 @@ impl Process {
 
     /// Returns the last persisted batch number, if it changed since the last call.
     pub(super) fn take_persisted(&mut self) -> Result<Option<u64>, StorageError> {
-        self.disk.as_mut().map_or(Ok(None), Disk::progress)
+        self.disk.as_mut().map_or(Ok(None), Disk::take_persisted)
     }
 
     /// Watches these members for exits, and tells the protector how many receive our multicast.
@@ -419,11 +419,11 @@ impl Process {
         is_leader: bool,
     ) {
         self.arrivals
-            .report(now, &self.sockets, bodies_fetched, is_leader);
+            .warn_if_silent(now, &self.sockets, bodies_fetched, is_leader);
     }
 
     pub(super) fn counters(&mut self, now: Instant) -> Vec<(String, u64)> {
-        let mut counters: Vec<_> = of_part("runtime", self.counters.iter()).collect();
+        let mut counters: Vec<_> = with_prefix("runtime", self.counters.iter()).collect();
         counters.extend(self.sockets.counters());
         counters.extend(self.disk.iter().flat_map(Disk::counters));
         counters.extend(self.watch.counters());

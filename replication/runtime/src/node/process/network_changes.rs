@@ -20,11 +20,11 @@ use super::sockets::Sockets;
 use crate::periodic::Periodic;
 
 /// Periods between name lookups while all members are reachable.
-const LOOK_UP_EVERY: u32 = 8;
+const LOOKUP_PERIODS: u32 = 8;
 
 /// Periods between scans while the OS announces no change. We must still scan, because a path MTU
 /// learned from a router isn't announced.
-const SCAN_EVERY: u32 = 16;
+const SCAN_PERIODS: u32 = 16;
 
 /// State shared with the helper threads. The lock is never held across a system call.
 #[derive(Debug, Default)]
@@ -34,13 +34,13 @@ struct Shared {
     listeners: Vec<IpAddr>,
     /// Host names from the configuration and the membership.
     names: Names,
-    misses_a_member: bool,
-    found: Option<Resolved>,
-    machine: Option<Machine>,
+    has_unreachable_member: bool,
+    resolved: Option<Resolved>,
+    scan: Option<InterfaceScan>,
 }
 
 #[derive(Debug)]
-struct Machine {
+struct InterfaceScan {
     /// Local addresses, starting with those used to reach peers.
     ips: Vec<IpAddr>,
     /// The largest UDP payload that fits the routes to all peers.
@@ -69,10 +69,10 @@ pub(super) struct NetworkChanges {
     config: Box<ClusterConfig>,
     entry: NodeEntry,
     /// What this node's host name resolves to. The first entry is the advertised one.
-    own: Vec<Addresses>,
-    ips: Vec<IpAddr>,
+    own_addresses: Vec<Addresses>,
+    local_ips: Vec<IpAddr>,
     shared: Arc<Mutex<Shared>>,
-    next: Instant,
+    next_check_at: Instant,
     _threads: Vec<Periodic>,
 }
 
@@ -85,17 +85,17 @@ impl NetworkChanges {
         let shared = Arc::new(Mutex::new(Shared {
             peers: config.nodes.iter().map(|entry| entry.peers).collect(),
             names: config.names.clone(),
-            listeners: listeners(config, &entry, &[]),
+            listeners: multicast_listeners(config, &entry, &[]),
             ..Shared::default()
         }));
 
         let mut threads = Vec::new();
-        if !config.names.is_empty() || config.leaves_this_machine() {
-            let task = name_lookup(Arc::clone(&shared));
+        if !config.names.is_empty() || config.uses_external_network() {
+            let task = name_lookup_task(Arc::clone(&shared));
             threads.push(Periodic::spawn(format!("{}-names", entry.node()), task)?.detached());
         }
-        if config.leaves_this_machine() {
-            let task = interface_scan(Arc::clone(&shared), entry.peers.ip(), attached);
+        if config.uses_external_network() {
+            let task = interface_scan_task(Arc::clone(&shared), entry.peers.ip(), attached);
             threads.push(Periodic::spawn(
                 format!("{}-interfaces", entry.node()),
                 task,
@@ -109,16 +109,16 @@ impl NetworkChanges {
         Ok(Self {
             config: Box::new(config.clone()),
             entry,
-            own: vec![entry.addresses()],
-            ips: Vec::new(),
+            own_addresses: vec![entry.addresses()],
+            local_ips: Vec::new(),
             shared,
-            next,
+            next_check_at: next,
             _threads: threads,
         })
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        now >= self.next
+        now >= self.next_check_at
     }
 
     /// Returns the changes since the last call, and updates this node's addresses in `sockets`.
@@ -132,15 +132,15 @@ impl NetworkChanges {
         has_unreachable_member: bool,
         sockets: &mut Sockets,
     ) -> Vec<NetworkChange> {
-        self.next = now + Periodic::INTERVAL / 8;
+        self.next_check_at = now + Periodic::INTERVAL / 8;
         let (found, machine) = {
             let mut shared = lock(&self.shared);
             let others = members.members.iter().filter(|(id, _)| **id != me);
             shared.peers = others.map(|(_, member)| member.addresses.peers).collect();
-            shared.listeners = listeners(&self.config, &self.entry, &shared.peers);
+            shared.listeners = multicast_listeners(&self.config, &self.entry, &shared.peers);
             shared.names = self.config.names.with_members(members, self.entry.node());
-            shared.misses_a_member = has_unreachable_member;
-            (shared.found.take(), shared.machine.take())
+            shared.has_unreachable_member = has_unreachable_member;
+            (shared.resolved.take(), shared.scan.take())
         };
 
         let mut changes = Vec::new();
@@ -150,30 +150,30 @@ impl NetworkChanges {
                 packet_max,
                 seal_len: self.config.seal_len(),
             });
-            self.ips = machine.ips;
+            self.local_ips = machine.ips;
         }
         if let Some(found) = found {
-            self.follow_names(found, &mut changes);
+            self.apply_lookup(found, &mut changes);
         }
         if !changes.is_empty() {
-            sockets.set_addresses(&self.own, &self.ips);
+            sockets.set_addresses(&self.own_addresses, &self.local_ips);
         }
         changes
     }
 
     /// Turns the result of a name lookup into `changes`, and remembers the new addresses of this
     /// node and of the network roles.
-    fn follow_names(&mut self, found: Resolved, changes: &mut Vec<NetworkChange>) {
+    fn apply_lookup(&mut self, found: Resolved, changes: &mut Vec<NetworkChange>) {
         for (id, mut candidates) in found.nodes {
             if id == self.entry.node() {
                 // Prefer local addresses and then the current one, so that the node doesn't move
                 // just because its name gained an address.
                 candidates.sort_by_key(|addresses| {
-                    let is_local = self.ips.contains(&addresses.peers.ip());
-                    let is_current = *addresses == self.own[0];
+                    let is_local = self.local_ips.contains(&addresses.peers.ip());
+                    let is_current = *addresses == self.own_addresses[0];
                     (!is_local, !is_current)
                 });
-                let previous = std::mem::replace(&mut self.own, candidates.clone());
+                let previous = std::mem::replace(&mut self.own_addresses, candidates.clone());
 
                 // Without `listen`, the sockets are bound to the configured address and can't move.
                 if self.entry.listen.is_none() {
@@ -218,30 +218,30 @@ impl NetworkChanges {
     }
 }
 
-fn name_lookup(shared: Arc<Mutex<Shared>>) -> impl FnMut() {
-    let mut periods = (0..LOOK_UP_EVERY).cycle();
+fn name_lookup_task(shared: Arc<Mutex<Shared>>) -> impl FnMut() {
+    let mut periods = (0..LOOKUP_PERIODS).cycle();
     move || {
-        if periods.next() == Some(0) || lock(&shared).misses_a_member {
+        if periods.next() == Some(0) || lock(&shared).has_unreachable_member {
             let names = lock(&shared).names.clone();
             let found = names.look_up();
-            lock(&shared).found = Some(found);
+            lock(&shared).resolved = Some(found);
         }
     }
 }
 
 /// Returns the periodic task that scans interfaces and routes, and renews multicast attachments.
-fn interface_scan(
+fn interface_scan_task(
     shared: Arc<Mutex<Shared>>,
     advertised: IpAddr,
     mut attached: Vec<Attachment>,
 ) -> impl FnMut() {
-    let mut periods = (0..SCAN_EVERY).cycle();
+    let mut periods = (0..SCAN_PERIODS).cycle();
     let mut watch = InterfaceWatch::start();
     let mut last_scanned = None;
     move || {
         let state = lock(&shared);
         let hosts = (state.peers.clone(), state.listeners.clone());
-        let is_urgent = state.misses_a_member;
+        let is_urgent = state.has_unreachable_member;
         drop(state);
 
         let has_changed = watch.has_changed(&mut |index| {
@@ -255,26 +255,26 @@ fn interface_scan(
         }
 
         let (peers, listeners) = last_scanned.insert(hosts);
-        let Some(machine) = Machine::toward(peers) else {
+        let Some(machine) = InterfaceScan::run(peers) else {
             // Keep the known addresses, and retry in the next period.
             last_scanned = None;
             return;
         };
         for attachment in &mut attached {
-            attachment.renew();
+            attachment.reattach_if_changed();
         }
 
         // Behind a NAT, nodes on this host advertise an address that no interface has.
-        let is_local = |ip: &IpAddr| machine.may_have(*ip) || *ip == advertised;
+        let is_local = |ip: &IpAddr| machine.may_be_local(*ip) || *ip == advertised;
         for attachment in &attached {
             attachment.set_loopback(listeners.iter().any(is_local));
         }
-        lock(&shared).machine = Some(machine);
+        lock(&shared).scan = Some(machine);
     }
 }
 
 /// Returns the hosts of `members`, the other configured nodes and the aggregator.
-fn listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec<IpAddr> {
+fn multicast_listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec<IpAddr> {
     let configured = config
         .nodes
         .iter()
@@ -289,15 +289,15 @@ fn listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec
         .collect()
 }
 
-impl Machine {
+impl InterfaceScan {
     /// Whether `ip` may be local. Always `true` if the OS listed no addresses.
-    fn may_have(&self, ip: IpAddr) -> bool {
+    fn may_be_local(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || ip.is_unspecified() || self.ips.is_empty() || self.ips.contains(&ip)
     }
 
     /// Lists the local addresses and the routes to `peers`. Returns `None` if the process is out of
     /// file descriptors.
-    fn toward(peers: &[Address]) -> Option<Self> {
+    fn run(peers: &[Address]) -> Option<Self> {
         let interfaces = match hovercraft_multicast::fan_out::interfaces() {
             Err(error) if is_out_of_descriptors(&error) => return None,
             interfaces => interfaces.unwrap_or_default(),

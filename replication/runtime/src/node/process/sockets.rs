@@ -18,7 +18,7 @@ use r2p2_udp::{
 };
 use socket2::{Domain, Socket, Type};
 
-use crate::metrics::of_part;
+use crate::metrics::with_prefix;
 use crate::node::error::StartError;
 
 /// Receives unicast requests and sends all replies.
@@ -34,18 +34,18 @@ pub(super) const PEER_GROUP: SocketId = SocketId(3);
 /// some networks drop or rate-limit CS6 and EF.
 const URGENT_DSCP: u8 = 36;
 
-const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
+const SOCKET_NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 
 /// A node's sockets, which seal and open all datagrams unless `insecure` is set.
 #[derive(Debug)]
 pub struct Sockets {
     queues: Protected<Network<Box<dyn Datapath>>>,
     sender: Arc<dyn Sender>,
-    name: &'static str,
+    datapath_name: &'static str,
     clock: Clock,
     count: usize,
     /// Whether [`PEERS`] is currently set to [`URGENT_DSCP`].
-    is_marked: bool,
+    has_urgent_dscp: bool,
 }
 
 #[derive(Debug)]
@@ -83,7 +83,7 @@ pub fn protectors(
         },
     ];
 
-    let protector = || keys.node(sockets.to_vec(), config.sessionless_clients);
+    let protector = || keys.node_protector_config(sockets.to_vec(), config.sessionless_clients);
     Ok([protector()?, protector()?])
 }
 
@@ -112,7 +112,7 @@ pub fn open(
     let has_listen_port = entry.listen.is_some_and(|listen| listen.port() != 0);
     let bind_local = |field, address| {
         let field = if has_listen_port { "listen" } else { field };
-        bind(field, entry.local(address))
+        bind(field, entry.bind_address(address))
     };
 
     let requests = bind_local("requests", entry.requests)?;
@@ -184,10 +184,10 @@ pub fn open(
     let sockets = Sockets {
         queues,
         sender,
-        name: provider.name(),
+        datapath_name: provider.name(),
         clock,
         count,
-        is_marked: false,
+        has_urgent_dscp: false,
     };
     Ok((sockets, attached))
 }
@@ -245,10 +245,10 @@ impl Sockets {
         Self {
             queues,
             sender,
-            name: "",
+            datapath_name: "",
             clock,
             count: 1,
-            is_marked: false,
+            has_urgent_dscp: false,
         }
     }
 
@@ -256,8 +256,8 @@ impl Sockets {
         &**self.queues.inner().inner()
     }
 
-    pub(super) fn name(&self) -> &'static str {
-        self.name
+    pub(super) fn datapath_name(&self) -> &'static str {
+        self.datapath_name
     }
 
     pub(super) fn receive(
@@ -354,8 +354,8 @@ impl Sockets {
         batch: &mut TransmitBatch,
         is_urgent: bool,
     ) -> io::Result<()> {
-        if self.is_marked != is_urgent {
-            self.is_marked = is_urgent;
+        if self.has_urgent_dscp != is_urgent {
+            self.has_urgent_dscp = is_urgent;
             let dscp = if is_urgent { URGENT_DSCP } else { 0 };
             // Send anyway if the OS rejects it.
             _ = self.sender.set_dscp(PEERS, dscp);
@@ -376,7 +376,7 @@ impl Sockets {
     }
 
     /// Creates the apply thread's sender, which shares the socket but has its own protector.
-    pub(crate) fn answers(
+    pub(crate) fn reply_sender(
         &self,
         config: &ClusterConfig,
         entry: &NodeEntry,
@@ -392,11 +392,15 @@ impl Sockets {
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
         let mut counters = Vec::new();
-        for (index, name) in NAMES.into_iter().enumerate().take(self.count) {
+        for (index, name) in SOCKET_NAMES.into_iter().enumerate().take(self.count) {
             let socket = SocketId(index);
-            counters.extend(of_socket("socket", name, self.datapath().measured(socket)));
+            counters.extend(socket_counters(
+                "socket",
+                name,
+                self.datapath().measured(socket),
+            ));
             if let Network::Faulty(faulty) = self.queues.inner() {
-                counters.extend(of_socket(
+                counters.extend(socket_counters(
                     "faults",
                     name,
                     faulty.fault_counters(socket).iter(),
@@ -405,19 +409,19 @@ impl Sockets {
         }
 
         if let Some(protector) = self.queues.protector() {
-            counters.extend(of_part("protector", protector.counters().iter()));
+            counters.extend(with_prefix("protector", protector.counters().iter()));
         }
         counters
     }
 }
 
 /// Names each counter `component.name.socket`.
-fn of_socket(
+fn socket_counters(
     component: &'static str,
     socket: &'static str,
     counters: impl Iterator<Item = (&'static str, u64)>,
 ) -> impl Iterator<Item = (String, u64)> {
-    of_part(component, counters).map(move |(name, value)| (format!("{name}.{socket}"), value))
+    with_prefix(component, counters).map(move |(name, value)| (format!("{name}.{socket}"), value))
 }
 
 impl<D: Queues> Queues for Network<D> {
@@ -455,7 +459,8 @@ impl ReplySender {
         match self.datapath.inner() {
             Network::Plain(_) => Vec::new(),
             Network::Faulty(faulty) => {
-                of_socket("faults", "replies", faulty.fault_counters(REQUESTS).iter()).collect()
+                socket_counters("faults", "replies", faulty.fault_counters(REQUESTS).iter())
+                    .collect()
             }
         }
     }

@@ -11,10 +11,10 @@ use hovercraft_platform::process;
 use r2p2::Instant;
 use r2p2_udp::wall_time;
 
-use crate::metrics::{ProcessCounters, ProcessGauges, SpaceGauges, of_part};
+use crate::metrics::{ProcessCounters, ProcessGauges, SpaceGauges, with_prefix};
 use crate::storage::{Activity, files};
 
-const INTERVAL: Duration = Duration::from_millis(100);
+const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 /// Used within `NEAR_FLOOR_BYTES` of the floor. Otherwise the WAL retained for peers could consume
 /// a small disk's whole reserve between measurements.
 const INTERVAL_NEAR_FLOOR: Duration = Duration::from_millis(10);
@@ -26,7 +26,7 @@ pub(super) struct Vitals {
     /// Holds only the newest measurement.
     measurements: Receiver<Measurement>,
     /// The last measurement, for the gauges.
-    raw: Option<DiskSpace>,
+    last_space: Option<DiskSpace>,
     /// Dropping this stops the thread.
     _stop: Sender<()>,
 }
@@ -44,7 +44,7 @@ impl Vitals {
         let (stop, stopped) = bounded(0);
         let vitals = Self {
             measurements: measurements.clone(),
-            raw: None,
+            last_space: None,
             _stop: stop,
         };
         let Some((directory, tables)) = disk else {
@@ -71,7 +71,7 @@ impl Vitals {
                 }
             })?;
         Ok(Self {
-            raw: first,
+            last_space: first,
             ..vitals
         })
     }
@@ -79,7 +79,7 @@ impl Vitals {
     /// Returns the disk space for the core, if it was measured since the last call.
     pub(super) fn take_disk_space(&mut self) -> Option<DiskSpace> {
         let measurement = self.measurements.try_recv().ok()?;
-        self.raw = Some(measurement.raw);
+        self.last_space = Some(measurement.raw);
         Some(measurement.for_core)
     }
 
@@ -92,20 +92,20 @@ impl Vitals {
             uptime_us: now.as_nanos() / 1000,
             resident_memory_bytes: process::own_memory(),
         };
-        let space = self.raw.map(|raw| SpaceGauges {
+        let space = self.last_space.map(|raw| SpaceGauges {
             available_bytes: raw.available,
             size_bytes: raw.size,
         });
 
-        let space = of_part("disk", space.into_iter().flat_map(|space| space.iter()));
-        of_part("process", counters.iter().chain(gauges.iter())).chain(space)
+        let space = with_prefix("disk", space.into_iter().flat_map(|space| space.iter()));
+        with_prefix("process", counters.iter().chain(gauges.iter())).chain(space)
     }
 }
 
 fn interval_after(last: Option<DiskSpace>) -> Duration {
-    if last.is_some_and(|space| space.missing_for(NEAR_FLOOR_BYTES) > 0) {
+    if last.is_some_and(|space| space.shortfall_for(NEAR_FLOOR_BYTES) > 0) {
         INTERVAL_NEAR_FLOOR
     } else {
-        INTERVAL
+        MEASURE_INTERVAL
     }
 }

@@ -32,7 +32,7 @@ impl<'a> WaitingSockets<'a> {
     pub fn new(config: &ClusterConfig, endpoint: &'a mut Endpoint) -> io::Result<Self> {
         Ok(Self {
             network_changes: NetworkChanges::spawn(config, endpoint.entry, Vec::new())?,
-            configured: Membership::of_voters(
+            configured: Membership::from_voters(
                 config
                     .nodes
                     .iter()

@@ -40,13 +40,17 @@ fn an_interrupted_backup_continues_only_if_that_is_wanted() {
 
     let mut resumed = open(true);
     assert_eq!(
-        (resumed.receiving(), resumed.missing(0), resumed.missing(1)),
+        (
+            resumed.receiving(),
+            resumed.next_missing(0),
+            resumed.next_missing(1)
+        ),
         (Some(info), Some(0), Some(2))
     );
     for number in [0, 2] {
         resumed.receive(&chunk(number)).unwrap();
     }
-    assert_eq!(resumed.seal(), Ok(Sealed::Whole(info)));
+    assert_eq!(resumed.seal(), Ok(Sealed::Complete(info)));
     resumed.begin(info).unwrap();
     assert_eq!(open(false).receiving(), None);
 }

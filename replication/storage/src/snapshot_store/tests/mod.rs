@@ -8,7 +8,7 @@ use std::io::Read;
 use bytes::Bytes;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{
-    CHUNK_LEN, MemorySnapshotStore, Reader, SnapshotStoreEvent, SnapshotStoreWork,
+    CHUNK_LEN, ChunkRequester, MemorySnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
 };
 use hovercraft_core::storage::MemoryWal;
 use hovercraft_core::table::execute_work;
@@ -163,9 +163,9 @@ proptest! {
             let mut source = MemorySnapshotStore::new();
             let info = source.put(7, 3, &[5; 40], Box::new(state(len))).unwrap();
             let chunks = all_chunks(&mut source, &info);
-            let refused = Received::Refused(Refusal::NothingBegun);
+            let refused = Received::Refused(Refusal::NotReceiving);
             prop_assert_eq!(snapshot_store.receive(&chunks[0]), Ok(refused));
-            prop_assert_eq!(snapshot_store.seal(), Ok(Sealed::NothingBegun));
+            prop_assert_eq!(snapshot_store.seal(), Ok(Sealed::NotReceiving));
 
             snapshot_store.begin(info).unwrap();
             let mut received_numbers = BTreeMap::new();
@@ -175,7 +175,7 @@ proptest! {
                     0 => {
                         chunk.checksum ^= 1 << 40;
                         if received_numbers.contains_key(&chunk.number) {
-                            Received::Known
+                            Received::Duplicate
                         } else {
                             Received::Refused(Refusal::Checksum)
                         }
@@ -189,23 +189,23 @@ proptest! {
                         snapshot_store.begin(info).unwrap();
                         continue;
                     }
-                    _ if received_numbers.insert(chunk.number, ()).is_some() => Received::Known,
+                    _ if received_numbers.insert(chunk.number, ()).is_some() => Received::Duplicate,
                     _ => Received::New,
                 };
                 prop_assert_eq!(snapshot_store.receive(&chunk), Ok(expected));
                 let missing = (0..info.chunks()).find(|n| !received_numbers.contains_key(n));
-                prop_assert_eq!(snapshot_store.missing(0), missing);
+                prop_assert_eq!(snapshot_store.next_missing(0), missing);
                 prop_assert!(snapshot_store.list().is_empty());
             }
 
-            while let Some(number) = snapshot_store.missing(0) {
+            while let Some(number) = snapshot_store.next_missing(0) {
                 prop_assert_eq!(snapshot_store.seal(), Ok(Sealed::Missing(number)));
                 let chunk = &chunks[number as usize];
                 prop_assert_eq!(snapshot_store.receive(chunk), Ok(Received::New));
             }
 
             prop_assert_eq!(snapshot_store.receiving(), Some(info));
-            prop_assert_eq!(snapshot_store.seal(), Ok(Sealed::Whole(info)));
+            prop_assert_eq!(snapshot_store.seal(), Ok(Sealed::Complete(info)));
             prop_assert_eq!(snapshot_store.receiving(), None);
             prop_assert_eq!(snapshot_store.list(), vec![info]);
             let expected = (Bytes::from_static(&[5; 40]), state(len));
@@ -229,7 +229,7 @@ fn a_snapshot_is_not_sealed_while_a_chunk_is_missing() {
         assert_eq!(snapshot_store.seal(), Ok(Sealed::Missing(0)));
 
         snapshot_store.receive(&chunks[0]).unwrap();
-        assert_eq!(snapshot_store.seal(), Ok(Sealed::Whole(info)));
+        assert_eq!(snapshot_store.seal(), Ok(Sealed::Complete(info)));
     }
 }
 
@@ -260,10 +260,10 @@ fn chunks_of_another_snapshot_are_detected_at_the_end() {
         let chunks = all_chunks(&mut source, &right);
         snapshot_store.receive(&chunks[1]).unwrap();
         snapshot_store.begin(right).unwrap();
-        assert_eq!(snapshot_store.missing(1), Some(1));
+        assert_eq!(snapshot_store.next_missing(1), Some(1));
         snapshot_store.abandon().unwrap();
         assert_eq!(
-            (snapshot_store.receiving(), snapshot_store.missing(0)),
+            (snapshot_store.receiving(), snapshot_store.next_missing(0)),
             (None, None)
         );
     }
@@ -305,13 +305,13 @@ fn work_is_carried_out_and_answered_with_events() {
 
     for number in 0..info.chunks() {
         let Some(SnapshotStoreEvent::Read {
-            to: Reader::Peer(NodeId(2)),
+            to: ChunkRequester::Peer(NodeId(2)),
             info: of,
             chunk,
         }) = work(
             &mut source,
             SnapshotStoreWork::Read {
-                to: Reader::Peer(to),
+                to: ChunkRequester::Peer(to),
                 id: info.id,
                 number,
             },
@@ -330,8 +330,8 @@ fn work_is_carried_out_and_answered_with_events() {
         );
     }
 
-    let not_here = SnapshotStoreEvent::NotHere {
-        to: Reader::Peer(to),
+    let not_here = SnapshotStoreEvent::NotFound {
+        to: ChunkRequester::Peer(to),
         id: info.id,
         number: 0,
     };
@@ -339,7 +339,7 @@ fn work_is_carried_out_and_answered_with_events() {
         work(
             &mut snapshot_store,
             SnapshotStoreWork::Read {
-                to: Reader::Peer(to),
+                to: ChunkRequester::Peer(to),
                 id: info.id,
                 number: 0
             }
@@ -348,7 +348,7 @@ fn work_is_carried_out_and_answered_with_events() {
     );
 
     let sealed = SnapshotStoreEvent::Sealed {
-        sealed: Sealed::Whole(info),
+        sealed: Sealed::Complete(info),
         meta: Some(Bytes::from_static(b"meta")),
     };
     assert_eq!(
@@ -356,7 +356,7 @@ fn work_is_carried_out_and_answered_with_events() {
         Some(sealed)
     );
     let sealed = SnapshotStoreEvent::Sealed {
-        sealed: Sealed::NothingBegun,
+        sealed: Sealed::NotReceiving,
         meta: None,
     };
     assert_eq!(

@@ -90,7 +90,7 @@ fn an_incomplete_group_never_reappears() {
 
     // End the batch on a page boundary, so that rewriting it adds no padding.
     let mut empty = Vec::new();
-    record::put(
+    record::append(
         &mut empty,
         0,
         0,
@@ -169,7 +169,7 @@ fn a_torn_write_does_not_complete_a_later_batch_of_a_dropped_group() {
     let first = store.current_mut().len() as usize;
     let second = PAGE as usize - 8;
     let mut empty = Vec::new();
-    record::put(
+    record::append(
         &mut empty,
         0,
         0,

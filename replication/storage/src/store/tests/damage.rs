@@ -18,7 +18,7 @@ fn append_record(directory: &TestStore, number: u64, batch: &Persist) {
     let payload = crate::contents::Contents::default().payload(batch);
     change_file(&directory.segment(1), |bytes| {
         bytes.truncate(*offsets.last().unwrap());
-        record::put(bytes, salt, number, number, &payload).unwrap();
+        record::append(bytes, salt, number, number, &payload).unwrap();
     });
 }
 
@@ -107,7 +107,7 @@ fn a_missing_segment_is_repaired_unless_it_is_the_last() {
             let (mut store, _) = directory.load();
             store.write(&compaction(7, 3)).unwrap();
             store.sync().unwrap();
-            await_removal(store.removing.take()).unwrap();
+            await_removal(store.removal_task.take()).unwrap();
         }
     }
 }
@@ -171,7 +171,7 @@ fn a_zeroed_or_unreadable_page_costs_only_its_batches() {
         });
         let lost = expected.repair(&zeroed).unwrap();
         assert!((1..=4).contains(&lost.len()), "{at}: {lost:?}");
-        bad.0.spoil(&bad.segment(1).1, at as u64);
+        bad.0.make_unreadable(&bad.segment(1).1, at as u64);
         match expected.repair(&bad) {
             Err(StorageError::Io(_)) => {
                 assert!(at + 2 * PAGE as usize > end, "only at the end, not at {at}")
@@ -341,7 +341,7 @@ fn a_lost_batch_does_not_bring_back_the_entry_that_it_has_replaced() {
     store.write(&batch(1, &[1, 1], 10)).unwrap();
     store.write(&batch(2, &[2], 5000)).unwrap();
     store.write(&batch(3, &[2], 10)).unwrap();
-    assert_eq!(store.number, 2);
+    assert_eq!(store.current_segment_number, 2);
     drop(store);
 
     let expected = directory.load().1;
@@ -485,7 +485,7 @@ fn an_unreadable_last_batch_is_not_dropped_as_an_incomplete_write() {
     write_synced(&mut store, 1, &[1], PAGE as usize);
 
     let copy = directory.copy();
-    copy.0.spoil(&copy.segment(1).1, PAGE);
+    copy.0.make_unreadable(&copy.segment(1).1, PAGE);
     let found = copy.try_load();
     assert!(matches!(found, Err(StorageError::Io(_))), "{found:?}");
 }

@@ -51,7 +51,7 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
             }
             (
                 Persist {
-                    starts_afresh: len % 11 == 0,
+                    isolates_damage: len % 11 == 0,
                     follows_checkpoint: len % 5 == 0,
                     ..batch
                 },
@@ -108,7 +108,7 @@ proptest! {
     ) {
         let directory = TestStore::new();
         let states = play(&directory, &history).0;
-        let segments = segments_in(&directory.files(), data()).unwrap();
+        let segments = list_segments(&directory.files(), data()).unwrap();
         let path = directory.segment(*segment.get(&segments));
         change_file(&path, |bytes| {
             let at = at.index(bytes.len().max(1));
@@ -132,7 +132,7 @@ proptest! {
     ) {
         let directory = TestStore::new();
         let (states, _, before, copy) = play(&directory, &history);
-        let segments = segments_in(&copy.files(), data()).unwrap();
+        let segments = list_segments(&copy.files(), data()).unwrap();
         change_file(&copy.segment(*segment.get(&segments)), |bytes| {
             // A prepared segment may be empty.
             let at = at.index(bytes.len().max(1));
@@ -161,7 +161,7 @@ proptest! {
         resize(&mut store, u64::MAX);
         store.write(&Persist { boot_ids: vec![(N1, 1000)], ..batch(1, &[], 0) }).unwrap();
         store.sync().unwrap();
-        let before = directory.segment(store.number).read();
+        let before = directory.segment(store.current_segment_number).read();
         // The safety marker isn't synced on its own.
         store.mark_safe().unwrap();
 
@@ -182,7 +182,7 @@ proptest! {
         store.sync().unwrap();
 
         let copy = directory.copy();
-        change_file(&copy.segment(store.number), |bytes| {
+        change_file(&copy.segment(store.current_segment_number), |bytes| {
             let sectors = bytes.chunks_mut(512).zip(0..);
             for (page, n) in sectors.filter(|(_, n)| lost >> (n % 32) & 1 == 1) {
                 let there = before.get(n * 512..).unwrap_or_default();

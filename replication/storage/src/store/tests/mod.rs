@@ -219,7 +219,7 @@ fn identity() -> Identity {
 
 fn membership() -> Membership {
     let address = "127.0.0.1:1".parse().unwrap();
-    Membership::of_voters([(
+    Membership::from_voters([(
         N1,
         Addresses {
             peers: address,
@@ -248,7 +248,7 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
         starts: Default::default(),
         hashes: Default::default(),
         compacted: None,
-        starts_afresh: false,
+        isolates_damage: false,
         follows_checkpoint: false,
         is_repair: false,
         first,
@@ -287,9 +287,10 @@ fn records_in(path: &TestFile) -> (u64, Vec<usize>) {
     let bytes = path.read();
     let number = u64::from_be_bytes(bytes[12..20].try_into().unwrap());
     let header =
-        SegmentHeader::parse(&bytes, number, SegmentHeader::boot_id_in(&bytes).unwrap()).unwrap();
+        SegmentHeader::parse(&bytes, number, SegmentHeader::peek_boot_id(&bytes).unwrap()).unwrap();
     let mut starts = vec![SEGMENT_HEADER_LEN];
-    while let Some(record) = record::Record::at(&bytes[starts[starts.len() - 1]..], header.salt) {
+    while let Some(record) = record::Record::parse(&bytes[starts[starts.len() - 1]..], header.salt)
+    {
         starts.push(starts[starts.len() - 1] + record.len());
     }
     (header.salt, starts)
@@ -389,7 +390,7 @@ fn three_segments(directory: &TestStore) -> DiskStorage {
     store.write(&batch(4, &[2], 10)).unwrap();
     store.write(&batch(5, &[2, 3], 2000)).unwrap();
     store.write(&batch(7, &[3], 10)).unwrap();
-    assert_eq!(store.number, 3);
+    assert_eq!(store.current_segment_number, 3);
     store
 }
 
@@ -417,7 +418,7 @@ fn an_endless_log_needs_limited_disk_space() {
 
     // Segments with live entries, plus the current, prepared and spare ones and the manifest.
     assert!(most <= 11, "{most} files");
-    assert!(store.number > 20);
+    assert!(store.current_segment_number > 20);
     drop(store);
     let stored = directory.load().1;
     assert_eq!((stored.log.base(), stored.records().len()), ((185, 3), 14));
@@ -465,11 +466,11 @@ fn the_starts_outlive_their_segment() {
     let starts = Starts::from_iter([
         Start {
             process: 7,
-            loaded: 0,
+            last_loaded_batch: 0,
         },
         Start {
             process: 8,
-            loaded: 3,
+            last_loaded_batch: 3,
         },
     ]);
     store
@@ -526,14 +527,14 @@ fn syncs_do_not_change_the_length_of_files() {
     let mut number = 0;
     for n in 1..100_u64 {
         store.write(&batch(n, &[1], 500)).unwrap();
-        let before = directory.segment(store.number).read().len();
+        let before = directory.segment(store.current_segment_number).read().len();
         store.sync().unwrap();
-        let after = directory.segment(store.number).read().len();
+        let after = directory.segment(store.current_segment_number).read().len();
         assert!(
-            before == after || number != store.number || number == FIRST_SEGMENT,
+            before == after || number != store.current_segment_number || number == FIRST_SEGMENT,
             "{n}: {before} to {after}"
         );
-        number = store.number;
+        number = store.current_segment_number;
     }
     assert!(number > 10);
 }

@@ -12,7 +12,7 @@ fn write(store: &mut DiskStorage, batches: &[Persist]) {
         store.write(batch).unwrap();
     }
     store.sync().unwrap();
-    await_removal(store.removing.take()).unwrap();
+    await_removal(store.removal_task.take()).unwrap();
 }
 
 fn terms_from(wal: &mut DiskWal, first: LogIndex) -> Vec<u64> {
@@ -140,7 +140,7 @@ fn a_damaged_segment_is_gone_after_a_fresh_start_and_a_compaction() {
     });
     let mut wal = store.wal();
     let afresh = Persist {
-        starts_afresh: true,
+        isolates_damage: true,
         ..batch(2, &[2, 2], 10)
     };
     write(&mut store, &[afresh]);
@@ -225,7 +225,7 @@ fn a_compaction_at_the_start_removes_all_covered_segments_and_keeps_the_batch_nu
         for index in 1..=6 {
             write_synced(&mut store, index, &[1], 1000);
         }
-        let current = store.number;
+        let current = store.current_segment_number;
         drop(store);
 
         let mut store = directory.open().unwrap();

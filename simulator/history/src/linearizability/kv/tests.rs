@@ -243,7 +243,7 @@ fn a_read_must_not_see_an_older_value_than_a_finished_read() {
 fn operations_that_were_not_executed_are_left_out() {
     let mut history = answered([(0, 1, Op::get("a"), NOTHING)]);
     let ticket = history.call(1, Instant::from_nanos(2), Op::set("a", "1"));
-    history.not_executed(ticket);
+    history.record_not_executed(ticket);
     let report = check(&history, BUDGET_DEFAULT);
     assert!(report.verdict.is_linearizable());
     assert_eq!(report.operations, 1);

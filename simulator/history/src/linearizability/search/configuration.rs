@@ -7,12 +7,12 @@ pub(super) struct Cursor {
     pub(super) event: u32,
     /// The operation in each slot (`Item::bit`), or `NONE`.
     pub(super) in_flight: Vec<u32>,
-    /// How many of [`Sequence::unknown`] have been invoked.
+    /// How many of [`Sequence::unknown_operations`] have been invoked.
     pub(super) unknown_calls: u32,
 }
 
 impl Cursor {
-    pub(super) fn operations(&self) -> impl Iterator<Item = u32> {
+    pub(super) fn in_flight_operations(&self) -> impl Iterator<Item = u32> {
         self.in_flight
             .iter()
             .copied()
@@ -45,20 +45,20 @@ impl Cursor {
 pub(super) struct Node<S> {
     pub(super) state: S,
     /// In-flight writes that are already in the order, excluding those with an unknown outcome.
-    pub(super) placed: Bits,
+    pub(super) placed_writes: Bits,
     pub(super) merit: Merit,
-    pub(super) trace: u32,
+    pub(super) last_step: u32,
 }
 
 /// What decides which of two configurations with the same state and placed writes is better.
 #[derive(Clone)]
 pub(super) struct Merit {
     /// Unknown-outcome operations already in the order. Fewer is better.
-    pub(super) used: Bits,
+    pub(super) placed_unknowns: Bits,
     /// In-flight reads already in the order. More is better.
-    pub(super) seen: Bits,
+    pub(super) placed_reads: Bits,
     /// A blind write invoked before this event can still be hidden. Higher is better.
-    pub(super) hidden_before: u32,
+    pub(super) hideable_before: u32,
     pub(super) freedom: Freedom,
 }
 
@@ -66,9 +66,9 @@ pub(super) struct Merit {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Freedom {
     /// Anything but a blind write, because the last step was one that nothing has observed yet.
-    Unseen,
+    NoBlindWrite,
     /// Anything, but hiding the awaited operation was already tried before the last step.
-    Started,
+    NoHiding,
     All,
 }
 
@@ -76,14 +76,14 @@ impl<S> Node<S> {
     pub(super) fn root(state: S) -> Self {
         Self {
             state,
-            placed: Bits::default(),
+            placed_writes: Bits::default(),
             merit: Merit {
-                used: Bits::default(),
-                seen: Bits::default(),
-                hidden_before: 0,
+                placed_unknowns: Bits::default(),
+                placed_reads: Bits::default(),
+                hideable_before: 0,
                 freedom: Freedom::All,
             },
-            trace: NONE,
+            last_step: NONE,
         }
     }
 }
@@ -91,9 +91,9 @@ impl<S> Node<S> {
 impl Merit {
     /// Returns whether `self` is at least as good as `other` in every respect.
     pub(super) fn dominates(&self, other: &Self) -> bool {
-        self.hidden_before >= other.hidden_before
+        self.hideable_before >= other.hideable_before
             && self.freedom >= other.freedom
-            && self.used.is_subset_of(&other.used)
-            && other.seen.is_subset_of(&self.seen)
+            && self.placed_unknowns.is_subset_of(&other.placed_unknowns)
+            && other.placed_reads.is_subset_of(&self.placed_reads)
     }
 }

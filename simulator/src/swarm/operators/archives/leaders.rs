@@ -6,7 +6,7 @@ use r2p2::Instant;
 use crate::World;
 
 #[derive(Debug, Default)]
-pub(super) struct Leaders {
+pub(super) struct LeaderHistory {
     /// In chronological order, without consecutive duplicates.
     samples: Vec<Sample>,
 }
@@ -25,7 +25,7 @@ struct Leader {
     executed: LogIndex,
 }
 
-impl Leaders {
+impl LeaderHistory {
     pub(super) fn sample(&mut self, world: &World) {
         let leader = undisputed_leader(world).map(|node| Leader {
             cluster: node.cluster(),

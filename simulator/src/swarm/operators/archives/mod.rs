@@ -25,7 +25,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use self::leaders::Leaders;
+use self::leaders::LeaderHistory;
 use self::process::{Event, Process};
 use crate::checkers::Violation;
 use crate::streams::stream;
@@ -50,7 +50,7 @@ pub struct Archiving {
     is_disk_full: bool,
     process: Option<Process>,
     status: Status,
-    leaders: Leaders,
+    leaders: LeaderHistory,
     /// The highest index reported as recoverable, per cluster.
     claimed: BTreeMap<ClusterId, LogIndex>,
     /// Whether to check the claims at the end of this poll. Checking earlier could miss that a
@@ -76,7 +76,7 @@ impl Archiving {
             is_disk_full: false,
             process: None,
             status: Status::default(),
-            leaders: Leaders::default(),
+            leaders: LeaderHistory::default(),
             claimed: BTreeMap::new(),
             are_claims_due: false,
         }
@@ -127,7 +127,7 @@ impl Archiving {
 
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
         let cluster = world.node(world.leader()?)?.cluster();
-        let acknowledged = world.clients().acknowledged();
+        let acknowledged = world.clients().highest_acknowledged();
         if self.has_reached(cluster, acknowledged) {
             return None;
         }
@@ -172,7 +172,7 @@ impl Archiving {
 
     /// Injects a random fault. The archiver restarts immediately after a crash; other faults last
     /// until the next [`start`](Self::start).
-    pub fn disturb(&mut self, world: &mut World, rng: &mut SmallRng) {
+    pub fn inject_fault(&mut self, world: &mut World, rng: &mut SmallRng) {
         match rng.random_range(0..6) {
             0 => self.kill(world),
             1 => self.lose_power(world),
@@ -277,7 +277,7 @@ impl Archiving {
             Event::Pruned { cluster } => self.claimed.retain(|claimed, _| *claimed == cluster),
             Event::DiskFailed(_) if self.is_disk_full => {}
             Event::DiskFailed(error) | Event::BaseFailed(error) => {
-                fail(world, format!("a base backup failed: {error}"))
+                report_failure(world, format!("a base backup failed: {error}"))
             }
             Event::Exited(result) => {
                 self.kill(world);
@@ -287,7 +287,7 @@ impl Archiving {
                     Err(ArchiverError::Operator(_) | ArchiverError::LeaderBehind { .. }) => {
                         self.start(world)
                     }
-                    Err(error) => fail(world, format!("the archiver exited: {error}")),
+                    Err(error) => report_failure(world, format!("the archiver exited: {error}")),
                 }
             }
         }
@@ -308,10 +308,10 @@ impl Archiving {
         if world
             .checkers()
             .archived()
-            .time(cluster, archived)
+            .time_of_day(cluster, archived)
             .is_none()
         {
-            fail(
+            report_failure(
                 world,
                 format!("it contains entry {archived}, which no node has executed"),
             );
@@ -338,7 +338,7 @@ impl Archiving {
     /// recoverable.
     fn check_claims(&self, world: &mut World, archive: &Archive) {
         if let Some(error) = archive.unreadable().first() {
-            fail(world, format!("a base cannot be read: {}", error.detail()));
+            report_failure(world, format!("a base cannot be read: {}", error.detail()));
         }
 
         for (cluster, claimed) in &self.claimed {
@@ -347,7 +347,7 @@ impl Archiving {
                 .map(History::ranges)
                 .unwrap_or_default();
             if ranges.last().is_none_or(|range| range.last < *claimed) {
-                fail(
+                report_failure(
                     world,
                     format!(
                         "it was up to date with entry {claimed} of {cluster}, but has only \
@@ -359,6 +359,6 @@ impl Archiving {
     }
 }
 
-fn fail(world: &mut World, what: String) {
+fn report_failure(world: &mut World, what: String) {
     world.report(Violation::ArchiveFails { what });
 }

@@ -18,7 +18,7 @@ use r2p2::Instant;
 
 use super::DIRECTORY;
 use crate::World;
-use crate::swarm::operators::backups::is_exempt;
+use crate::swarm::operators::backups::is_explained_by_faults;
 use crate::swarm::terminal::{Link, Purpose, Terminal, UNLIMITED, command_time};
 
 #[derive(Debug)]
@@ -42,8 +42,8 @@ pub(super) enum Event {
 pub(super) struct Process {
     files: Files,
     keep: Option<Duration>,
-    follower: Terminal<Result<(), ArchiverError>>,
-    bases: Terminal<Result<(Staging, SnapshotInfo), BackupError>>,
+    log_terminal: Terminal<Result<(), ArchiverError>>,
+    base_terminal: Terminal<Result<(Staging, SnapshotInfo), BackupError>>,
     shared: Rc<RefCell<Shared>>,
 }
 
@@ -83,14 +83,14 @@ impl Process {
         let mut follower = Terminal::new(Purpose::Archiver);
         let follower_shared = Rc::clone(&shared);
         follower.start(world, "backup --follow", None, async move |operator| {
-            follow(archiver, operator, &follower_shared).await
+            run_archiver(archiver, operator, &follower_shared).await
         });
 
         Self {
             files,
             keep,
-            follower,
-            bases: Terminal::new(Purpose::Bases),
+            log_terminal: follower,
+            base_terminal: Terminal::new(Purpose::Bases),
             shared,
         }
     }
@@ -104,18 +104,18 @@ impl Process {
     }
 
     pub(super) fn kill(mut self, world: &mut World) {
-        self.follower.interrupt(world);
-        self.bases.interrupt(world);
+        self.log_terminal.interrupt(world);
+        self.base_terminal.interrupt(world);
     }
 
     /// Advances the archiver and any base backup that it requested, and returns the new events.
     pub(super) fn poll(&mut self, world: &mut World) -> Vec<Event> {
-        let exit = self.follower.poll(world);
+        let exit = self.log_terminal.poll(world);
 
         if matches!(self.shared.borrow().base, Base::Wanted) {
             self.shared.borrow_mut().base = Base::NoChange;
             let files = self.files.clone();
-            self.bases
+            self.base_terminal
                 .start(world, "backup", None, async move |operator| {
                     let mut staging = Staging::open(&files, Path::new(DIRECTORY))?;
                     let copied = operator
@@ -124,7 +124,7 @@ impl Process {
                     Ok((staging, copied.info))
                 });
         }
-        if let Some(copied) = self.bases.poll(world) {
+        if let Some(copied) = self.base_terminal.poll(world) {
             let base = self.publish(world, copied);
             self.shared.borrow_mut().base = Base::Finished(base);
         }
@@ -156,7 +156,7 @@ impl Process {
                 return None;
             }
             Err(error) => {
-                if !is_exempt(&error) {
+                if !is_explained_by_faults(&error) {
                     events.push(Event::BaseFailed(error.to_string()));
                 }
                 return None;
@@ -188,7 +188,7 @@ impl Process {
 }
 
 /// Runs the archiver until it's asked to stop, and requests base backups through `shared`.
-async fn follow(
+async fn run_archiver(
     mut archiver: Archiver,
     operator: &mut Operator<Link>,
     shared: &RefCell<Shared>,

@@ -17,7 +17,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use super::fail;
+use super::report_failure;
 use crate::World;
 use crate::engine::{ReadFault, table_files};
 use crate::world::Program;
@@ -94,14 +94,20 @@ pub(super) fn replay(
     let meta = SnapshotMeta::parse(&opened.meta)
         .ok_or_else(|| ArchiveError::Format(backup.path.clone()))?;
     let mut applier = load(program, &scratch, &backup, None)?.into_applier();
-    if let Err(violation) = world
-        .checkers()
-        .replayed(history.cluster(), &meta, &mut applier)
+    if let Err(violation) =
+        world
+            .checkers()
+            .check_archive_replay(history.cluster(), &meta, &mut applier)
     {
         world.report(violation);
     }
 
-    let time_of = |index| world.checkers().archived().time(history.cluster(), index);
+    let time_of = |index| {
+        world
+            .checkers()
+            .archived()
+            .time_of_day(history.cluster(), index)
+    };
     let is_at_target = match target {
         Target::Entry(index) => meta.index == index,
         Target::Time(time) if meta.index == history.last() => time_of(meta.index) == Some(time),
@@ -110,7 +116,7 @@ pub(super) fn replay(
         }
     };
     if !is_at_target || info.term != meta.term {
-        fail(world, format!("a replay to {target:?} produced {info:?}"));
+        report_failure(world, format!("a replay to {target:?} produced {info:?}"));
     }
 
     world.tally_mut().count("archive_replays");
@@ -128,7 +134,12 @@ fn random_time(
     range: &Range,
     rng: &mut SmallRng,
 ) -> Option<Target> {
-    let time_of = |index| world.checkers().archived().time(history.cluster(), index);
+    let time_of = |index| {
+        world
+            .checkers()
+            .archived()
+            .time_of_day(history.cluster(), index)
+    };
     let entry_time = time_of(rng.random_range(range.first..=range.last))?;
     let time = UnixTime::from_nanos(
         entry_time
@@ -164,12 +175,12 @@ fn report_if_unexplained(
         | ArchiveError::AfterEnd { .. }
         | ArchiveError::NoBase
         | ArchiveError::Gap { .. } => {
-            matches!(target, Target::Time(_)) && archived.has_gone_back(history.cluster())
+            matches!(target, Target::Time(_)) && archived.has_time_gone_back(history.cluster())
         }
         _ => false,
     };
     if !is_explained {
-        fail(
+        report_failure(
             world,
             format!("a replay to {target:?} within {range:?} failed: {error}"),
         );

@@ -17,9 +17,9 @@ use clap::ValueEnum;
 use hovercraft_bench::cgroups::{Controller, Resource};
 use hovercraft_bench::progress::{self, ProgressBar};
 use hovercraft_bench::system::GroupArgs;
-use hovercraft_bench::{document, parse_rate, save};
+use hovercraft_bench::{json_report, parse_rate, save_report};
 use hovercraft_commands::args::{DurabilityArg, ModeArg};
-use hovercraft_commands::output::{EXIT_FAILED, Failure, grouped, say};
+use hovercraft_commands::output::{EXIT_FAILED, Failure, group_digits, say};
 use hovercraft_commands::processes::{Event, Events};
 use hovercraft_measure::machine::Machine;
 use hovercraft_measure::verdict::Check;
@@ -115,8 +115,8 @@ impl Args {
         format!(
             "{NODES} nodes per workload, {memory}; {} operations/s on {} rows plus {} MB of static \
              data, for {:.1} minutes",
-            grouped(self.rate as u64),
-            grouped(self.rows),
+            group_digits(self.rate as u64),
+            group_digits(self.rows),
             self.other_mb,
             self.minutes.as_secs_f64() / 60.0,
         )
@@ -139,7 +139,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let mut run = Run {
         args,
-        machine: Machine::this(),
+        machine: Machine::current(),
         events: Events::listen()?,
         bar: progress::bar("filling"),
         subjects: Vec::new(),
@@ -317,7 +317,7 @@ impl Run<'_> {
 
     fn document(&self, checks: &[Check]) -> Value {
         let workloads = Vec::from_iter(self.subjects.iter().map(Subject::history));
-        document(
+        json_report(
             &self.machine,
             json!({ "load": self.args.describe(), "checks": checks, "workloads": workloads }),
         )
@@ -329,7 +329,7 @@ impl Run<'_> {
             return Ok(());
         };
         let histories = Vec::from_iter(self.subjects.iter().map(Subject::history));
-        save(
+        save_report(
             directory,
             "aging",
             &self.document(checks),

@@ -167,7 +167,7 @@ pub(super) fn chart(histories: &[&History]) -> Result<String, ChartError> {
                 points: points.filter(|(_, y)| y.is_finite()).collect(),
             }
         };
-        chart::amounts(
+        chart::time_series(
             Labels {
                 title,
                 x: "minutes",

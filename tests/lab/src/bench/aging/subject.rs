@@ -60,7 +60,7 @@ impl Subject {
             config,
             Some(ports),
             files,
-            NodeCommand::Own(workload.service()),
+            NodeCommand::ThisBinary(workload.service()),
         )?;
         if let Some((controller, bytes)) = limit {
             for (id, node) in &cluster.nodes {
@@ -178,10 +178,10 @@ impl Subject {
             })?;
         }
 
-        self.cluster.start_missing()?;
+        self.cluster.start_missing_nodes()?;
         self.history.count(chore);
         if let Some(cgroup) = self.cgroups.get(&id) {
-            cgroup.add(self.cluster.nodes[&id].pid())?;
+            cgroup.add_process(self.cluster.nodes[&id].pid())?;
         }
         Ok(())
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_bench::progress;
-use hovercraft_bench::{document, parse_seconds};
+use hovercraft_bench::{json_report, parse_seconds};
 use hovercraft_commands::local;
-use hovercraft_commands::output::{Failure, Table, grouped, say};
+use hovercraft_commands::output::{Failure, Table, group_digits, say};
 use hovercraft_config::{ClusterConfig, FanOut};
 use hovercraft_measure::machine::Machine;
 use hovercraft_multicast::fan_out::Group;
@@ -59,7 +59,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let machine = Machine::this();
+    let machine = Machine::current();
     let floors = measure_all(
         &args.placement,
         args.size as usize,
@@ -68,7 +68,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     )?;
 
     if args.json {
-        say(document(
+        say(json_report(
             &machine,
             json!({ "placement": args.placement.describe(), "floors": floors }),
         ));
@@ -90,8 +90,8 @@ pub(crate) fn measure_all(
         size,
         window,
         duration,
-        nodes: placement.nodes(),
-        load: placement.load(),
+        nodes: placement.node_cores(),
+        load: placement.load_cores(),
         spin: placement.spin(),
         runs: false,
     };
@@ -176,7 +176,7 @@ pub(crate) fn table(floors: &[Floor]) -> Table {
     for floor in floors {
         table.row([
             floor.name.clone(),
-            grouped(floor.rate as u64),
+            group_digits(floor.rate as u64),
             format!("{:.2}", floor.sender_us),
             format!("{:.2}", floor.receiver_us),
             us(floor.p50_us),

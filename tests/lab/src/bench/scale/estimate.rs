@@ -1,7 +1,7 @@
 //! Extrapolates from an operation's cost on the testbed to full-size machines.
 
 use hovercraft_bench::scale::cost::Cost;
-use hovercraft_bench::scale::limit::Limit;
+use hovercraft_bench::scale::limit::Bottleneck;
 use serde::Serialize;
 
 /// The estimated rate of nodes with a core per thread.
@@ -10,7 +10,7 @@ pub(super) struct Estimate {
     pub(super) link_gbit: u32,
     /// Replies per second.
     pub(super) rate: f64,
-    pub(super) limit: Limit,
+    pub(super) limit: Bottleneck,
 }
 
 impl Estimate {
@@ -19,9 +19,9 @@ impl Estimate {
         let by_thread = 1e6 / cost.thread_us;
         let by_link = f64::from(link_gbit) * 1e9 / 8.0 / cost.link_bytes;
         let (rate, limit) = if by_thread <= by_link {
-            (by_thread, Limit::Processor)
+            (by_thread, Bottleneck::Processor)
         } else {
-            (by_link, Limit::Link)
+            (by_link, Bottleneck::Link)
         };
         Self {
             link_gbit,
@@ -46,7 +46,7 @@ mod tests {
             Estimate {
                 link_gbit: 10,
                 rate: 200_000.0,
-                limit: Limit::Link
+                limit: Bottleneck::Link
             }
         );
         assert_eq!(
@@ -54,7 +54,7 @@ mod tests {
             Estimate {
                 link_gbit: 100,
                 rate: 500_000.0,
-                limit: Limit::Processor
+                limit: Bottleneck::Processor
             }
         );
     }

@@ -9,7 +9,7 @@ use hovercraft_bench::scale::experiment::Experiment;
 use hovercraft_bench::scale::gains::{GAIN_AXIS, Gains, Row, doubt_mark, or_dash};
 use hovercraft_bench::system::GroupArgs;
 use hovercraft_commands::args::DurabilityArg;
-use hovercraft_commands::output::{Failure, Table, grouped, tell};
+use hovercraft_commands::output::{Failure, Table, group_digits, tell};
 use hovercraft_commands::processes::Events;
 use serde::Serialize;
 use serde_json::json;
@@ -240,7 +240,7 @@ fn estimate_table(comparisons: &[Comparison]) -> Table {
             let gain = row.estimated_gains?[link];
             Some(format!(
                 "{} k, {gain:.1} x, {}",
-                grouped((rate / 1000.0).round() as u64),
+                group_digits((rate / 1000.0).round() as u64),
                 limit.name()
             ))
         };
@@ -292,7 +292,7 @@ fn plot(comparisons: &[Comparison]) -> Result<String, ChartError> {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_bench::scale::gains::invented::{SATURATED, rounds};
+    use hovercraft_bench::scale::gains::synthetic::{SATURATED, rounds};
 
     use super::*;
 

@@ -79,7 +79,7 @@ fn lines_of(load: &str, gains: &Gains) -> Vec<Line> {
 }
 
 fn plot(lines: &[Line], is_doubtful: bool) -> Result<String, ChartError> {
-    chart::multiples(
+    chart::ratio_lines(
         Labels {
             title: "Gain from more nodes",
             x: nodes_axis(is_doubtful),
@@ -91,7 +91,7 @@ fn plot(lines: &[Line], is_doubtful: bool) -> Result<String, ChartError> {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_bench::scale::gains::invented::{SATURATED, rounds};
+    use hovercraft_bench::scale::gains::synthetic::{SATURATED, rounds};
     use hovercraft_bench::scale::limit::Utilization;
 
     use super::*;

@@ -135,12 +135,12 @@ fn the_service_of_the_projects_own_swarm_passes() {
 }
 
 #[test]
-fn an_equal_program_of_the_same_version_passes() {
+fn an_equal_build_of_the_same_version_passes() {
     assert_clean(check(Old::default).upgrade_from(Old::default), false);
 }
 
 #[test]
-fn a_program_that_does_not_fit_fails_before_any_run() {
+fn an_incompatible_build_fails_before_any_run() {
     let refused = catch_unwind(|| check(Old::default).upgrade_from(v2::Queue::<CORRECT>::default))
         .unwrap_err();
     let message = refused
@@ -238,7 +238,7 @@ fn a_migration_that_fails_or_is_not_deterministic_is_found() {
 }
 
 #[test]
-fn a_snapshot_that_the_old_program_cannot_read_is_found() {
+fn a_snapshot_that_the_old_build_cannot_read_is_found() {
     let pair = check(Counter::<2, 8, 8>::default).upgrade_from(Counter::<1, 4, 4>::default);
     assert_found(
         pair,

@@ -112,7 +112,7 @@ impl Client {
         let mut reassembler = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
         let mut replies = s
             .network_mut()
-            .mailbox(self.at)
+            .take_received(self.at)
             .into_iter()
             .filter_map(|packet| {
                 let message = reassembler
@@ -187,7 +187,7 @@ fn an_idempotency_key_belongs_to_its_client_key() {
 }
 
 #[test]
-fn a_key_without_that_right_cannot_write() {
+fn a_key_without_that_permission_cannot_write() {
     let mut s = Scenario::cluster(3).registers();
     s.elect();
     let mut reader = Client::open(&mut s, 1, 0);
@@ -206,7 +206,7 @@ fn a_key_without_that_right_cannot_write() {
 }
 
 #[test]
-fn a_key_without_that_right_cannot_operate_the_group() {
+fn a_key_without_that_permission_cannot_operate_the_group() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     let mut client = Client::open(&mut s, 1, ClientKey::WRITE);

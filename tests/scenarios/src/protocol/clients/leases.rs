@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use hovercraft_core::client::AROUND_GATEWAY_AFTER;
+use hovercraft_core::client::GATEWAY_BYPASS_TIMEOUTS;
 use hovercraft_multicast::gateway::GatewayConfig;
 use lab::Scenario;
 use simulator::Party;
@@ -60,7 +60,7 @@ fn behind_a_gateway() -> Scenario {
             ..GatewayConfig::default()
         });
         config.client.session_expiry = Some(EXPIRY / 10);
-        config.client.unicast_after = AROUND_GATEWAY_AFTER;
+        config.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
     });
     let mut s = cluster.registers();
     s.elect();

@@ -105,7 +105,7 @@ fn an_anonymous_request_has_no_client_and_is_executed_once() {
 }
 
 #[test]
-fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
+fn an_abandoned_session_ends_immediately_and_counts_as_expired() {
     let mut s = Scenario::cluster(3)
         .clients(2)
         .of(Typed::<Visitors>::default);

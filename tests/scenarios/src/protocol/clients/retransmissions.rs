@@ -323,7 +323,7 @@ fn a_reused_rid_names_a_new_request() {
         s.network_mut().send_raw_to_group(me, packet.into());
         let mut replies = Vec::new();
         s.run_until(20 * MS, |world| {
-            replies.extend(world.network_mut().mailbox(me));
+            replies.extend(world.network_mut().take_received(me));
             !replies.is_empty()
         });
         replies.first().and_then(|reply| decode_reply(&reply[8..]))

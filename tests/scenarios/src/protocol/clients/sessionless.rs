@@ -47,7 +47,7 @@ fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
     s.network_mut()
         .send_raw_to_group(from, packet(rid, request));
     s.run_for(SOON);
-    s.network_mut().mailbox(from).len()
+    s.network_mut().take_received(from).len()
 }
 
 /// A restarted client counts rids from 1 again. If its reads were treated as duplicates, it would
@@ -65,7 +65,7 @@ fn a_restarted_client_gets_answers_to_the_same_reads() {
             .send_raw(port(0), request_address(follower), packet(1, Get(1)));
         s.run_for(60 * MS);
         assert_eq!(
-            s.network_mut().mailbox(port(0)).len(),
+            s.network_mut().take_received(port(0)).len(),
             1,
             "only a follower has received the request"
         );
@@ -84,7 +84,7 @@ fn a_read_that_reaches_a_follower_late_is_answered_once() {
     }
 
     s.run_for(200 * MS);
-    assert_eq!(s.network_mut().mailbox(port(0)).len(), 1);
+    assert_eq!(s.network_mut().take_received(port(0)).len(), 1);
 }
 
 /// The C client shares one rid counter among 128 ports, so it wraps before any single port has sent
@@ -121,14 +121,14 @@ fn long_requests_with_the_same_ids_are_acknowledged_again() {
         s.network_mut()
             .send_raw_to_group(port(0), packets.next().expect("there are three packets"));
         s.run_for(SOON);
-        assert_eq!(s.network_mut().mailbox(port(0)), [write_ack(rid)]);
+        assert_eq!(s.network_mut().take_received(port(0)), [write_ack(rid)]);
 
         for packet in packets {
             s.network_mut()
                 .send_raw(port(0), request_address(leader), packet);
         }
         s.run_for(SOON * 3);
-        assert_eq!(s.network_mut().mailbox(port(0)).len(), 1);
+        assert_eq!(s.network_mut().take_received(port(0)).len(), 1);
     }
 }
 
@@ -155,7 +155,7 @@ fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
     s.run_for(SOON * 5);
     assert_eq!(
         (
-            s.network_mut().mailbox(port(0)).len(),
+            s.network_mut().take_received(port(0)).len(),
             s.service::<Registers>(1).value(1)
         ),
         (1, 5)
@@ -178,7 +178,7 @@ fn the_same_bytes_are_a_new_request_later_at_every_node() {
             .send_raw(client, request_address(node), packet.clone());
         s.run_for(100 * MS);
         assert_eq!(
-            s.network_mut().mailbox(client).len(),
+            s.network_mut().take_received(client).len(),
             1,
             "the request to n{node} is answered"
         );

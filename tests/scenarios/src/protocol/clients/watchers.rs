@@ -209,7 +209,7 @@ fn a_watcher_without_loss_sends_no_sack_and_gets_no_probe() {
 
 /// At 3,000 events per second and 1% loss, gaps open faster than timeouts alone could close them.
 #[test]
-fn lost_messages_are_repaired_as_fast_as_they_flow() {
+fn lost_events_are_repaired_as_fast_as_they_flow() {
     for (seed, per_milli, loss) in sample(
         [(2, 3, 0.01), (3, 3, 0.05), (4, 30, 0.01), (5, 30, 0.05)],
         1,
@@ -314,7 +314,7 @@ fn sacks_and_updates_do_not_hide_a_deaf_leader() {
 }
 
 #[test]
-fn long_messages_are_completed_by_packets_of_several_copies() {
+fn large_events_are_completed_by_packets_of_several_copies() {
     let mut watch = Watch::new(9, |_| ());
     watch.lose(0.05);
     watch.publish(30, 1, LONG);
@@ -380,7 +380,7 @@ fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
 }
 
 #[test]
-fn a_watcher_that_takes_nothing_gets_what_it_has_room_for_and_learns_what_it_has_missed() {
+fn a_watcher_that_takes_nothing_gets_what_it_can_buffer_and_learns_what_it_missed() {
     let [held, kept] = [INBOX_BYTES, MESSAGE_BYTES_MAX].map(|bytes| bytes / (LONG + MESSAGE_COST));
     let mut watch = Watch::new(12, |_| ());
     watch.world.client_mut(WATCHER).ignore_events(true);

@@ -26,7 +26,7 @@ const CHANGED: u64 = 9;
 const PANICKING: u64 = 13;
 
 #[test]
-fn nodes_that_all_get_a_changed_program_stop_and_can_go_back() {
+fn nodes_that_all_get_a_changed_build_stop_and_can_go_back() {
     for nodes in [1, 3] {
         let mut c = Cluster::new(nodes, |_| {});
         c.write(1);
@@ -45,7 +45,7 @@ fn nodes_that_all_get_a_changed_program_stop_and_can_go_back() {
 }
 
 #[test]
-fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behaviour_does_not() {
+fn one_node_with_changed_behaviour_stops_and_a_build_with_the_same_behaviour_does_not() {
     let mut c = Cluster::new(3, |_| {});
     let [_, changed, rebuilt] = c.s.cast();
     c.write(CHANGED);
@@ -70,7 +70,7 @@ fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behavio
 /// All nodes restart with a build that panics on an acknowledged write. Skipping that write would
 /// lose it. See docs/internals/protocol/divergence.md#panics.
 #[test]
-fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
+fn an_acknowledged_write_on_which_a_changed_build_panics_is_not_skipped() {
     let mut c = Cluster::new(3, |_| {});
     let index = c.write(CHANGED);
 
@@ -92,7 +92,7 @@ fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
 }
 
 #[test]
-fn a_changed_program_stops_also_while_no_other_node_runs() {
+fn a_changed_build_stops_also_while_no_other_node_runs() {
     let mut c = Cluster::new(3, |_| {});
     c.write(CHANGED);
     c.kill_all();
@@ -304,7 +304,7 @@ fn with_changed_node(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> (Clus
 }
 
 #[test]
-fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
+fn no_node_can_stop_until_an_operator_decides_between_two_builds() {
     for goes_back in sample([false, true], 1) {
         let (mut c, upgraded) = with_changed_node(5, |_| {});
         let leader = c.s.leader().unwrap();
@@ -317,14 +317,14 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
         for id in c.all() {
             assert!(
                 overview
-                    .without(NodeId(id))
+                    .stop_verdict(NodeId(id))
                     .reasons
                     .concat()
                     .contains("roll it back"),
                 "n{id}"
             );
             assert_eq!(
-                overview.unready(Some(NodeId(id))).is_empty(),
+                overview.unready_reasons(Some(NodeId(id))).is_empty(),
                 id != upgraded,
                 "n{id}"
             );
@@ -348,7 +348,7 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
 /// Only one replica runs a certain build. Its state may be the correct one, so it must not be
 /// overwritten with the other build's.
 #[test]
-fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
+fn the_last_state_of_a_build_outlasts_a_backlog_and_a_restart() {
     let (mut c, kept) = with_changed_node(3, |config| {
         let limits = &mut config.node.limits;
         limits.window_entries_max = 4;

@@ -75,7 +75,7 @@ fn of_two_possible_candidates_one_gives_way() {
 /// 2. The leader dies, and that follower asks first.
 /// 3. The other follower must campaign without waiting for its turn, and win.
 #[test]
-fn a_node_with_a_longer_log_campaigns_at_once() {
+fn a_node_with_a_longer_log_campaigns_immediately() {
     let mut s = Scenario::cluster(3).clients_send_once().registers();
     let [old, first, second] = s.cast();
     assert_eq!(s.add(1, 1), 1);

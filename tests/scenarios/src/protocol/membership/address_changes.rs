@@ -100,13 +100,17 @@ fn a_repeated_datagram_does_not_move_a_member() {
     s.network_mut().send_raw(thief, to, packet);
     s.run_for(100 * MS);
     assert_eq!(
-        s.network_mut().mailbox(thief).len(),
+        s.network_mut().take_received(thief).len(),
         1,
         "the attacker gets one challenge"
     );
     assert_eq!(s.add(1, 1), 2);
     s.run_for(100 * MS);
-    assert_eq!(s.network_mut().mailbox(thief).len(), 0, "and nothing else");
+    assert_eq!(
+        s.network_mut().take_received(thief).len(),
+        0,
+        "and nothing else"
+    );
 }
 
 /// A NAT gives each of a member's replies a different source port.
@@ -134,7 +138,7 @@ fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
         s.network_mut()
             .send_raw(source, peer_address(leader), located.clone().into());
         s.run_for(MS);
-        let Some(locate) = s.network_mut().mailbox(source).pop() else {
+        let Some(locate) = s.network_mut().take_received(source).pop() else {
             break;
         };
         challenges += 1;
@@ -151,7 +155,7 @@ fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
 /// All running nodes move at the same time, in a network without multicast. Only the name server
 /// knows where they are, and the gateway doesn't query it.
 #[test]
-fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
+fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_simultaneously() {
     let mut s = Scenario::cluster(3)
         .with(|config| {
             config.unicast = true;

@@ -165,7 +165,7 @@ fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
 /// A query is refused, and the refusal must not trigger the same query again. See
 /// docs/internals/protocol/messages.md.
 #[test]
-fn refusals_of_strangers_cause_no_endless_exchange() {
+fn refusals_of_non_members_cause_no_endless_exchange() {
     for is_durable in [true, false] {
         let (mut s, forgets) = forget_moves(is_durable);
         s.lose("located|members").to(forgets);

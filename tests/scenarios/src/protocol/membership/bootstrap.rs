@@ -5,7 +5,7 @@
 use hovercraft_admin::operator::{ConfiguredNode, InitError};
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::MembersReport;
-use hovercraft_core::backup::{BackupPlace, latest};
+use hovercraft_core::backup::{BackupMetadata, latest};
 use hovercraft_core::membership::MemberRole;
 use lab::Scenario;
 use simulator::swarm::terminal::{Purpose, Terminal};
@@ -215,7 +215,7 @@ fn a_learner_without_data_stays_a_learner() {
 
     restart(&mut s, 4);
     s.until("the node runs", |world| world.node(4).is_some());
-    let (id, member) = s.nodes().members().unwrap().of_node(NodeId(4)).unwrap();
+    let (id, member) = s.nodes().members().unwrap().member_of(NodeId(4)).unwrap();
     assert_eq!(
         (id.incarnation().0, member.role),
         (2, MemberRole::Learner { promote: false })
@@ -263,7 +263,7 @@ fn a_restore_does_not_choose_between_the_backups_of_two_timelines() {
         let leader = s.elect();
         let node = s.node(leader).unwrap();
         let written_us = Some(s.now().as_nanos() / 1000);
-        BackupPlace {
+        BackupMetadata {
             cluster: node.cluster(),
             index: node.applied(),
             term: node.consensus().term(),

@@ -178,14 +178,14 @@ fn a_leader_that_forgot_a_removal_can_complete_it() {
         s.repeat("the removal is in the leader's log", |world| {
             _ = world.cluster_mut().remove(leaves);
             let members = world.node(leader).expect("the node runs").membership();
-            Ok(members.of_node(NodeId(leaves)).is_none().then_some(()))
+            Ok(members.member_of(NodeId(leaves)).is_none().then_some(()))
         });
         s.run_for(MS);
 
         s.node_mut(leader).kill();
         s.node_mut(leader).start();
         let membership = s.node(leader).expect("the node runs").membership();
-        if membership.of_node(NodeId(leaves)).is_some() {
+        if membership.member_of(NodeId(leaves)).is_some() {
             forgotten += 1;
         }
 
@@ -310,7 +310,7 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
         )
     };
     s.until("all members are ready", |world| {
-        overview(world).unready(None).is_empty()
+        overview(world).unready_reasons(None).is_empty()
     });
 
     s.node_mut(forgets).kill();
@@ -326,8 +326,8 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
                 .get(node.me())
                 .is_some_and(|member| member.role == MemberRole::Voter)
         });
-        let is_ready = overview(&s).unready(None).is_empty();
-        let verdict = overview(&s).without(NodeId(other));
+        let is_ready = overview(&s).unready_reasons(None).is_empty();
+        let verdict = overview(&s).stop_verdict(NodeId(other));
         assert!(
             has_vote || !is_ready && !verdict.reasons.is_empty(),
             "step {step}"

@@ -99,7 +99,7 @@ fn a_returned_volume_rejoins_if_its_successor_is_only_awaited() {
     });
     s.node_mut(id).kill();
     settle(&mut s);
-    assert!(s.nodes().members().unwrap().of_node(NodeId(id)).is_none());
+    assert!(s.nodes().members().unwrap().member_of(NodeId(id)).is_none());
 
     s.disk_mut(id).mount(volume);
     start_superseded(&mut s, id);

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use crate::common::{Cluster, MS, SECOND, US, call, class_of, cluster_of, converge};
-use hovercraft_core::client::AROUND_GATEWAY_AFTER;
+use hovercraft_core::client::GATEWAY_BYPASS_TIMEOUTS;
 use hovercraft_multicast::gateway::GatewayConfig;
 use prerequisites::sample;
 use r2p2::client::Outcome;
@@ -23,7 +23,7 @@ fn behind_a_gateway(
             in_flight_max,
             ..GatewayConfig::default()
         });
-        config.client.unicast_after = AROUND_GATEWAY_AFTER;
+        config.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
         adapt(config);
     })
 }

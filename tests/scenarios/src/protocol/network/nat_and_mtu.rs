@@ -3,7 +3,7 @@
 //! See docs/internals/protocol/networks.md#clients-behind-nat and
 //! docs/internals/protocol/networks.md#length-of-datagrams.
 
-use hovercraft_core::client::AROUND_GATEWAY_AFTER;
+use hovercraft_core::client::GATEWAY_BYPASS_TIMEOUTS;
 use hovercraft_multicast::gateway::GatewayConfig;
 use lab::Scenario;
 use r2p2::client::{Class, Outcome};
@@ -142,7 +142,7 @@ fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
     let mut s = Scenario::cluster(3)
         .with(|config| {
             config.client.remote = true;
-            config.client.unicast_after = AROUND_GATEWAY_AFTER;
+            config.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
             config.gateway = Some(GatewayConfig::default());
         })
         .registers();
@@ -152,7 +152,7 @@ fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
     s.network_mut().set_nat(0, Some(Nat::Symmetric));
     s.client(0).begin(Add(1, 1));
     let attempts = s.client(0).end(1)[0].attempts;
-    assert!(attempts > AROUND_GATEWAY_AFTER, "{attempts} attempts");
+    assert!(attempts > GATEWAY_BYPASS_TIMEOUTS, "{attempts} attempts");
     assert_eq!(s.get(1), 2);
 }
 

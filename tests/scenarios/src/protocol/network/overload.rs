@@ -200,7 +200,7 @@ fn an_unreplicated_node_reports_overload() {
 
 #[test]
 #[ignore = "second tier"]
-fn followers_that_wait_for_a_processor_are_an_overload() {
+fn followers_that_wait_for_a_cpu_are_an_overload() {
     let mut s = cluster(3).registers();
     let [_, followers @ ..] = s.cast::<3>();
     for id in followers {

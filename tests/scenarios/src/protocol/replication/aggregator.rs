@@ -711,7 +711,8 @@ fn an_agg_commit_of_an_unknown_term_commits_nothing() {
     s.until("the aggregator is armed", |world| {
         let leader = world.leader().and_then(|id| world.node(id));
         leader.is_some_and(|node| {
-            node.counters().aggregator_arms_confirmed > 0 && node.consensus().commit_is_current()
+            node.counters().aggregator_arms_confirmed > 0
+                && node.consensus().has_committed_in_term()
         })
     });
 

@@ -278,7 +278,7 @@ fn share_a_narrow_link(s: &mut Scenario, leader: u16, id: u16) {
 /// A node that is catching up must not saturate the leader's link, or every write would queue
 /// behind it.
 #[test]
-fn a_node_that_catches_up_leaves_room_for_clients() {
+fn a_node_that_catches_up_leaves_capacity_for_clients() {
     let (mut s, [leader, _, away]) = cluster(0, |_| {});
     miss(&mut s, away, 500, 4000, Duration::ZERO);
     share_a_narrow_link(&mut s, leader, away);
@@ -402,7 +402,7 @@ fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
 /// A snapshot transfer must share the link too. See
 /// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 #[test]
-fn a_snapshot_leaves_room_for_clients() {
+fn a_snapshot_leaves_capacity_for_clients() {
     let (mut s, [leader, _, away]) = cluster(2 << 20, |config| {
         config.node.limits.retention.entries_max = 100
     });
@@ -543,7 +543,7 @@ fn the_queues_of_slow_nodes_stay_short() {
 ///
 /// The other pieces arrive after 9 ms. The follower then waits for 5 ms, and its Fetch takes 18 ms.
 #[test]
-fn an_overtaken_piece_of_a_long_body_is_fetched_again_at_once() {
+fn an_overtaken_piece_of_a_long_body_is_fetched_again_immediately() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
     s.network_mut().set_distance(Party::Node(far), 9 * MS);
     s.lose("request").to(far);

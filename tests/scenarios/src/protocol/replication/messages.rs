@@ -63,7 +63,7 @@ fn a_commit_notice_commits_nothing_in_a_divergent_log() {
 /// The very last Append, notice or acknowledgement in an idle group is lost. No later message or
 /// client retransmission makes up for it, so the group must repair it by itself within 100 ms.
 #[test]
-fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
+fn the_last_event_of_an_idle_group_is_retransmitted_if_it_is_lost() {
     // Followers commit early in a group of three, but wait for a notice in a group of five.
     for nodes in sample([3, 5], 1) {
         for what in ["append", "commit_notice", "append_ack"] {

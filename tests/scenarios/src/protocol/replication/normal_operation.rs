@@ -341,7 +341,7 @@ fn a_sessionless_client_is_answered_once_in_the_c_format() {
         }
         world.run_for(50 * MS);
 
-        let answers = world.network_mut().mailbox(me);
+        let answers = world.network_mut().take_received(me);
         assert_eq!(answers.len(), 1, "{answers:?}");
         assert_eq!(answers[0][..8], [0xcc, 8, 0x11, 0xc0, 0xab, 0xcd, 0, 1]);
         assert_eq!(decode_reply(&answers[0][8..]), Some(7));
@@ -365,7 +365,7 @@ fn only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request() {
     world.network_mut().send_raw_to_group(me, first.into());
     world.run_for(MS);
 
-    let acks = world.network_mut().mailbox(me);
+    let acks = world.network_mut().take_received(me);
     assert_eq!(acks.len(), 1, "a second ACK aborts the C client");
     assert_eq!(
         acks[0][..],
@@ -381,7 +381,7 @@ fn only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request() {
     }
     world.run_for(50 * MS);
 
-    let replies = world.network_mut().mailbox(me);
+    let replies = world.network_mut().take_received(me);
     assert_eq!(replies.len(), 1);
     assert_eq!(decode_reply(&replies[0][8..]), Some(7));
     converge(&mut world);

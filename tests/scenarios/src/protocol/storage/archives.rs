@@ -364,7 +364,7 @@ fn a_time_that_occurs_twice_after_accept_time_is_refused() {
 }
 
 #[test]
-fn a_program_with_changed_behaviour_fails_at_the_next_hash() {
+fn a_build_with_changed_behaviour_fails_at_the_next_hash() {
     let mut c = Cluster::archived(|_| {});
     let changed = c.write(1);
     c.pass(SECOND);

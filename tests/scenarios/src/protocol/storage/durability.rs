@@ -51,7 +51,7 @@ fn state_survives_a_restart_of_all_nodes_in_every_size_and_mode() {
 /// All nodes lose power at once, four times, under load. No acknowledged write may be lost or
 /// executed twice.
 #[test]
-fn no_write_is_lost_when_all_nodes_die_at_once() {
+fn no_write_is_lost_when_all_nodes_die_simultaneously() {
     for seed in sample(0..12, 2) {
         let mut world = durable(seed, 3, |config| {
             config.clients = 3;

@@ -128,7 +128,7 @@ fn a_node_starts_again_if_the_snapshot_that_it_installs_is_damaged() {
     world.run_for(SECOND);
 
     world.node_mut(id).kill();
-    world.host_mut(id).volume_mut().rot_after_start(0);
+    world.host_mut(id).volume_mut().corrupt_after_start(0);
     world.node_mut(id).start();
 
     assert!(world.run_until(SECOND, |world| counters(world, id).snapshots_received > 0));
@@ -326,7 +326,7 @@ fn a_crash_during_the_recovery_of_a_damaged_node_leaves_the_old_cluster_or_the_n
 }
 
 #[test]
-fn an_entry_that_a_later_leader_lacks_is_dropped() {
+fn an_entry_that_a_later_leader_is_missing_is_dropped() {
     let (mut world, leader) = durable();
     write(&mut world, 0);
     let index = append_alone(&mut world, leader);

@@ -326,7 +326,7 @@ impl Core {
     fn new(hard_state: HardState, terms: &[Term]) -> Self {
         let mut config = NodeConfig::new(
             voter(1),
-            Membership::of_voters((1..=3).map(|id| (voter(id), addresses(id)))),
+            Membership::from_voters((1..=3).map(|id| (voter(id), addresses(id)))),
         );
         config.durable = true;
 

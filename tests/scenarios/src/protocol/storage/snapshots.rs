@@ -418,7 +418,7 @@ fn sessionless_requests_are_remembered_across_snapshots() {
 
 /// A node without disk space for a snapshot keeps running, and can take one later.
 #[test]
-fn a_snapshot_that_failed_for_lack_of_room_can_be_taken_later() {
+fn a_snapshot_that_failed_on_a_full_disk_can_be_taken_later() {
     let mut world = short_log(1, 3, |_| {});
     let leader = world.elect();
     fill(&mut world, 0, 30);

@@ -157,7 +157,7 @@ fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
 /// The cluster is idle between the copy and the next start, so that start is all that the witnesses
 /// know of.
 #[test]
-fn a_stale_store_that_lacks_only_a_start_is_noticed() {
+fn a_stale_store_that_is_missing_only_a_start_is_noticed() {
     for nodes in sample([3, 5], 1) {
         for (of_leader, while_running) in
             [(false, false), (false, true), (true, false), (true, true)]

@@ -115,7 +115,7 @@ fn a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time() {
 }
 
 #[test]
-fn a_lost_message_is_retransmitted_until_the_client_has_it() {
+fn a_lost_event_is_retransmitted_until_the_client_has_it() {
     let mut world = office(5, |config| config.clients = 2);
     world.elect();
     call(&mut world, 0, &Request::Time);
@@ -146,7 +146,7 @@ fn a_lost_message_is_retransmitted_until_the_client_has_it() {
 }
 
 #[test]
-fn timers_and_messages_survive_a_restart_from_a_snapshot() {
+fn timers_and_events_survive_a_restart_from_a_snapshot() {
     let mut world = office(7, |config| {
         config.clients = 2;
         config.node.durable = true;
@@ -330,7 +330,7 @@ fn the_time_of_day_never_goes_back() {
 /// Log time stands still while there is no leader, but the next request must not see a time of day
 /// that lags by that much.
 #[test]
-fn the_time_of_day_is_right_after_a_long_time_without_a_leader() {
+fn the_time_of_day_is_correct_after_a_long_time_without_a_leader() {
     let mut world = office(12, |_| ());
     let leader = world.elect();
     time_of_day(&mut world);
@@ -442,7 +442,7 @@ fn random(seed: u64, mut each: impl FnMut(&mut Office, &mut SmallRng)) -> Office
 
 #[test]
 #[ignore = "second tier"]
-fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
+fn events_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
     for seed in 0..12 {
         let mut number = 0;
         let mut world = random(seed, |world, rng| {

@@ -393,7 +393,7 @@ fn an_operator_releases_the_change_without_a_member_that_is_down() {
 }
 
 #[test]
-fn a_release_does_not_leave_out_a_member_that_runs_the_new_program() {
+fn a_release_does_not_leave_out_a_member_that_runs_the_new_build() {
     let mut cluster = Cluster::new(0, true);
     cluster.command(|node, now| node.hold_upgrade(now));
     cluster.install(&[1, 2, 3], V2);
@@ -429,7 +429,7 @@ pub(super) fn restart_without_previous(seed: u64) {
 }
 
 #[test]
-fn the_next_program_restarts_without_the_previous_service() {
+fn the_next_build_restarts_without_the_previous_service() {
     for seed in 0..2 {
         restart_without_previous(seed);
     }
@@ -455,7 +455,7 @@ pub(super) fn join_without_previous(seed: u64) {
 }
 
 #[test]
-fn the_next_program_joins_without_the_previous_service() {
+fn the_next_build_joins_without_the_previous_service() {
     for seed in sample(0..4, 1) {
         join_without_previous(seed);
     }
@@ -487,7 +487,7 @@ pub(super) fn failed_migration(seed: u64) {
 }
 
 #[test]
-fn a_failed_migration_is_not_skipped_and_a_corrected_program_continues() {
+fn a_failed_migration_is_not_skipped_and_a_corrected_build_continues() {
     for seed in sample(0..2, 1) {
         failed_migration(seed);
     }
@@ -637,7 +637,7 @@ pub(super) fn earlier_release(seed: u64) {
 }
 
 #[test]
-fn a_program_of_an_earlier_release_refuses_the_next_format() {
+fn a_build_of_an_earlier_release_refuses_the_next_format() {
     earlier_release(2);
 }
 
@@ -680,7 +680,7 @@ pub(super) fn mixed_founders(seed: u64) -> u16 {
 }
 
 #[test]
-fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use() {
+fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_builds_can_use() {
     assert!(
         (0..4).map(mixed_founders).min() < Some(3),
         "no leader had the next release"

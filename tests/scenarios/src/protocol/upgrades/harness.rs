@@ -334,7 +334,7 @@ impl Upgrade {
         assert!(versions.is_sorted(), "the version changes only once");
 
         if !self.has_switched {
-            self.history.not_executed(self.switch);
+            self.history.record_not_executed(self.switch);
         }
         let report = check::<Upgraded>(&self.history, BUDGET_DEFAULT);
         assert!(report.verdict.is_linearizable(), "{}", report.verdict);

@@ -143,14 +143,14 @@ fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
 }
 
 #[test]
-fn an_old_program_stops_at_an_entry_of_a_newer_version() {
+fn an_old_build_stops_at_an_entry_of_a_newer_version() {
     for seed in sample(0..5, 1) {
         an_old_program_stops(seed, |_| {});
     }
 }
 
 #[test]
-fn an_old_program_stops_at_a_snapshot_of_a_newer_version() {
+fn an_old_build_stops_at_a_snapshot_of_a_newer_version() {
     for seed in sample(0..5, 1) {
         an_old_program_stops(seed, short_log);
     }
@@ -236,7 +236,7 @@ fn restart_from_snapshots(seed: u64) {
 }
 
 #[test]
-fn a_snapshot_contains_the_version_in_force() {
+fn a_snapshot_contains_the_active_version() {
     for seed in sample(0..5, 1) {
         restart_from_snapshots(seed);
     }
@@ -386,7 +386,7 @@ impl tracing::Subscriber for Warnings {
 /// see one warning per peer, and a counter.
 #[test]
 fn a_peer_with_another_message_version_is_reported_once() {
-    let membership = Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))));
+    let membership = Membership::from_voters((1..=3).map(|id| (member(id), addresses(id))));
     let config = NodeConfig::new(member(1), membership);
     let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
 

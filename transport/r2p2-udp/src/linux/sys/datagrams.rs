@@ -54,7 +54,9 @@ pub(crate) fn receive(
             iov_base: buffer.as_mut_ptr().cast(),
             iov_len: BUFFER_LEN,
         });
-        let header = &mut messages[i].write(message(name, chunk, 1, None)).msg_hdr;
+        let header = &mut messages[i]
+            .write(message_header(name, chunk, 1, None))
+            .msg_hdr;
         header.msg_control =
             std::ptr::from_mut(controls[i].write(ReceiveControl::default())).cast();
         header.msg_controllen = size_of::<ReceiveControl>() as _;
@@ -91,7 +93,7 @@ pub(crate) fn receive(
                 control.assume_init_ref(),
             )
         };
-        let (segment, arrived) = control.read(message.msg_hdr.msg_controllen as _);
+        let (segment, arrived) = control.parse(message.msg_hdr.msg_controllen as _);
         metas.push(BufferMeta {
             from: address_from_kernel(name),
             len: message.msg_len as usize,
@@ -169,7 +171,7 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
         } else {
             None
         };
-        let message = messages[i].write(message(
+        let message = messages[i].write(message_header(
             name,
             run_iovecs.as_mut_ptr().cast(),
             run.len(),
@@ -271,7 +273,7 @@ impl Default for ReceiveControl {
 
 impl ReceiveControl {
     /// Parses the first `len` bytes into [`BufferMeta::segment`] and [`BufferMeta::arrived`].
-    fn read(&self, len: usize) -> (Option<NonZeroUsize>, Option<u64>) {
+    fn parse(&self, len: usize) -> (Option<NonZeroUsize>, Option<u64>) {
         // A header is a word-sized length, a level and a type.
         const WORD: usize = size_of::<usize>();
         let read_int = |bytes: &[u8]| bytes.first_chunk().copied().map(c_int::from_ne_bytes);
@@ -315,7 +317,7 @@ struct SourcedControl {
 
 const _: () = assert!(offset_of!(SourcedControl, source) == size_of::<SegmentControl>());
 
-fn message(
+fn message_header(
     name: &mut sockaddr_in6,
     iovecs: *mut iovec,
     count: usize,

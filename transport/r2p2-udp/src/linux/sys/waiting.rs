@@ -128,7 +128,7 @@ pub(crate) fn wait(
 }
 
 /// Creates an edge-triggered timer and adds it to `epoll`.
-pub(crate) fn timer(epoll: BorrowedFd<'_>, token: u64) -> io::Result<OwnedFd> {
+pub(crate) fn create_timer(epoll: BorrowedFd<'_>, token: u64) -> io::Result<OwnedFd> {
     // SAFETY: the call only takes integers.
     let fd = check(unsafe { libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_CLOEXEC) })?;
     // SAFETY: the descriptor is new, so nothing else owns it.

@@ -21,7 +21,7 @@ use output::Output;
 #[derive(Clone, Copy)]
 pub(crate) struct Datagram<'a> {
     pub(crate) now: Instant,
-    pub(crate) arrived: Instant,
+    pub(crate) arrived_at: Instant,
     pub(crate) from: Address,
     pub(crate) header: &'a Header,
     pub(crate) payload: &'a [u8],
@@ -31,7 +31,7 @@ pub(crate) struct Datagram<'a> {
 pub(crate) struct Context {
     pub(crate) config: ClientConfig,
     pub(crate) cluster: u64,
-    tickets: u64,
+    last_ticket: u64,
     pub(crate) nonces: Nonces,
     pub(crate) rng: SmallRng,
     pub(crate) reassembler: Reassembler,
@@ -43,7 +43,7 @@ impl Context {
     pub(crate) fn new(config: ClientConfig, seed: u64) -> Self {
         Self {
             cluster: 0,
-            tickets: 0,
+            last_ticket: 0,
             nonces: Nonces::new(config.nonce_seed.unwrap_or(seed), config.updates_after),
             rng: SmallRng::seed_from_u64(seed),
             reassembler: Reassembler::new(config.reassembly, DigestKey::default()),
@@ -59,8 +59,8 @@ impl Context {
         submitted: Instant,
         deadline: Instant,
     ) -> Operation {
-        self.tickets += 1;
-        Operation::new(Ticket(self.tickets), body, submitted, deadline)
+        self.last_ticket += 1;
+        Operation::new(Ticket(self.last_ticket), body, submitted, deadline)
     }
 
     pub(crate) const fn known_cluster(&self) -> Option<u64> {

@@ -19,7 +19,7 @@ struct Transmit {
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct PacedKey {
-    due: Instant,
+    due_at: Instant,
     request: RequestId,
     position: usize,
 }
@@ -32,7 +32,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    pub(crate) fn packets(&self) -> usize {
+    pub(crate) fn ready_packets(&self) -> usize {
         self.transmits.len()
     }
 
@@ -50,7 +50,7 @@ impl Output {
 
     #[inline]
     pub(crate) fn send_to_all(&mut self, to: &Destinations<'_>, packet: Bytes) {
-        if to.copies.is_empty() && to.in_turn.is_none() {
+        if to.copies.is_empty() && to.fallback_node.is_none() {
             self.send(to.target, packet);
             return;
         }
@@ -58,7 +58,7 @@ impl Output {
         self.send(to.target, packet.clone());
         // Give each copy its own allocation so that it's sealed separately. Otherwise nodes would
         // discard it as a duplicate of the group packet.
-        for node in to.copies.iter().chain(&to.in_turn) {
+        for node in to.copies.iter().chain(&to.fallback_node) {
             self.send(Target::Address(*node), Bytes::copy_from_slice(&packet));
         }
     }
@@ -74,14 +74,14 @@ impl Output {
         over: Duration,
     ) {
         let transmits = self.transmits.drain(skipped..);
-        let copies_per_packet = 1 + to.copies.len() + usize::from(to.in_turn.is_some());
+        let copies_per_packet = 1 + to.copies.len() + usize::from(to.fallback_node.is_some());
         let packets = transmits.len() / copies_per_packet;
         let intervals = packets.saturating_sub(1).max(1) as u32;
 
         for (position, transmit) in transmits.enumerate() {
             let packet_index = (position / copies_per_packet) as u32;
             let key = PacedKey {
-                due: now + over * packet_index / intervals,
+                due_at: now + over * packet_index / intervals,
                 request: id,
                 position,
             };
@@ -89,7 +89,7 @@ impl Output {
         }
     }
 
-    pub(crate) fn send_last(&mut self, positions: Range<usize>) {
+    pub(crate) fn move_to_back(&mut self, positions: Range<usize>) {
         if positions.end < self.transmits.len() {
             self.transmits.make_contiguous()[positions.start..].rotate_left(positions.len());
         }
@@ -100,14 +100,18 @@ impl Output {
         !self.paced.is_empty()
     }
 
-    pub(crate) fn next_paced(&self) -> Option<Instant> {
-        self.paced.first_key_value().map(|(key, _)| key.due)
+    pub(crate) fn next_paced_at(&self) -> Option<Instant> {
+        self.paced.first_key_value().map(|(key, _)| key.due_at)
     }
 
     #[inline(never)]
-    pub(crate) fn release(&mut self, now: Instant, is_outstanding: impl Fn(RequestId) -> bool) {
+    pub(crate) fn release_paced(
+        &mut self,
+        now: Instant,
+        is_outstanding: impl Fn(RequestId) -> bool,
+    ) {
         while let Some(first) = self.paced.first_entry()
-            && first.key().due <= now
+            && first.key().due_at <= now
         {
             let (key, transmit) = first.remove_entry();
             if is_outstanding(key.request) {
@@ -133,7 +137,7 @@ impl Output {
     }
 
     #[inline]
-    pub(crate) fn take(&mut self, counters: &mut ClientCounters) -> Option<ClientOutput> {
+    pub(crate) fn pop(&mut self, counters: &mut ClientCounters) -> Option<ClientOutput> {
         if let Some(Transmit { target, packet }) = self.transmits.pop_front() {
             counters.packets_sent += 1;
             return Some(ClientOutput::Transmit { target, packet });
@@ -166,8 +170,8 @@ mod tests {
             target: Target::Group,
             path: Path::Full,
             copies: &[a],
-            to_each: false,
-            in_turn: Some(b),
+            is_unicast_to_all: false,
+            fallback_node: Some(b),
         };
         let mut output = Output::default();
         output.send_to_all(&to, "packet".into());

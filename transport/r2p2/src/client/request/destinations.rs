@@ -19,8 +19,8 @@ pub(crate) struct Destinations<'a> {
     pub(crate) path: Path,
     /// Nodes that also get a unicast copy, because group packets may not reach them.
     pub(crate) copies: &'a [Address],
-    pub(crate) to_each: bool,
-    pub(crate) in_turn: Option<Address>,
+    pub(crate) is_unicast_to_all: bool,
+    pub(crate) fallback_node: Option<Address>,
 }
 
 impl<'a> Destinations<'a> {
@@ -29,8 +29,8 @@ impl<'a> Destinations<'a> {
             target: Target::Group,
             path: Path::Full,
             copies: unreached,
-            to_each: false,
-            in_turn: None,
+            is_unicast_to_all: false,
+            fallback_node: None,
         }
     }
 
@@ -39,8 +39,8 @@ impl<'a> Destinations<'a> {
             target: Target::Address(node),
             path: Path::Reader(node),
             copies: &[],
-            to_each: false,
-            in_turn: None,
+            is_unicast_to_all: false,
+            fallback_node: None,
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::wire::{
 use crate::{Address, Instant};
 
 pub(crate) use destinations::{Destinations, Path};
-pub(crate) use upload::{Next, Part, Report, Upload};
+pub(crate) use upload::{AckReport, NextStep, Part, Upload};
 
 /// A read or write from the application, or the payload of a session request.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl Operation {
 
     /// Returns the midpoint between submission and deadline, when a held operation is shed under
     /// overload. Otherwise every operation would be sent too late to be answered in time.
-    pub(crate) const fn half_time(&self) -> Instant {
+    pub(crate) const fn shed_at(&self) -> Instant {
         Instant::from_nanos(self.submitted.as_nanos().midpoint(self.deadline.as_nanos()))
     }
 }
@@ -86,7 +86,7 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    pub(crate) const fn of(self, operation: &Operation) -> Self {
+    pub(crate) const fn starting_at(self, operation: &Operation) -> Self {
         if let Self::Session { client, .. } = self {
             Self::Session {
                 client,
@@ -142,7 +142,7 @@ pub(crate) struct Transmission {
 
 #[derive(Debug, Default)]
 pub(crate) struct Buffers {
-    items: BundleWriter,
+    bundle_writer: BundleWriter,
     /// Spare capacity of the allocation that recent packets share.
     chunk: BytesMut,
 }
@@ -163,7 +163,7 @@ pub(crate) struct Request {
     digest: Option<Digest>,
     /// Only for multi-packet requests in a session.
     upload: Option<Box<Upload>>,
-    answer_began: Option<Instant>,
+    reply_started_at: Option<Instant>,
     /// Total for all operations, or `None` if exempt from congestion control.
     claim: Option<Claim>,
     transmissions: Transmissions,
@@ -179,10 +179,10 @@ struct Transmissions {
     attempts: u32,
     timeouts: u32,
     /// Current retransmission timeout, without jitter.
-    wait: Duration,
+    retransmit_timeout: Duration,
     path: Path,
-    to_each: bool,
-    to_group: bool,
+    was_unicast_to_all: bool,
+    needs_group: bool,
     was_direct: bool,
     is_backing_off: bool,
     is_released: bool,
@@ -206,7 +206,7 @@ impl Request {
             was_answered: false,
             digest: None,
             upload: None,
-            answer_began: None,
+            reply_started_at: None,
             claim: None,
             transmissions: Transmissions {
                 first_sent: now,
@@ -215,10 +215,10 @@ impl Request {
                 retry_at: Instant::FAR_FUTURE,
                 attempts: 0,
                 timeouts: 0,
-                wait,
+                retransmit_timeout: wait,
                 path: Path::Full,
-                to_each: false,
-                to_group: false,
+                was_unicast_to_all: false,
+                needs_group: false,
                 was_direct: false,
                 is_backing_off: false,
                 is_released: false,
@@ -274,7 +274,7 @@ impl Request {
 
     /// Removes an operation. Must be followed by [`Self::finish_removal`].
     #[inline]
-    pub(crate) fn take(&mut self, position: usize) -> Option<Operation> {
+    pub(crate) fn take_operation(&mut self, position: usize) -> Option<Operation> {
         if position == 0 {
             self.operations.pop_front()
         } else {
@@ -286,7 +286,7 @@ impl Request {
     #[inline]
     pub(crate) fn finish_removal(&mut self, removed: usize) -> Option<Claim> {
         if let Some(first) = self.operations.front() {
-            self.role = self.role.of(first);
+            self.role = self.role.starting_at(first);
         }
         let total = removed + self.operations.len();
         Some(self.claim.as_mut()?.split_off(removed, total))
@@ -295,7 +295,7 @@ impl Request {
     /// Moves an operation into its own request, which inherits the retransmission state.
     /// `operations` is an empty buffer to reuse.
     pub(crate) fn detach(&mut self, position: usize, operations: VecDeque<Operation>) -> Self {
-        let role = self.role.of(&self.operations[position]);
+        let role = self.role.starting_at(&self.operations[position]);
         let mut detached = Self::new(
             Instant::ZERO,
             role,
@@ -305,7 +305,7 @@ impl Request {
             operations,
         );
         detached.transmissions = self.transmissions;
-        detached.operations.extend(self.take(position));
+        detached.operations.extend(self.take_operation(position));
         detached.claim = self.finish_removal(1);
         detached
     }
@@ -363,7 +363,7 @@ impl Request {
             .map(|mut whole| whole.split_off(1, self.operations.len()))
     }
 
-    pub(crate) const fn whole_claim(&self) -> Option<Claim> {
+    pub(crate) const fn total_claim(&self) -> Option<Claim> {
         self.claim
     }
 
@@ -374,7 +374,7 @@ impl Request {
     }
 
     pub(crate) const fn is_downloading(&self) -> bool {
-        self.answer_began.is_some()
+        self.reply_started_at.is_some()
     }
 
     pub(crate) const fn was_answered(&self) -> bool {
@@ -399,7 +399,7 @@ impl Request {
 
     /// Returns when the reply's first packet arrived, recording this one if it is the first.
     pub(crate) fn record_reply(&mut self, arrived: Instant) -> Instant {
-        *self.answer_began.get_or_insert(arrived)
+        *self.reply_started_at.get_or_insert(arrived)
     }
 
     pub(crate) const fn attempts(&self) -> u32 {
@@ -418,20 +418,20 @@ impl Request {
         self.transmissions.timeouts
     }
 
-    pub(crate) const fn wait(&self) -> Duration {
-        self.transmissions.wait
+    pub(crate) const fn retransmit_timeout(&self) -> Duration {
+        self.transmissions.retransmit_timeout
     }
 
     pub(crate) const fn path(&self) -> Path {
         self.transmissions.path
     }
 
-    pub(crate) const fn went_to_each(&self) -> bool {
-        self.transmissions.to_each
+    pub(crate) const fn was_unicast_to_all(&self) -> bool {
+        self.transmissions.was_unicast_to_all
     }
 
     pub(crate) const fn needs_group(&self) -> bool {
-        self.transmissions.to_group
+        self.transmissions.needs_group
     }
 
     pub(crate) const fn was_direct(&self) -> bool {
@@ -449,7 +449,7 @@ impl Request {
     }
 
     /// Makes a deferred retransmission due `now`, unless the request is backing off.
-    pub(crate) const fn release(&mut self, now: Instant, is_timeout: bool) {
+    pub(crate) const fn release_deferred(&mut self, now: Instant, is_timeout: bool) {
         if !self.transmissions.is_backing_off {
             self.transmissions.is_released = !is_timeout;
             self.transmissions.retry_at = now;
@@ -460,7 +460,7 @@ impl Request {
     ///
     /// Selective retransmissions don't invalidate the sample. Otherwise, if every long request lost
     /// a packet, there would be no samples and the timeout would keep doubling.
-    pub(crate) fn round_trip(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn rtt_sample(&self, now: Instant) -> Option<Duration> {
         let is_unambiguous = self.transmissions.attempts == 1
             || (self.upload.is_some() && self.transmissions.timeouts == 0);
         if !is_unambiguous
@@ -491,7 +491,10 @@ impl Request {
             timing,
             cluster,
         } = transmission;
-        let Buffers { items, chunk } = buffers;
+        let Buffers {
+            bundle_writer: items,
+            chunk,
+        } = buffers;
         let admin = self.role.is_admin();
         let cluster = if cluster != 0 && session.is_some() {
             Some(cluster)
@@ -538,14 +541,14 @@ impl Request {
         match head.single_packet_in(chunk, body, config.packet_max) {
             Some(packet) => emit(packet),
             // A bundle always fits, so this is a single operation.
-            None => self.write_large(now, part, head, config.packet_max, emit),
+            None => self.write_multi_packet(now, part, head, config.packet_max, emit),
         }
     }
 
     /// Emits `part` of a multi-packet request. A sessionless operation sends only its first packet,
     /// and waits for an ACK.
     #[inline(never)]
-    fn write_large(
+    fn write_multi_packet(
         &mut self,
         now: Instant,
         part: Part,
@@ -570,7 +573,7 @@ impl Request {
 
             match &mut self.upload {
                 Some(upload) => {
-                    let (chosen, needs_inquiry) = upload.take(now, part);
+                    let (chosen, needs_inquiry) = upload.select_packets(now, part);
                     let written =
                         write_chosen_packets(&head, body, packet_max, chosen.iter().copied(), emit);
                     if needs_inquiry {
@@ -638,10 +641,10 @@ impl Request {
         config.policy.unwrap_or(self.class.policy())
     }
 
-    pub(crate) const fn sent(&mut self, now: Instant, path: Path, to_each: bool) {
+    pub(crate) const fn record_transmission(&mut self, now: Instant, path: Path, to_each: bool) {
         self.transmissions.last_sent = now;
         self.transmissions.path = path;
-        self.transmissions.to_each |= to_each;
+        self.transmissions.was_unicast_to_all |= to_each;
         self.transmissions.was_direct |= matches!(path, Path::Reader(_) | Path::AnyReader);
         self.transmissions.is_backing_off = false;
         self.transmissions.is_released = false;
@@ -649,24 +652,24 @@ impl Request {
     }
 
     /// Backs off after a retransmission timeout, and directs further attempts to the group.
-    pub(crate) fn timed_out(&mut self, rtt: &mut RttEstimator) {
+    pub(crate) fn on_timeout(&mut self, rtt: &mut RttEstimator) {
         if !self.role.is_admin() && !self.role.is_update() {
-            rtt.timed_out(self.transmissions.wait);
+            rtt.timed_out(self.transmissions.retransmit_timeout);
         }
-        self.transmissions.wait = rtt.doubled(self.transmissions.wait);
+        self.transmissions.retransmit_timeout = rtt.doubled(self.transmissions.retransmit_timeout);
         self.transmissions.timeouts = self.transmissions.timeouts.saturating_add(1);
-        self.transmissions.to_group = true;
+        self.transmissions.needs_group = true;
     }
 
-    pub(crate) fn dropped(&mut self, rtt: &RttEstimator) {
+    pub(crate) fn on_drop(&mut self, rtt: &RttEstimator) {
         self.transmissions.is_backing_off = true;
-        self.transmissions.wait = rtt.doubled(self.transmissions.wait);
+        self.transmissions.retransmit_timeout = rtt.doubled(self.transmissions.retransmit_timeout);
     }
 
     /// Handles NOT LEADER and returns the presumed leader, or `None` if the request already went to
     /// the group or is backing off.
-    pub(crate) const fn missed_leader(&mut self) -> Option<Address> {
-        self.answer_began = None;
+    pub(crate) const fn on_not_leader(&mut self) -> Option<Address> {
+        self.reply_started_at = None;
         let Path::Sticky(node) = self.transmissions.path else {
             return None;
         };
@@ -675,16 +678,16 @@ impl Request {
         }
 
         self.transmissions.is_backing_off = true;
-        self.transmissions.to_group = true;
+        self.transmissions.needs_group = true;
         Some(node)
     }
 
-    pub(crate) fn limit_wait(&mut self, wait: Duration) {
-        self.transmissions.wait = self.transmissions.wait.min(wait);
+    pub(crate) fn cap_retransmit_timeout(&mut self, wait: Duration) {
+        self.transmissions.retransmit_timeout = self.transmissions.retransmit_timeout.min(wait);
     }
 
     /// Schedules a retransmission after `wait` plus up to 25 % jitter, unless the role is `Plain`.
-    pub(crate) fn retry_after(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
+    pub(crate) fn schedule_retry(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
         // Use nanoseconds, because dividing a `Duration` is several times slower.
         let wait = wait.as_nanos();
         let jitter = wait / 4 * u128::from(rng.random_range(0..1024_u32)) / 1024;
@@ -744,12 +747,15 @@ mod tests {
     fn only_the_reply_to_a_single_copy_gives_a_round_trip() {
         let mut request = started(IN_SESSION, 1);
         let now = Instant::ZERO + WAIT;
-        request.sent(Instant::ZERO, Path::Full, false);
-        assert_eq!(request.round_trip(now), Some(WAIT));
-        request.dropped(&RttEstimator::new(WAIT, WAIT, 10 * WAIT));
-        assert_eq!((request.round_trip(now), request.wait()), (None, 2 * WAIT));
-        request.sent(Instant::ZERO, Path::Full, false);
-        assert_eq!(request.round_trip(now), None);
+        request.record_transmission(Instant::ZERO, Path::Full, false);
+        assert_eq!(request.rtt_sample(now), Some(WAIT));
+        request.on_drop(&RttEstimator::new(WAIT, WAIT, 10 * WAIT));
+        assert_eq!(
+            (request.rtt_sample(now), request.retransmit_timeout()),
+            (None, 2 * WAIT)
+        );
+        request.record_transmission(Instant::ZERO, Path::Full, false);
+        assert_eq!(request.rtt_sample(now), None);
     }
 
     #[test]
@@ -758,24 +764,24 @@ mod tests {
         let now = Instant::ZERO + WAIT;
         request.upload = Some(Box::new(Upload::new(Instant::ZERO, 3)));
         for _ in 0..2 {
-            request.sent(Instant::ZERO, Path::Full, false);
+            request.record_transmission(Instant::ZERO, Path::Full, false);
         }
-        assert_eq!(request.round_trip(now), Some(WAIT));
-        request.timed_out(&mut RttEstimator::new(WAIT, WAIT, 10 * WAIT));
-        assert_eq!(request.round_trip(now), None);
+        assert_eq!(request.rtt_sample(now), Some(WAIT));
+        request.on_timeout(&mut RttEstimator::new(WAIT, WAIT, 10 * WAIT));
+        assert_eq!(request.rtt_sample(now), None);
     }
 
     #[test]
     fn not_leader_counts_once_and_only_for_a_copy_to_a_single_node() {
         let mut request = started(IN_SESSION, 1);
-        request.sent(Instant::ZERO, Path::Sticky(NODE), false);
+        request.record_transmission(Instant::ZERO, Path::Sticky(NODE), false);
         assert_eq!(
-            [request.missed_leader(), request.missed_leader()],
+            [request.on_not_leader(), request.on_not_leader()],
             [Some(NODE), None]
         );
         assert!(request.needs_group());
-        request.sent(Instant::ZERO, Path::Full, false);
-        assert_eq!(request.missed_leader(), None);
+        request.record_transmission(Instant::ZERO, Path::Full, false);
+        assert_eq!(request.on_not_leader(), None);
     }
 
     #[test]
@@ -807,7 +813,7 @@ mod tests {
         let mut rng = SmallRng::seed_from_u64(1);
         let mut wake = |role, wait| {
             let mut request = started(role, 1);
-            request.retry_after(Instant::ZERO, wait, &mut rng);
+            request.schedule_retry(Instant::ZERO, wait, &mut rng);
             request.wake_time().since(Instant::ZERO)
         };
         assert!((WAIT..WAIT * 5 / 4).contains(&wake(IN_SESSION, WAIT)));

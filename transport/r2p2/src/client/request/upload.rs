@@ -25,18 +25,18 @@ const SPARE_ROUNDS: usize = 24;
 pub(crate) struct Upload {
     packets: Vec<Sent>,
     /// Lost packets awaiting retransmission.
-    wanted: BTreeSet<u16>,
-    round: Flight,
-    rounds: usize,
-    answered: Instant,
+    lost_packets: BTreeSet<u16>,
+    latest_round: Flight,
+    rounds_since_restart: usize,
+    last_answered_inquiry: Instant,
     /// Timestamp of the latest inquiry that found part of the request on a server.
-    incomplete: Instant,
+    last_partial_report: Instant,
     phase: Phase,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Sent {
-    at: Instant,
+    sent_at: Instant,
     /// Whether a server reported this packet missing. Repairs also reach servers that have
     /// completed and forgotten the request, so holding one doesn't mean that a server is waiting
     /// for the rest.
@@ -63,15 +63,15 @@ pub(crate) enum Part {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Report {
+pub(crate) struct AckReport {
     /// Timestamp of the inquiry, if this is its first ACK.
-    pub(crate) inquired: Option<Instant>,
-    pub(crate) lost: usize,
-    pub(crate) next: Next,
+    pub(crate) inquired_at: Option<Instant>,
+    pub(crate) newly_lost: usize,
+    pub(crate) next: NextStep,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Next {
+pub(crate) enum NextStep {
     Nothing,
     Round,
     /// The request may have arrived in full, so wait before resending it.
@@ -81,19 +81,19 @@ pub(crate) enum Next {
 impl Upload {
     pub(crate) fn new(now: Instant, packets: u16) -> Self {
         let sent = Sent {
-            at: now,
+            sent_at: now,
             is_repair: false,
         };
         Self {
             packets: vec![sent; packets.into()],
-            wanted: BTreeSet::new(),
-            round: Flight {
-                sent: now,
+            lost_packets: BTreeSet::new(),
+            latest_round: Flight {
+                sent_at: now,
                 packets: packets.into(),
             },
-            rounds: 0,
-            answered: now,
-            incomplete: Instant::ZERO,
+            rounds_since_restart: 0,
+            last_answered_inquiry: now,
+            last_partial_report: Instant::ZERO,
             phase: Phase::Sent,
         }
     }
@@ -102,8 +102,8 @@ impl Upload {
         self.packets.len() as u16
     }
 
-    pub(crate) const fn round(&self) -> Flight {
-        self.round
+    pub(crate) const fn latest_round(&self) -> Flight {
+        self.latest_round
     }
 
     /// Returns whether the timer is for the next round rather than an overdue reply.
@@ -113,23 +113,23 @@ impl Upload {
 
     /// Returns whether further rounds must wait for a timeout. See [`SPARE_ROUNDS`].
     pub(crate) const fn is_stuck(&self) -> bool {
-        self.rounds >= self.packets.len() + SPARE_ROUNDS
+        self.rounds_since_restart >= self.packets.len() + SPARE_ROUNDS
     }
 
     /// Handles an ACK that lists the `missing` packets below index `end`, and decides what to send
     /// next. `inquired` is the echoed inquiry timestamp, or `None` if the request's last packet
     /// triggered the ACK.
-    pub(crate) fn acknowledged(
+    pub(crate) fn on_ack(
         &mut self,
         inquired: Option<Instant>,
         missing: &BTreeSet<u16>,
         end: usize,
-    ) -> Report {
+    ) -> AckReport {
         let acked_at = inquired
-            .or(self.packets.last().map(|last| last.at))
+            .or(self.packets.last().map(|last| last.sent_at))
             .unwrap_or(Instant::ZERO);
-        let inquired = inquired.filter(|at| *at > self.answered);
-        self.answered = inquired.unwrap_or(self.answered);
+        let inquired_at = inquired.filter(|at| *at > self.last_answered_inquiry);
+        self.last_answered_inquiry = inquired_at.unwrap_or(self.last_answered_inquiry);
 
         // Check whether the server holds any of the original transmission. Ignore the last packet,
         // because a duplicate of it can arrive after the request completed.
@@ -143,47 +143,47 @@ impl Upload {
         let is_partly_received = originals().next().is_none()
             || originals().any(|(packet, _)| !missing.contains(&packet));
 
-        let wanted_before = self.wanted.len();
+        let wanted_before = self.lost_packets.len();
         if is_partly_received {
-            self.incomplete = self.incomplete.max(acked_at);
+            self.last_partial_report = self.last_partial_report.max(acked_at);
             for (packet, sent) in (0..).zip(&mut self.packets) {
-                let is_lost = sent.at <= acked_at && missing.contains(&packet);
-                if is_lost && self.wanted.insert(packet) {
+                let is_lost = sent.sent_at <= acked_at && missing.contains(&packet);
+                if is_lost && self.lost_packets.insert(packet) {
                     sent.is_repair = true;
                 }
             }
         }
 
-        let is_after_round = acked_at >= self.round.sent;
+        let is_after_round = acked_at >= self.latest_round.sent_at;
         let (phase, next) = match self.phase {
-            Phase::Sent | Phase::Forgotten if !self.wanted.is_empty() => {
-                (Phase::Pausing, Next::Round)
+            Phase::Sent | Phase::Forgotten if !self.lost_packets.is_empty() => {
+                (Phase::Pausing, NextStep::Round)
             }
-            Phase::InRound if is_after_round => (Phase::Pausing, Next::Round),
-            Phase::Sent if is_after_round && acked_at > self.incomplete => {
-                (Phase::Forgotten, Next::AwaitReply)
+            Phase::InRound if is_after_round => (Phase::Pausing, NextStep::Round),
+            Phase::Sent if is_after_round && acked_at > self.last_partial_report => {
+                (Phase::Forgotten, NextStep::AwaitReply)
             }
-            phase => (phase, Next::Nothing),
+            phase => (phase, NextStep::Nothing),
         };
         self.phase = phase;
 
-        Report {
-            inquired,
-            lost: self.wanted.len() - wanted_before,
+        AckReport {
+            inquired_at,
+            newly_lost: self.lost_packets.len() - wanted_before,
             next,
         }
     }
 
     /// Selects the packets to send `now`. Also returns whether an inquiry must follow them.
-    pub(crate) fn take(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
+    pub(crate) fn select_packets(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
         let limit = match part {
             Part::Inquiry => return (Vec::new(), true),
             Part::Whole => usize::MAX,
             Part::Round(limit) => limit,
         };
         if part == Part::Whole || self.phase == Phase::Forgotten {
-            self.wanted = (0..self.packets()).collect();
-            self.rounds = 0;
+            self.lost_packets = (0..self.packets()).collect();
+            self.rounds_since_restart = 0;
             for sent in &mut self.packets {
                 sent.is_repair = false;
             }
@@ -191,21 +191,21 @@ impl Upload {
 
         // Oldest first, so that a server that keeps losing the first packets can't starve the
         // packets that another server needs.
-        let mut chosen = Vec::from_iter(self.wanted.iter().copied());
-        chosen.sort_by_key(|packet| self.packets[usize::from(*packet)].at);
+        let mut chosen = Vec::from_iter(self.lost_packets.iter().copied());
+        chosen.sort_by_key(|packet| self.packets[usize::from(*packet)].sent_at);
         chosen.truncate(limit);
         chosen.sort_unstable();
         for packet in &chosen {
-            self.wanted.remove(packet);
-            self.packets[usize::from(*packet)].at = now;
+            self.lost_packets.remove(packet);
+            self.packets[usize::from(*packet)].sent_at = now;
         }
 
-        self.round = Flight {
-            sent: now,
+        self.latest_round = Flight {
+            sent_at: now,
             packets: chosen.len(),
         };
-        self.rounds += 1;
-        self.phase = if self.wanted.is_empty() {
+        self.rounds_since_restart += 1;
+        self.phase = if self.lost_packets.is_empty() {
             Phase::Sent
         } else {
             Phase::InRound
@@ -226,34 +226,43 @@ mod tests {
         upload: &mut Upload,
         inquired: Option<u64>,
         missing: impl IntoIterator<Item = u16>,
-    ) -> (usize, Next) {
-        let Report { lost, next, .. } =
-            upload.acknowledged(inquired.map(at), &missing.into_iter().collect(), 8);
+    ) -> (usize, NextStep) {
+        let AckReport {
+            newly_lost: lost,
+            next,
+            ..
+        } = upload.on_ack(inquired.map(at), &missing.into_iter().collect(), 8);
         (lost, next)
     }
 
     #[test]
     fn a_lost_packet_is_retransmitted_once_for_all_servers_and_all_earlier_inquiries() {
         let mut upload = Upload::new(at(1), 8);
-        assert_eq!(ack(&mut upload, None, [2, 5, 900]), (2, Next::Round));
-        assert_eq!(upload.take(at(10), Part::Round(32)), (vec![2, 5], false));
+        assert_eq!(ack(&mut upload, None, [2, 5, 900]), (2, NextStep::Round));
+        assert_eq!(
+            upload.select_packets(at(10), Part::Round(32)),
+            (vec![2, 5], false)
+        );
         assert_eq!(
             [None, Some(5)].map(|inquired| ack(&mut upload, inquired, [2, 5])),
-            [(0, Next::Nothing); 2]
+            [(0, NextStep::Nothing); 2]
         );
-        assert_eq!(ack(&mut upload, Some(20), [2]), (1, Next::Round));
+        assert_eq!(ack(&mut upload, Some(20), [2]), (1, NextStep::Round));
         assert!(upload.is_round_due());
     }
 
     #[test]
     fn only_the_ack_for_its_own_inquiry_ends_a_round() {
         let mut upload = Upload::new(at(1), 8);
-        assert_eq!(ack(&mut upload, Some(5), 3..8), (5, Next::Round));
-        assert_eq!(upload.take(at(10), Part::Round(2)), (vec![3, 4], true));
-        assert_eq!(ack(&mut upload, Some(7), 2..8), (1, Next::Nothing));
-        assert_eq!(ack(&mut upload, Some(10), 5..8), (0, Next::Round));
+        assert_eq!(ack(&mut upload, Some(5), 3..8), (5, NextStep::Round));
         assert_eq!(
-            upload.take(at(20), Part::Round(4)),
+            upload.select_packets(at(10), Part::Round(2)),
+            (vec![3, 4], true)
+        );
+        assert_eq!(ack(&mut upload, Some(7), 2..8), (1, NextStep::Nothing));
+        assert_eq!(ack(&mut upload, Some(10), 5..8), (0, NextStep::Round));
+        assert_eq!(
+            upload.select_packets(at(20), Part::Round(4)),
             (vec![2, 5, 6, 7], false)
         );
     }
@@ -262,9 +271,9 @@ mod tests {
     fn packets_that_are_lost_again_wait_behind_the_others() {
         let mut upload = Upload::new(at(1), 8);
         ack(&mut upload, Some(5), [0, 1, 6]);
-        assert_eq!(upload.take(at(10), Part::Round(2)).0, [0, 1]);
+        assert_eq!(upload.select_packets(at(10), Part::Round(2)).0, [0, 1]);
         ack(&mut upload, Some(10), [0, 1]);
-        assert_eq!(upload.take(at(20), Part::Round(2)).0, [0, 6]);
+        assert_eq!(upload.select_packets(at(20), Part::Round(2)).0, [0, 6]);
     }
 
     #[test]
@@ -273,9 +282,9 @@ mod tests {
         for time in 1..=32 {
             assert_eq!(
                 (upload.is_stuck(), ack(&mut upload, Some(time), [3])),
-                (false, (1, Next::Round))
+                (false, (1, NextStep::Round))
             );
-            upload.take(at(time + 1), Part::Round(1));
+            upload.select_packets(at(time + 1), Part::Round(1));
         }
         assert!(upload.is_stuck());
     }
@@ -284,7 +293,7 @@ mod tests {
     fn a_duplicate_of_the_last_packet_shows_no_loss() {
         assert_eq!(
             ack(&mut Upload::new(at(1), 8), Some(5), 0..7),
-            (0, Next::AwaitReply)
+            (0, NextStep::AwaitReply)
         );
     }
 
@@ -294,11 +303,11 @@ mod tests {
         ack(&mut upload, Some(5), [0]);
         assert_eq!(
             ack(&mut upload, Some(5), 0..8),
-            (0, Next::Nothing),
+            (0, NextStep::Nothing),
             "another server has a part"
         );
-        upload.take(at(10), Part::Round(32));
-        assert_eq!(ack(&mut upload, Some(20), 1..8), (0, Next::AwaitReply));
-        assert_eq!(upload.take(at(30), Part::Round(32)).0.len(), 8);
+        upload.select_packets(at(10), Part::Round(32));
+        assert_eq!(ack(&mut upload, Some(20), 1..8), (0, NextStep::AwaitReply));
+        assert_eq!(upload.select_packets(at(30), Part::Round(32)).0.len(), 8);
     }
 }

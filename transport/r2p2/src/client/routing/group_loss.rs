@@ -5,37 +5,37 @@
 //! as well, and then one tries the group alone again.
 
 /// Length of the first run, in operations. It doubles with each further loss.
-const COPIES_MIN: u32 = 64;
-const COPIES_MAX: u32 = 1 << 14;
+const RUN_LEN_MIN: u32 = 64;
+const RUN_LEN_MAX: u32 = 1 << 14;
 
 #[derive(Debug)]
 pub(super) struct GroupLoss {
-    left: u32,
-    next: u32,
+    run_remaining: u32,
+    next_run_len: u32,
 }
 
 impl GroupLoss {
     pub(super) const fn new() -> Self {
         Self {
-            left: 0,
-            next: COPIES_MIN,
+            run_remaining: 0,
+            next_run_len: RUN_LEN_MIN,
         }
     }
 
     /// Returns whether to unicast the next operation too, and counts it.
-    pub(super) const fn needs_copies(&mut self) -> bool {
-        let is_in_run = self.left > 0;
-        self.left = self.left.saturating_sub(1);
+    pub(super) const fn take_unicast_turn(&mut self) -> bool {
+        let is_in_run = self.run_remaining > 0;
+        self.run_remaining = self.run_remaining.saturating_sub(1);
         is_in_run
     }
 
     /// Records the reply to an operation that was first sent to the group alone.
-    pub(super) fn answered(&mut self, after_unicast: bool) {
+    pub(super) fn on_reply(&mut self, after_unicast: bool) {
         if !after_unicast {
-            self.next = COPIES_MIN;
-        } else if self.left == 0 {
-            self.left = self.next;
-            self.next = (self.next * 2).min(COPIES_MAX);
+            self.next_run_len = RUN_LEN_MIN;
+        } else if self.run_remaining == 0 {
+            self.run_remaining = self.next_run_len;
+            self.next_run_len = (self.next_run_len * 2).min(RUN_LEN_MAX);
         }
     }
 }
@@ -47,18 +47,21 @@ mod tests {
     #[test]
     fn the_group_is_tried_again_after_ever_more_operations() {
         let mut loss = GroupLoss::new();
-        assert!(!loss.needs_copies());
+        assert!(!loss.take_unicast_turn());
         let mut count = || {
-            loss.answered(true);
+            loss.on_reply(true);
             let mut copies = 0;
-            while loss.needs_copies() {
+            while loss.take_unicast_turn() {
                 copies += 1;
             }
             copies
         };
         assert_eq!([count(), count(), count()], [64, 128, 256]);
-        loss.answered(false);
-        loss.answered(true);
-        assert_eq!(loss.left, COPIES_MIN, "the group has worked in between");
+        loss.on_reply(false);
+        loss.on_reply(true);
+        assert_eq!(
+            loss.run_remaining, RUN_LEN_MIN,
+            "the group has worked in between"
+        );
     }
 }

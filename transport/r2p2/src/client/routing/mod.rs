@@ -15,18 +15,18 @@ use crate::{Address, Instant};
 pub(crate) use paths::Paths;
 
 use group_loss::GroupLoss;
-use readers::{AVOID_FOR, Readers};
+use readers::{AVOID_PERIOD, Readers};
 
 /// Reported queueing delay at which the nodes count as busy. One client alone stays below it.
-const LOAD_MIN: Duration = Duration::from_micros(32);
-const LOADED_FOR: Duration = Duration::from_secs(1);
+const BUSY_THRESHOLD: Duration = Duration::from_micros(32);
+const BUSY_PERIOD: Duration = Duration::from_secs(1);
 /// Weight of a node's reported queueing delay, relative to its response time, when choosing
 /// readers. Response time alone can't identify a busy leader, because followers' reads wait for it
 /// too.
 const LOAD_WEIGHT: u32 = 16;
 
-/// Consecutive timeouts after which single reads use the log for [`AVOID_FOR`]. One isn't enough,
-/// because the read may have been waiting for a slow write.
+/// Consecutive timeouts after which single reads use the log for [`AVOID_PERIOD`]. One isn't
+/// enough, because the read may have been waiting for a slow write.
 const GROUP_READ_TIMEOUTS_MAX: u32 = 3;
 
 /// Where to send a direct read. See docs/internals/protocol/normal-case.md#direct-reads.
@@ -40,32 +40,32 @@ pub(crate) enum DirectRead {
 
 #[derive(Debug)]
 pub(crate) struct Routing {
-    sticky: Option<Address>,
+    presumed_leader: Option<Address>,
     readers: Readers,
     group_loss: GroupLoss,
-    loaded_until: Instant,
+    busy_until: Instant,
     group_read_timeouts: u32,
     /// Until then, avoid [`Path::AnyReader`]: only a durable leader serves it, and that node may
     /// not be hearing us.
-    logs_single_reads_until: Instant,
+    avoid_group_reads_until: Instant,
 }
 
 impl Routing {
     pub(crate) fn new(nodes: &[Address], first_reader: usize) -> Self {
         Self {
-            sticky: None,
+            presumed_leader: None,
             readers: Readers::new(nodes, first_reader),
             group_loss: GroupLoss::new(),
-            loaded_until: Instant::ZERO,
+            busy_until: Instant::ZERO,
             group_read_timeouts: 0,
-            logs_single_reads_until: Instant::ZERO,
+            avoid_group_reads_until: Instant::ZERO,
         }
     }
 
     /// Chooses the destinations for the next transmission of `request`: a single node if one is
     /// preferred, and otherwise the group, plus any unicast copies.
     #[inline]
-    pub(crate) fn choose<'a>(
+    pub(crate) fn choose_destinations<'a>(
         &mut self,
         now: Instant,
         ticket: Ticket,
@@ -80,23 +80,27 @@ impl Routing {
                 target: Target::Address(node),
                 path: Path::Full,
                 copies: &[],
-                to_each: false,
-                in_turn: None,
+                is_unicast_to_all: false,
+                fallback_node: None,
             };
         }
 
         let reader = if direct == Some(DirectRead::ToOneNode) {
-            self.readers.next(now, request.operations().len())
+            self.readers.choose(now, request.operations().len())
         } else {
             None
         };
         let may_stick = config.fan_out == Route::Sticky && !request.needs_group();
-        let sticky = if may_stick { self.sticky } else { None };
+        let sticky = if may_stick {
+            self.presumed_leader
+        } else {
+            None
+        };
         let (target, path) = match (reader, sticky) {
             (Some(node), _) => (Target::Address(node), Path::Reader(node)),
             (None, Some(node)) => (Target::Address(node), Path::Sticky(node)),
             (None, None)
-                if direct == Some(DirectRead::ToGroup) && now >= self.logs_single_reads_until =>
+                if direct == Some(DirectRead::ToGroup) && now >= self.avoid_group_reads_until =>
             {
                 (Target::Group, Path::AnyReader)
             }
@@ -106,7 +110,7 @@ impl Routing {
         let to_each = target == Target::Group
             && is_first
             && config.unicast_after < u32::MAX
-            && self.group_loss.needs_copies();
+            && self.group_loss.take_unicast_turn();
         let nodes = &config.nodes[..];
         let copies = match target {
             Target::Group if to_each => nodes,
@@ -128,18 +132,18 @@ impl Routing {
             target,
             path,
             copies,
-            to_each,
-            in_turn,
+            is_unicast_to_all: to_each,
+            fallback_node: in_turn,
         }
     }
 
-    pub(crate) fn sees_load(&self, now: Instant) -> bool {
-        now < self.loaded_until
+    pub(crate) fn is_cluster_busy(&self, now: Instant) -> bool {
+        now < self.busy_until
     }
 
     /// Updates the reader statistics and the presumed leader from a reply. `load` is the queueing
     /// delay that the node reported.
-    pub(crate) fn answered(
+    pub(crate) fn on_reply(
         &mut self,
         now: Instant,
         from: Address,
@@ -148,15 +152,15 @@ impl Routing {
         config: &ClientConfig,
     ) {
         if config.direct_reads {
-            if load >= LOAD_MIN {
-                self.loaded_until = now + LOADED_FOR;
+            if load >= BUSY_THRESHOLD {
+                self.busy_until = now + BUSY_PERIOD;
             }
             let cost = if request.path() == Path::Reader(from) {
                 Some(now.since(request.first_sent()) + load * LOAD_WEIGHT)
             } else {
                 None
             };
-            self.readers.answered(now, from, cost);
+            self.readers.on_reply(now, from, cost);
             if request.path() == Path::AnyReader {
                 self.group_read_timeouts = 0;
             }
@@ -167,7 +171,7 @@ impl Routing {
             // Authentication doesn't cover the source address, so only trust known nodes. Otherwise
             // an attacker could attract our requests by racing a copy of a reply.
             let is_known = config.nodes.is_empty() || config.nodes.contains(&from);
-            self.sticky = if is_known { Some(from) } else { None };
+            self.presumed_leader = if is_known { Some(from) } else { None };
         }
     }
 
@@ -195,13 +199,13 @@ impl Routing {
         let needed_unicast = request.timeouts() >= config.unicast_after;
         // A skipped retransmission says nothing about the path to the group.
         let has_tried_group = request.attempts() > config.unicast_after;
-        let is_conclusive = !needed_unicast || (has_tried_group && !congestion.sees_overload(now));
+        let is_conclusive = !needed_unicast || (has_tried_group && !congestion.is_overloaded(now));
         if !is_conclusive {
             return needed_unicast;
         }
 
         if request.role().is_operation() {
-            self.completed(request, config);
+            self.record_forwarder_outcome(request, config);
         }
 
         // A saturated link drops long requests first, so leave it to probes to judge multicast.
@@ -215,44 +219,44 @@ impl Routing {
     }
 
     /// Detects a failed gateway or router from replies that needed unicast retransmissions.
-    fn completed(&mut self, request: &Request, config: &ClientConfig) {
-        if config.may_have_forwarder() && !request.went_to_each() {
+    fn record_forwarder_outcome(&mut self, request: &Request, config: &ClientConfig) {
+        if config.may_have_forwarder() && !request.was_unicast_to_all() {
             self.group_loss
-                .answered(request.timeouts() >= config.unicast_after);
+                .on_reply(request.timeouts() >= config.unicast_after);
         }
     }
 
     /// Steers later requests away from the path on which `request` timed out.
-    pub(crate) fn timed_out(&mut self, now: Instant, request: &Request) {
+    pub(crate) fn on_timeout(&mut self, now: Instant, request: &Request) {
         match request.path() {
-            Path::Sticky(node) => self.not_leader(node),
-            Path::Reader(node) => self.readers.timed_out(now, node, request.first_sent()),
+            Path::Sticky(node) => self.on_not_leader(node),
+            Path::Reader(node) => self.readers.on_timeout(now, node, request.first_sent()),
             Path::AnyReader => {
                 self.group_read_timeouts = self.group_read_timeouts.saturating_add(1);
                 if self.group_read_timeouts >= GROUP_READ_TIMEOUTS_MAX {
-                    self.logs_single_reads_until = now + AVOID_FOR;
+                    self.avoid_group_reads_until = now + AVOID_PERIOD;
                 }
             }
             Path::Full => {}
         }
     }
 
-    pub(crate) fn not_leader(&mut self, node: Address) {
-        self.sticky = self.sticky.filter(|sticky| *sticky != node);
+    pub(crate) fn on_not_leader(&mut self, node: Address) {
+        self.presumed_leader = self.presumed_leader.filter(|sticky| *sticky != node);
     }
 
     pub(crate) const fn forget_leader(&mut self) {
-        self.sticky = None;
+        self.presumed_leader = None;
     }
 
     pub(crate) fn set_nodes(&mut self, nodes: &[Address]) {
         self.readers.set_nodes(nodes);
-        self.sticky = self.sticky.filter(|sticky| nodes.contains(sticky));
+        self.presumed_leader = self.presumed_leader.filter(|sticky| nodes.contains(sticky));
     }
 
     #[cfg(test)]
-    pub(crate) const fn sticky(&self) -> Option<Address> {
-        self.sticky
+    pub(crate) const fn presumed_leader(&self) -> Option<Address> {
+        self.presumed_leader
     }
 
     pub(crate) fn check(&self, config: &ClientConfig) -> Result<(), String> {
@@ -298,14 +302,14 @@ mod tests {
         };
         let mut routing = Routing::new(&NODES, 0);
         let mut request = write();
-        routing.answered(NOW, NODES[1], Duration::ZERO, &write(), &config);
-        let to = routing.choose(NOW, Ticket(0), &request, None, &NODES[..1], &config);
+        routing.on_reply(NOW, NODES[1], Duration::ZERO, &write(), &config);
+        let to = routing.choose_destinations(NOW, Ticket(0), &request, None, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Address(NODES[1]), &[][..]));
 
-        request.sent(NOW, to.path, to.to_each);
-        routing.timed_out(NOW, &request);
+        request.record_transmission(NOW, to.path, to.is_unicast_to_all);
+        routing.on_timeout(NOW, &request);
 
-        let to = routing.choose(NOW, Ticket(0), &write(), None, &NODES[..1], &config);
+        let to = routing.choose_destinations(NOW, Ticket(0), &write(), None, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Group, &NODES[..1]));
     }
 
@@ -318,11 +322,14 @@ mod tests {
         };
         let mut routing = Routing::new(&NODES, 0);
 
-        routing.answered(NOW, NODES[1], LOAD_MIN / 2, &write(), &config);
-        assert!(!routing.sees_load(NOW));
+        routing.on_reply(NOW, NODES[1], BUSY_THRESHOLD / 2, &write(), &config);
+        assert!(!routing.is_cluster_busy(NOW));
 
-        routing.answered(NOW, NODES[1], LOAD_MIN, &write(), &config);
-        assert!(routing.sees_load(NOW + LOADED_FOR / 2) && !routing.sees_load(NOW + LOADED_FOR));
+        routing.on_reply(NOW, NODES[1], BUSY_THRESHOLD, &write(), &config);
+        assert!(
+            routing.is_cluster_busy(NOW + BUSY_PERIOD / 2)
+                && !routing.is_cluster_busy(NOW + BUSY_PERIOD)
+        );
     }
 
     #[test]
@@ -336,7 +343,7 @@ mod tests {
         let mut time_out = |now| {
             let mut request = write();
             let path = routing
-                .choose(
+                .choose_destinations(
                     now,
                     Ticket(0),
                     &request,
@@ -345,12 +352,12 @@ mod tests {
                     &config,
                 )
                 .path;
-            request.sent(now, path, false);
-            routing.timed_out(now, &request);
+            request.record_transmission(now, path, false);
+            routing.on_timeout(now, &request);
             path
         };
 
-        let paths = [NOW, NOW, NOW, NOW, NOW + AVOID_FOR].map(&mut time_out);
+        let paths = [NOW, NOW, NOW, NOW, NOW + AVOID_PERIOD].map(&mut time_out);
         assert_eq!(
             paths,
             [
@@ -364,14 +371,14 @@ mod tests {
     }
 
     #[test]
-    fn first_copies_do_not_follow_a_reply_from_a_stranger() {
+    fn first_copies_do_not_follow_a_reply_from_an_unknown_sender() {
         let config = ClientConfig {
             nodes: NODES.to_vec(),
             fan_out: Route::Sticky,
             ..ClientConfig::default()
         };
         let mut routing = Routing::new(&NODES, 0);
-        routing.answered(
+        routing.on_reply(
             NOW,
             Address::v4(Ipv4Addr::LOCALHOST, 3),
             Duration::ZERO,
@@ -380,7 +387,7 @@ mod tests {
         );
         assert_eq!(
             routing
-                .choose(NOW, Ticket(0), &write(), None, &[], &config)
+                .choose_destinations(NOW, Ticket(0), &write(), None, &[], &config)
                 .target,
             Target::Group
         );
@@ -401,9 +408,10 @@ mod tests {
             config.retransmit_max,
         );
         let turns = [(); 4].map(|()| {
-            let to = routing.choose(NOW, Ticket(0), &request, None, &NODES[1..], &config);
-            request.timed_out(&mut rtt);
-            to.in_turn
+            let to =
+                routing.choose_destinations(NOW, Ticket(0), &request, None, &NODES[1..], &config);
+            request.on_timeout(&mut rtt);
+            to.fallback_node
         });
         assert_eq!(turns, [None, Some(NODES[0]), None, Some(NODES[0])]);
         assert_eq!(routing.check(&config), Ok(()));

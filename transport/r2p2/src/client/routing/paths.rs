@@ -18,25 +18,25 @@ use crate::wire::{Extensions, Header, MessageType, Policy};
 use crate::{Address, Instant};
 
 /// Minimum interval between multicast probes, and the time allowed for an answer.
-const INTERVAL: Duration = Duration::from_millis(400);
+const MULTICAST_PROBE_INTERVAL: Duration = Duration::from_millis(400);
 /// Minimum requests between probes while multicast works, which bounds their overhead.
-const REQUESTS_MIN: u32 = 16;
+const REQUESTS_PER_PROBE_MIN: u32 = 16;
 /// Interval between unicast probes. Linux forgets an idle UDP flow after 30 s.
-const OPEN_EVERY: Duration = Duration::from_secs(10);
+const NAT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
     unreached: Vec<Address>,
-    probe: Option<ProbeId>,
-    awaited: Vec<Address>,
+    last_group_probe: Option<ProbeId>,
+    unanswered_nodes: Vec<Address>,
     /// Requests since that probe, counted only if the nodes are remote.
-    requests: u32,
-    probe_at: Instant,
-    opened: Instant,
-    open_at: Instant,
+    requests_since_probe: u32,
+    next_group_probe_at: Instant,
+    last_nat_probe_at: Instant,
+    next_nat_probe_at: Instant,
     /// Whether `unreached` was confirmed by a probe rather than assumed.
     is_confirmed: bool,
-    is_reported: bool,
+    has_warned: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,7 +55,7 @@ impl Paths {
     /// Remote nodes are assumed to be unreached until they answer a probe.
     pub(crate) fn new(config: &ClientConfig) -> Self {
         let mut paths = Self::default();
-        paths.nodes_changed(config);
+        paths.on_nodes_changed(config);
         paths
     }
 
@@ -64,7 +64,7 @@ impl Paths {
     }
 
     /// Returns the number of extra datagrams needed to deliver a packet to all nodes.
-    pub(crate) fn copies(&self, config: &ClientConfig) -> usize {
+    pub(crate) fn extra_copies(&self, config: &ClientConfig) -> usize {
         let is_list = config
             .probing
             .as_ref()
@@ -81,7 +81,7 @@ impl Paths {
         config.remote || !self.unreached.is_empty()
     }
 
-    pub(crate) fn nodes_changed(&mut self, config: &ClientConfig) {
+    pub(crate) fn on_nodes_changed(&mut self, config: &ClientConfig) {
         if self.is_probing(config) {
             self.assume_unreached(config);
         }
@@ -101,21 +101,21 @@ impl Paths {
         }
         if due.to_group {
             let probe = send_probe(Target::Group, spare_rid, cx);
-            self.group_probed(probe);
+            self.record_group_probe(probe);
         }
     }
 
     /// Counts a request to the group, and returns the probes to send with it.
     fn next_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
-        let to_each_node = config.remote && now >= self.open_at;
+        let to_each_node = config.remote && now >= self.next_nat_probe_at;
         if to_each_node {
-            self.opened = now;
-            self.open_at = now + OPEN_EVERY;
+            self.last_nat_probe_at = now;
+            self.next_nat_probe_at = now + NAT_PROBE_INTERVAL;
         }
         if config.remote {
-            self.requests = self.requests.saturating_add(1);
+            self.requests_since_probe = self.requests_since_probe.saturating_add(1);
         }
-        if now < self.probe_at || !config.has_multicast() {
+        if now < self.next_group_probe_at || !config.can_probe_multicast() {
             return DueProbes {
                 to_each_node,
                 to_group: false,
@@ -123,15 +123,16 @@ impl Paths {
         }
 
         // Nodes that haven't answered the previous probe by now are unreached.
-        if !self.awaited.is_empty() {
-            self.unreached = std::mem::take(&mut self.awaited);
+        if !self.unanswered_nodes.is_empty() {
+            self.unreached = std::mem::take(&mut self.unanswered_nodes);
             self.is_confirmed = true;
         }
-        let to_group = !self.unreached.is_empty() || self.requests >= REQUESTS_MIN;
+        let to_group =
+            !self.unreached.is_empty() || self.requests_since_probe >= REQUESTS_PER_PROBE_MIN;
         if to_group {
-            self.awaited.clone_from(&config.nodes);
-            self.requests = 0;
-            self.probe_at = now + INTERVAL;
+            self.unanswered_nodes.clone_from(&config.nodes);
+            self.requests_since_probe = 0;
+            self.next_group_probe_at = now + MULTICAST_PROBE_INTERVAL;
         }
         DueProbes {
             to_each_node,
@@ -142,11 +143,11 @@ impl Paths {
     /// Disregards the last probe, because a full queue may have dropped its replies and unicast
     /// copies would only make that worse.
     pub(crate) fn disregard_probe(&mut self) {
-        self.awaited.clear();
+        self.unanswered_nodes.clear();
     }
 
-    fn group_probed(&mut self, probe: Option<MessageHead>) {
-        self.probe = probe.map(|head| ProbeId {
+    fn record_group_probe(&mut self, probe: Option<MessageHead>) {
+        self.last_group_probe = probe.map(|head| ProbeId {
             rid: head.rid,
             nonce: head.extensions.entry_index,
         });
@@ -155,40 +156,42 @@ impl Paths {
     /// Treats every node as unreached until it answers a multicast probe.
     pub(crate) fn assume_unreached(&mut self, config: &ClientConfig) {
         self.is_confirmed = false;
-        self.reopen();
-        if config.has_multicast() {
-            self.awaited.clear();
+        self.expedite_nat_probes();
+        if config.can_probe_multicast() {
+            self.unanswered_nodes.clear();
             self.unreached.clone_from(&config.nodes);
         }
     }
 
     /// Brings the next unicast probes forward, in case a NAT has dropped our mapping.
-    pub(crate) fn reopen(&mut self) {
-        self.open_at = self.open_at.min(self.opened + INTERVAL);
+    pub(crate) fn expedite_nat_probes(&mut self) {
+        self.next_nat_probe_at = self
+            .next_nat_probe_at
+            .min(self.last_nat_probe_at + MULTICAST_PROBE_INTERVAL);
     }
 
     /// Returns whether `reply` answers the last multicast probe, and if so marks `from` as reached.
-    pub(crate) fn probe_answered(&mut self, reply: &Header, from: Address) -> bool {
+    pub(crate) fn handle_probe_reply(&mut self, reply: &Header, from: Address) -> bool {
         let id = ProbeId {
             rid: reply.rid,
             nonce: reply.extensions.entry_index,
         };
-        if self.probe != Some(id) {
+        if self.last_group_probe != Some(id) {
             return false;
         }
 
-        self.awaited.retain(|node| *node != from);
+        self.unanswered_nodes.retain(|node| *node != from);
         self.unreached.retain(|node| *node != from);
-        if self.unreached.is_empty() && std::mem::take(&mut self.is_reported) {
+        if self.unreached.is_empty() && std::mem::take(&mut self.has_warned) {
             tracing::info!("multicast reaches all nodes again");
         }
         true
     }
 
     /// Warns once if `node` is evidently up but multicast doesn't reach it.
-    pub(crate) fn heard(&mut self, node: Address) {
-        if self.is_confirmed && !self.is_reported && self.unreached.contains(&node) {
-            self.is_reported = true;
+    pub(crate) fn warn_if_unreached(&mut self, node: Address) {
+        if self.is_confirmed && !self.has_warned && self.unreached.contains(&node) {
+            self.has_warned = true;
             tracing::warn!(%node, "multicast does not reach this node; sending it unicast copies");
         }
     }
@@ -292,11 +295,11 @@ mod tests {
         let packets = head.packets(b"", config.packet_max).unwrap();
         let reply = Header::parse(&Packet::new_checked(&packets[0][..]).unwrap()).unwrap();
         assert!(
-            !paths.probe_answered(&reply, NODES[0]),
+            !paths.handle_probe_reply(&reply, NODES[0]),
             "no probe has this rid"
         );
-        paths.group_probed(Some(head));
-        assert!(paths.probe_answered(&reply, NODES[0]));
+        paths.record_group_probe(Some(head));
+        assert!(paths.handle_probe_reply(&reply, NODES[0]));
         assert_eq!(
             (paths.unreached(), paths.check(&config)),
             (&NODES[1..], Ok(()))

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use crate::{Address, Instant};
 
-pub(super) const AVOID_FOR: Duration = Duration::from_secs(1);
+pub(super) const AVOID_PERIOD: Duration = Duration::from_secs(1);
 
 /// Caps the ratio between two nodes' shares, so that we notice when the slowest speeds up.
 const RATIO_MAX: u64 = 64;
@@ -22,7 +22,7 @@ pub(super) struct Readers {
 #[derive(Clone, Copy, Debug)]
 struct Reader {
     node: Address,
-    heard: Instant,
+    last_reply_at: Instant,
     avoid_until: Instant,
     /// Smoothed response time of direct reads, in nanoseconds.
     delay: Option<u64>,
@@ -33,8 +33,8 @@ struct Reader {
 impl Reader {
     /// Updates the smoothed response time. It falls faster than it rises, because a slow node gets
     /// few chances to correct it.
-    fn observe(&mut self, sample: Duration) {
-        let sample = sample.min(AVOID_FOR).as_nanos() as u64;
+    fn record_response_time(&mut self, sample: Duration) {
+        let sample = sample.min(AVOID_PERIOD).as_nanos() as u64;
         self.delay = Some(match self.delay {
             None => sample,
             Some(old) if sample < old => (old + sample) / 2,
@@ -59,7 +59,7 @@ impl Readers {
             let existing = previous.iter().find(|reader| reader.node == node);
             existing.copied().unwrap_or(Reader {
                 node,
-                heard: Instant::ZERO,
+                last_reply_at: Instant::ZERO,
                 avoid_until: Instant::ZERO,
                 delay: None,
                 pass: 0,
@@ -75,7 +75,7 @@ impl Readers {
 
     /// Picks the available node with the lowest pass, and charges it for that many `reads`. Returns
     /// `None` if all nodes are unresponsive.
-    pub(super) fn next(&mut self, now: Instant, reads: usize) -> Option<Address> {
+    pub(super) fn choose(&mut self, now: Instant, reads: usize) -> Option<Address> {
         let len = self.nodes.len();
         let first = self.first.checked_rem(len)?;
         let available = (first..len)
@@ -102,7 +102,7 @@ impl Readers {
     }
 
     /// Records a reply, with its response time if it was a direct read.
-    pub(super) fn answered(
+    pub(super) fn on_reply(
         &mut self,
         now: Instant,
         node: Address,
@@ -111,22 +111,22 @@ impl Readers {
         let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) else {
             return;
         };
-        reader.heard = now;
+        reader.last_reply_at = now;
         reader.avoid_until = now;
         if let Some(response_time) = response_time {
-            reader.observe(response_time);
+            reader.record_response_time(response_time);
         }
     }
 
     /// Avoids `node` for a while, unless it has replied since `sent`. In that case it's merely
     /// slow, and the other nodes may be no faster.
-    pub(super) fn timed_out(&mut self, now: Instant, node: Address, sent: Instant) {
+    pub(super) fn on_timeout(&mut self, now: Instant, node: Address, sent: Instant) {
         let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) else {
             return;
         };
-        reader.observe(now.since(sent));
-        if reader.heard <= sent {
-            reader.avoid_until = now + AVOID_FOR;
+        reader.record_response_time(now.since(sent));
+        if reader.last_reply_at <= sent {
+            reader.avoid_until = now + AVOID_PERIOD;
         }
     }
 }
@@ -141,10 +141,10 @@ mod tests {
     fn shares(readers: &mut Readers, delays: [u64; 3]) -> [usize; 3] {
         let mut counts = [0; 3];
         for _ in 0..1300 {
-            let node = readers.next(Instant::ZERO, 1).unwrap();
+            let node = readers.choose(Instant::ZERO, 1).unwrap();
             let at = usize::from(node.port());
             counts[at] += 1;
-            readers.answered(Instant::ZERO, node, Some(Duration::from_micros(delays[at])));
+            readers.on_reply(Instant::ZERO, node, Some(Duration::from_micros(delays[at])));
         }
         counts
     }

@@ -14,10 +14,10 @@ use crate::client::request::Request;
 use crate::congestion::TARGET_DELAY;
 use crate::wire::ITEM_LEN;
 
-const LIMIT_MIN: usize = 2;
+const BUNDLE_SIZE_MIN: usize = 2;
 
 /// Operations to send unbundled after even the smallest bundle got separate replies.
-const ALONE_FOR: u8 = 32;
+const UNBUNDLED_RUN_LEN: u8 = 32;
 
 /// This many separate write replies within [`TARGET_DELAY`] show that writes are fast enough for
 /// larger bundles.
@@ -52,7 +52,7 @@ struct Cap {
     /// Initial value of `requests_left`. Reset by a late reply to `rid`, or by a reply to a bundle
     /// of twice the size after the cap has expired.
     duration: u16,
-    rid: u16,
+    unanswered_rid: u16,
 }
 
 /// Unsent requests and the adaptive limits on their size. Arrays are indexed by [`Class`].
@@ -65,14 +65,14 @@ pub(crate) struct Bundles {
     /// Oldest first. The last one is open.
     unsent: [VecDeque<RequestId>; 2],
     space: [Space; 2],
-    gathered: [usize; 2],
-    len: usize,
-    limits: [usize; 2],
-    alone: [u8; 2],
+    unsent_operations: [usize; 2],
+    unsent_bytes: usize,
+    size_limits: [usize; 2],
+    unbundled_remaining: [u8; 2],
     burst: Burst,
     cap: Cap,
     /// Size in bytes of the largest bundle answered since the last cap was set.
-    answered_len: usize,
+    largest_answered_len: usize,
 }
 
 impl Bundles {
@@ -80,16 +80,16 @@ impl Bundles {
         Self {
             unsent: Default::default(),
             space: Default::default(),
-            gathered: [0; 2],
-            len: 0,
-            limits: [LIMIT_MIN; 2],
-            alone: [0; 2],
+            unsent_operations: [0; 2],
+            unsent_bytes: 0,
+            size_limits: [BUNDLE_SIZE_MIN; 2],
+            unbundled_remaining: [0; 2],
             burst: Burst {
                 start: Instant::ZERO,
                 replies: 0,
             },
             cap: Cap::default(),
-            answered_len: 0,
+            largest_answered_len: 0,
         }
     }
 
@@ -108,7 +108,7 @@ impl Bundles {
         let class = class as usize;
         self.cap.requests_left = self.cap.requests_left.saturating_sub(1);
 
-        let operations = if self.alone[class] > 0 {
+        let operations = if self.unbundled_remaining[class] > 0 {
             1
         } else {
             self.limit(class, config)
@@ -117,17 +117,17 @@ impl Bundles {
             operations,
             bytes: bytes_max(config),
         };
-        self.alone[class] = self.alone[class].saturating_sub(1);
+        self.unbundled_remaining[class] = self.unbundled_remaining[class].saturating_sub(1);
         self.unsent[class].push_back(id);
     }
 
     #[inline]
-    pub(super) const fn appended(&mut self, class: Class, len: usize) {
+    pub(super) const fn record_append(&mut self, class: Class, len: usize) {
         let space = &mut self.space[class as usize];
         space.operations -= 1;
         space.bytes = space.bytes.saturating_sub(ITEM_LEN + len);
-        self.gathered[class as usize] += 1;
-        self.len += ITEM_LEN + len;
+        self.unsent_operations[class as usize] += 1;
+        self.unsent_bytes += ITEM_LEN + len;
     }
 
     /// Returns whether an operation may join an unsent bundle even though the windows are full,
@@ -139,9 +139,9 @@ impl Bundles {
     pub(super) fn can_join(&self, class: Class, len: usize, config: &ClientConfig) -> bool {
         let class = class as usize;
         self.has_unsent()
-            && self.alone[class] == 0
-            && self.gathered[class] < self.limit(class, config)
-            && self.len + ITEM_LEN + len <= bytes_max(config)
+            && self.unbundled_remaining[class] == 0
+            && self.unsent_operations[class] < self.limit(class, config)
+            && self.unsent_bytes + ITEM_LEN + len <= bytes_max(config)
     }
 
     #[inline]
@@ -155,14 +155,14 @@ impl Bundles {
 
     /// Pops the next unsent request. The caller must drain them all.
     #[inline]
-    pub(super) fn take(&mut self) -> Option<RequestId> {
-        self.gathered = [0; 2];
-        self.len = 0;
+    pub(super) fn pop_unsent(&mut self) -> Option<RequestId> {
+        self.unsent_operations = [0; 2];
+        self.unsent_bytes = 0;
         self.unsent.iter_mut().find_map(VecDeque::pop_front)
     }
 
     fn limit(&self, class: usize, config: &ClientConfig) -> usize {
-        let limit = self.limits[class].min(config.bundle_max);
+        let limit = self.size_limits[class].min(config.bundle_max);
         if self.cap.requests_left > 0 {
             limit.min(self.cap.operations)
         } else {
@@ -179,7 +179,7 @@ impl Bundles {
             return false;
         }
 
-        let is_known_size = len_of(request) <= self.answered_len;
+        let is_known_size = encoded_len(request) <= self.largest_answered_len;
         let timeouts_min = if is_known_size {
             KNOWN_LENGTH_TIMEOUTS
         } else {
@@ -194,13 +194,13 @@ impl Bundles {
     pub(super) fn record_answered(&mut self, request: &mut Request, answered: usize) {
         if request.operations().len() > 1 && !request.was_answered() {
             self.record_accepted_size(request);
-            self.answered(request.class(), request.operations().len(), answered);
+            self.adjust_size_limit(request.class(), request.operations().len(), answered);
         }
         request.set_answered();
     }
 
     fn record_accepted_size(&mut self, bundle: &Request) {
-        self.answered_len = self.answered_len.max(len_of(bundle));
+        self.largest_answered_len = self.largest_answered_len.max(encoded_len(bundle));
         if self.cap.requests_left == 0 && bundle.operations().len() >= 2 * self.cap.operations {
             self.cap.duration = 0;
         }
@@ -210,20 +210,20 @@ impl Bundles {
     ///
     /// Otherwise, if the size was the cause, every such bundle would cost two timeouts. The cap
     /// lasts longer each time that it is needed again.
-    pub(super) fn unanswered(&mut self, rid: u16, sent: usize) {
+    pub(super) fn on_unanswered(&mut self, rid: u16, sent: usize) {
         if self.cap.requests_left == 0 {
             self.cap.duration = (8 * self.cap.duration).clamp(CAP_DURATION_MIN, CAP_DURATION_MAX);
         }
         self.cap.operations = sent.div_ceil(2);
         self.cap.requests_left = self.cap.duration;
-        self.cap.rid = rid;
-        self.answered_len = 0;
+        self.cap.unanswered_rid = rid;
+        self.largest_answered_len = 0;
     }
 
     /// Lifts the cap if the bundle that caused it gets a late shared reply. Otherwise a few stalls
     /// would leave a client with a small window unbundled for minutes.
-    pub(crate) const fn shared(&mut self, rid: u16) {
-        if rid == self.cap.rid {
+    pub(crate) const fn on_bundled_reply(&mut self, rid: u16) {
+        if rid == self.cap.unanswered_rid {
             self.cap.requests_left = 0;
             self.cap.duration = 0;
         }
@@ -231,7 +231,12 @@ impl Bundles {
 
     /// Records a separate write reply of `len` bytes. Servers with worker threads answer every
     /// write separately, so a burst of such replies also raises the limit.
-    pub(super) fn answered_alone(&mut self, arrived: Instant, len: usize, config: &ClientConfig) {
+    pub(super) fn on_separate_reply(
+        &mut self,
+        arrived: Instant,
+        len: usize,
+        config: &ClientConfig,
+    ) {
         if BURST_MIN * (ITEM_LEN + len) > bytes_max(config) {
             return;
         }
@@ -247,15 +252,15 @@ impl Bundles {
 
         if self.burst.replies >= BURST_MIN {
             let class = Class::Write as usize;
-            self.limits[class] = self.limits[class].max(2 * self.burst.replies);
-            self.alone[class] = 0;
+            self.size_limits[class] = self.size_limits[class].max(2 * self.burst.replies);
+            self.unbundled_remaining[class] = 0;
         }
     }
 
     /// Adjusts the limit after the first reply to a bundle `answered` some of the `sent`
     /// operations.
-    pub(crate) fn answered(&mut self, class: Class, sent: usize, answered: usize) {
-        let limit = &mut self.limits[class as usize];
+    pub(crate) fn adjust_size_limit(&mut self, class: Class, sent: usize, answered: usize) {
+        let limit = &mut self.size_limits[class as usize];
         // Shrink by only a quarter, because a node also splits replies whenever it happens to poll
         // the network.
         let reduced = if answered >= sent {
@@ -263,15 +268,15 @@ impl Bundles {
         } else {
             *limit * 3 / 4
         };
-        *limit = reduced.max(2 * answered).max(LIMIT_MIN);
+        *limit = reduced.max(2 * answered).max(BUNDLE_SIZE_MIN);
 
-        if answered < LIMIT_MIN && *limit == LIMIT_MIN {
-            self.alone[class as usize] = ALONE_FOR;
+        if answered < BUNDLE_SIZE_MIN && *limit == BUNDLE_SIZE_MIN {
+            self.unbundled_remaining[class as usize] = UNBUNDLED_RUN_LEN;
         }
     }
 }
 
-fn len_of(bundle: &Request) -> usize {
+fn encoded_len(bundle: &Request) -> usize {
     bundle
         .operations()
         .iter()
@@ -292,28 +297,32 @@ mod tests {
         let mut bundles = Bundles::new();
         let lengths = [(); 4].map(|()| {
             for rid in 0..3 {
-                bundles.unanswered(rid, 8);
+                bundles.on_unanswered(rid, 8);
             }
             std::mem::take(&mut bundles.cap.requests_left)
         });
         assert_eq!(lengths, [16, 128, 1024, 1024]);
-        bundles.shared(2);
-        bundles.unanswered(3, 8);
+        bundles.on_bundled_reply(2);
+        bundles.on_unanswered(3, 8);
         assert_eq!((bundles.cap.operations, bundles.cap.requests_left), (4, 16));
     }
 
     #[test]
     fn single_answers_to_writes_let_bundles_grow_only_if_they_are_short_and_close() {
-        for (micros, len, limit) in [(100, 8, 40), (1000, 8, LIMIT_MIN), (100, 1000, LIMIT_MIN)] {
+        for (micros, len, limit) in [
+            (100, 8, 40),
+            (1000, 8, BUNDLE_SIZE_MIN),
+            (100, 1000, BUNDLE_SIZE_MIN),
+        ] {
             let mut bundles = Bundles::new();
             for number in 100..200 {
-                bundles.answered_alone(
+                bundles.on_separate_reply(
                     Instant::from_nanos(number * micros * 1000),
                     len,
                     &ClientConfig::default(),
                 );
             }
-            assert_eq!(bundles.limits, [LIMIT_MIN, limit]);
+            assert_eq!(bundles.size_limits, [BUNDLE_SIZE_MIN, limit]);
         }
     }
 
@@ -322,11 +331,11 @@ mod tests {
         let mut bundles = Bundles::new();
         for shared in [16, 1, 5, 1] {
             for _ in 0..12 {
-                let sent = bundles.limits[Class::Read as usize];
-                bundles.answered(Class::Read, sent, shared.min(sent));
+                let sent = bundles.size_limits[Class::Read as usize];
+                bundles.adjust_size_limit(Class::Read, sent, shared.min(sent));
             }
-            assert_eq!(bundles.limits[Class::Read as usize], 2 * shared);
-            assert_eq!(bundles.limits[Class::Write as usize], LIMIT_MIN);
+            assert_eq!(bundles.size_limits[Class::Read as usize], 2 * shared);
+            assert_eq!(bundles.size_limits[Class::Write as usize], BUNDLE_SIZE_MIN);
         }
     }
 }

@@ -22,30 +22,30 @@ const STALLED_PASSES_MAX: u32 = 2;
 #[derive(Debug, Default)]
 pub(crate) struct Downloads {
     by_request: BTreeMap<RequestId, Download>,
-    pulled: usize,
+    packets_in_flight: usize,
 }
 
 #[derive(Debug)]
 struct Download {
     from: Address,
     header: Header,
-    began: Instant,
-    active: Instant,
+    started_at: Instant,
+    last_activity_at: Instant,
     is_marked: bool,
     cursor: u16,
     /// Leading packets that the server sends unprompted. 0 after the first pass.
-    unasked: u16,
-    asked: usize,
-    pulled: usize,
-    arrived: usize,
-    timed: Option<TimedPull>,
-    fruitless: u32,
+    unsolicited_packets: u16,
+    packets_this_pass: usize,
+    packets_in_flight: usize,
+    received_since_sample: usize,
+    timed_pull: Option<TimedPull>,
+    stalled_passes: u32,
 }
 
 #[derive(Debug)]
 struct TimedPull {
     first_packet: u16,
-    sent: Instant,
+    sent_at: Instant,
 }
 
 /// The state of a download when its request's timer fires.
@@ -64,8 +64,8 @@ pub(super) enum Progress {
 }
 
 impl Downloads {
-    pub(super) const fn pulled(&self) -> usize {
-        self.pulled
+    pub(super) const fn packets_in_flight(&self) -> usize {
+        self.packets_in_flight
     }
 
     #[inline]
@@ -74,8 +74,8 @@ impl Downloads {
     }
 
     #[inline]
-    pub(crate) fn began(&self, id: RequestId) -> Option<Instant> {
-        self.by_request.get(&id).map(|download| download.began)
+    pub(crate) fn started_at(&self, id: RequestId) -> Option<Instant> {
+        self.by_request.get(&id).map(|download| download.started_at)
     }
 
     /// Returns whether the server reported a standing queue. That queue delays pulls too, and
@@ -102,7 +102,7 @@ impl Downloads {
         // Several nodes may answer. Stick with the first for as long as it makes progress.
         match self.by_request.get(&id) {
             Some(download) if is_same_response(download) => {}
-            Some(download) if download.fruitless == 0 => return None,
+            Some(download) if download.stalled_passes == 0 => return None,
             _ => {
                 self.remove(id);
                 self.by_request
@@ -111,28 +111,28 @@ impl Downloads {
         }
 
         let download = self.by_request.get_mut(&id)?;
-        download.active = now;
-        download.fruitless = 0;
+        download.last_activity_at = now;
+        download.stalled_passes = 0;
         download.is_marked |= header
             .extensions
             .timing
             .is_some_and(|timing| timing.mark != Mark::NONE);
 
         let packet = if header.first { 0 } else { header.order };
-        if packet < download.unasked {
-            download.asked += 1;
-        } else if packet < download.cursor && download.pulled > 0 {
-            download.pulled -= 1;
-            download.arrived += 1;
-            self.pulled -= 1;
+        if packet < download.unsolicited_packets {
+            download.packets_this_pass += 1;
+        } else if packet < download.cursor && download.packets_in_flight > 0 {
+            download.packets_in_flight -= 1;
+            download.received_since_sample += 1;
+            self.packets_in_flight -= 1;
         }
 
         let timed = download
-            .timed
+            .timed_pull
             .take_if(|timed| (timed.first_packet..download.cursor).contains(&packet))?;
         Some(Flight {
-            sent: timed.sent,
-            packets: std::mem::take(&mut download.arrived),
+            sent_at: timed.sent_at,
+            packets: std::mem::take(&mut download.received_since_sample),
         })
     }
 
@@ -142,7 +142,7 @@ impl Downloads {
         congestion: &mut Congestion,
         cx: &mut Context,
     ) {
-        while let allowance @ 1.. = congestion.pull_allowance(now, self.pulled)
+        while let allowance @ 1.. = congestion.pull_allowance(now, self.packets_in_flight)
             && let Some((server, response, pull)) = self.next_pull(now, allowance, &cx.reassembler)
         {
             let Extensions {
@@ -181,23 +181,23 @@ impl Downloads {
         reassembler: &Reassembler,
     ) -> Option<(Address, Header, Pull)> {
         self.by_request.values_mut().find_map(|download| {
-            let pull = Pull::of(download.missing(reassembler)?.take(packets_max))?;
+            let pull = Pull::of(download.unpulled_packets(reassembler)?.take(packets_max))?;
             let first = pull.packets().next()?;
             let last = pull.packets().next_back()?;
             let count = pull.packets().count();
 
             // Don't time a repeated pass, because a packet could be answering an older pull.
-            if download.fruitless == 0 {
-                download.timed.get_or_insert(TimedPull {
+            if download.stalled_passes == 0 {
+                download.timed_pull.get_or_insert(TimedPull {
                     first_packet: first,
-                    sent: now,
+                    sent_at: now,
                 });
             }
             download.cursor = last.saturating_add(1);
-            download.active = now;
-            download.asked += count;
-            download.pulled += count;
-            self.pulled += count;
+            download.last_activity_at = now;
+            download.packets_this_pass += count;
+            download.packets_in_flight += count;
+            self.packets_in_flight += count;
             Some((download.from, download.header, pull))
         })
     }
@@ -216,18 +216,18 @@ impl Downloads {
         };
         reassembler.renew(now, download.from, &download.header);
 
-        let wait = wait * (1 << download.fruitless);
-        let idle = now.since(download.active);
+        let wait = wait * (1 << download.stalled_passes);
+        let idle = now.since(download.last_activity_at);
         let has_unpulled = download
-            .missing(reassembler)
+            .unpulled_packets(reassembler)
             .map(|mut missing| missing.next().is_some());
         match has_unpulled {
             // The download is only waiting for window space.
-            Some(true) if download.pulled == 0 => Progress::Moving(wait),
+            Some(true) if download.packets_in_flight == 0 => Progress::Moving(wait),
             Some(_) if idle < wait => Progress::Moving(wait - idle),
-            Some(_) if download.fruitless < STALLED_PASSES_MAX => {
-                let lost = download.lost(reassembler);
-                self.pulled -= download.pulled;
+            Some(_) if download.stalled_passes < STALLED_PASSES_MAX => {
+                let lost = download.count_lost(reassembler);
+                self.packets_in_flight -= download.packets_in_flight;
                 Progress::Stalled {
                     pass: download.restart(),
                     lost,
@@ -244,7 +244,7 @@ impl Downloads {
     #[inline]
     pub(super) fn remove(&mut self, id: RequestId) {
         if let Some(download) = self.by_request.remove(&id) {
-            self.pulled -= download.pulled;
+            self.packets_in_flight -= download.packets_in_flight;
         }
     }
 
@@ -252,12 +252,12 @@ impl Downloads {
         let pulled: usize = self
             .by_request
             .values()
-            .map(|download| download.pulled)
+            .map(|download| download.packets_in_flight)
             .sum();
         invariant!(
-            pulled == self.pulled,
+            pulled == self.packets_in_flight,
             "{pulled} packets are pulled, but the total is {}",
-            self.pulled
+            self.packets_in_flight
         );
         invariant!(
             self.by_request.keys().all(|id| is_outstanding(*id)),
@@ -272,30 +272,30 @@ impl Download {
         Self {
             from,
             header,
-            began: now,
-            active: now,
+            started_at: now,
+            last_activity_at: now,
             is_marked: false,
             cursor: UNASKED_PACKETS,
-            unasked: UNASKED_PACKETS,
-            asked: 0,
-            pulled: 0,
-            arrived: 0,
-            timed: None,
-            fruitless: 0,
+            unsolicited_packets: UNASKED_PACKETS,
+            packets_this_pass: 0,
+            packets_in_flight: 0,
+            received_since_sample: 0,
+            timed_pull: None,
+            stalled_passes: 0,
         }
     }
 
     /// Missing packets not yet pulled in this pass, or `None` if the response was evicted.
-    fn missing<'a>(
+    fn unpulled_packets<'a>(
         &self,
         reassembler: &'a Reassembler,
     ) -> Option<impl Iterator<Item = u16> + use<'a>> {
-        let arrived = reassembler.arrived(self.from, &self.header)?;
+        let arrived = reassembler.received_packets(self.from, &self.header)?;
         Some(arrived.missing(self.cursor))
     }
 
-    fn lost(&self, reassembler: &Reassembler) -> usize {
-        let Some(arrived) = reassembler.arrived(self.from, &self.header) else {
+    fn count_lost(&self, reassembler: &Reassembler) -> usize {
+        let Some(arrived) = reassembler.received_packets(self.from, &self.header) else {
             return 0;
         };
         arrived
@@ -307,13 +307,13 @@ impl Download {
     /// Starts a new pass, and returns the previous one.
     fn restart(&mut self) -> Flight {
         self.cursor = 0;
-        self.unasked = 0;
-        self.pulled = 0;
-        self.timed = None;
-        self.fruitless += 1;
+        self.unsolicited_packets = 0;
+        self.packets_in_flight = 0;
+        self.timed_pull = None;
+        self.stalled_passes += 1;
         Flight {
-            sent: self.active,
-            packets: std::mem::take(&mut self.asked),
+            sent_at: self.last_activity_at,
+            packets: std::mem::take(&mut self.packets_this_pass),
         }
     }
 }

@@ -18,7 +18,7 @@ use super::ids::RequestId;
 use super::outcome::{Class, Completion, NotExecuted, Outcome, Target, Ticket};
 use super::request::{Buffers, Destinations, Operation, Part, Path, Request, Role, Transmission};
 use super::routing::{DirectRead, Paths, Routing};
-use super::session::{COLLECTED_FOR, Sessions};
+use super::session::{Sessions, UPDATE_BATCH_DELAY};
 use crate::message::{MessageHead, write_packets};
 use crate::rtt::RttEstimator;
 use crate::wire::{self, Extensions, Header, Mark, MessageType, Policy, Timing};
@@ -33,7 +33,7 @@ use requests::{Requests, SendOrder};
 #[derive(Clone, Copy)]
 pub(crate) struct Response<'a> {
     pub(crate) now: Instant,
-    pub(crate) arrived: Instant,
+    pub(crate) first_packet_at: Instant,
     pub(crate) from: Address,
     pub(crate) extensions: &'a Extensions,
     pub(crate) operations: usize,
@@ -43,22 +43,22 @@ pub(crate) struct Response<'a> {
 /// Transmits requests, and retransmits them until all their operations complete.
 ///
 /// An operation in flight holds a seq, window space and possibly a download. It must leave through
-/// [`end`](Self::end), which releases all three.
+/// [`complete_operations`](Self::complete_operations), which releases all three.
 #[derive(Debug)]
 pub(crate) struct Sender {
     requests: Requests,
     bundles: Bundles,
     buffers: Buffers,
-    fresh: Vec<RequestId>,
+    unpolled: Vec<RequestId>,
     downloads: Downloads,
     congestion: Congestion,
     routing: Routing,
     paths: Paths,
     rtt: RttEstimator,
-    admin_wait: Duration,
+    admin_timeout_min: Duration,
     /// Latest reply or DROP for a non-admin request, or change of cluster id.
-    heard: Instant,
-    waits_since: Instant,
+    last_heard_at: Instant,
+    waiting_since: Instant,
     /// Whether a retransmission timeout has fired since the last [`Self::take_timed_out`].
     has_timed_out: bool,
 }
@@ -70,7 +70,7 @@ impl Sender {
             requests: Requests::new(cx.rng.random(), config.rid_count),
             bundles: Bundles::new(),
             buffers: Buffers::default(),
-            fresh: Vec::new(),
+            unpolled: Vec::new(),
             downloads: Downloads::default(),
             congestion: Congestion::new(config),
             routing: Routing::new(&config.nodes, seed as usize),
@@ -80,9 +80,9 @@ impl Sender {
                 config.retransmit_min,
                 config.retransmit_max,
             ),
-            admin_wait: Duration::ZERO,
-            heard: Instant::ZERO,
-            waits_since: Instant::ZERO,
+            admin_timeout_min: Duration::ZERO,
+            last_heard_at: Instant::ZERO,
+            waiting_since: Instant::ZERO,
             has_timed_out: false,
         }
     }
@@ -128,15 +128,15 @@ impl Sender {
         let len = operation.body.len();
         let length = Length::of(len, &cx.config);
         self.congestion
-            .record_wait(now, operation.submitted, cx.config.timeout);
-        let copies = self.paths.copies(&cx.config);
+            .record_hold_time(now, operation.submitted, cx.config.timeout);
+        let copies = self.paths.extra_copies(&cx.config);
         let claim = self
             .congestion
-            .claim(now, length, len, copies, operation.deadline);
+            .reserve(now, length, len, copies, operation.deadline);
 
         // Operations that can't be bundled go out immediately.
         if cx.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
-            let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
+            let id = self.create_request(now, operation.ticket, role, class, sessions, &cx.config);
             self.requests.append(id, operation, claim);
             self.transmit_first(now, id, sessions, cx);
             return;
@@ -148,11 +148,11 @@ impl Sender {
         {
             id
         } else {
-            let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
+            let id = self.create_request(now, operation.ticket, role, class, sessions, &cx.config);
             self.bundles.open(id, class, &cx.config);
             id
         };
-        self.bundles.appended(class, len);
+        self.bundles.record_append(class, len);
         self.requests.append(id, operation, claim);
     }
 
@@ -166,16 +166,16 @@ impl Sender {
         sessions: &Sessions,
         cx: &mut Context,
     ) -> RequestId {
-        let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
+        let id = self.create_request(now, operation.ticket, role, class, sessions, &cx.config);
         self.requests.append(id, operation, None);
         self.transmit_first(now, id, sessions, cx);
         id
     }
 
     #[inline(never)]
-    pub(crate) fn send_unsent(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
+    pub(crate) fn flush_bundles(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         while self.bundles.has_unsent()
-            && let Some(id) = self.bundles.take()
+            && let Some(id) = self.bundles.pop_unsent()
         {
             if let Some(request) = self.requests.find(id)
                 && request.operations().len() > 1
@@ -190,20 +190,20 @@ impl Sender {
     #[inline]
     pub(crate) fn send_due(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         if self.bundles.has_unsent() {
-            self.send_unsent(now, sessions, cx);
+            self.flush_bundles(now, sessions, cx);
         }
-        if !self.downloads.is_empty() && cx.output.packets() == 0 {
+        if !self.downloads.is_empty() && cx.output.ready_packets() == 0 {
             self.downloads.send_pulls(now, &mut self.congestion, cx);
         }
         if cx.output.is_pacing() {
             cx.output
-                .release(now, |id| self.requests.find(id).is_some());
+                .release_paced(now, |id| self.requests.find(id).is_some());
         }
     }
 
     #[inline]
     pub(crate) fn mark_polled(&mut self, now: Instant) {
-        while let Some(id) = self.fresh.pop() {
+        while let Some(id) = self.unpolled.pop() {
             if let Some(request) = self.requests.find_mut(id) {
                 request.mark_polled(now);
             }
@@ -217,11 +217,13 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        let Some((number, sack)) = sessions.updates.take_sack(now, || cx.nonces.next_update())
+        let Some((number, sack)) = sessions
+            .updates
+            .take_sack(now, || cx.nonces.next_update_number())
         else {
             return;
         };
-        let client = sessions.table.id();
+        let client = sessions.table.current_id();
         let rid = self.requests.spare_rid();
         let Some((client, rid)) = client.zip(rid) else {
             return;
@@ -254,7 +256,7 @@ impl Sender {
         }
     }
 
-    fn start(
+    fn create_request(
         &mut self,
         now: Instant,
         ticket: Ticket,
@@ -263,15 +265,16 @@ impl Sender {
         sessions: &Sessions,
         config: &ClientConfig,
     ) -> RequestId {
-        if !self.awaits_replies(sessions) {
-            self.waits_since = now;
+        if !self.is_awaiting_replies(sessions) {
+            self.waiting_since = now;
         }
 
-        let mut wait = (self.rtt.timeout() + self.congestion.spread()).min(config.retransmit_max);
+        let mut wait =
+            (self.rtt.timeout() + self.congestion.base_delay_spread()).min(config.retransmit_max);
         if role.is_update() {
-            wait += COLLECTED_FOR;
+            wait += UPDATE_BATCH_DELAY;
         } else if role.is_admin() {
-            wait = wait.max(self.admin_wait);
+            wait = wait.max(self.admin_timeout_min);
         }
         self.requests.start(now, ticket, role, class, wait)
     }
@@ -284,7 +287,7 @@ impl Sender {
         sessions: &Sessions,
         cx: &mut Context,
     ) {
-        self.fresh.push(id);
+        self.unpolled.push(id);
         self.transmit(now, id, Part::Whole, sessions, cx);
     }
 
@@ -298,7 +301,7 @@ impl Sender {
         cx: &mut Context,
     ) {
         let is_alone = self.requests.in_flight() == 1;
-        self.requests.stop_withholding(id);
+        self.requests.cancel_deferral(id);
         let Some(request) = self.requests.find_mut(id) else {
             return;
         };
@@ -313,8 +316,8 @@ impl Sender {
             None
         } else if cx.config.single_reads_to_group
             && is_alone
-            && !self.congestion.sees_overload(now)
-            && !self.routing.sees_load(now)
+            && !self.congestion.is_overloaded(now)
+            && !self.routing.is_cluster_busy(now)
         {
             Some(DirectRead::ToGroup)
         } else {
@@ -322,7 +325,7 @@ impl Sender {
         };
         let to = match (part, request.path()) {
             (Part::Round(_), Path::Reader(node)) => Destinations::reader(node),
-            _ => self.routing.choose(
+            _ => self.routing.choose_destinations(
                 now,
                 id.ticket(),
                 request,
@@ -334,7 +337,7 @@ impl Sender {
 
         let session = sessions.table.extension(request.role(), &cx.config);
         let time_left = request.deadline().since(now);
-        let queued_before = cx.output.packets();
+        let queued_before = cx.output.ready_packets();
         let timing = match request.role() {
             Role::Session { .. } => {
                 Some(Timing::of_request(time_left, self.congestion.pressure(now)))
@@ -363,8 +366,8 @@ impl Sender {
         if request.attempts() > 0 {
             cx.counters.retransmissions += 1;
         }
-        request.sent(now, to.path, to.to_each);
-        let wait = request.wait() + paced;
+        request.record_transmission(now, to.path, to.is_unicast_to_all);
+        let wait = request.retransmit_timeout() + paced;
         let is_to_group = to.target == Target::Group;
         self.wake_after(now, id, wait, sessions, cx);
 
@@ -377,13 +380,13 @@ impl Sender {
     /// transmit queue. Otherwise a long request could fill a link's queue and get every probe
     /// dropped.
     fn send_probes(&mut self, now: Instant, request_start: usize, cx: &mut Context) {
-        let request_packets = request_start..cx.output.packets();
-        if self.congestion.sees_overload(now) {
+        let request_packets = request_start..cx.output.ready_packets();
+        if self.congestion.is_overloaded(now) {
             self.paths.disregard_probe();
         }
         self.paths
             .send_due_probes(now, || self.requests.spare_rid(), cx);
-        cx.output.send_last(request_packets);
+        cx.output.move_to_back(request_packets);
     }
 
     pub(crate) fn handle_timeout(
@@ -392,9 +395,9 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        self.send_unsent(now, sessions, cx);
+        self.flush_bundles(now, sessions, cx);
         // Terminates because each request is either removed or rearmed after `now`.
-        while let Some(id) = self.requests.due(now) {
+        while let Some(id) = self.requests.next_due(now) {
             self.handle_timer(now, id, sessions, cx);
         }
     }
@@ -402,19 +405,19 @@ impl Sender {
     /// Switches to the configured nodes and resends session requests that aren't backing off.
     pub(crate) fn redirect(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         self.routing.set_nodes(&cx.config.nodes);
-        self.paths.nodes_changed(&cx.config);
+        self.paths.on_nodes_changed(&cx.config);
 
         let wait = self.rtt.timeout();
         let was_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
         let ids = self
             .requests
-            .select(|request| was_sent(request) && !request.is_backing_off());
+            .matching_ids(|request| was_sent(request) && !request.is_backing_off());
         for id in ids {
             let Some(request) = self.requests.find_mut(id) else {
                 continue;
             };
             // Reset the backoff, which was for nodes that may be gone.
-            request.limit_wait(wait);
+            request.cap_retransmit_timeout(wait);
             if self.retransmit(now, id, Part::Whole, wait, sessions, cx) {
                 cx.counters.redirected += 1;
             }
@@ -439,14 +442,14 @@ impl Sender {
                 self.congestion
                     .on_abandoned(now, claim, request.polled_at(), &mut cx.rng);
             }
-            self.give_up(now, id, position, sessions, cx);
+            self.abandon_operation(now, id, position, sessions, cx);
         }
 
         let Some(request) = self.requests.find(id) else {
             return;
         };
         if now < request.wake_time() {
-            self.requests.arm(id);
+            self.requests.arm_timer(id);
             return;
         }
 
@@ -463,7 +466,7 @@ impl Sender {
             Progress::Stalled { pass, lost, wait } => {
                 cx.counters.pulls_retransmitted += 1;
                 if let Some(claim) = request.claim() {
-                    self.congestion.packets_lost(now, claim, pass, lost);
+                    self.congestion.on_packets_lost(now, claim, pass, lost);
                 }
                 self.wake_after(now, id, wait.min(cx.config.retransmit_max), sessions, cx);
                 return;
@@ -472,7 +475,7 @@ impl Sender {
         }
 
         if request.is_backing_off() || request.is_released() {
-            let wait = request.wait();
+            let wait = request.retransmit_timeout();
             self.retransmit(now, id, Part::Whole, wait, sessions, cx);
         } else {
             self.handle_missing_reply(now, id, sessions, cx);
@@ -497,7 +500,9 @@ impl Sender {
         // While the window is overfull, only a reply to a later operation indicates loss, as in TCP
         // RACK. Otherwise each operation in a long queue would be retransmitted seven times, and
         // keep-alives would expire behind the copies.
-        let is_overtaken = self.requests.is_overtaken(SendOrder::last(id, request));
+        let is_overtaken = self
+            .requests
+            .is_overtaken(SendOrder::of_latest(id, request));
         let session = sessions.table.extension(request.role(), &cx.config);
         let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
         let is_overfull = request
@@ -513,7 +518,7 @@ impl Sender {
         if self.bundles.should_split(request) {
             let count = request.operations().len();
             if !request.was_answered() {
-                self.bundles.unanswered(request.rid(), count);
+                self.bundles.on_unanswered(request.rid(), count);
             }
             for position in (1..count).rev() {
                 self.requests.detach(id, position);
@@ -539,21 +544,21 @@ impl Sender {
             if let Some(claim) = request.claim()
                 && request.timeouts() == exempt_timeouts
             {
-                let is_silent = self.heard <= request.polled_at();
+                let is_silent = self.last_heard_at <= request.polled_at();
                 self.congestion
-                    .timed_out(now, claim, request.polled_at(), is_silent);
+                    .on_timeout(now, claim, request.polled_at(), is_silent);
             }
-            request.timed_out(&mut self.rtt);
-            self.routing.timed_out(now, request);
-            if !self.congestion.sees_overload(now) {
-                self.paths.reopen();
+            request.on_timeout(&mut self.rtt);
+            self.routing.on_timeout(now, request);
+            if !self.congestion.is_overloaded(now) {
+                self.paths.expedite_nat_probes();
             }
         }
 
-        let wait = request.wait();
+        let wait = request.retransmit_timeout();
         if should_withhold && part == Part::Whole {
             cx.counters.retransmissions_deferred += 1;
-            self.requests.withhold(id);
+            self.requests.defer_retransmission(id);
             self.wake_after(now, id, wait, sessions, cx);
             return;
         }
@@ -593,12 +598,12 @@ impl Sender {
             return;
         };
         let wait = if request.role().is_update() {
-            wait.min(sessions.updates.wait_max())
+            wait.min(sessions.updates.retransmit_timeout_max())
         } else {
             wait
         };
-        request.retry_after(now, wait, &mut cx.rng);
-        self.requests.arm(id);
+        request.schedule_retry(now, wait, &mut cx.rng);
+        self.requests.arm_timer(id);
     }
 
     /// Records a reply packet for the operation at `position`, detaching it from its bundle.
@@ -647,7 +652,7 @@ impl Sender {
             && request.class() == Class::Write
         {
             self.bundles
-                .answered_alone(response.arrived, response.len, config);
+                .on_separate_reply(response.first_packet_at, response.len, config);
         }
     }
 
@@ -662,7 +667,7 @@ impl Sender {
     ) -> Option<Role> {
         let &Response {
             now,
-            arrived,
+            first_packet_at: arrived,
             from,
             extensions,
             operations,
@@ -676,7 +681,7 @@ impl Sender {
         // answering an earlier one.
         let answers_earlier_copy =
             timing.is_some_and(|timing| arrived - timing.held() < request.last_sent());
-        if let Some(round_trip) = request.round_trip(self.downloads.began(id).unwrap_or(now)) {
+        if let Some(round_trip) = request.rtt_sample(self.downloads.started_at(id).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
 
@@ -688,22 +693,22 @@ impl Sender {
                 cx.counters.replies_marked += 1;
             }
             let copies = if matches!(request.path(), Path::Full | Path::AnyReader) {
-                self.paths.copies(&cx.config)
+                self.paths.extra_copies(&cx.config)
             } else {
                 0
             };
             let sample = Sample {
                 from,
-                sent: request.polled_at(),
-                arrived,
+                first_sent_at: request.polled_at(),
+                arrived_at: arrived,
                 timing,
-                operations,
-                len,
+                completed_operations: operations,
+                mean_reply_len: len,
                 was_retransmitted,
                 copies,
             };
             self.congestion
-                .answered(now, request.claim(), sample, &mut cx.rng);
+                .on_reply(now, request.claim(), sample, &mut cx.rng);
 
             // Use the transmission that was answered. Otherwise retransmitting the oldest operation
             // would make all those queued behind it look overtaken.
@@ -712,15 +717,15 @@ impl Sender {
             } else {
                 request.last_sent()
             };
-            answered_transmission = Some(SendOrder { sent, id });
+            answered_transmission = Some(SendOrder { sent_at: sent, id });
         }
 
         let mut needed_unicast = false;
         if !role.is_admin() {
-            self.heard = now;
+            self.last_heard_at = now;
             let load = timing.map(Timing::load).unwrap_or_default();
-            self.routing.answered(now, from, load, request, &cx.config);
-            self.paths.heard(from);
+            self.routing.on_reply(now, from, load, request, &cx.config);
+            self.paths.warn_if_unreached(from);
             needed_unicast = self.routing.assess_group_path(
                 now,
                 request,
@@ -738,10 +743,10 @@ impl Sender {
 
     /// Advances the download of a long response by one packet, and feeds any completed round trip
     /// to congestion control.
-    pub(crate) fn handle_part(&mut self, id: RequestId, datagram: &Datagram<'_>) {
+    pub(crate) fn handle_partial_response(&mut self, id: RequestId, datagram: &Datagram<'_>) {
         let &Datagram {
             now,
-            arrived,
+            arrived_at: arrived,
             from,
             header,
             ..
@@ -750,16 +755,21 @@ impl Sender {
             return;
         }
 
-        self.heard = now;
+        self.last_heard_at = now;
         if let Some(flight) = self.downloads.receive(now, id, from, header) {
-            self.rtt.sample(now.since(flight.sent));
+            self.rtt.sample(now.since(flight.sent_at));
             let arrived = if self.downloads.is_marked(id) {
                 None
             } else {
                 Some(arrived)
             };
-            self.congestion
-                .flight_ended(now, from, flight, arrived, self.downloads.pulled());
+            self.congestion.on_flight_ended(
+                now,
+                from,
+                flight,
+                arrived,
+                self.downloads.packets_in_flight(),
+            );
         }
     }
 
@@ -771,13 +781,13 @@ impl Sender {
         sessions: &Sessions,
         cx: &mut Context,
     ) {
-        let Some(node) = self.requests.find_mut(id).and_then(Request::missed_leader) else {
+        let Some(node) = self.requests.find_mut(id).and_then(Request::on_not_leader) else {
             cx.counters.not_leader_ignored += 1;
             return;
         };
 
         cx.counters.not_leader += 1;
-        self.routing.not_leader(node);
+        self.routing.on_not_leader(node);
         self.wake_after(now, id, cx.config.retransmit_min, sessions, cx);
     }
 
@@ -806,18 +816,18 @@ impl Sender {
         };
 
         cx.counters.drops += 1;
-        self.heard = now;
+        self.last_heard_at = now;
         if matches!(request.role(), Role::Plain { .. }) {
             let outcome = Outcome::NotExecuted(NotExecuted::Dropped);
-            self.end_request(id, &outcome, sessions, cx);
+            self.complete_request(id, &outcome, sessions, cx);
             return;
         }
 
         if request.claim().is_some() {
-            self.congestion.dropped(now, request.polled_at());
+            self.congestion.on_drop(now, request.polled_at());
         }
-        request.dropped(&self.rtt);
-        let wait = request.wait();
+        request.on_drop(&self.rtt);
+        let wait = request.retransmit_timeout();
         self.wake_after(now, id, wait, sessions, cx);
     }
 
@@ -850,7 +860,7 @@ impl Sender {
             Repair::Nothing => {}
             Repair::Now => {
                 let round = Part::Round(self.congestion.round_allowance(now));
-                let wait = request.wait();
+                let wait = request.retransmit_timeout();
                 self.retransmit(now, id, round, wait, sessions, cx);
             }
             Repair::After(pause) => self.wake_after(now, id, pause, sessions, cx),
@@ -863,14 +873,14 @@ impl Sender {
     /// An unsealed packet may carry only a rid, which detached requests share. Each DROP then
     /// applies to just one of them.
     fn find_target(&self, header: &Header, config: &ClientConfig) -> Option<(RequestId, usize)> {
-        let exact = self.requests.find_rid(header.rid, |request| {
+        let exact = self.requests.find_by_rid(header.rid, |request| {
             request.position_matching(&header.extensions)
         });
         if exact.is_some() || config.nonce_seed.is_some() {
             return exact;
         }
 
-        self.requests.find_rid(header.rid, |request| {
+        self.requests.find_by_rid(header.rid, |request| {
             if request.is_backing_off() {
                 None
             } else {
@@ -879,7 +889,7 @@ impl Sender {
         })
     }
 
-    pub(crate) fn give_up(
+    pub(crate) fn abandon_operation(
         &mut self,
         now: Instant,
         id: RequestId,
@@ -892,7 +902,7 @@ impl Sender {
         };
         let operation = &request.operations()[position];
         let ticket = operation.ticket;
-        let role = request.role().of(operation);
+        let role = request.role().starting_at(operation);
         tracing::debug!(
             ?now,
             ?ticket,
@@ -901,7 +911,7 @@ impl Sender {
             "abandoned an operation"
         );
         if let Role::Session { client, seq } = role {
-            sessions.table.gave_up(client, seq);
+            sessions.table.on_abandoned(client, seq);
         }
 
         let outcome = if mutated!(SentNotExecuted) {
@@ -910,36 +920,39 @@ impl Sender {
             Outcome::Unknown
         };
         let mut abandoned = Some((position, outcome));
-        self.end(id, None, None, sessions, cx, |_| abandoned.take());
+        self.complete_operations(id, None, None, sessions, cx, |_| abandoned.take());
     }
 
-    pub(crate) fn end_all(
+    pub(crate) fn complete_all(
         &mut self,
         predicate: fn(Role) -> bool,
         outcome: &Outcome,
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        for id in self.requests.select(|request| predicate(request.role())) {
-            self.end_request(id, outcome, sessions, cx);
+        for id in self
+            .requests
+            .matching_ids(|request| predicate(request.role()))
+        {
+            self.complete_request(id, outcome, sessions, cx);
         }
     }
 
-    pub(crate) fn end_request(
+    pub(crate) fn complete_request(
         &mut self,
         id: RequestId,
         outcome: &Outcome,
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        self.end(id, None, None, sessions, cx, |request| {
+        self.complete_operations(id, None, None, sessions, cx, |request| {
             request.operations().front().map(|_| (0, outcome.clone()))
         });
     }
 
     /// Completes the operations whose position and outcome `next` yields, and releases their state.
     #[inline]
-    pub(crate) fn end(
+    pub(crate) fn complete_operations(
         &mut self,
         id: RequestId,
         entry_index: Option<u64>,
@@ -966,11 +979,11 @@ impl Sender {
                 seq,
                 submitted,
                 ..
-            }) = request.take(position)
+            }) = request.take_operation(position)
         {
             completed += 1;
             if let Some(session) = &mut session {
-                session.end(seq);
+                session.complete(seq);
             }
             if has_completion {
                 let completion = Completion {
@@ -994,7 +1007,7 @@ impl Sender {
         if !self.downloads.is_empty() {
             self.downloads.remove(id);
         }
-        sessions.operations_ended(id, role);
+        sessions.on_operations_completed(id, role);
     }
 
     pub(crate) const fn requests(&self) -> &Requests {
@@ -1030,27 +1043,27 @@ impl Sender {
     }
 
     pub(crate) const fn set_admin_wait(&mut self, wait: Duration) {
-        self.admin_wait = wait;
+        self.admin_timeout_min = wait;
     }
 
-    pub(crate) const fn heard(&self) -> Instant {
-        self.heard
+    pub(crate) const fn last_heard_at(&self) -> Instant {
+        self.last_heard_at
     }
 
-    pub(crate) const fn set_heard(&mut self, now: Instant) {
-        self.heard = now;
+    pub(crate) const fn set_last_heard_at(&mut self, now: Instant) {
+        self.last_heard_at = now;
     }
 
     #[inline]
     pub(crate) fn silent_since(&self, sessions: &Sessions) -> Option<Instant> {
-        if !self.awaits_replies(sessions) {
+        if !self.is_awaiting_replies(sessions) {
             return None;
         }
-        Some(self.heard.max(self.waits_since))
+        Some(self.last_heard_at.max(self.waiting_since))
     }
 
-    const fn awaits_replies(&self, sessions: &Sessions) -> bool {
-        self.requests.in_flight() > 0 || sessions.awaits_reply()
+    const fn is_awaiting_replies(&self, sessions: &Sessions) -> bool {
+        self.requests.in_flight() > 0 || sessions.is_awaiting_reply()
     }
 
     pub(crate) fn check(&self, sessions: &Sessions, config: &ClientConfig) -> Result<(), String> {

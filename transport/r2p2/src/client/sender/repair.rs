@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use crate::client::congestion::{Congestion, Flight};
 use crate::client::context::Datagram;
-use crate::client::request::{Next, Report, Request};
+use crate::client::request::{AckReport, NextStep, Request};
 use crate::wire::{MissingPackets, UNASKED_PACKETS};
 
 /// Limits the pause between rounds, because servers forget an incomplete request after 1 s.
@@ -26,28 +26,28 @@ impl Repair {
     ) -> Option<Self> {
         let &Datagram {
             now,
-            arrived,
+            arrived_at: arrived,
             from,
             header,
             payload,
         } = datagram;
         let ack = MissingPackets::parse(header, payload)?;
         let is_plausible = ack
-            .inquired
+            .inquired_at
             .is_none_or(|at| (request.first_sent()..=now).contains(&at));
         if request.is_backing_off() || !is_plausible {
             return None;
         }
 
         let claim = request.claim();
-        let wait = request.wait();
+        let wait = request.retransmit_timeout();
         let upload = request.upload_mut()?;
-        let round = upload.round();
-        let Report {
-            inquired,
-            lost,
+        let round = upload.latest_round();
+        let AckReport {
+            inquired_at: inquired,
+            newly_lost: lost,
             next,
-        } = upload.acknowledged(ack.inquired, &ack.missing, ack.end);
+        } = upload.on_ack(ack.inquired_at, &ack.missing, ack.end);
         let pause_min = if upload.is_stuck() {
             wait.min(ROUND_PAUSE_MAX / 2)
         } else {
@@ -61,24 +61,24 @@ impl Repair {
             let packets = round
                 .packets
                 .max(upload.packets().min(UNASKED_PACKETS).into());
-            congestion.packets_lost(now, claim, Flight { packets, ..round }, lost);
+            congestion.on_packets_lost(now, claim, Flight { packets, ..round }, lost);
         }
         // Only sample the RTT of an inquiry that was sent with the round. Others may have queued
         // behind the whole request, which isn't a standing queue.
-        if inquired == Some(round.sent) {
-            congestion.flight_ended(now, from, round, Some(arrived), 0);
+        if inquired == Some(round.sent_at) {
+            congestion.on_flight_ended(now, from, round, Some(arrived), 0);
         }
 
-        let inquired_at = ack.inquired.unwrap_or(round.sent);
+        let inquired_at = ack.inquired_at.unwrap_or(round.sent_at);
         let pause = match next {
-            Next::Nothing => return Some(Self::Nothing),
-            Next::Round => congestion
+            NextStep::Nothing => return Some(Self::Nothing),
+            NextStep::Round => congestion
                 .pause_between_rounds(now.since(inquired_at))
                 .max(pause_min)
                 .min(ROUND_PAUSE_MAX),
-            Next::AwaitReply => match claim {
+            NextStep::AwaitReply => match claim {
                 Some(claim) => congestion
-                    .await_reply(now, from, claim, inquired_at)
+                    .extend_reply_wait(now, from, claim, inquired_at)
                     .max(wait / 2),
                 None => wait / 2,
             },

@@ -17,7 +17,7 @@ use crate::client::request::{Operation, Request, Role};
 pub(crate) struct Requests {
     slots: Vec<Slot>,
     vacant: Vec<u32>,
-    spare: Vec<VecDeque<Operation>>,
+    spare_buffers: Vec<VecDeque<Operation>>,
     /// Operations, excluding admin and internal requests.
     in_flight: usize,
     admin_in_flight: usize,
@@ -27,7 +27,7 @@ pub(crate) struct Requests {
     /// A timer may still be set to the deadline of a completed operation.
     timers: Timers,
     /// Timed-out requests whose retransmission is deferred.
-    withheld: BTreeSet<SendOrder>,
+    deferred: BTreeSet<SendOrder>,
     /// The latest transmission that was answered. Earlier unanswered ones may be lost.
     newest_answered: Option<SendOrder>,
     oldest: Option<RequestId>,
@@ -35,14 +35,14 @@ pub(crate) struct Requests {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct SendOrder {
-    pub(super) sent: Instant,
+    pub(super) sent_at: Instant,
     pub(super) id: RequestId,
 }
 
 impl SendOrder {
-    pub(super) const fn last(id: RequestId, request: &Request) -> Self {
+    pub(super) const fn of_latest(id: RequestId, request: &Request) -> Self {
         Self {
-            sent: request.last_sent(),
+            sent_at: request.last_sent(),
             id,
         }
     }
@@ -59,13 +59,13 @@ impl Requests {
         Self {
             slots: Vec::new(),
             vacant: Vec::new(),
-            spare: Vec::new(),
+            spare_buffers: Vec::new(),
             in_flight: 0,
             admin_in_flight: 0,
             rids: Rids::new(first_rid, rid_count),
             detached: BTreeSet::new(),
             timers: Timers::new(),
-            withheld: BTreeSet::new(),
+            deferred: BTreeSet::new(),
             newest_answered: None,
             oldest: None,
         }
@@ -110,7 +110,7 @@ impl Requests {
         };
         request.append(operation, claim);
         let role = request.role();
-        if let Some(count) = self.count_of(role) {
+        if let Some(count) = self.in_flight_count_mut(role) {
             *count += 1;
         }
     }
@@ -129,7 +129,7 @@ impl Requests {
 
     /// Finds a transmitted request with `rid` for which `position` returns an operation's index.
     #[inline]
-    pub(crate) fn find_rid(
+    pub(crate) fn find_by_rid(
         &self,
         rid: u16,
         position: impl Fn(&Request) -> Option<usize>,
@@ -143,7 +143,7 @@ impl Requests {
 
     /// Finds an operation's request and position. Only cancellation needs this, so there's no
     /// index.
-    pub(crate) fn find_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
+    pub(crate) fn find_by_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
         self.iter()
             .filter(|(slot, _)| slot.id.ticket() <= ticket)
             .find_map(|(slot, request)| {
@@ -163,7 +163,7 @@ impl Requests {
         self.rids.skip()
     }
 
-    pub(super) fn select(&self, predicate: impl Fn(&Request) -> bool) -> Vec<RequestId> {
+    pub(super) fn matching_ids(&self, predicate: impl Fn(&Request) -> bool) -> Vec<RequestId> {
         let mut ids: Vec<_> = self
             .iter()
             .filter(|(_, request)| predicate(request))
@@ -176,13 +176,13 @@ impl Requests {
     pub(super) fn roles(&self) -> impl Iterator<Item = Role> {
         self.iter().flat_map(|(_, request)| {
             let operations = request.operations().iter();
-            operations.map(|operation| request.role().of(operation))
+            operations.map(|operation| request.role().starting_at(operation))
         })
     }
 
     pub(super) fn claims(&self) -> impl Iterator<Item = (Claim, usize)> {
         self.iter()
-            .filter_map(|(_, request)| Some((request.whole_claim()?, request.operations().len())))
+            .filter_map(|(_, request)| Some((request.total_claim()?, request.operations().len())))
     }
 
     /// Accounts for `removed` operations and returns their claim. Drops the request if it is empty.
@@ -193,7 +193,7 @@ impl Requests {
         let is_empty = request.operations().is_empty();
         let claim = request.finish_removal(removed);
 
-        if let Some(count) = self.count_of(role) {
+        if let Some(count) = self.in_flight_count_mut(role) {
             *count -= removed;
         }
         if is_empty {
@@ -219,17 +219,18 @@ impl Requests {
             .map(|bundle| bundle.detach(position, operations));
         if let Some(request) = &request {
             self.detached.insert((request.rid(), detached_id));
-            if self.withheld.contains(&SendOrder::last(id, request)) {
-                self.withheld.insert(SendOrder::last(detached_id, request));
+            if self.deferred.contains(&SendOrder::of_latest(id, request)) {
+                self.deferred
+                    .insert(SendOrder::of_latest(detached_id, request));
             }
         }
 
         self.slots[detached_id.slot()].request = request;
-        self.arm(detached_id);
+        self.arm_timer(detached_id);
         detached_id
     }
 
-    pub(super) fn arm(&mut self, id: RequestId) {
+    pub(super) fn arm_timer(&mut self, id: RequestId) {
         if let Some(at) = self.find(id).map(Request::wake_time) {
             self.timers.set(id, at);
         }
@@ -264,19 +265,19 @@ impl Requests {
     }
 
     /// Defers a retransmission until a later request is answered.
-    pub(super) fn withhold(&mut self, id: RequestId) {
+    pub(super) fn defer_retransmission(&mut self, id: RequestId) {
         if let Some(request) = self.find(id) {
-            self.withheld.insert(SendOrder::last(id, request));
+            self.deferred.insert(SendOrder::of_latest(id, request));
         }
     }
 
     /// Must be called before each transmission, which changes the request's key in `withheld`.
     #[inline]
-    pub(super) fn stop_withholding(&mut self, id: RequestId) {
-        if !self.withheld.is_empty()
+    pub(super) fn cancel_deferral(&mut self, id: RequestId) {
+        if !self.deferred.is_empty()
             && let Some(request) = self.find(id)
         {
-            self.withheld.remove(&SendOrder::last(id, request));
+            self.deferred.remove(&SendOrder::of_latest(id, request));
         }
     }
 
@@ -297,18 +298,18 @@ impl Requests {
         needed_unicast: bool,
     ) {
         self.newest_answered = self.newest_answered.max(answered);
-        while let Some(&oldest) = self.withheld.first()
+        while let Some(&oldest) = self.deferred.first()
             && self.is_overtaken(oldest)
         {
-            self.withheld.pop_first();
+            self.deferred.pop_first();
             if let Some(request) = self.find_mut(oldest.id) {
-                request.release(now, needed_unicast);
+                request.release_deferred(now, needed_unicast);
             }
-            self.arm(oldest.id);
+            self.arm_timer(oldest.id);
         }
     }
 
-    pub(super) fn due(&self, now: Instant) -> Option<RequestId> {
+    pub(super) fn next_due(&self, now: Instant) -> Option<RequestId> {
         self.timers
             .first()
             .filter(|timer| timer.at <= now)
@@ -360,10 +361,10 @@ impl Requests {
 
         let is_latest = |copy: &SendOrder| {
             self.find(copy.id)
-                .is_some_and(|request| request.last_sent() == copy.sent)
+                .is_some_and(|request| request.last_sent() == copy.sent_at)
         };
         invariant!(
-            self.withheld.iter().all(is_latest),
+            self.deferred.iter().all(is_latest),
             "a withheld request has ended, or was sent again"
         );
 
@@ -393,7 +394,7 @@ impl Requests {
             .map(|(_, id)| *id)
     }
 
-    const fn count_of(&mut self, role: Role) -> Option<&mut usize> {
+    const fn in_flight_count_mut(&mut self, role: Role) -> Option<&mut usize> {
         match role {
             Role::Session { .. } | Role::Plain { .. } => Some(&mut self.in_flight),
             Role::Admin { .. } => Some(&mut self.admin_in_flight),
@@ -414,12 +415,12 @@ impl Requests {
             Some(slot) => slot.id = id,
             None => self.slots.push(Slot { id, request: None }),
         }
-        (id, self.spare.pop().unwrap_or_default())
+        (id, self.spare_buffers.pop().unwrap_or_default())
     }
 
     /// Removes an empty request. Its rid is freed, or passed to a request that shares it.
     fn remove(&mut self, id: RequestId) {
-        self.stop_withholding(id);
+        self.cancel_deferral(id);
         let Some(request) = self.slots[id.slot()].request.take() else {
             return;
         };
@@ -427,7 +428,7 @@ impl Requests {
         self.timers.cancel(id);
         let rid = request.rid();
         self.vacant.push(id.slot() as u32);
-        self.spare.push(request.into_operations());
+        self.spare_buffers.push(request.into_operations());
 
         if self.detached.is_empty() {
             self.rids.release(rid);
@@ -479,13 +480,13 @@ mod tests {
         requests
             .find_mut(id)
             .unwrap()
-            .sent(Instant::ZERO, Path::Full, false);
-        requests.arm(id);
+            .record_transmission(Instant::ZERO, Path::Full, false);
+        requests.arm_timer(id);
         id
     }
 
     fn end(requests: &mut Requests, id: RequestId) {
-        requests.find_mut(id).unwrap().take(0);
+        requests.find_mut(id).unwrap().take_operation(0);
         requests.finish_removal(id, 1);
     }
 
@@ -499,10 +500,10 @@ mod tests {
         assert!(requests.find(first).is_none() && requests.find_mut(first).is_none());
         assert!(
             requests.find(RequestId(u64::MAX)).is_none()
-                && requests.find_ticket(Ticket(1)).is_none()
+                && requests.find_by_ticket(Ticket(1)).is_none()
         );
         assert_eq!(
-            (requests.len(), requests.select(|_| true)),
+            (requests.len(), requests.matching_ids(|_| true)),
             (2, vec![second, third])
         );
     }
@@ -518,20 +519,20 @@ mod tests {
                 (bundle, 3, 3)
             );
             assert_eq!(
-                [0, 1].map(|now| requests.due(Instant::from_nanos(now))),
+                [0, 1].map(|now| requests.next_due(Instant::from_nanos(now))),
                 [None, Some(bundle)]
             );
             for seq in order {
-                let found = requests.find_rid(5, |request| request.position_of(1, seq));
+                let found = requests.find_by_rid(5, |request| request.position_of(1, seq));
                 assert_eq!(
-                    [found, requests.find_ticket(Ticket(seq))],
+                    [found, requests.find_by_ticket(Ticket(seq))],
                     [Some((ids[3 - seq as usize], 0)); 2]
                 );
                 end(&mut requests, found.unwrap().0);
                 assert_eq!(requests.check(|_| false), Ok(()));
             }
             assert_eq!(
-                (requests.find_rid(5, |_| Some(0)), requests.next_timer()),
+                (requests.find_by_rid(5, |_| Some(0)), requests.next_timer()),
                 (None, None)
             );
         }

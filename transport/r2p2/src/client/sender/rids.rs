@@ -7,7 +7,7 @@ use crate::client::ids::RequestId;
 /// This maximizes the time before a rid is reused, so that late replies can drain.
 #[derive(Debug)]
 pub(super) struct Rids {
-    last: u16,
+    mask: u16,
     next: u16,
     issued: u64,
     /// Owner of each rid from the oldest in flight up to `next`, or `None` if it is free.
@@ -20,7 +20,7 @@ impl Rids {
     pub(super) const fn new(first: u16, count: usize) -> Self {
         let last = (count - 1) as u16;
         Self {
-            last,
+            mask: last,
             next: first & last,
             issued: 0,
             recent: VecDeque::new(),
@@ -31,15 +31,15 @@ impl Rids {
     /// Assigns the next free rid to `id`, or returns `None` if all are in flight. At most half are,
     /// so this checks fewer than two on average.
     pub(super) fn allocate(&mut self, id: RequestId) -> Option<u16> {
-        let rid = self.take(Some(id))?;
+        let rid = self.take_next(Some(id))?;
         self.in_flight += 1;
         Some(rid)
     }
 
     /// Returns the next free rid without marking it as in flight.
     pub(super) fn skip(&mut self) -> Option<u16> {
-        let rid = self.take(None);
-        self.trim();
+        let rid = self.take_next(None);
+        self.trim_free_prefix();
         rid
     }
 
@@ -56,7 +56,7 @@ impl Rids {
         {
             self.in_flight -= 1;
         }
-        self.trim();
+        self.trim_free_prefix();
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -68,13 +68,13 @@ impl Rids {
     }
 
     pub(super) fn was_issued(&self, rid: u16) -> bool {
-        rid <= self.last && u64::from(self.age(rid)) < self.issued
+        rid <= self.mask && u64::from(self.age(rid)) < self.issued
     }
 
     /// Advances to the next free rid and records its `owner`. Returns `None` if all are in flight.
     #[inline]
-    fn take(&mut self, owner: Option<RequestId>) -> Option<u16> {
-        let count = usize::from(self.last) + 1;
+    fn take_next(&mut self, owner: Option<RequestId>) -> Option<u16> {
+        let count = usize::from(self.mask) + 1;
         if self.in_flight == count {
             return None;
         }
@@ -82,28 +82,28 @@ impl Rids {
         // We've wrapped around to the oldest rid in flight, so skip it.
         while self.recent.len() == count {
             self.recent.rotate_left(1);
-            self.step();
-            self.trim();
+            self.advance();
+            self.trim_free_prefix();
         }
 
         let rid = self.next;
         self.recent.push_back(owner);
-        self.step();
+        self.advance();
         Some(rid)
     }
 
-    fn trim(&mut self) {
+    fn trim_free_prefix(&mut self) {
         while self.recent.front() == Some(&None) {
             self.recent.pop_front();
         }
     }
 
     const fn age(&self, rid: u16) -> u16 {
-        self.next.wrapping_sub(1).wrapping_sub(rid) & self.last
+        self.next.wrapping_sub(1).wrapping_sub(rid) & self.mask
     }
 
     fn index_of(&self, rid: u16) -> Option<usize> {
-        if rid > self.last {
+        if rid > self.mask {
             return None;
         }
         self.recent
@@ -111,8 +111,8 @@ impl Rids {
             .checked_sub(usize::from(self.age(rid)) + 1)
     }
 
-    fn step(&mut self) {
-        self.next = self.next.wrapping_add(1) & self.last;
+    fn advance(&mut self) {
+        self.next = self.next.wrapping_add(1) & self.mask;
         self.issued += 1;
     }
 }
@@ -120,13 +120,13 @@ impl Rids {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::ids::RIDS;
+    use crate::client::ids::RID_COUNT_MAX;
 
     const ID: RequestId = RequestId(7);
 
     #[test]
     fn a_rid_is_reused_only_after_all_others() {
-        let mut rids = Rids::new(65_530, RIDS);
+        let mut rids = Rids::new(65_530, RID_COUNT_MAX);
         for i in 0..65_536u32 {
             let rid = rids.allocate(ID).unwrap();
             assert_eq!(rid, 65_530u16.wrapping_add(i as u16));
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn rids_in_flight_are_skipped() {
-        let mut rids = Rids::new(0, RIDS);
+        let mut rids = Rids::new(0, RID_COUNT_MAX);
         let kept: Vec<u16> = (0..1000)
             .map(|i| rids.allocate(RequestId(i)).unwrap())
             .collect();
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn allocation_fails_if_all_rids_are_in_flight() {
-        let mut rids = Rids::new(3, RIDS);
+        let mut rids = Rids::new(3, RID_COUNT_MAX);
         for _ in 0..65_536u32 {
             assert!(rids.allocate(ID).is_some());
         }
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn remembers_which_rids_were_issued() {
-        let mut rids = Rids::new(u16::MAX, RIDS);
+        let mut rids = Rids::new(u16::MAX, RID_COUNT_MAX);
         assert!(!rids.was_issued(u16::MAX));
         rids.allocate(ID);
         rids.allocate(ID);

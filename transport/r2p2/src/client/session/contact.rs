@@ -9,18 +9,18 @@ use crate::Instant;
 
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    asked: Option<Instant>,
-    reported: Option<Instant>,
+    unconfirmed_since: Option<Instant>,
+    last_reported_at: Option<Instant>,
     /// Length of the silence, if the application hasn't polled the report yet.
     report: Option<Duration>,
 }
 
 impl Contact {
-    pub(super) fn ask(&mut self, now: Instant) {
-        self.asked.get_or_insert(now);
+    pub(super) fn on_update_sent(&mut self, now: Instant) {
+        self.unconfirmed_since.get_or_insert(now);
     }
 
-    pub(super) fn hear(&mut self) {
+    pub(super) fn on_reply(&mut self) {
         self.report = None;
     }
 
@@ -29,9 +29,9 @@ impl Contact {
     pub(super) fn report_at(&self, confirmed_at: Instant, expiry: Duration) -> Option<Instant> {
         // If the client stalled and sent its keep-alive late, still give the servers the usual
         // time.
-        let overdue_at = self.asked? + (expiry - expiry / 4);
+        let overdue_at = self.unconfirmed_since? + (expiry - expiry / 4);
         let period_start = self
-            .reported
+            .last_reported_at
             .map_or(confirmed_at, |at| at.max(confirmed_at));
         Some(overdue_at.max(period_start + expiry))
     }
@@ -47,7 +47,7 @@ impl Contact {
             .report_at(confirmed_at, expiry)
             .is_some_and(|at| at <= now);
         if is_due {
-            self.reported = Some(now);
+            self.last_reported_at = Some(now);
             self.report = Some(now.since(confirmed_at));
         }
         is_due

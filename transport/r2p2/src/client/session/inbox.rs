@@ -82,15 +82,15 @@ struct Ready {
 /// earlier ones in the session have been polled.
 #[derive(Debug)]
 pub(super) struct Inbox {
-    next: u64,
+    next_expected: u64,
     /// Out-of-order messages. `None` if the servers discarded the body.
-    early: BTreeMap<u64, Option<Bytes>>,
+    out_of_order: BTreeMap<u64, Option<Bytes>>,
     newest: u64,
     /// Missing ranges up to `newest`, as start and exclusive end.
     gaps: BTreeMap<u64, u64>,
     ready: VecDeque<Ready>,
     /// Last message that the application has polled or missed.
-    taken: u64,
+    last_polled: u64,
     /// Total [`cost`] of `early` and `ready`.
     bytes: usize,
 }
@@ -102,12 +102,12 @@ fn cost(body: Option<&Bytes>) -> usize {
 impl Inbox {
     pub(super) const fn new() -> Self {
         Self {
-            next: 1,
-            early: BTreeMap::new(),
+            next_expected: 1,
+            out_of_order: BTreeMap::new(),
             newest: 0,
             gaps: BTreeMap::new(),
             ready: VecDeque::new(),
-            taken: 0,
+            last_polled: 0,
             bytes: 0,
         }
     }
@@ -120,12 +120,12 @@ impl Inbox {
         oldest_retained: u64,
         body: Option<Bytes>,
     ) -> bool {
-        self.expect(number, oldest_retained);
+        self.update_bounds(number, oldest_retained);
 
         // Always accept the message that the application is waiting for, because events from
         // earlier sessions may be using up the space.
         let cost = cost(body.as_ref());
-        let is_awaited = number == self.next && number == self.taken + 1;
+        let is_awaited = number == self.next_expected && number == self.last_polled + 1;
         if self.bytes + cost > INBOX_BYTES && !is_awaited {
             return false;
         }
@@ -143,14 +143,14 @@ impl Inbox {
             self.gaps.insert(number + 1, end);
         }
         self.bytes += cost;
-        self.early.insert(number, body);
-        self.promote_early();
+        self.out_of_order.insert(number, body);
+        self.promote_in_order();
         true
     }
 
     /// Records that messages exist up to `newest`, and that those before `oldest_retained` are
     /// gone.
-    pub(super) fn expect(&mut self, newest: u64, oldest_retained: u64) {
+    pub(super) fn update_bounds(&mut self, newest: u64, oldest_retained: u64) {
         // Keep `newest + 1` from overflowing. No real session gets this far.
         let newest = newest
             .max(oldest_retained.saturating_sub(1))
@@ -189,7 +189,7 @@ impl Inbox {
             .map(|(start, end)| *start..(newest + 1).min(*end));
         let room = INBOX_BYTES.saturating_sub(self.bytes) as u64;
         Sack {
-            taken: self.taken,
+            taken: self.last_polled,
             newest,
             room,
             label: 0,
@@ -197,12 +197,12 @@ impl Inbox {
         }
     }
 
-    pub(super) fn take(&mut self) -> Option<Event> {
+    pub(super) fn pop_event(&mut self) -> Option<Event> {
         let Ready { last, event } = self.ready.pop_front()?;
         if let Event::Message { body, .. } = &event {
             self.bytes -= cost(Some(body));
         }
-        self.taken = self.taken.max(last);
+        self.last_polled = self.last_polled.max(last);
         Some(event)
     }
 
@@ -210,18 +210,18 @@ impl Inbox {
         !self.ready.is_empty()
     }
 
-    pub(super) const fn taken(&self) -> u64 {
-        self.taken
+    pub(super) const fn last_polled(&self) -> u64 {
+        self.last_polled
     }
 
     /// Whether any message of this session was delivered or reported missed.
     pub(super) const fn is_used(&self) -> bool {
-        self.next > 1
+        self.next_expected > 1
     }
 
     /// Prepares for a new session, keeping the events that are ready.
     pub(super) fn reset(&mut self) {
-        for (_, body) in std::mem::take(&mut self.early) {
+        for (_, body) in std::mem::take(&mut self.out_of_order) {
             self.bytes -= cost(body.as_ref());
         }
         for ready in &mut self.ready {
@@ -229,9 +229,9 @@ impl Inbox {
         }
 
         self.gaps.clear();
-        self.next = 1;
+        self.next_expected = 1;
         self.newest = 0;
-        self.taken = 0;
+        self.last_polled = 0;
     }
 
     /// Resets the inbox and queues [`Event::SessionEnded`], unless that is already the last event.
@@ -246,32 +246,33 @@ impl Inbox {
 
     pub(super) fn check(&self) -> Result<(), String> {
         invariant!(
-            self.taken < self.next,
+            self.last_polled < self.next_expected,
             "message {} was taken before it arrived",
-            self.taken
+            self.last_polled
         );
-        let is_from_this_session = |ready: &Ready| ready.last < self.next;
+        let is_from_this_session = |ready: &Ready| ready.last < self.next_expected;
         invariant!(
             self.ready.iter().all(is_from_this_session),
             "a message of an earlier session has a number in this one"
         );
 
         let is_sorted = self
-            .early
+            .out_of_order
             .first_key_value()
-            .is_none_or(|(number, _)| *number > self.next);
+            .is_none_or(|(number, _)| *number > self.next_expected);
         invariant!(
             is_sorted,
             "an early message is not after message {}",
-            self.next
+            self.next_expected
         );
 
         let missing: u64 = self.gaps.iter().map(|(start, end)| end - start).sum();
-        let is_covered = missing + self.early.len() as u64 == self.newest + 1 - self.next;
+        let is_covered =
+            missing + self.out_of_order.len() as u64 == self.newest + 1 - self.next_expected;
         invariant!(
             is_covered,
             "{missing} messages from {} to {} are in gaps",
-            self.next,
+            self.next_expected,
             self.newest
         );
 
@@ -281,7 +282,7 @@ impl Inbox {
         });
         let bytes: usize = ready
             .map(Some)
-            .chain(self.early.values().map(Option::as_ref))
+            .chain(self.out_of_order.values().map(Option::as_ref))
             .map(cost)
             .sum();
         invariant!(
@@ -292,11 +293,11 @@ impl Inbox {
         Ok(())
     }
 
-    fn promote_early(&mut self) {
-        while let Some(body) = self.early.remove(&self.next) {
+    fn promote_in_order(&mut self) {
+        while let Some(body) = self.out_of_order.remove(&self.next_expected) {
             match body {
                 Some(body) => {
-                    let number = self.next;
+                    let number = self.next_expected;
                     let event = Event::Message { number, body };
                     self.ready.push_back(Ready {
                         last: number,
@@ -305,10 +306,10 @@ impl Inbox {
                 }
                 None => {
                     self.bytes -= cost(None);
-                    self.miss(self.next, 1);
+                    self.report_missed(self.next_expected, 1);
                 }
             }
-            self.next += 1;
+            self.next_expected += 1;
         }
     }
 
@@ -319,14 +320,14 @@ impl Inbox {
             if first < end {
                 self.gaps.insert(first, end);
             }
-            self.next = first.min(end);
-            self.miss(self.next - 1, self.next - start);
-            self.promote_early();
+            self.next_expected = first.min(end);
+            self.report_missed(self.next_expected - 1, self.next_expected - start);
+            self.promote_in_order();
         }
     }
 
     /// Reports `count` messages up to `last` as missed, merging with a preceding report.
-    fn miss(&mut self, last: u64, count: u64) {
+    fn report_missed(&mut self, last: u64, count: u64) {
         if let Some(previous) = self.ready.back_mut()
             && let Event::Missed { count: total } = &mut previous.event
         {
@@ -356,17 +357,17 @@ mod tests {
 
     fn all(inbox: &mut Inbox) -> Vec<Event> {
         assert_eq!(inbox.check(), Ok(()));
-        std::iter::from_fn(|| inbox.take()).collect()
+        std::iter::from_fn(|| inbox.pop_event()).collect()
     }
 
     #[test]
-    fn messages_are_taken_once_and_in_order() {
+    fn events_are_taken_once_and_in_order() {
         let mut inbox = Inbox::new();
         assert!(accept(&mut inbox, 2, 1) && !accept(&mut inbox, 2, 1) && accept(&mut inbox, 4, 1));
-        assert_eq!((inbox.take(), inbox.taken()), (None, 0));
+        assert_eq!((inbox.pop_event(), inbox.last_polled()), (None, 0));
         assert!(accept(&mut inbox, 1, 1) && !accept(&mut inbox, 1, 1));
         assert_eq!(
-            (all(&mut inbox), inbox.taken()),
+            (all(&mut inbox), inbox.last_polled()),
             (vec![message(1), message(2)], 2)
         );
 
@@ -388,7 +389,7 @@ mod tests {
                 Event::Missed { count: 2 }
             ]
         );
-        assert_eq!(inbox.taken(), 5);
+        assert_eq!(inbox.last_polled(), 5);
 
         assert!(inbox.accept(6, 6, None));
         assert_eq!(all(&mut inbox), [Event::Missed { count: 1 }, message(7)]);
@@ -396,7 +397,7 @@ mod tests {
         // The servers have dropped all messages, and say so with the number of the last one.
         assert!(!inbox.accept(u64::MAX - 1, u64::MAX, None));
         assert_eq!(
-            (all(&mut inbox), inbox.taken()),
+            (all(&mut inbox), inbox.last_polled()),
             (
                 vec![Event::Missed {
                     count: u64::MAX - 8
@@ -407,13 +408,13 @@ mod tests {
     }
 
     #[test]
-    fn a_sack_names_the_missing_messages() {
+    fn a_sack_names_the_missing_events() {
         let mut inbox = Inbox::new();
         for number in [1, 4, 6] {
             assert!(accept(&mut inbox, number, 1));
         }
-        inbox.expect(8, 1);
-        inbox.expect(9, 1);
+        inbox.update_bounds(8, 1);
+        inbox.update_bounds(9, 1);
         assert_eq!(
             (inbox.sack(9).gaps, inbox.sack(7).gaps),
             (vec![2..4, 5..6, 7..10], vec![2..4, 5..6, 7..8])
@@ -423,7 +424,7 @@ mod tests {
             [false, true, true]
         );
 
-        inbox.expect(u64::MAX, u64::MAX);
+        inbox.update_bounds(u64::MAX, u64::MAX);
         assert!(!accept(&mut inbox, u64::MAX, u64::MAX) && inbox.check().is_ok());
     }
 
@@ -434,7 +435,7 @@ mod tests {
         let body = Some(Bytes::from(vec![0; 1024 - MESSAGE_COST]));
         assert!((1..=count).all(|number| inbox.accept(number, 1, body.clone())));
         assert!(!inbox.accept(count + 1, 1, None) && inbox.sack(0).room == 0);
-        assert!(inbox.take().is_some() && inbox.accept(count + 1, 1, body));
+        assert!(inbox.pop_event().is_some() && inbox.accept(count + 1, 1, body));
 
         let mut inbox = Inbox::new();
         assert!(
@@ -445,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_message_of_a_session_has_room_behind_those_of_an_earlier_one() {
+    fn the_first_event_of_a_session_is_accepted_after_those_of_an_earlier_one() {
         let mut inbox = Inbox::new();
         assert!(inbox.accept(1, 1, Some(vec![0; INBOX_BYTES].into())));
         inbox.end_session();
@@ -453,18 +454,21 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_two_sessions_do_not_mix() {
+    fn events_of_two_sessions_do_not_mix() {
         let mut inbox = Inbox::new();
         accept(&mut inbox, 1, 1);
         accept(&mut inbox, 3, 1);
         inbox.end_session();
         inbox.end_session();
         accept(&mut inbox, 1, 1);
-        assert_eq!(inbox.take(), Some(message(1)));
+        assert_eq!(inbox.pop_event(), Some(message(1)));
         assert_eq!(
-            (inbox.take(), inbox.taken()),
+            (inbox.pop_event(), inbox.last_polled()),
             (Some(Event::SessionEnded), 0)
         );
-        assert_eq!((all(&mut inbox), inbox.taken()), (vec![message(1)], 1));
+        assert_eq!(
+            (all(&mut inbox), inbox.last_polled()),
+            (vec![message(1)], 1)
+        );
     }
 }

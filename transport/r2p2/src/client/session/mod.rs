@@ -13,7 +13,7 @@ use crate::wire::Header;
 
 pub use inbox::Event;
 pub(crate) use table::{Current, SessionTable};
-pub(crate) use updates::{COLLECTED_FOR, Fate};
+pub(crate) use updates::{UPDATE_BATCH_DELAY, UpdateKind};
 
 use updates::SessionUpdates;
 
@@ -32,7 +32,7 @@ impl Sessions {
         }
     }
 
-    pub(crate) const fn awaits_reply(&self) -> bool {
+    pub(crate) const fn is_awaiting_reply(&self) -> bool {
         self.table.opening().is_some() || self.updates.in_flight().is_some()
     }
 
@@ -40,29 +40,29 @@ impl Sessions {
     pub(crate) fn open(&mut self, client: u64, requested_at: Instant) -> bool {
         let is_new = self.table.open(client, requested_at);
         if is_new {
-            self.updates.session_opened();
+            self.updates.on_session_opened();
         }
         is_new
     }
 
     /// Drops a session without telling the servers.
-    pub(crate) fn lose(&mut self, client: u64) {
+    pub(crate) fn discard(&mut self, client: u64) {
         if self.table.leave(client) {
-            self.updates.session_ended();
+            self.updates.on_session_ended();
         }
     }
 
     /// Forgets all sessions of a replaced cluster. Their requests must have completed.
     pub(crate) fn forget_all(&mut self) {
         self.table = SessionTable::new();
-        self.updates.session_ended();
+        self.updates.on_session_ended();
     }
 
     #[inline]
-    pub(crate) fn operations_ended(&mut self, id: RequestId, role: Role) {
+    pub(crate) fn on_operations_completed(&mut self, id: RequestId, role: Role) {
         match role {
-            Role::Open { .. } => self.table.request_ended(id),
-            Role::Update { .. } => self.updates.ended(),
+            Role::Open { .. } => self.table.on_open_request_ended(id),
+            Role::Update { .. } => self.updates.on_update_completed(),
             Role::Session { client, .. } => self.table.forget_if_unused(client),
             Role::Plain { .. } | Role::Admin { .. } => {}
         }
@@ -84,7 +84,7 @@ impl Sessions {
                 if is_own_cluster
                     && !guard!(
                         "client-event-of-other-session",
-                        Some(session.client) != self.table.id()
+                        Some(session.client) != self.table.current_id()
                     ) =>
             {
                 session

@@ -11,7 +11,7 @@ use crate::wire::Sack;
 
 /// Delay before reporting a gap. Events come from different nodes, so most gaps close on their own.
 /// It adds to the RTT that the leader measures, so it must stay below the leader's target delay.
-const REORDERING: Duration = Duration::from_millis(1);
+const REORDER_DELAY: Duration = Duration::from_millis(1);
 
 /// Initial timeout for retransmitting a SACK whose gaps remain.
 const RETRANSMIT_AFTER_MIN: Duration = Duration::from_millis(5);
@@ -37,11 +37,11 @@ pub(super) struct Sacks {
     /// Latest label from the leader, to be echoed. Labels identify its retransmission rounds and
     /// probes; 0 means none.
     label: u16,
-    /// Highest message covered so far. Gaps up to here are at least [`REORDERING`] old.
+    /// Highest message covered so far. Gaps up to here are at least [`REORDER_TOLERANCE`] old.
     covered: u64,
     planned: Option<Planned>,
     /// Whether the leader needs the next SACK even without a new gap.
-    has_news: bool,
+    is_required: bool,
     retransmit: Option<Retransmit>,
     /// Number of the last SACK. Retransmissions reuse it, so that followers recognize them and
     /// forward them to a leader that may be missing multicast.
@@ -53,17 +53,17 @@ impl Sacks {
     pub(super) fn record_label(&mut self, now: Instant, label: u16, inbox: &Inbox) {
         if label != 0 && label != self.label {
             self.label = label;
-            self.plan(now, true, inbox);
+            self.schedule(now, true, inbox);
         }
     }
 
     /// Schedules a SACK if there is a new gap, or if the leader needs one anyway (`is_required`).
-    pub(super) fn plan(&mut self, now: Instant, is_required: bool, inbox: &Inbox) {
-        self.has_news |= is_required;
+    pub(super) fn schedule(&mut self, now: Instant, is_required: bool, inbox: &Inbox) {
+        self.is_required |= is_required;
         let has_new_gap = inbox.is_missing_any(self.covered + 1, inbox.newest());
-        if self.planned.is_none() && (self.has_news || has_new_gap) {
+        if self.planned.is_none() && (self.is_required || has_new_gap) {
             self.planned = Some(Planned {
-                at: now + REORDERING,
+                at: now + REORDER_DELAY,
                 newest: inbox.newest(),
             });
         }
@@ -83,7 +83,7 @@ impl Sacks {
 
     /// Returns the new or retransmitted SACK that is due, with its number, and schedules its
     /// retransmission. Only a new SACK calls `next_number`.
-    pub(super) fn take(
+    pub(super) fn take_due(
         &mut self,
         now: Instant,
         inbox: &Inbox,
@@ -91,10 +91,10 @@ impl Sacks {
     ) -> Option<(u32, Sack)> {
         let mut is_new = false;
         if let Some(Planned { newest, .. }) = self.planned.take_if(|planned| planned.at <= now) {
-            is_new = std::mem::take(&mut self.has_news)
+            is_new = std::mem::take(&mut self.is_required)
                 || inbox.is_missing_any(self.covered + 1, newest);
             self.covered = newest;
-            self.plan(now, false, inbox);
+            self.schedule(now, false, inbox);
         }
 
         let has_gaps = self.has_reported_gaps(inbox);
@@ -153,15 +153,16 @@ mod tests {
         fn receive(&mut self, micros: u64, number: u64, label: u16) {
             self.inbox.accept(number, 1, Some(Bytes::new()));
             self.sacks.record_label(at(micros), label, &self.inbox);
-            self.sacks.plan(at(micros), false, &self.inbox);
+            self.sacks.schedule(at(micros), false, &self.inbox);
         }
 
         /// Returns the time, number, label and number of gaps of all SACKs up to `micros`.
         fn sacks(&mut self, micros: u64) -> Vec<(u64, u32, u16, usize)> {
             let mut all = Vec::new();
             while let Some(now) = self.sacks.due_at().filter(|due| *due <= at(micros)) {
-                if let Some((number, sack)) =
-                    self.sacks.take(now, &self.inbox, || self.last_number + 1)
+                if let Some((number, sack)) = self
+                    .sacks
+                    .take_due(now, &self.inbox, || self.last_number + 1)
                 {
                     self.last_number = number;
                     all.push((now.as_nanos() / 1000, number, sack.label, sack.gaps.len()));

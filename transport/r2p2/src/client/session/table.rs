@@ -21,10 +21,10 @@ pub(crate) struct Session {
     first_unacked: u64,
     /// Whether each seq from `first_unacked` on has completed. Bounded by the seq window, and never
     /// starts with `true`.
-    ended: VecDeque<bool>,
+    completed: VecDeque<bool>,
     outstanding: usize,
     /// Lower bound on when the servers last ordered a request from this session.
-    used: Instant,
+    last_used_at: Instant,
     unfenced: Option<Unfenced>,
 }
 
@@ -32,10 +32,10 @@ pub(crate) struct Session {
 #[derive(Clone, Copy, Debug)]
 struct Unfenced {
     /// Highest abandoned seq.
-    given_up: u64,
+    highest_abandoned: u64,
     /// The first seq sent with `first_unacked` past `given_up`. Once it or a later one is in the
     /// log, late copies are ignored.
-    by: Option<u64>,
+    fence_seq: Option<u64>,
 }
 
 impl Session {
@@ -43,9 +43,9 @@ impl Session {
         Self {
             client,
             first_unacked: 1,
-            ended: VecDeque::new(),
+            completed: VecDeque::new(),
             outstanding: 0,
-            used: requested_at,
+            last_used_at: requested_at,
             unfenced: None,
         }
     }
@@ -61,38 +61,38 @@ impl Session {
             Some(expiry) => expiry.min(config.session_idle),
             None => config.session_idle,
         };
-        now.since(self.used) > idle_max
+        now.since(self.last_used_at) > idle_max
     }
 
     pub(crate) fn has_space(&self, window: u64) -> bool {
-        (self.ended.len() as u64) < window
+        (self.completed.len() as u64) < window
     }
 
     /// Allocates the next seq. The caller must have checked [`has_space`](Self::has_space).
     fn allocate_seq(&mut self) -> u64 {
-        let seq = self.first_unacked + self.ended.len() as u64;
+        let seq = self.first_unacked + self.completed.len() as u64;
         // Once `first_unacked` has passed all abandoned operations, this one can fence them.
         if let Some(unfenced) = &mut self.unfenced
-            && unfenced.by.is_none()
+            && unfenced.fence_seq.is_none()
             && !guard!(
                 "client-fence-behind-open-operation",
-                unfenced.given_up >= self.first_unacked
+                unfenced.highest_abandoned >= self.first_unacked
             )
         {
-            unfenced.by = Some(seq);
+            unfenced.fence_seq = Some(seq);
         }
 
-        self.ended.push_back(false);
+        self.completed.push_back(false);
         self.outstanding += 1;
         seq
     }
 
     #[inline]
-    pub(crate) fn end(&mut self, seq: u64) {
+    pub(crate) fn complete(&mut self, seq: u64) {
         let has_ended = seq
             .checked_sub(self.first_unacked)
             .and_then(|offset| usize::try_from(offset).ok())
-            .and_then(|offset| self.ended.get_mut(offset));
+            .and_then(|offset| self.completed.get_mut(offset));
         let Some(has_ended) = has_ended else {
             verify!(false, "seq {seq} ended without being outstanding");
             return;
@@ -101,25 +101,28 @@ impl Session {
         *has_ended = true;
         self.outstanding -= 1;
 
-        while self.ended.front() == Some(&true) {
-            self.ended.pop_front();
+        while self.completed.front() == Some(&true) {
+            self.completed.pop_front();
             self.first_unacked += 1;
         }
     }
 
     /// Records that `seq` reached the log, which may fence the abandoned operations.
-    fn ordered(&mut self, seq: u64, sent: Instant) {
-        self.used = self.used.max(sent);
+    fn on_ordered(&mut self, seq: u64, sent: Instant) {
+        self.last_used_at = self.last_used_at.max(sent);
         self.unfenced = self
             .unfenced
-            .filter(|unfenced| unfenced.by.is_none_or(|by| seq < by));
+            .filter(|unfenced| unfenced.fence_seq.is_none_or(|by| seq < by));
     }
 
-    fn gave_up(&mut self, seq: u64) {
+    fn on_abandoned(&mut self, seq: u64) {
         let given_up = self
             .unfenced
-            .map_or(seq, |unfenced| unfenced.given_up.max(seq));
-        self.unfenced = Some(Unfenced { given_up, by: None });
+            .map_or(seq, |unfenced| unfenced.highest_abandoned.max(seq));
+        self.unfenced = Some(Unfenced {
+            highest_abandoned: given_up,
+            fence_seq: None,
+        });
     }
 
     const fn is_unfenced(&self) -> bool {
@@ -127,7 +130,7 @@ impl Session {
     }
 
     pub(crate) fn was_allocated(&self, seq: u64) -> bool {
-        seq >= 1 && seq < self.first_unacked + self.ended.len() as u64
+        seq >= 1 && seq < self.first_unacked + self.completed.len() as u64
     }
 
     const fn extension(&self, seq: u64) -> wire::Session {
@@ -140,20 +143,20 @@ impl Session {
 
     fn is_outstanding(&self, seq: u64) -> bool {
         seq.checked_sub(self.first_unacked)
-            .is_some_and(|offset| self.ended.get(offset as usize) == Some(&false))
+            .is_some_and(|offset| self.completed.get(offset as usize) == Some(&false))
     }
 
     fn check(&self, window: u64) -> Result<(), String> {
         let client = self.client;
         invariant!(
-            self.ended.len() as u64 <= window,
+            self.completed.len() as u64 <= window,
             "session {client} exceeds its window of {window} seqs"
         );
         invariant!(
-            self.ended.front() != Some(&true),
+            self.completed.front() != Some(&true),
             "first_unacked of session {client} has not advanced"
         );
-        let pending = self.ended.iter().filter(|ended| !**ended).count();
+        let pending = self.completed.iter().filter(|ended| !**ended).count();
         invariant!(
             pending == self.outstanding,
             "session {client} counts {} of {pending} seqs",
@@ -167,14 +170,14 @@ impl Session {
 #[derive(Debug)]
 pub(crate) struct SessionTable {
     /// Oldest first. There is nearly always just one.
-    all: Vec<Session>,
+    sessions: Vec<Session>,
     current: Current,
 }
 
 impl SessionTable {
     pub(crate) const fn new() -> Self {
         Self {
-            all: Vec::new(),
+            sessions: Vec::new(),
             current: Current::Closed,
         }
     }
@@ -183,7 +186,7 @@ impl SessionTable {
         self.current
     }
 
-    pub(crate) const fn id(&self) -> Option<u64> {
+    pub(crate) const fn current_id(&self) -> Option<u64> {
         match self.current {
             Current::Open(client) => Some(client),
             Current::Closed | Current::Opening(_) => None,
@@ -199,25 +202,27 @@ impl SessionTable {
 
     #[inline]
     pub(crate) fn get(&self, client: u64) -> Option<&Session> {
-        self.all.iter().rfind(|session| session.client == client)
+        self.sessions
+            .iter()
+            .rfind(|session| session.client == client)
     }
 
     #[inline]
     pub(crate) fn get_mut(&mut self, client: u64) -> Option<&mut Session> {
-        self.all
+        self.sessions
             .iter_mut()
             .rfind(|session| session.client == client)
     }
 
-    pub(crate) fn used(&self) -> Option<Instant> {
-        Some(self.get(self.id()?)?.used)
+    pub(crate) fn last_used_at(&self) -> Option<Instant> {
+        Some(self.get(self.current_id()?)?.last_used_at)
     }
 
-    pub(crate) const fn requested(&mut self, id: RequestId) {
+    pub(crate) const fn set_opening(&mut self, id: RequestId) {
         self.current = Current::Opening(id);
     }
 
-    pub(crate) fn request_ended(&mut self, id: RequestId) {
+    pub(crate) fn on_open_request_ended(&mut self, id: RequestId) {
         if self.current == Current::Opening(id) {
             self.current = Current::Closed;
         }
@@ -228,7 +233,7 @@ impl SessionTable {
         if client == 0 || self.get(client).is_some() {
             return false;
         }
-        self.all.push(Session::new(client, requested_at));
+        self.sessions.push(Session::new(client, requested_at));
         self.current = Current::Open(client);
         true
     }
@@ -244,7 +249,7 @@ impl SessionTable {
     }
 
     pub(crate) fn allocate_seq(&mut self) -> Option<Role> {
-        let client = self.id()?;
+        let client = self.current_id()?;
         Some(Role::Session {
             client,
             seq: self.get_mut(client)?.allocate_seq(),
@@ -252,22 +257,22 @@ impl SessionTable {
     }
 
     /// Records that a request, first sent at `sent`, was logged and answered. Updates have seq 0.
-    pub(crate) fn ordered(&mut self, client: u64, seq: u64, sent: Instant) {
+    pub(crate) fn on_ordered(&mut self, client: u64, seq: u64, sent: Instant) {
         if let Some(session) = self.get_mut(client) {
-            session.ordered(seq, sent);
+            session.on_ordered(seq, sent);
         }
     }
 
-    pub(crate) fn gave_up(&mut self, client: u64, seq: u64) {
+    pub(crate) fn on_abandoned(&mut self, client: u64, seq: u64) {
         if let Some(session) = self.get_mut(client) {
-            session.gave_up(seq);
+            session.on_abandoned(seq);
         }
     }
 
     #[inline]
     pub(crate) fn forget_if_unused(&mut self, client: u64) {
         if self.current != Current::Open(client) {
-            self.all
+            self.sessions
                 .retain(|session| session.client != client || session.outstanding > 0);
         }
     }
@@ -304,7 +309,7 @@ impl SessionTable {
             return false;
         };
         self.get(client).is_some_and(|session| {
-            now.since(session.used) <= session_idle / 2
+            now.since(session.last_used_at) <= session_idle / 2
                 && !guard!("client-direct-read-unfenced", session.is_unfenced())
         })
     }
@@ -337,20 +342,25 @@ impl SessionTable {
             self.current
         );
         invariant!(
-            self.id().is_none_or(|client| self.get(client).is_some()),
+            self.current_id()
+                .is_none_or(|client| self.get(client).is_some()),
             "{:?} has no state",
             self.current
         );
 
-        for session @ &Session { client, .. } in &self.all {
+        for session @ &Session { client, .. } in &self.sessions {
             session.check(window)?;
             invariant!(
-                session.outstanding > 0 || self.id() == Some(client),
+                session.outstanding > 0 || self.current_id() == Some(client),
                 "the unused session {client} is kept"
             );
         }
 
-        let outstanding: usize = self.all.iter().map(|session| session.outstanding).sum();
+        let outstanding: usize = self
+            .sessions
+            .iter()
+            .map(|session| session.outstanding)
+            .sum();
         invariant!(
             outstanding == operations,
             "{outstanding} seqs are outstanding for {operations} operations"
@@ -391,11 +401,11 @@ mod tests {
         for _ in 0..3 {
             session.allocate_seq();
         }
-        session.end(2);
+        session.complete(2);
         assert_eq!(session.extension(3).first_unacked, 1);
-        session.end(1);
+        session.complete(1);
         assert_eq!(session.extension(3).first_unacked, 3);
-        session.end(3);
+        session.complete(3);
         assert_eq!(session.outstanding, 0);
         assert_eq!(session.allocate_seq(), 4);
         assert_eq!(session.extension(4).first_unacked, 4);
@@ -409,9 +419,9 @@ mod tests {
             session.allocate_seq();
         }
         assert!(!session.has_space(4));
-        session.end(3);
+        session.complete(3);
         assert!(!session.has_space(4), "seq 1 has not ended");
-        session.end(1);
+        session.complete(1);
         assert!(session.has_space(4));
         assert_eq!(session.allocate_seq(), 5);
         assert!(!session.has_space(4));
@@ -426,9 +436,9 @@ mod tests {
     #[test]
     fn a_session_was_used_when_an_answered_operation_was_sent() {
         let mut session = Session::new(9, Instant::from_nanos(5));
-        session.ordered(2, Instant::from_nanos(9));
-        session.ordered(1, Instant::from_nanos(7));
-        assert_eq!(session.used, Instant::from_nanos(9));
+        session.on_ordered(2, Instant::from_nanos(9));
+        session.on_ordered(1, Instant::from_nanos(7));
+        assert_eq!(session.last_used_at, Instant::from_nanos(9));
     }
 
     /// While an earlier operation is outstanding, `first_unacked` can't pass the abandoned one, so
@@ -437,20 +447,20 @@ mod tests {
     fn only_a_higher_first_unacked_fences_given_up_operations() {
         let mut session = Session::new(9, Instant::ZERO);
         let [first, given_up, before] = [(); 3].map(|()| session.allocate_seq());
-        session.gave_up(given_up);
-        session.end(given_up);
+        session.on_abandoned(given_up);
+        session.complete(given_up);
 
         let meanwhile = session.allocate_seq();
         for seq in [before, meanwhile] {
-            session.ordered(seq, Instant::ZERO);
-            session.end(seq);
+            session.on_ordered(seq, Instant::ZERO);
+            session.complete(seq);
             assert!(session.is_unfenced());
         }
 
-        session.end(first);
+        session.complete(first);
         let fence = session.allocate_seq();
         assert!(session.extension(fence).first_unacked > given_up && session.is_unfenced());
-        session.ordered(fence, Instant::ZERO);
+        session.on_ordered(fence, Instant::ZERO);
         assert!(!session.is_unfenced());
     }
 
@@ -474,7 +484,7 @@ mod tests {
         );
 
         assert!(!sessions.open(7, Instant::ZERO) && sessions.open(8, Instant::ZERO));
-        sessions.get_mut(7).unwrap().end(1);
+        sessions.get_mut(7).unwrap().complete(1);
         sessions.forget_if_unused(7);
         assert!(sessions.get(7).is_none());
         assert!(
@@ -493,7 +503,7 @@ mod tests {
             [5, 6].map(|now| sessions.may_skip_log(Instant::from_nanos(now), role, idle)),
             [true, false]
         );
-        sessions.gave_up(7, 1);
+        sessions.on_abandoned(7, 1);
         assert!(!sessions.may_skip_log(Instant::ZERO, role, idle));
     }
 }

@@ -18,15 +18,15 @@ use crate::client::request::Role;
 use crate::wire::{Sack, Session};
 
 /// How long the leader batches updates before logging them, which adds to their RTT.
-pub(crate) const COLLECTED_FOR: Duration = Duration::from_millis(20);
+pub(crate) const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// Clocks are assumed to drift by at most 1 / `CLOCK_RATIO`. Synchronized clocks stay well below
-/// half of that.
-const CLOCK_RATIO: u32 = 500;
+/// Clocks are assumed to drift by at most 1 / `CLOCK_DRIFT_DIVISOR`. Synchronized clocks stay well
+/// below half of that.
+const CLOCK_DRIFT_DIVISOR: u32 = 500;
 
 /// What an update asks the servers to do with the session. The discriminant is sent on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Fate {
+pub(crate) enum UpdateKind {
     KeepAlive = 0,
     Closed = 1,
     /// Like `Closed`, but the service sees an expiry.
@@ -36,7 +36,7 @@ pub(crate) enum Fate {
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
     id: RequestId,
-    fate: Fate,
+    kind: UpdateKind,
 }
 
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl SessionUpdates {
         body: Option<Bytes>,
     ) -> bool {
         let is_new = self.inbox.accept(session.seq, session.first_unacked, body);
-        self.sacks.plan(now, label != 0, &self.inbox);
+        self.sacks.schedule(now, label != 0, &self.inbox);
         is_new
     }
 
@@ -94,15 +94,15 @@ impl SessionUpdates {
         let Ok(newest) = body.try_into().map(u64::from_be_bytes) else {
             return;
         };
-        self.inbox.expect(newest, oldest_retained);
-        self.needs_reack |= oldest_retained.min(newest) <= self.inbox.taken();
+        self.inbox.update_bounds(newest, oldest_retained);
+        self.needs_reack |= oldest_retained.min(newest) <= self.inbox.last_polled();
 
         let has_gaps = self.inbox.is_missing_any(1, u64::MAX);
-        self.sacks.plan(now, has_gaps, &self.inbox);
+        self.sacks.schedule(now, has_gaps, &self.inbox);
     }
 
     #[inline]
-    pub(crate) fn sack_at(&self) -> Option<Instant> {
+    pub(crate) fn next_sack_at(&self) -> Option<Instant> {
         self.sacks.due_at()
     }
 
@@ -111,11 +111,11 @@ impl SessionUpdates {
         now: Instant,
         next_number: impl FnOnce() -> u32,
     ) -> Option<(u32, Sack)> {
-        self.sacks.take(now, &self.inbox, next_number)
+        self.sacks.take_due(now, &self.inbox, next_number)
     }
 
     pub(crate) fn take_event(&mut self) -> Option<Event> {
-        if let Some(event) = self.inbox.take() {
+        if let Some(event) = self.inbox.pop_event() {
             return Some(event);
         }
         let silence = self.contact.take_report()?;
@@ -135,15 +135,15 @@ impl SessionUpdates {
 
     pub(crate) fn is_closing(&self) -> bool {
         self.in_flight
-            .is_some_and(|update| update.fate != Fate::KeepAlive)
+            .is_some_and(|update| update.kind != UpdateKind::KeepAlive)
     }
 
-    pub(crate) const fn owes_acknowledgement(&self) -> bool {
-        self.in_flight.is_none() && (self.inbox.taken() > self.confirmed || self.needs_reack)
+    pub(crate) const fn should_acknowledge(&self) -> bool {
+        self.in_flight.is_none() && (self.inbox.last_polled() > self.confirmed || self.needs_reack)
     }
 
     pub(crate) fn is_due(&self, now: Instant, sessions: &SessionTable) -> bool {
-        self.owes_acknowledgement() || self.keep_alive_at(sessions).is_some_and(|at| at <= now)
+        self.should_acknowledge() || self.keep_alive_at(sessions).is_some_and(|at| at <= now)
     }
 
     /// Returns when the next keep-alive is due. Any logged operation postpones it.
@@ -152,47 +152,47 @@ impl SessionUpdates {
             return None;
         }
         let expiry = self.expiry?;
-        Some(sessions.used()? + expiry / 4)
+        Some(sessions.last_used_at()? + expiry / 4)
     }
 
     /// Returns how long the open session is guaranteed to exist on the servers.
     pub(crate) fn alive_until(&self, sessions: &SessionTable) -> Option<Instant> {
         let expiry = self.expiry?;
-        Some(sessions.used()? + (expiry - expiry / CLOCK_RATIO))
+        Some(sessions.last_used_at()? + (expiry - expiry / CLOCK_DRIFT_DIVISOR))
     }
 
     /// Caps the retransmission timeout of an update.
     ///
     /// The normal timeout may exceed the expiry, so one lost keep-alive could end the session. A
     /// deaf leader could end it too, because followers only forward retransmitted updates.
-    pub(crate) fn wait_max(&self) -> Duration {
+    pub(crate) fn retransmit_timeout_max(&self) -> Duration {
         self.expiry
-            .map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
+            .map_or(Duration::MAX, |expiry| (expiry / 8).max(UPDATE_BATCH_DELAY))
     }
 
     /// Builds an update, which also acknowledges all polled messages.
-    pub(crate) fn compose(&self, client: u64, number: u32, fate: Fate) -> (Role, Bytes) {
-        let acknowledged = self.inbox.taken();
+    pub(crate) fn build_update(&self, client: u64, number: u32, fate: UpdateKind) -> (Role, Bytes) {
+        let acknowledged = self.inbox.last_polled();
         let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
         let role = Role::Update {
             client,
             number,
             acknowledged,
-            closes: fate != Fate::KeepAlive,
+            closes: fate != UpdateKind::KeepAlive,
         };
         (role, body.into())
     }
 
     /// Records that an update was sent as request `id`.
-    pub(crate) fn sent(&mut self, now: Instant, id: RequestId, fate: Fate) {
-        self.in_flight = Some(InFlight { id, fate });
+    pub(crate) fn on_sent(&mut self, now: Instant, id: RequestId, fate: UpdateKind) {
+        self.in_flight = Some(InFlight { id, kind: fate });
         self.needs_reack = false;
-        self.contact.ask(now);
+        self.contact.on_update_sent(now);
 
         // The application has freed inbox space, which the leader may be waiting for.
-        if self.inbox.taken() > self.confirmed {
+        if self.inbox.last_polled() > self.confirmed {
             let has_gaps = self.sacks.has_reported_gaps(&self.inbox);
-            self.sacks.plan(now, has_gaps, &self.inbox);
+            self.sacks.schedule(now, has_gaps, &self.inbox);
         }
     }
 
@@ -201,17 +201,17 @@ impl SessionUpdates {
         self.contact = Contact::default();
     }
 
-    pub(crate) fn ended(&mut self) {
+    pub(crate) fn on_update_completed(&mut self) {
         // If a close goes unanswered, the session expires anyway.
         if self.is_closing() {
-            self.session_ended();
+            self.on_session_ended();
         }
         self.in_flight = None;
     }
 
-    pub(crate) fn session_opened(&mut self) {
+    pub(crate) fn on_session_opened(&mut self) {
         if self.inbox.is_used() {
-            self.session_ended();
+            self.on_session_ended();
         }
         // The previous session may have left gaps even if it delivered nothing.
         self.inbox.reset();
@@ -219,7 +219,7 @@ impl SessionUpdates {
     }
 
     /// Queues [`Event::SessionEnded`] if the application has received messages or chosen an expiry.
-    pub(crate) fn session_ended(&mut self) {
+    pub(crate) fn on_session_ended(&mut self) {
         if self.expiry.is_some() || self.inbox.is_used() {
             self.inbox.end_session();
         } else {
@@ -240,13 +240,13 @@ impl SessionUpdates {
         self.renewal = requested_at;
     }
 
-    pub(crate) fn heard(&mut self) {
-        self.contact.hear();
+    pub(crate) fn on_reply(&mut self) {
+        self.contact.on_reply();
     }
 
     pub(crate) fn contact_lost_at(&self, sessions: &SessionTable) -> Option<Instant> {
         let expiry = self.expiry?;
-        self.contact.report_at(sessions.used()?, expiry)
+        self.contact.report_at(sessions.last_used_at()?, expiry)
     }
 
     pub(crate) fn report_lost_contact(&mut self, now: Instant, sessions: &SessionTable) -> bool {
@@ -254,7 +254,7 @@ impl SessionUpdates {
             return false;
         };
         sessions
-            .used()
+            .last_used_at()
             .is_some_and(|used| self.contact.report_if_due(now, used, expiry))
     }
 
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_acknowledged_when_it_is_taken_and_when_a_probe_asks_for_it() {
+    fn an_event_is_acknowledged_when_it_is_taken_and_when_a_probe_asks_for_it() {
         let (mut updates, _) = open();
         let named = Session {
             client: 7,
@@ -294,31 +294,31 @@ mod tests {
             first_unacked: 1,
         };
         assert!(
-            updates.receive(at(0), named, 0, Some("a".into())) && !updates.owes_acknowledgement()
+            updates.receive(at(0), named, 0, Some("a".into())) && !updates.should_acknowledge()
         );
-        assert!(updates.take_event().is_some() && updates.owes_acknowledgement());
+        assert!(updates.take_event().is_some() && updates.should_acknowledge());
 
-        let (role, body) = updates.compose(7, 1, Fate::KeepAlive);
+        let (role, body) = updates.build_update(7, 1, UpdateKind::KeepAlive);
         assert_eq!(body[..], [0, 0, 0, 0, 0, 0, 0, 1, 0]);
         assert!(
             updates.check([role].into_iter()).is_err(),
             "an update that was not sent"
         );
-        updates.sent(at(0), RequestId(1), Fate::KeepAlive);
+        updates.on_sent(at(0), RequestId(1), UpdateKind::KeepAlive);
         assert_eq!(
             (
-                updates.owes_acknowledgement(),
+                updates.should_acknowledge(),
                 updates.check([role].into_iter())
             ),
             (false, Ok(()))
         );
 
         updates.confirm(1);
-        updates.ended();
-        assert!(!updates.owes_acknowledgement());
+        updates.on_update_completed();
+        assert!(!updates.should_acknowledge());
 
         updates.receive_probe(at(0), 1, &1_u64.to_be_bytes());
-        assert!(updates.owes_acknowledgement());
+        assert!(updates.should_acknowledge());
     }
 
     #[test]
@@ -328,7 +328,7 @@ mod tests {
             [0, 1].map(|now| updates.is_due(at(now), &sessions)),
             [false, true]
         );
-        updates.sent(at(1), RequestId(1), Fate::KeepAlive);
+        updates.on_sent(at(1), RequestId(1), UpdateKind::KeepAlive);
         assert_eq!(
             (
                 updates.keep_alive_at(&sessions),
@@ -350,9 +350,9 @@ mod tests {
     #[test]
     fn the_application_learns_of_the_end_when_the_closing_update_ends() {
         let (mut updates, _) = open();
-        updates.sent(at(0), RequestId(1), Fate::Closed);
+        updates.on_sent(at(0), RequestId(1), UpdateKind::Closed);
         assert!(updates.is_closing() && !updates.has_event());
-        updates.ended();
+        updates.on_update_completed();
         assert_eq!(
             (updates.is_closing(), updates.take_event()),
             (false, Some(Event::SessionEnded))

@@ -28,7 +28,7 @@ impl World {
             .client
             .sender
             .bundles_mut()
-            .answered(Class::Write, count, count);
+            .adjust_size_limit(Class::Write, count, count);
         world
     }
 
@@ -72,7 +72,7 @@ impl Sent {
 }
 
 #[test]
-fn a_lone_operation_leaves_at_once_as_without_bundles() {
+fn a_single_operation_leaves_immediately_as_without_bundles() {
     let [bundling, plain] = [bundling(), config()].map(|config| {
         let mut world = World::open(config);
         world.submit("a");
@@ -129,7 +129,7 @@ fn bundles_grow_while_their_replies_share_a_packet() {
 }
 
 #[test]
-fn a_bundle_needs_room_only_for_its_first_operation_and_its_client_then_pauses() {
+fn a_bundle_needs_capacity_only_for_its_first_operation_and_its_client_then_pauses() {
     let mut world = World::bundling(4);
     // Each DROP halves the window.
     while world.client.window() > 2.0 {
@@ -208,7 +208,7 @@ fn a_bundle_has_one_packet_and_respects_the_limit_of_requests() {
             .client
             .sender
             .bundles_mut()
-            .answered(Class::Write, 3, 3);
+            .adjust_size_limit(Class::Write, 3, 3);
         for _ in 0..3 {
             world
                 .client

@@ -225,7 +225,7 @@ fn time_in_the_servers_and_distance_do_not_slow_a_client_down() {
 }
 
 #[test]
-fn jitter_does_not_slow_a_lone_client_down_much() {
+fn jitter_does_not_slow_a_single_client_down_much() {
     for (least, most, len, factor) in [
         (1, 9, 1200, 1.5),
         (20, 40, 1200, 1.1),

@@ -151,7 +151,7 @@ fn waiting_packets_hold_operations_and_skip_retransmissions() {
             .unwrap();
     }
     assert_eq!(
-        (world.client.held(), world.client.cx.output.packets()),
+        (world.client.held(), world.client.cx.output.ready_packets()),
         (2, 2)
     );
     assert_eq!(
@@ -162,7 +162,7 @@ fn waiting_packets_hold_operations_and_skip_retransmissions() {
 
     world.now += ms(100);
     world.client.handle_timeout(world.now);
-    assert_eq!(world.client.cx.output.packets(), 2);
+    assert_eq!(world.client.cx.output.ready_packets(), 2);
     assert_eq!(world.client.counters().retransmissions_skipped, 2);
     assert!(world.client.sender.requests().next_timer().unwrap().0 > world.now);
 }

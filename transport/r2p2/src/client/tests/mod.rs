@@ -21,7 +21,7 @@ use pair::{Faults, Pair};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use super::session::{COLLECTED_FOR, SessionTable};
+use super::session::{SessionTable, UPDATE_BATCH_DELAY};
 use super::*;
 use crate::message::MessageHead;
 use crate::wire::{self, Digest, Extensions, Items, Mark, Policy, ReplyStatus, Timing, digest};

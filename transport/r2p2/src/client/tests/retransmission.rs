@@ -64,7 +64,7 @@ fn a_stall_costs_one_copy() {
 }
 
 #[test]
-fn the_reply_to_a_later_copy_releases_the_overtaken_requests_at_once() {
+fn the_reply_to_a_later_copy_releases_the_overtaken_requests_immediately() {
     for (answered, released) in [(0, vec![2, 3, 4]), (2, vec![2])] {
         let mut world = World::open(config());
         let (flight, _) = stall(&mut world);
@@ -144,7 +144,7 @@ fn a_keep_alive_is_retransmitted_at_its_first_timeout() {
     assert_eq!(
         seqs_after(
             &mut world,
-            (config().retransmit_min + COLLECTED_FOR) * 5 / 4
+            (config().retransmit_min + UPDATE_BATCH_DELAY) * 5 / 4
         ),
         [0, 1]
     );

@@ -248,7 +248,7 @@ fn admin_requests_go_only_to_their_node() {
         (ticket, Outcome::Ok("fine".into()))
     );
 
-    assert_eq!(world.client.sender.routing_mut().sticky(), None);
+    assert_eq!(world.client.sender.routing_mut().presumed_leader(), None);
     let settled = world.client.retransmit_timeout();
     assert_eq!(
         settled,

@@ -1,4 +1,4 @@
-use super::super::slot::WAITING_COST;
+use super::super::slot::OUT_OF_ORDER_COST;
 use super::*;
 
 #[test]
@@ -191,7 +191,7 @@ fn bytes_of_waiting_packets_are_counted() {
     for at in [4, 2, 3] {
         world.accept(&packets[at]).unwrap();
     }
-    assert_eq!(world.0.held_bytes(), SLOT_COST + 30 + 3 * WAITING_COST);
+    assert_eq!(world.0.held_bytes(), SLOT_COST + 30 + 3 * OUT_OF_ORDER_COST);
 }
 
 #[test]

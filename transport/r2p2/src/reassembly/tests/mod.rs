@@ -465,12 +465,12 @@ impl World {
             slots,
             by_key,
             by_peer,
-            bytes,
+            bytes_by_client_key: bytes,
             ..
         } = &self.0;
         assert_eq!(
             bytes.total(),
-            slots.values().map(Slot::charge).sum::<usize>()
+            slots.values().map(Slot::charged_bytes).sum::<usize>()
         );
         assert!(bytes.total() <= limits.bytes_max);
         assert!(slots.len() <= limits.slots_max);

@@ -13,7 +13,7 @@ use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use serde_json::json;
 
 use crate::any_app::AnyApp;
-use crate::basic::cluster::contact::{Contact, Options};
+use crate::basic::cluster::contact::{ClusterConnection, Options};
 use crate::basic::cluster::restore;
 use crate::catalog::{Catalog, catalog};
 use crate::output::{Failure, say};
@@ -38,7 +38,7 @@ pub(super) struct Args {
     /// Service to check [default: the one that the cluster runs].
     #[arg(
         long,
-        value_parser = Catalog::names(catalog().apps.iter()),
+        value_parser = Catalog::app_parser(catalog().apps.iter()),
         hide = catalog().apps.len() < 2
     )]
     app: Option<String>,
@@ -50,10 +50,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (subject, (config, mut state)) = match &args.backup {
         Some(path) => (
             "the backup",
-            of_backup(path, args.options.config.as_deref())?,
+            load_config_and_backup(path, args.options.config.as_deref())?,
         ),
         None => {
-            let mut contact = Contact::new(&args.options)?;
+            let mut contact = ClusterConnection::new(&args.options)?;
             let state = StoredState::of_cluster(contact.operator.service(contact.timeout)?);
             ("the cluster", (contact.config.clone(), state))
         }
@@ -63,7 +63,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .ok_or_else(|| Failure::new(format!("{subject} does not record a service")))?;
 
     let apps = catalog().apps_named(args.app.as_deref());
-    let build = match AnyApp::first_to_load(apps, &config, NodeId(1), &mut state) {
+    let build = match AnyApp::find_app_that_loads(apps, &config, NodeId(1), &mut state) {
         Ok((_, build)) => build,
         Err(error) => {
             if args.options.json {
@@ -82,7 +82,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let name = build.name();
     let from = active.version();
     let to = build.version();
-    let (old_clients_work, clients_note) = old_clients(&active, &build);
+    let (old_clients_work, clients_note) = old_client_compatibility(&active, &build);
     let mut lines = vec![format!(
         "this binary is compatible with {subject}: it has version {to} of {name}"
     )];
@@ -134,7 +134,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn of_backup(path: &Path, config: Option<&Path>) -> Result<(ClusterConfig, StoredState), Failure> {
+fn load_config_and_backup(
+    path: &Path,
+    config: Option<&Path>,
+) -> Result<(ClusterConfig, StoredState), Failure> {
     if !path.exists() {
         return Err(Failure::usage(format!(
             "there is no directory {}",
@@ -149,14 +152,14 @@ fn of_backup(path: &Path, config: Option<&Path>) -> Result<(ClusterConfig, Store
 
     let backups = Backup::list(&files(), path).map_err(Failure::new)?;
     let any_timeline = true;
-    let backup = restore::choose(&backups, any_timeline)?;
+    let backup = restore::choose_backup(&backups, any_timeline)?;
     let store = FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new)?;
     let state = StoredState::of_backup(store).map_err(Failure::new)?;
     Ok((config, state))
 }
 
 /// Returns whether clients built against `old` keep working with `new`, and an explanation.
-fn old_clients(old: &Descriptor, new: &Descriptor) -> (bool, String) {
+fn old_client_compatibility(old: &Descriptor, new: &Descriptor) -> (bool, String) {
     let clients = format!("clients of version {}", old.version());
     match (old.client_hello().fit(new), new.client_hello().fit(old)) {
         (Fit::Foreign(difference), _) => (

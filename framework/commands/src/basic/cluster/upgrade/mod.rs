@@ -10,9 +10,9 @@ use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use serde_json::{Value, json};
 
-use super::contact::{Contact, Options, no_leader, parse_node};
+use super::contact::{ClusterConnection, Options, no_leader_failure, parse_node};
 use crate::output::{Failure, Table};
-use crate::reports::{UPGRADE_FAILED, version};
+use crate::reports::{UPGRADE_FAILED, describe_version};
 
 /// Show, hold or release a service upgrade, or check a new binary.
 ///
@@ -81,7 +81,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Some(Command::Check(args)) => return check::run(args),
     };
 
-    let mut contact = Contact::new(options)?;
+    let mut contact = ClusterConnection::new(options)?;
     match &args.command {
         Some(Command::Hold(_)) => contact.operator.hold_upgrade(contact.timeout)?,
         Some(Command::Release(release)) => contact
@@ -95,13 +95,13 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let is_show = matches!(args.command, None | Some(Command::Show(_)));
     if is_show && overview.members().leader.is_none() {
-        return Err(no_leader());
+        return Err(no_leader_failure());
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Yields the members and the nodes waiting to rejoin, each with its status if it replied.
-fn nodes(overview: &Overview) -> impl Iterator<Item = (NodeId, Option<&StatusReport>)> {
+fn node_statuses(overview: &Overview) -> impl Iterator<Item = (NodeId, Option<&StatusReport>)> {
     let membership = &overview.members().membership;
     let nodes = membership
         .members
@@ -112,17 +112,17 @@ fn nodes(overview: &Overview) -> impl Iterator<Item = (NodeId, Option<&StatusRep
 }
 
 /// Returns the leader's report, or failing that, the one with the highest commit index.
-fn newest(overview: &Overview) -> Option<&StatusReport> {
+fn newest_status(overview: &Overview) -> Option<&StatusReport> {
     overview.leader().ok().or_else(|| {
-        nodes(overview)
+        node_statuses(overview)
             .filter_map(|(_, status)| status)
             .max_by_key(|status| status.commit)
     })
 }
 
 /// Whether a member is known not to need the previous version, even after a restart.
-fn has_left_previous(overview: &Overview, status: Option<&StatusReport>) -> bool {
-    let Some((status, newest)) = status.zip(newest(overview)) else {
+fn can_drop_previous_version(overview: &Overview, status: Option<&StatusReport>) -> bool {
+    let Some((status, newest)) = status.zip(newest_status(overview)) else {
         return false;
     };
     status.active_version == newest.active_version
@@ -132,7 +132,7 @@ fn has_left_previous(overview: &Overview, status: Option<&StatusReport>) -> bool
 
 fn to_text(overview: &Overview) -> String {
     let mut table = Table::new(&["node", "binary", "fingerprint", "active", "max format"]);
-    for (node, status) in nodes(overview) {
+    for (node, status) in node_statuses(overview) {
         let cells = match status {
             Some(status) => vec![
                 format!("v{}", status.build_version),
@@ -145,18 +145,18 @@ fn to_text(overview: &Overview) -> String {
         table.row([node.to_string()].into_iter().chain(cells));
     }
 
-    let mut lines = Vec::from_iter(version(newest(overview)));
+    let mut lines = Vec::from_iter(describe_version(newest_status(overview)));
     lines.push(table.to_string());
-    for (node, status) in nodes(overview) {
+    for (node, status) in node_statuses(overview) {
         if status.is_some_and(StatusReport::has_upgrade_failed) {
             lines.push(format!("{node} {UPGRADE_FAILED}"));
         }
     }
 
-    let has_upgraded = newest(overview).is_some_and(|newest| newest.version_since > 0);
+    let has_upgraded = newest_status(overview).is_some_and(|newest| newest.version_since > 0);
     if has_upgraded {
-        let behind: Vec<String> = nodes(overview)
-            .filter(|(_, status)| !has_left_previous(overview, *status))
+        let behind: Vec<String> = node_statuses(overview)
+            .filter(|(_, status)| !can_drop_previous_version(overview, *status))
             .map(|(node, _)| node.to_string())
             .collect();
         lines.push(if behind.is_empty() {
@@ -182,12 +182,13 @@ fn to_json(overview: &Overview) -> Value {
             "build_format": status.map(|status| status.build_format),
             "fingerprint": status.map(|status| format!("{:016x}", status.build_fingerprint)),
             "active_version": status.map(|status| status.active_version),
-            "needs_previous_version": !has_left_previous(overview, status),
+            "needs_previous_version": !can_drop_previous_version(overview, status),
         })
     };
 
-    let newest = newest(overview);
-    let needs_previous = !nodes(overview).all(|(_, status)| has_left_previous(overview, status));
+    let newest = newest_status(overview);
+    let needs_previous =
+        !node_statuses(overview).all(|(_, status)| can_drop_previous_version(overview, status));
     json!({
         "service": newest.map(|status| &status.service),
         "active_version": newest.map(|status| status.active_version),
@@ -196,6 +197,6 @@ fn to_json(overview: &Overview) -> Value {
         "held": newest.map(|status| status.is_upgrade_held),
         "waits": newest.and_then(|status| status.upgrade_waits.as_ref()),
         "needs_previous_version": needs_previous,
-        "members": nodes(overview).map(member).collect::<Vec<_>>(),
+        "members": node_statuses(overview).map(member).collect::<Vec<_>>(),
     })
 }

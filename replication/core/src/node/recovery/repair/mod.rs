@@ -29,7 +29,7 @@ use super::restore::{Needed, Restoration, Restored};
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
 use crate::log::read_cache;
-use crate::message::{Holding, RepairReply};
+use crate::message::{RepairOffer, RepairReply};
 use crate::node::output::status::Damage;
 use crate::node::output::{CommandError, Outbox};
 use crate::node::peers::Peers;
@@ -41,13 +41,13 @@ use crate::storage::{StorageError, Stored, StoredRecord};
 pub(crate) use self::source::RepairSource;
 
 /// Maximum number of repaired WAL batches in flight before the repair pauses.
-const BATCHES_MAX: u64 = 64;
+const UNPERSISTED_BATCHES_MAX: u64 = 64;
 
 pub(crate) struct Repair {
     config: Arc<NodeConfig>,
     restoration: Restoration,
     /// First index of the WAL read in flight.
-    reading: Option<LogIndex>,
+    pending_read: Option<LogIndex>,
     /// The search for the next entry, started once the local disk has failed to return it.
     search: Option<Search>,
     last_source: Option<LastSource>,
@@ -67,7 +67,7 @@ impl Repair {
             .needed()
             .map(Needed::describe)
             .unwrap_or_default();
-        if !restoration.has_others() {
+        if !restoration.has_other_members() {
             return Err(StorageError::Damaged(format!(
                 "{what} cannot be read, and the group has no other member"
             )));
@@ -88,7 +88,7 @@ impl Repair {
         Ok(Self {
             config: Arc::clone(config),
             restoration,
-            reading: None,
+            pending_read: None,
             search: None,
             last_source: None,
             last_batch: 0,
@@ -105,7 +105,7 @@ impl Repair {
     }
 
     /// Index of the entry or snapshot needed next, or the last index if nothing is missing.
-    pub(crate) fn position(&self) -> LogIndex {
+    pub(crate) fn needed_index(&self) -> LogIndex {
         match self.restoration.needed() {
             Some(Needed::Snapshot(index, _) | Needed::Entry(index, _)) => index,
             None => self.restoration.log().last(),
@@ -114,7 +114,7 @@ impl Repair {
 
     pub(crate) fn damage(&self) -> Damage {
         Damage {
-            index: self.position(),
+            index: self.needed_index(),
             is_state: matches!(self.restoration.needed(), Some(Needed::Snapshot(..))),
         }
     }
@@ -134,26 +134,26 @@ impl Repair {
     ) -> bool {
         let unpersisted_batches = self.last_batch.saturating_sub(replica.persisted_batch());
         let Some(needed) = self.restoration.needed().filter(|_| !self.is_abandoned) else {
-            return self.reading.is_none()
+            return self.pending_read.is_none()
                 && !guard!("repair-not-persisted", unpersisted_batches > 0);
         };
 
         match (&mut self.search, needed) {
             (Some(search), _) => {
                 let term = replica.raft().term();
-                let needs_snapshot = search.ask_if_due(now, peers.sources(), term, out);
+                let needs_snapshot = search.send_request_if_due(now, peers.sources(), term, out);
                 if needs_snapshot {
-                    transfer.repair(now, search.index(), peers.sources());
+                    transfer.fetch_for_repair(now, search.index(), peers.sources());
                 }
             }
             (None, Needed::Snapshot(..)) => {
                 self.search = Some(Search::new(now, &self.config, needed, None));
-                transfer.repair(now, self.position(), peers.sources());
+                transfer.fetch_for_repair(now, self.needed_index(), peers.sources());
             }
             (None, Needed::Entry(first, _))
-                if self.reading.is_none() && unpersisted_batches < BATCHES_MAX =>
+                if self.pending_read.is_none() && unpersisted_batches < UNPERSISTED_BATCHES_MAX =>
             {
-                self.reading = Some(first);
+                self.pending_read = Some(first);
                 let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
                 out.snapshot_store(SnapshotStoreWork::ReadWal { first, bytes_max });
             }
@@ -170,7 +170,7 @@ impl Repair {
         read: Result<Vec<StoredRecord>, StorageError>,
         out: &mut Outbox,
     ) {
-        self.reading = None;
+        self.pending_read = None;
         // A snapshot may have arrived in the meantime.
         let needed = match self.restoration.needed() {
             Some(needed @ Needed::Entry(index, _)) if index == first => needed,
@@ -178,7 +178,7 @@ impl Repair {
         };
 
         let last_source = self.last_source.take();
-        let records = self.restoration.readable(first, read);
+        let records = self.restoration.records_or_empty(first, read);
         match self.restoration.append(now, &records) {
             Ok(0) => self.search = Some(Search::new(now, &self.config, needed, last_source)),
             Ok(_) => {}
@@ -196,7 +196,7 @@ impl Repair {
         replica: &mut Replica,
         out: &mut Outbox,
     ) {
-        let is_outdated = self.is_outdated_by(&reply.holding);
+        let is_outdated = self.is_proven_uncommitted(&reply.offer);
         let membership = self.restoration.log().membership();
         let outcome = self
             .search
@@ -208,7 +208,7 @@ impl Repair {
             return;
         };
 
-        let first = self.position();
+        let first = self.needed_index();
         match outcome {
             Outcome::Found {
                 mut records,
@@ -228,18 +228,18 @@ impl Repair {
 
                 self.last_source = Some(LastSource {
                     member: from,
-                    partial: rest,
+                    partial_record: rest,
                 });
                 out.counters_mut().entries_repaired += appended as u64;
                 if !mutated!(RepairNotStored) {
                     self.last_batch = replica.store_repaired(first, records);
                 }
             }
-            _ if (is_outdated || outcome == Outcome::Nowhere) && self.may_drop() => {
+            _ if (is_outdated || outcome == Outcome::NotFound) && self.can_drop_lost_entry() => {
                 self.truncate(out);
                 self.last_batch = replica.store_repaired(first, Vec::new());
             }
-            Outcome::Open | Outcome::Nowhere => return,
+            Outcome::Pending | Outcome::NotFound => return,
         }
         self.search = None;
     }
@@ -247,7 +247,7 @@ impl Repair {
     /// Drops the damaged entry and all later ones, in memory only.
     fn truncate(&mut self, out: &mut Outbox) {
         let node = self.config.me.node();
-        let first = self.position();
+        let first = self.needed_index();
         let last = self.stored().log.last();
         verify!(
             first > self.stored().snapshot_index(),
@@ -287,7 +287,7 @@ impl Repair {
         self.is_abandoned
     }
 
-    pub(crate) fn last(&self) -> LogIndex {
+    pub(crate) fn last_restored_index(&self) -> LogIndex {
         self.restoration.log().last()
     }
 
@@ -297,8 +297,8 @@ impl Repair {
     /// If the member has an entry from a later leader but not the lost entry, then the lost entry
     /// was uncommitted. That leader's term must also be at least ours, or we may have acknowledged
     /// the entry to an even later leader.
-    fn is_outdated_by(&self, holding: &Holding) -> bool {
-        let Holding::Absent { last_term, .. } = *holding else {
+    fn is_proven_uncommitted(&self, holding: &RepairOffer) -> bool {
+        let RepairOffer::Absent { last_term, .. } = *holding else {
             return false;
         };
         last_term > self.stored().log.last_term()
@@ -310,13 +310,13 @@ impl Repair {
 
     /// Whether the lost data may be dropped, which rules out snapshots and entries that a quorum
     /// has executed.
-    fn may_drop(&self) -> bool {
+    fn can_drop_lost_entry(&self) -> bool {
         let Some(Needed::Entry(index, _)) = self.restoration.needed() else {
             return false;
         };
         !guard!(
             "drop-of-confirmed-entry",
-            index <= self.restoration.confirmed()
+            index <= self.restoration.confirmed_index()
         )
     }
 
@@ -361,7 +361,7 @@ impl Repair {
     pub(crate) fn check(&self) -> Result<(), String> {
         let searched = self.search.as_ref().map(Search::index);
         invariant!(
-            searched.is_none_or(|index| index == self.position()),
+            searched.is_none_or(|index| index == self.needed_index()),
             "searching for entry {searched:?}, which is not needed"
         );
         Ok(())
@@ -476,7 +476,7 @@ mod tests {
                 };
                 let reply = RepairReply {
                     fetch,
-                    holding: Holding::Absent {
+                    offer: RepairOffer::Absent {
                         last_term,
                         has_leader: false,
                     },

@@ -11,27 +11,27 @@ use r2p2::Instant;
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::membership::Membership;
-use crate::message::{Holding, Message, RepairFetch, RepairReply};
+use crate::message::{Message, RepairFetch, RepairOffer, RepairReply};
 use crate::node::output::Outbox;
 use crate::node::recovery::restore::Needed;
 use crate::storage::StoredRecord;
 
 /// Retransmission interval. Slower replies are still accepted.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Attempts without progress before the first warning (3 s), and between later ones (1 min).
-const REPORT_AFTER: u64 = 30;
-const REPORT_EVERY: u64 = 600;
+const ATTEMPTS_BEFORE_WARNING: u64 = 30;
+const ATTEMPTS_BETWEEN_WARNINGS: u64 = 600;
 
 /// Consecutive polls in which every member must deny having an entry before it counts as lost.
 ///
 /// One poll isn't enough, because a leader could send the entry to a member that has already
 /// answered, then lose its own copy before answering.
-const POLLS: u32 = 2;
+const DENIED_POLLS_REQUIRED: u32 = 2;
 
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
-    Open,
+    Pending,
     Found {
         /// Complete records, starting with the requested one.
         records: Vec<StoredRecord>,
@@ -39,31 +39,31 @@ pub(super) enum Outcome {
         rest: Vec<u8>,
     },
     /// No member has the entry, and none can still receive it.
-    Nowhere,
+    NotFound,
 }
 
 /// The member that supplied the previous entry.
 pub(super) struct LastSource {
     pub(super) member: MemberId,
-    pub(super) partial: Vec<u8>,
+    pub(super) partial_record: Vec<u8>,
 }
 
 #[derive(Debug)]
 pub(super) struct Search {
     me: MemberId,
     needed: Needed,
-    fetch: RepairFetch,
-    partial: Vec<u8>,
+    fetch_template: RepairFetch,
+    partial_record: Vec<u8>,
     /// The member that just sent part of the record. The next request goes only to it.
     source: Option<MemberId>,
-    ask_at: Instant,
+    next_request_at: Instant,
     /// Attempts since the last progress.
-    asked: u64,
+    attempts: u64,
     /// Each member's last reply, unless it carried records.
-    answers: BTreeMap<NodeId, Holding>,
+    last_replies: BTreeMap<NodeId, RepairOffer>,
     /// Members that reported neither the entry nor a leader in the current poll.
     denied_by: BTreeSet<MemberId>,
-    polls: u32,
+    denied_polls: u32,
 }
 
 impl Search {
@@ -82,52 +82,52 @@ impl Search {
         // Reuse the bytes left over from the previous reply only if their record has the right
         // term.
         let partial = last_source
-            .map(|last| last.partial)
+            .map(|last| last.partial_record)
             .filter(|bytes| bytes.starts_with(&term.to_be_bytes()))
             .unwrap_or_default();
 
         Self {
             me: config.me,
             needed,
-            fetch: RepairFetch {
+            fetch_template: RepairFetch {
                 poll,
                 index,
                 term,
                 offset: 0,
                 ends_snapshot,
             },
-            partial,
+            partial_record: partial,
             source,
-            ask_at: now,
-            asked: 0,
-            answers: BTreeMap::new(),
+            next_request_at: now,
+            attempts: 0,
+            last_replies: BTreeMap::new(),
             denied_by: BTreeSet::new(),
-            polls: 0,
+            denied_polls: 0,
         }
     }
 
     /// Index of the lost entry, or of the lost snapshot's last entry.
     pub(super) fn index(&self) -> LogIndex {
-        self.fetch.index
+        self.fetch_template.index
     }
 
     pub(super) fn next_due(&self) -> Instant {
-        self.ask_at
+        self.next_request_at
     }
 
     /// Sends the request if it is due. Returns whether to fetch a snapshot, because one was lost or
     /// a member has compacted the entry.
-    pub(super) fn ask_if_due(
+    pub(super) fn send_request_if_due(
         &mut self,
         now: Instant,
         members: &[MemberId],
         term: Term,
         out: &mut Outbox,
     ) -> bool {
-        if now < self.ask_at {
+        if now < self.next_request_at {
             return false;
         }
-        self.ask_at = now + ASK_EVERY;
+        self.next_request_at = now + RETRY_INTERVAL;
 
         let source = self.source.take();
         let fetch = Message::RepairFetch(self.next_fetch());
@@ -139,22 +139,22 @@ impl Search {
         }
 
         let is_compacted = self
-            .answers
+            .last_replies
             .values()
-            .any(|holding| *holding == Holding::Compacted);
+            .any(|holding| *holding == RepairOffer::Compacted);
 
-        self.asked += 1;
-        if self.asked % REPORT_EVERY == REPORT_AFTER {
-            self.report(members);
+        self.attempts += 1;
+        if self.attempts % ATTEMPTS_BETWEEN_WARNINGS == ATTEMPTS_BEFORE_WARNING {
+            self.log_stalled_search(members);
         }
 
-        source.is_none() && (is_compacted || self.fetch.ends_snapshot)
+        source.is_none() && (is_compacted || self.fetch_template.ends_snapshot)
     }
 
     fn next_fetch(&self) -> RepairFetch {
         RepairFetch {
-            offset: self.partial.len() as u32,
-            ..self.fetch
+            offset: self.partial_record.len() as u32,
+            ..self.fetch_template
         }
     }
 
@@ -168,16 +168,19 @@ impl Search {
         reply: RepairReply,
         membership: &Membership,
     ) -> Option<Outcome> {
-        let RepairReply { fetch, holding } = reply;
+        let RepairReply {
+            fetch,
+            offer: holding,
+        } = reply;
         if fetch != self.next_fetch() {
             guard!("repair-reply-to-earlier-fetch");
             return None;
         }
-        if let Holding::Records(bytes) = holding {
+        if let RepairOffer::Records(bytes) = holding {
             return Some(self.handle_bytes(now, from, &bytes));
         }
 
-        if let Holding::Absent {
+        if let RepairOffer::Absent {
             has_leader: false, ..
         } = holding
         {
@@ -185,12 +188,12 @@ impl Search {
         } else {
             guard!(
                 "damaged-entry-absent-under-leader",
-                matches!(holding, Holding::Absent { .. })
+                matches!(holding, RepairOffer::Absent { .. })
             );
             self.denied_by.remove(&from);
-            self.polls = 0;
+            self.denied_polls = 0;
         }
-        self.answers.insert(from.node(), holding);
+        self.last_replies.insert(from.node(), holding);
 
         // Learners must deny it too, because a lost entry may have promoted one. Members added
         // later can only commit together with an earlier voter, unless this node alone was a
@@ -207,31 +210,31 @@ impl Search {
             )
         {
             self.denied_by.clear();
-            self.fetch.poll = self.fetch.poll.wrapping_add(1);
-            self.polls = self.polls.saturating_add(1);
-            if self.polls < POLLS {
+            self.fetch_template.poll = self.fetch_template.poll.wrapping_add(1);
+            self.denied_polls = self.denied_polls.saturating_add(1);
+            if self.denied_polls < DENIED_POLLS_REQUIRED {
                 guard!("damaged-entry-polled-once");
-                self.ask_at = now;
+                self.next_request_at = now;
             }
         }
 
-        if self.polls >= POLLS {
-            Some(Outcome::Nowhere)
+        if self.denied_polls >= DENIED_POLLS_REQUIRED {
+            Some(Outcome::NotFound)
         } else {
-            Some(Outcome::Open)
+            Some(Outcome::Pending)
         }
     }
 
     /// Buffers a piece of the lost record, and returns the records once at least one is complete.
     fn handle_bytes(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Outcome {
         self.denied_by.remove(&from);
-        self.polls = 0;
-        if self.fetch.ends_snapshot || bytes.is_empty() {
-            return Outcome::Open;
+        self.denied_polls = 0;
+        if self.fetch_template.ends_snapshot || bytes.is_empty() {
+            return Outcome::Pending;
         }
 
-        self.partial.extend_from_slice(bytes);
-        let mut rest = &self.partial[..];
+        self.partial_record.extend_from_slice(bytes);
+        let mut rest = &self.partial_record[..];
         let mut records = Vec::new();
         while let Some(record) = StoredRecord::parse(&mut rest) {
             records.push(record);
@@ -239,27 +242,27 @@ impl Search {
 
         if !records.is_empty() || rest.len() >= StoredRecord::LEN_MAX {
             let rest = rest.to_vec();
-            self.partial = Vec::new();
+            self.partial_record = Vec::new();
             return Outcome::Found { records, rest };
         }
 
         // The record is incomplete, so ask the same member for the rest immediately.
         self.source = Some(from);
-        self.ask_at = now;
-        self.asked = 0;
-        Outcome::Open
+        self.next_request_at = now;
+        self.attempts = 0;
+        Outcome::Pending
     }
 
     /// Logs why the search is stuck, and what the operator can do about it.
-    fn report(&self, members: &[MemberId]) {
+    fn log_stalled_search(&self, members: &[MemberId]) {
         let describe_reply = |member: &MemberId| {
-            let reply = match self.answers.get(&member.node()) {
+            let reply = match self.last_replies.get(&member.node()) {
                 None => "does not answer",
-                Some(Holding::Compacted | Holding::Records(_)) => {
+                Some(RepairOffer::Compacted | RepairOffer::Records(_)) => {
                     "has it in a snapshot, or can take one"
                 }
-                Some(Holding::Unreadable) => "cannot read it either",
-                Some(Holding::Absent { .. }) => "does not have it",
+                Some(RepairOffer::Unreadable) => "cannot read it either",
+                Some(RepairOffer::Absent { .. }) => "does not have it",
             };
             format!("{} {reply}", member.node())
         };
@@ -274,10 +277,10 @@ impl Search {
         let holdings = || {
             members
                 .iter()
-                .map(|member| self.answers.get(&member.node()))
+                .map(|member| self.last_replies.get(&member.node()))
         };
 
-        if holdings().any(|holding| holding == Some(&Holding::Compacted)) {
+        if holdings().any(|holding| holding == Some(&RepairOffer::Compacted)) {
             tracing::info!(%node, replies, "{what} is damaged on this node; awaiting a snapshot");
         } else if members.is_empty() || holdings().any(|holding| holding.is_none()) {
             tracing::warn!(
@@ -285,7 +288,7 @@ impl Search {
                 "{what} is damaged on this node, which cannot vote without it; start the members \
                  that do not answer"
             );
-        } else if self.fetch.ends_snapshot {
+        } else if self.fetch_template.ends_snapshot {
             tracing::error!(
                 %node, replies,
                 "{what} is damaged on this node, and no other member has all of it. The node keeps \

@@ -8,19 +8,19 @@ use r2p2::Instant;
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
 use crate::log::read_cache;
-use crate::message::{Holding, Message, PIECE_LEN, RepairFetch, RepairReply};
+use crate::message::{Message, PIECE_LEN, RepairFetch, RepairOffer, RepairReply};
 use crate::node::context::Context;
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, Stored, StoredRecord};
 
-const IDLE_AFTER: Duration = Duration::from_secs(2);
+const CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves log entries, caching one run of records and keeping at most one WAL read in flight.
 #[derive(Debug)]
 pub(crate) struct RepairSource {
     config: Arc<NodeConfig>,
-    waiting: Option<PendingFetch>,
-    run: Option<CachedRun>,
+    pending_fetch: Option<PendingFetch>,
+    cache: Option<CachedRecords>,
 }
 
 #[derive(Debug)]
@@ -28,11 +28,11 @@ struct PendingFetch {
     from: MemberId,
     fetch: RepairFetch,
     /// The reply to send if the read doesn't yield the entry.
-    fallback: Holding,
+    fallback: RepairOffer,
 }
 
 #[derive(Debug)]
-struct CachedRun {
+struct CachedRecords {
     first: LogIndex,
     records: Vec<StoredRecord>,
     used_at: Instant,
@@ -42,8 +42,8 @@ impl RepairSource {
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
-            waiting: None,
-            run: None,
+            pending_fetch: None,
+            cache: None,
         }
     }
 
@@ -72,30 +72,30 @@ impl RepairSource {
 
         // An entry that was evicted from memory has been executed, so a snapshot can replace it.
         let fallback = if damaged_store.is_none() {
-            Holding::Compacted
+            RepairOffer::Compacted
         } else {
-            Holding::Unreadable
+            RepairOffer::Unreadable
         };
 
         let holding = if index <= snapshot {
-            Holding::Compacted
+            RepairOffer::Compacted
         } else if index <= base {
-            Holding::Unreadable
+            RepairOffer::Unreadable
         } else if fetch.ends_snapshot && term == Some(fetch.term) {
             fallback
         } else if term != Some(fetch.term) {
-            Holding::Absent {
+            RepairOffer::Absent {
                 last_term,
                 has_leader: cx.raft.leader().is_some(),
             }
         } else if log.get(index).is_some() {
             let records = (index..).map_while(|index| log.get(index));
-            piece(&fetch, records.map(StoredRecord::from))
-        } else if let Some(holding) = self.piece_of_run(cx.now, &fetch) {
+            encode_piece(&fetch, records.map(StoredRecord::from))
+        } else if let Some(holding) = self.cached_piece(cx.now, &fetch) {
             holding
         } else {
-            if self.waiting.is_none() {
-                self.waiting = Some(PendingFetch {
+            if self.pending_fetch.is_none() {
+                self.pending_fetch = Some(PendingFetch {
                     from,
                     fetch,
                     fallback,
@@ -109,12 +109,15 @@ impl RepairSource {
             return;
         };
 
-        let reply = RepairReply { fetch, holding };
+        let reply = RepairReply {
+            fetch,
+            offer: holding,
+        };
         cx.send(from.node(), &Message::RepairReply(reply));
     }
 
-    pub(crate) fn awaits(&self, first: LogIndex) -> bool {
-        self.waiting
+    pub(crate) fn is_awaiting_read(&self, first: LogIndex) -> bool {
+        self.pending_fetch
             .as_ref()
             .is_some_and(|pending| pending.fetch.index == first)
     }
@@ -129,14 +132,14 @@ impl RepairSource {
             from,
             fetch,
             fallback,
-        }) = self.waiting.take()
+        }) = self.pending_fetch.take()
         else {
             return Ok(());
         };
 
         let result = match read {
             Ok(records) => {
-                self.run = Some(CachedRun {
+                self.cache = Some(CachedRecords {
                     first: fetch.index,
                     records,
                     used_at: cx.now,
@@ -146,19 +149,23 @@ impl RepairSource {
             Err(error) => Err(error),
         };
 
-        let holding = self.piece_of_run(cx.now, &fetch).unwrap_or(fallback);
-        let reply = RepairReply { fetch, holding };
+        let holding = self.cached_piece(cx.now, &fetch).unwrap_or(fallback);
+        let reply = RepairReply {
+            fetch,
+            offer: holding,
+        };
         cx.send(from.node(), &Message::RepairReply(reply));
         result
     }
 
     pub(crate) fn tick(&mut self, now: Instant) {
-        self.run.take_if(|run| now.since(run.used_at) >= IDLE_AFTER);
+        self.cache
+            .take_if(|run| now.since(run.used_at) >= CACHE_IDLE_TIMEOUT);
     }
 
     /// Returns the requested piece if the cached records contain the entry.
-    fn piece_of_run(&mut self, now: Instant, fetch: &RepairFetch) -> Option<Holding> {
-        let run = self.run.as_mut()?;
+    fn cached_piece(&mut self, now: Instant, fetch: &RepairFetch) -> Option<RepairOffer> {
+        let run = self.cache.as_mut()?;
         let offset = usize::try_from(fetch.index.checked_sub(run.first)?).ok()?;
         let records = run.records.get(offset..)?;
         if records.first()?.term != fetch.term {
@@ -166,12 +173,12 @@ impl RepairSource {
         }
 
         run.used_at = now;
-        Some(piece(fetch, records.iter().cloned()))
+        Some(encode_piece(fetch, records.iter().cloned()))
     }
 }
 
 /// Encodes up to `PIECE_LEN` bytes of `records`, starting `fetch.offset` bytes into the first.
-fn piece(fetch: &RepairFetch, records: impl Iterator<Item = StoredRecord>) -> Holding {
+fn encode_piece(fetch: &RepairFetch, records: impl Iterator<Item = StoredRecord>) -> RepairOffer {
     let mut piece = Vec::new();
     let mut offset = fetch.offset as usize;
     for record in records {
@@ -182,5 +189,5 @@ fn piece(fetch: &RepairFetch, records: impl Iterator<Item = StoredRecord>) -> Ho
             break;
         }
     }
-    Holding::Records(piece.into())
+    RepairOffer::Records(piece.into())
 }

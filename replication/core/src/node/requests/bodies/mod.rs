@@ -37,15 +37,15 @@ pub(crate) struct Bodies {
     fetcher: Fetcher,
     sessionless: SessionlessDedup,
     return_paths: ReturnPaths,
-    deferred: BTreeMap<MemberId, Vec<FetchItem>>,
+    deferred_fetches: BTreeMap<MemberId, Vec<FetchItem>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Known {
+pub(crate) enum Duplicate {
     No,
     /// A copy is already in the unordered set, or the request is sessionless and was ordered
     /// recently.
-    Copy,
+    Received,
     /// The request has a session and is in the log at this index.
     Logged(LogIndex),
 }
@@ -56,7 +56,7 @@ pub(crate) struct Queued {
     /// The client key, by which the leader shares its capacity among clients.
     pub(crate) key: u32,
     pub(crate) identity: Digest,
-    pub(crate) stay: u64,
+    pub(crate) serial: u64,
     pub(crate) size: Size,
 }
 
@@ -68,7 +68,7 @@ impl Bodies {
             fetcher: Fetcher::new(config.limits.fetch, config.seed ^ 0xf37c),
             sessionless,
             return_paths: ReturnPaths::default(),
-            deferred: BTreeMap::new(),
+            deferred_fetches: BTreeMap::new(),
         }
     }
 
@@ -88,15 +88,15 @@ impl Bodies {
     }
 
     #[inline]
-    pub(crate) fn is_old(&self, now: Instant, arrived_at: Instant) -> bool {
+    pub(crate) fn is_too_old(&self, now: Instant, arrived_at: Instant) -> bool {
         now.since(arrived_at) >= self.config.timing.order_age_max
     }
 
-    /// Whether `head` repeats a session operation that was logged [long ago](Self::is_old) and has
-    /// no copy waiting to be ordered.
+    /// Whether `head` repeats a session operation that was logged [long ago](Self::is_too_old) and
+    /// has no copy waiting to be ordered.
     pub(crate) fn is_old_operation(&self, now: Instant, head: &RequestHead, log: &Log) -> bool {
         let record = log.find(&head.identity).and_then(|index| log.get(index));
-        let is_old = record.is_some_and(|record| self.is_old(now, record.at));
+        let is_old = record.is_some_and(|record| self.is_too_old(now, record.arrived_at));
         is_old
             && head.session.is_some()
             && !head.opens_session()
@@ -104,13 +104,17 @@ impl Bodies {
     }
 
     /// Checks whether an arriving request is a duplicate, and counts it if so.
-    pub(crate) fn check_duplicate(&mut self, head: &RequestHead, cx: &mut Context<'_>) -> Known {
+    pub(crate) fn check_duplicate(
+        &mut self,
+        head: &RequestHead,
+        cx: &mut Context<'_>,
+    ) -> Duplicate {
         let now = cx.now;
         if let Some(waiting) = self.unordered.get(&head.identity) {
-            if !self.is_old(now, waiting.at) {
+            if !self.is_too_old(now, waiting.inserted_at) {
                 cx.counters().requests_duplicate += 1;
                 self.unordered.record_retransmission(head);
-                return Known::Copy;
+                return Duplicate::Received;
             }
             // The earlier copy is too old to order, but the client is still waiting, so replace it.
             self.unordered.take(&head.identity);
@@ -120,29 +124,29 @@ impl Bodies {
         // old one is still in the log.
         let known = if head.session.is_some() {
             let index = cx.raft.log().find(&head.identity);
-            index.map_or(Known::No, Known::Logged)
+            index.map_or(Duplicate::No, Duplicate::Logged)
         } else if guard!("sessionless-copy-was-ordered", self.was_ordered(now, head)) {
-            Known::Copy
+            Duplicate::Received
         } else if cx.raft.is_leader() {
-            Known::No
+            Duplicate::No
         } else {
             // A read's entry can overtake the client's multicast.
             let is_late_copy = self.sessionless.take_expected(now, &head.identity);
             if guard!("late-copy-of-read", is_late_copy) {
-                Known::Copy
+                Duplicate::Received
             } else {
-                Known::No
+                Duplicate::No
             }
         };
 
-        if known != Known::No {
+        if known != Duplicate::No {
             cx.counters().requests_duplicate += 1;
         }
         known
     }
 
-    pub(crate) fn record_opening(&mut self, head: RequestHead) {
-        self.return_paths.record_opening(head);
+    pub(crate) fn record_session_open(&mut self, head: RequestHead) {
+        self.return_paths.record_session_open(head);
     }
 
     /// Adds a request to the unordered set, or returns `None` if the set is full.
@@ -161,7 +165,7 @@ impl Bodies {
         Some(Queued {
             key: head.key,
             identity: head.identity,
-            stay,
+            serial: stay,
             size,
         })
     }
@@ -199,7 +203,7 @@ impl Bodies {
         self.unordered.mark_referenced(identity);
     }
 
-    pub(crate) fn has(&self, identity: &Digest, log: &Log) -> bool {
+    pub(crate) fn contains(&self, identity: &Digest, log: &Log) -> bool {
         self.unordered.contains(identity) || log.body_of(identity).is_some()
     }
 
@@ -213,7 +217,14 @@ impl Bodies {
     pub(crate) fn identity_of(&self, head: &RequestHead, body: &[u8]) -> Digest {
         let key = &self.config.digest_key;
         let session = head.session.as_ref();
-        let digest = identity(key, head.client, head.number(), session, head.key, body);
+        let digest = identity(
+            key,
+            head.client,
+            head.nonce_or_rid(),
+            session,
+            head.key,
+            body,
+        );
         // A bundle and a single operation with the same bytes are different requests.
         Digest(digest.0 ^ u128::from(head.operations() - 1))
     }
@@ -223,7 +234,7 @@ impl Bodies {
     /// Builds the next record of `log`, moving the entry's body out of the unordered set.
     ///
     /// Panics if the entry needs a body that we don't have.
-    pub(crate) fn join(
+    pub(crate) fn build_record(
         &mut self,
         now: Instant,
         term: Term,
@@ -235,13 +246,13 @@ impl Bodies {
                 term,
                 entry,
                 body: body.unwrap_or_default(),
-                at: now,
+                arrived_at: now,
             };
         }
 
         let identity = entry.request.identity;
         if entry.request.session.is_none() {
-            self.sessionless.ordered(now, &entry);
+            self.sessionless.record_ordered(now, &entry);
             let has_unordered_copy = || {
                 let waiting = self.unordered.get(&identity);
                 waiting.is_some_and(|waiting| !waiting.is_ordered)
@@ -251,7 +262,7 @@ impl Bodies {
             }
         }
 
-        self.fetcher.done(&identity);
+        self.fetcher.remove(&identity);
         let waiting = self.unordered.take(&identity);
 
         // Behind NAT, our copy of a request to open a session has a different identity. In that
@@ -260,7 +271,7 @@ impl Bodies {
             && waiting.as_ref().is_none_or(|waiting| waiting.is_ordered)
         {
             self.return_paths
-                .own_copy(&entry.request)
+                .find_own_copy(&entry.request)
                 .and_then(|copy| self.unordered.mark_ordered(&copy))
         } else {
             None
@@ -274,7 +285,7 @@ impl Bodies {
                 .insert(log.last() + 1, &entry.request, copy.head.client);
         }
 
-        let body_and_time = |waiting: Waiting| (waiting.body, waiting.arrival.began);
+        let body_and_time = |waiting: Waiting| (waiting.body, waiting.arrival.began_at);
         let received = match waiting {
             Some(waiting) => Some(body_and_time(waiting)),
             None if entry.needs_body() => None,
@@ -299,7 +310,7 @@ impl Bodies {
             term,
             entry,
             body,
-            at,
+            arrived_at: at,
         }
     }
 
@@ -313,7 +324,7 @@ impl Bodies {
         self.sessionless.withdraw(&record.entry.request.identity);
         if !mutated!(ReplacedBodyLost) {
             self.unordered
-                .put_back(record.at, record.entry.request, record.body);
+                .put_back(record.arrived_at, record.entry.request, record.body);
         }
     }
 
@@ -341,7 +352,8 @@ impl Bodies {
 
             let request = record.entry.request;
             if !guard!("put-back-in-snapshot", self.was_ordered(now, &request)) {
-                self.unordered.put_back(record.at, request, record.body);
+                self.unordered
+                    .put_back(record.arrived_at, request, record.body);
             }
         }
     }
@@ -362,13 +374,13 @@ impl Bodies {
         if !self.is_fetching(&missing.identity()) {
             out.counters_mut().bodies_missing += 1;
         }
-        if !self.fetcher.want(now, missing) {
+        if !self.fetcher.schedule(now, missing) {
             out.counters_mut().fetches_skipped += 1;
         }
     }
 
     pub(crate) fn is_fetching(&self, identity: &Digest) -> bool {
-        self.fetcher.wants(identity)
+        self.fetcher.is_fetching(identity)
     }
 
     /// Handles a fetched piece, and returns the body if that completes it.
@@ -390,7 +402,7 @@ impl Bodies {
         let fetched = if is_damaged {
             Fetched::Unwanted
         } else {
-            self.fetcher.received(now, from, piece)
+            self.fetcher.handle_piece(now, from, piece)
         };
 
         match fetched {
@@ -408,25 +420,25 @@ impl Bodies {
 
     /// Returns whether the body was being fetched.
     pub(crate) fn stop_fetching(&mut self, identity: &Digest) -> bool {
-        self.fetcher.done(identity)
+        self.fetcher.remove(identity)
     }
 
     /// Cancels all fetches after a change of term or role, since the old leader's bodies may no
     /// longer exist anywhere. The next leader's entries show which are still needed.
-    pub(crate) fn forget_missing(&mut self) {
+    pub(crate) fn cancel_fetches(&mut self) {
         self.fetcher.clear();
     }
 
-    pub(crate) fn missing(&self) -> usize {
+    pub(crate) fn missing_count(&self) -> usize {
         self.fetcher.len()
     }
 
-    pub(crate) fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_fetch_at(&self) -> Option<Instant> {
         self.fetcher.next_due()
     }
 
-    pub(crate) fn fetch(&mut self, sources: &[MemberId], cx: &mut Context<'_>) {
-        for (peer, fetch) in self.fetcher.ask(cx.now, sources) {
+    pub(crate) fn send_due_fetches(&mut self, sources: &[MemberId], cx: &mut Context<'_>) {
+        for (peer, fetch) in self.fetcher.poll_fetches(cx.now, sources) {
             cx.counters().fetches_sent += 1;
             cx.send(peer.node(), &Message::Fetch(fetch));
         }
@@ -445,7 +457,7 @@ impl Bodies {
         let mut reply_len = 0;
 
         for item in &fetch.items {
-            let Some(piece) = self.find(item, raft.log()) else {
+            let Some(piece) = self.find_piece(item, raft.log()) else {
                 // A cache miss makes `read` request the entry from the WAL.
                 if raft.log().is_only_in_wal(item.index) && raft.log().read(item.index).is_none() {
                     self.defer(to, *item);
@@ -489,18 +501,18 @@ impl Bodies {
             return;
         }
 
-        let items = self.deferred.entry(to).or_default();
+        let items = self.deferred_fetches.entry(to).or_default();
         if !items.contains(&item) {
             items.push(item);
         }
     }
 
     fn deferred_len(&self) -> usize {
-        self.deferred.values().map(Vec::len).sum()
+        self.deferred_fetches.values().map(Vec::len).sum()
     }
 
     pub(crate) fn answer_deferred(&mut self, cx: &mut Context<'_>) {
-        for (to, items) in std::mem::take(&mut self.deferred) {
+        for (to, items) in std::mem::take(&mut self.deferred_fetches) {
             self.handle_fetch(to, &Fetch { items }, cx);
         }
     }
@@ -525,17 +537,21 @@ impl Bodies {
             || mutated!(FetchedBodyUnchecked)
     }
 
-    fn find(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
+    fn find_piece(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
         let in_log = |index| {
             log.read(index)
                 .filter(|record| record.entry.request.identity == item.identity)
         };
         if let Some(record) = in_log(item.index).or_else(|| in_log(log.find(&item.identity)?)) {
-            return Some(Piece::of(record.entry.request, &record.body, item.piece));
+            return Some(Piece::from_body(
+                record.entry.request,
+                &record.body,
+                item.piece,
+            ));
         }
 
         let waiting = self.unordered.get(&item.identity)?;
-        Some(Piece::of(waiting.head, &waiting.body, item.piece))
+        Some(Piece::from_body(waiting.head, &waiting.body, item.piece))
     }
 
     pub(crate) fn queues(&self) -> [Queue; 4] {
@@ -600,7 +616,12 @@ mod tests {
         };
         assert_eq!(
             [(1, 0), (3, 0), (2, 999), (2, 1000)].map(recognise),
-            [Known::Logged(1), Known::No, Known::Copy, Known::No]
+            [
+                Duplicate::Logged(1),
+                Duplicate::No,
+                Duplicate::Received,
+                Duplicate::No
+            ]
         );
     }
 
@@ -622,7 +643,7 @@ mod tests {
             parts
                 .bodies
                 .check_duplicate(&request(1).0, context!(parts, START)),
-            Known::No
+            Duplicate::No
         );
 
         parts.log_request(1, 2);
@@ -630,7 +651,7 @@ mod tests {
             parts
                 .bodies
                 .check_duplicate(&request(1).0, context!(parts, START)),
-            Known::Logged(3)
+            Duplicate::Logged(3)
         );
     }
 
@@ -649,7 +670,7 @@ mod tests {
                 ..entry(1, 2).entry
             },
             body: request(1).1,
-            at: START,
+            arrived_at: START,
         });
         let mut in_snapshot = SessionlessDedup::new(parts.config.limits.sessionless);
         in_snapshot.remember(START, CLIENT, heads[0].identity);
@@ -712,7 +733,7 @@ mod tests {
 
         let found = [1, 2]
             .map(request)
-            .map(|(head, body)| Piece::of(head, &body, 0))
+            .map(|(head, body)| Piece::from_body(head, &body, 0))
             .into();
         let reply = message::Bodies {
             found,
@@ -736,15 +757,20 @@ mod tests {
             parts
                 .bodies
                 .schedule_fetch(START, Missing::from_entry(&head, 1), &mut parts.out);
-            parts.bodies.fetch(&[member(2)], context!(parts, at(9)));
-            let pieces = [0, 1].map(|number| Piece::of(head, &body.clone().into(), number));
+            parts
+                .bodies
+                .send_due_fetches(&[member(2)], context!(parts, at(9)));
+            let pieces = [0, 1].map(|number| Piece::from_body(head, &body.clone().into(), number));
             let taken = pieces.map(|piece| {
                 parts
                     .bodies
                     .handle_piece(at(9), member(2), piece, &mut parts.out)
                     .is_some()
             });
-            assert_eq!((taken, parts.bodies.missing()), ([false, is_taken], 0));
+            assert_eq!(
+                (taken, parts.bodies.missing_count()),
+                ([false, is_taken], 0)
+            );
         }
     }
 

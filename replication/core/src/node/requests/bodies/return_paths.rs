@@ -21,7 +21,7 @@ const OPENINGS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct ReturnPaths {
     /// Source addresses that differ from the log's, for the entries we have yet to answer.
-    seen: BTreeMap<LogIndex, Source>,
+    sources: BTreeMap<LogIndex, Source>,
     openings: VecDeque<RequestHead>,
 }
 
@@ -34,7 +34,7 @@ struct Source {
 impl ReturnPaths {
     /// Remembers a request to open a session. Its identity includes the source port, so behind NAT
     /// it may differ from the one in the log.
-    pub(super) fn record_opening(&mut self, head: RequestHead) {
+    pub(super) fn record_session_open(&mut self, head: RequestHead) {
         if self.openings.len() == OPENINGS_MAX {
             self.openings.pop_front();
         }
@@ -42,7 +42,7 @@ impl ReturnPaths {
     }
 
     /// Returns the identity of our own copy of `ordered`, a logged request to open a session.
-    pub(super) fn own_copy(&self, ordered: &RequestHead) -> Option<Digest> {
+    pub(super) fn find_own_copy(&self, ordered: &RequestHead) -> Option<Digest> {
         let key_of = |head: &RequestHead| (head.session, head.rid, head.key, head.client.ip());
         self.openings
             .iter()
@@ -55,13 +55,13 @@ impl ReturnPaths {
             identity: request.identity,
             address,
         };
-        self.seen.insert(index, source);
+        self.sources.insert(index, source);
     }
 
     /// Returns the source address recorded for the committed `request` at `index`, and forgets all
     /// addresses up to that index.
     pub(super) fn take(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
-        while let Some(first) = self.seen.first_entry()
+        while let Some(first) = self.sources.first_entry()
             && *first.key() <= index
         {
             let (source_index, source) = first.remove_entry();
@@ -103,17 +103,17 @@ mod tests {
         }
         assert_eq!(paths.take(5, &opening(2, 2)), None);
         assert_eq!(paths.take(6, &opening(1, 1)), Some(seen));
-        assert!(paths.seen.is_empty());
+        assert!(paths.sources.is_empty());
     }
 
     #[test]
     fn openings_at_the_limit_and_one_past_it() {
         let mut paths = ReturnPaths::default();
         for nonce in 0..OPENINGS_MAX as u64 {
-            paths.record_opening(opening(nonce, 1));
+            paths.record_session_open(opening(nonce, 1));
         }
-        assert_eq!(paths.own_copy(&opening(0, 2)), Some(Digest(1)));
-        paths.record_opening(opening(999, 1));
-        assert_eq!(paths.own_copy(&opening(0, 2)), None);
+        assert_eq!(paths.find_own_copy(&opening(0, 2)), Some(Digest(1)));
+        paths.record_session_open(opening(999, 1));
+        assert_eq!(paths.find_own_copy(&opening(0, 2)), None);
     }
 }

@@ -19,40 +19,40 @@ use crate::log::entry::RequestHead;
 
 /// Queue depth needed just to keep the applier busy, plus two per worker. Anything less isn't
 /// congestion, however slow the requests.
-const BUSY: u64 = 8;
+const BUSY_DEPTH: u64 = 8;
 /// Extra depth allowed while key lookups wait for the disk. Reading ahead needs many queued
 /// requests, and without this allowance throughput would halve.
-const BUSY_WHILE_COLD: u64 = 256;
+const COLD_EXTRA_DEPTH: u64 = 256;
 
 /// Total at which the per-key counts are halved, so that old traffic weighs less.
-const SHARES_OVER: u32 = 512;
+const SHARES_DECAY_TOTAL: u32 = 512;
 
 /// Requests that may always be in flight, however slow the service, plus two per worker.
 const CAPACITY_MIN: u64 = 4;
 
-const PACE_OVER: u64 = 32;
+const PACE_WINDOW: u64 = 32;
 
-/// One round can raise the pace by at most this factor plus [`PACE_STEP`] nanoseconds, so that a
-/// single pause doesn't look like a slow service.
+/// One round can raise the pace by at most this factor plus [`PACE_STEP_NANOS`] nanoseconds, so
+/// that a single pause doesn't look like a slow service.
 const PACE_GROWTH_MAX: u64 = 4;
-const PACE_STEP: u64 = 50_000;
+const PACE_STEP_NANOS: u64 = 50_000;
 
 #[derive(Debug)]
 pub(crate) struct Backlog {
     /// Unfinished rounds with a request that we must answer, oldest first.
     rounds: VecDeque<Round>,
-    requests: u64,
-    before: u64,
-    reads: u64,
+    total_requests: u64,
+    round_start: u64,
+    total_reads: u64,
     reads_done: u64,
-    busy: u64,
+    busy_depth: u64,
     is_cold: bool,
     capacity_min: u64,
     executed_at: Instant,
     /// Number of requests up to the end of the last completed round.
     executed: u64,
     /// Estimated nanoseconds per request. Too low if the applier is often idle.
-    pace: u64,
+    pace_nanos: u64,
     queue: StandingQueue,
     has_caught_up: bool,
     /// Recent operations that met a standing queue, by client key.
@@ -63,14 +63,14 @@ pub(crate) struct Backlog {
 /// One batch of dispatched work, covering the request numbers `before..until`.
 #[derive(Clone, Copy, Debug)]
 struct Round {
-    at: Instant,
-    end: End,
+    dispatched_at: Instant,
+    end: RoundEnd,
     before: u64,
     until: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum End {
+enum RoundEnd {
     Entry(LogIndex),
     /// The direct read with this number.
     Read(u64),
@@ -78,19 +78,19 @@ enum End {
 
 impl Backlog {
     pub(super) fn new(config: &NodeConfig) -> Self {
-        let busy = BUSY + 2 * config.workers as u64;
+        let busy = BUSY_DEPTH + 2 * config.workers as u64;
         Self {
             rounds: VecDeque::new(),
-            requests: 0,
-            before: 0,
-            reads: 0,
+            total_requests: 0,
+            round_start: 0,
+            total_reads: 0,
             reads_done: 0,
-            busy,
+            busy_depth: busy,
             is_cold: false,
             capacity_min: CAPACITY_MIN + 2 * config.workers as u64,
             executed_at: Instant::ZERO,
             executed: 0,
-            pace: 0,
+            pace_nanos: 0,
             queue: StandingQueue::default(),
             has_caught_up: false,
             shares: BTreeMap::new(),
@@ -104,7 +104,7 @@ impl Backlog {
 
     #[inline]
     pub(super) fn add(&mut self, requests: u64) {
-        self.requests += requests;
+        self.total_requests += requests;
     }
 
     /// Ends a round of entries followed by `reads` direct reads.
@@ -113,53 +113,52 @@ impl Backlog {
     /// read isn't measured, because the applier may defer its execution.
     #[inline]
     pub(super) fn end_round(&mut self, now: Instant, last_owed: Option<LogIndex>, reads: u64) {
-        self.requests += reads;
-        self.reads += reads;
-        let before = std::mem::replace(&mut self.before, self.requests);
+        self.total_requests += reads;
+        self.total_reads += reads;
+        let before = std::mem::replace(&mut self.round_start, self.total_requests);
 
         let end = match last_owed {
-            _ if reads > 0 => End::Read(self.reads),
-            Some(index) if self.last_entry() < Some(index) => End::Entry(index),
+            _ if reads > 0 => RoundEnd::Read(self.total_reads),
+            Some(index) if self.last_entry() < Some(index) => RoundEnd::Entry(index),
             _ => return,
         };
         self.rounds.push_back(Round {
-            at: now,
+            dispatched_at: now,
             end,
             before,
-            until: self.requests,
+            until: self.total_requests,
         });
     }
 
     fn last_entry(&self) -> Option<LogIndex> {
         self.rounds.iter().rev().find_map(|round| match round.end {
-            End::Entry(index) => Some(index),
-            End::Read(_) => None,
+            RoundEnd::Entry(index) => Some(index),
+            RoundEnd::Read(_) => None,
         })
     }
 
     #[inline]
-    pub(super) fn applied(&mut self, now: Instant, index: LogIndex) {
-        self.remove_complete(now, End::Entry(index));
+    pub(super) fn handle_applied(&mut self, now: Instant, index: LogIndex) {
+        self.remove_complete(now, RoundEnd::Entry(index));
     }
 
-    pub(super) fn reads_executed(&mut self, now: Instant, last: u64) {
+    pub(super) fn handle_reads_executed(&mut self, now: Instant, last: u64) {
         self.reads_done = self.reads_done.max(last);
-        self.remove_complete(now, End::Read(last));
+        self.remove_complete(now, RoundEnd::Read(last));
     }
 
     pub(super) fn reads_left(&self) -> u64 {
-        self.reads.saturating_sub(self.reads_done)
+        self.total_reads.saturating_sub(self.reads_done)
     }
 
     /// Removes the rounds that end at or before `progress`, and updates the pace.
     #[inline]
-    fn remove_complete(&mut self, now: Instant, progress: End) {
+    fn remove_complete(&mut self, now: Instant, progress: RoundEnd) {
         let mut completed = 0;
         for (position, round) in self.rounds.iter().enumerate() {
             let is_complete = match (round.end, progress) {
-                (End::Entry(end), End::Entry(done)) | (End::Read(end), End::Read(done)) => {
-                    end <= done
-                }
+                (RoundEnd::Entry(end), RoundEnd::Entry(done))
+                | (RoundEnd::Read(end), RoundEnd::Read(done)) => end <= done,
                 _ => continue,
             };
             if !is_complete {
@@ -171,7 +170,7 @@ impl Backlog {
             return;
         }
 
-        let started_at = self.executed_at.max(self.rounds[0].at);
+        let started_at = self.executed_at.max(self.rounds[0].dispatched_at);
         let executed_before = self.executed;
         self.executed_at = now;
         self.executed = self.rounds[completed - 1].until;
@@ -187,14 +186,14 @@ impl Backlog {
 
         // In this moving average, the old pace fills the part of the window that `count` leaves.
         let elapsed = now.as_nanos().saturating_sub(started_at.as_nanos());
-        let old_weight = PACE_OVER.saturating_sub(count);
-        let mean = (self.pace * old_weight + elapsed) / count.max(PACE_OVER);
-        self.pace = mean.min(PACE_GROWTH_MAX * self.pace + PACE_STEP);
+        let old_weight = PACE_WINDOW.saturating_sub(count);
+        let mean = (self.pace_nanos * old_weight + elapsed) / count.max(PACE_WINDOW);
+        self.pace_nanos = mean.min(PACE_GROWTH_MAX * self.pace_nanos + PACE_STEP_NANOS);
     }
 
     #[inline]
     pub(crate) fn capacity(&self, time: Duration) -> usize {
-        let requests = time.as_nanos() as u64 / self.pace.max(1);
+        let requests = time.as_nanos() as u64 / self.pace_nanos.max(1);
         usize::try_from(requests.max(self.capacity_min)).unwrap_or(usize::MAX)
     }
 
@@ -205,23 +204,23 @@ impl Backlog {
         if requests < self.capacity_min {
             return Duration::ZERO;
         }
-        Duration::from_nanos(self.pace.saturating_mul(2 * requests))
+        Duration::from_nanos(self.pace_nanos.saturating_mul(2 * requests))
     }
 
     /// Returns how long the oldest unanswered request has waited, or zero if the queue is too
     /// shallow to be congestion.
     #[inline]
-    pub(crate) fn wait(&self, now: Instant) -> Duration {
+    pub(crate) fn oldest_wait(&self, now: Instant) -> Duration {
         let Some(oldest) = self.rounds.front() else {
             return Duration::ZERO;
         };
-        let cold_allowance = if self.is_cold { BUSY_WHILE_COLD } else { 0 };
-        let depth = self.requests - oldest.before;
-        if depth < self.busy + cold_allowance {
+        let cold_allowance = if self.is_cold { COLD_EXTRA_DEPTH } else { 0 };
+        let depth = self.total_requests - oldest.before;
+        if depth < self.busy_depth + cold_allowance {
             return Duration::ZERO;
         }
 
-        now.since(oldest.at)
+        now.since(oldest.dispatched_at)
     }
 
     /// Returns the congestion mark for `request`.
@@ -243,13 +242,13 @@ impl Backlog {
             self.queue = StandingQueue::default();
         }
 
-        let wait = waited + self.wait(now);
+        let wait = waited + self.oldest_wait(now);
         if may_have_overtaken && wait <= TARGET_DELAY {
             return Mark::NONE;
         }
 
         match self.queue.observe(now, wait) {
-            Some(delay) if self.count_against_share(request.key, request.operations().into()) => {
+            Some(delay) if self.charge_share(request.key, request.operations().into()) => {
                 Mark::of(Some(delay))
             }
             _ => Mark::of(None),
@@ -261,8 +260,8 @@ impl Backlog {
     ///
     /// Only such keys are marked, or one client could ignore its marks while the others back off to
     /// nothing.
-    fn count_against_share(&mut self, key: u32, operations: u32) -> bool {
-        if self.shares_total >= SHARES_OVER {
+    fn charge_share(&mut self, key: u32, operations: u32) -> bool {
+        if self.shares_total >= SHARES_DECAY_TOTAL {
             self.shares.retain(|_, count| {
                 *count /= 2;
                 *count > 0
@@ -293,21 +292,21 @@ mod tests {
             backlog.add(requests);
             backlog.end_round(at(index), Some(index), 0);
         }
-        assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+        assert_eq!(backlog.oldest_wait(at(50)), Duration::ZERO);
         backlog.add(1);
-        assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
-        backlog.applied(at(50), 5);
-        assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+        assert_eq!(backlog.oldest_wait(at(50)), Duration::from_millis(45));
+        backlog.handle_applied(at(50), 5);
+        assert_eq!(backlog.oldest_wait(at(50)), Duration::ZERO);
     }
 
     #[test]
     fn direct_reads_form_a_queue_without_any_entry() {
         let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
-        backlog.end_round(at(5), None, BUSY);
-        backlog.reads_executed(at(10), BUSY - 1);
-        assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
-        backlog.reads_executed(at(50), BUSY);
-        assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+        backlog.end_round(at(5), None, BUSY_DEPTH);
+        backlog.handle_reads_executed(at(10), BUSY_DEPTH - 1);
+        assert_eq!(backlog.oldest_wait(at(50)), Duration::from_millis(45));
+        backlog.handle_reads_executed(at(50), BUSY_DEPTH);
+        assert_eq!(backlog.oldest_wait(at(50)), Duration::ZERO);
     }
 
     /// A halted applier reports reads, but no entries.
@@ -317,7 +316,7 @@ mod tests {
         backlog.end_round(at(1), Some(1), 0);
         backlog.end_round(at(2), Some(1), 1);
         backlog.end_round(at(3), Some(2), 0);
-        backlog.reads_executed(at(4), 1);
+        backlog.handle_reads_executed(at(4), 1);
         assert_eq!(backlog.len(), 1);
     }
 
@@ -325,11 +324,11 @@ mod tests {
     fn the_requests_whose_keys_are_read_ahead_are_no_queue() {
         let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
         backlog.set_cold(true);
-        backlog.add(BUSY + BUSY_WHILE_COLD - 1);
+        backlog.add(BUSY_DEPTH + COLD_EXTRA_DEPTH - 1);
         backlog.end_round(at(5), Some(5), 0);
-        assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+        assert_eq!(backlog.oldest_wait(at(50)), Duration::ZERO);
         backlog.add(1);
-        assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
+        assert_eq!(backlog.oldest_wait(at(50)), Duration::from_millis(45));
     }
 
     #[test]
@@ -340,7 +339,7 @@ mod tests {
             backlog.add(50);
             backlog.end_round(at(now), Some(index), 0);
             now += millis;
-            backlog.applied(at(now), index);
+            backlog.handle_applied(at(now), index);
             backlog.capacity(Duration::from_millis(50))
         };
         let capacities: Vec<_> = (1..)
@@ -379,12 +378,12 @@ mod tests {
         for (applied, is_marked) in [(1, true), (2, false)] {
             let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
             let order = |backlog: &mut Backlog, index, now| {
-                backlog.add(BUSY);
+                backlog.add(BUSY_DEPTH);
                 backlog.end_round(at(now), Some(index), 0);
                 backlog.mark(at(now + 5), &RequestHead::NONE, at(now + 5), false) != Mark::NONE
             };
             assert!(!order(&mut backlog, 1, 0) && !order(&mut backlog, 2, 5));
-            backlog.applied(at(50), applied);
+            backlog.handle_applied(at(50), applied);
             assert_eq!(order(&mut backlog, 3, 60), is_marked);
         }
     }

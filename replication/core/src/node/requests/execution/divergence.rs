@@ -30,37 +30,37 @@ use crate::storage::hashes::Outcome;
 
 /// Interval between state hashes, in log time. Not configurable, because all nodes must agree on
 /// it.
-const PERIOD: Duration = Duration::from_millis(250);
+const HASH_PERIOD: Duration = Duration::from_millis(250);
 
 /// How long to wait for more hashes before reporting that no quorum agrees.
 const DISPUTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Minimum time between repairs, so that a replica that keeps diverging doesn't keep the others
 /// busy with snapshots.
-const REPAIR_PAUSE: Duration = Duration::from_secs(10);
+const REPAIR_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct Divergence {
     config: Arc<NodeConfig>,
     digests: StateDigests,
     period_end: Instant,
-    requested: LogIndex,
-    open_from: LogIndex,
-    next_send: Instant,
-    dispatched_at_send: LogIndex,
+    last_requested: LogIndex,
+    first_uncompared: LogIndex,
+    next_send_at: Instant,
+    dispatched_at_last_send: LogIndex,
     confirmed: LogIndex,
     confirmed_hash: Option<StateHash>,
     diverged_at: Option<LogIndex>,
     is_repair_held: bool,
     dispute: Option<Dispute>,
     disputed_at: Option<LogIndex>,
-    defers: bool,
+    is_deferring: bool,
     settled_at: LogIndex,
     difference: Option<DivergenceReport>,
-    installed: LogIndex,
+    installed_snapshot: LogIndex,
     replay_mismatch: Option<ReplayMismatch>,
     trusted_from: LogIndex,
-    repair_at: Instant,
+    next_repair_at: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +86,7 @@ impl Divergence {
         self.is_repair_held
     }
 
-    pub(crate) fn is_compared(&self) -> bool {
+    pub(crate) fn has_confirmed_hash(&self) -> bool {
         self.confirmed_hash.is_some()
     }
 
@@ -110,8 +110,8 @@ impl Divergence {
     }
 
     /// Whether only the leader's state may repair ours. Lasts until a quorum agrees again.
-    pub(crate) fn defers(&self) -> bool {
-        self.defers
+    pub(crate) fn is_deferring(&self) -> bool {
+        self.is_deferring
     }
 
     /// The first confirmed index after the last dispute or accepted state, or 0. Replaying from an
@@ -130,42 +130,42 @@ impl Divergence {
             config: Arc::clone(config),
             digests: StateDigests::default(),
             period_end: Instant::ZERO,
-            requested: 0,
-            open_from: 0,
-            next_send: Instant::ZERO,
-            dispatched_at_send: 0,
+            last_requested: 0,
+            first_uncompared: 0,
+            next_send_at: Instant::ZERO,
+            dispatched_at_last_send: 0,
             confirmed: 0,
             confirmed_hash: None,
             diverged_at: None,
             is_repair_held: false,
             dispute: None,
             disputed_at: None,
-            defers: false,
+            is_deferring: false,
             settled_at: 0,
             difference: None,
-            installed: 0,
+            installed_snapshot: 0,
             replay_mismatch: None,
             trusted_from: 0,
-            repair_at: Instant::ZERO,
+            next_repair_at: Instant::ZERO,
         }
     }
 
     /// Starts a new hashing period if the current one has ended by `time`, and returns whether it
     /// did.
-    pub(super) fn begins_period(&mut self, time: Instant) -> bool {
+    pub(super) fn advance_period(&mut self, time: Instant) -> bool {
         if time < self.period_end {
             return false;
         }
 
         // Periods end at multiples of their length, so that all nodes agree on them.
-        let period_nanos = PERIOD.as_nanos() as u64;
+        let period_nanos = HASH_PERIOD.as_nanos() as u64;
         let next_period = time.as_nanos() / period_nanos + 1;
         self.period_end = Instant::from_nanos(next_period.saturating_mul(period_nanos));
         true
     }
 
     pub(super) fn request_digest(&mut self, dispatched: LogIndex, out: &mut Outbox) {
-        self.requested = dispatched;
+        self.last_requested = dispatched;
         out.apply(Work::Digest);
     }
 
@@ -175,14 +175,14 @@ impl Divergence {
         dispatched: LogIndex,
         out: &mut Outbox,
     ) {
-        if self.requested < index && index <= dispatched {
+        if self.last_requested < index && index <= dispatched {
             self.request_digest(dispatched, out);
         }
     }
 
     /// Records our own hash. Returns `false` if a snapshot has since replaced the hashed state.
-    pub(super) fn add_own(&mut self, hash: StateHash) -> bool {
-        if guard!("own-hash-outdated", hash.index < self.open_from) {
+    pub(super) fn record_own_hash(&mut self, hash: StateHash) -> bool {
+        if guard!("own-hash-outdated", hash.index < self.first_uncompared) {
             return false;
         }
         self.digests.add(self.config.me, hash);
@@ -190,7 +190,7 @@ impl Divergence {
     }
 
     /// Records a peer's hash. Returns `false` for index 0, which means that it has none yet.
-    pub(super) fn add_other(&mut self, from: MemberId, hash: StateHash) -> bool {
+    pub(super) fn record_peer_hash(&mut self, from: MemberId, hash: StateHash) -> bool {
         if hash.index == 0 {
             return false;
         }
@@ -209,7 +209,8 @@ impl Divergence {
         out: &mut Outbox,
     ) {
         // A diverged applier gets no work, so it would never deliver the hash.
-        let is_unhashed = |this: &Self| dispatched > this.requested && this.diverged_at.is_none();
+        let is_unhashed =
+            |this: &Self| dispatched > this.last_requested && this.diverged_at.is_none();
         let has_hashed_dispatched = |member: &MemberId| {
             self.digests
                 .newest(*member)
@@ -220,12 +221,12 @@ impl Divergence {
         if is_unhashed(self) && members.iter().any(has_hashed_dispatched) {
             self.request_digest(dispatched, out);
         }
-        if now < self.next_send {
+        if now < self.next_send_at {
             return;
         }
 
         // An idle group has no entry to start the next period.
-        if self.dispatched_at_send == dispatched && is_unhashed(self) {
+        if self.dispatched_at_last_send == dispatched && is_unhashed(self) {
             self.request_digest(dispatched, out);
         }
 
@@ -243,8 +244,8 @@ impl Divergence {
         term: Term,
         out: &mut Outbox,
     ) {
-        self.next_send = now + PERIOD;
-        self.dispatched_at_send = dispatched;
+        self.next_send_at = now + HASH_PERIOD;
+        self.dispatched_at_last_send = dispatched;
 
         let Some(message) = self.digests.newest(self.config.me).map(Message::StateHash) else {
             return;
@@ -258,7 +259,7 @@ impl Divergence {
     ///
     /// Returns our hash and its outcome if they should be persisted, to check the next replay
     /// against.
-    pub(super) fn judge(
+    pub(super) fn compare_hashes(
         &mut self,
         repair_min: LogIndex,
         cx: &mut Context<'_>,
@@ -270,7 +271,7 @@ impl Divergence {
             let runs_our_build = |member| {
                 self.digests
                     .newest(member)
-                    .is_some_and(|hash| hash.program == self.config.program())
+                    .is_some_and(|hash| hash.build_info == self.config.build_info())
             };
             self.is_repair_held =
                 !members.is_quorum(|member| member != me && runs_our_build(member));
@@ -280,7 +281,7 @@ impl Divergence {
             return None;
         }
 
-        match self.digests.verdict(me, self.open_from, members)? {
+        match self.digests.verdict(me, self.first_uncompared, members)? {
             (index, Verdict::Confirmed(hash)) => {
                 self.handle_confirmed(index, hash);
                 Some((hash, Outcome::Confirmed))
@@ -291,7 +292,7 @@ impl Divergence {
                     return None;
                 }
                 self.digests
-                    .at(me, index)
+                    .hash_at(me, index)
                     .map(|hash| (*hash, Outcome::Held))
             }
             (newest, Verdict::Disputed) => {
@@ -302,23 +303,25 @@ impl Divergence {
     }
 
     fn handle_confirmed(&mut self, index: LogIndex, hash: StateHash) {
-        if self.disputed_at.is_some() || self.defers {
+        if self.disputed_at.is_some() || self.is_deferring {
             self.settled_at = index;
         }
         self.confirmed = index;
         self.confirmed_hash = Some(hash);
-        self.open_from = index + 1;
+        self.first_uncompared = index + 1;
         self.dispute = None;
         self.disputed_at = None;
-        self.defers = false;
+        self.is_deferring = false;
     }
 
     fn handle_diverged(&mut self, index: LogIndex, repair_min: LogIndex, cx: &mut Context<'_>) {
         guard!("state-differs-from-majority");
         let me = self.config.me;
-        let other_build = self.digests.other_build(me, index, cx.raft.membership());
-        let difference = self.explain(other_build);
-        self.is_repair_held = other_build.is_some() && !self.defers;
+        let other_build = self
+            .digests
+            .find_other_build(me, index, cx.raft.membership());
+        let difference = self.describe_difference(other_build);
+        self.is_repair_held = other_build.is_some() && !self.is_deferring;
 
         let until = if self.is_repair_held {
             "and keeps its state, which may be the right one"
@@ -349,8 +352,10 @@ impl Divergence {
         let is_unreported = self.disputed_at.replace(index).is_none();
         if is_unreported {
             let me = self.config.me;
-            let other_build = self.digests.other_build(me, newest, cx.raft.membership());
-            let difference = self.explain(other_build);
+            let other_build = self
+                .digests
+                .find_other_build(me, newest, cx.raft.membership());
+            let difference = self.describe_difference(other_build);
             tracing::error!(
                 node = %me.node(), index, equal_at = self.confirmed,
                 "the states of the replicas differ, and no majority agrees, so clients may get \
@@ -360,23 +365,23 @@ impl Divergence {
             self.difference = Some(difference);
         }
 
-        self.follow_leader(repair_min, cx);
+        self.yield_to_leader(repair_min, cx);
     }
 
     /// Describes a difference for the operator, blaming an upgrade if a member runs another build.
-    fn explain(&self, other_build: Option<(MemberId, BuildInfo)>) -> DivergenceReport {
+    fn describe_difference(&self, other_build: Option<(MemberId, BuildInfo)>) -> DivergenceReport {
         let Some((member, build)) = other_build else {
             return DivergenceReport::unexplained(self.confirmed + 1);
         };
 
         // Our build can't have caused a difference before the snapshot that it started from.
-        let equal_at = self.confirmed.max(self.installed);
-        let ours = (self.config.me.node(), self.config.program());
+        let equal_at = self.confirmed.max(self.installed_snapshot);
+        let ours = (self.config.me.node(), self.config.build_info());
         DivergenceReport::by_upgrade(equal_at + 1, ours, (member.node(), build))
     }
 
     pub(super) fn defer(&mut self) {
-        self.defers = true;
+        self.is_deferring = true;
     }
 
     pub(super) fn release_repair(&mut self) {
@@ -385,9 +390,9 @@ impl Divergence {
 
     /// If we defer to the leader and its hash differs, abandons our state in order to fetch the
     /// leader's.
-    fn follow_leader(&mut self, repair_min: LogIndex, cx: &mut Context<'_>) {
+    fn yield_to_leader(&mut self, repair_min: LogIndex, cx: &mut Context<'_>) {
         let raft = cx.raft;
-        if !self.defers {
+        if !self.is_deferring {
             return;
         }
         let Some(leader) = raft.other_leader() else {
@@ -411,7 +416,7 @@ impl Divergence {
             "fetching the leader's state, as the operator requested"
         );
         // Only a hash at a new index ends the dispute, so require a snapshot past our last hash.
-        self.quarantine(index, repair_min.max(self.requested + 1), cx.out);
+        self.quarantine(index, repair_min.max(self.last_requested + 1), cx.out);
     }
 
     pub(super) fn handle_replay_match(&mut self, index: LogIndex) {
@@ -420,7 +425,8 @@ impl Divergence {
 
     /// Resumes holding a diverged state that the replay has reproduced after a restart.
     pub(super) fn resume_hold(&mut self, index: LogIndex, repair_min: LogIndex, out: &mut Outbox) {
-        let difference = DivergenceReport::before_restart(self.confirmed.max(self.installed) + 1);
+        let difference =
+            DivergenceReport::before_restart(self.confirmed.max(self.installed_snapshot) + 1);
         tracing::error!(
             node = %self.config.me.node(), index,
             "this replica answers no client, and keeps its state, which may be the right one. \
@@ -457,7 +463,12 @@ impl Divergence {
     ///
     /// Any member that has sent us a hash can supply one, because members only share the hashes of
     /// verified states.
-    pub(super) fn stop_without_source(&self, now: Instant, members: &[MemberId], out: &mut Outbox) {
+    pub(super) fn stop_if_unrepairable(
+        &self,
+        now: Instant,
+        members: &[MemberId],
+        out: &mut Outbox,
+    ) {
         let Some(ReplayMismatch { changed, deadline }) = self.replay_mismatch else {
             return;
         };
@@ -485,12 +496,12 @@ impl Divergence {
         out.withhold_work(true);
     }
 
-    pub(super) fn may_repair(&self, now: Instant) -> bool {
-        now >= self.repair_at
+    pub(super) fn can_repair(&self, now: Instant) -> bool {
+        now >= self.next_repair_at
     }
 
     pub(super) fn begin_repair(&mut self, now: Instant) {
-        self.repair_at = now + REPAIR_PAUSE;
+        self.next_repair_at = now + REPAIR_INTERVAL_MIN;
     }
 
     /// Discards our hashes and ends any divergence, because the snapshot at `index` replaces our
@@ -498,11 +509,11 @@ impl Divergence {
     pub(super) fn handle_state_replaced(&mut self, index: LogIndex, out: &mut Outbox) {
         let me = self.config.me;
         self.digests.retain(|member| member != me);
-        self.open_from = self.open_from.max(self.requested + 1);
+        self.first_uncompared = self.first_uncompared.max(self.last_requested + 1);
         self.dispute = None;
         self.disputed_at = None;
         self.replay_mismatch = None;
-        self.installed = index;
+        self.installed_snapshot = index;
         self.is_repair_held = false;
 
         if self.diverged_at.take().is_some() {
@@ -540,8 +551,8 @@ mod tests {
             index: 5,
             replies,
             state,
-            is_of_tables: false,
-            program: BuildInfo { version: 1, build },
+            is_table_hash: false,
+            build_info: BuildInfo { version: 1, build },
         }
     }
 
@@ -553,11 +564,11 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         parts.extend(blanks(5));
         let mut divergence = Divergence::new(&parts.config);
-        divergence.add_own(hash((1, Some(1), 0)));
+        divergence.record_own_hash(hash((1, Some(1), 0)));
         for (from, other) in (2..).zip(others) {
-            divergence.add_other(member(from), hash(other));
+            divergence.record_peer_hash(member(from), hash(other));
         }
-        let confirmed = divergence.judge(6, context!(parts, START));
+        let confirmed = divergence.compare_hashes(6, context!(parts, START));
         (parts, divergence, confirmed)
     }
 
@@ -581,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn the_upgrade_is_blamed_only_if_all_replicas_that_differ_run_another_program() {
+    fn the_upgrade_is_blamed_only_if_all_replicas_that_differ_run_another_build() {
         for (builds, is_blamed) in [([0, 0], false), ([0, 7], false), ([7, 7], true)] {
             let (_, divergence, _) = judged(builds.map(|build| (2, None, build)));
             let text = divergence.difference().unwrap().to_string();
@@ -595,12 +606,12 @@ mod tests {
     }
 
     #[test]
-    fn a_repair_is_held_until_the_other_members_are_a_quorum_with_the_same_program() {
+    fn a_repair_is_held_until_the_other_members_are_a_quorum_with_the_same_build() {
         let (mut parts, mut divergence, stored) = judged([(2, None, 7); 2]);
         assert_eq!(stored, Some((hash((1, Some(1), 0)), Outcome::Held)));
         for (from, is_held) in [(2, true), (3, false)] {
-            divergence.add_other(member(from), hash((2, None, 0)));
-            divergence.judge(6, context!(parts, START));
+            divergence.record_peer_hash(member(from), hash((2, None, 0)));
+            divergence.compare_hashes(6, context!(parts, START));
             assert_eq!(divergence.is_repair_held(), is_held);
         }
     }
@@ -627,7 +638,7 @@ mod tests {
         divergence.request_digest(5, &mut parts.out);
         divergence.handle_state_replaced(6, &mut parts.out);
 
-        assert!(!divergence.add_own(hash((1, Some(1), 0))));
+        assert!(!divergence.record_own_hash(hash((1, Some(1), 0))));
         divergence.send_hash(START, 6, &[member(2)], 1, &mut parts.out);
         assert!(parts.sent().is_empty());
     }
@@ -638,7 +649,7 @@ mod tests {
         parts.step(|raft| raft.step_heartbeat(member(2), 2));
 
         divergence.defer();
-        divergence.judge(6, context!(parts, START + DISPUTE_TIMEOUT));
+        divergence.compare_hashes(6, context!(parts, START + DISPUTE_TIMEOUT));
         assert_eq!(
             (divergence.disputed_at(), divergence.diverged_at()),
             (Some(5), None)
@@ -649,7 +660,7 @@ mod tests {
     fn a_dispute_is_reported_after_a_while_and_convicts_only_a_replica_that_defers() {
         let (mut parts, mut divergence, _) = judged([(2, None, 0), (3, None, 0)]);
         for (millis, disputed_at) in [(1999, None), (2000, Some(5))] {
-            divergence.judge(6, context!(parts, at(millis)));
+            divergence.compare_hashes(6, context!(parts, at(millis)));
             assert_eq!(
                 (divergence.disputed_at(), divergence.diverged_at()),
                 (disputed_at, None)
@@ -657,7 +668,7 @@ mod tests {
         }
 
         divergence.defer();
-        divergence.judge(6, context!(parts, at(2001)));
+        divergence.compare_hashes(6, context!(parts, at(2001)));
         assert_eq!(
             (divergence.disputed_at(), divergence.diverged_at()),
             (None, Some(5))

@@ -53,18 +53,18 @@ pub(crate) struct Execution {
     applied: LogIndex,
     /// Entries up to here are executed without replying, because they were loaded at startup or are
     /// being re-executed after a panic.
-    restored: LogIndex,
+    replay_up_to: LogIndex,
     /// High-water mark of `dispatched`, which moves back when the state is restored.
-    reached: LogIndex,
+    max_dispatched: LogIndex,
     halt: Option<Halt>,
     /// The skip decision in effect when the state was last restored after a panic.
-    revived: Option<SkipDecision>,
+    revived_with: Option<SkipDecision>,
     skipped: BTreeMap<LogIndex, Skip>,
     bundles: Bundles,
     installing: Option<LogIndex>,
     /// Index range of the snapshots requested since `installing` was last `None`.
-    installs: RangeInclusive<LogIndex>,
-    owed: VecDeque<OwedReply>,
+    pending_installs: RangeInclusive<LogIndex>,
+    owed_replies: VecDeque<OwedReply>,
     /// Unapplied entries read back from the WAL, which the in-memory log's limits don't cover.
     from_wal: VecDeque<WalEntry>,
     from_wal_bytes: usize,
@@ -74,7 +74,7 @@ pub(crate) struct Execution {
     divergence: Divergence,
     replay: Replay,
     /// The last log index when the node was asked to stop.
-    stops_at: Option<LogIndex>,
+    last_index_at_stop: Option<LogIndex>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -100,7 +100,7 @@ impl SkipDecision {
     fn at(index: LogIndex, raft: &Consensus) -> Self {
         Self {
             index,
-            parts: raft.committed_settings().skip(index),
+            parts: raft.committed_settings().skip_at(index),
         }
     }
 }
@@ -111,15 +111,15 @@ impl Execution {
             config: Arc::clone(config),
             dispatched: log.map_or(0, |log| log.oldest() - 1),
             applied: 0,
-            restored: log.map_or(0, Log::last),
-            reached: 0,
+            replay_up_to: log.map_or(0, Log::last),
+            max_dispatched: 0,
             halt: None,
-            revived: None,
+            revived_with: None,
             skipped: BTreeMap::new(),
             bundles: Bundles::default(),
             installing: None,
-            installs: 0..=0,
-            owed: VecDeque::new(),
+            pending_installs: 0..=0,
+            owed_replies: VecDeque::new(),
             from_wal: VecDeque::new(),
             from_wal_bytes: 0,
             backlog: Backlog::new(config),
@@ -127,7 +127,7 @@ impl Execution {
             lag: Lag::default(),
             divergence: Divergence::new(config),
             replay: Replay::new(config),
-            stops_at: None,
+            last_index_at_stop: None,
         }
     }
 
@@ -141,23 +141,25 @@ impl Execution {
 
     /// Counts the unapplied operations up to `last`. A bundle counts as one until it's dispatched.
     pub(crate) fn operations_until(&self, last: LogIndex) -> u64 {
-        last.saturating_sub(self.applied) + self.bundles.surplus()
+        last.saturating_sub(self.applied) + self.bundles.extra_operations()
     }
 
-    pub(crate) fn owed(&self) -> impl Iterator<Item = usize> {
-        self.owed.iter().map(|owed| usize::from(owed.operations))
+    pub(crate) fn owed_replies(&self) -> impl Iterator<Item = usize> {
+        self.owed_replies
+            .iter()
+            .map(|owed| usize::from(owed.operations))
     }
 
     pub(crate) fn is_window_full(&self) -> bool {
         self.operations_until(self.dispatched) >= self.config.limits.window_entries_max as u64
     }
 
-    pub(crate) fn is_in_time(&self, now: Instant, deadline: Instant) -> bool {
+    pub(crate) fn can_meet_deadline(&self, now: Instant, deadline: Instant) -> bool {
         let operations = self.operations_until(self.dispatched);
         now + self.backlog.time_needed(operations) < deadline
     }
 
-    pub(crate) fn has_read(&self, head: &RequestHead) -> bool {
+    pub(crate) fn has_queued_read(&self, head: &RequestHead) -> bool {
         self.queued_reads.contains(head)
     }
 
@@ -166,12 +168,12 @@ impl Execution {
     }
 
     pub(crate) fn end_round(&mut self, now: Instant, reads: u64) {
-        let last_owed = self.owed.back().map(|owed| owed.index);
+        let last_owed = self.owed_replies.back().map(|owed| owed.index);
         self.backlog.end_round(now, last_owed, reads);
     }
 
     pub(crate) fn handle_reads_executed(&mut self, now: Instant, last: u64) {
-        self.backlog.reads_executed(now, last);
+        self.backlog.handle_reads_executed(now, last);
     }
 
     pub(crate) fn installing(&self) -> Option<LogIndex> {
@@ -179,8 +181,8 @@ impl Execution {
     }
 
     /// Returns the index range of the snapshots that the applier may still need to open.
-    pub(crate) fn installs(&self) -> Option<RangeInclusive<LogIndex>> {
-        self.installing.map(|_| self.installs.clone())
+    pub(crate) fn pending_installs(&self) -> Option<RangeInclusive<LogIndex>> {
+        self.installing.map(|_| self.pending_installs.clone())
     }
 
     /// Returns the index after which entries may still have to be executed.
@@ -188,7 +190,7 @@ impl Execution {
         self.applied.max(self.installing.unwrap_or(0))
     }
 
-    pub(crate) fn halted(&self) -> Option<LogIndex> {
+    pub(crate) fn halted_at(&self) -> Option<LogIndex> {
         self.halt.map(|halt| halt.index)
     }
 
@@ -196,7 +198,7 @@ impl Execution {
         self.halt
     }
 
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.halt.is_none() && self.divergence.diverged_at().is_none()
     }
 
@@ -205,13 +207,13 @@ impl Execution {
     }
 
     pub(crate) fn is_replaying(&self) -> bool {
-        self.applied() < self.restored
+        self.applied() < self.replay_up_to
     }
 
     /// Whether the replay has reproduced all stored hashes. Until then, nothing that depends on the
     /// state may leave the node.
     pub(crate) fn is_verified(&self) -> bool {
-        self.replay.next().is_none()
+        self.replay.next_index().is_none()
     }
 
     /// Checks that a local read may see the dispatched state. See
@@ -223,7 +225,7 @@ impl Execution {
         if self.divergence.diverged_at().is_some() {
             return Err(Unavailable::Diverged);
         }
-        if let Some(index) = self.halted() {
+        if let Some(index) = self.halted_at() {
             return Err(Unavailable::Halted(index));
         }
         if self.installing.is_some() {
@@ -233,7 +235,7 @@ impl Execution {
         // A read must not go back in time, and earlier reads may have seen any entry stored before
         // startup or dispatched before a reset. A node that lost its log relies on the leader's
         // commit index instead.
-        let last_seen = self.restored.max(self.reached);
+        let last_seen = self.replay_up_to.max(self.max_dispatched);
         let is_current = self.dispatched >= last_seen && self.up_to_date_at().is_some();
         // Before this cluster's first settings entry, the state either has no active version or
         // belongs to the cluster that was replaced.
@@ -253,8 +255,8 @@ impl Execution {
 
     /// An unverified, diverged or halted node vetoes upgrades, so that the operator can still roll
     /// back to the previous build.
-    pub(crate) fn agrees_to_upgrade(&self) -> bool {
-        self.is_sound() && self.is_verified()
+    pub(crate) fn can_upgrade(&self) -> bool {
+        self.is_healthy() && self.is_verified()
     }
 
     /// Records that entries up to `index` were executed, and returns how many operations we
@@ -268,9 +270,9 @@ impl Execution {
         self.applied = index;
         // Not `<=`, because a repair may queue a snapshot after the entry with the same index.
         self.installing.take_if(|installing| *installing < index);
-        self.backlog.applied(now, index);
-        self.queued_reads.applied(index);
-        self.bundles.applied(index);
+        self.backlog.handle_applied(now, index);
+        self.queued_reads.handle_applied(index);
+        self.bundles.handle_applied(index);
 
         while let Some(&entry) = self.from_wal.front()
             && entry.index <= index
@@ -280,10 +282,10 @@ impl Execution {
         }
 
         let mut answered = 0;
-        while let Some(&owed) = self.owed.front()
+        while let Some(&owed) = self.owed_replies.front()
             && owed.index <= index
         {
-            self.owed.pop_front();
+            self.owed_replies.pop_front();
             answered += usize::from(owed.operations);
         }
         answered
@@ -317,7 +319,7 @@ impl Execution {
         commit: LogIndex,
         raft: &Consensus,
     ) {
-        if raft.commit_is_current() {
+        if raft.has_committed_in_term() {
             self.lag
                 .record(now, commit.max(raft.commit()), self.applied);
         }
@@ -326,18 +328,18 @@ impl Execution {
     /// Returns the latest time as of which we've executed everything committed, or `None` if we've
     /// never caught up or the state is unverified.
     pub(crate) fn up_to_date_at(&self) -> Option<Instant> {
-        let caught_up_at = self.lag.reached(self.applied)?;
+        let caught_up_at = self.lag.up_to_date_at(self.applied)?;
         self.is_verified().then_some(caught_up_at)
     }
 
     /// Records that the log was overwritten from `first` on, so that replies to the new entries
     /// aren't suppressed.
-    pub(crate) fn replace_from(&mut self, first: LogIndex) {
+    pub(crate) fn handle_truncation(&mut self, first: LogIndex) {
         assert!(
             first > self.dispatched,
             "a committed entry is never replaced"
         );
-        self.restored = self.restored.min(first - 1);
+        self.replay_up_to = self.replay_up_to.min(first - 1);
     }
 
     pub(crate) fn queues(&self) -> [Queue; 2] {
@@ -346,7 +348,7 @@ impl Execution {
         let entries = self.dispatched - self.needs_after();
         [
             Queue::new("entries with the applier", entries as usize, window),
-            Queue::new("replies owed", self.owed.len(), window),
+            Queue::new("replies owed", self.owed_replies.len(), window),
         ]
     }
 
@@ -370,17 +372,20 @@ impl Execution {
             "the applier has a later snapshot than entry {dispatched}"
         );
 
-        let is_ordered = self.owed.iter().is_sorted()
-            && self.owed.front().is_none_or(|owed| owed.index > applied);
+        let is_ordered = self.owed_replies.iter().is_sorted()
+            && self
+                .owed_replies
+                .front()
+                .is_none_or(|owed| owed.index > applied);
         invariant!(
             is_ordered,
             "replies are owed for {:?}, and entry {applied} is applied",
-            self.owed
+            self.owed_replies
         );
 
         let rounds = self.backlog.len() as u64;
         invariant!(
-            rounds <= self.reached.max(dispatched) - applied + self.backlog.reads_left(),
+            rounds <= self.max_dispatched.max(dispatched) - applied + self.backlog.reads_left(),
             "{rounds} rounds wait behind entry {applied}"
         );
         Ok(())
@@ -400,13 +405,13 @@ impl Execution {
         cx: &mut Context<'_>,
     ) {
         let raft = cx.raft;
-        if self.divergence.diverged_at().is_some() || !self.may_execute(snapshots, cx) {
+        if self.divergence.diverged_at().is_some() || !self.try_resolve_halt(snapshots, cx) {
             return;
         }
 
         let window_end = self.applied + self.config.limits.window_entries_max as u64;
-        let dispatchable = raft.applicable().min(window_end).min(limit);
-        let next_hash_at = self.replay.next().unwrap_or(LogIndex::MAX);
+        let dispatchable = raft.applicable_index().min(window_end).min(limit);
+        let next_hash_at = self.replay.next_index().unwrap_or(LogIndex::MAX);
         guard!("replay-past-stored-hash", next_hash_at < dispatchable);
         let last = dispatchable.min(next_hash_at);
 
@@ -433,14 +438,14 @@ impl Execution {
             // Entries name their replier by node id. If this incarnation wasn't a voter yet, the
             // reply was its predecessor's job, and the client may have reused the request id since.
             let is_for_predecessor = is_mine && !log.membership_at(index).is_voter(self.config.me);
-            let replayed = index <= self.restored
+            let replayed = index <= self.replay_up_to
                 || is_inherited && !mutated!(RecoveredTailAnswered)
                 || guard!("reply-to-predecessors-entry", is_for_predecessor)
                     && !mutated!(EarlierIncarnationAnswered);
 
             if record.entry.kind == EntryKind::Settings
-                && !(self.can_change_at(index, log, cx.out)
-                    && self.agrees_with_skips(index, log, cx.out))
+                && !(self.verify_version_change(index, log, cx.out)
+                    && self.verify_skips(index, log, cx.out))
             {
                 return;
             }
@@ -452,7 +457,7 @@ impl Execution {
                 "only committed and persisted entries are executed"
             );
             verify!(
-                self.replay.next().is_none_or(|next| index <= next),
+                self.replay.next_index().is_none_or(|next| index <= next),
                 "a replay waits at each stored hash"
             );
 
@@ -466,23 +471,23 @@ impl Execution {
                 index,
                 entry: record.entry,
                 body,
-                received: record.at,
+                received: record.arrived_at,
                 replayed,
                 part: Part::WHOLE,
             };
             self.dispatched = index;
-            let is_new = index > self.reached;
-            self.reached = self.reached.max(index);
+            let is_new = index > self.max_dispatched;
+            self.max_dispatched = self.max_dispatched.max(index);
 
             guard!(
                 "reply-to-recovered-entry",
-                is_mine && is_inherited && index > self.restored
+                is_mine && is_inherited && index > self.replay_up_to
             );
             if is_mine && !replayed && is_new {
-                self.owe_reply(index, &committed.entry.request, bodies, cx);
+                self.record_owed_reply(index, &committed.entry.request, bodies, cx);
             }
 
-            let is_new_period = self.divergence.begins_period(committed.entry.time);
+            let is_new_period = self.divergence.advance_period(committed.entry.time);
             self.submit(committed, cx.out);
 
             // Periodic hashes of replayed entries are useless, since peers have dropped theirs.
@@ -495,13 +500,13 @@ impl Execution {
     /// Tells the applier what to skip at `index`, if anything. Returns `false` while the latest
     /// decision about that entry is uncommitted.
     fn dispatch_skip(&mut self, index: LogIndex, raft: &Consensus, out: &mut Outbox) -> bool {
-        let parts = raft.committed_settings().skip(index);
-        if !parts.covers(raft.log().settings().skip(index)) {
+        let parts = raft.committed_settings().skip_at(index);
+        if !parts.contains(raft.log().settings().skip_at(index)) {
             guard!("skip-not-committed");
             return false;
         }
 
-        if raft.committed_settings().skips(index) {
+        if raft.committed_settings().has_skip(index) {
             self.skipped.insert(index, parts);
             out.apply(Work::Skip(index, parts));
         }
@@ -511,7 +516,7 @@ impl Execution {
     /// Records that we must answer the entry at `index`, and tells the applier if NAT requires a
     /// different reply address.
     #[inline]
-    fn owe_reply(
+    fn record_owed_reply(
         &mut self,
         index: LogIndex,
         request: &RequestHead,
@@ -519,7 +524,7 @@ impl Execution {
         cx: &mut Context<'_>,
     ) {
         let operations = request.operations();
-        self.owed.push_back(OwedReply { index, operations });
+        self.owed_replies.push_back(OwedReply { index, operations });
         if let Some(address) = bodies.take_return_path(index, request) {
             cx.out.apply(Work::ReplyAt(index, address));
         }
@@ -540,7 +545,7 @@ impl Execution {
         if entry.is_request() {
             entry.mark = self
                 .backlog
-                .mark(now, &entry.request, arrival.queued, false);
+                .mark(now, &entry.request, arrival.queued_at, false);
             if entry.mark != Mark::NONE {
                 out.counters_mut().requests_marked += 1;
             }
@@ -552,7 +557,7 @@ impl Execution {
             index,
             entry,
             body,
-            received: arrival.began,
+            received: arrival.began_at,
             replayed: false,
             part: Part::WHOLE,
         };
@@ -580,7 +585,7 @@ impl Execution {
     ///
     /// The service is reset to one of `snapshots` or to the start of the log. If neither is
     /// possible, the node stops.
-    fn may_execute(
+    fn try_resolve_halt(
         &mut self,
         snapshots: impl Iterator<Item = SnapshotInfo>,
         cx: &mut Context<'_>,
@@ -589,15 +594,15 @@ impl Execution {
         let log = raft.log();
         // If the log starts after the entry, a later snapshot has already replaced the state.
         let is_unresolved = |&index: &LogIndex| {
-            index >= log.oldest() && self.revived != Some(SkipDecision::at(index, raft))
+            index >= log.oldest() && self.revived_with != Some(SkipDecision::at(index, raft))
         };
-        let Some(halted_at) = self.halted().filter(is_unresolved) else {
+        let Some(halted_at) = self.halted_at().filter(is_unresolved) else {
             return true;
         };
 
         // If we already skipped these parts, another operation in the bundle caused the panic.
         let decision = SkipDecision::at(halted_at, raft);
-        if !raft.committed_settings().skips(halted_at)
+        if !raft.committed_settings().has_skip(halted_at)
             || self.skipped.get(&halted_at) == Some(&decision.parts)
         {
             return false;
@@ -606,7 +611,7 @@ impl Execution {
         // All entries after the snapshot must be in memory. The applier reports no progress while
         // it re-executes entries, so the window couldn't bound a replay from the WAL.
         let snapshot = self
-            .trusted(snapshots)
+            .trusted_snapshots(snapshots)
             .filter(|info| info.index < halted_at && info.index + 1 >= log.first())
             .last();
         if snapshot.is_none() && log.first() > 1 {
@@ -620,8 +625,8 @@ impl Execution {
             skipped = halted_at,
             "restarting the service to skip an entry"
         );
-        self.revived = Some(decision);
-        self.restored = self.restored.max(self.applied);
+        self.revived_with = Some(decision);
+        self.replay_up_to = self.replay_up_to.max(self.applied);
         self.dispatched = snapshot.map_or(0, |info| info.index);
         self.bundles = Bundles::default();
         cx.out.apply(Work::Reset);
@@ -635,17 +640,17 @@ impl Execution {
     /// and returns whether dispatch may continue.
     ///
     /// If we've executed any of it instead, our state differs from the others', so the node stops.
-    fn agrees_with_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
+    fn verify_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let previous = log.settings_at(index - 1);
         let skipped_parts = |entry_index: LogIndex| {
             let by_applier = self.skipped.get(&entry_index).copied().unwrap_or_default();
-            previous.skip(entry_index).and(by_applier)
+            previous.skip_at(entry_index).union(by_applier)
         };
 
         let required = &log.settings_at(index).skipped;
         let not_skipped = required
             .iter()
-            .find(|&(&entry_index, &parts)| !skipped_parts(entry_index).covers(parts));
+            .find(|&(&entry_index, &parts)| !skipped_parts(entry_index).contains(parts));
         let Some((&executed, _)) = not_skipped else {
             return true;
         };
@@ -663,15 +668,15 @@ impl Execution {
 
     /// Whether this build is compatible with the `active` version. Stops the node if not.
     pub(crate) fn can_execute(&self, active: &Descriptor, out: &mut Outbox) -> bool {
-        stop_unless(self.config.service.check(active), out)
+        stop_if_incompatible(self.config.service.check(active), out)
     }
 
     /// Whether this build supports the version set at `index`, and the upgrade to it. Stops the
     /// node if not.
-    fn can_change_at(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
+    fn verify_version_change(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let from = log.settings_at(index - 1).service_version();
         let to = &log.settings_at(index).service;
-        stop_unless(self.config.service.check_change(from, to), out)
+        stop_if_incompatible(self.config.service.check_change(from, to), out)
     }
 
     /// Tells the applier to install a snapshot and continue from there.
@@ -690,9 +695,9 @@ impl Execution {
         );
 
         self.divergence.handle_state_replaced(info.index, out);
-        self.replay.pass(info.index, out);
+        self.replay.advance_to(info.index, out);
         self.dispatched = info.index;
-        self.installs = match self.installs() {
+        self.pending_installs = match self.pending_installs() {
             Some(range) => info.index.min(*range.start())..=info.index.max(*range.end()),
             None => info.index..=info.index,
         };
@@ -706,20 +711,20 @@ impl Execution {
 
     /// Like [`Self::can_execute`], for every version in the restored `log`, committed or not.
     pub(crate) fn can_execute_all(&self, log: &Log, out: &mut Outbox) -> bool {
-        stop_unless(self.config.service.check_log(&log.services()), out)
+        stop_if_incompatible(self.config.service.check_log(&log.services()), out)
     }
 
     /// Records that a snapshot at `index` replaces the log. Returns the last index that was being
     /// replayed without replies.
     pub(crate) fn replace_log(&mut self, index: LogIndex) -> LogIndex {
-        let restored = self.restored;
-        self.restored = restored.min(index);
+        let restored = self.replay_up_to;
+        self.replay_up_to = restored.min(index);
         restored
     }
 }
 
 impl Execution {
-    pub(crate) fn trusted<I: Iterator<Item = SnapshotInfo>>(
+    pub(crate) fn trusted_snapshots<I: Iterator<Item = SnapshotInfo>>(
         &self,
         snapshots: I,
     ) -> impl Iterator<Item = SnapshotInfo> + use<I> {
@@ -735,7 +740,7 @@ impl Execution {
         out: &mut Outbox,
     ) {
         stored.remove_from(log.last() + 1);
-        self.replay.expect(stored, out);
+        self.replay.set_stored_hashes(stored, out);
     }
 
     /// Compares `digest` with the hash stored before the restart, if there is one.
@@ -749,14 +754,15 @@ impl Execution {
         newest_snapshot: LogIndex,
         out: &mut Outbox,
     ) -> Option<LogIndex> {
-        let hash = digest.comparable(self.config.program());
+        let hash = digest.to_comparable(self.config.build_info());
         match self.replay.compare(hash, out) {
-            Comparison::None => {}
+            Comparison::Skipped => {}
             Comparison::Equal => self.divergence.handle_replay_match(digest.index),
-            Comparison::Held => {
-                self.divergence
-                    .resume_hold(digest.index, self.repair_min(newest_snapshot), out)
-            }
+            Comparison::Held => self.divergence.resume_hold(
+                digest.index,
+                self.min_repair_index(newest_snapshot),
+                out,
+            ),
             Comparison::Accepted(last) => {
                 // Nodes replay from different snapshots, so all their states may differ now.
                 self.divergence.defer();
@@ -770,7 +776,7 @@ impl Execution {
                 self.divergence.handle_replay_mismatch(
                     now,
                     changed,
-                    self.repair_min(newest_snapshot),
+                    self.min_repair_index(newest_snapshot),
                     out,
                 );
             }
@@ -781,8 +787,8 @@ impl Execution {
     /// Requests a final state hash before shutdown. Returns `true` once a quorum has confirmed it,
     /// or if we can't compute it.
     pub(crate) fn confirm_before_stop(&mut self, cx: &mut Context<'_>) -> bool {
-        let last = *self.stops_at.get_or_insert(cx.raft.log().last());
-        let can_hash = self.is_verified() && self.is_sound();
+        let last = *self.last_index_at_stop.get_or_insert(cx.raft.log().last());
+        let can_hash = self.is_verified() && self.is_healthy();
         if !can_hash || self.dispatched == 0 || self.divergence.confirmed() >= last {
             return true;
         }
@@ -803,8 +809,8 @@ impl Execution {
         if !self.is_verified() {
             return false;
         }
-        let hash = digest.comparable(self.config.program());
-        if !self.divergence.add_own(hash) {
+        let hash = digest.to_comparable(self.config.build_info());
+        if !self.divergence.record_own_hash(hash) {
             return false;
         }
 
@@ -816,7 +822,7 @@ impl Execution {
     /// Records a peer's state hash, if it has one yet. If this returns `true`, call
     /// [`Self::judge_state`].
     pub(crate) fn handle_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
-        self.divergence.add_other(from, state)
+        self.divergence.record_peer_hash(from, state)
     }
 
     /// Compares all members' hashes, and stops using our state if it has diverged. Returns a hash
@@ -828,12 +834,13 @@ impl Execution {
         newest_snapshot: LogIndex,
         cx: &mut Context<'_>,
     ) -> Option<(StateHash, Outcome)> {
-        self.divergence.judge(self.repair_min(newest_snapshot), cx)
+        self.divergence
+            .compare_hashes(self.min_repair_index(newest_snapshot), cx)
     }
 
     /// Returns the lowest index of a snapshot that may replace our state. A restart always loads
     /// the newest snapshot, so the result exceeds `newest_snapshot`.
-    fn repair_min(&self, newest_snapshot: LogIndex) -> LogIndex {
+    fn min_repair_index(&self, newest_snapshot: LogIndex) -> LogIndex {
         self.dispatched.max(self.applied).max(newest_snapshot + 1)
     }
 
@@ -849,14 +856,15 @@ impl Execution {
                 cx.out,
             );
         } else {
-            self.divergence.stop_without_source(cx.now, members, cx.out);
+            self.divergence
+                .stop_if_unrepairable(cx.now, members, cx.out);
         }
     }
 
     /// Whether no snapshot may replace our state, either because it's disputed and may be the
     /// correct one, or because the replay is checking a new build against the old one's results.
-    pub(crate) fn keeps_state(&self) -> bool {
-        self.divergence.is_repair_held() || self.is_sound() && self.replay.involves_other_build()
+    pub(crate) fn must_keep_state(&self) -> bool {
+        self.divergence.is_repair_held() || self.is_healthy() && self.replay.involves_other_build()
     }
 
     /// Accepts the leader's state on an operator's command, which resolves a dispute without a
@@ -886,10 +894,10 @@ impl Execution {
 
         let trusted_from = self.divergence.trusted_from();
         let Some(info) = snapshots.filter(|info| info.index >= trusted_from).last() else {
-            return self.divergence.may_repair(cx.now).then_some(trusted_from);
+            return self.divergence.can_repair(cx.now).then_some(trusted_from);
         };
 
-        if guard!("repair-ahead-of-log", info.index > raft.applicable()) {
+        if guard!("repair-ahead-of-log", info.index > raft.applicable_index()) {
             return None;
         }
         // The version may have changed in the entries that we haven't executed.
@@ -899,7 +907,7 @@ impl Execution {
 
         self.divergence.begin_repair(cx.now);
         // The snapshot also revives a service that has panicked.
-        self.revived = self.halted().map(|index| SkipDecision::at(index, raft));
+        self.revived_with = self.halted_at().map(|index| SkipDecision::at(index, raft));
         self.install(info, raft.log(), cx.out);
         None
     }
@@ -912,13 +920,13 @@ impl Execution {
         let diverged_at = self.divergence.diverged_at();
         self.divergence.accept(out);
         if let Some(index) = diverged_at {
-            self.replay.accept(index, out);
+            self.replay.accept_mismatches_from(index, out);
         }
         diverged_at.is_some()
     }
 }
 
-fn stop_unless(compatibility: Result<(), Incompatibility>, out: &mut Outbox) -> bool {
+fn stop_if_incompatible(compatibility: Result<(), Incompatibility>, out: &mut Outbox) -> bool {
     match compatibility {
         Ok(()) => true,
         Err(incompatibility) => {
@@ -978,9 +986,9 @@ mod tests {
         );
 
         parts.execution.handle_applied(START, 1);
-        assert_eq!(parts.execution.installs(), Some(1..=1));
+        assert_eq!(parts.execution.pending_installs(), Some(1..=1));
         parts.execution.handle_installed(1);
-        assert_eq!(parts.execution.installs(), None);
+        assert_eq!(parts.execution.pending_installs(), None);
     }
 
     #[test]
@@ -1070,7 +1078,7 @@ mod tests {
                 version: 1,
                 replies,
                 state: None,
-                is_of_tables: false,
+                is_table_hash: false,
             };
             parts
                 .execution
@@ -1100,7 +1108,7 @@ mod tests {
         assert!(parts.commit().is_empty());
 
         parts.extend(vec![settings_entry(
-            &settings().skipping(1, Skip::FIRST).unwrap(),
+            &settings().with_skip(1, Skip::FIRST).unwrap(),
         )]);
         assert!(matches!(
             parts.commit()[..],
@@ -1128,7 +1136,7 @@ mod tests {
         );
 
         parts.extend(vec![settings_entry(
-            &settings().skipping(2, Skip::FIRST).unwrap(),
+            &settings().with_skip(2, Skip::FIRST).unwrap(),
         )]);
         assert!(parts.commit().is_empty() && parts.out.is_stopped());
     }
@@ -1140,7 +1148,7 @@ mod tests {
         parts.commit();
         parts.execution.handle_applied(START, 1);
         parts.extend(vec![settings_entry(
-            &settings().skipping(1, Skip::FIRST).unwrap(),
+            &settings().with_skip(1, Skip::FIRST).unwrap(),
         )]);
         assert!(parts.commit().is_empty() && parts.out.is_stopped());
     }
@@ -1171,18 +1179,18 @@ mod tests {
         let own = StateHash {
             index: 1,
             replies: 1,
-            program: parts.config.program(),
+            build_info: parts.config.build_info(),
             ..StateHash::default()
         };
         let other = StateHash {
             replies: 2,
-            program: BuildInfo {
+            build_info: BuildInfo {
                 build,
-                ..own.program
+                ..own.build_info
             },
             ..own
         };
-        parts.execution.divergence.add_own(own);
+        parts.execution.divergence.record_own_hash(own);
         for from in [2, 3] {
             parts.execution.handle_state_hash(member(from), other);
         }

@@ -42,7 +42,7 @@ impl QueuedReads {
     /// Forgets the reads up to `index`. A later retransmission means that the reply was lost, so it
     /// must be executed again.
     #[inline]
-    pub(super) fn applied(&mut self, index: LogIndex) {
+    pub(super) fn handle_applied(&mut self, index: LogIndex) {
         while let Some(read) = self.by_index.front()
             && read.index <= index
         {

@@ -16,7 +16,7 @@ use crate::storage::hashes::{ConfirmedHashes, Outcome};
 #[derive(Debug)]
 pub(super) struct Replay {
     config: Arc<NodeConfig>,
-    expected: ConfirmedHashes,
+    remaining_hashes: ConfirmedHashes,
     /// Index of the last matching hash or installed snapshot.
     equal_at: LogIndex,
     /// Whether an operator has accepted a mismatch, after which all later hashes differ too.
@@ -27,7 +27,7 @@ pub(super) struct Replay {
 pub(super) enum Comparison {
     /// No hash is stored here, an earlier mismatch was accepted, or a quorum had rejected the
     /// stored hash anyway.
-    None,
+    Skipped,
     Equal,
     /// The replay reproduced a diverged state whose repair was held.
     Held,
@@ -41,27 +41,30 @@ impl Replay {
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
-            expected: ConfirmedHashes::default(),
+            remaining_hashes: ConfirmedHashes::default(),
             equal_at: 0,
             is_accepted: false,
         }
     }
 
-    pub(super) fn expect(&mut self, stored: ConfirmedHashes, out: &mut Outbox) {
-        self.expected = stored;
-        self.withhold(out);
+    pub(super) fn set_stored_hashes(&mut self, stored: ConfirmedHashes, out: &mut Outbox) {
+        self.remaining_hashes = stored;
+        self.update_withholding(out);
     }
 
     /// Returns the index of the next hash to reproduce, or `None` once the state is verified.
-    pub(super) fn next(&self) -> Option<LogIndex> {
-        self.expected.iter().next().map(|(hash, _)| hash.index)
+    pub(super) fn next_index(&self) -> Option<LogIndex> {
+        self.remaining_hashes
+            .iter()
+            .next()
+            .map(|(hash, _)| hash.index)
     }
 
     /// Whether a remaining hash was computed by a different build, or rejected by a quorum running
     /// one.
     pub(super) fn involves_other_build(&self) -> bool {
-        self.expected.iter().any(|(hash, outcome)| {
-            hash.program != self.config.program() || outcome == Outcome::Held
+        self.remaining_hashes.iter().any(|(hash, outcome)| {
+            hash.build_info != self.config.build_info() || outcome == Outcome::Held
         })
     }
 
@@ -69,34 +72,37 @@ impl Replay {
     /// accepted a mismatch there.
     pub(super) fn covers(&self, index: LogIndex) -> bool {
         let is_waived = self.is_accepted || self.config.accept_changed_replies == Some(index);
-        !is_waived && self.last().is_some_and(|last| last >= index)
+        !is_waived && self.last_index().is_some_and(|last| last >= index)
     }
 
-    fn last(&self) -> Option<LogIndex> {
-        self.expected.iter().next_back().map(|(hash, _)| hash.index)
+    fn last_index(&self) -> Option<LogIndex> {
+        self.remaining_hashes
+            .iter()
+            .next_back()
+            .map(|(hash, _)| hash.index)
     }
 
     /// Compares a `replayed` hash with the next stored one, and moves past it unless that reveals
     /// an unaccepted mismatch.
     pub(super) fn compare(&mut self, replayed: StateHash, out: &mut Outbox) -> Comparison {
-        let Some((stored, outcome)) = self.expected.iter().next() else {
-            return Comparison::None;
+        let Some((stored, outcome)) = self.remaining_hashes.iter().next() else {
+            return Comparison::Skipped;
         };
         if stored.index != replayed.index {
-            return Comparison::None;
+            return Comparison::Skipped;
         }
 
         let is_equal = !replayed.contradicts(&stored);
         let comparison = match outcome {
-            _ if self.is_accepted => Comparison::None,
+            _ if self.is_accepted => Comparison::Skipped,
             Outcome::Held if is_equal => Comparison::Held,
-            Outcome::Held => Comparison::None,
+            Outcome::Held => Comparison::Skipped,
             _ if is_equal => Comparison::Equal,
             _ => self.handle_mismatch(&stored, &replayed),
         };
 
         if !matches!(comparison, Comparison::Changed(_)) {
-            self.pass(replayed.index, out);
+            self.advance_to(replayed.index, out);
         }
         comparison
     }
@@ -108,7 +114,8 @@ impl Replay {
         let is_in_range = |accepted| (equal_at + 1..=index).contains(&accepted);
         if !self.config.accept_changed_replies.is_some_and(is_in_range) {
             guard!("replay-changes-replies");
-            let changed = ChangedReplies::new(equal_at, index, stored.program, replayed.program);
+            let changed =
+                ChangedReplies::new(equal_at, index, stored.build_info, replayed.build_info);
             return Comparison::Changed(changed);
         }
 
@@ -118,23 +125,23 @@ impl Replay {
              commanded"
         );
         self.is_accepted = true;
-        Comparison::Accepted(self.last().unwrap_or(index))
+        Comparison::Accepted(self.last_index().unwrap_or(index))
     }
 
-    pub(super) fn accept(&mut self, index: LogIndex, out: &mut Outbox) {
+    pub(super) fn accept_mismatches_from(&mut self, index: LogIndex, out: &mut Outbox) {
         self.is_accepted = true;
-        self.pass(index, out);
+        self.advance_to(index, out);
     }
 
     /// Marks the state as correct up to `index`, by a matching hash or a snapshot.
-    pub(super) fn pass(&mut self, index: LogIndex, out: &mut Outbox) {
+    pub(super) fn advance_to(&mut self, index: LogIndex, out: &mut Outbox) {
         self.equal_at = index;
-        self.expected.remove_up_to(index);
-        self.withhold(out);
+        self.remaining_hashes.remove_up_to(index);
+        self.update_withholding(out);
     }
 
-    fn withhold(&self, out: &mut Outbox) {
-        out.withhold_replies(!self.expected.is_empty());
+    fn update_withholding(&self, out: &mut Outbox) {
+        out.withhold_replies(!self.remaining_hashes.is_empty());
     }
 }
 
@@ -157,7 +164,7 @@ mod tests {
     fn replay(accept_changed_replies: Option<LogIndex>) -> (Replay, Parts) {
         let mut parts = Parts::new(|config| config.accept_changed_replies = accept_changed_replies);
         let mut replay = Replay::new(&parts.config);
-        replay.expect(
+        replay.set_stored_hashes(
             [10, 20, 30]
                 .into_iter()
                 .map(|index| hash(index, 1))
@@ -207,18 +214,18 @@ mod tests {
             );
             assert_eq!(
                 replay.compare(hash(30, 2), &mut parts.out),
-                Comparison::None
+                Comparison::Skipped
             );
-            assert_eq!(replay.next(), (expected == changed).then_some(20));
+            assert_eq!(replay.next_index(), (expected == changed).then_some(20));
         }
     }
 
     #[test]
     fn hashes_of_entries_that_a_snapshot_covers_are_not_awaited() {
         let (mut replay, mut parts) = replay(None);
-        replay.pass(10, &mut parts.out);
-        assert_eq!(replay.next(), Some(20));
-        replay.pass(35, &mut parts.out);
-        assert_eq!(replay.next(), None);
+        replay.advance_to(10, &mut parts.out);
+        assert_eq!(replay.next_index(), Some(20));
+        replay.advance_to(35, &mut parts.out);
+        assert_eq!(replay.next_index(), None);
     }
 }

@@ -16,15 +16,15 @@ use crate::node::output::Outbox;
 
 /// Interval between membership reports or worker registrations. A router considers a worker dead
 /// after four missed intervals.
-const ANNOUNCE_EVERY: Duration = Duration::from_millis(250);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(crate) struct Forwarders {
     addresses: Vec<Address>,
     finished: feedback::Outbox,
-    announce_at: Instant,
-    registers: bool,
-    shared: u64,
+    next_announce_at: Instant,
+    is_worker: bool,
+    group_packets: u64,
 }
 
 impl Forwarders {
@@ -32,9 +32,9 @@ impl Forwarders {
         Self {
             addresses: config.forwarders.clone(),
             finished: feedback::Outbox::new(config.feedback_epoch),
-            announce_at: now,
-            registers: config.registers,
-            shared: 0,
+            next_announce_at: now,
+            is_worker: config.registers,
+            group_packets: 0,
         }
     }
 
@@ -45,9 +45,9 @@ impl Forwarders {
         has_changed
     }
 
-    pub(crate) fn received_shared(&mut self, from: Address) {
+    pub(crate) fn count_group_packet(&mut self, from: Address) {
         if self.addresses.contains(&from) {
-            self.shared += 1;
+            self.group_packets += 1;
         }
     }
 
@@ -73,11 +73,11 @@ impl Forwarders {
         if self.addresses.is_empty() {
             return None;
         }
-        Some(self.announce_at)
+        Some(self.next_announce_at)
     }
 
     pub(crate) fn announce_now(&mut self, now: Instant) {
-        self.announce_at = now;
+        self.next_announce_at = now;
     }
 
     /// Reports the membership, or registers this node as a worker, when that is due.
@@ -92,9 +92,9 @@ impl Forwarders {
             return;
         }
 
-        self.announce_at = now + ANNOUNCE_EVERY;
-        if self.registers {
-            self.register(false, out);
+        self.next_announce_at = now + ANNOUNCE_INTERVAL;
+        if self.is_worker {
+            self.send_registration(false, out);
             return;
         }
 
@@ -112,17 +112,17 @@ impl Forwarders {
         } else {
             ClusterId::default()
         };
-        let packet = write_nodes(cluster.0, membership.epoch, self.shared, nodes);
+        let packet = write_nodes(cluster.0, membership.epoch, self.group_packets, nodes);
         send_to_all(&self.addresses, &packet, out);
     }
 
     pub(crate) fn leave_routers(&self, out: &mut Outbox) {
-        if self.registers {
-            self.register(true, out);
+        if self.is_worker {
+            self.send_registration(true, out);
         }
     }
 
-    fn register(&self, is_leaving: bool, outbox: &mut Outbox) {
+    fn send_registration(&self, is_leaving: bool, outbox: &mut Outbox) {
         let packet = self.finished.registration(is_leaving);
         send_to_all(&self.addresses, &packet, outbox);
     }
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_members_are_reported_at_intervals_and_at_once_after_a_change() {
+    fn the_members_are_reported_at_intervals_and_immediately_after_a_change() {
         let (mut parts, mut forwarders) = behind_two(false);
         for (millis, has_changed, reports) in [
             (0, false, 2),

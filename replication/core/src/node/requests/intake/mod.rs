@@ -21,7 +21,7 @@ use r2p2::{Address, Instant};
 
 use self::forwarders::Forwarders;
 use self::quota::QuotaGate;
-use super::bodies::{Bodies, Known, Queued};
+use super::bodies::{Bodies, Duplicate, Queued};
 use crate::admin::{AdminMessage, AdminReply, RefusalReason};
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
@@ -41,27 +41,27 @@ pub(crate) struct Intake {
     config: Arc<NodeConfig>,
     server: Server,
     classify: fn(u32, &[u8]) -> Class,
-    version: u32,
+    service_version: u32,
     request_max: usize,
-    serves: ClusterId,
+    served_cluster: ClusterId,
     forwarders: Forwarders,
     quota: QuotaGate,
-    shared: SocketQueue,
-    own: SocketQueue,
+    group_socket: SocketQueue,
+    unicast_socket: SocketQueue,
 }
 
 /// Separates real queueing in a socket from time that the reading thread spent waiting for a CPU.
 #[derive(Clone, Copy, Debug)]
 struct SocketQueue {
     read: Instant,
-    queued: Instant,
+    last_queued_at: Instant,
 }
 
 impl SocketQueue {
     fn new(now: Instant) -> Self {
         Self {
             read: now,
-            queued: now,
+            last_queued_at: now,
         }
     }
 
@@ -69,13 +69,13 @@ impl SocketQueue {
     /// delay.
     fn read(&mut self, now: Instant, arrived_at: Instant) -> Instant {
         // If the datagram arrived after our previous read, it only waited for us to wake up.
-        self.queued = if arrived_at > self.read {
+        self.last_queued_at = if arrived_at > self.read {
             now
         } else {
-            self.queued.max(arrived_at)
+            self.last_queued_at.max(arrived_at)
         };
         self.read = now;
-        self.queued
+        self.last_queued_at
     }
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct ClientRequest {
 }
 
 impl ClientRequest {
-    pub(crate) fn at(now: Instant, head: RequestHead, body: Bytes) -> Self {
+    pub(crate) fn without_deadline(now: Instant, head: RequestHead, body: Bytes) -> Self {
         Self {
             arrival: Arrival::at(now),
             head,
@@ -138,7 +138,7 @@ struct Classes {
 }
 
 impl Intake {
-    /// Requests that carry a cluster id are rejected until [`Self::follow_settings`] is called.
+    /// Requests that carry a cluster id are rejected until [`Self::apply_settings`] is called.
     pub(crate) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -148,13 +148,13 @@ impl Intake {
             config: Arc::clone(config),
             server: Server::new(server_config(config)),
             classify,
-            version: 0,
+            service_version: 0,
             request_max: config.limits.request_max,
-            serves: ClusterId::UNKNOWN,
+            served_cluster: ClusterId::UNKNOWN,
             forwarders: Forwarders::new(now, config),
             quota: QuotaGate::default(),
-            shared: SocketQueue::new(now),
-            own: SocketQueue::new(now),
+            group_socket: SocketQueue::new(now),
+            unicast_socket: SocketQueue::new(now),
         }
     }
 
@@ -163,8 +163,8 @@ impl Intake {
     }
 
     /// Adopts the cluster id and the latest `settings`, committed or not.
-    pub(crate) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
-        self.version = settings.service_version();
+    pub(crate) fn apply_settings(&mut self, cluster: ClusterId, settings: &Settings) {
+        self.service_version = settings.service_version();
         self.quota.set_setting(settings.quota);
 
         // Until our full id is known, use the one in the settings.
@@ -173,8 +173,8 @@ impl Intake {
         } else {
             settings.cluster
         };
-        if cluster != self.serves {
-            self.serves = cluster;
+        if cluster != self.served_cluster {
+            self.served_cluster = cluster;
             let id = if cluster.is_complete() { cluster.0 } else { 0 };
             self.server.set_cluster(id);
         }
@@ -198,17 +198,19 @@ impl Intake {
     ) -> Option<Incoming> {
         let now = cx.now;
         let queued_at = if via == Via::Group {
-            self.forwarders.received_shared(from);
-            self.shared.read(now, arrived_at)
+            self.forwarders.count_group_packet(from);
+            self.group_socket.read(now, arrived_at)
         } else {
             // A unicast copy bypasses the shared socket's queue, so its short wait must not suggest
             // that the queue has drained.
-            let shared_queued_at = if self.shared.read == now {
-                self.shared.queued
+            let shared_queued_at = if self.group_socket.read == now {
+                self.group_socket.last_queued_at
             } else {
                 now
             };
-            self.own.read(now, arrived_at).min(shared_queued_at)
+            self.unicast_socket
+                .read(now, arrived_at)
+                .min(shared_queued_at)
         };
 
         let mut datagram = Datagram::parse(packet);
@@ -240,7 +242,7 @@ impl Intake {
     }
 
     /// Whether `packet` is part of a multi-packet request that needs a log entry.
-    pub(crate) fn is_part_for_log(packet: &[u8]) -> bool {
+    pub(crate) fn is_fragment_for_log(packet: &[u8]) -> bool {
         Packet::new_checked(packet).is_ok_and(|packet| {
             let is_whole = packet.is_first() && packet.is_last();
             packet.kind() == MessageType::Request && packet.policy() != Policy::Fixed && !is_whole
@@ -278,7 +280,7 @@ impl Intake {
 
         let session = extensions.session;
         let key = extensions.key.map_or(0, |key| key.number);
-        if cx.raft.settings().revokes(key) {
+        if cx.raft.settings().is_revoked(key) {
             guard!("request-with-revoked-key");
             cx.counters().requests_refused_revoked += 1;
             // Gateways don't know about revocations, so the request holds a credit.
@@ -314,7 +316,7 @@ impl Intake {
             return None;
         }
 
-        let arrival = arrival_of(&request, arrived_at, queued_at, cx);
+        let arrival = record_arrival(&request, arrived_at, queued_at, cx);
         if !head.updates_session() && self.is_direct_read(&head, &request) {
             if request.policy == Policy::LoadBalanced && !cx.raft.is_leader() {
                 return None;
@@ -387,17 +389,17 @@ impl Intake {
     /// Runs the service's classifier on each operation of a request, catching panics.
     #[inline]
     fn classify(&self, head: &RequestHead, body: &[u8]) -> Classes {
-        let classify_one = |body, position: u32| match catch(|| (self.classify)(self.version, body))
-        {
-            Ok(class) => Classes {
-                reads: u32::from(class == Class::Read) << position,
-                panicked: 0,
-            },
-            Err(_) => Classes {
-                reads: 0,
-                panicked: 1 << position,
-            },
-        };
+        let classify_one =
+            |body, position: u32| match catch(|| (self.classify)(self.service_version, body)) {
+                Ok(class) => Classes {
+                    reads: u32::from(class == Class::Read) << position,
+                    panicked: 0,
+                },
+                Err(_) => Classes {
+                    reads: 0,
+                    panicked: 1 << position,
+                },
+            };
 
         match head.bundling {
             // The node that received the bundle from its client has validated it.
@@ -419,12 +421,12 @@ impl Intake {
     #[cold]
     fn denied_over_quota(&self, head: &RequestHead, body: &[u8]) -> u32 {
         // A client without write permission should get that error instead.
-        if head.opens_session() || head.only_reads {
+        if head.opens_session() || head.key_is_read_only {
             return 0;
         }
 
         let is_denied =
-            |body| catch(|| (self.config.allow_over_quota)(self.version, body)) != Ok(true);
+            |body| catch(|| (self.config.allow_over_quota)(self.service_version, body)) != Ok(true);
         match head.items(body) {
             Some(items) => items
                 .zip(0..u32::BITS)
@@ -477,7 +479,7 @@ impl Intake {
                     refused,
                 }
             }
-            Bundling::Alone | Bundling::Member => request.is_refused = refused != 0,
+            Bundling::Single | Bundling::Member => request.is_refused = refused != 0,
         }
 
         let read_only = reads.count_ones() == u32::from(head.operations());
@@ -530,7 +532,10 @@ impl Intake {
         cx: &mut Context<'_>,
     ) -> Result<AdminMessage, AdminReply> {
         let settings = cx.raft.settings();
-        if request.key.is_some_and(|key| settings.revokes(key.number)) {
+        if request
+            .key
+            .is_some_and(|key| settings.is_revoked(key.number))
+        {
             cx.counters().requests_refused_revoked += 1;
             return Err(AdminReply::refused(
                 RefusalReason::Forbidden,
@@ -567,9 +572,9 @@ impl Intake {
 
     pub(crate) fn check(&self, cluster: ClusterId, settings: &Settings) -> Result<(), String> {
         invariant!(
-            !cluster.is_complete() || self.serves == cluster,
+            !cluster.is_complete() || self.served_cluster == cluster,
             "a node of {cluster} serves {}",
-            self.serves
+            self.served_cluster
         );
 
         let ours = self.server.reassembler().limits().message_max;
@@ -598,13 +603,13 @@ impl Intake {
         let ClientRequest { arrival, head, .. } = &*request;
         let known = bodies.check_duplicate(head, cx);
         let must_order = match known {
-            Known::No => true,
-            Known::Copy => false,
-            Known::Logged(index) => {
+            Duplicate::No => true,
+            Duplicate::Received => false,
+            Duplicate::Logged(index) => {
                 let should_answer = cx.raft.is_leader()
                     && cx.now < arrival.deadline
                     && !guard!("leader-answers-unapplied-copy", index > applied);
-                should_answer && self.answer_again(request, index, cx)
+                should_answer && self.answer_retransmission(request, index, cx)
             }
         };
         if !must_order {
@@ -615,11 +620,11 @@ impl Intake {
         }
 
         if head.opens_session() {
-            bodies.record_opening(*head);
+            bodies.record_session_open(*head);
         }
         count_received(head, cx.out);
         Admission {
-            is_new: known == Known::No,
+            is_new: known == Duplicate::No,
             queued: self.insert(request, bodies, cx),
         }
     }
@@ -647,7 +652,7 @@ impl Intake {
     ///
     /// The follower then answers a unicast retransmission itself, because clients only fall back to
     /// unicast after two timeouts and may be unable to reach the leader.
-    pub(crate) fn applied_as_follower(
+    pub(crate) fn find_applied_on_follower(
         head: &RequestHead,
         raft: &Consensus,
         applied: LogIndex,
@@ -665,7 +670,7 @@ impl Intake {
 
     /// Answers a retransmission of an applied entry. Returns `true` for a read, which must be
     /// executed again instead.
-    pub(crate) fn answer_again(
+    pub(crate) fn answer_retransmission(
         &mut self,
         request: &ClientRequest,
         index: LogIndex,
@@ -801,7 +806,7 @@ fn is_out_of_range(session: Session) -> bool {
 
 /// Reads a request's deadline and counts the congestion that its client reports.
 #[inline]
-fn arrival_of(
+fn record_arrival(
     request: &IncomingRequest<'_>,
     arrived_at: Instant,
     queued_at: Instant,
@@ -819,8 +824,8 @@ fn arrival_of(
     }
 
     Arrival {
-        began: request.began,
-        queued: queued_at,
+        began_at: request.began,
+        queued_at,
         deadline: timing.map_or(Instant::FAR_FUTURE, |timing| arrived_at + timing.left()),
         is_link_full: pressure.in_network,
     }
@@ -900,7 +905,7 @@ mod tests {
     fn the_head_of_a_request_states_whether_its_key_may_write() {
         let (mut parts, _) = Parts::leading(|_| {});
         let only_reads = |rights| match send(&mut parts, Policy::Replicated, 1, rights, b"write") {
-            Some(Incoming::Request(_, request)) => request.head.only_reads,
+            Some(Incoming::Request(_, request)) => request.head.key_is_read_only,
             other => panic!("expected a request, got {other:?}"),
         };
         assert_eq!(
@@ -1004,7 +1009,7 @@ mod tests {
     fn a_wait_in_a_socket_counts_from_the_first_read_after_the_node_has_caught_up() {
         let mut socket = SocketQueue {
             read: START,
-            queued: START,
+            last_queued_at: START,
         };
         let reads = [(50, 10), (50, 20), (90, 30), (130, 70), (200, 131)];
         assert_eq!(
@@ -1058,7 +1063,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_leader_refuses_for_lack_of_room_and_only_a_client_with_a_session() {
+    fn only_the_leader_refuses_when_full_and_only_a_client_with_a_session() {
         let no_space = |config: &mut NodeConfig| config.limits.unordered.count_max = 0;
         let (head, body) = request(1);
         for (mut parts, session, drops) in [
@@ -1070,7 +1075,7 @@ mod tests {
             let raft = parts.replica.raft();
             assert_eq!(
                 parts.intake.insert(
-                    &mut ClientRequest::at(START, head, body.clone()),
+                    &mut ClientRequest::without_deadline(START, head, body.clone()),
                     &mut parts.bodies,
                     &mut Context::new(START, raft, &mut parts.out)
                 ),
@@ -1081,8 +1086,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retransmitted_write_is_not_ordered_again_and_answered_once_it_is_applied_unless_it_is_given_up()
-     {
+    fn a_retransmitted_write_is_ordered_once_and_answered_when_applied_unless_abandoned() {
         let (mut parts, _) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         for (applied, deadline, replies) in [(1, at(1), 0), (2, at(1), 1), (2, START, 0)] {
@@ -1114,7 +1118,7 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         for is_first in [true, false] {
             let (head, body) = request(1);
-            let mut copy = ClientRequest::at(START, head, body);
+            let mut copy = ClientRequest::without_deadline(START, head, body);
             let admission =
                 parts
                     .intake
@@ -1130,7 +1134,7 @@ mod tests {
     fn check_finds_settings_that_were_not_followed() {
         let mut intake = Parts::new(|_| {}).intake;
         let settings = settings();
-        intake.follow_settings(settings.cluster, &settings);
+        intake.apply_settings(settings.cluster, &settings);
         assert_eq!(intake.check(settings.cluster, &settings), Ok(()));
         assert_broken(
             intake.check(

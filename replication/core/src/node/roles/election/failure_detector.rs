@@ -22,21 +22,21 @@ use std::time::Duration;
 use crate::config::Timing;
 
 /// Lower bound on the usual limit: six heartbeat intervals.
-const TICKS_MIN: u32 = 12;
+const USUAL_LIMIT_TICKS_MIN: u32 = 12;
 /// Ticks without a heartbeat or Append after which the leader is always suspected.
 pub(super) const TICKS_MAX: u32 = 80;
-const FACTOR: u32 = 4;
+const USUAL_LIMIT_FACTOR: u32 = 4;
 /// Lower bound on the short limit. Exceeds three heartbeat intervals and, with the default tick, a
 /// sudden 30 ms queueing delay.
-const SHORT_TICKS_MIN: u32 = 7;
-const SHORT_FACTOR: u32 = 3;
+const SHORT_LIMIT_TICKS_MIN: u32 = 7;
+const SHORT_LIMIT_FACTOR: u32 = 3;
 /// Most ticks a follower can count between two punctual heartbeats, allowing for drift.
 const HEARTBEAT_GAP: u32 = Timing::HEARTBEAT_TICKS as u32 + 1;
 /// How long a missed tick disables the short limit. Whatever delayed this node may also delay the
 /// leader, for longer than any stall so far.
 const MISSED_TICK_HOLDOFF: u32 = 40;
 /// A silence is remembered for one to two periods.
-const MEMORY: u32 = 2000;
+const PERIOD_TICKS: u32 = 2000;
 
 #[derive(Debug)]
 pub(super) struct FailureDetector {
@@ -44,52 +44,52 @@ pub(super) struct FailureDetector {
     /// Ticks since the leader's last packet.
     silent: u32,
     /// Ticks since the leader's last heartbeat or Append.
-    unconfirmed: u32,
+    ticks_since_heartbeat: u32,
     /// Ticks since the first client request that followed the leader's last packet, if any.
-    awaited: Option<u32>,
+    ticks_awaiting_append: Option<u32>,
     /// Ticks until the short limit applies again after a missed tick.
-    holdoff: u32,
+    holdoff_ticks: u32,
     /// For the current and the previous period.
-    longest: [Longest; 2],
-    age: u32,
+    longest: [PeriodMaxima; 2],
+    period_age_ticks: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Longest {
-    silence: u32,
+struct PeriodMaxima {
+    silence_ticks: u32,
     stall: Duration,
 }
 
 impl FailureDetector {
     pub(super) fn new(tick: Duration) -> Self {
         // We know nothing about the machine yet, so start slightly above the minimum limit.
-        let initial = Longest {
-            silence: TICKS_MAX / FACTOR / 4,
+        let initial = PeriodMaxima {
+            silence_ticks: TICKS_MAX / USUAL_LIMIT_FACTOR / 4,
             stall: Duration::ZERO,
         };
 
         Self {
             tick,
             silent: 0,
-            unconfirmed: 0,
-            awaited: None,
-            holdoff: 0,
-            longest: [initial, Longest::default()],
-            age: 0,
+            ticks_since_heartbeat: 0,
+            ticks_awaiting_append: None,
+            holdoff_ticks: 0,
+            longest: [initial, PeriodMaxima::default()],
+            period_age_ticks: 0,
         }
     }
 
     /// Starts over for a new leader, so that the time before its election doesn't count as silence.
     pub(super) fn restart(&mut self) {
         self.silent = 0;
-        self.unconfirmed = 0;
-        self.awaited = None;
+        self.ticks_since_heartbeat = 0;
+        self.ticks_awaiting_append = None;
     }
 
     /// Records a heartbeat or Append that arrived `elapsed` after the leader's previous packet.
     pub(super) fn record_heartbeat(&mut self, elapsed: Duration) {
         self.record_packet(elapsed);
-        self.unconfirmed = 0;
+        self.ticks_since_heartbeat = 0;
     }
 
     /// Records any other packet that arrived `elapsed` after the leader's previous one.
@@ -97,7 +97,7 @@ impl FailureDetector {
     /// A deposed leader sends such packets too, so they postpone suspicion by at most [`TICKS_MAX`]
     /// ticks.
     pub(super) fn record_packet(&mut self, elapsed: Duration) {
-        let awaited = self.awaited.take().unwrap_or(0);
+        let awaited = self.ticks_awaiting_append.take().unwrap_or(0);
         if self.silent == 0 {
             return;
         }
@@ -106,67 +106,75 @@ impl FailureDetector {
         let stall = (self.tick * overdue_ticks).min(elapsed);
 
         let longest = &mut self.longest[0];
-        longest.silence = longest.silence.max(self.silent);
+        longest.silence_ticks = longest.silence_ticks.max(self.silent);
         longest.stall = longest.stall.max(stall);
         self.silent = 0;
     }
 
     /// Records this node's own stall as leader, so that it tolerates the same from a later leader.
     /// Stalls beyond the maximum timeout count as failures and are ignored.
-    pub(super) fn stalled_as_leader(&mut self, stalled: Duration) {
+    pub(super) fn record_stall_as_leader(&mut self, stalled: Duration) {
         if stalled >= self.tick * TICKS_MAX {
             return;
         }
 
         let ticks = stalled.div_duration_f64(self.tick) as u32;
         let longest = &mut self.longest[0];
-        longest.silence = longest.silence.max(ticks);
+        longest.silence_ticks = longest.silence_ticks.max(ticks);
         longest.stall = longest.stall.max(stalled);
     }
 
-    pub(super) fn await_append(&mut self) {
-        self.awaited.get_or_insert(0);
+    pub(super) fn record_unordered_request(&mut self) {
+        self.ticks_awaiting_append.get_or_insert(0);
     }
 
-    pub(super) fn missed_tick(&mut self) {
-        self.holdoff = MISSED_TICK_HOLDOFF;
+    pub(super) fn record_missed_tick(&mut self) {
+        self.holdoff_ticks = MISSED_TICK_HOLDOFF;
     }
 
     pub(super) fn silent(&self) -> u32 {
         self.silent
     }
 
-    pub(super) fn is_exhausted(&self) -> bool {
-        self.unconfirmed >= TICKS_MAX || self.silent >= TICKS_MAX
+    pub(super) fn has_reached_max_timeout(&self) -> bool {
+        self.ticks_since_heartbeat >= TICKS_MAX || self.silent >= TICKS_MAX
     }
 
     /// Counts a tick, and returns whether the usual limit has been reached.
     pub(super) fn tick(&mut self) -> bool {
         self.silent = self.silent.saturating_add(1);
-        self.unconfirmed = self.unconfirmed.saturating_add(1);
-        self.awaited = self.awaited.map(|ticks| ticks.saturating_add(1));
-        self.holdoff = self.holdoff.saturating_sub(1);
+        self.ticks_since_heartbeat = self.ticks_since_heartbeat.saturating_add(1);
+        self.ticks_awaiting_append = self
+            .ticks_awaiting_append
+            .map(|ticks| ticks.saturating_add(1));
+        self.holdoff_ticks = self.holdoff_ticks.saturating_sub(1);
 
-        self.age += 1;
-        if self.age == MEMORY {
-            self.age = 0;
-            self.longest = [Longest::default(), self.longest[0]];
+        self.period_age_ticks += 1;
+        if self.period_age_ticks == PERIOD_TICKS {
+            self.period_age_ticks = 0;
+            self.longest = [PeriodMaxima::default(), self.longest[0]];
         }
 
-        let longest_silence = self.longest[0].silence.max(self.longest[1].silence);
-        let limit = longest_silence.saturating_mul(FACTOR).max(TICKS_MIN);
-        self.silent >= limit || self.is_exhausted()
+        let longest_silence = self.longest[0]
+            .silence_ticks
+            .max(self.longest[1].silence_ticks);
+        let limit = longest_silence
+            .saturating_mul(USUAL_LIMIT_FACTOR)
+            .max(USUAL_LIMIT_TICKS_MIN);
+        self.silent >= limit || self.has_reached_max_timeout()
     }
 
     /// Returns the short limit if it applies and will be exceeded by the next tick.
-    pub(super) fn reached_short_limit(&self) -> Option<Duration> {
+    pub(super) fn imminent_short_limit(&self) -> Option<Duration> {
         let longest_stall = self.longest[0].stall.max(self.longest[1].stall);
         let limit = longest_stall
-            .saturating_mul(SHORT_FACTOR)
-            .max(self.tick * SHORT_TICKS_MIN);
+            .saturating_mul(SHORT_LIMIT_FACTOR)
+            .max(self.tick * SHORT_LIMIT_TICKS_MIN);
 
-        let is_append_overdue = self.awaited.is_some_and(|ticks| ticks >= HEARTBEAT_GAP);
-        if !is_append_overdue || self.holdoff > 0 {
+        let is_append_overdue = self
+            .ticks_awaiting_append
+            .is_some_and(|ticks| ticks >= HEARTBEAT_GAP);
+        if !is_append_overdue || self.holdoff_ticks > 0 {
             return None;
         }
 
@@ -206,19 +214,19 @@ mod tests {
     #[test]
     fn a_leader_that_was_silent_for_long_gets_more_time_for_a_while() {
         let mut failure_detector = FailureDetector::new(TICK);
-        heard_every(&mut failure_detector, 2, 2 * MEMORY);
+        heard_every(&mut failure_detector, 2, 2 * PERIOD_TICKS);
         heard_every(&mut failure_detector, 8, 8);
-        heard_every(&mut failure_detector, 2, MEMORY);
-        assert_eq!(limit(&mut failure_detector), 8 * FACTOR);
+        heard_every(&mut failure_detector, 2, PERIOD_TICKS);
+        assert_eq!(limit(&mut failure_detector), 8 * USUAL_LIMIT_FACTOR);
         failure_detector.restart();
-        heard_every(&mut failure_detector, 2, 2 * MEMORY);
-        assert_eq!(limit(&mut failure_detector), TICKS_MIN);
+        heard_every(&mut failure_detector, 2, 2 * PERIOD_TICKS);
+        assert_eq!(limit(&mut failure_detector), USUAL_LIMIT_TICKS_MIN);
     }
 
     #[test]
     fn each_false_alarm_raises_the_limit_up_to_its_maximum() {
         let mut failure_detector = FailureDetector::new(TICK);
-        heard_every(&mut failure_detector, 2, 2 * MEMORY);
+        heard_every(&mut failure_detector, 2, 2 * PERIOD_TICKS);
         let silence = limit(&mut failure_detector);
         assert!(limit(&mut failure_detector) > 3 * silence);
         assert_eq!(limit(&mut failure_detector), TICKS_MAX);
@@ -229,9 +237,9 @@ mod tests {
         failure_detector.restart();
         let is_too_long = |ticks: &u32| {
             if *ticks > idle {
-                failure_detector.await_append();
+                failure_detector.record_unordered_request();
             }
-            failure_detector.tick() || failure_detector.reached_short_limit().is_some()
+            failure_detector.tick() || failure_detector.imminent_short_limit().is_some()
         };
         (1..).find(is_too_long).expect("the limit is bounded")
     }
@@ -250,29 +258,32 @@ mod tests {
         {
             let mut failure_detector = FailureDetector::new(TICK);
             if has_request {
-                failure_detector.await_append();
+                failure_detector.record_unordered_request();
             }
             for _ in 0..silence {
                 failure_detector.tick();
             }
-            heard_every(&mut failure_detector, 2, MEMORY);
+            heard_every(&mut failure_detector, 2, PERIOD_TICKS);
             assert_eq!(limit_under_load(&mut failure_detector, 0), expected);
             failure_detector.restart();
-            heard_every(&mut failure_detector, 2, MEMORY);
-            assert_eq!(limit_under_load(&mut failure_detector, 0), SHORT_TICKS_MIN);
+            heard_every(&mut failure_detector, 2, PERIOD_TICKS);
+            assert_eq!(
+                limit_under_load(&mut failure_detector, 0),
+                SHORT_LIMIT_TICKS_MIN
+            );
         }
     }
 
     #[test]
     fn a_deposed_leader_learns_from_its_stall_unless_no_limit_tolerates_that() {
         for (ticks, expected) in [
-            (0, SHORT_TICKS_MIN),
+            (0, SHORT_LIMIT_TICKS_MIN),
             (10, 30),
             (TICKS_MAX - 1, TICKS_MAX),
-            (TICKS_MAX, SHORT_TICKS_MIN),
+            (TICKS_MAX, SHORT_LIMIT_TICKS_MIN),
         ] {
             let mut failure_detector = FailureDetector::new(TICK);
-            failure_detector.stalled_as_leader(TICK * ticks);
+            failure_detector.record_stall_as_leader(TICK * ticks);
             assert_eq!(limit_under_load(&mut failure_detector, 0), expected);
         }
     }
@@ -285,7 +296,7 @@ mod tests {
             (MISSED_TICK_HOLDOFF - 7, 7),
         ] {
             let mut failure_detector = FailureDetector::new(TICK);
-            failure_detector.missed_tick();
+            failure_detector.record_missed_tick();
             heard_every(&mut failure_detector, 1, since);
             assert_eq!(limit_under_load(&mut failure_detector, 0), expected);
         }

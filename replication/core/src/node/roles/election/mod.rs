@@ -66,13 +66,13 @@ pub(crate) struct Election {
     leader: Option<(Term, MemberId)>,
     failure_detector: FailureDetector,
     /// When the leader's last packet arrived.
-    heard_at: Instant,
+    last_heard_at: Instant,
     /// Exact expiry of the failure detector's short limit, set once it is less than a tick away.
     /// Counting ticks could fire up to a tick early.
-    overdue_at: Option<Instant>,
+    short_limit_deadline: Option<Instant>,
     /// Leader only: followers that sent something other than an acknowledgement since a quorum was
     /// last heard.
-    alive: BTreeSet<MemberId>,
+    alive_followers: BTreeSet<MemberId>,
     last_suspicion: Option<Suspicion>,
     /// Cleared as soon as a leader is heard again.
     is_suspected: bool,
@@ -81,8 +81,8 @@ pub(crate) struct Election {
     /// Pre-vote requests received while this node still had a leader.
     early_pre_votes: BTreeMap<MemberId, EarlyPreVote>,
     campaign: Option<Campaign>,
-    elected: Option<Instant>,
-    committed: Option<Instant>,
+    elected_at: Option<Instant>,
+    first_commit_at: Option<Instant>,
     transfer_pause: TransferPause,
 }
 
@@ -101,9 +101,9 @@ struct EarlyPreVote {
 
 #[derive(Clone, Copy, Debug)]
 struct Campaign {
-    since: Instant,
+    started_at: Instant,
     retransmit_at: Instant,
-    wait: Duration,
+    retransmit_timeout: Duration,
     /// Whether the previous leader requested this election.
     is_transfer: bool,
 }
@@ -114,16 +114,16 @@ impl Election {
             config: Arc::clone(config),
             leader: None,
             failure_detector: FailureDetector::new(config.timing.tick),
-            heard_at: Instant::ZERO,
-            overdue_at: None,
-            alive: BTreeSet::new(),
+            last_heard_at: Instant::ZERO,
+            short_limit_deadline: None,
+            alive_followers: BTreeSet::new(),
             last_suspicion: None,
             is_suspected: false,
             campaign_at: None,
             early_pre_votes: BTreeMap::new(),
             campaign: None,
-            elected: None,
-            committed: None,
+            elected_at: None,
+            first_commit_at: None,
             transfer_pause: TransferPause::default(),
         }
     }
@@ -162,7 +162,7 @@ impl Election {
         let sender = Some((term, from));
         if self.leader == sender {
             self.failure_detector
-                .record_heartbeat(now.since(self.heard_at));
+                .record_heartbeat(now.since(self.last_heard_at));
             if self.is_suspected {
                 out.counters_mut().leader_suspicions_withdrawn += 1;
             }
@@ -172,8 +172,8 @@ impl Election {
         }
 
         self.is_suspected = false;
-        self.heard_at = now;
-        self.overdue_at = None;
+        self.last_heard_at = now;
+        self.short_limit_deadline = None;
         self.campaign_at = None;
     }
 
@@ -181,37 +181,37 @@ impl Election {
     /// heartbeat or acknowledgement while other packets get through.
     pub(crate) fn record_packet(&mut self, now: Instant, from: MemberId, replica: &mut Replica) {
         if replica.raft().is_leader() {
-            self.alive.insert(from);
+            self.alive_followers.insert(from);
         } else if replica.raft().leader() == Some(from) {
             self.failure_detector
-                .record_packet(now.since(self.heard_at));
-            self.heard_at = now;
-            self.overdue_at = None;
-            replica.exempt_leader();
+                .record_packet(now.since(self.last_heard_at));
+            self.last_heard_at = now;
+            self.short_limit_deadline = None;
+            replica.reset_election_timer();
         }
     }
 
-    pub(crate) fn record_request(&mut self) {
-        self.failure_detector.await_append();
+    pub(crate) fn record_unordered_request(&mut self) {
+        self.failure_detector.record_unordered_request();
     }
 
     pub(crate) fn record_missed_tick(&mut self) {
-        self.failure_detector.missed_tick();
+        self.failure_detector.record_missed_tick();
     }
 
     pub(crate) fn record_stall_as_leader(&mut self, stalled: Duration) {
-        self.failure_detector.stalled_as_leader(stalled);
+        self.failure_detector.record_stall_as_leader(stalled);
     }
 
     /// Ticks a follower's failure detector, and returns whether the usual limit has been reached.
-    pub(crate) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
+    pub(crate) fn tick_leader_silence(&mut self, raft: &Consensus) -> bool {
         let has_timed_out = self.failure_detector.tick();
         let has_leader = raft.leader().is_some();
 
         // A learner can't speed up an election. It forgets a silent leader only to stop reporting
         // it.
-        self.overdue_at = match self.failure_detector.reached_short_limit() {
-            Some(limit) if has_leader && raft.is_voter() => Some(self.heard_at + limit),
+        self.short_limit_deadline = match self.failure_detector.imminent_short_limit() {
+            Some(limit) if has_leader && raft.is_voter() => Some(self.last_heard_at + limit),
             _ => None,
         };
 
@@ -220,7 +220,7 @@ impl Election {
 
     /// Returns `true`, once, when the leader has exceeded the short limit.
     pub(crate) fn poll_short_limit(&mut self, now: Instant) -> bool {
-        self.overdue_at.take_if(|at| now >= *at).is_some()
+        self.short_limit_deadline.take_if(|at| now >= *at).is_some()
     }
 
     /// Ticks a leader's failure detector, and returns whether it has lost contact with a quorum.
@@ -228,7 +228,7 @@ impl Election {
     /// `has_acknowledged` tells whether a voter has acknowledged since a quorum last did. The limit
     /// is counted in ticks, so that a leader that was merely descheduled doesn't stop sending
     /// heartbeats that its followers would still answer.
-    pub(crate) fn is_quorum_silent(
+    pub(crate) fn tick_quorum_silence(
         &mut self,
         has_acknowledged: impl Fn(MemberId) -> bool,
         replica: &mut Replica,
@@ -238,21 +238,23 @@ impl Election {
         // The elapsed time only caps the measured stall, and a leader doesn't track it.
         if membership.is_quorum(&has_acknowledged) {
             detector.record_heartbeat(Duration::MAX);
-            self.alive.clear();
-        } else if membership.is_quorum(|id| has_acknowledged(id) || self.alive.contains(&id)) {
+            self.alive_followers.clear();
+        } else if membership
+            .is_quorum(|id| has_acknowledged(id) || self.alive_followers.contains(&id))
+        {
             detector.record_packet(Duration::MAX);
-            self.alive.clear();
+            self.alive_followers.clear();
         }
 
         let timed_out = detector.tick() && detector.silent() >= Timing::ELECTION_TICKS as u32;
-        if detector.is_exhausted() {
+        if detector.has_reached_max_timeout() {
             return true;
         }
 
         // `raft` would depose the leader after one election timeout without a quorum. Prevent that,
         // because descheduled followers can't elect anyone else, and will answer the queued
         // heartbeats.
-        replica.exempt_followers();
+        replica.mark_followers_active();
         timed_out
     }
 
@@ -275,7 +277,7 @@ impl Election {
     ///
     /// Returns the pre-vote requests recently refused because this node still had a leader.
     #[must_use]
-    pub(crate) fn suspect(
+    pub(crate) fn suspect_leader(
         &mut self,
         now: Instant,
         reason: SuspicionReason,
@@ -290,9 +292,9 @@ impl Election {
         );
 
         let leader = replica.raft().leader();
-        replica.doubt_leader();
+        replica.forget_leader();
         self.is_suspected = true;
-        self.overdue_at = None;
+        self.short_limit_deadline = None;
 
         let campaigns_before_us = |id: &MemberId| *id < self.config.me && Some(*id) != leader;
         let rank = replica
@@ -333,7 +335,7 @@ impl Election {
 impl Election {
     /// Breaks the tie if this node and `from` are both collecting pre-votes for the same term. The
     /// more up-to-date log wins, then the lower id.
-    pub(crate) fn rivalry(
+    pub(crate) fn resolve_rivalry(
         &self,
         now: Instant,
         from: MemberId,
@@ -345,14 +347,14 @@ impl Election {
             return Rivalry::Answer;
         }
 
-        let our_rank = (raft.last(), Reverse(self.config.me));
+        let our_rank = (raft.last_term_and_index(), Reverse(self.config.me));
         let their_rank = ((vote.last_term, vote.last), Reverse(from));
         if our_rank < their_rank {
             return Rivalry::Yield;
         }
 
         match self.campaign {
-            Some(campaign) if now.since(campaign.since) < self.config.timing.tick => {
+            Some(campaign) if now.since(campaign.started_at) < self.config.timing.tick => {
                 Rivalry::Withhold
             }
             _ => Rivalry::Answer,
@@ -361,8 +363,8 @@ impl Election {
 
     /// Reschedules this node's campaign after Raft has answered a vote request.
     ///
-    /// A pre-vote request that arrives while there is still a leader is saved for [`Self::suspect`]
-    /// to return, so that the candidate doesn't have to retransmit it.
+    /// A pre-vote request that arrives while there is still a leader is saved for
+    /// [`Self::suspect_leader`] to return, so that the candidate doesn't have to retransmit it.
     pub(crate) fn on_vote_request(
         &mut self,
         now: Instant,
@@ -390,7 +392,7 @@ impl Election {
         }
 
         // A candidate with a shorter log can't get our vote, so don't wait for it to find out.
-        if raft.last() > (vote.last_term, vote.last) {
+        if raft.last_term_and_index() > (vote.last_term, vote.last) {
             self.campaign_at = Some(now);
         } else if is_pre_vote && self.is_suspected {
             // Give the candidate time to win.
@@ -402,7 +404,7 @@ impl Election {
     ///
     /// The earlier process may already have used that vote to lead the same term. See
     /// docs/internals/protocol/restart.md.
-    pub(crate) fn accepts_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
+    pub(crate) fn should_accept_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
         let is_ours =
             reply.boot_id == self.config.boot_id && reply.process == self.config.process();
         if guard!("vote-for-earlier-process", !is_ours) {
@@ -420,7 +422,7 @@ impl Election {
     }
 
     /// Retransmits the vote requests with exponential backoff.
-    pub(crate) fn retransmit_requests(
+    pub(crate) fn retransmit_vote_requests(
         &mut self,
         now: Instant,
         replica: &Replica,
@@ -435,16 +437,17 @@ impl Election {
             return;
         }
 
-        campaign.wait = (campaign.wait * 2).min(timing.append_retry_max);
-        campaign.retransmit_at = now + campaign.wait;
+        campaign.retransmit_timeout =
+            (campaign.retransmit_timeout * 2).min(timing.append_retry_max);
+        campaign.retransmit_at = now + campaign.retransmit_timeout;
 
         // The original requests are still waiting for the term to be persisted.
-        if !replica.is_term_safe() {
+        if !replica.is_term_persisted() {
             guard!("vote-request-again-before-disk");
             return;
         }
 
-        let Some((term, vote)) = raft.request_for_votes(campaign.is_transfer) else {
+        let Some((term, vote)) = raft.vote_request(campaign.is_transfer) else {
             return;
         };
         for voter in raft.membership().voters() {
@@ -460,7 +463,7 @@ impl Election {
         self.campaign_at
             .into_iter()
             .chain(retransmit_at)
-            .chain(self.overdue_at)
+            .chain(self.short_limit_deadline)
             .min()
     }
 
@@ -472,22 +475,22 @@ impl Election {
         let is_new_term = cx.raft.term() > old_term;
 
         self.campaign = None;
-        self.elected = None;
-        self.committed = None;
-        self.overdue_at = None;
-        self.alive.clear();
+        self.elected_at = None;
+        self.first_commit_at = None;
+        self.short_limit_deadline = None;
+        self.alive_followers.clear();
 
         if role == Role::Candidate {
             let wait = self.config.timing.tick;
             self.campaign = Some(Campaign {
-                since: now,
+                started_at: now,
                 retransmit_at: now + wait,
-                wait,
+                retransmit_timeout: wait,
                 // A candidate skips the pre-vote only if the leader told it to campaign.
                 is_transfer: old_role == Role::Follower && is_new_term,
             });
         } else if role == Role::Leader {
-            self.elected = Some(now);
+            self.elected_at = Some(now);
             self.failure_detector.restart();
         }
 
@@ -500,8 +503,8 @@ impl Election {
     }
 
     pub(crate) fn record_first_commit(&mut self, now: Instant, raft: &Consensus) {
-        if self.committed.is_none() && raft.commit_is_current() {
-            self.committed = Some(now);
+        if self.first_commit_at.is_none() && raft.has_committed_in_term() {
+            self.first_commit_at = Some(now);
         }
     }
 
@@ -512,8 +515,8 @@ impl Election {
             suspected_because: self
                 .last_suspicion
                 .map_or_else(String::new, |suspicion| suspicion.reason.name().to_owned()),
-            elected_ns_ago: self.elected.map(nanos_ago),
-            committed_ns_ago: self.committed.map(nanos_ago),
+            elected_ns_ago: self.elected_at.map(nanos_ago),
+            committed_ns_ago: self.first_commit_at.map(nanos_ago),
         }
     }
 
@@ -525,12 +528,12 @@ impl Election {
             self.campaign
         );
         invariant!(
-            self.elected.is_some() == (role == Role::Leader),
+            self.elected_at.is_some() == (role == Role::Leader),
             "a {role:?} was elected at {:?}",
-            self.elected
+            self.elected_at
         );
         invariant!(
-            self.committed.is_none() || self.elected.is_some(),
+            self.first_commit_at.is_none() || self.elected_at.is_some(),
             "a {role:?} has committed its own first entry"
         );
         invariant!(
@@ -561,7 +564,7 @@ mod tests {
         let mut election = Election::new(&parts.config);
         election.record_leader_alive(START, member(2), 1, &mut parts.out);
         assert_eq!(
-            election.suspect(
+            election.suspect_leader(
                 START,
                 SuspicionReason::ConnectionEnded,
                 &mut parts.replica,
@@ -611,7 +614,7 @@ mod tests {
                 ..vote(true)
             };
             assert_eq!(
-                election.rivalry(at(millis), member(rival), 2, &vote, parts.replica.raft()),
+                election.resolve_rivalry(at(millis), member(rival), 2, &vote, parts.replica.raft()),
                 expected
             );
         }
@@ -623,7 +626,7 @@ mod tests {
             let mut parts = Parts::following(|_| {});
             let mut election = Election::new(&parts.config);
             election.on_vote_request(START, member(3), 2, &vote(true), parts.replica.raft());
-            let refused = election.suspect(
+            let refused = election.suspect_leader(
                 at(millis),
                 SuspicionReason::Silence,
                 &mut parts.replica,
@@ -639,7 +642,7 @@ mod tests {
         let boot_id = parts.config.boot_id;
         let process = parts.config.process();
         let accepts = |(boot_id, process)| {
-            election.accepts_vote(
+            election.should_accept_vote(
                 &VoteReply {
                     boot_id,
                     process,

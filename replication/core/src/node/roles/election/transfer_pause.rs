@@ -12,7 +12,7 @@ use std::time::Duration;
 use r2p2::Instant;
 
 /// Length of the first pause, in multiples of `deaf_window`.
-const FIRST_WINDOWS: u32 = 16;
+const FIRST_PAUSE_WINDOWS: u32 = 16;
 /// Number of transfers after which the pause stops doubling.
 const COUNT_MAX: u8 = 7;
 
@@ -20,17 +20,17 @@ const COUNT_MAX: u8 = 7;
 pub(crate) struct TransferPause {
     count: u8,
     /// When this node last started or heard of a transfer.
-    last: Instant,
+    last_transfer_at: Instant,
 }
 
 impl TransferPause {
     pub(crate) fn remaining(&self, now: Instant, window: Duration) -> Duration {
-        pause(self.count, window).saturating_sub(now.since(self.last))
+        pause_after_transfers(self.count, window).saturating_sub(now.since(self.last_transfer_at))
     }
 
     /// Records a transfer started by this node, and returns the count to send to the other members.
-    pub(crate) fn begin(&mut self, now: Instant, window: Duration) -> u8 {
-        self.record(now, window, self.recent(now, window) + 1);
+    pub(crate) fn begin_transfer(&mut self, now: Instant, window: Duration) -> u8 {
+        self.record(now, window, self.recent_transfers(now, window) + 1);
         self.count
     }
 
@@ -38,8 +38,8 @@ impl TransferPause {
     /// one.
     pub(crate) fn record(&mut self, now: Instant, window: Duration, count: u8) {
         *self = Self {
-            count: count.max(self.recent(now, window)).min(COUNT_MAX),
-            last: now,
+            count: count.max(self.recent_transfers(now, window)).min(COUNT_MAX),
+            last_transfer_at: now,
         };
     }
 
@@ -47,8 +47,10 @@ impl TransferPause {
     ///
     /// This resets only after twice the longest pause, so clients can't provoke more frequent
     /// transfers by waiting it out.
-    fn recent(&self, now: Instant, window: Duration) -> u8 {
-        if now.since(self.last) < pause(COUNT_MAX, window).saturating_mul(2) {
+    fn recent_transfers(&self, now: Instant, window: Duration) -> u8 {
+        if now.since(self.last_transfer_at)
+            < pause_after_transfers(COUNT_MAX, window).saturating_mul(2)
+        {
             self.count
         } else {
             0
@@ -56,10 +58,10 @@ impl TransferPause {
     }
 }
 
-fn pause(count: u8, window: Duration) -> Duration {
+fn pause_after_transfers(count: u8, window: Duration) -> Duration {
     match count {
         0 => Duration::ZERO,
-        _ => window.saturating_mul(FIRST_WINDOWS << (count - 1)),
+        _ => window.saturating_mul(FIRST_PAUSE_WINDOWS << (count - 1)),
     }
 }
 
@@ -81,7 +83,7 @@ mod tests {
             assert_eq!(pause.remaining(now, WINDOW), Duration::from_secs(seconds));
             now += Duration::from_secs(seconds);
             assert!(pause.remaining(now, WINDOW).is_zero());
-            pause.begin(now, WINDOW);
+            pause.begin_transfer(now, WINDOW);
         }
     }
 
@@ -92,7 +94,7 @@ mod tests {
             pause.record(at(5), WINDOW, count);
         }
         assert_eq!(pause.remaining(at(6), WINDOW), Duration::from_secs(15));
-        assert_eq!(pause.begin(at(21), WINDOW), 3);
+        assert_eq!(pause.begin_transfer(at(21), WINDOW), 3);
         pause.record(at(22), WINDOW, u8::MAX);
         assert_eq!(pause.remaining(at(22), WINDOW), Duration::from_secs(512));
     }
@@ -102,7 +104,7 @@ mod tests {
         for (later, count) in [(1023, 4), (1024, 1)] {
             let mut pause = TransferPause::default();
             pause.record(at(0), WINDOW, 3);
-            assert_eq!(pause.begin(at(later), WINDOW), count);
+            assert_eq!(pause.begin_transfer(at(later), WINDOW), count);
         }
     }
 }

@@ -35,48 +35,48 @@ use crate::node::context::Context;
 use crate::node::peers::Peers;
 
 /// Time without a late AggCommit after which `leniency` is halved.
-const LENIENT_FOR: Duration = Duration::from_secs(1);
+const TIMEOUT_FLOOR_HALF_LIFE: Duration = Duration::from_secs(1);
 
 /// Armings without any commit after which multicast is assumed to be broken.
-const FRUITLESS_MAX: u32 = 3;
+const FAILED_MULTICAST_ARMS_MAX: u32 = 3;
 
 /// Consecutive times that a direct Append may cancel the wait for an AggCommit before the leader
 /// rearms. Without this limit, a read-heavy leader would never notice a failed aggregator.
 const CANCELLED_WAITS_MAX: u32 = 4;
 
 /// How long to fall back to unicast before retrying multicast. A failed retry delays one Append.
-const UNICAST_FOR: Duration = Duration::from_secs(5);
+const UNICAST_FALLBACK_DURATION: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Aggregation {
     config: Arc<NodeConfig>,
     /// Index of the first entry of the term.
-    first: LogIndex,
+    term_start: LogIndex,
     state: State,
-    request: u64,
-    epoch: u64,
+    arm_sequence: u64,
+    armed_epoch: u64,
     /// Number of boot ids known when the last Arm was sent. A change triggers rearming.
-    boot_ids: usize,
-    backoff: Duration,
-    awaited: Option<AwaitedAppend>,
+    boot_id_count: usize,
+    arm_backoff: Duration,
+    awaited_append: Option<AwaitedAppend>,
     lateness: Lateness,
     /// Lower bound on the AggCommit timeout. Doubles when one is late, and halves after a period in
     /// which none was.
-    leniency: Duration,
-    lenient_since: Instant,
+    timeout_floor: Duration,
+    timeout_floor_changed_at: Instant,
     /// Time from an Append to the AggCommit that covers it.
     rtt: RttEstimator,
     /// Last index sent under the current arm id, or 0.
-    sent: LogIndex,
+    last_sent: LogIndex,
     /// Highest persisted index reported to the aggregator.
     reported_persisted: LogIndex,
     /// Highest commit index announced under the current arm id.
     announced: LogIndex,
-    figures: BTreeMap<MemberId, MemberIndexes>,
+    member_indexes: BTreeMap<MemberId, MemberIndexes>,
     /// Whether the last Arm asked for unicast instead of multicast.
     unicast: bool,
     /// Consecutive multicast armings that yielded no commit.
-    fruitless: u32,
+    failed_multicast_arms: u32,
     unicast_until: Option<Instant>,
     /// Until then the group counts as busy, and even single entries go through the aggregator.
     busy_until: Instant,
@@ -110,10 +110,10 @@ enum Lateness {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     /// Followers acknowledge directly, and the next Arm is sent at `ask_at`.
-    Off {
+    Disarmed {
         ask_at: Instant,
     },
-    Asked {
+    Arming {
         retry_at: Instant,
     },
     /// Followers acknowledge to the aggregator.
@@ -128,38 +128,38 @@ impl Aggregation {
         let timeout_min = config.timing.aggregate_min;
         Self {
             config: Arc::clone(config),
-            first,
-            state: State::Off { ask_at: now },
-            request: 0,
-            epoch: 0,
-            boot_ids: 0,
-            backoff: timing.arm_retry_min,
-            awaited: None,
+            term_start: first,
+            state: State::Disarmed { ask_at: now },
+            arm_sequence: 0,
+            armed_epoch: 0,
+            boot_id_count: 0,
+            arm_backoff: timing.arm_retry_min,
+            awaited_append: None,
             lateness: Lateness::InTime,
-            leniency: Duration::ZERO,
-            lenient_since: now,
+            timeout_floor: Duration::ZERO,
+            timeout_floor_changed_at: now,
             rtt: RttEstimator::new(timeout_min * 4, timeout_min, timing.append_retry_max),
-            sent: 0,
+            last_sent: 0,
             reported_persisted: 0,
             announced: 0,
-            figures: BTreeMap::new(),
+            member_indexes: BTreeMap::new(),
             unicast: false,
-            fruitless: 0,
+            failed_multicast_arms: 0,
             unicast_until: None,
             busy_until: Instant::ZERO,
             cancelled_waits: 0,
         }
     }
 
-    pub(crate) fn arm(&self) -> Option<u64> {
+    pub(crate) fn arm_id(&self) -> Option<u64> {
         match self.state {
             State::Armed { id } => Some(id),
-            State::Off { .. } | State::Asked { .. } => None,
+            State::Disarmed { .. } | State::Arming { .. } => None,
         }
     }
 
     /// Whether the aggregator relays Appends by unicast, because multicast is disabled or broken.
-    pub(crate) fn makes_copies(&self) -> bool {
+    pub(crate) fn relays_by_unicast(&self) -> bool {
         self.unicast
     }
 
@@ -176,7 +176,7 @@ impl Aggregation {
         let now = cx.now;
         self.unicast_until.take_if(|until| now >= *until);
 
-        let was_active = !matches!(self.state, State::Off { .. });
+        let was_active = !matches!(self.state, State::Disarmed { .. });
         if !may_arm(cx.raft) {
             if was_active {
                 guard!("armed-during-change");
@@ -187,8 +187,8 @@ impl Aggregation {
         }
 
         // A new member counts only once an Arm has told the aggregator its boot id.
-        let is_new_epoch = self.epoch != cx.raft.membership().epoch;
-        let has_new_boot_ids = self.boot_ids != peers.boot_id_count();
+        let is_new_epoch = self.armed_epoch != cx.raft.membership().epoch;
+        let has_new_boot_ids = self.boot_id_count != peers.boot_id_count();
         guard!(
             "armed-for-earlier-epoch",
             was_active && is_new_epoch && !has_new_boot_ids
@@ -211,16 +211,16 @@ impl Aggregation {
         match self.state {
             State::Armed { .. } if self.lateness == Lateness::Missed => {
                 cx.counters().agg_commits_missed += 1;
-                let rearm_delay = self.missed(now);
+                let rearm_delay = self.handle_missed_commit(now);
                 self.disarm(now + rearm_delay);
                 return true;
             }
-            State::Asked { retry_at } if now >= retry_at => {
+            State::Arming { retry_at } if now >= retry_at => {
                 cx.counters().aggregator_arms_unanswered += 1;
                 self.send_arm(peers, cx);
             }
-            State::Off { ask_at } if now >= ask_at => self.send_arm(peers, cx),
-            State::Armed { .. } | State::Asked { .. } | State::Off { .. } => {}
+            State::Disarmed { ask_at } if now >= ask_at => self.send_arm(peers, cx),
+            State::Armed { .. } | State::Arming { .. } | State::Disarmed { .. } => {}
         }
 
         false
@@ -233,18 +233,18 @@ impl Aggregation {
         }
 
         match self.state {
-            State::Off { ask_at } => Some(ask_at),
-            State::Asked { retry_at } => Some(retry_at),
+            State::Disarmed { ask_at } => Some(ask_at),
+            State::Arming { retry_at } => Some(retry_at),
             State::Armed { .. } => self.deadline().into_iter().chain(self.unicast_until).min(),
         }
     }
 
     fn send_arm(&mut self, peers: &Peers, cx: &mut Context<'_>) {
         let membership = cx.raft.membership();
-        self.request += 1;
-        self.epoch = membership.epoch;
-        self.boot_ids = peers.boot_id_count();
-        self.state = State::Asked {
+        self.arm_sequence += 1;
+        self.armed_epoch = membership.epoch;
+        self.boot_id_count = peers.boot_id_count();
+        self.state = State::Arming {
             retry_at: cx.now + self.back_off(),
         };
 
@@ -259,9 +259,9 @@ impl Aggregation {
             address: member.addresses.peers,
         });
         let arm = Arm {
-            request: self.request,
-            epoch: self.epoch,
-            first: self.first,
+            request: self.arm_sequence,
+            epoch: self.armed_epoch,
+            first: self.term_start,
             unicast: self.unicast,
             members: members.collect(),
         };
@@ -273,8 +273,8 @@ impl Aggregation {
 
     /// Handles the reply to an Arm. Only the latest request of this term counts.
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
-        let is_awaiting_reply = matches!(self.state, State::Asked { .. });
-        let is_reply = is_awaiting_reply && armed.request == self.request;
+        let is_awaiting_reply = matches!(self.state, State::Arming { .. });
+        let is_reply = is_awaiting_reply && armed.request == self.arm_sequence;
         let is_current_term = term == cx.raft.term();
         guard!("armed-of-other-term", !is_current_term && is_reply);
         guard!("armed-of-other-request", is_current_term && !is_reply);
@@ -286,36 +286,37 @@ impl Aggregation {
         // Clear the state of the previous arming.
         self.disarm(Instant::FAR_FUTURE);
         self.state = State::Armed { id: armed.arm };
-        self.sent = 0;
+        self.last_sent = 0;
         self.reported_persisted = 0;
         cx.counters().aggregator_arms_confirmed += 1;
     }
 
     fn disarm(&mut self, ask_at: Instant) {
-        self.state = State::Off { ask_at };
-        self.awaited = None;
+        self.state = State::Disarmed { ask_at };
+        self.awaited_append = None;
         self.lateness = Lateness::InTime;
         self.announced = 0;
         self.cancelled_waits = 0;
-        self.figures.clear();
+        self.member_indexes.clear();
     }
 
     /// Returns the delay before the next Arm, and doubles it for the one after.
     fn back_off(&mut self) -> Duration {
-        let wait = self.backoff;
-        self.backoff = (wait * 2).min(self.config.timing.arm_retry_max);
+        let wait = self.arm_backoff;
+        self.arm_backoff = (wait * 2).min(self.config.timing.arm_retry_max);
         wait
     }
 
     pub(crate) fn check(&self) -> Result<(), String> {
-        let is_idle = self.awaited.is_none() && self.lateness == Lateness::InTime;
+        let is_idle = self.awaited_append.is_none() && self.lateness == Lateness::InTime;
         invariant!(
-            self.arm().is_some() || is_idle,
+            self.arm_id().is_some() || is_idle,
             "an AggCommit is awaited in the state {:?}",
             self.state
         );
         invariant!(
-            self.awaited.is_none_or(|awaited| awaited.last <= self.sent),
+            self.awaited_append
+                .is_none_or(|awaited| awaited.last <= self.last_sent),
             "an AggCommit is awaited for an entry that was never sent"
         );
         Ok(())
@@ -327,14 +328,14 @@ impl Aggregation {
     ///
     /// The aggregator adds a hop, so an idle group bypasses it. A group is idle if every entry
     /// within `Timing::fresh` committed before the next was sent.
-    pub(crate) fn arm_for(
+    pub(crate) fn arm_id_for_append(
         &mut self,
         last: LogIndex,
         is_direct: bool,
         now: Instant,
         raft: &Consensus,
     ) -> u64 {
-        let Some(arm) = self.arm() else { return 0 };
+        let Some(arm) = self.arm_id() else { return 0 };
         if raft.commit() + 1 < last {
             self.busy_until = now + self.config.timing.fresh;
         }
@@ -342,7 +343,7 @@ impl Aggregation {
         if is_direct || now >= self.busy_until {
             // Direct acknowledgements also cover earlier entries, so the awaited AggCommit may
             // never come.
-            if self.awaited.take().is_some() {
+            if self.awaited_append.take().is_some() {
                 self.cancelled_waits += 1;
             }
             self.lateness = Lateness::InTime;
@@ -358,9 +359,9 @@ impl Aggregation {
 
     /// Records an armed Append that ends at `last` and carries the leader's `persisted` index.
     fn record_append(&mut self, now: Instant, last: LogIndex, persisted: LogIndex) {
-        self.sent = last;
+        self.last_sent = last;
         self.reported_persisted = persisted;
-        self.awaited
+        self.awaited_append
             .get_or_insert(AwaitedAppend { last, sent_at: now });
     }
 
@@ -375,12 +376,12 @@ impl Aggregation {
         peers: &Peers,
         cx: &mut Context<'_>,
     ) {
-        let Some(arm) = self.arm() else { return };
+        let Some(arm) = self.arm_id() else { return };
         let raft = cx.raft;
         let persisted = raft.persisted();
 
         // The aggregator waits only for entries sent under this arm id.
-        if persisted <= self.reported_persisted || self.reported_persisted >= self.sent {
+        if persisted <= self.reported_persisted || self.reported_persisted >= self.last_sent {
             return;
         }
         self.reported_persisted = persisted;
@@ -404,15 +405,23 @@ impl Aggregation {
             .send_to_aggregator(raft.term(), &Message::AppendAck(ack));
     }
 
-    pub(crate) fn accepts(&mut self, term: Term, commit: &AggCommit, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn accept_agg_commit(
+        &mut self,
+        term: Term,
+        commit: &AggCommit,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let raft = cx.raft;
         let counters = cx.counters();
         if term != raft.term() {
-            guard!("agg-commit-of-other-term", self.arm() == Some(commit.arm));
+            guard!(
+                "agg-commit-of-other-term",
+                self.arm_id() == Some(commit.arm)
+            );
             counters.agg_commits_ignored_other_term += 1;
             return false;
         }
-        if guard!("agg-commit-of-other-arm", self.arm() != Some(commit.arm))
+        if guard!("agg-commit-of-other-arm", self.arm_id() != Some(commit.arm))
             || guard!(
                 "agg-commit-of-other-epoch",
                 raft.membership().epoch != commit.epoch
@@ -425,13 +434,13 @@ impl Aggregation {
         counters.agg_commits_received += 1;
         self.cancelled_waits = 0;
         if !self.config.has_keys() {
-            self.announce(cx.now, commit.commit.min(raft.log().last()));
+            self.record_announced_commit(cx.now, commit.commit.min(raft.log().last()));
         }
         true
     }
 
     /// Records a follower's indexes from an AggCommit, and returns whether they are valid and new.
-    pub(crate) fn accept_figures(
+    pub(crate) fn accept_progress(
         &mut self,
         arm: u64,
         member: &MemberProgress,
@@ -446,16 +455,16 @@ impl Aggregation {
         }
 
         let known_matched = self
-            .figures
+            .member_indexes
             .get(&member.id)
             .map_or(0, |indexes| indexes.matched);
-        if member.matched > known_matched && !peers.is_genuine(arm, member, cx.raft) {
+        if member.matched > known_matched && !peers.has_valid_ack_tag(arm, member, cx.raft) {
             guard!("figures-forged");
             cx.counters().agg_commit_indexes_ignored_unproved += 1;
             return false;
         }
 
-        self.raise_figures(member.id, member.matched, member.applied)
+        self.raise_member_indexes(member.id, member.matched, member.applied)
     }
 
     /// With cluster keys, records the announced commit index after Raft has counted the AggCommit's
@@ -463,9 +472,9 @@ impl Aggregation {
     ///
     /// The index is capped at Raft's own. If the rest is never proven, the AggCommit becomes
     /// overdue and the leader disarms.
-    pub(crate) fn counted(&mut self, now: Instant, commit: &AggCommit, raft: &Consensus) {
+    pub(crate) fn finish_agg_commit(&mut self, now: Instant, commit: &AggCommit, raft: &Consensus) {
         if self.config.has_keys() {
-            self.announce(now, commit.commit.min(raft.commit()));
+            self.record_announced_commit(now, commit.commit.min(raft.commit()));
         }
     }
 
@@ -480,63 +489,63 @@ impl Aggregation {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        Some(self.awaited?.sent_at + self.timeout())
+        Some(self.awaited_append?.sent_at + self.timeout())
     }
 
     fn timeout(&self) -> Duration {
-        self.rtt.timeout().max(self.leniency)
+        self.rtt.timeout().max(self.timeout_floor)
     }
 
     /// Handles a missed AggCommit, and returns the delay before rearming.
-    fn missed(&mut self, now: Instant) -> Duration {
+    fn handle_missed_commit(&mut self, now: Instant) -> Duration {
         let timeout = self.timeout();
         self.rtt.timed_out(timeout);
 
         if !self.unicast && self.announced == 0 {
-            self.fruitless = self.fruitless.saturating_add(1);
-            if self.fruitless == FRUITLESS_MAX {
+            self.failed_multicast_arms = self.failed_multicast_arms.saturating_add(1);
+            if self.failed_multicast_arms == FAILED_MULTICAST_ARMS_MAX {
                 tracing::warn!(
                     "the aggregator responds but commits nothing over multicast; switching it to \
                      unicast"
                 );
             }
-            if self.fruitless >= FRUITLESS_MAX {
-                self.unicast_until = Some(now + UNICAST_FOR);
+            if self.failed_multicast_arms >= FAILED_MULTICAST_ARMS_MAX {
+                self.unicast_until = Some(now + UNICAST_FALLBACK_DURATION);
             }
         }
 
-        self.leniency = (timeout * 2).min(self.config.timing.append_retry_max);
-        self.lenient_since = now;
+        self.timeout_floor = (timeout * 2).min(self.config.timing.append_retry_max);
+        self.timeout_floor_changed_at = now;
         self.back_off()
     }
 
     /// Records the aggregator's commit index, and adapts the timeouts if it covers the awaited
     /// Append.
-    fn announce(&mut self, now: Instant, commit: LogIndex) {
+    fn record_announced_commit(&mut self, now: Instant, commit: LogIndex) {
         self.announced = self.announced.max(commit);
-        let Some(awaited) = self.awaited.filter(|awaited| awaited.last <= commit) else {
+        let Some(awaited) = self.awaited_append.filter(|awaited| awaited.last <= commit) else {
             return;
         };
         verify!(
-            awaited.last <= self.sent,
+            awaited.last <= self.last_sent,
             "only an entry that was sent is awaited"
         );
 
         self.rtt.sample(now.since(awaited.sent_at));
         self.lateness = Lateness::InTime;
-        self.backoff = self.config.timing.arm_retry_min;
+        self.arm_backoff = self.config.timing.arm_retry_min;
         if !self.unicast {
-            self.fruitless = 0;
+            self.failed_multicast_arms = 0;
         }
-        if now.since(self.lenient_since) >= LENIENT_FOR {
-            self.leniency /= 2;
-            self.lenient_since = now;
+        if now.since(self.timeout_floor_changed_at) >= TIMEOUT_FLOOR_HALF_LIFE {
+            self.timeout_floor /= 2;
+            self.timeout_floor_changed_at = now;
         }
 
         // Only the first Append in flight was timed, so treat the rest as sent just now.
-        self.awaited = if self.sent > commit {
+        self.awaited_append = if self.last_sent > commit {
             Some(AwaitedAppend {
-                last: self.sent,
+                last: self.last_sent,
                 sent_at: now,
             })
         } else {
@@ -545,8 +554,8 @@ impl Aggregation {
     }
 
     /// Returns whether either index has advanced.
-    fn raise_figures(&mut self, id: MemberId, matched: LogIndex, applied: LogIndex) -> bool {
-        let indexes = self.figures.entry(id).or_default();
+    fn raise_member_indexes(&mut self, id: MemberId, matched: LogIndex, applied: LogIndex) -> bool {
+        let indexes = self.member_indexes.entry(id).or_default();
         let is_new = matched > indexes.matched || applied > indexes.applied;
         indexes.matched = indexes.matched.max(matched);
         indexes.applied = indexes.applied.max(applied);
@@ -597,7 +606,7 @@ mod tests {
         for (term, request, arm) in [(1, 1, Some(9)), (0, 1, None), (1, 0, None)] {
             let (mut parts, mut aggregation) = asked();
             aggregation.handle_armed(term, Armed { request, arm: 9 }, context!(parts, START));
-            assert_eq!(aggregation.arm(), arm);
+            assert_eq!(aggregation.arm_id(), arm);
         }
     }
 
@@ -618,10 +627,10 @@ mod tests {
                 members: Vec::new(),
             };
             assert_eq!(
-                aggregation.accepts(term, &commit, context!(parts, START)),
+                aggregation.accept_agg_commit(term, &commit, context!(parts, START)),
                 counts
             );
-            assert_eq!(aggregation.awaited.is_some(), !counts);
+            assert_eq!(aggregation.awaited_append.is_some(), !counts);
         }
     }
 
@@ -645,7 +654,7 @@ mod tests {
         assert!(may_arm(parts.replica.raft()), "the change is committed");
 
         aggregation.maintain(false, &parts.peers, context!(parts, START));
-        assert_eq!(aggregation.arm(), None);
+        assert_eq!(aggregation.arm_id(), None);
         assert!(matches!(
             parts.sent()[..],
             [(To::Aggregator, Message::Arm(Arm { epoch: 2, .. }))]
@@ -664,11 +673,11 @@ mod tests {
             (START, next, true),
         ];
         let arms = steps.map(|(now, last, is_direct)| {
-            aggregation.arm_for(last, is_direct, now, parts.replica.raft())
+            aggregation.arm_id_for_append(last, is_direct, now, parts.replica.raft())
         });
-        assert_eq!((arms, aggregation.awaited), ([0, 9, 9, 0], None));
+        assert_eq!((arms, aggregation.awaited_append), ([0, 9, 9, 0], None));
         assert_eq!(
-            aggregation.arm_for(next, false, idle, parts.replica.raft()),
+            aggregation.arm_id_for_append(next, false, idle, parts.replica.raft()),
             0
         );
     }
@@ -678,12 +687,13 @@ mod tests {
         let (parts, mut aggregation) = armed();
         let last = parts.replica.raft().commit() + 2;
         for _ in 0..CANCELLED_WAITS_MAX {
-            let arms = [false, true]
-                .map(|direct| aggregation.arm_for(last, direct, START, parts.replica.raft()));
+            let arms = [false, true].map(|direct| {
+                aggregation.arm_id_for_append(last, direct, START, parts.replica.raft())
+            });
             assert_eq!(arms, [9, 0]);
         }
 
-        assert_eq!(aggregation.arm(), None);
+        assert_eq!(aggregation.arm_id(), None);
         assert_eq!(aggregation.next_due(parts.replica.raft()), Some(START));
     }
 
@@ -697,7 +707,7 @@ mod tests {
                 applied: 0,
                 tag: 0,
             };
-            aggregation.accept_figures(9, &figures, &parts.peers, context!(parts, START))
+            aggregation.accept_progress(9, &figures, &parts.peers, context!(parts, START))
         };
         assert_eq!([2, 1, 1].map(takes), [false, true, false]);
     }
@@ -714,7 +724,7 @@ mod tests {
             [due - Duration::from_nanos(1), due, due].map(must_retransmit),
             [false, false, true]
         );
-        assert_eq!(aggregation.arm(), None);
+        assert_eq!(aggregation.arm_id(), None);
     }
 
     #[test]

@@ -19,35 +19,35 @@ use crate::node::roles::election::Election;
 
 /// Minimum number of missed requests per window for a leader to count as deaf, so that a few lost
 /// datagrams don't cause a transfer.
-const DEAF_MIN: u64 = 16;
+const DEAF_MISSES_MIN: u64 = 16;
 /// Length of a period in `disk_waits`. A wait is remembered for one to two periods.
-const DISK_WAITS_KEPT: Duration = Duration::from_secs(10);
+const DISK_WAIT_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    since: Option<Instant>,
+    window_started_at: Option<Instant>,
     ordered: u64,
     /// How many of those were known only from ForwardIds, by client key.
-    by_forward_ids: BTreeMap<u32, u64>,
+    misses_by_key: BTreeMap<u32, u64>,
     losses: Losses,
     single_client_warning: Recurring,
     postponed_warning: Recurring,
     /// The follower that most recently reported a request that this leader missed.
-    id_sender: Option<MemberId>,
+    last_reporter: Option<MemberId>,
     /// The applied index, and since when committed entries have been waiting behind it.
-    executed: Option<IndexSince>,
+    last_applied: Option<IndexSince>,
     /// An entry that is committed but not yet persisted here.
     unpersisted: Option<IndexSince>,
     /// Total length of the current run of long waits for the local disk.
-    lagged: Duration,
+    disk_lag: Duration,
     /// The commit index at the last tick, if it was persisted locally by then.
-    in_time: Option<LogIndex>,
+    commit_persisted_in_time: Option<LogIndex>,
     last_commit: LogIndex,
     /// How long the entry at `last_commit` took to commit.
     commit_latency: Duration,
     /// Each follower's longest reported disk wait, in the current and the previous period.
     disk_waits: [BTreeMap<MemberId, Duration>; 2],
-    disk_waits_end: Instant,
+    disk_wait_period_end: Instant,
     standstill_warning: Recurring,
 }
 
@@ -72,7 +72,7 @@ pub(super) enum Standstill {
 /// that drops a third of them may deliver no complete request at all.
 #[derive(Debug, Default)]
 struct Losses {
-    missed: u64,
+    missed_requests: u64,
     /// Total packets of the missed requests that were ordered in this window.
     packets_by_forward_ids: u64,
     /// The running total of client packets at this window's first miss.
@@ -88,12 +88,12 @@ impl Losses {
     /// result holds for `kept_for`, during which followers may still report those requests.
     fn end_window(&mut self, now: Instant, packets_total: u64, kept_for: Duration) -> bool {
         let packets_arrived = packets_total - self.packets_before;
-        let has_enough_samples = self.missed.min(packets_arrived) >= DEAF_MIN;
+        let has_enough_samples = self.missed_requests.min(packets_arrived) >= DEAF_MISSES_MIN;
         if has_enough_samples && packets_arrived * 2 > self.packets_by_forward_ids {
             self.exempt_until = now + kept_for;
         }
 
-        self.missed = 0;
+        self.missed_requests = 0;
         self.packets_by_forward_ids = 0;
         now < self.exempt_until
     }
@@ -104,7 +104,7 @@ impl Health {
     pub(super) fn ordered(&mut self, forwarded: Option<&RequestHead>) {
         self.ordered += 1;
         if let Some(head) = forwarded {
-            *self.by_forward_ids.entry(head.key).or_default() += 1;
+            *self.misses_by_key.entry(head.key).or_default() += 1;
             let packets = (head.body_len as usize).div_ceil(BASE_PACKET_MAX).max(1);
             self.losses.packets_by_forward_ids += packets as u64;
         }
@@ -112,15 +112,15 @@ impl Health {
 
     /// Counts a request that `follower` received but this leader didn't.
     pub(super) fn record_miss(&mut self, follower: MemberId, packets_total: u64) {
-        self.id_sender = Some(follower);
-        if self.losses.missed == 0 {
+        self.last_reporter = Some(follower);
+        if self.losses.missed_requests == 0 {
             self.losses.packets_before = packets_total;
         }
-        self.losses.missed += 1;
+        self.losses.missed_requests += 1;
     }
 
     /// Returns a successor if this leader is deaf, unless an earlier transfer was too recent.
-    pub(super) fn watch_for_deafness(
+    pub(super) fn successor_if_deaf(
         &mut self,
         config: &NodeConfig,
         packets_total: u64,
@@ -129,7 +129,7 @@ impl Health {
     ) -> Option<MemberId> {
         let now = cx.now;
         let window = config.timing.deaf_window;
-        let window_started_at = *self.since.get_or_insert(now);
+        let window_started_at = *self.window_started_at.get_or_insert(now);
         if now.since(window_started_at) < window {
             return None;
         }
@@ -137,7 +137,7 @@ impl Health {
         let is_overloaded =
             self.losses
                 .end_window(now, packets_total, config.limits.unordered.age_max);
-        let successor = self.deaf(now, config.has_keys(), is_overloaded)?;
+        let successor = self.end_deafness_window(now, config.has_keys(), is_overloaded)?;
 
         let pause = election.transfer_pause().remaining(now, window);
         if !pause.is_zero() {
@@ -162,7 +162,7 @@ impl Health {
         cx.counters().leadership_transferred_multicast_lost += 1;
 
         // Unicast to every member, since any may lead later and multicast may be broken.
-        let notice = Message::Deaf(election.transfer_pause().begin(now, window));
+        let notice = Message::Deaf(election.transfer_pause().begin_transfer(now, window));
         for peer in cx.raft.membership().members.keys() {
             if *peer != config.me {
                 cx.send(peer.node(), &notice);
@@ -173,9 +173,9 @@ impl Health {
     }
 
     pub(super) fn record_disk_wait(&mut self, now: Instant, follower: MemberId, wait: Duration) {
-        if now >= self.disk_waits_end {
+        if now >= self.disk_wait_period_end {
             self.disk_waits = [BTreeMap::new(), std::mem::take(&mut self.disk_waits[0])];
-            self.disk_waits_end = now + DISK_WAITS_KEPT;
+            self.disk_wait_period_end = now + DISK_WAIT_PERIOD;
         }
 
         let longest = self.disk_waits[0].entry(follower).or_default();
@@ -187,7 +187,7 @@ impl Health {
     /// Only entries that the fastest follower has applied count as waiting, because a busy service
     /// is equally slow on every node. Equally slow disks stall at different times, so a wait must
     /// also be twice as long as any that `successor` recently reported.
-    pub(super) fn standstill(
+    pub(super) fn detect_standstill(
         &mut self,
         log_time: Instant,
         timing: &Timing,
@@ -216,7 +216,7 @@ impl Health {
             .election_min()
             .max(self.commit_latency * 2)
             .max(tolerated_wait);
-        let lag = self.lag(now, raft.persisted(), commit, long_wait);
+        let lag = self.update_disk_lag(now, raft.persisted(), commit, long_wait);
 
         let timeout = timing.stuck_after.max(tolerated_wait);
         let is_stuck = self.is_stuck(now, applied, commit.min(follower_applied), timeout);
@@ -235,7 +235,7 @@ impl Health {
     /// Resets the disk lag when a transfer starts. Returns whether to log it, since a failed
     /// transfer is retried after every election timeout.
     pub(super) fn begin_transfer(&mut self, now: Instant) -> bool {
-        self.lagged = Duration::ZERO;
+        self.disk_lag = Duration::ZERO;
         self.standstill_warning.occurs(now)
     }
 
@@ -244,28 +244,33 @@ impl Health {
     ///
     /// Misses don't count if overload explains them or, with authenticated clients, if a single
     /// client could have caused them on purpose.
-    fn deaf(&mut self, now: Instant, has_keys: bool, is_overloaded: bool) -> Option<MemberId> {
-        let total_misses: u64 = self.by_forward_ids.values().sum();
+    fn end_deafness_window(
+        &mut self,
+        now: Instant,
+        has_keys: bool,
+        is_overloaded: bool,
+    ) -> Option<MemberId> {
+        let total_misses: u64 = self.misses_by_key.values().sum();
         let is_deaf_ignoring = |ignored| {
             let misses = total_misses - ignored;
-            !is_overloaded && misses >= DEAF_MIN && misses * 2 > self.ordered - ignored
+            !is_overloaded && misses >= DEAF_MISSES_MIN && misses * 2 > self.ordered - ignored
         };
 
         let untrusted = if has_keys { self.untrusted_misses() } else { 0 };
         let is_deaf = is_deaf_ignoring(untrusted);
         if !is_deaf && is_deaf_ignoring(0) && self.single_client_warning.occurs(now) {
             tracing::warn!(
-                keys = ?self.by_forward_ids.keys(),
+                keys = ?self.misses_by_key.keys(),
                 "the requests of one client reach only followers; if multicast does not reach this \
                  leader, run `hovercraft cluster transfer`"
             );
         }
 
-        self.since = Some(now);
+        self.window_started_at = Some(now);
         self.ordered = 0;
-        self.by_forward_ids.clear();
+        self.misses_by_key.clear();
 
-        let successor = self.id_sender.take();
+        let successor = self.last_reporter.take();
         if is_deaf { successor } else { None }
     }
 
@@ -274,9 +279,9 @@ impl Health {
     /// That is all unauthenticated requests, plus those of the key with the most misses. The
     /// owner's key is exempt because the owner can transfer leadership anyway.
     fn untrusted_misses(&self) -> u64 {
-        let unauthenticated = self.by_forward_ids.get(&0).copied().unwrap_or(0);
+        let unauthenticated = self.misses_by_key.get(&0).copied().unwrap_or(0);
         let worst_key_misses = self
-            .by_forward_ids
+            .misses_by_key
             .range(1..)
             .filter(|(key, _)| !ClientKey::is_owner(**key))
             .map(|(_, count)| *count)
@@ -286,7 +291,7 @@ impl Health {
 
     /// Updates and returns the total time that committed entries have waited for the local disk.
     /// Any wait shorter than `long_wait` resets it.
-    fn lag(
+    fn update_disk_lag(
         &mut self,
         now: Instant,
         persisted: LogIndex,
@@ -295,8 +300,8 @@ impl Health {
     ) -> Duration {
         if let Some(entry) = self.unpersisted.take_if(|entry| entry.index <= persisted) {
             let waited = now.since(entry.since);
-            self.lagged = if waited >= long_wait {
-                self.lagged + waited
+            self.disk_lag = if waited >= long_wait {
+                self.disk_lag + waited
             } else {
                 Duration::ZERO
             };
@@ -307,16 +312,19 @@ impl Health {
                 index: commit,
                 since: now,
             });
-            self.in_time = None;
+            self.commit_persisted_in_time = None;
         } else {
             // An entry that was persisted by the time it committed also resets the lag.
-            if self.in_time.is_some_and(|before| before < commit) {
-                self.lagged = Duration::ZERO;
+            if self
+                .commit_persisted_in_time
+                .is_some_and(|before| before < commit)
+            {
+                self.disk_lag = Duration::ZERO;
             }
-            self.in_time = Some(commit);
+            self.commit_persisted_in_time = Some(commit);
         }
 
-        self.lagged
+        self.disk_lag
     }
 
     /// Whether committed entries have been waiting for `timeout` without any being applied.
@@ -327,12 +335,12 @@ impl Health {
         commit: LogIndex,
         timeout: Duration,
     ) -> bool {
-        match self.executed {
+        match self.last_applied {
             Some(IndexSince { index, since }) if index == applied && commit > applied => {
                 now.since(since) >= timeout
             }
             _ => {
-                self.executed = Some(IndexSince {
+                self.last_applied = Some(IndexSince {
                     index: applied,
                     since: now,
                 });
@@ -371,12 +379,12 @@ mod tests {
             }
 
             assert_eq!(
-                health.deaf(at(100), false, false).is_some(),
+                health.end_deafness_window(at(100), false, false).is_some(),
                 is_deaf,
                 "{own} {by_forward_ids}"
             );
             assert_eq!(
-                health.deaf(at(200), false, false),
+                health.end_deafness_window(at(200), false, false),
                 None,
                 "each window starts from zero"
             );
@@ -388,7 +396,7 @@ mod tests {
         let kept_for = Duration::from_secs(3);
         for (packets, is_overloaded) in [(16, false), (17, true)] {
             let mut health = Health::default();
-            for _ in 0..DEAF_MIN {
+            for _ in 0..DEAF_MISSES_MIN {
                 health.record_miss(PEER, 1000);
                 health.ordered(Some(&RequestHead {
                     body_len: 2000,
@@ -409,7 +417,7 @@ mod tests {
     fn only_long_waits_in_a_row_make_a_disk_slow() {
         let mut health = Health::default();
         let mut lag = |now, persisted, commit| {
-            health.lag(at(now), persisted, commit, Duration::from_millis(100))
+            health.update_disk_lag(at(now), persisted, commit, Duration::from_millis(100))
         };
         let long = [
             lag(0, 1, 2),

@@ -30,7 +30,7 @@ use r2p2::{Digest, Instant};
 
 use self::aggregation::Aggregation;
 use self::health::{Health, Standstill};
-use self::orderer::{Orderer, Position};
+use self::orderer::{LogPosition, Orderer};
 use self::read_indexes::ReadIndexes;
 use self::replicator::{Followers, Replicator};
 use self::upgrade::{Offer, Upgrade};
@@ -56,19 +56,19 @@ use crate::requests::repliers::QUEUE_MIN;
 
 /// Minimum interval between log lines about a pending upgrade. Also gives a new leader time to hear
 /// from its followers.
-const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
+const UPGRADE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a leader with diverged or lost state waits for a follower to get ahead before handing
 /// over anyway.
-const UNSOUND_LEADS_FOR: Duration = Duration::from_secs(2);
+const DIVERGED_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct Leader {
     config: Arc<NodeConfig>,
-    elected: Instant,
+    elected_at: Instant,
     /// Log time at the election: extrapolated from the last heartbeat, and never before the last
     /// entry's timestamp.
-    log_time: Instant,
+    log_time_at_election: Instant,
     orderer: Orderer,
     replicator: Replicator,
     read_indexes: ReadIndexes,
@@ -77,7 +77,7 @@ pub(crate) struct Leader {
     /// Client packets for all nodes received in this term, to tell overload from deafness.
     client_packets: u64,
     /// Requests whose replies were taken over from a failed node.
-    inherited: BTreeMap<LogIndex, (RequestHead, Bytes)>,
+    inherited_requests: BTreeMap<LogIndex, (RequestHead, Bytes)>,
     offer: Offer,
     logged_upgrade: Option<Upgrade>,
     upgrade_logged_at: Instant,
@@ -97,15 +97,15 @@ impl Leader {
         let last = raft.log().last();
         Self {
             config: Arc::clone(config),
-            elected: now,
-            log_time,
+            elected_at: now,
+            log_time_at_election: log_time,
             orderer: Orderer::new(config, raft, applied, bodies),
             replicator: Replicator::new(now, config, peers.members(), last, applied),
             read_indexes: ReadIndexes::new(config.me),
             aggregation: Aggregation::new(now, config, last),
             health: Health::default(),
             client_packets: 0,
-            inherited: BTreeMap::new(),
+            inherited_requests: BTreeMap::new(),
             offer: Offer::of(config.service.own()),
             logged_upgrade: None,
             upgrade_logged_at: now,
@@ -114,7 +114,7 @@ impl Leader {
 
     /// The current log time, which is monotonic and independent of the wall clock.
     pub(crate) fn time(&self, now: Instant) -> Instant {
-        self.log_time + now.since(self.elected)
+        self.log_time_at_election + now.since(self.elected_at)
     }
 
     pub(crate) fn followers(&self) -> &Followers {
@@ -131,19 +131,22 @@ impl Leader {
 
     pub(crate) fn has_quorum(&self, now: Instant, raft: &Consensus) -> bool {
         self.followers()
-            .heard_quorum(now, self.config.timing.election_min(), raft)
+            .has_heard_quorum(now, self.config.timing.election_min(), raft)
     }
 
     /// Whether a quorum was heard within three heartbeats. Followers wait longer to suspect their
     /// leader, so a rival is unlikely.
     pub(crate) fn is_unrivalled(&self, now: Instant, raft: &Consensus) -> bool {
         let timeout = self.config.timing.tick * 3 * Timing::HEARTBEAT_TICKS as u32;
-        self.followers().heard_quorum(now, timeout, raft)
+        self.followers().has_heard_quorum(now, timeout, raft)
     }
 
     /// Returns a predicate for followers that haven't acknowledged within an election timeout. It
     /// is always false if `leader` is `None`.
-    pub(crate) fn silence(leader: Option<&Self>, now: Instant) -> impl Fn(MemberId) -> bool {
+    pub(crate) fn silence_predicate(
+        leader: Option<&Self>,
+        now: Instant,
+    ) -> impl Fn(MemberId) -> bool {
         move |member| {
             let Some(leader) = leader else {
                 return false;
@@ -151,7 +154,7 @@ impl Leader {
             let timeout = leader.config.timing.election_min();
             leader
                 .followers()
-                .acknowledging(now, timeout)
+                .recently_heard(now, timeout)
                 .all(|id| id != member)
         }
     }
@@ -161,8 +164,10 @@ impl Leader {
     /// A sole voter needs no votes, so it wins before its term is persisted. After a crash it would
     /// lead the same term again, with different entries at the same indices.
     pub(crate) fn may_propose(&self, now: Instant, replica: &Replica) -> bool {
-        !guard!("propose-before-term-persisted", !replica.is_term_safe())
-            && self.has_quorum(now, replica.raft())
+        !guard!(
+            "propose-before-term-persisted",
+            !replica.is_term_persisted()
+        ) && self.has_quorum(now, replica.raft())
     }
 
     /// Like [`Self::may_propose`], but also requires space in the window for one more entry.
@@ -201,7 +206,7 @@ impl Leader {
             return false;
         }
 
-        !guard!("order-before-term-persisted", !replica.is_term_safe())
+        !guard!("order-before-term-persisted", !replica.is_term_persisted())
     }
 
     /// Applies a membership change. All `members` receive the log, but only voters act as repliers.
@@ -235,14 +240,14 @@ impl Leader {
 impl Leader {
     /// Number of requests waiting to be ordered, including any whose bodies have since been
     /// evicted.
-    pub(crate) fn pending(&self) -> usize {
+    pub(crate) fn pending_requests(&self) -> usize {
         self.orderer.pending()
     }
 
     /// Returns the next entries to propose, as far as the replier queues and the window allow.
     ///
-    /// Repliers are already assigned, so the caller must call [`Self::ordered`] if Raft appends the
-    /// entries, or `Orderer::retract` if it refuses them.
+    /// Repliers are already assigned, so the caller must call [`Self::finish_batch`] if Raft
+    /// appends the entries, or `Orderer::retract` if it refuses them.
     pub(crate) fn next_batch(
         &mut self,
         intake: &Intake,
@@ -264,7 +269,7 @@ impl Leader {
             return None;
         }
 
-        let position = Position {
+        let position = LogPosition {
             last: raft.log().last(),
             applied: execution.applied(),
             time: self.time(now),
@@ -292,7 +297,7 @@ impl Leader {
     }
 
     /// Dequeues the requests that Raft has appended from index `first` on.
-    pub(crate) fn ordered(&mut self, first: LogIndex, log: &Log, out: &mut Outbox) {
+    pub(crate) fn finish_batch(&mut self, first: LogIndex, log: &Log, out: &mut Outbox) {
         let counters = out.counters_mut();
         counters.batches_proposed += 1;
 
@@ -314,20 +319,20 @@ impl Leader {
     }
 
     /// Chooses the replier for a tick entry. Returns `None` if every replier's queue is full.
-    pub(crate) fn announce_replier(
+    pub(crate) fn assign_tick_replier(
         &mut self,
         now: Instant,
         raft: &Consensus,
         applied: LogIndex,
     ) -> Option<NodeId> {
-        let position = Position {
+        let position = LogPosition {
             last: raft.log().last(),
             applied,
             time: self.time(now),
         };
-        self.orderer.announce(
+        self.orderer.assign_replier(
             now,
-            orderer::Need::TICK_ENTRY,
+            orderer::ReplierNeeds::TICK_ENTRY,
             position,
             self.replicator.followers(),
         )
@@ -336,7 +341,7 @@ impl Leader {
     pub(crate) fn handle_applied(&mut self, now: Instant, index: LogIndex) {
         self.orderer
             .repliers_mut()
-            .applied(now, self.config.me.node(), index);
+            .handle_applied(now, self.config.me.node(), index);
         self.replicator.handle_applied(index);
     }
 
@@ -365,7 +370,7 @@ impl Leader {
             }
 
             bodies.schedule_fetch(cx.now, Missing::from_forward_ids(*identity, from), cx.out);
-            if cx.raft.membership().may_lead(from) {
+            if cx.raft.membership().can_lead(from) {
                 self.health.record_miss(from, self.client_packets);
             }
         }
@@ -410,7 +415,7 @@ impl Leader {
 
         // The client is still retransmitting after the entry left the follower's log. A recent
         // entry proves nothing, because its Append may have crossed the ForwardIds.
-        has_applied && bodies.is_old(now, record.at)
+        has_applied && bodies.is_too_old(now, record.arrived_at)
     }
 
     /// Takes over the replies that a failed member may not have sent.
@@ -418,7 +423,7 @@ impl Leader {
     /// Only its newest entries matter, because replier queues are bounded. Replies that the client
     /// has since acknowledged are skipped, as are entries from before a disaster recovery (see
     /// docs/internals/protocol/clusters.md#timelines).
-    pub(crate) fn inherit_from(&mut self, failed: MemberId, log: &Log, cluster: ClusterId) {
+    pub(crate) fn inherit_replies_from(&mut self, failed: MemberId, log: &Log, cluster: ClusterId) {
         if !self.config.mode.is_spread() {
             return;
         }
@@ -465,7 +470,8 @@ impl Leader {
             let is_old_opening = head.opens_session() && assigned_count > QUEUE_MIN;
             if !is_answered && !is_old_opening {
                 // Keep the body, as a short log may drop the entry as soon as it's applied.
-                self.inherited.insert(index, (head, record.body.clone()));
+                self.inherited_requests
+                    .insert(index, (head, record.body.clone()));
             }
         }
     }
@@ -477,7 +483,7 @@ impl Leader {
         applied: LogIndex,
         out: &mut Outbox,
     ) -> Option<(RequestHead, Bytes)> {
-        while let Some(first) = self.inherited.first_entry()
+        while let Some(first) = self.inherited_requests.first_entry()
             && *first.key() <= applied
         {
             let (head, body) = first.remove();
@@ -506,15 +512,17 @@ impl Leader {
             ..
         } = self;
 
-        orderer
-            .repliers_mut()
-            .measure(cx.now, cx.raft.commit(), replicator.followers().in_step());
+        orderer.repliers_mut().measure(
+            cx.now,
+            cx.raft.commit(),
+            replicator.followers().in_step_count(),
+        );
 
         let is_commit_awaited = |notified, commit| {
             orderer.pending() > 0
                 || orderer
                     .repliers()
-                    .others_owe(config.me.node(), notified, commit)
+                    .is_reply_owed_by_others(config.me.node(), notified, commit)
                 || read_indexes.is_commit_awaited(notified, commit)
         };
         replicator.replicate(time, is_commit_awaited, aggregation, cx);
@@ -538,7 +546,9 @@ impl Leader {
     /// Whether the leader has committed in its term, isn't transferring leadership, and has no
     /// inherited replies left.
     pub(crate) fn is_steady(&self, raft: &Consensus) -> bool {
-        raft.commit_is_current() && !raft.is_transferring() && self.inherited.is_empty()
+        raft.has_committed_in_term()
+            && !raft.is_transferring()
+            && self.inherited_requests.is_empty()
     }
 
     /// Chooses the replier for requests that arrive while the group is idle. `service_wait` is how
@@ -549,11 +559,11 @@ impl Leader {
         service_wait: Duration,
         raft: &Consensus,
     ) {
-        let current = self.orderer.repliers().first();
+        let current = self.orderer.repliers().idle_replier();
         let replier = self
             .followers()
-            .first_to_answer(now, current, service_wait, raft);
-        self.orderer.repliers_mut().set_first(replier);
+            .fastest_replier(now, current, service_wait, raft);
+        self.orderer.repliers_mut().set_idle_replier(replier);
     }
 
     pub(crate) fn retransmit_unacknowledged(&mut self, cx: &mut Context<'_>) {
@@ -581,8 +591,8 @@ impl Leader {
             .record_ack(now, self.time(now), from, ack, cx.raft)?;
 
         let repliers = self.orderer.repliers_mut();
-        repliers.applied(now, from.node(), ack.applied);
-        repliers.acknowledged(
+        repliers.handle_applied(now, from.node(), ack.applied);
+        repliers.handle_ack(
             from.node(),
             ack.matched,
             now + self.config.timing.applied_report,
@@ -598,10 +608,19 @@ impl Leader {
 
     /// Retains the log after `index`, if it still exists, while a follower receives the snapshot at
     /// that index.
-    pub(crate) fn handle_receiving(&mut self, from: MemberId, index: LogIndex, raft: &Consensus) {
+    pub(crate) fn handle_snapshot_download(
+        &mut self,
+        from: MemberId,
+        index: LogIndex,
+        raft: &Consensus,
+    ) {
         let has_later_entries = index + 1 >= raft.log().oldest();
-        if has_later_entries && raft.peer(from).is_some_and(|(matched, _)| matched < index) {
-            self.replicator.hold(from, index);
+        if has_later_entries
+            && raft
+                .peer_progress(from)
+                .is_some_and(|(matched, _)| matched < index)
+        {
+            self.replicator.retain_log_for_snapshot(from, index);
         }
     }
 
@@ -635,7 +654,7 @@ impl Leader {
         None
     }
 
-    pub(crate) fn aggregator_due(&self, raft: &Consensus) -> Option<Instant> {
+    pub(crate) fn aggregator_deadline(&self, raft: &Consensus) -> Option<Instant> {
         self.aggregation.next_due(raft)
     }
 
@@ -645,7 +664,7 @@ impl Leader {
 
     /// Records a member's progress as reported by the aggregator. Returns whether the caller must
     /// pass it to Raft as an acknowledgement.
-    pub(crate) fn record_figures(
+    pub(crate) fn record_aggregated_progress(
         &mut self,
         arm: u64,
         progress: &MemberProgress,
@@ -653,21 +672,22 @@ impl Leader {
         cx: &mut Context<'_>,
     ) -> bool {
         if progress.id == self.config.me
-            || !self.aggregation.accept_figures(arm, progress, peers, cx)
+            || !self.aggregation.accept_progress(arm, progress, peers, cx)
         {
             return false;
         }
 
-        let Some(is_new) =
-            self.replicator
-                .record_figures(progress.id, progress.matched, progress.applied)
-        else {
+        let Some(is_new) = self.replicator.record_aggregated_progress(
+            progress.id,
+            progress.matched,
+            progress.applied,
+        ) else {
             return false;
         };
 
         self.orderer
             .repliers_mut()
-            .applied(cx.now, progress.id.node(), progress.applied);
+            .handle_applied(cx.now, progress.id.node(), progress.applied);
         is_new
     }
 }
@@ -700,14 +720,15 @@ impl Leader {
         let Context { now, raft, .. } = *cx;
         // Don't start rounds without a quorum, because they would keep the followers from electing
         // another leader. See docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
-        let has_quorum = || followers.heard_quorum(now, self.config.timing.election_min(), raft);
+        let has_quorum =
+            || followers.has_heard_quorum(now, self.config.timing.election_min(), raft);
         self.read_indexes.advance(has_quorum, followers, cx)
     }
 }
 
 impl Leader {
     /// Returns the pending upgrade, if any member supports a newer service version or format.
-    pub(crate) fn upgrade(
+    pub(crate) fn pending_upgrade(
         &self,
         now: Instant,
         leader_agrees: bool,
@@ -735,13 +756,13 @@ impl Leader {
 
     /// Returns whether an upgrade is ready, and otherwise logs any change in what blocks it. Called
     /// every tick.
-    pub(crate) fn watch_upgrade(
+    pub(crate) fn poll_upgrade(
         &mut self,
         now: Instant,
         leader_agrees: bool,
         raft: &Consensus,
     ) -> bool {
-        let Some(upgrade) = self.upgrade(now, leader_agrees, raft) else {
+        let Some(upgrade) = self.pending_upgrade(now, leader_agrees, raft) else {
             return false;
         };
         if upgrade.is_ready() {
@@ -749,7 +770,7 @@ impl Leader {
         }
 
         let has_changed = self.logged_upgrade.as_ref() != Some(&upgrade);
-        if has_changed && now.since(self.upgrade_logged_at) >= UPGRADE_LOG_PAUSE {
+        if has_changed && now.since(self.upgrade_logged_at) >= UPGRADE_LOG_INTERVAL {
             tracing::info!(node = %self.config.me.node(), "{upgrade}");
             self.logged_upgrade = Some(upgrade);
             self.upgrade_logged_at = now;
@@ -760,18 +781,18 @@ impl Leader {
 
 /// Leadership transfer. Each method returns the member that should take over, if any.
 impl Leader {
-    pub(crate) fn watch_for_deafness(
+    pub(crate) fn successor_if_deaf(
         &mut self,
         election: &mut Election,
         cx: &mut Context<'_>,
     ) -> Option<MemberId> {
         self.health
-            .watch_for_deafness(&self.config, self.client_packets, election, cx)
+            .successor_if_deaf(&self.config, self.client_packets, election, cx)
     }
 
     /// Returns a successor that has applied more than `applied`, if this leader's disk or service
     /// hangs or its disk is much slower than its followers'.
-    pub(crate) fn watch_for_standstill(
+    pub(crate) fn successor_if_stalled(
         &mut self,
         applied: LogIndex,
         cx: &mut Context<'_>,
@@ -788,9 +809,9 @@ impl Leader {
             .unwrap_or(0);
 
         let time = self.time(now);
-        let candidate = self.followers().most_applied(now, raft);
+        let candidate = self.followers().most_applied_successor(now, raft);
         let candidate_id = candidate.map(|candidate| candidate.member);
-        let standstill = self.health.standstill(
+        let standstill = self.health.detect_standstill(
             time,
             &self.config.timing,
             applied,
@@ -827,21 +848,21 @@ impl Leader {
     /// usable state waits for a follower to get ahead of `applied`, or else a fully diverged
     /// cluster would change leaders on every tick.
     ///
-    /// The wait ends after [`UNSOUND_LEADS_FOR`], because the followers may be stuck on an entry
-    /// that panics, which an operator can skip only if the leader is stuck on it too.
-    pub(crate) fn abdicate(
+    /// The wait ends after [`DIVERGED_HANDOVER_TIMEOUT`], because the followers may be stuck on an
+    /// entry that panics, which an operator can skip only if the leader is stuck on it too.
+    pub(crate) fn successor_after_divergence(
         &self,
         now: Instant,
         applied: LogIndex,
         raft: &Consensus,
     ) -> Option<MemberId> {
-        let successor = self.followers().most_applied(now, raft)?;
+        let successor = self.followers().most_applied_successor(now, raft)?;
         if raft.is_transferring() {
             return None;
         }
 
         let has_applied_in_term = raft.log().term_at(applied) == Some(raft.term());
-        let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
+        let has_waited = now >= self.elected_at + DIVERGED_HANDOVER_TIMEOUT;
         if has_applied_in_term || successor.applied > applied || has_waited {
             Some(successor.member)
         } else {
@@ -909,7 +930,7 @@ mod tests {
         ] {
             parts.acknowledge(at(millis), &mut leader, 3);
             assert_eq!(
-                leader.abdicate(at(millis), own, parts.replica.raft()),
+                leader.successor_after_divergence(at(millis), own, parts.replica.raft()),
                 successor
             );
         }
@@ -938,7 +959,7 @@ mod tests {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         parts.log_request(2, 3);
-        leader.inherit_from(member(2), parts.replica.raft().log(), parts.out.cluster());
+        leader.inherit_replies_from(member(2), parts.replica.raft().log(), parts.out.cluster());
         let taken = [1, 3, 3].map(|applied| leader.pop_inherited(applied, &mut parts.out));
         assert_eq!(taken, [None, Some(request(1)), None]);
     }

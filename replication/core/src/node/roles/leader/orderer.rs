@@ -30,13 +30,13 @@ pub(crate) struct Orderer {
     config: Arc<NodeConfig>,
     /// Requests waiting for a log entry, queued fairly among client keys.
     pending: FairQueue<PendingRequest>,
-    by_forward_ids: BTreeSet<Digest>,
+    known_by_forward_ids: BTreeSet<Digest>,
     window: ByteWindow,
     /// Index of the term's first entry. `window` doesn't cover earlier ones.
     term_start: LogIndex,
     repliers: Repliers,
     /// Estimated time until a request ordered now would be executed.
-    time_needed: Duration,
+    execution_delay: Duration,
 }
 
 /// A reference to a request in the unordered set.
@@ -44,14 +44,14 @@ pub(crate) struct Orderer {
 struct PendingRequest {
     identity: Digest,
     /// Changes if the request is dropped and buffered again, so that it can't be ordered twice.
-    stay: u64,
+    serial: u64,
 }
 
 impl PendingRequest {
     /// Looks up the request, which may have been dropped since it was queued.
     fn get(self, bodies: &Bodies) -> Option<&Waiting> {
         let waiting = bodies.unordered().get(&self.identity);
-        waiting.filter(|waiting| waiting.serial == self.stay)
+        waiting.filter(|waiting| waiting.serial == self.serial)
     }
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Batch {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Position {
+pub(super) struct LogPosition {
     pub(super) last: LogIndex,
     pub(super) applied: LogIndex,
     /// Log time for the new entries.
@@ -71,23 +71,23 @@ pub(super) struct Position {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Need {
+pub(super) struct ReplierNeeds {
     /// The client's address, if the request is a write.
     writer: Option<Address>,
     operations: u8,
     reads: u8,
     /// Whether the leader missed the request. If so, it may also miss the client's requests for the
     /// rest of a large reply, so a follower should reply.
-    is_unheard: bool,
+    is_missed_by_leader: bool,
     is_link_full: bool,
 }
 
-impl Need {
+impl ReplierNeeds {
     pub(super) const TICK_ENTRY: Self = Self {
         writer: None,
         operations: 1,
         reads: 0,
-        is_unheard: false,
+        is_missed_by_leader: false,
         is_link_full: false,
     };
 }
@@ -129,7 +129,7 @@ impl Orderer {
                     entry.replier,
                     index,
                     entry.request.operations(),
-                    entry.reads(),
+                    entry.read_count(),
                 );
             }
         }
@@ -142,7 +142,7 @@ impl Orderer {
             };
             let request = PendingRequest {
                 identity: waiting.head.identity,
-                stay: waiting.serial,
+                serial: waiting.serial,
             };
             pending.push_sized(waiting.head.key, size, request);
         }
@@ -150,11 +150,11 @@ impl Orderer {
         Self {
             config: Arc::clone(config),
             pending,
-            by_forward_ids: BTreeSet::new(),
+            known_by_forward_ids: BTreeSet::new(),
             window: ByteWindow::default(),
             term_start: log.last(),
             repliers,
-            time_needed: Duration::ZERO,
+            execution_delay: Duration::ZERO,
         }
     }
 
@@ -174,17 +174,17 @@ impl Orderer {
     #[inline]
     pub(super) fn adapt_to_service(&mut self, backlog: &Backlog, unapplied: u64) {
         self.repliers.limit_work(|time| backlog.capacity(time));
-        self.time_needed = backlog.time_needed(unapplied);
+        self.execution_delay = backlog.time_needed(unapplied);
     }
 
     pub(crate) fn push(&mut self, queued: Queued, is_by_forward_ids: bool) {
         let request = PendingRequest {
             identity: queued.identity,
-            stay: queued.stay,
+            serial: queued.serial,
         };
         self.pending.push_sized(queued.key, queued.size, request);
         if is_by_forward_ids {
-            self.by_forward_ids.insert(queued.identity);
+            self.known_by_forward_ids.insert(queued.identity);
         }
     }
 
@@ -200,7 +200,7 @@ impl Orderer {
     ) {
         while let Some(&request) = self.pending.get(0) {
             if let Some(waiting) = request.get(bodies) {
-                let Some(reason) = self.unorderable(waiting, bodies, cx) else {
+                let Some(reason) = self.unorderable_reason(waiting, bodies, cx) else {
                     break;
                 };
 
@@ -221,7 +221,7 @@ impl Orderer {
             }
 
             self.pending.pop();
-            self.by_forward_ids.remove(&request.identity);
+            self.known_by_forward_ids.remove(&request.identity);
         }
 
         // Overtaken requests can expire behind the front, and would pile up while ordering is
@@ -229,7 +229,7 @@ impl Orderer {
         let unordered = bodies.unordered();
         if self.pending.len() > unordered.len() {
             self.pending.retain(|request| request.get(bodies).is_some());
-            self.by_forward_ids
+            self.known_by_forward_ids
                 .retain(|identity| unordered.contains(identity));
         }
     }
@@ -237,14 +237,14 @@ impl Orderer {
     /// Creates entries for the requests at the front of the queue, and assigns their repliers.
     pub(super) fn next_batch(
         &mut self,
-        position: Position,
+        position: LogPosition,
         followers: &Followers,
         intake: &Intake,
         backlog: &mut Backlog,
         bodies: &Bodies,
         cx: &Context<'_>,
     ) -> Batch {
-        self.window.applied(position.applied);
+        self.window.release_up_to(position.applied);
         let bytes_max = self.window_bytes_max(position.applied, intake);
         let count_max = self.pending.len().min(self.config.limits.batch_entries_max);
 
@@ -257,7 +257,7 @@ impl Orderer {
             let Some(waiting) = request.get(bodies) else {
                 break;
             };
-            if self.unorderable(waiting, bodies, cx).is_some() {
+            if self.unorderable_reason(waiting, bodies, cx).is_some() {
                 break;
             }
 
@@ -274,19 +274,19 @@ impl Orderer {
                 };
             }
 
-            let needs = Need {
+            let needs = ReplierNeeds {
                 writer: if entry.read_only {
                     None
                 } else {
                     Some(entry.request.client)
                 },
                 operations: entry.request.operations(),
-                reads: entry.reads(),
-                is_unheard: self.by_forward_ids.contains(&request.identity),
+                reads: entry.read_count(),
+                is_missed_by_leader: self.known_by_forward_ids.contains(&request.identity),
                 is_link_full: waiting.arrival.is_link_full,
             };
             let Some(replier) =
-                self.announce(cx.now, needs, Position { last, ..position }, followers)
+                self.assign_replier(cx.now, needs, LogPosition { last, ..position }, followers)
             else {
                 return Batch {
                     entries,
@@ -299,10 +299,10 @@ impl Orderer {
             entry.mark = backlog.mark(
                 cx.now,
                 &waiting.head,
-                waiting.arrival.queued,
+                waiting.arrival.queued_at,
                 !self.pending.is_in_order(),
             );
-            self.window.announce(last, len);
+            self.window.push(last, len);
             entries.push(AppendEntry { entry, body: None });
         }
 
@@ -333,26 +333,29 @@ impl Orderer {
     /// The estimated execution delay is capped relative to the wait so far, so that a bad estimate
     /// never drops a request that has just arrived or has a distant deadline.
     #[inline]
-    fn unorderable(
+    fn unorderable_reason(
         &self,
         waiting: &Waiting,
         bodies: &Bodies,
         cx: &Context<'_>,
     ) -> Option<Unorderable> {
         let now = cx.now;
-        let waited = now.since(waiting.at);
-        let execution_delay = if self.time_needed.is_zero() {
+        let waited = now.since(waiting.inserted_at);
+        let execution_delay = if self.execution_delay.is_zero() {
             Duration::ZERO
         } else {
-            self.time_needed.min(waited * 4)
+            self.execution_delay.min(waited * 4)
         };
 
         if now + execution_delay >= waiting.arrival.deadline {
             Some(Unorderable::Late)
-        } else if cx.raft.settings().revokes(waiting.head.key) {
+        } else if cx.raft.settings().is_revoked(waiting.head.key) {
             guard!("order-with-revoked-key");
             Some(Unorderable::Revoked)
-        } else if guard!("order-old-request", bodies.is_old(now, waiting.at)) {
+        } else if guard!(
+            "order-old-request",
+            bodies.is_too_old(now, waiting.inserted_at)
+        ) {
             Some(Unorderable::Old)
         } else {
             None
@@ -361,11 +364,11 @@ impl Orderer {
 
     /// Chooses the replier for the next entry, and adds the entry to its queue. Returns `None` if
     /// no node can take it.
-    pub(super) fn announce(
+    pub(super) fn assign_replier(
         &mut self,
         now: Instant,
-        needs: Need,
-        position: Position,
+        needs: ReplierNeeds,
+        position: LogPosition,
         followers: &Followers,
     ) -> Option<NodeId> {
         let me = self.config.me.node();
@@ -380,11 +383,11 @@ impl Orderer {
             }
         };
 
-        let preferred = if needs.is_unheard {
+        let preferred = if needs.is_missed_by_leader {
             self.repliers
                 .choose(now, needs.writer, |node| node != me && can_reply(node))
         } else if needs.is_link_full {
-            self.repliers.choose_in_turn(can_reply)
+            self.repliers.choose_round_robin(can_reply)
         } else {
             None
         };
@@ -399,13 +402,13 @@ impl Orderer {
     pub(super) fn pop(&mut self) -> bool {
         self.pending
             .pop()
-            .is_some_and(|request| self.by_forward_ids.remove(&request.identity))
+            .is_some_and(|request| self.known_by_forward_ids.remove(&request.identity))
     }
 
     /// Releases the replier and window slots of the entries from `first` on, which Raft refused.
     pub(crate) fn retract(&mut self, first: LogIndex) {
         self.repliers.retract(first);
-        self.window.retract(first);
+        self.window.release_from(first);
     }
 
     pub(super) fn queues(&self) -> [Queue; 3] {
@@ -419,19 +422,22 @@ impl Orderer {
             ),
             Queue::new(
                 "bytes of announced bodies",
-                self.window.sum,
+                self.window.total_bytes,
                 limits.window_bytes_max.max(oldest_len),
             ),
             Queue::new(
                 "requests known by ForwardIds",
-                self.by_forward_ids.len(),
+                self.known_by_forward_ids.len(),
                 self.pending.len(),
             ),
         ]
     }
 
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
-        let ByteWindow { bodies, sum } = &self.window;
+        let ByteWindow {
+            bodies,
+            total_bytes: sum,
+        } = &self.window;
         invariant!(
             bodies.iter().map(|body| body.len).sum::<usize>() == *sum,
             "the bodies in the window do not add up to {sum} bytes"
@@ -448,7 +454,7 @@ impl Orderer {
 struct ByteWindow {
     /// In log order.
     bodies: VecDeque<OrderedBody>,
-    sum: usize,
+    total_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -461,26 +467,26 @@ impl ByteWindow {
     /// Whether `len` more bytes fit. An empty window accepts any size, so that a large body can't
     /// block the queue.
     fn fits(&self, len: usize, bytes_max: usize) -> bool {
-        self.sum + len <= bytes_max || self.bodies.is_empty()
+        self.total_bytes + len <= bytes_max || self.bodies.is_empty()
     }
 
-    fn announce(&mut self, index: LogIndex, len: usize) {
+    fn push(&mut self, index: LogIndex, len: usize) {
         self.bodies.push_back(OrderedBody { index, len });
-        self.sum += len;
+        self.total_bytes += len;
     }
 
-    fn applied(&mut self, index: LogIndex) {
+    fn release_up_to(&mut self, index: LogIndex) {
         while let Some(body) = self.bodies.front()
             && body.index <= index
         {
-            self.sum -= body.len;
+            self.total_bytes -= body.len;
             self.bodies.pop_front();
         }
     }
 
-    fn retract(&mut self, first: LogIndex) {
+    fn release_from(&mut self, first: LogIndex) {
         self.bodies.retain(|body| body.index < first);
-        self.sum = self.bodies.iter().map(|body| body.len).sum();
+        self.total_bytes = self.bodies.iter().map(|body| body.len).sum();
     }
 }
 
@@ -494,14 +500,14 @@ mod tests {
     fn the_byte_window_forgets_applied_and_retracted_bodies() {
         let mut window = ByteWindow::default();
         for (index, len) in [(4, 10), (5, 20), (6, 30), (7, 40)] {
-            window.announce(index, len);
+            window.push(index, len);
         }
-        window.applied(4);
-        assert_eq!((window.bodies.len(), window.sum), (3, 90));
-        window.retract(6);
-        assert_eq!((window.bodies.len(), window.sum), (1, 20));
-        window.applied(9);
-        assert_eq!((window.bodies.len(), window.sum), (0, 0));
+        window.release_up_to(4);
+        assert_eq!((window.bodies.len(), window.total_bytes), (3, 90));
+        window.release_from(6);
+        assert_eq!((window.bodies.len(), window.total_bytes), (1, 20));
+        window.release_up_to(9);
+        assert_eq!((window.bodies.len(), window.total_bytes), (0, 0));
     }
 
     /// Batches `count` requests after entry 1. Returns the orderer, the batch's length and whether
@@ -513,7 +519,7 @@ mod tests {
         }
 
         let raft = parts.replica.raft();
-        let at = Position {
+        let at = LogPosition {
             last: 1,
             applied: 1,
             time: START,
@@ -532,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_window_or_the_lack_of_a_replier_stalls_the_ordering() {
+    fn a_full_window_or_a_missing_replier_stalls_the_ordering() {
         let limits_of_three: [fn(&mut NodeConfig); 3] = [
             |config| config.limits.window_entries_max = 3,
             |config| config.limits.window_bytes_max = 15,

@@ -26,20 +26,20 @@ const QUERIES_MAX: usize = 4608;
 pub(crate) struct ReadIndexes {
     me: MemberId,
     /// Oldest first.
-    waiting: VecDeque<Waiting>,
-    round: u64,
+    pending_queries: VecDeque<PendingQuery>,
+    latest_round: u64,
     /// When that round times out, unless a quorum has confirmed it.
     round_deadline: Option<Instant>,
-    confirmed: BTreeMap<MemberId, u64>,
+    confirmed_rounds: BTreeMap<MemberId, u64>,
     /// Highest read index of any query. Beyond the log while a read is waiting for a new entry.
-    highest: LogIndex,
+    highest_read_index: LogIndex,
     /// Highest read index sent to a follower.
-    sent: LogIndex,
-    proposed: LogIndex,
+    highest_sent_index: LogIndex,
+    last_proposed_entry: LogIndex,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingQuery {
     from: MemberId,
     /// The first round that starts after the query arrived.
     round: u64,
@@ -50,13 +50,13 @@ impl ReadIndexes {
     pub(super) fn new(me: MemberId) -> Self {
         Self {
             me,
-            waiting: VecDeque::new(),
-            round: 0,
+            pending_queries: VecDeque::new(),
+            latest_round: 0,
             round_deadline: None,
-            confirmed: BTreeMap::new(),
-            highest: 0,
-            sent: 0,
-            proposed: 0,
+            confirmed_rounds: BTreeMap::new(),
+            highest_read_index: 0,
+            highest_sent_index: 0,
+            last_proposed_entry: 0,
         }
     }
 
@@ -77,12 +77,12 @@ impl ReadIndexes {
             cx.raft.log().last()
         };
         let index = if query.needs_entry { last + 1 } else { last };
-        self.highest = self.highest.max(index);
+        self.highest_read_index = self.highest_read_index.max(index);
 
         let round = if mutated!(RoundBeforeRead) && self.round_deadline.is_some() {
-            self.round
+            self.latest_round
         } else {
-            self.round + 1
+            self.latest_round + 1
         };
         let reply = ReadIndex {
             node: from.node(),
@@ -94,7 +94,7 @@ impl ReadIndexes {
 
         // Queries from one process for the same round share a reply.
         let earlier = self
-            .waiting
+            .pending_queries
             .iter_mut()
             .rev()
             .take_while(|waiting| waiting.round == round)
@@ -108,21 +108,22 @@ impl ReadIndexes {
             return;
         }
 
-        if self.waiting.len() == QUERIES_MAX {
-            self.waiting.pop_front();
+        if self.pending_queries.len() == QUERIES_MAX {
+            self.pending_queries.pop_front();
             cx.counters().read_queries_dropped_full += 1;
         }
-        self.waiting.push_back(Waiting { from, round, reply });
+        self.pending_queries
+            .push_back(PendingQuery { from, round, reply });
     }
 
     /// Records that `from` was still in this leader's term after `round` had started.
     pub(crate) fn handle_confirmation(&mut self, from: MemberId, round: u64, out: &mut Outbox) {
-        if guard!("confirmation-of-future-round", round > self.round) {
+        if guard!("confirmation-of-future-round", round > self.latest_round) {
             out.counters_mut().peer_messages_ignored_unexpected += 1;
             return;
         }
 
-        let confirmed = self.confirmed.entry(from).or_default();
+        let confirmed = self.confirmed_rounds.entry(from).or_default();
         *confirmed = round.max(*confirmed);
     }
 
@@ -134,16 +135,16 @@ impl ReadIndexes {
         followers: &Followers,
         cx: &mut Context<'_>,
     ) -> Option<ReadIndex> {
-        let mut replies = self.release(cx.raft);
+        let mut replies = self.take_confirmed_replies(cx.raft);
         let own_reply = replies
             .iter()
             .position(|reply| reply.node == self.me.node())
             .map(|position| replies.swap_remove(position));
         for reply in &replies {
-            self.sent = self.sent.max(reply.index);
+            self.highest_sent_index = self.highest_sent_index.max(reply.index);
         }
 
-        let is_round_over = self.is_confirmed(self.round, self.me, cx.raft)
+        let is_round_over = self.is_confirmed(self.latest_round, self.me, cx.raft)
             || self
                 .round_deadline
                 .is_some_and(|deadline| deadline <= cx.now);
@@ -153,10 +154,10 @@ impl ReadIndexes {
 
         let mut new_round = None;
         if self.round_deadline.is_none() && self.needs_round() && may_start_round() {
-            self.round += 1;
+            self.latest_round += 1;
             self.round_deadline = Some(cx.now + ROUND_TIMEOUT);
             cx.counters().read_rounds_started += 1;
-            new_round = Some(self.round);
+            new_round = Some(self.latest_round);
         }
 
         let sole_recipient = match (new_round, &replies[..]) {
@@ -178,10 +179,10 @@ impl ReadIndexes {
     }
 
     /// Removes the confirmed queries, and returns the latest reply for each node.
-    fn release(&mut self, raft: &Consensus) -> Vec<ReadIndex> {
+    fn take_confirmed_replies(&mut self, raft: &Consensus) -> Vec<ReadIndex> {
         let mut replies: Vec<ReadIndex> = Vec::new();
-        let mut waiting = std::mem::take(&mut self.waiting);
-        waiting.retain(|&Waiting { from, round, reply }| {
+        let mut waiting = std::mem::take(&mut self.pending_queries);
+        waiting.retain(|&PendingQuery { from, round, reply }| {
             if !self.is_confirmed(round, from, raft) && !mutated!(ReadIndexBeforeQuorum) {
                 return true;
             }
@@ -196,7 +197,7 @@ impl ReadIndexes {
             }
             false
         });
-        self.waiting = waiting;
+        self.pending_queries = waiting;
         replies
     }
 
@@ -209,7 +210,7 @@ impl ReadIndexes {
             id == self.me
                 || id == asker
                 || self
-                    .confirmed
+                    .confirmed_rounds
                     .get(&id)
                     .is_some_and(|confirmed| *confirmed >= round)
         };
@@ -223,16 +224,16 @@ impl ReadIndexes {
     }
 
     fn needs_round(&self) -> bool {
-        self.waiting
+        self.pending_queries
             .back()
-            .is_some_and(|latest| latest.round > self.round)
+            .is_some_and(|latest| latest.round > self.latest_round)
     }
 
     pub(crate) fn has_queries(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.pending_queries.is_empty()
     }
 
-    pub(crate) fn next_round(&self) -> Option<Instant> {
+    pub(crate) fn next_round_deadline(&self) -> Option<Instant> {
         if self.needs_round() {
             self.round_deadline
         } else {
@@ -242,31 +243,35 @@ impl ReadIndexes {
 
     /// Whether a read is waiting for an entry that isn't in the log yet.
     pub(crate) fn awaits_entry(&self, raft: &Consensus) -> bool {
-        self.highest > raft.log().last()
+        self.highest_read_index > raft.log().last()
     }
 
     /// Whether to propose an empty entry for reads. Only one is in flight at a time, so that many
     /// reads share the next.
     pub(crate) fn is_entry_due(&self, raft: &Consensus) -> bool {
-        self.awaits_entry(raft) && self.proposed <= raft.commit()
+        self.awaits_entry(raft) && self.last_proposed_entry <= raft.commit()
     }
 
-    pub(crate) fn entry_proposed(&mut self, index: LogIndex) {
-        self.proposed = index;
+    pub(crate) fn record_proposed_entry(&mut self, index: LogIndex) {
+        self.last_proposed_entry = index;
     }
 
     /// Whether a follower that knows only `notified_commit` needs `commit` to answer its reads.
     /// Only the highest read index is tracked, so lower ones may wait for it too.
     pub(super) fn is_commit_awaited(&self, notified_commit: LogIndex, commit: LogIndex) -> bool {
-        notified_commit < self.sent && self.sent <= commit
+        notified_commit < self.highest_sent_index && self.highest_sent_index <= commit
     }
 
     pub(super) fn set_members(&mut self, members: &[MemberId]) {
-        self.confirmed.retain(|id, _| members.contains(id));
+        self.confirmed_rounds.retain(|id, _| members.contains(id));
     }
 
     pub(super) fn queue(&self) -> Queue {
-        Queue::new("queries for a read index", self.waiting.len(), QUERIES_MAX)
+        Queue::new(
+            "queries for a read index",
+            self.pending_queries.len(),
+            QUERIES_MAX,
+        )
     }
 }
 
@@ -363,13 +368,13 @@ mod tests {
         f.ask(1, 1, false);
         f.advance(START);
         assert_eq!(
-            f.leader.read_indexes().next_round(),
+            f.leader.read_indexes().next_round_deadline(),
             None,
             "only a new query causes a round"
         );
 
         f.ask(1, 2, false);
-        assert_eq!(f.leader.read_indexes().next_round(), Some(at(2)));
+        assert_eq!(f.leader.read_indexes().next_round_deadline(), Some(at(2)));
         assert_eq!(f.advance(at(2)).1.unwrap().round, Some(2));
         f.confirm(2, 2);
         assert_eq!(f.advance(at(2)), (Some(2), None));
@@ -390,7 +395,7 @@ mod tests {
         assert!(f.leader.read_indexes().is_entry_due(f.parts.replica.raft()));
 
         f.parts.extend(blanks(1));
-        f.leader.read_indexes_mut().entry_proposed(2);
+        f.leader.read_indexes_mut().record_proposed_entry(2);
         f.ask(3, 1, true);
         let indexes = f.leader.read_indexes();
         let raft = f.parts.replica.raft();

@@ -35,12 +35,12 @@ impl Offer {
 /// A pending upgrade. Its `Display` output says what it is waiting for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Upgrade {
-    newest: Offer,
+    newest_offer: Offer,
     offered_by: NodeId,
     /// Members that don't match `newest` yet, with their offers (`None` if silent).
     outdated: BTreeMap<NodeId, Option<Offer>>,
     is_held: bool,
-    keeps_version: bool,
+    is_format_only: bool,
 }
 
 impl Upgrade {
@@ -65,22 +65,22 @@ impl Upgrade {
             .collect();
 
         Some(Self {
-            newest,
+            newest_offer: newest,
             offered_by,
             outdated,
             is_held,
-            keeps_version: newest.version <= active.version(),
+            is_format_only: newest.version <= active.version(),
         })
     }
 
     pub(crate) fn version(&self) -> u32 {
-        self.newest.version
+        self.newest_offer.version
     }
 
     /// Describes the target: "version 2", or "format 2" if only the format changes.
     pub(crate) fn target(&self) -> String {
-        if self.keeps_version {
-            self.newest.format.to_string()
+        if self.is_format_only {
+            self.newest_offer.format.to_string()
         } else {
             format!("version {}", self.version())
         }
@@ -91,12 +91,12 @@ impl Upgrade {
     }
 
     /// Whether `node` blocks the upgrade, by being outdated or silent.
-    pub(crate) fn waits_for(&self, node: NodeId) -> bool {
+    pub(crate) fn is_waiting_for(&self, node: NodeId) -> bool {
         self.outdated.contains_key(&node)
     }
 
     /// Lifts the operator's hold, and stops waiting for any silent nodes in `without`.
-    pub(crate) fn released(mut self, without: &[NodeId]) -> Self {
+    pub(crate) fn with_hold_released(mut self, without: &[NodeId]) -> Self {
         self.outdated
             .retain(|node, offer| offer.is_some() || !without.contains(node));
         Self {
@@ -120,7 +120,7 @@ impl fmt::Display for Upgrade {
                 Some(offer) if offer.version != version => {
                     format!("{node} runs a build of version {}", offer.version)
                 }
-                Some(offer) if offer.format != self.newest.format => {
+                Some(offer) if offer.format != self.newest_offer.format => {
                     format!("{node} runs a build of {}", offer.format)
                 }
                 Some(offer) if offer.fingerprint == 0 => {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_changes_only_when_all_members_have_the_same_newer_program() {
+    fn the_version_changes_only_when_all_members_have_the_same_newer_build() {
         assert_eq!(find([V1, V1, None], true), None);
         assert!(
             find([V2; 3], false).unwrap().is_ready() && find([NEXT; 3], false).unwrap().is_ready()
@@ -242,7 +242,7 @@ mod tests {
         let is_ready = |offers, without| {
             find(offers, true)
                 .unwrap()
-                .released(&[NodeId(without)])
+                .with_hold_released(&[NodeId(without)])
                 .is_ready()
         };
         assert!(is_ready([V2, V2, None], 3));

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Sku, Uuid};
 use crate::service::schema::{
-    Mapping, NewVariants, Rules, Schema, compare, decode_older, encode_older, is_older,
+    Mapping, NewVariants, Rules, Schema, compare, decode_older, encode_older,
+    uses_only_old_variants,
 };
 use crate::service::{Message, encode};
 
@@ -119,7 +120,7 @@ fn new_fields_at_any_depth_get_their_defaults_and_are_not_written() {
 }
 
 #[test]
-fn a_new_variant_cannot_be_written_for_the_old_program() {
+fn a_new_variant_cannot_be_written_for_the_old_build() {
     let mapping = change::<v1::Queue, v2::Queue>(Rules::State).unwrap();
     let mut queue = new_queue(7, 0, None);
     queue.newest.as_mut().unwrap().1.state = v2::State::Failed;
@@ -216,7 +217,7 @@ fn a_new_variant_counts_even_if_a_repeated_key_replaces_it() {
     version!(new { pub(super) enum Level { Low, High } });
     let mapping =
         change::<BTreeMap<u8, old::Level>, BTreeMap<u8, new::Level>>(Rules::Message).unwrap();
-    let is_old = |bytes: &[u8]| is_older::<BTreeMap<u8, new::Level>>(bytes, &mapping);
+    let is_old = |bytes: &[u8]| uses_only_old_variants::<BTreeMap<u8, new::Level>>(bytes, &mapping);
     assert!(is_old(&[2, 7, 0, 7, 0]) && !is_old(&[2, 7, 1, 7, 0]));
 }
 

@@ -68,7 +68,7 @@ proptest! {
 }
 
 #[test]
-fn drawn_pairs_are_often_accepted_with_a_difference_and_often_refused() {
+fn generated_pairs_are_often_accepted_with_a_difference_and_often_refused() {
     let results: Vec<_> = (0..1000).map(try_pair).collect();
     let count = |of| results.iter().filter(|result| **result == of).count();
     assert!(

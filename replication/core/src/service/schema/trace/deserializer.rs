@@ -17,24 +17,24 @@ use crate::service::table::{TYPE_NAME, scope};
 type Traced<T> = Result<T, Refused>;
 
 /// Supplies a sample for one slot, and records the slot's type.
-pub(super) struct At<'a> {
+pub(super) struct SlotDeserializer<'a> {
     tracer: &'a mut Tracer,
     location: Location<'a>,
 }
 
-impl<'a> At<'a> {
+impl<'a> SlotDeserializer<'a> {
     /// Calls `deserialize` for the slot at `location`, and records whether the type accepted its
     /// sample.
     pub(super) fn enter<T>(
         tracer: &mut Tracer,
         location: Location<'_>,
-        deserialize: impl FnOnce(At<'_>) -> Traced<T>,
+        deserialize: impl FnOnce(SlotDeserializer<'_>) -> Traced<T>,
     ) -> Traced<T> {
-        let inner = tracer.begin(location)?;
+        let inner = tracer.enter_slot(location)?;
 
         // A conversion may panic on a sample instead of returning an error.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            deserialize(At {
+            deserialize(SlotDeserializer {
                 tracer,
                 location: inner,
             })
@@ -44,15 +44,15 @@ impl<'a> At<'a> {
         }
         let result = outcome.unwrap_or(Err(Refused::VALUE));
 
-        tracer.finish(location, result.is_ok())?;
+        tracer.leave_slot(location, result.is_ok())?;
         result
     }
 
     /// Records a compound type in this slot, and returns access to its parts.
-    fn parts(self, layout: Layout, rust_type: Option<&'static str>) -> Parts<'a> {
+    fn enter_compound(self, layout: Layout, rust_type: Option<&'static str>) -> CompoundAccess<'a> {
         let Self { tracer, location } = self;
         let id = tracer.record_compound(location.slot, layout, rust_type);
-        Parts {
+        CompoundAccess {
             tracer,
             location,
             id,
@@ -62,9 +62,9 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Like [`parts`](Self::parts), identifying the Rust type by its visitor.
-    fn parts_of<'de, V: Visitor<'de>>(self, layout: Layout) -> Parts<'a> {
-        self.parts(layout, Some(type_name::<(V, V::Value)>()))
+    /// Like [`enter_compound`](Self::enter_compound), identifying the Rust type by its visitor.
+    fn enter_compound_for<'de, V: Visitor<'de>>(self, layout: Layout) -> CompoundAccess<'a> {
+        self.enter_compound(layout, Some(type_name::<(V, V::Value)>()))
     }
 }
 
@@ -72,14 +72,14 @@ macro_rules! deserialize_primitives {
     ($sample:ident; $($method:ident: $primitive:ident, $visit:ident($($value:expr)?);)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
             self.tracer.record(self.location.slot, Content::Primitive(Primitive::$primitive));
-            let $sample = self.tracer.sample(self.location);
+            let $sample = self.tracer.next_sample(self.location);
             let _ = $sample;
             visitor.$visit($($value)?)
         })*
     };
 }
 
-impl<'de> Deserializer<'de> for At<'_> {
+impl<'de> Deserializer<'de> for SlotDeserializer<'_> {
     type Error = Refused;
 
     deserialize_primitives! { sample;
@@ -111,7 +111,7 @@ impl<'de> Deserializer<'de> for At<'_> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
         self.tracer
             .record_self_describing(self.location.slot, type_name::<V::Value>());
-        visitor.visit_str(&self.tracer.sample(self.location).text())
+        visitor.visit_str(&self.tracer.next_sample(self.location).text())
     }
 
     serde::forward_to_deserialize_any!(identifier ignored_any);
@@ -129,44 +129,44 @@ impl<'de> Deserializer<'de> for At<'_> {
         name: &'static str,
         visitor: V,
     ) -> Traced<V::Value> {
-        let mut parts = self.parts_of::<V>(Layout::Newtype(name));
-        if let Some(table) = scope::deserialized()
+        let mut parts = self.enter_compound_for::<V>(Layout::Newtype(name));
+        if let Some(table) = scope::last_table_type()
             && name == TYPE_NAME
         {
             parts.tracer.record_table(parts.id, table);
         }
-        parts.enter(0, |de| visitor.visit_newtype_struct(de))
+        parts.enter_part(0, |de| visitor.visit_newtype_struct(de))
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
-        let mut parts = self.parts_of::<V>(Layout::Option);
-        if parts.items() == 0 {
+        let mut parts = self.enter_compound_for::<V>(Layout::Option);
+        if parts.choose_item_count() == 0 {
             visitor.visit_none()
         } else {
-            parts.enter(0, |de| visitor.visit_some(de))
+            parts.enter_part(0, |de| visitor.visit_some(de))
         }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
-        let mut parts = self.parts_of::<V>(Layout::Seq);
-        visitor.visit_seq(Parts {
-            remaining: parts.items(),
+        let mut parts = self.enter_compound_for::<V>(Layout::Seq);
+        visitor.visit_seq(CompoundAccess {
+            remaining: parts.choose_item_count(),
             ..parts
         })
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
-        let mut parts = self.parts_of::<V>(Layout::Map);
-        visitor.visit_map(Parts {
-            remaining: parts.items(),
+        let mut parts = self.enter_compound_for::<V>(Layout::Map);
+        visitor.visit_map(CompoundAccess {
+            remaining: parts.choose_item_count(),
             ..parts
         })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Traced<V::Value> {
-        visitor.visit_seq(Parts {
+        visitor.visit_seq(CompoundAccess {
             remaining: len,
-            ..self.parts_of::<V>(Layout::Tuple(len))
+            ..self.enter_compound_for::<V>(Layout::Tuple(len))
         })
     }
 
@@ -176,8 +176,8 @@ impl<'de> Deserializer<'de> for At<'_> {
         len: usize,
         visitor: V,
     ) -> Traced<V::Value> {
-        self.parts_of::<V>(Layout::Newtype(name))
-            .enter(0, |de| de.tuple_variant(len, visitor))
+        self.enter_compound_for::<V>(Layout::Newtype(name))
+            .enter_part(0, |de| de.tuple_variant(len, visitor))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -186,7 +186,7 @@ impl<'de> Deserializer<'de> for At<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Traced<V::Value> {
-        self.parts_of::<V>(Layout::Struct(name, fields))
+        self.enter_compound_for::<V>(Layout::Struct(name, fields))
             .visit_struct(fields, visitor)
     }
 
@@ -196,21 +196,21 @@ impl<'de> Deserializer<'de> for At<'_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Traced<V::Value> {
-        visitor.visit_enum(self.parts_of::<V>(Layout::Enum(name, variants)))
+        visitor.visit_enum(self.enter_compound_for::<V>(Layout::Enum(name, variants)))
     }
 }
 
-impl At<'_> {
+impl SlotDeserializer<'_> {
     fn tuple_variant<'de, V: Visitor<'de>>(self, len: usize, visitor: V) -> Traced<V::Value> {
-        visitor.visit_seq(Parts {
+        visitor.visit_seq(CompoundAccess {
             remaining: len,
-            ..self.parts(Layout::Tuple(len), None)
+            ..self.enter_compound(Layout::Tuple(len), None)
         })
     }
 }
 
 /// Access to the fields, elements or variants of a compound type.
-struct Parts<'a> {
+struct CompoundAccess<'a> {
     tracer: &'a mut Tracer,
     location: Location<'a>,
     id: CompoundId,
@@ -220,14 +220,14 @@ struct Parts<'a> {
     remaining: usize,
 }
 
-impl Parts<'_> {
+impl CompoundAccess<'_> {
     /// Returns the position of the part that leads to the pass's target, if any.
-    fn on_route(&self) -> Option<usize> {
+    fn next_on_route(&self) -> Option<usize> {
         self.location.route?.first().copied()
     }
 
     /// Returns the pass's goal if this type is its target.
-    fn goal(&self) -> Option<Goal> {
+    fn goal_if_target(&self) -> Option<Goal> {
         match self.location.route? {
             [] => Some(self.tracer.goal()),
             _ => None,
@@ -236,12 +236,16 @@ impl Parts<'_> {
 
     /// Whether the pass only descends through this type, without needing a complete value.
     fn is_descending(&self) -> bool {
-        self.on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample { .. })
+        self.next_on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample { .. })
     }
 
     /// Deserializes the part at `position`, which stays on the route only if it is the route's next
     /// step.
-    fn enter<T>(&mut self, position: usize, run: impl FnOnce(At<'_>) -> Traced<T>) -> Traced<T> {
+    fn enter_part<T>(
+        &mut self,
+        position: usize,
+        run: impl FnOnce(SlotDeserializer<'_>) -> Traced<T>,
+    ) -> Traced<T> {
         let slot = self.tracer.slot(self.id, position).ok_or(Refused::VALUE)?;
         let route = self
             .location
@@ -252,22 +256,22 @@ impl Parts<'_> {
             route,
             ..self.location
         };
-        At::enter(self.tracer, location, run)
+        SlotDeserializer::enter(self.tracer, location, run)
     }
 
     /// Returns how many items to put in an option, sequence or map. It stays empty unless we need
     /// an item to reach the target or to vary the value.
-    fn items(&mut self) -> usize {
-        let sample = self.tracer.sample(self.location);
+    fn choose_item_count(&mut self) -> usize {
+        let sample = self.tracer.next_sample(self.location);
         let len = if !self.tracer.can_be_filled(self.id) {
             0
-        } else if self.tracer.validates(self.location.slot) {
+        } else if self.tracer.has_rejected_sample(self.location.slot) {
             sample.len()
         } else {
             sample.choice().min(1)
         };
 
-        if self.on_route().is_some() {
+        if self.next_on_route().is_some() {
             len.max(1)
         } else {
             len
@@ -285,17 +289,21 @@ impl Parts<'_> {
     ) -> Traced<V::Value> {
         let id = self.id;
         let accepts_names = self.tracer.accepts_names(id);
-        let goal = self.goal();
+        let goal = self.goal_if_target();
         let positions = match goal {
             Some(Goal::Identify(_)) => vec![0],
-            Some(Goal::Omit(omitted)) if accepts_names => (0..self.tracer.len(id))
+            Some(Goal::Omit(omitted)) if accepts_names => (0..self.tracer.part_count(id))
                 .rev()
-                .filter(|position| *position != omitted && !self.tracer.is_hopeless(id, *position))
+                .filter(|position| {
+                    *position != omitted && !self.tracer.rejects_all_samples(id, *position)
+                })
                 .collect(),
-            Some(Goal::Omit(_)) => return Err(self.tracer.stop()),
-            _ if accepts_names && self.is_descending() => self.on_route().into_iter().collect(),
+            Some(Goal::Omit(_)) => return Err(self.tracer.end_pass()),
+            _ if accepts_names && self.is_descending() => {
+                self.next_on_route().into_iter().collect()
+            }
             _ => {
-                return visitor.visit_seq(Parts {
+                return visitor.visit_seq(CompoundAccess {
                     remaining: fields.len(),
                     ..self
                 });
@@ -312,7 +320,7 @@ impl Parts<'_> {
         if let Some(Goal::Omit(omitted)) = goal {
             tracer.record_omitted(id, omitted, result.as_ref().map(drop));
         }
-        Err(tracer.stop())
+        Err(tracer.end_pass())
     }
 
     /// Records which field or variant the name at `name_index` refers to, so that aliases can be
@@ -334,11 +342,11 @@ impl Parts<'_> {
             self.tracer
                 .record_identity(self.id, name_index, hasher.finish());
         }
-        self.tracer.stop()
+        self.tracer.end_pass()
     }
 }
 
-impl<'de> SeqAccess<'de> for Parts<'_> {
+impl<'de> SeqAccess<'de> for CompoundAccess<'_> {
     type Error = Refused;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Traced<Option<T::Value>> {
@@ -351,11 +359,12 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
         if self.layout != Layout::Seq {
             self.next += 1;
         }
-        self.enter(position, |de| seed.deserialize(de)).map(Some)
+        self.enter_part(position, |de| seed.deserialize(de))
+            .map(Some)
     }
 }
 
-impl<'de> MapAccess<'de> for Parts<'_> {
+impl<'de> MapAccess<'de> for CompoundAccess<'_> {
     type Error = Refused;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Traced<Option<K::Value>> {
@@ -363,11 +372,11 @@ impl<'de> MapAccess<'de> for Parts<'_> {
             return Ok(None);
         };
         self.remaining = remaining;
-        self.enter(0, |de| seed.deserialize(de)).map(Some)
+        self.enter_part(0, |de| seed.deserialize(de)).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Traced<V::Value> {
-        self.enter(1, |de| seed.deserialize(de))
+        self.enter_part(1, |de| seed.deserialize(de))
     }
 
     /// Skips the key if the target is inside the value, because the key type might reject our
@@ -377,9 +386,9 @@ impl<'de> MapAccess<'de> for Parts<'_> {
         key: K,
         value: V,
     ) -> Traced<Option<(K::Value, V::Value)>> {
-        if self.is_descending() && self.on_route() == Some(1) {
+        if self.is_descending() && self.next_on_route() == Some(1) {
             self.next_value_seed(value)?;
-            return Err(self.tracer.stop());
+            return Err(self.tracer.end_pass());
         }
 
         let Some(key) = self.next_key_seed(key)? else {
@@ -389,23 +398,23 @@ impl<'de> MapAccess<'de> for Parts<'_> {
     }
 }
 
-impl<'de> EnumAccess<'de> for Parts<'_> {
+impl<'de> EnumAccess<'de> for CompoundAccess<'_> {
     type Error = Refused;
     type Variant = Self;
 
     fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Traced<(V::Value, Self)> {
-        if let Some(Goal::Identify(name_index)) = self.goal() {
+        if let Some(Goal::Identify(name_index)) = self.goal_if_target() {
             return Err(self.identify(name_index, seed));
         }
 
         // Take the variant that leads to the target, or else the one most likely to be accepted.
-        let start = self.tracer.sample(self.location).choice();
+        let start = self.tracer.next_sample(self.location).choice();
         self.next = self
-            .on_route()
-            .or_else(|| self.tracer.easiest_variant(self.id, start))
+            .next_on_route()
+            .or_else(|| self.tracer.choose_variant(self.id, start))
             .ok_or(Refused::VALUE)?;
 
-        let variant = match self.tracer.names(self.id).get(self.next) {
+        let variant = match self.tracer.grouped_names(self.id).get(self.next) {
             Some([name, ..]) if self.tracer.is_text() => {
                 seed.deserialize(StrDeserializer::new(name))
             }
@@ -415,22 +424,22 @@ impl<'de> EnumAccess<'de> for Parts<'_> {
     }
 }
 
-impl<'de> VariantAccess<'de> for Parts<'_> {
+impl<'de> VariantAccess<'de> for CompoundAccess<'_> {
     type Error = Refused;
 
     fn unit_variant(mut self) -> Traced<()> {
-        self.enter(self.next, |de| {
-            de.tracer.record(de.location.slot, Content::Nothing);
+        self.enter_part(self.next, |de| {
+            de.tracer.record(de.location.slot, Content::UnitVariant);
             Ok(())
         })
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Traced<T::Value> {
-        self.enter(self.next, |de| seed.deserialize(de))
+        self.enter_part(self.next, |de| seed.deserialize(de))
     }
 
     fn tuple_variant<V: Visitor<'de>>(mut self, len: usize, visitor: V) -> Traced<V::Value> {
-        self.enter(self.next, |de| de.tuple_variant(len, visitor))
+        self.enter_part(self.next, |de| de.tuple_variant(len, visitor))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -438,8 +447,8 @@ impl<'de> VariantAccess<'de> for Parts<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Traced<V::Value> {
-        self.enter(self.next, |de| {
-            de.parts(Layout::Struct("", fields), None)
+        self.enter_part(self.next, |de| {
+            de.enter_compound(Layout::Struct("", fields), None)
                 .visit_struct(fields, visitor)
         })
     }
@@ -447,7 +456,7 @@ impl<'de> VariantAccess<'de> for Parts<'_> {
 
 /// Presents selected fields of a struct as a map.
 struct NamedFields<'a> {
-    parts: Parts<'a>,
+    parts: CompoundAccess<'a>,
     /// A stack of the remaining field positions.
     positions: Vec<usize>,
 }
@@ -456,7 +465,7 @@ impl<'de> MapAccess<'de> for NamedFields<'_> {
     type Error = Refused;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Traced<Option<K::Value>> {
-        if let Some(Goal::Identify(name_index)) = self.parts.goal() {
+        if let Some(Goal::Identify(name_index)) = self.parts.goal_if_target() {
             return Err(self.parts.identify(name_index, seed));
         }
         let Some(position) = self.positions.pop() else {
@@ -464,7 +473,7 @@ impl<'de> MapAccess<'de> for NamedFields<'_> {
         };
 
         self.parts.next = position;
-        let names = self.parts.tracer.names(self.parts.id);
+        let names = self.parts.tracer.grouped_names(self.parts.id);
         let name = names
             .get(position)
             .and_then(|names| names.first())
@@ -473,6 +482,7 @@ impl<'de> MapAccess<'de> for NamedFields<'_> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Traced<V::Value> {
-        self.parts.enter(self.parts.next, |de| seed.deserialize(de))
+        self.parts
+            .enter_part(self.parts.next, |de| seed.deserialize(de))
     }
 }

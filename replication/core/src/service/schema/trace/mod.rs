@@ -21,28 +21,28 @@ use crate::panics::catch;
 use crate::service::Message;
 use crate::service::codec::without_paths;
 use crate::service::table::TableType;
-use deserializer::At;
+use deserializer::SlotDeserializer;
 use tracer::{Goal, Tracer};
 
-pub(super) use samples::TEXTS;
+pub(super) use samples::SAMPLE_STRINGS;
 pub(super) use tracer::PANICS_MAX;
 
 /// Traces the postcard schema of `T` and the table types in it, and checks that postcard can
 /// round-trip `T`. With `check_tables`, also validates the tables' key and row types.
-pub(super) fn binary<T: Message>(
+pub(super) fn trace_binary<T: Message>(
     check_tables: bool,
 ) -> Result<(Schema, Vec<(ShapeId, TableType)>), String> {
-    let mut tracer = explored::<T>(false);
+    let mut tracer = explore::<T>(false);
     if let Some((place, rust_type)) = tracer.self_describing() {
-        return Err(needs_self_describing(&place, rust_type));
+        return Err(self_describing_error(&place, rust_type));
     }
 
-    let (schema, tables) = tracer.schema();
+    let (schema, tables) = tracer.build_schema();
     if check_tables {
         for (id, table) in &tables {
             table
                 .check()
-                .map_err(|why| format!("the table `{}` {why}", schema.place_of(*id)))?;
+                .map_err(|why| format!("the table `{}` {why}", schema.describe_location(*id)))?;
         }
     }
 
@@ -50,7 +50,7 @@ pub(super) fn binary<T: Message>(
     Ok((schema, tables))
 }
 
-fn needs_self_describing(place: &str, rust_type: &str) -> String {
+fn self_describing_error(place: &str, rust_type: &str) -> String {
     let remedy = if rust_type.contains("serde::") || rust_type.contains("serde_core::") {
         "This applies to `#[serde(tag)]`, `#[serde(untagged)]` and `#[serde(flatten)]`; use a \
              plain enum or struct"
@@ -67,8 +67,8 @@ fn needs_self_describing(place: &str, rust_type: &str) -> String {
 
 /// Checks that generated values of `T` can be decoded again after they have been encoded.
 fn check_round_trips<T: Message>(tracer: &mut Tracer) -> Result<(), String> {
-    for (sample, place) in sampled::<T>(tracer) {
-        match catch(|| round_trip_fault(&sample)) {
+    for (sample, place) in generate_samples::<T>(tracer) {
+        match catch(|| round_trip_error(&sample)) {
             Ok(None) => {}
             Ok(Some(fault)) => {
                 return Err(format!(
@@ -92,7 +92,7 @@ fn check_round_trips<T: Message>(tracer: &mut Tracer) -> Result<(), String> {
 
 /// Generates values that contain each slot of `T`, along with the slot's name. Each slot is tried
 /// with both empty and non-empty samples.
-fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
+fn generate_samples<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
     let passes = tracer
         .routes()
         .into_iter()
@@ -100,28 +100,28 @@ fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)>
 
     passes.filter_map(|((route, slot_name), is_empty)| {
         let goal = Goal::Sample { is_empty };
-        let sample = tracer.pursue(&route, goal, |tracer, location| {
-            At::enter(tracer, location, |de| T::deserialize(de))
+        let sample = tracer.run_passes(&route, goal, |tracer, location| {
+            SlotDeserializer::enter(tracer, location, |de| T::deserialize(de))
         })?;
         Some((sample, slot_name))
     })
 }
 
-pub(super) fn text<T: DeserializeOwned>() -> Schema {
-    explored::<T>(true).schema().0
+pub(super) fn trace_text<T: DeserializeOwned>() -> Schema {
+    explore::<T>(true).build_schema().0
 }
 
-fn explored<T: DeserializeOwned>(is_text: bool) -> Tracer {
+fn explore<T: DeserializeOwned>(is_text: bool) -> Tracer {
     let mut tracer = Tracer::new(is_text);
     tracer.explore(&|tracer, location| {
-        At::enter(tracer, location, |de| T::deserialize(de).map(drop))
+        SlotDeserializer::enter(tracer, location, |de| T::deserialize(de).map(drop))
     });
     tracer
 }
 
 /// Returns why `value` doesn't round-trip. Ignores the type's own errors, which the synthetic value
 /// may have caused.
-fn round_trip_fault<T: Message>(value: &T) -> Option<String> {
+fn round_trip_error<T: Message>(value: &T) -> Option<String> {
     use postcard::Error::{SerdeDeCustom, SerdeSerCustom};
     let trailing_len = || {
         postcard::take_from_bytes::<T>(&postcard::to_allocvec(value)?).map(|(_, rest)| rest.len())

@@ -8,7 +8,7 @@ pub(super) struct Refused(Option<&'static str>);
 impl Refused {
     pub(super) const VALUE: Self = Self(None);
 
-    pub(super) fn missing(&self) -> Option<&'static str> {
+    pub(super) fn missing_field_name(&self) -> Option<&'static str> {
         self.0
     }
 }

@@ -1,7 +1,7 @@
 //! Sample values for types that validate their input.
 
 /// Strings in common formats, such as UUIDs, dates and addresses.
-pub(in crate::service::schema) const TEXTS: &[&str] = &[
+pub(in crate::service::schema) const SAMPLE_STRINGS: &[&str] = &[
     "",
     "1",
     "abc",
@@ -68,7 +68,8 @@ pub(super) const VARIATIONS_MAX: u32 = 200;
 /// Determines one sample value.
 ///
 /// Variation 0 gives the simplest values. Odd variations give ever longer lists, and ascending
-/// numbers to satisfy rules like "start before end". Even ones cycle through `TEXTS` and `NUMBERS`.
+/// numbers to satisfy rules like "start before end". Even ones cycle through `SAMPLE_STRINGS` and
+/// `NUMBERS`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) variation: u32,
@@ -90,7 +91,7 @@ impl Sample {
     pub(super) fn text(self) -> String {
         match self.variation {
             0 if self.is_empty => String::new(),
-            even if even > 0 && even % 2 == 0 => self.pick(TEXTS).to_owned(),
+            even if even > 0 && even % 2 == 0 => self.pick(SAMPLE_STRINGS).to_owned(),
             _ => "a".repeat(self.len().max(1)),
         }
     }

@@ -39,17 +39,17 @@ pub(super) struct Tracer {
 #[derive(Default)]
 struct Slot {
     /// The containing type, or `None` for the root.
-    owner: Option<CompoundId>,
+    parent: Option<CompoundId>,
     content: Content,
     /// Incremented each time the type rejects a sample.
     variation: u32,
     /// Whether the type rejects all samples.
-    is_hopeless: bool,
+    rejects_all_samples: bool,
     panics: u32,
     /// Whether this is a variant that contains its own enum.
     is_recursive: bool,
     /// How many times the slot is on the current pass's stack; above 1 in recursive types.
-    entered: u32,
+    active_count: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -59,7 +59,7 @@ pub(super) enum Content {
     /// The type called `deserialize_any`, or asked for different data in different passes.
     Varying,
     /// A unit variant.
-    Nothing,
+    UnitVariant,
     Primitive(Primitive),
     Compound(CompoundId),
 }
@@ -106,21 +106,21 @@ pub(super) enum Goal {
 #[derive(Default)]
 struct Pass {
     goal: Goal,
-    end: Option<End>,
+    end: Option<PassEnd>,
     depth: u32,
-    serial: u32,
+    sample_count: u32,
 }
 
 /// Why a pass ended early. This is kept out of the error, which a `Deserialize` implementation may
 /// replace with its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum PassEnd {
     /// The goal was reached, or is unreachable.
     Finished,
     /// A slot rejected its sample, but another pass can vary or avoid it.
     Retry,
     /// A required slot has rejected every sample.
-    Hopeless,
+    NoValidSample,
 }
 
 /// A pass's current slot, and the remaining route to its target.
@@ -151,7 +151,7 @@ impl Tracer {
         &mut self,
         run_pass: &dyn Fn(&mut Self, Location<'_>) -> Result<(), Refused>,
     ) {
-        self.pursue(&[], Goal::Reach, run_pass);
+        self.run_passes(&[], Goal::Reach, run_pass);
 
         // Exploring one compound type may append others to the list.
         let mut id = 0;
@@ -160,15 +160,15 @@ impl Tracer {
             let route = self.route_to(compound.found_in);
 
             for name_index in 0..compound.identities.len() {
-                self.pursue(&route, Goal::Identify(name_index), run_pass);
+                self.run_passes(&route, Goal::Identify(name_index), run_pass);
             }
-            for position in 0..self.len(id) {
+            for position in 0..self.part_count(id) {
                 let route_to_part = [&route[..], &[position]].concat();
-                self.pursue(&route_to_part, Goal::Reach, run_pass);
+                self.run_passes(&route_to_part, Goal::Reach, run_pass);
             }
             if is_struct {
-                for position in 0..self.len(id) {
-                    self.pursue(&route, Goal::Omit(position), run_pass);
+                for position in 0..self.part_count(id) {
+                    self.run_passes(&route, Goal::Omit(position), run_pass);
                 }
             }
             id += 1;
@@ -177,7 +177,7 @@ impl Tracer {
 
     /// Runs passes along `route` until `goal` is reached or proves unreachable. Returns the last
     /// pass's value, if it completed.
-    pub(super) fn pursue<T>(
+    pub(super) fn run_passes<T>(
         &mut self,
         route: &[usize],
         goal: Goal,
@@ -196,20 +196,23 @@ impl Tracer {
             let value = run_pass(self, root);
 
             // Each retry uses up a variation of some slot, so the loop ends.
-            if self.pass.end != Some(End::Retry) {
+            if self.pass.end != Some(PassEnd::Retry) {
                 return value.ok();
             }
         }
     }
 
     /// Enters the slot at `location`, and returns the location with the variation to use inside it.
-    /// On success, the caller must [`finish`](Self::finish) the slot.
-    pub(super) fn begin<'a>(&mut self, location: Location<'a>) -> Result<Location<'a>, Refused> {
+    /// On success, the caller must [`leave_slot`](Self::leave_slot) the slot.
+    pub(super) fn enter_slot<'a>(
+        &mut self,
+        location: Location<'a>,
+    ) -> Result<Location<'a>, Refused> {
         let slot = &self.slots[location.slot];
-        let needs_value = self.makes_value(location);
-        let is_over_limit = self.pass.depth >= DEPTH_MAX || self.pass.serial >= VALUES_MAX;
-        if is_over_limit || (slot.is_hopeless && needs_value) {
-            self.pass.end.get_or_insert(End::Hopeless);
+        let needs_value = self.needs_value(location);
+        let is_over_limit = self.pass.depth >= DEPTH_MAX || self.pass.sample_count >= VALUES_MAX;
+        if is_over_limit || (slot.rejects_all_samples && needs_value) {
+            self.pass.end.get_or_insert(PassEnd::NoValidSample);
             return Err(Refused::VALUE);
         }
 
@@ -219,7 +222,7 @@ impl Tracer {
             location.variation
         };
         self.pass.depth += 1;
-        self.slots[location.slot].entered += 1;
+        self.slots[location.slot].active_count += 1;
         Ok(Location {
             variation,
             ..location
@@ -232,34 +235,35 @@ impl Tracer {
 
     /// Leaves the slot at `location`. If its type rejected the sample, prepares the next pass to
     /// try another. Fails if this pass has ended.
-    pub(super) fn finish(
+    pub(super) fn leave_slot(
         &mut self,
         location: Location<'_>,
         is_accepted: bool,
     ) -> Result<(), Refused> {
         // If the route dictated the value, a rejection says nothing about the slot's other values.
-        let can_vary = self.makes_value(location) && location.route.is_none_or(<[usize]>::is_empty);
+        let can_vary = self.needs_value(location) && location.route.is_none_or(<[usize]>::is_empty);
         let has_reached_goal =
             is_accepted && self.pass.goal == Goal::Reach && location.route.is_some();
 
         let slot = &mut self.slots[location.slot];
         self.pass.depth -= 1;
-        slot.entered -= 1;
+        slot.active_count -= 1;
 
         self.pass.end = match self.pass.end {
-            Some(end @ (End::Finished | End::Retry)) => Some(end),
-            _ if has_reached_goal => Some(End::Finished),
+            Some(end @ (PassEnd::Finished | PassEnd::Retry)) => Some(end),
+            _ if has_reached_goal => Some(PassEnd::Finished),
             _ if is_accepted => None,
-            _ if !can_vary => Some(End::Finished),
+            _ if !can_vary => Some(PassEnd::Finished),
             // This slot requires a part that accepts no sample, so later passes must avoid it.
-            Some(End::Hopeless) => {
-                slot.is_hopeless = true;
-                Some(End::Retry)
+            Some(PassEnd::NoValidSample) => {
+                slot.rejects_all_samples = true;
+                Some(PassEnd::Retry)
             }
             None => {
                 slot.variation += 1;
-                slot.is_hopeless |= slot.variation > VARIATIONS_MAX || slot.panics >= PANICS_MAX;
-                Some(End::Retry)
+                slot.rejects_all_samples |=
+                    slot.variation > VARIATIONS_MAX || slot.panics >= PANICS_MAX;
+                Some(PassEnd::Retry)
             }
         };
 
@@ -271,7 +275,7 @@ impl Tracer {
     }
 
     /// Whether the pass needs a complete value here, rather than just descending through.
-    fn makes_value(&self, location: Location<'_>) -> bool {
+    fn needs_value(&self, location: Location<'_>) -> bool {
         match (location.route, self.pass.goal) {
             (None, _) | (_, Goal::Sample { .. }) => true,
             (Some(route), goal) => route.is_empty() && goal == Goal::Reach,
@@ -279,8 +283,8 @@ impl Tracer {
     }
 
     /// Ends the pass, returning an error that makes `Deserialize` bail out.
-    pub(super) fn stop(&mut self) -> Refused {
-        self.pass.end.get_or_insert(End::Finished);
+    pub(super) fn end_pass(&mut self) -> Refused {
+        self.pass.end.get_or_insert(PassEnd::Finished);
         Refused::VALUE
     }
 
@@ -292,46 +296,50 @@ impl Tracer {
         self.is_text
     }
 
-    pub(super) fn sample(&mut self, location: Location<'_>) -> Sample {
-        self.pass.serial += 1;
+    pub(super) fn next_sample(&mut self, location: Location<'_>) -> Sample {
+        self.pass.sample_count += 1;
         let is_empty = self.pass.goal == Goal::Sample { is_empty: true };
         Sample {
             variation: location.variation,
-            serial: self.pass.serial,
+            serial: self.pass.sample_count,
             is_empty,
         }
     }
 
     /// Whether the slot's type has rejected a sample, and therefore validates its input.
-    pub(super) fn validates(&self, slot: SlotId) -> bool {
+    pub(super) fn has_rejected_sample(&self, slot: SlotId) -> bool {
         self.slots[slot].variation > 0
     }
 
-    pub(super) fn is_hopeless(&self, id: CompoundId, position: usize) -> bool {
+    pub(super) fn rejects_all_samples(&self, id: CompoundId, position: usize) -> bool {
         self.slot(id, position)
-            .is_some_and(|slot| self.slots[slot].is_hopeless)
+            .is_some_and(|slot| self.slots[slot].rejects_all_samples)
     }
 
     /// Whether every part of `id` can be generated without recursing.
     pub(super) fn can_be_filled(&self, id: CompoundId) -> bool {
         self.slots[self.compounds[id].slots.clone()]
             .iter()
-            .all(|slot| !slot.is_hopeless && slot.entered == 0)
+            .all(|slot| !slot.rejects_all_samples && slot.active_count == 0)
     }
 
     /// Picks a variant that is likely to be accepted and doesn't recurse. Among equals, picks the
     /// first at or after `start`.
-    pub(super) fn easiest_variant(&mut self, id: CompoundId, start: usize) -> Option<usize> {
-        let len = self.len(id);
+    pub(super) fn choose_variant(&mut self, id: CompoundId, start: usize) -> Option<usize> {
+        let len = self.part_count(id);
         let slots = &mut self.slots[self.compounds[id].slots.clone()];
         for slot in slots.iter_mut() {
-            slot.is_recursive |= slot.entered > 0;
+            slot.is_recursive |= slot.active_count > 0;
         }
 
         let rotated = (0..len).map(|position| (position + start) % len);
         rotated.min_by_key(|&position| {
             let slot = &slots[position];
-            (slot.is_hopeless, slot.is_recursive, slot.entered)
+            (
+                slot.rejects_all_samples,
+                slot.is_recursive,
+                slot.active_count,
+            )
         })
     }
 }
@@ -391,7 +399,7 @@ impl Tracer {
         let id = self.compounds.len();
         let slots = self.slots.len()..self.slots.len() + slot_count;
         self.slots.resize_with(slots.end, || Slot {
-            owner: Some(id),
+            parent: Some(id),
             ..Slot::default()
         });
         self.compounds.push(Compound {
@@ -417,7 +425,7 @@ impl Tracer {
         result: Result<(), &Refused>,
     ) {
         let position_of = |name| {
-            self.names(id)
+            self.grouped_names(id)
                 .iter()
                 .position(|names| names.contains(&name))
         };
@@ -426,7 +434,7 @@ impl Tracer {
         // one has a default; if it's an earlier field, we learn nothing.
         self.compounds[id].has_default[position] = match result {
             Ok(()) => Some(true),
-            Err(refused) => match refused.missing().and_then(position_of) {
+            Err(refused) => match refused.missing_field_name().and_then(position_of) {
                 Some(missing) if missing >= position => Some(missing > position),
                 _ => None,
             },
@@ -444,7 +452,7 @@ impl Tracer {
     }
 
     /// Groups serde's flat list of names by field or variant, relying on aliases being adjacent.
-    pub(super) fn names(&self, id: CompoundId) -> Vec<&'static [&'static str]> {
+    pub(super) fn grouped_names(&self, id: CompoundId) -> Vec<&'static [&'static str]> {
         let Compound {
             layout, identities, ..
         } = &self.compounds[id];
@@ -457,24 +465,24 @@ impl Tracer {
             .collect()
     }
 
-    pub(super) fn len(&self, id: CompoundId) -> usize {
+    pub(super) fn part_count(&self, id: CompoundId) -> usize {
         let compound = &self.compounds[id];
         if compound.identities.is_empty() {
             compound.slots.len()
         } else {
-            self.names(id).len()
+            self.grouped_names(id).len()
         }
     }
 
     /// Returns the type that contains `slot` and its position there, or `None` for the root.
-    fn owner(&self, slot: SlotId) -> Option<(CompoundId, usize)> {
+    fn parent_of(&self, slot: SlotId) -> Option<(CompoundId, usize)> {
         self.slots[slot]
-            .owner
+            .parent
             .map(|id| (id, slot - self.compounds[id].slots.start))
     }
 
     fn route_to(&self, slot: SlotId) -> Vec<usize> {
-        let Some((id, position)) = self.owner(slot) else {
+        let Some((id, position)) = self.parent_of(slot) else {
             return Vec::new();
         };
         let mut route = self.route_to(self.compounds[id].found_in);
@@ -487,7 +495,7 @@ impl Tracer {
     /// Returns the place and Rust type of the first part that needs a self-describing format.
     pub(super) fn self_describing(&self) -> Option<(String, &'static str)> {
         self.self_describing
-            .map(|(slot, rust_type)| (self.place(slot), rust_type))
+            .map(|(slot, rust_type)| (self.describe_slot(slot), rust_type))
     }
 
     /// Lists the route and place of every slot that was reached.
@@ -495,29 +503,32 @@ impl Tracer {
         let reached =
             (0..self.slots.len()).filter(|slot| self.slots[*slot].content != Content::Unreached);
         reached
-            .map(|slot| (self.route_to(slot), self.place(slot)))
+            .map(|slot| (self.route_to(slot), self.describe_slot(slot)))
             .collect()
     }
 
     /// Names the innermost field, variant or newtype around `slot`, for error messages.
-    fn place(&self, slot: SlotId) -> String {
+    fn describe_slot(&self, slot: SlotId) -> String {
         self.path(slot)
             .map_or("the outermost type".to_owned(), |path| format!("`{path}`"))
     }
 
     /// Returns the `Type::field` path of `slot`, looking through unnamed containers.
     fn path(&self, slot: SlotId) -> Option<String> {
-        let (id, position) = self.owner(slot)?;
-        match (self.compounds[id].layout, self.names(id).get(position)) {
+        let (id, position) = self.parent_of(slot)?;
+        match (
+            self.compounds[id].layout,
+            self.grouped_names(id).get(position),
+        ) {
             (Layout::Newtype(name), _) if name != crate::service::table::TYPE_NAME => {
                 Some(name.to_owned())
             }
-            (_, Some(names)) => Some(format!("{}::{}", self.name(id), names.join("|"))),
+            (_, Some(names)) => Some(format!("{}::{}", self.compound_name(id), names.join("|"))),
             _ => self.path(self.compounds[id].found_in),
         }
     }
 
-    fn name(&self, id: CompoundId) -> String {
+    fn compound_name(&self, id: CompoundId) -> String {
         match self.compounds[id].layout {
             Layout::Struct(name, _) | Layout::Enum(name, _) if !name.is_empty() => name.to_owned(),
             _ => self.path(self.compounds[id].found_in).unwrap_or_default(),
@@ -525,7 +536,7 @@ impl Tracer {
     }
 
     /// Builds the schema, numbering shapes breadth first, and lists its tables.
-    pub(super) fn schema(&self) -> (Schema, Vec<(ShapeId, TableType)>) {
+    pub(super) fn build_schema(&self) -> (Schema, Vec<(ShapeId, TableType)>) {
         let mut contents = vec![self.slots[ROOT].content];
         let mut shapes = Vec::new();
         while let Some(&content) = contents.get(shapes.len()) {
@@ -537,9 +548,9 @@ impl Tracer {
                 contents.len() - 1
             };
             shapes.push(match content {
-                Content::Unreached | Content::Varying | Content::Nothing => Shape::Unknown,
+                Content::Unreached | Content::Varying | Content::UnitVariant => Shape::Unknown,
                 Content::Primitive(primitive) => Shape::Primitive(primitive),
-                Content::Compound(id) => self.shape(id, &mut intern),
+                Content::Compound(id) => self.build_shape(id, &mut intern),
             });
         }
 
@@ -565,10 +576,10 @@ impl Tracer {
     }
 
     /// Converts a compound type to a shape. `intern` assigns ids to the types nested in it.
-    fn shape(&self, id: CompoundId, intern: &mut dyn FnMut(Content) -> ShapeId) -> Shape {
+    fn build_shape(&self, id: CompoundId, intern: &mut dyn FnMut(Content) -> ShapeId) -> Shape {
         let Compound { layout, slots, .. } = &self.compounds[id];
         let content = |position: usize| self.slots[slots.start + position].content;
-        let names = self.names(id).into_iter().map(|names| {
+        let names = self.grouped_names(id).into_iter().map(|names| {
             let names = names.iter().take(NAMES_MAX);
             Names(names.map(|name| (*name).to_owned()).collect())
         });
@@ -585,17 +596,20 @@ impl Tracer {
                     shape: intern(content(position)),
                     has_default: self.has_default(id, position),
                 };
-                Shape::Struct(self.name(id), names.enumerate().map(field).collect())
+                Shape::Struct(
+                    self.compound_name(id),
+                    names.enumerate().map(field).collect(),
+                )
             }
             Layout::Enum(..) => {
                 let variants = names.enumerate().map(|(position, names)| Variant {
                     names,
                     shape: match content(position) {
-                        Content::Nothing => None,
+                        Content::UnitVariant => None,
                         content => Some(intern(content)),
                     },
                 });
-                Shape::Enum(self.name(id), variants.collect())
+                Shape::Enum(self.compound_name(id), variants.collect())
             }
         }
     }

@@ -12,8 +12,8 @@ use r2p2_udp::{Clock, TransmitBatch};
 
 use super::workers::Workers;
 use super::{
-    Backlog, Execution, Job, OnPanic, Progress, Report, Setup, execute_first, save_snapshot,
-    split_first,
+    Backlog, Execution, ExecutionSetup, Job, OnPanic, Progress, Report, execute_first,
+    save_snapshot, split_first_bundle,
 };
 use crate::metrics::telemetry::Recorder;
 use crate::node::RunError;
@@ -27,10 +27,10 @@ use crate::node::process::REQUESTS;
 /// A run normally lasts one [slice](Work::slice). If work is left over, the next run lasts as long
 /// as the I/O in between, up to this limit. Otherwise a node that is catching up would receive
 /// entries faster than it executes them.
-const TURN_MAX: Duration = Duration::from_millis(2);
+const RUN_TIME_MAX: Duration = Duration::from_millis(2);
 
 pub(in crate::node::group) struct Inline {
-    applier: Slot,
+    applier: ApplierSlot,
     progress: Option<Progress>,
     snapshot_store: SnapshotStoreHandle,
     local: LocalReplica,
@@ -46,7 +46,7 @@ pub(in crate::node::group) struct Inline {
     is_waiting: bool,
 }
 
-enum Slot {
+enum ApplierSlot {
     Ready(Box<Applier>),
     /// The snapshot thread is restoring the applier and will send it back. The network thread must
     /// not block on that.
@@ -54,8 +54,8 @@ enum Slot {
 }
 
 impl Inline {
-    pub(in crate::node::group) fn new(setup: Setup) -> Self {
-        let Setup {
+    pub(in crate::node::group) fn new(setup: ExecutionSetup) -> Self {
+        let ExecutionSetup {
             applier,
             snapshot_store,
             local,
@@ -75,7 +75,7 @@ impl Inline {
             ),
             is_waiting: true,
             progress: None,
-            applier: Slot::Ready(Box::new(applier)),
+            applier: ApplierSlot::Ready(Box::new(applier)),
             snapshot_store,
             local,
             clock,
@@ -89,13 +89,13 @@ impl Inline {
 
     /// Takes back the applier if its restore has finished, without blocking.
     fn take_restored(&mut self) -> Result<(), RunError> {
-        let Slot::Restoring(restored) = &self.applier else {
+        let ApplierSlot::Restoring(restored) = &self.applier else {
             return Ok(());
         };
 
         match restored.try_recv() {
             Ok(applier) => {
-                self.applier = Slot::Ready(Box::new(applier?));
+                self.applier = ApplierSlot::Ready(Box::new(applier?));
                 self.is_waiting = false;
             }
             // If the snapshot store failed, the applier never comes back and the snapshot thread
@@ -116,7 +116,7 @@ impl Execution for Inline {
     /// replies and progress.
     fn advance(&mut self, replies: &mut TransmitBatch, _: Mark) -> Result<bool, RunError> {
         self.take_restored()?;
-        let Slot::Ready(applier) = &mut self.applier else {
+        let ApplierSlot::Ready(applier) = &mut self.applier else {
             return Ok(false);
         };
         if self.workers.collect(applier, replies, &mut self.recorder) {
@@ -126,17 +126,17 @@ impl Execution for Inline {
             return Ok(false);
         }
 
-        // Run for at least as long as the I/O since the last pause took. See `TURN_MAX`.
+        // Run for at least as long as the I/O since the last pause took. See `RUN_TIME_MAX`.
         let started_at = self.clock.now();
         let io_time = self.paused_at.map_or(Duration::ZERO, |paused_at| {
-            started_at.since(paused_at).min(TURN_MAX)
+            started_at.since(paused_at).min(RUN_TIME_MAX)
         });
         let earliest_deadline = started_at + io_time;
         let mut deadline = earliest_deadline.max(started_at + SLICE);
 
         let mut now = started_at;
         while now < deadline
-            && let Slot::Ready(applier) = &mut self.applier
+            && let ApplierSlot::Ready(applier) = &mut self.applier
         {
             let jobs = self.backlog.jobs_mut();
             match applier.route(jobs.iter().map(|job| &job.work)) {
@@ -146,7 +146,7 @@ impl Execution for Inline {
                     continue;
                 }
                 Route::Split => {
-                    split_first(jobs);
+                    split_first_bundle(jobs);
                     continue;
                 }
                 Route::Wait => {
@@ -172,13 +172,15 @@ impl Execution for Inline {
                     jobs.pop_front();
                     self.progress = Some(Progress {
                         halt: None,
-                        ..Progress::of(applier, now)
+                        ..Progress::take_from(applier, now)
                     });
                     // Move the applier to the snapshot thread, which restores it.
-                    let placeholder = Slot::Restoring(crossbeam_channel::never());
-                    if let Slot::Ready(applier) = std::mem::replace(&mut self.applier, placeholder)
+                    let placeholder = ApplierSlot::Restoring(crossbeam_channel::never());
+                    if let ApplierSlot::Ready(applier) =
+                        std::mem::replace(&mut self.applier, placeholder)
                     {
-                        self.applier = Slot::Restoring(self.snapshot_store.install(info, *applier));
+                        self.applier =
+                            ApplierSlot::Restoring(self.snapshot_store.install(info, *applier));
                     }
                 }
                 _ => {
@@ -191,16 +193,16 @@ impl Execution for Inline {
             }
 
             now = self.clock.now();
-            self.recorder.executed(now, stage_times);
+            self.recorder.record_executed(now, stage_times);
         }
 
         let has_work_left = now >= deadline && !self.backlog.is_empty();
         self.paused_at = has_work_left.then_some(now);
-        if let Slot::Ready(applier) = &mut self.applier {
+        if let ApplierSlot::Ready(applier) = &mut self.applier {
             applier.flush(&mut |to, packet| replies.push(REQUESTS, to, packet));
-            let mut progress = Progress::of(applier, now);
+            let mut progress = Progress::take_from(applier, now);
             if let Some(earlier) = self.progress.take() {
-                progress.absorb(earlier);
+                progress.merge_earlier(earlier);
             }
             self.progress = Some(progress);
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
@@ -211,14 +213,14 @@ impl Execution for Inline {
             replies.clear();
             return Err(StopReason::from(error).into());
         }
-        if let Slot::Ready(applier) = &mut self.applier {
+        if let ApplierSlot::Ready(applier) = &mut self.applier {
             self.local.deliver_replies(applier);
         }
         Ok(true)
     }
 
-    fn answered(&mut self, now: Instant) {
-        self.recorder.answered(now);
+    fn on_replies_sent(&mut self, now: Instant) {
+        self.recorder.record_replies_sent(now);
     }
 
     fn take_progress(&mut self) -> Option<Progress> {
@@ -226,7 +228,7 @@ impl Execution for Inline {
     }
 
     fn has_work(&self) -> bool {
-        matches!(self.applier, Slot::Ready(_)) && !self.is_waiting
+        matches!(self.applier, ApplierSlot::Ready(_)) && !self.is_waiting
     }
 
     fn may_sleep(&self, _: &dyn Fn() -> bool) -> bool {
@@ -240,7 +242,7 @@ impl Execution for Inline {
     }
 
     fn take_report(&mut self) -> Option<Report> {
-        let Slot::Ready(applier) = &self.applier else {
+        let ApplierSlot::Ready(applier) = &self.applier else {
             return None;
         };
         if !self.is_report_requested {
@@ -248,7 +250,7 @@ impl Execution for Inline {
         }
 
         self.is_report_requested = false;
-        Some(Report::of(applier, &self.recorder))
+        Some(Report::collect(applier, &self.recorder))
     }
 
     fn counters(&self) -> Vec<(String, u64)> {

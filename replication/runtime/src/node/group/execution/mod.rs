@@ -11,7 +11,7 @@ use hovercraft_core::applier::{
 };
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::node::Histogram;
-use hovercraft_core::snapshot::SnapshotWanted;
+use hovercraft_core::snapshot::SnapshotRequest;
 use hovercraft_platform::machine::coarse_ticks;
 use r2p2::Instant;
 use r2p2::wire::Mark;
@@ -23,7 +23,7 @@ pub(super) use workers::default_count as default_workers;
 
 use super::snapshot_store::SnapshotStoreHandle;
 use crate::metrics::telemetry::{Recorder, StageTimes};
-use crate::metrics::{QueueCounters, QueueGauges, of_part};
+use crate::metrics::{QueueCounters, QueueGauges, with_prefix};
 use crate::node::RunError;
 use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
@@ -36,7 +36,7 @@ pub(super) struct Job {
 }
 
 /// Replaces the first job, which must be a bundle, with one job per operation.
-fn split_first(jobs: &mut VecDeque<Job>) {
+fn split_first_bundle(jobs: &mut VecDeque<Job>) {
     let Some(Job {
         work: Work::Apply(bundle),
         stage_times,
@@ -111,7 +111,11 @@ fn execute_first(
 }
 
 /// Hands a frozen state to the snapshot store, unless the applier is halted and has no valid one.
-fn save_snapshot(applier: &Applier, wanted: &SnapshotWanted, snapshot_store: &SnapshotStoreHandle) {
+fn save_snapshot(
+    applier: &Applier,
+    wanted: &SnapshotRequest,
+    snapshot_store: &SnapshotStoreHandle,
+) {
     if applier.halted().is_some() {
         snapshot_store.skip_save();
     } else {
@@ -119,7 +123,7 @@ fn save_snapshot(applier: &Applier, wanted: &SnapshotWanted, snapshot_store: &Sn
     }
 }
 
-pub(super) struct Setup {
+pub(super) struct ExecutionSetup {
     pub(super) applier: Applier,
     pub(super) snapshot_store: SnapshotStoreHandle,
     pub(super) local: LocalReplica,
@@ -138,11 +142,11 @@ pub(super) trait Execution: Send {
     /// Executes queued work, or hands it to the apply thread, which marks its replies with `load`.
     ///
     /// Returns `true` if work ran on the calling thread, which must then send `replies` and call
-    /// [`Execution::answered`].
+    /// [`Execution::on_replies_sent`].
     fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, RunError>;
 
     /// Records that the replies from [`Execution::advance`] were sent.
-    fn answered(&mut self, now: Instant);
+    fn on_replies_sent(&mut self, now: Instant);
 
     /// Takes the applier's progress since the last call, if any.
     fn take_progress(&mut self) -> Option<Progress>;
@@ -189,7 +193,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    fn of(applier: &mut Applier, at: Instant) -> Self {
+    fn take_from(applier: &mut Applier, at: Instant) -> Self {
         let applied = applier.applied();
         let apply_report = applier.apply_report();
         let halt = applier.halt();
@@ -204,7 +208,7 @@ impl Progress {
     }
 
     /// Merges in an `earlier` report that the node hasn't seen.
-    fn absorb(&mut self, earlier: Self) {
+    fn merge_earlier(&mut self, earlier: Self) {
         // The index moves backwards while the state from before a panic is being restored.
         self.applied = self.applied.max(earlier.applied);
         self.digest = self.digest.or(earlier.digest);
@@ -222,21 +226,21 @@ pub(super) struct Report {
     /// The state hash at `applied`.
     pub(super) state_hash: Option<u64>,
     /// A table row that the previous build couldn't decode, which makes a rollback unsafe. See
-    /// [`Applier::premature_pair`].
+    /// [`Applier::premature_row`].
     pub(super) premature_pair: Option<String>,
     pub(super) counters: Vec<(String, u64)>,
     pub(super) histograms: Vec<Histogram>,
 }
 
 impl Report {
-    pub(super) fn of(applier: &Applier, recorder: &Recorder) -> Self {
-        let counters = of_part("applier", applier.counters().iter())
-            .chain(of_part("operation", recorder.counters.iter()))
+    pub(super) fn collect(applier: &Applier, recorder: &Recorder) -> Self {
+        let counters = with_prefix("applier", applier.counters().iter())
+            .chain(with_prefix("operation", recorder.counters.iter()))
             .collect();
         Self {
             applied: applier.applied(),
             state_hash: applier.state_hash(),
-            premature_pair: applier.premature_pair(),
+            premature_pair: applier.premature_row(),
             counters,
             histograms: recorder.histograms(),
         }
@@ -268,46 +272,46 @@ impl OnPanic {
 
 /// Queue length at which optional work, such as replies to retransmissions, is dropped. The client
 /// then has to retransmit again.
-const QUEUE_FOR_REPLIES_MAX: usize = 16_384;
+const OPTIONAL_WORK_LIMIT: usize = 16_384;
 
 /// The applier's work queue. Only optional work is bounded here, because the node already limits
 /// entries and direct reads.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    work: VecDeque<Job>,
-    len_max: usize,
+    jobs: VecDeque<Job>,
+    peak_len: usize,
     replies_dropped: u64,
 }
 
 impl Backlog {
     #[inline]
     pub(super) fn push(&mut self, job: Job) {
-        if job.work.is_optional() && self.work.len() >= QUEUE_FOR_REPLIES_MAX {
+        if job.work.is_optional() && self.jobs.len() >= OPTIONAL_WORK_LIMIT {
             self.replies_dropped += 1;
             return;
         }
-        self.work.push_back(job);
-        self.len_max = self.len_max.max(self.work.len());
+        self.jobs.push_back(job);
+        self.peak_len = self.peak_len.max(self.jobs.len());
     }
 
     pub(super) fn pop(&mut self) -> Option<Job> {
-        self.work.pop_front()
+        self.jobs.pop_front()
     }
 
     /// Exposes the jobs, oldest first, for execution in place.
     pub(super) fn jobs_mut(&mut self) -> &mut VecDeque<Job> {
-        &mut self.work
+        &mut self.jobs
     }
 
     /// Returns jobs to the front of the queue, in their original order.
     pub(super) fn put_back(&mut self, jobs: &mut Vec<Job>) {
         for job in jobs.drain(..).rev() {
-            self.work.push_front(job);
+            self.jobs.push_front(job);
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.work.is_empty()
+        self.jobs.is_empty()
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
@@ -315,10 +319,10 @@ impl Backlog {
             replies_dropped: self.replies_dropped,
         };
         let gauges = QueueGauges {
-            queue_length: self.work.len() as u64,
-            queue_length_peak: self.len_max as u64,
+            queue_length: self.jobs.len() as u64,
+            queue_length_peak: self.peak_len as u64,
         };
-        of_part("applier", counters.iter().chain(gauges.iter())).collect()
+        with_prefix("applier", counters.iter().chain(gauges.iter())).collect()
     }
 }
 
@@ -342,15 +346,15 @@ mod tests {
             ..RequestHead::NONE
         };
         let mut backlog = Backlog::default();
-        for _ in 0..=QUEUE_FOR_REPLIES_MAX {
+        for _ in 0..=OPTIONAL_WORK_LIMIT {
             backlog.push(Job {
                 work: Work::RetransmitReply { request },
                 stage_times: None,
             });
         }
         assert_eq!(
-            (backlog.work.len(), backlog.replies_dropped),
-            (QUEUE_FOR_REPLIES_MAX, 1)
+            (backlog.jobs.len(), backlog.replies_dropped),
+            (OPTIONAL_WORK_LIMIT, 1)
         );
 
         let committed = Committed {
@@ -366,8 +370,8 @@ mod tests {
             stage_times: None,
         });
         assert_eq!(
-            (backlog.work.len(), backlog.replies_dropped),
-            (QUEUE_FOR_REPLIES_MAX + 1, 1)
+            (backlog.jobs.len(), backlog.replies_dropped),
+            (OPTIONAL_WORK_LIMIT + 1, 1)
         );
     }
 }

@@ -26,7 +26,7 @@ pub(in crate::node::group) fn default_count(cores: usize) -> usize {
 }
 
 /// Returns a closure to call between polls. It yields the CPU and says whether to keep polling.
-pub(super) fn polling(clock: Clock, workers: usize) -> impl FnMut() -> bool {
+pub(super) fn poll_budget(clock: Clock, workers: usize) -> impl FnMut() -> bool {
     let mut deadline = None;
     move || {
         let now = clock.now();
@@ -56,9 +56,9 @@ pub(super) struct Workers {
     /// Jobs dispatched but not yet collected.
     outstanding: usize,
     /// How many outstanding jobs are reads on a view.
-    views: usize,
+    outstanding_view_reads: usize,
     /// Reads on views that exceed the limit of `count_max`.
-    parked: VecDeque<Box<Job>>,
+    parked_view_reads: VecDeque<Box<Job>>,
     #[expect(
         clippy::vec_box,
         reason = "a job stays in one box from its start to its retirement"
@@ -85,8 +85,8 @@ impl Workers {
             queue: Arc::default(),
             wake,
             outstanding: 0,
-            views: 0,
-            parked: VecDeque::new(),
+            outstanding_view_reads: 0,
+            parked_view_reads: VecDeque::new(),
             finished: Vec::new(),
             stage_times: BTreeMap::new(),
         }
@@ -116,7 +116,7 @@ impl Workers {
     ) -> Result<bool, RunError> {
         match applier.step(&mut |to, packet| replies.push(REQUESTS, to, packet)) {
             Ok(Some(Step::Dispatch(job))) => self.dispatch(job),
-            Ok(Some(Step::Executed(ticket, _))) => self.record(ticket, recorder),
+            Ok(Some(Step::Executed(ticket, _))) => self.record_executed(ticket, recorder),
             Ok(Some(Step::Retired)) => {}
             Ok(None) => return Ok(self.collect(applier, replies, recorder)),
             Err(panic) => {
@@ -141,11 +141,11 @@ impl Workers {
         self.queue.collect(&mut self.finished);
         let finished_count = self.finished.len();
         while let Some(job) = self.finished.pop() {
-            self.record(job.ticket(), recorder);
+            self.record_executed(job.ticket(), recorder);
             self.outstanding -= 1;
             if job.is_on_view() {
-                self.views -= 1;
-                if let Some(next) = self.parked.pop_front() {
+                self.outstanding_view_reads -= 1;
+                if let Some(next) = self.parked_view_reads.pop_front() {
                     self.dispatch(next);
                 }
             }
@@ -154,29 +154,29 @@ impl Workers {
         finished_count > 0
     }
 
-    fn record(&mut self, ticket: Ticket, recorder: &mut Recorder) {
+    fn record_executed(&mut self, ticket: Ticket, recorder: &mut Recorder) {
         if let Some(stage_times) = self.stage_times.remove(&ticket) {
-            recorder.executed(self.clock.now(), Some(stage_times));
+            recorder.record_executed(self.clock.now(), Some(stage_times));
         }
     }
 
     /// Hands `job` to a worker, starting one if needed. If no thread can be started, the job runs
     /// on the calling thread.
     fn dispatch(&mut self, mut job: Box<Job>) {
-        if job.is_on_view() && self.views >= self.count_max {
-            self.parked.push_back(job);
+        if job.is_on_view() && self.outstanding_view_reads >= self.count_max {
+            self.parked_view_reads.push_back(job);
             return;
         }
 
         if job.is_on_view() {
-            self.views += 1;
+            self.outstanding_view_reads += 1;
         }
         self.outstanding += 1;
 
         // Keep one thread more than the reads on views occupy, for writes.
-        let threads_max = self.count_max.max(self.views + 1);
+        let threads_max = self.count_max.max(self.outstanding_view_reads + 1);
         if self.can_spawn && self.threads.len() < self.outstanding.min(threads_max) {
-            self.spawn();
+            self.spawn_worker();
         }
 
         if self.threads.is_empty() {
@@ -187,14 +187,14 @@ impl Workers {
         }
     }
 
-    fn spawn(&mut self) {
+    fn spawn_worker(&mut self) {
         let queue = Arc::clone(&self.queue);
         let wake = Arc::clone(&self.wake);
         let clock = self.clock;
         let count_max = self.count_max;
         let work = move || {
             set_priority(Priority::Background);
-            while let Some(mut job) = queue.take(polling(clock, count_max)) {
+            while let Some(mut job) = queue.take(poll_budget(clock, count_max)) {
                 job.run();
                 if queue.finish(job) {
                     wake();

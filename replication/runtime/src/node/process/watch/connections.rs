@@ -25,7 +25,7 @@ use r2p2_seal::Secret;
 use r2p2_udp::Clock;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
-use super::hello::{Exchange, Hello, Step};
+use super::hello::{Handshake, Hello, Step};
 
 /// Two per member, plus room for peers that haven't identified themselves.
 const CONNECTIONS_MAX: usize = 4 * MEMBERS_MAX;
@@ -58,7 +58,7 @@ pub(in crate::node) struct PeerProcess {
 pub(super) struct Counters {
     pub(super) connections: AtomicU64,
     pub(super) broken: AtomicU64,
-    pub(super) ended: AtomicU64,
+    pub(super) exits: AtomicU64,
     pub(super) refused: AtomicU64,
 }
 
@@ -66,14 +66,14 @@ pub(super) struct Connections<'a> {
     hello: Hello,
     /// Empty if `insecure` is set.
     secrets: Vec<Secret>,
-    address: Address,
+    advertised_address: Address,
     clock: Clock,
     wake_up: &'a UnixStream,
     counters: &'a Counters,
     poll: Poll,
     listener: io::Result<TcpListener>,
     /// Source of outgoing connections. Peers only accept connections from members' addresses.
-    source: IpAddr,
+    source_ip: IpAddr,
     members: BTreeMap<MemberId, Target>,
     connections: BTreeMap<Token, Connection>,
     last_token: Token,
@@ -89,18 +89,18 @@ struct Target {
 
 struct Connection {
     stream: TcpStream,
-    to: Option<MemberId>,
+    dialed_member: Option<MemberId>,
     /// The configured address of the accepting side.
     address: Address,
     is_connected: bool,
-    exchange: Exchange,
+    handshake: Handshake,
     peer: Option<PeerProcess>,
     /// Handshake deadline. A connection that outlives it counts as stable.
-    deadline: Instant,
+    handshake_deadline: Instant,
     /// The process that this connection is probing, after an earlier one to it broke.
     suspect: Option<PeerProcess>,
     /// Close cleanly, because this process is exiting.
-    ends_with_process: bool,
+    should_close_cleanly: bool,
 }
 
 enum Status {
@@ -140,13 +140,13 @@ impl<'a> Connections<'a> {
         Ok(Self {
             hello,
             secrets,
-            address: advertised,
+            advertised_address: advertised,
             clock,
             wake_up,
             counters,
             poll,
             listener,
-            source: address.ip(),
+            source_ip: address.ip(),
             members: BTreeMap::new(),
             connections: BTreeMap::new(),
             last_token: WAKE_UP,
@@ -172,7 +172,7 @@ impl<'a> Connections<'a> {
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => {
                         for connection in self.connections.values_mut() {
-                            connection.ends_with_process = true;
+                            connection.should_close_cleanly = true;
                         }
                         return;
                     }
@@ -181,7 +181,7 @@ impl<'a> Connections<'a> {
 
             self.connect_missing(&mut report);
             let timeout = self
-                .next_due()
+                .next_deadline()
                 .map(|at| at.since(self.clock.now()) + Duration::from_millis(1));
             if let Err(error) = self.poll.poll(&mut events, timeout)
                 && error.kind() != ErrorKind::Interrupted
@@ -193,10 +193,10 @@ impl<'a> Connections<'a> {
                 match event.token() {
                     LISTENER => self.accept(&mut report),
                     WAKE_UP => self.drain_wake_up(),
-                    token => self.advance(token, &mut report),
+                    token => self.handle_event(token, &mut report),
                 }
             }
-            self.expire();
+            self.expire_handshakes();
         }
     }
 
@@ -208,7 +208,7 @@ impl<'a> Connections<'a> {
     fn set_members(&mut self, mut members: Vec<(MemberId, Address)>) {
         // The handshake authenticates the accepting side's address, so track where this node is.
         if let Some(index) = members.iter().position(|(id, _)| *id == self.hello.member) {
-            self.address = members.remove(index).1;
+            self.advertised_address = members.remove(index).1;
         }
 
         let now = self.clock.now();
@@ -233,10 +233,11 @@ impl<'a> Connections<'a> {
     }
 
     /// Members with no connection, established or in progress.
-    fn unconnected(&self) -> impl Iterator<Item = (MemberId, &Target)> {
+    fn unconnected_members(&self) -> impl Iterator<Item = (MemberId, &Target)> {
         let is_connected = |id: MemberId| {
             self.connections.values().any(|connection| {
-                connection.to == Some(id) || connection.peer.is_some_and(|peer| peer.member == id)
+                connection.dialed_member == Some(id)
+                    || connection.peer.is_some_and(|peer| peer.member == id)
             })
         };
         self.members
@@ -246,21 +247,23 @@ impl<'a> Connections<'a> {
     }
 
     /// Returns when the next connection attempt or handshake timeout is due.
-    fn next_due(&self) -> Option<Instant> {
-        let retries = self.unconnected().map(|(_, target)| target.retry_at);
+    fn next_deadline(&self) -> Option<Instant> {
+        let retries = self
+            .unconnected_members()
+            .map(|(_, target)| target.retry_at);
         let unidentified = self
             .connections
             .values()
             .filter(|connection| connection.peer.is_none());
         retries
-            .chain(unidentified.map(|connection| connection.deadline))
+            .chain(unidentified.map(|connection| connection.handshake_deadline))
             .min()
     }
 
     fn connect_missing(&mut self, report: &mut impl FnMut(PeerProcess)) {
         let now = self.clock.now();
         let due: Vec<MemberId> = self
-            .unconnected()
+            .unconnected_members()
             .filter(|(_, target)| target.retry_at <= now)
             .map(|(id, _)| id)
             .collect();
@@ -284,17 +287,17 @@ impl<'a> Connections<'a> {
         target.retry_at = now + target.retry_delay;
         target.retry_delay = (target.retry_delay * 2).min(RETRY_MAX);
 
-        let source = if self.source.is_unspecified() {
-            self.address.ip()
+        let source = if self.source_ip.is_unspecified() {
+            self.advertised_address.ip()
         } else {
-            self.source
+            self.source_ip
         };
         let Ok(stream) = start_connecting(source, target.address) else {
             return;
         };
-        if let Some(token) = self.add(stream, Some(id), suspect) {
+        if let Some(token) = self.register(stream, Some(id), suspect) {
             // A local connection has already been accepted or refused.
-            self.advance(token, report);
+            self.handle_event(token, report);
         }
     }
 
@@ -330,8 +333,8 @@ impl<'a> Connections<'a> {
                 || !self.members.values().any(is_at_peer_ip)
             {
                 self.counters.refused.fetch_add(1, Ordering::Relaxed);
-            } else if let Some(token) = self.add(stream, None, None) {
-                self.advance(token, report);
+            } else if let Some(token) = self.register(stream, None, None) {
+                self.handle_event(token, report);
             }
         }
     }
@@ -339,10 +342,9 @@ impl<'a> Connections<'a> {
     /// Drops the oldest unidentified incoming connection if there are too many, so that a flood of
     /// them can't lock out members, which identify themselves immediately.
     fn evict_unidentified(&mut self) {
-        let mut unidentified = self
-            .connections
-            .iter()
-            .filter(|(_, connection)| connection.to.is_none() && connection.peer.is_none());
+        let mut unidentified = self.connections.iter().filter(|(_, connection)| {
+            connection.dialed_member.is_none() && connection.peer.is_none()
+        });
         if let Some((&oldest, _)) = unidentified.next()
             && unidentified.count() + 1 >= UNIDENTIFIED_MAX
         {
@@ -353,7 +355,7 @@ impl<'a> Connections<'a> {
 
     /// Registers `stream` for polling and returns its token. `dialed` is `None` for an incoming
     /// connection.
-    fn add(
+    fn register(
         &mut self,
         mut stream: TcpStream,
         dialed: Option<MemberId>,
@@ -378,21 +380,21 @@ impl<'a> Connections<'a> {
             .map(|target| target.address);
         let connection = Connection {
             stream,
-            to: dialed,
-            address: dialed_address.unwrap_or(self.address),
+            dialed_member: dialed,
+            address: dialed_address.unwrap_or(self.advertised_address),
             is_connected: false,
-            exchange: Exchange::default(),
+            handshake: Handshake::default(),
             peer: None,
-            deadline: self.clock.now() + HELLO_TIMEOUT,
+            handshake_deadline: self.clock.now() + HELLO_TIMEOUT,
             suspect,
-            ends_with_process: false,
+            should_close_cleanly: false,
         };
         self.connections.insert(self.last_token, connection);
         Some(self.last_token)
     }
 
     /// Handles a poll event, calling `report` if it shows that the peer has exited.
-    fn advance(&mut self, token: Token, report: &mut impl FnMut(PeerProcess)) {
+    fn handle_event(&mut self, token: Token, report: &mut impl FnMut(PeerProcess)) {
         let Some(connection) = self.connections.get_mut(&token) else {
             return;
         };
@@ -426,7 +428,7 @@ impl<'a> Connections<'a> {
                     self.counters.broken.fetch_add(1, Ordering::Relaxed);
                 }
                 // Another process has taken over the suspect's address.
-                Some(suspect) => self.report_end(suspect, report),
+                Some(suspect) => self.report_exit(suspect, report),
                 None => {}
             }
             return;
@@ -434,7 +436,7 @@ impl<'a> Connections<'a> {
 
         let peer = connection.peer;
         let suspect = connection.suspect;
-        let was_stable = peer.is_some() && self.clock.now() >= connection.deadline;
+        let was_stable = peer.is_some() && self.clock.now() >= connection.handshake_deadline;
         match status {
             Status::Open => return,
             Status::Invalid => _ = self.counters.refused.fetch_add(1, Ordering::Relaxed),
@@ -445,14 +447,14 @@ impl<'a> Connections<'a> {
         if matches!(status, Status::Closed)
             && let Some(process) = peer
         {
-            self.report_end(process, report);
+            self.report_exit(process, report);
             return;
         }
         let Some(process) = peer.or(suspect) else {
             return;
         };
         if matches!(status, Status::Refused) {
-            self.report_end(process, report);
+            self.report_exit(process, report);
             return;
         }
 
@@ -465,17 +467,18 @@ impl<'a> Connections<'a> {
         }
     }
 
-    fn report_end(&mut self, process: PeerProcess, report: &mut impl FnMut(PeerProcess)) {
+    fn report_exit(&mut self, process: PeerProcess, report: &mut impl FnMut(PeerProcess)) {
         self.connections.retain(|_, connection| {
             connection.peer != Some(process) && connection.suspect != Some(process)
         });
         report(process);
     }
 
-    fn expire(&mut self) {
+    fn expire_handshakes(&mut self) {
         let now = self.clock.now();
-        self.connections
-            .retain(|_, connection| connection.peer.is_some() || now < connection.deadline);
+        self.connections.retain(|_, connection| {
+            connection.peer.is_some() || now < connection.handshake_deadline
+        });
     }
 }
 
@@ -499,7 +502,7 @@ fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
 impl Drop for Connection {
     /// Resets the connection unless this process is exiting, which is what a clean close signals.
     fn drop(&mut self) {
-        if !self.ends_with_process {
+        if !self.should_close_cleanly {
             _ = SockRef::from(&self.stream).set_linger(Some(Duration::ZERO));
         }
     }
@@ -522,7 +525,7 @@ impl Connection {
                 Ok(_) => self.is_connected = true,
             }
 
-            let greeting = self.exchange.begin(hello, secrets, &entropy::secret());
+            let greeting = self.handshake.begin(hello, secrets, &entropy::secret());
             if !send(&mut self.stream, greeting) {
                 return Status::Broken;
             }
@@ -542,21 +545,22 @@ impl Connection {
                 return Status::Invalid;
             }
 
-            let is_dialer = self.to.is_some();
-            let reply = match self
-                .exchange
-                .receive(&bytes[..len], secrets, self.address, is_dialer)
-            {
-                Step::Send(reply) => reply,
-                Step::Identified(peer, reply) if peer.group == hello.group => {
-                    self.peer = Some(PeerProcess {
-                        member: peer.member,
-                        boot_id: peer.boot_id,
-                    });
-                    reply
-                }
-                Step::Identified(..) | Step::Invalid => return Status::Invalid,
-            };
+            let is_dialer = self.dialed_member.is_some();
+            let reply =
+                match self
+                    .handshake
+                    .receive(&bytes[..len], secrets, self.address, is_dialer)
+                {
+                    Step::Send(reply) => reply,
+                    Step::Identified(peer, reply) if peer.group == hello.group => {
+                        self.peer = Some(PeerProcess {
+                            member: peer.member,
+                            boot_id: peer.boot_id,
+                        });
+                        reply
+                    }
+                    Step::Identified(..) | Step::Invalid => return Status::Invalid,
+                };
             if !send(&mut self.stream, &reply) {
                 return Status::Broken;
             }

@@ -15,9 +15,9 @@ const TAG_LEN: usize = Secret::LEN;
 const MAGIC: [u8; 4] = *b"HCW\x01";
 
 #[derive(Debug, Default)]
-pub(super) struct Exchange {
-    sent: Vec<u8>,
-    has_proved: bool,
+pub(super) struct Handshake {
+    own_greeting: Vec<u8>,
+    has_sent_tag: bool,
     received: Vec<u8>,
 }
 
@@ -30,14 +30,14 @@ pub(super) enum Step {
     Invalid,
 }
 
-impl Exchange {
+impl Handshake {
     /// Returns the first bytes to send. `secrets` is empty if the cluster has no key.
     pub(super) fn begin(&mut self, hello: &Hello, secrets: &[Secret], random: &[u8; 32]) -> &[u8] {
-        self.sent = hello.emit().to_vec();
+        self.own_greeting = hello.emit().to_vec();
         if !secrets.is_empty() {
-            self.sent.extend_from_slice(&random[..NONCE_LEN]);
+            self.own_greeting.extend_from_slice(&random[..NONCE_LEN]);
         }
-        &self.sent
+        &self.own_greeting
     }
 
     /// Processes `bytes` from the peer, and returns the next step. `dialed` is the accepting side's
@@ -70,18 +70,18 @@ impl Exchange {
             secret.tag(&[&[u8::from(by_dialer)], prover, verifier, dialed.as_bytes()])
         };
         let own_tag = match secrets.first() {
-            Some(secret) if !self.has_proved => {
-                compute_tag(secret, is_dialer, &self.sent, peer_greeting).to_vec()
+            Some(secret) if !self.has_sent_tag => {
+                compute_tag(secret, is_dialer, &self.own_greeting, peer_greeting).to_vec()
             }
             _ => Vec::new(),
         };
-        self.has_proved = true;
+        self.has_sent_tag = true;
         if peer_tag.len() < tag_len {
             return Step::Send(own_tag);
         }
 
         let is_member = secrets.iter().any(|secret| {
-            let expected = compute_tag(secret, !is_dialer, peer_greeting, &self.sent);
+            let expected = compute_tag(secret, !is_dialer, peer_greeting, &self.own_greeting);
             is_equal(&expected, peer_tag)
         });
         if secrets.is_empty() || is_member {
@@ -149,7 +149,7 @@ mod tests {
 
     /// Runs both sides of a handshake, given the address that each one sees.
     fn meet(secrets: [&[Secret]; 2], seen: [Address; 2]) -> [Step; 2] {
-        let mut sides = [Exchange::default(), Exchange::default()];
+        let mut sides = [Handshake::default(), Handshake::default()];
         let mut waiting = [0, 1].map(|side: usize| {
             sides[side]
                 .begin(&hello(side as u16 + 1), secrets[side], &[side as u8; 32])

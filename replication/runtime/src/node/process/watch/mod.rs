@@ -26,7 +26,7 @@ use connections::{Connections, Counters};
 pub(super) use hello::Hello;
 use r2p2::Address;
 
-use crate::metrics::{WatchCounters, of_part};
+use crate::metrics::{WatchCounters, with_prefix};
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use hovercraft_core::id::MemberId;
 use hovercraft_core::membership::Membership;
@@ -36,9 +36,9 @@ use r2p2_seal::Secret;
 use r2p2_udp::{Clock, Waker};
 
 /// Further exit reports are dropped, leaving those peers to be detected by their silence.
-const ENDED_QUEUE_MAX: usize = 64;
+const EXIT_QUEUE_MAX: usize = 64;
 
-pub(super) struct Watch {
+pub(super) struct ExitWatcher {
     /// Sends the members to watch. Closing it stops the thread.
     members: Option<Sender<Vec<(MemberId, Address)>>>,
     wake_up: UnixStream,
@@ -50,7 +50,7 @@ pub(super) struct Watch {
     thread: Option<JoinHandle<()>>,
 }
 
-impl Watch {
+impl ExitWatcher {
     /// Starts the thread, listening on the local `address`, which peers reach as `advertised`.
     /// Peers must prove their membership unless `secrets` is empty.
     pub(super) fn spawn(
@@ -67,7 +67,7 @@ impl Watch {
         let thread_wake_up = Arc::new(thread_wake_up);
 
         let (members, member_updates) = unbounded();
-        let (exit_sender, ended) = bounded(ENDED_QUEUE_MAX);
+        let (exit_sender, ended) = bounded(EXIT_QUEUE_MAX);
         let (started, start_result) = bounded(1);
         let counters = Arc::new(Counters::default());
 
@@ -82,7 +82,7 @@ impl Watch {
             }
 
             let report = |ended: PeerProcess| {
-                watcher_counters.ended.fetch_add(1, Ordering::Relaxed);
+                watcher_counters.exits.fetch_add(1, Ordering::Relaxed);
                 _ = exit_sender.try_send(ended);
                 waker.wake();
             };
@@ -148,7 +148,7 @@ impl Watch {
         let Counters {
             connections,
             broken,
-            ended,
+            exits: ended,
             refused,
         } = &*self.counters;
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -158,7 +158,7 @@ impl Watch {
             processes_ended: value(ended),
             connections_refused: value(refused),
         };
-        of_part("watch", counters.iter()).collect()
+        with_prefix("watch", counters.iter()).collect()
     }
 
     fn wake(&self) {
@@ -167,7 +167,7 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for ExitWatcher {
     /// Closes all connections, which tells the other members that this node has stopped.
     fn drop(&mut self) {
         self.members = None;

@@ -38,22 +38,26 @@ fn group(addresses: &[Address]) -> Membership {
         requests: peers,
         group_requests: None,
     };
-    Membership::of_voters(
+    Membership::from_voters(
         (1..)
             .zip(addresses)
             .map(|(id, peers)| (member(id), at(*peers))),
     )
 }
 
-fn watch(id: u16, addresses: &[Address]) -> (Watch, Box<dyn Datapath>) {
+fn watch(id: u16, addresses: &[Address]) -> (ExitWatcher, Box<dyn Datapath>) {
     watch_with(id, addresses, Vec::new())
 }
 
-fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, Box<dyn Datapath>) {
+fn watch_with(
+    id: u16,
+    addresses: &[Address],
+    secrets: Vec<Secret>,
+) -> (ExitWatcher, Box<dyn Datapath>) {
     let clock = Clock::new();
     let sockets = loopback_datapath(clock);
     let address = addresses[usize::from(id - 1)];
-    let mut watch = Watch::spawn(
+    let mut watch = ExitWatcher::spawn(
         Hello {
             group: GROUP,
             member: member(id),
@@ -71,7 +75,7 @@ fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, B
     (watch, sockets)
 }
 
-fn wait_for(watch: &Watch, counter: &AtomicU64, value: u64) {
+fn wait_for(watch: &ExitWatcher, counter: &AtomicU64, value: u64) {
     let end = Clock::new();
     while counter.load(Ordering::Relaxed) < value {
         assert!(
@@ -191,7 +195,7 @@ fn invalid_messages_and_unknown_members_are_refused() {
 
 /// Unauthenticated peers hog every connection they can get, and some pose as a member.
 #[test]
-fn strangers_neither_pretend_to_be_members_nor_keep_them_out() {
+fn unauthenticated_peers_neither_pretend_to_be_members_nor_keep_them_out() {
     let addresses = [free_address(), free_address()];
     let secrets = || vec![Secret::new([1; 32])];
     let (one, _one) = watch_with(1, &addresses, secrets());

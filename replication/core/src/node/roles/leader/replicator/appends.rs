@@ -15,12 +15,12 @@ use crate::message::{APPEND_LEN, Append, AppendEntries, AppendEntry, ENVELOPE_LE
 use crate::node::output::Outbox;
 
 /// A range of entries to send, truncated at about `bytes_max` bytes.
-pub(super) struct Entries {
+pub(super) struct EntryRange {
     pub(super) range: RangeInclusive<LogIndex>,
     pub(super) bytes_max: usize,
 }
 
-impl Entries {
+impl EntryRange {
     /// Covers both ranges, with the lower of the two byte limits.
     pub(super) fn merge(self, other: Self) -> Self {
         let start = *self.range.start().min(other.range.start());
@@ -66,7 +66,7 @@ impl Entries {
                 }
 
                 let remaining = (range.end() - index + 1) as usize;
-                let mut append = append_after(index - 1, raft);
+                let mut append = empty_append_after(index - 1, raft);
                 append.entries_term = record.term;
                 append.entries.0.reserve(remaining.min(budget / item_len));
                 appends.push(append);
@@ -88,7 +88,7 @@ impl Entries {
     }
 }
 
-pub(super) fn append_after(prev: LogIndex, raft: &Consensus) -> Append {
+pub(super) fn empty_append_after(prev: LogIndex, raft: &Consensus) -> Append {
     let prev_term = raft.log().term_at(prev).unwrap_or(0);
     Append {
         prev,
@@ -112,6 +112,6 @@ pub(super) fn entries_budget(config: &NodeConfig, out: &Outbox) -> usize {
     out.packet_max().saturating_sub(overhead)
 }
 
-pub(super) fn is_retransmitted_with(record: &LogRecord, config: &NodeConfig) -> bool {
+pub(super) fn is_body_always_retransmitted(record: &LogRecord, config: &NodeConfig) -> bool {
     config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
 }

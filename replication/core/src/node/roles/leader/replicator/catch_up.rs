@@ -16,11 +16,11 @@ use crate::id::LogIndex;
 use crate::message::Append;
 
 /// Minimum loss timeout. A large body can occupy a slow link for several milliseconds.
-const WAIT_MIN: Duration = Duration::from_millis(10);
+const LOSS_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 
 /// Loss timeout before the first round-trip sample. A spurious timeout would suspend the doubling
 /// of the window for a second.
-const WAIT_FIRST: Duration = Duration::from_millis(250);
+const INITIAL_LOSS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Consecutive acknowledgements that must overtake the Appends in flight before those count as
 /// redundant. Fewer could just mean a lost arrival report.
@@ -31,30 +31,30 @@ pub(super) struct CatchUp {
     flow: Flow,
     path: PathDelay,
     /// In log order.
-    in_flight: VecDeque<Sent>,
+    in_flight: VecDeque<InFlightAppend>,
     unacknowledged: VecDeque<Unacknowledged>,
     /// Total bytes in `unacknowledged`, which the follower may have to buffer behind a gap.
     unacknowledged_len: usize,
-    highest: LogIndex,
+    highest_sent: LogIndex,
     /// When the latest Append to arrive was sent.
-    arrived_sent: Instant,
+    last_arrival_sent_at: Instant,
     /// Round-trip time of that Append.
     round_trip: Option<Duration>,
     /// When each gap was last repaired, keyed by the gap's last index.
     repairs: BTreeMap<LogIndex, Instant>,
-    acknowledged_repair: Instant,
+    last_acked_repair_sent_at: Instant,
     /// When a gap last caused all later entries to be resent.
     restarted_at: Option<Instant>,
     /// Acknowledgements that have covered an Append in flight since the last arrival report.
-    overtaken: u32,
+    overtaking_acks: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct InFlightAppend {
     prev: LogIndex,
     last: LogIndex,
     len: usize,
-    at: Instant,
+    sent_at: Instant,
     /// If set, an arrival report may refer to an earlier copy.
     is_retransmitted: bool,
     /// Whether the follower will report the arrival, which it doesn't if this looks like a shared
@@ -76,22 +76,22 @@ impl CatchUp {
             in_flight: VecDeque::new(),
             unacknowledged: VecDeque::new(),
             unacknowledged_len: 0,
-            highest: 0,
-            arrived_sent: Instant::ZERO,
+            highest_sent: 0,
+            last_arrival_sent_at: Instant::ZERO,
             round_trip: None,
             repairs: BTreeMap::new(),
-            acknowledged_repair: Instant::ZERO,
+            last_acked_repair_sent_at: Instant::ZERO,
             restarted_at: None,
-            overtaken: 0,
+            overtaking_acks: 0,
         }
     }
 
-    pub(super) fn window(&self) -> usize {
+    pub(super) fn window_bytes(&self) -> usize {
         self.flow.size()
     }
 
     /// Bytes that may be sent now to a follower that can buffer `buffer_len` bytes.
-    pub(super) fn available(&self, buffer_len: usize) -> usize {
+    pub(super) fn available_bytes(&self, buffer_len: usize) -> usize {
         self.flow
             .available()
             .min(buffer_len.saturating_sub(self.unacknowledged_len))
@@ -99,11 +99,12 @@ impl CatchUp {
 
     /// Time without an arrival report after which the Appends in flight count as lost.
     pub(super) fn timeout(&self) -> Duration {
-        self.round_trip
-            .map_or(WAIT_FIRST, |round_trip| WAIT_MIN.max(round_trip * 2))
+        self.round_trip.map_or(INITIAL_LOSS_TIMEOUT, |round_trip| {
+            LOSS_TIMEOUT_MIN.max(round_trip * 2)
+        })
     }
 
-    pub(super) fn is_active(&self) -> bool {
+    pub(super) fn has_unacknowledged(&self) -> bool {
         !self.unacknowledged.is_empty()
     }
 
@@ -114,7 +115,7 @@ impl CatchUp {
     /// Whether the follower acknowledges entries before they arrive, which means that it received
     /// earlier copies and their bodies.
     pub(super) const fn is_overtaken(&self) -> bool {
-        self.overtaken >= OVERTAKEN_MIN
+        self.overtaking_acks >= OVERTAKEN_MIN
     }
 
     /// The index just before the oldest entry in flight.
@@ -123,29 +124,29 @@ impl CatchUp {
     }
 
     /// Records a sent Append, which must continue where the previous one ended.
-    pub(super) fn sent(&mut self, now: Instant, append: &Append, is_reported: bool) {
+    pub(super) fn record_sent(&mut self, now: Instant, append: &Append, is_reported: bool) {
         let prev = append.prev;
         let last = append.last();
         let len = append.encoded_len();
 
-        self.in_flight.push_back(Sent {
+        self.in_flight.push_back(InFlightAppend {
             prev,
             last,
             len,
-            at: now,
-            is_retransmitted: prev < self.highest,
+            sent_at: now,
+            is_retransmitted: prev < self.highest_sent,
             is_reported,
         });
 
-        self.highest = self.highest.max(last);
+        self.highest_sent = self.highest_sent.max(last);
         self.unacknowledged.push_back(Unacknowledged { last, len });
         self.unacknowledged_len += len;
-        self.flow.sent(now, len);
+        self.flow.on_sent(now, len);
     }
 
     /// Records that the follower has persisted up to `matched` and received an Append ending at
     /// `arrived`. Returns whether any Append left the window.
-    pub(super) fn acknowledged(
+    pub(super) fn record_ack(
         &mut self,
         now: Instant,
         matched: LogIndex,
@@ -155,9 +156,9 @@ impl CatchUp {
 
         let oldest = self.in_flight.front();
         if arrived > 0 {
-            self.overtaken = 0;
+            self.overtaking_acks = 0;
         } else if oldest.is_some_and(|oldest| oldest.is_reported && oldest.last <= matched) {
-            self.overtaken = self.overtaken.saturating_add(1);
+            self.overtaking_acks = self.overtaking_acks.saturating_add(1);
         }
         if self.in_flight.is_empty() {
             return false;
@@ -172,7 +173,7 @@ impl CatchUp {
             let sent = self.in_flight[position];
             delivered_up_to = delivered_up_to.max(sent.last);
             if !sent.is_retransmitted {
-                queueing = Queueing::observe(&mut self.path, now, now.since(sent.at));
+                queueing = Queueing::observe(&mut self.path, now, now.since(sent.sent_at));
             }
         }
 
@@ -180,11 +181,12 @@ impl CatchUp {
             .in_flight
             .partition_point(|sent| sent.last <= delivered_up_to);
         for sent in self.in_flight.drain(..delivered_count) {
-            self.flow.arrived(now, sent.at, sent.len, queueing);
-            self.arrived_sent = sent.at;
+            self.flow
+                .on_delivered(now, sent.sent_at, sent.len, queueing);
+            self.last_arrival_sent_at = sent.sent_at;
 
             // The report may be for an earlier copy, which would make the path look too short.
-            let mut round_trip = now.since(sent.at);
+            let mut round_trip = now.since(sent.sent_at);
             if sent.is_retransmitted
                 && let Some(previous) = self.round_trip
             {
@@ -201,7 +203,7 @@ impl CatchUp {
         while let Some(repair) = self.repairs.first_entry()
             && *repair.key() <= matched
         {
-            self.acknowledged_repair = self.acknowledged_repair.max(repair.remove());
+            self.last_acked_repair_sent_at = self.last_acked_repair_sent_at.max(repair.remove());
         }
 
         while let Some(oldest) = self.unacknowledged.front()
@@ -227,9 +229,9 @@ impl CatchUp {
             return;
         }
 
-        self.arrived_sent = self.in_flight[position].at;
+        self.last_arrival_sent_at = self.in_flight[position].sent_at;
         let len = self.in_flight.drain(..position).map(|sent| sent.len).sum();
-        self.flow.forget(len);
+        self.flow.release(len);
     }
 
     /// Starts repairing the non-empty gap `prev + 1..=last`, and returns the index after which to
@@ -246,7 +248,7 @@ impl CatchUp {
         wait: Duration,
     ) -> Option<LogIndex> {
         let is_recent = |at| now.since(at) < wait;
-        let may_arrive = |at: &Instant| *at >= self.acknowledged_repair && is_recent(*at);
+        let may_arrive = |at: &Instant| *at >= self.last_acked_repair_sent_at && is_recent(*at);
         if self.repairs.get(&last).is_some_and(may_arrive)
             || self.restarted_at.is_some_and(is_recent)
         {
@@ -273,26 +275,27 @@ impl CatchUp {
         self.restarted_at = Some(now);
     }
 
-    pub(super) fn lost(&mut self, now: Instant, append: &Append) {
-        self.flow.lost(now, self.arrived_sent, append.encoded_len());
+    pub(super) fn record_loss(&mut self, now: Instant, append: &Append) {
+        self.flow
+            .on_lost(now, self.last_arrival_sent_at, append.encoded_len());
     }
 
     /// Declares all Appends in flight lost, and returns the index just before them.
-    pub(super) fn timed_out(&mut self, now: Instant) -> Option<LogIndex> {
+    pub(super) fn handle_timeout(&mut self, now: Instant) -> Option<LogIndex> {
         let prev = self.in_flight_after()?;
 
         for sent in &self.in_flight {
-            self.flow.lost(now, sent.at, sent.len);
+            self.flow.on_lost(now, sent.sent_at, sent.len);
         }
-        self.go_back(prev);
+        self.rewind_to(prev);
         Some(prev)
     }
 
     /// Forgets the Appends in flight and any unacknowledged ones after `index`, before resending
     /// them.
-    pub(super) fn go_back(&mut self, index: LogIndex) {
+    pub(super) fn rewind_to(&mut self, index: LogIndex) {
         self.flow
-            .forget(self.in_flight.drain(..).map(|sent| sent.len).sum());
+            .release(self.in_flight.drain(..).map(|sent| sent.len).sum());
 
         while let Some(newest) = self.unacknowledged.back()
             && newest.last > index
@@ -313,25 +316,28 @@ mod tests {
         let mut catch_up = CatchUp::new();
         let appends = [0, 10, 20].map(|prev| append(prev, blanks(10)));
         for append in &appends {
-            catch_up.sent(START, append, true);
+            catch_up.record_sent(START, append, true);
         }
         (catch_up, appends[0].encoded_len())
     }
 
     #[test]
-    fn appends_behind_a_gap_leave_the_window_but_take_room_in_the_follower() {
+    fn appends_after_a_gap_leave_the_window_but_use_capacity_in_the_follower() {
         let (mut catch_up, len) = sending();
         assert!(
-            !catch_up.acknowledged(at(1), 0, 25),
+            !catch_up.record_ack(at(1), 0, 25),
             "no Append in flight ends there"
         );
-        assert!(catch_up.acknowledged(at(1), 0, 20));
+        assert!(catch_up.record_ack(at(1), 0, 20));
         assert_eq!(
-            (catch_up.in_flight_after(), catch_up.available(usize::MAX)),
-            (Some(20), catch_up.window() - len)
+            (
+                catch_up.in_flight_after(),
+                catch_up.available_bytes(usize::MAX)
+            ),
+            (Some(20), catch_up.window_bytes() - len)
         );
         assert_eq!(
-            [3 * len, 3 * len + 1].map(|held_max| catch_up.available(held_max)),
+            [3 * len, 3 * len + 1].map(|held_max| catch_up.available_bytes(held_max)),
             [0, 1]
         );
     }
@@ -348,10 +354,10 @@ mod tests {
         for (arrived, is_overtaken) in [(0, true), (20, false)] {
             let (mut catch_up, _) = sending();
             for (matched, arrived) in [(10, 0), (10, 0), (20, arrived)] {
-                catch_up.acknowledged(at(1), matched, arrived);
+                catch_up.record_ack(at(1), matched, arrived);
                 assert!(!catch_up.is_overtaken());
             }
-            catch_up.acknowledged(at(2), 30, 0);
+            catch_up.record_ack(at(2), 30, 0);
             assert_eq!(catch_up.is_overtaken(), is_overtaken);
         }
     }
@@ -359,13 +365,16 @@ mod tests {
     #[test]
     fn a_timeout_loses_only_the_appends_in_flight() {
         let (mut catch_up, len) = sending();
-        let before = catch_up.window();
-        catch_up.acknowledged(at(1), 10, 10);
+        let before = catch_up.window_bytes();
+        catch_up.record_ack(at(1), 10, 10);
         assert_eq!(
-            [catch_up.timed_out(at(9)), catch_up.timed_out(at(9))],
+            [
+                catch_up.handle_timeout(at(9)),
+                catch_up.handle_timeout(at(9))
+            ],
             [Some(10), None]
         );
-        assert_eq!(catch_up.available(usize::MAX), before - 2 * len);
+        assert_eq!(catch_up.available_bytes(usize::MAX), before - 2 * len);
     }
 
     #[test]

@@ -22,7 +22,7 @@ impl CommitNotices {
     }
 
     /// Sends a commit notice if a node is waiting for an index that the followers don't know yet.
-    pub(super) fn send(
+    pub(super) fn send_if_awaited(
         &mut self,
         aggregator_commit: LogIndex,
         is_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
@@ -32,11 +32,11 @@ impl CommitNotices {
         let commit = cx.raft.commit();
         // Every follower has already seen the aggregator's commit index.
         self.announced_commit = self.announced_commit.max(aggregator_commit.min(commit));
-        if commit <= self.announced_commit || followers.in_step() == 0 {
+        if commit <= self.announced_commit || followers.in_step_count() == 0 {
             return;
         }
 
-        if commit <= self.announced_persisted && all_commit_early(cx.raft) {
+        if commit <= self.announced_persisted && can_all_followers_commit_early(cx.raft) {
             self.announced_commit = commit;
         } else if is_awaited(self.announced_commit, commit) {
             self.announced_commit = commit;
@@ -56,7 +56,7 @@ impl CommitNotices {
 }
 
 /// Whether the group is exactly three voters, whose followers can commit without a notice.
-fn all_commit_early(raft: &Consensus) -> bool {
+fn can_all_followers_commit_early(raft: &Consensus) -> bool {
     let membership = raft.membership();
     membership.members.len() == 3 && membership.has_three_voters()
 }

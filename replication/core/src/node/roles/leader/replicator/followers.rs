@@ -19,7 +19,7 @@ pub(crate) struct Followers {
     config: Arc<NodeConfig>,
     elected: Instant,
     /// When a follower was last added, or else the election time.
-    changed_at: Instant,
+    last_added_at: Instant,
     all: Vec<Progress>,
 }
 
@@ -38,7 +38,7 @@ impl Followers {
         Self {
             config: Arc::clone(config),
             elected: now,
-            changed_at: now,
+            last_added_at: now,
             all,
         }
     }
@@ -49,7 +49,7 @@ impl Followers {
         for member in members {
             if self.get(*member).is_none() {
                 self.all.push(Progress::new(*member, &self.config.timing));
-                self.changed_at = now;
+                self.last_added_at = now;
             }
         }
     }
@@ -99,19 +99,24 @@ impl Followers {
 }
 
 impl Followers {
-    pub(crate) fn acknowledging(
+    pub(crate) fn recently_heard(
         &self,
         now: Instant,
         timeout: Duration,
     ) -> impl Iterator<Item = MemberId> {
         self.iter()
-            .filter(move |follower| follower.is_fresh(now, timeout))
+            .filter(move |follower| follower.was_heard_within(now, timeout))
             .map(|follower| follower.member())
     }
 
     /// Whether a quorum, including the leader, was heard within `timeout`. Followers that haven't
     /// acknowledged yet count as heard at the election.
-    pub(crate) fn heard_quorum(&self, now: Instant, timeout: Duration, raft: &Consensus) -> bool {
+    pub(crate) fn has_heard_quorum(
+        &self,
+        now: Instant,
+        timeout: Duration,
+        raft: &Consensus,
+    ) -> bool {
         let is_heard =
             |follower: &Progress| now.since(follower.heard().unwrap_or(self.elected)) <= timeout;
         raft.membership()
@@ -120,11 +125,11 @@ impl Followers {
 
     /// Whether a follower may still be running: it was heard within an election timeout, or is too
     /// new to tell.
-    pub(crate) fn may_run(&self, now: Instant, member: MemberId) -> bool {
+    pub(crate) fn may_be_running(&self, now: Instant, member: MemberId) -> bool {
         let last_heard_at = self
             .get(member)
             .and_then(Progress::heard)
-            .unwrap_or(self.changed_at);
+            .unwrap_or(self.last_added_at);
         now.since(last_heard_at) <= self.config.timing.election_min()
     }
 
@@ -137,7 +142,7 @@ impl Followers {
         let timeout = self.config.timing.election_min();
         self.iter().map(move |follower| {
             let node = follower.member().node();
-            let is_fresh = follower.is_fresh(now, timeout);
+            let is_fresh = follower.was_heard_within(now, timeout);
             match follower.reported().offer() {
                 Some(offer) if !guard!("offer-of-silent-member", !is_fresh) => (node, Some(offer)),
                 _ => (node, None),
@@ -157,14 +162,18 @@ impl Followers {
 
     /// The best target for a leadership transfer: the eligible follower with the longest log.
     pub(crate) fn successor(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
-        self.able_to_lead(now, raft)
+        self.eligible_successors(now, raft)
             .max_by_key(|follower| follower.matched())
             .map(|follower| follower.member())
     }
 
     /// Like [`Self::successor`], but prefers the highest applied index.
-    pub(crate) fn most_applied(&self, now: Instant, raft: &Consensus) -> Option<Successor> {
-        self.able_to_lead(now, raft)
+    pub(crate) fn most_applied_successor(
+        &self,
+        now: Instant,
+        raft: &Consensus,
+    ) -> Option<Successor> {
+        self.eligible_successors(now, raft)
             .map(|follower| Successor {
                 member: follower.member(),
                 applied: follower.reported().applied(),
@@ -180,7 +189,7 @@ impl Followers {
             }
 
             let unapplied = last.saturating_sub(follower.reported().applied());
-            (follower.keeps_up(now, self.config.timing.fresh) || mutated!(SilentReplierChosen))
+            (follower.is_keeping_up(now, self.config.timing.fresh) || mutated!(SilentReplierChosen))
                 && unapplied < self.config.limits.window_entries_max as u64
         })
     }
@@ -191,7 +200,7 @@ impl Followers {
     /// With three voters, a follower commits half a round trip before the leader, unless it must
     /// first learn that a durable leader has persisted the entry. See
     /// docs/internals/protocol/normal-case.md#order-and-replier.
-    pub(crate) fn first_to_answer(
+    pub(crate) fn fastest_replier(
         &self,
         now: Instant,
         previous: NodeId,
@@ -208,7 +217,7 @@ impl Followers {
 
         let voters = self
             .keeping_up(now)
-            .filter(|follower| raft.membership().may_lead(follower.member()));
+            .filter(|follower| raft.membership().can_lead(follower.member()));
         let round_trips = voters
             .filter_map(|follower| Some((follower, follower.timer().round_trip().smoothed()?)));
         let leader_delay = round_trips
@@ -238,14 +247,14 @@ impl Followers {
 
     /// The index after which the log must be retained for followers that are receiving a snapshot.
     /// Those silent for an election timeout don't count.
-    pub(crate) fn held(&self, now: Instant) -> Option<LogIndex> {
+    pub(crate) fn retained_after(&self, now: Instant) -> Option<LogIndex> {
         self.iter()
-            .filter(|follower| follower.is_fresh(now, self.config.timing.election_min()))
-            .filter_map(Progress::held)
+            .filter(|follower| follower.was_heard_within(now, self.config.timing.election_min()))
+            .filter_map(Progress::retained_after)
             .min()
     }
 
-    pub(crate) fn in_step(&self) -> usize {
+    pub(crate) fn in_step_count(&self) -> usize {
         self.iter().filter(|follower| follower.is_in_step()).count()
     }
 
@@ -262,11 +271,15 @@ impl Followers {
     /// Followers that are in step and have answered recently.
     fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> + Clone {
         self.iter()
-            .filter(move |follower| follower.keeps_up(now, self.config.timing.fresh))
+            .filter(move |follower| follower.is_keeping_up(now, self.config.timing.fresh))
     }
 
-    fn able_to_lead(&self, now: Instant, raft: &Consensus) -> impl Iterator<Item = &Progress> {
+    fn eligible_successors(
+        &self,
+        now: Instant,
+        raft: &Consensus,
+    ) -> impl Iterator<Item = &Progress> {
         self.keeping_up(now)
-            .filter(|follower| raft.membership().may_lead(follower.member()))
+            .filter(|follower| raft.membership().can_lead(follower.member()))
     }
 }

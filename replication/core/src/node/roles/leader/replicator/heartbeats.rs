@@ -19,9 +19,9 @@ use crate::node::roles::election::Election;
 pub(super) struct Heartbeats {
     is_due: bool,
     /// The commit index in the last heartbeat, unless replies to it were optional.
-    answered_at_commit: Option<LogIndex>,
+    last_mandatory_commit: Option<LogIndex>,
     /// The last tick at which a quorum had been heard.
-    quorum_at: Instant,
+    quorum_heard_at: Instant,
     is_cut_off: bool,
 }
 
@@ -29,8 +29,8 @@ impl Heartbeats {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             is_due: true,
-            answered_at_commit: None,
-            quorum_at: now,
+            last_mandatory_commit: None,
+            quorum_heard_at: now,
             is_cut_off: false,
         }
     }
@@ -40,7 +40,7 @@ impl Heartbeats {
     }
 
     /// Updates whether the leader is cut off from its quorum. Called every tick.
-    pub(super) fn count_silence(
+    pub(super) fn tick_quorum_silence(
         &mut self,
         now: Instant,
         me: MemberId,
@@ -52,19 +52,19 @@ impl Heartbeats {
             followers
                 .get(id)
                 .and_then(Progress::heard)
-                .is_some_and(|at| at > self.quorum_at)
+                .is_some_and(|at| at > self.quorum_heard_at)
         };
         let has_acknowledged = |id| id == me || is_heard(id);
 
         let has_heard_quorum = replica.raft().membership().is_quorum(has_acknowledged);
-        self.is_cut_off = election.is_quorum_silent(has_acknowledged, replica);
+        self.is_cut_off = election.tick_quorum_silence(has_acknowledged, replica);
         if has_heard_quorum {
-            self.quorum_at = now;
+            self.quorum_heard_at = now;
         }
     }
 
     /// Sends a heartbeat if one is due.
-    pub(super) fn send(
+    pub(super) fn send_if_due(
         &mut self,
         log_time: Instant,
         followers: &mut Followers,
@@ -81,7 +81,7 @@ impl Heartbeats {
 
         let commit = cx.raft.commit();
         let is_optional = self.can_skip_replies(commit, followers, &config.timing);
-        self.answered_at_commit = if is_optional { None } else { Some(commit) };
+        self.last_mandatory_commit = if is_optional { None } else { Some(commit) };
 
         let heartbeat = Heartbeat {
             is_copy: false,
@@ -109,7 +109,7 @@ impl Heartbeats {
             if is_optional && follower.is_in_step() {
                 continue;
             }
-            if follower.reach_mut().heartbeat() {
+            if follower.reach_mut().record_heartbeat() {
                 cx.counters().multicast_copies_sent += 1;
                 cx.send(follower.member().node(), &copy);
             }
@@ -119,7 +119,7 @@ impl Heartbeats {
     /// which is allowed for every second one.
     fn can_skip_replies(&self, commit: LogIndex, followers: &Followers, timing: &Timing) -> bool {
         let has_committed_since = self
-            .answered_at_commit
+            .last_mandatory_commit
             .is_some_and(|previous| previous < commit);
         if !has_committed_since {
             return false;
@@ -127,7 +127,7 @@ impl Heartbeats {
 
         // After a lost Append, only unanswered heartbeats reveal a multicast failure.
         let is_prompt = |follower: &Progress| {
-            follower.reach().has_answered() && !follower.timer().has_retransmitted()
+            follower.reach().has_answered_last_heartbeat() && !follower.timer().has_retransmitted()
         };
         let are_all_prompt = followers
             .iter()

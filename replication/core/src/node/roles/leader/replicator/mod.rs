@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use r2p2::Instant;
 
-use self::appends::{Entries, entries_budget, is_retransmitted_with};
+use self::appends::{EntryRange, entries_budget, is_body_always_retransmitted};
 use self::commit_notices::CommitNotices;
 use self::heartbeats::Heartbeats;
 use self::progress::Progress;
@@ -49,7 +49,7 @@ pub(crate) struct Replicator {
     config: Arc<NodeConfig>,
     followers: Followers,
     /// Next index to send in the shared Append.
-    next: LogIndex,
+    next_shared_index: LogIndex,
     heartbeats: Heartbeats,
     commit_notices: CommitNotices,
     snapshot_floor: SnapshotFloor,
@@ -74,7 +74,7 @@ impl Replicator {
         Self {
             config: Arc::clone(config),
             followers,
-            next: last + 1,
+            next_shared_index: last + 1,
             heartbeats: Heartbeats::new(now),
             commit_notices: CommitNotices::default(),
             snapshot_floor: SnapshotFloor::new(applied),
@@ -105,14 +105,19 @@ impl Replicator {
         }
     }
 
-    pub(crate) fn count_silence(
+    pub(crate) fn tick_quorum_silence(
         &mut self,
         now: Instant,
         election: &mut Election,
         replica: &mut Replica,
     ) {
-        self.heartbeats
-            .count_silence(now, self.config.me, &self.followers, election, replica);
+        self.heartbeats.tick_quorum_silence(
+            now,
+            self.config.me,
+            &self.followers,
+            election,
+            replica,
+        );
     }
 
     /// Records an acknowledgement, and returns the one to pass to Raft, or `None` if `from` isn't a
@@ -132,7 +137,9 @@ impl Replicator {
 
         // Once the logs are known to match, a rejection only reports a gap, which we repair
         // ourselves. Raft would go back to probing, at one datagram per round trip.
-        let is_replicating = raft.peer(from).is_some_and(|(_, replicating)| replicating);
+        let is_replicating = raft
+            .peer_progress(from)
+            .is_some_and(|(_, replicating)| replicating);
         Some(AppendAck {
             reject: if is_replicating { None } else { ack.reject },
             ..*ack
@@ -158,25 +165,25 @@ impl Replicator {
     ///
     /// Returns whether `matched` is new and must be passed to Raft, or `None` if `from` isn't a
     /// follower.
-    pub(crate) fn record_figures(
+    pub(crate) fn record_aggregated_progress(
         &mut self,
         from: MemberId,
         matched: LogIndex,
         applied: LogIndex,
     ) -> Option<bool> {
         let follower = self.followers.get_mut(from)?;
-        Some(follower.record_figures(matched, applied))
+        Some(follower.record_aggregated_progress(matched, applied))
     }
 
     pub(crate) fn sync_match_index(&mut self, now: Instant, from: MemberId, raft: &Consensus) {
-        if let Some((matched, _)) = raft.peer(from)
+        if let Some((matched, _)) = raft.peer_progress(from)
             && let Some(follower) = self.followers.get_mut(from)
         {
-            follower.acknowledged(now, matched, 0);
+            follower.advance_match_index(now, matched, 0);
         }
     }
 
-    pub(crate) fn hold(&mut self, member: MemberId, index: LogIndex) {
+    pub(crate) fn retain_log_for_snapshot(&mut self, member: MemberId, index: LogIndex) {
         if let Some(follower) = self.followers.get_mut(member) {
             follower.hold(index);
         }
@@ -192,9 +199,9 @@ impl Replicator {
         let last = raft.log().last();
         self.followers.check(members, last)?;
         invariant!(
-            self.next <= last + 1,
+            self.next_shared_index <= last + 1,
             "entry {} is next, but the log ends at {last}",
-            self.next
+            self.next_shared_index
         );
         self.commit_notices.check(raft)
     }
@@ -229,22 +236,22 @@ impl Replicator {
             follower.fall_out_if_lagging(cx.now, last, &self.config);
         }
 
-        if self.next <= last && self.followers.in_step() > 0 {
+        if self.next_shared_index <= last && self.followers.in_step_count() > 0 {
             self.send_new_entries(last, aggregation, cx);
         }
-        self.next = last + 1;
+        self.next_shared_index = last + 1;
 
         for follower in self.followers.iter_mut() {
             follower.catch_up(&self.config, cx);
         }
-        self.commit_notices.send(
+        self.commit_notices.send_if_awaited(
             aggregation.announced(),
             is_commit_awaited,
             &self.followers,
             cx,
         );
         self.heartbeats
-            .send(log_time, &mut self.followers, &self.config, cx);
+            .send_if_due(log_time, &mut self.followers, &self.config, cx);
     }
 
     /// Retransmits overdue entries, in a shared Append if several followers need them and otherwise
@@ -280,7 +287,7 @@ impl Replicator {
         let merged = shared
             .into_iter()
             .map(|(_, entries)| entries)
-            .reduce(Entries::merge);
+            .reduce(EntryRange::merge);
         if let Some(entries) = merged {
             let is_receiver = |follower: &Progress| members.contains(&follower.member());
             // Retransmissions are never armed, so that they don't depend on the aggregator.
@@ -306,17 +313,17 @@ impl Replicator {
         let raft = cx.raft;
         for follower in self.followers.iter_mut() {
             if follower.is_in_step() {
-                follower.was_sent(cx.now, last);
+                follower.record_sent(cx.now, last);
             }
         }
         self.commit_notices
             .record_append(raft.commit(), raft.persisted());
 
         // Settings may span several datagrams, which the aggregator can't reassemble.
-        let is_direct = raft.log().settings_since() >= self.next;
-        let arm = aggregation.arm_for(last, is_direct, cx.now, raft);
-        let entries = Entries {
-            range: self.next..=last,
+        let is_direct = raft.log().settings_since() >= self.next_shared_index;
+        let arm = aggregation.arm_id_for_append(last, is_direct, cx.now, raft);
+        let entries = EntryRange {
+            range: self.next_shared_index..=last,
             bytes_max: usize::MAX,
         };
         self.send_entries(Progress::is_in_step, entries, arm, aggregation, cx);
@@ -326,14 +333,16 @@ impl Replicator {
     fn send_entries(
         &self,
         is_receiver: impl Fn(&Progress) -> bool,
-        entries: Entries,
+        entries: EntryRange,
         arm: u64,
         aggregation: &Aggregation,
         cx: &mut Context<'_>,
     ) {
         let is_spread = self.config.mode.is_spread();
         let has_inline_body = |index, record: &LogRecord| {
-            !is_spread && (index >= self.next || is_retransmitted_with(record, &self.config))
+            !is_spread
+                && (index >= self.next_shared_index
+                    || is_body_always_retransmitted(record, &self.config))
         };
         let appends = entries.into_appends(
             entries_budget(&self.config, cx.out),
@@ -358,7 +367,7 @@ impl Replicator {
             cx.counters().appends_shared += 1;
             let message = Message::Append(Append { arm, ..append });
             // Without multicast, an armed aggregator does the fan-out.
-            if arm != 0 && aggregation.makes_copies() {
+            if arm != 0 && aggregation.relays_by_unicast() {
                 cx.out.send_to_aggregator(cx.raft.term(), &message);
             } else {
                 self.followers.send_to_group(&message, cx);

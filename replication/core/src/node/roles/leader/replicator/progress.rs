@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use super::appends::{Entries, append_after, entries_budget, is_retransmitted_with};
+use super::appends::{
+    EntryRange, empty_append_after, entries_budget, is_body_always_retransmitted,
+};
 use super::catch_up::CatchUp;
-use super::reach::Reach;
+use super::reach::MulticastReach;
 use super::reported::Reported;
 use super::snapshot_floor::SnapshotFloor;
 use super::timer::RetransmitTimer;
@@ -20,7 +22,7 @@ use crate::node::output::status::PeerStatus;
 
 /// Bodies up to this size are always sent inline during catch-up, as fetching them would cost about
 /// as much.
-const SHORT_BODY_MAX: usize = 128;
+const ALWAYS_INLINE_BODY_MAX: usize = 128;
 
 /// A byte limit that allows exactly one Append, because the limit is only checked between Appends.
 const SINGLE_APPEND: usize = 1;
@@ -28,7 +30,7 @@ const SINGLE_APPEND: usize = 1;
 #[derive(Debug)]
 pub(crate) struct Progress {
     member: MemberId,
-    reach: Reach,
+    reach: MulticastReach,
     heard: Option<Instant>,
     /// Start of the current period of uninterrupted contact. The follower has probably missed
     /// earlier requests.
@@ -37,7 +39,7 @@ pub(crate) struct Progress {
     sent: LogIndex,
     /// Highest index whose body is too large to send inline, and was probably missed by the
     /// follower.
-    fetched: LogIndex,
+    highest_to_fetch: LogIndex,
     /// Whether the follower has been sent the entire log, and so receives the shared Append.
     in_step: bool,
     timer: RetransmitTimer,
@@ -46,7 +48,7 @@ pub(crate) struct Progress {
     /// Index of the snapshot being transferred, after which the log is retained.
     hold: Option<LogIndex>,
     /// Whether the last acknowledgement was a heartbeat reply with a regressed match index.
-    acknowledged_less: bool,
+    last_ack_regressed: bool,
     /// Index at which to probe the follower's log with the next batch of messages.
     probe_due: Option<LogIndex>,
     reported: Reported,
@@ -56,18 +58,18 @@ impl Progress {
     pub(super) fn new(member: MemberId, timing: &Timing) -> Self {
         Self {
             member,
-            reach: Reach::new(),
+            reach: MulticastReach::new(),
             heard: None,
             present_since: Instant::ZERO,
             matched: 0,
             sent: 0,
-            fetched: 0,
+            highest_to_fetch: 0,
             in_step: false,
             timer: RetransmitTimer::new(timing),
             catch_up: CatchUp::new(),
             needs_snapshot: false,
             hold: None,
-            acknowledged_less: false,
+            last_ack_regressed: false,
             probe_due: None,
             reported: Reported::default(),
         }
@@ -93,7 +95,7 @@ impl Progress {
         self.in_step
     }
 
-    pub(super) fn held(&self) -> Option<LogIndex> {
+    pub(super) fn retained_after(&self) -> Option<LogIndex> {
         self.hold
     }
 
@@ -101,24 +103,24 @@ impl Progress {
         &self.timer
     }
 
-    pub(super) fn reach(&self) -> &Reach {
+    pub(super) fn reach(&self) -> &MulticastReach {
         &self.reach
     }
 
-    pub(super) fn reach_mut(&mut self) -> &mut Reach {
+    pub(super) fn reach_mut(&mut self) -> &mut MulticastReach {
         &mut self.reach
     }
 
-    pub(super) fn is_fresh(&self, now: Instant, timeout: Duration) -> bool {
+    pub(super) fn was_heard_within(&self, now: Instant, timeout: Duration) -> bool {
         self.heard.is_some_and(|heard| now.since(heard) <= timeout)
     }
 
-    pub(super) fn keeps_up(&self, now: Instant, timeout: Duration) -> bool {
-        self.in_step && self.is_fresh(now, timeout)
+    pub(super) fn is_keeping_up(&self, now: Instant, timeout: Duration) -> bool {
+        self.in_step && self.was_heard_within(now, timeout)
     }
 
-    fn is_fetching(&self) -> bool {
-        self.fetched > self.matched
+    fn is_fetching_bodies(&self) -> bool {
+        self.highest_to_fetch > self.matched
     }
 
     /// `owed` is the number of replies that the follower still has to send.
@@ -182,8 +184,8 @@ impl Progress {
         }
 
         self.heard = Some(now);
-        if let Some(is_deaf) = self.reach.acknowledged(ack) {
-            log_reach(config.me.node(), self.member.node(), is_deaf);
+        if let Some(is_deaf) = self.reach.record_ack(ack) {
+            log_multicast_change(config.me.node(), self.member.node(), is_deaf);
         }
         self.reported.update(log_time, ack);
     }
@@ -198,14 +200,14 @@ impl Progress {
         cx: &mut Context<'_>,
     ) -> bool {
         let raft = cx.raft;
-        let Some((matched, is_replicating)) = raft.peer(self.member) else {
+        let Some((matched, is_replicating)) = raft.peer_progress(self.member) else {
             return false;
         };
-        self.acknowledged(cx.now, matched, ack.arrived);
+        self.advance_match_index(cx.now, matched, ack.arrived);
 
-        let next = raft.next(self.member);
+        let next = raft.next_index(self.member);
         let first_sendable = if next == Some(1) {
-            floor.index(raft, None) + 1
+            floor.min_snapshot_index(raft, None) + 1
         } else {
             raft.log().oldest()
         };
@@ -223,19 +225,20 @@ impl Progress {
         // reordered.
         let has_regressed =
             is_replicating && ack.heartbeat && ack.reject.is_none() && ack.matched < matched;
-        let needs_append = has_regressed && self.acknowledged_less && matched + 1 >= first_sendable;
-        self.acknowledged_less = has_regressed;
+        let needs_append =
+            has_regressed && self.last_ack_regressed && matched + 1 >= first_sendable;
+        self.last_ack_regressed = has_regressed;
 
         if !is_replicating {
             self.fall_out_of_step();
         } else if let Some(gap) = ack.reject {
-            self.repair(gap, config, cx);
+            self.repair_gap(gap, config, cx);
         }
         if must_send_behind {
             self.send_behind(floor, cx);
         }
         if needs_append {
-            self.send(append_after(matched, raft), cx);
+            self.send(empty_append_after(matched, raft), cx);
         }
 
         self.in_step
@@ -243,13 +246,18 @@ impl Progress {
 
     /// Records that the follower has acknowledged up to `matched` and received an Append ending at
     /// `arrived`.
-    pub(super) fn acknowledged(&mut self, now: Instant, matched: LogIndex, arrived: LogIndex) {
+    pub(super) fn advance_match_index(
+        &mut self,
+        now: Instant,
+        matched: LogIndex,
+        arrived: LogIndex,
+    ) {
         self.timer.end_sample(now, matched);
-        let has_window_advanced = self.catch_up.acknowledged(now, matched, arrived);
+        let has_window_advanced = self.catch_up.record_ack(now, matched, arrived);
         if has_window_advanced || matched > self.matched {
             self.matched = self.matched.max(matched);
             if self.matched < self.sent {
-                self.start_waiting(now);
+                self.restart_timer(now);
             }
 
             // The follower was never away; queueing just delayed its acknowledgements. Don't fill
@@ -265,7 +273,11 @@ impl Progress {
     }
 
     /// Records indexes relayed by the aggregator, and returns whether `matched` is new.
-    pub(super) fn record_figures(&mut self, matched: LogIndex, applied: LogIndex) -> bool {
+    pub(super) fn record_aggregated_progress(
+        &mut self,
+        matched: LogIndex,
+        applied: LogIndex,
+    ) -> bool {
         self.reported.raise_applied(applied);
         matched > self.matched
     }
@@ -282,11 +294,11 @@ impl Progress {
 }
 
 impl Progress {
-    pub(super) fn was_sent(&mut self, now: Instant, last: LogIndex) {
+    pub(super) fn record_sent(&mut self, now: Instant, last: LogIndex) {
         self.sent = self.sent.max(last);
         self.timer.begin_sample(now, last);
         if !self.timer.is_running() {
-            self.start_waiting(now);
+            self.restart_timer(now);
         }
     }
 
@@ -301,7 +313,7 @@ impl Progress {
             return;
         }
 
-        let is_silent = !self.is_fresh(now, config.timing.fresh);
+        let is_silent = !self.was_heard_within(now, config.timing.fresh);
         if is_silent || last - self.matched > config.limits.in_step_entries_max {
             self.fall_out_of_step();
         }
@@ -316,7 +328,7 @@ impl Progress {
         &mut self,
         config: &NodeConfig,
         cx: &mut Context<'_>,
-    ) -> Option<Entries> {
+    ) -> Option<EntryRange> {
         let now = cx.now;
         if self.timer.due().is_none_or(|at| now < at) {
             return None;
@@ -325,7 +337,7 @@ impl Progress {
         // Timeouts retransmit only from memory. Older entries are left to catch-up.
         let log = cx.raft.log();
         let needs_wal = self.in_step && log.is_only_in_wal(self.matched + 1);
-        let is_silent = !self.is_fresh(now, config.timing.fresh);
+        let is_silent = !self.was_heard_within(now, config.timing.fresh);
         if is_silent || self.matched + 1 < log.oldest() || needs_wal {
             // Catch-up resumes once a silent follower is heard again.
             self.fall_out_of_step();
@@ -333,23 +345,23 @@ impl Progress {
         }
 
         cx.counters().appends_retransmitted += 1;
-        let bytes_max = self.time_out(now);
+        let bytes_max = self.handle_timeout(now);
         let end = self
             .sent
             .min(self.matched + config.limits.catch_up_entries_max);
-        Some(Entries {
+        Some(EntryRange {
             range: self.matched + 1..=end,
             bytes_max,
         })
     }
 
     /// Handles a retransmission timeout, and returns how many bytes to retransmit.
-    fn time_out(&mut self, now: Instant) -> usize {
+    fn handle_timeout(&mut self, now: Instant) -> usize {
         self.timer.back_off(now);
-        let is_catching_up = !self.in_step && self.catch_up.is_active();
+        let is_catching_up = !self.in_step && self.catch_up.has_unacknowledged();
 
         // The catch-up window resends the Appends in flight.
-        if let Some(prev) = self.catch_up.timed_out(now)
+        if let Some(prev) = self.catch_up.handle_timeout(now)
             && !self.in_step
         {
             self.sent = prev.max(self.matched);
@@ -359,7 +371,7 @@ impl Progress {
         if is_catching_up {
             SINGLE_APPEND
         } else {
-            flow::INITIAL
+            flow::INITIAL_WINDOW
         }
     }
 
@@ -370,25 +382,26 @@ impl Progress {
         self.sent = self.matched;
         self.timer.stop();
         self.timer.discard_sample();
-        self.catch_up.go_back(self.matched);
+        self.catch_up.rewind_to(self.matched);
     }
 
-    fn timeout(&self) -> Duration {
+    fn retransmit_timeout(&self) -> Duration {
         let timeout = self.timer.round_trip().timeout();
-        if self.catch_up.is_active() {
+        if self.catch_up.has_unacknowledged() {
             timeout.max(self.catch_up.round_trip() * 5 / 4)
         } else {
             timeout
         }
     }
 
-    fn start_waiting(&mut self, now: Instant) {
+    fn restart_timer(&mut self, now: Instant) {
         let timeout_min = if self.in_step {
             Duration::ZERO
         } else {
             self.catch_up.timeout()
         };
-        self.timer.start(now, self.timeout().max(timeout_min));
+        self.timer
+            .start(now, self.retransmit_timeout().max(timeout_min));
     }
 }
 
@@ -408,25 +421,25 @@ impl Progress {
             return;
         };
         let raft = cx.raft;
-        if prev == 0 && floor.index(raft, None) > 0 {
+        if prev == 0 && floor.min_snapshot_index(raft, None) > 0 {
             guard!("probe-before-needed-snapshot");
             return;
         }
 
-        let entries = Entries {
+        let entries = EntryRange {
             range: prev + 1..=raft.log().last(),
             bytes_max: SINGLE_APPEND,
         };
         let budget = entries_budget(config, cx.out);
         let appends = entries.into_appends(
             budget,
-            |_, record| is_retransmitted_with(record, config),
+            |_, record| is_body_always_retransmitted(record, config),
             raft,
         );
         let append = appends
             .into_iter()
             .next()
-            .unwrap_or_else(|| append_after(prev, raft));
+            .unwrap_or_else(|| empty_append_after(prev, raft));
 
         self.timer.discard_sample();
         self.sent = append.last();
@@ -436,10 +449,10 @@ impl Progress {
     /// Sends a lagging but responsive follower as many entries as its window allows.
     pub(super) fn catch_up(&mut self, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
-        if self.in_step || !self.is_fresh(now, config.timing.fresh) {
+        if self.in_step || !self.was_heard_within(now, config.timing.fresh) {
             return;
         }
-        let Some((matched, true)) = cx.raft.peer(self.member) else {
+        let Some((matched, true)) = cx.raft.peer_progress(self.member) else {
             return;
         };
 
@@ -458,15 +471,17 @@ impl Progress {
         let last = log.last();
         let limits = &config.limits;
         let range = self.sent + 1..=last.min(matched + limits.catch_up_entries_max);
-        let entries = Entries {
+        let entries = EntryRange {
             range,
-            bytes_max: self.catch_up.available(limits.pending_appends.bytes_max),
+            bytes_max: self
+                .catch_up
+                .available_bytes(limits.pending_appends.bytes_max),
         };
         let appends = self.build_appends(entries, config, cx);
 
         let last_to_send = appends.last().map(Append::last);
         let is_nearly_caught_up = last - matched <= limits.in_step_entries_max
-            && !self.is_fetching()
+            && !self.is_fetching_bodies()
             && !log.is_only_in_wal(matched + 1);
         if last_to_send.unwrap_or(self.sent) == last && is_nearly_caught_up {
             self.in_step = true;
@@ -474,18 +489,18 @@ impl Progress {
         }
 
         if let Some(last_to_send) = last_to_send {
-            self.was_sent(now, last_to_send);
+            self.record_sent(now, last_to_send);
         }
         for append in appends {
             self.catch_up
-                .sent(now, &append, append.is_reported(config.mode.is_spread()));
+                .record_sent(now, &append, append.is_catch_up(config.mode.is_spread()));
             self.send(append, cx);
         }
     }
 
     pub(super) fn retransmit(
         &mut self,
-        entries: Entries,
+        entries: EntryRange,
         config: &NodeConfig,
         cx: &mut Context<'_>,
     ) {
@@ -501,7 +516,7 @@ impl Progress {
         let retained_after = self
             .hold
             .filter(|index| index + 1 >= cx.raft.log().oldest());
-        let min_index = floor.index(cx.raft, retained_after);
+        let min_index = floor.min_snapshot_index(cx.raft, retained_after);
         self.hold(min_index);
 
         cx.counters().snapshots_offered += 1;
@@ -518,7 +533,7 @@ impl Progress {
 
     /// Retransmits a reported gap. If it exceeds the congestion window, restarts catch-up from the
     /// last acknowledged entry instead.
-    fn repair(&mut self, gap: Reject, config: &NodeConfig, cx: &mut Context<'_>) {
+    fn repair_gap(&mut self, gap: Reject, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
         let log = cx.raft.log();
         let hint = if log.term_at(gap.hint) == Some(gap.hint_term) {
@@ -541,20 +556,20 @@ impl Progress {
             return;
         }
 
-        let timeout = self.timeout();
+        let timeout = self.retransmit_timeout();
         let Some(repaired_up_to) = self.catch_up.begin_repair(now, prev, gap_end, timeout) else {
             return;
         };
         let range = repaired_up_to + 1..=gap_end.min(prev + config.limits.catch_up_entries_max);
-        let entries = Entries {
+        let entries = EntryRange {
             range,
-            bytes_max: self.catch_up.window(),
+            bytes_max: self.catch_up.window_bytes(),
         };
         let appends = self.build_appends(entries, config, cx);
 
         if !self.in_step {
             for append in &appends {
-                self.catch_up.lost(now, append);
+                self.catch_up.record_loss(now, append);
             }
         }
 
@@ -568,7 +583,7 @@ impl Progress {
 
         self.timer.record_retransmission();
         if repaired_up_to == self.matched {
-            self.start_waiting(now);
+            self.restart_timer(now);
         }
         for append in appends {
             self.send(append, cx);
@@ -582,33 +597,33 @@ impl Progress {
     /// and the link may already be congested.
     fn build_appends(
         &mut self,
-        entries: Entries,
+        entries: EntryRange,
         config: &NodeConfig,
         cx: &Context<'_>,
     ) -> Vec<Append> {
         let now = cx.now;
         let raft = cx.raft;
-        let kept_for = config.bodies_kept_for();
+        let kept_for = config.body_retention();
 
         let has_inline_body = |index, record: &LogRecord| {
             let is_only_in_wal = raft.log().is_only_in_wal(index);
             let is_missed = is_only_in_wal
-                || record.at < self.present_since
-                || now.since(record.at) >= kept_for;
+                || record.arrived_at < self.present_since
+                || now.since(record.arrived_at) >= kept_for;
             if record.body.len() > PIECE_LEN {
                 if is_missed {
-                    self.fetched = self.fetched.max(index);
+                    self.highest_to_fetch = self.highest_to_fetch.max(index);
                 }
                 return false;
             }
 
             // The follower's own copy may expire while it fetches earlier bodies.
-            let may_expire = self.is_fetching();
-            let is_small = !self.in_step && record.body.len() <= SHORT_BODY_MAX;
+            let may_expire = self.is_fetching_bodies();
+            let is_small = !self.in_step && record.body.len() <= ALWAYS_INLINE_BODY_MAX;
 
             // Other nodes may have dropped the entries retained for a snapshot transfer, so the
             // follower couldn't fetch those bodies from them.
-            is_retransmitted_with(record, config)
+            is_body_always_retransmitted(record, config)
                 || self.hold.is_some()
                 || is_missed
                 || may_expire
@@ -619,7 +634,7 @@ impl Progress {
     }
 }
 
-fn log_reach(me: NodeId, member: NodeId, is_deaf: bool) {
+fn log_multicast_change(me: NodeId, member: NodeId, is_deaf: bool) {
     if is_deaf {
         tracing::warn!(
             node = %me,

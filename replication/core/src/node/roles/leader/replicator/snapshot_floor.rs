@@ -33,7 +33,7 @@ impl SnapshotFloor {
     /// The snapshot must include the last service upgrade, because the follower's build may no
     /// longer support the previous version. That is waived if the upgrade hasn't been executed here
     /// or the service has panicked, since no node could then take such a snapshot.
-    pub(super) fn index(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
+    pub(super) fn min_snapshot_index(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
         let last_upgrade = if self.is_halted {
             0

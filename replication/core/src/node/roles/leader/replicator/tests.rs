@@ -91,7 +91,7 @@ fn a_silence_that_the_appends_in_flight_explain_repeats_nothing() {
 }
 
 #[test]
-fn a_gap_among_uncommitted_entries_in_flight_is_repaired_at_once() {
+fn a_gap_among_uncommitted_entries_in_flight_is_repaired_immediately() {
     let (mut parts, mut leader, sent) = catching_up(100);
     let reject = Some(Reject {
         index: sent[1].1,
@@ -120,7 +120,7 @@ fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
 }
 
 #[test]
-fn a_replier_was_heard_lately_and_has_less_than_a_window_to_apply() {
+fn a_replier_was_heard_recently_and_has_less_than_a_window_to_apply() {
     let (_, leader) = Parts::leading(|config| config.limits.window_entries_max = 4);
     let can_reply = |(millis, last)| leader.followers().can_reply(at(millis), NodeId(2), last);
     assert_eq!(
@@ -167,7 +167,7 @@ fn a_leader_that_hears_no_quorum_for_an_election_timeout_stops_its_heartbeats() 
         for _ in 0..ticks {
             leader
                 .replicator
-                .count_silence(START, &mut election, &mut parts.replica);
+                .tick_quorum_silence(START, &mut election, &mut parts.replica);
         }
 
         leader.replicator.schedule_heartbeat();
@@ -190,7 +190,7 @@ fn check_finds_a_follower_that_was_sent_more_than_the_log_has() {
         .followers
         .get_mut(member(2))
         .unwrap()
-        .was_sent(START, 2);
+        .record_sent(START, 2);
     assert_broken(
         leader
             .replicator

@@ -13,14 +13,14 @@ use crate::id::LogIndex;
 pub(super) struct RetransmitTimer {
     /// `None` while stopped.
     due: Option<Instant>,
-    wait: Duration,
+    timeout: Duration,
     /// Time from an Append to its acknowledgement, including the follower's disk write.
     round_trip: RoundTrip,
-    sample: Option<Sample>,
+    sample: Option<RoundTripSample>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sample {
+struct RoundTripSample {
     index: LogIndex,
     sent_at: Instant,
     was_retransmitted: bool,
@@ -31,7 +31,7 @@ impl RetransmitTimer {
         let timeout_min = timing.append_retry_min;
         Self {
             due: None,
-            wait: timeout_min,
+            timeout: timeout_min,
             round_trip: RoundTrip::new(timeout_min * 4, timeout_min, timing.append_retry_max),
             sample: None,
         }
@@ -55,7 +55,7 @@ impl RetransmitTimer {
     }
 
     pub(super) fn start(&mut self, now: Instant, wait: Duration) {
-        self.wait = wait;
+        self.timeout = wait;
         self.due = Some(now + wait);
     }
 
@@ -72,7 +72,7 @@ impl RetransmitTimer {
     /// Restarts the expired timer with a longer timeout.
     pub(super) fn back_off(&mut self, now: Instant) {
         self.record_retransmission();
-        let wait = self.round_trip.timed_out(self.wait);
+        let wait = self.round_trip.on_timeout(self.timeout);
         self.start(now, wait);
     }
 
@@ -89,7 +89,7 @@ impl RetransmitTimer {
     /// Starts timing the entry at `index`, unless a sample is already in progress.
     pub(super) fn begin_sample(&mut self, now: Instant, index: LogIndex) {
         if self.sample.is_none() {
-            self.sample = Some(Sample {
+            self.sample = Some(RoundTripSample {
                 index,
                 sent_at: now,
                 was_retransmitted: false,
@@ -103,7 +103,7 @@ impl RetransmitTimer {
             && matched >= sample.index
         {
             self.round_trip
-                .answered(now.since(sample.sent_at), sample.was_retransmitted);
+                .on_reply(now.since(sample.sent_at), sample.was_retransmitted);
             self.sample = None;
         }
     }

@@ -14,12 +14,13 @@ use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 use crate::metrics::telemetry::Recorder;
 use crate::node::error::RunError;
-use crate::node::group::execution::workers::{Workers, polling};
+use crate::node::group::execution::workers::{Workers, poll_budget};
 use crate::node::group::execution::{
-    Job, OnPanic, Progress, Report, Setup, execute_first, save_snapshot, split_first,
+    ExecutionSetup, Job, OnPanic, Progress, Report, execute_first, save_snapshot,
+    split_first_bundle,
 };
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
-use crate::node::handoff::{Returner, WakeFlag};
+use crate::node::handoff::{ReturnSender, WakeFlag};
 use crate::node::local::LocalReplica;
 use crate::node::process::{REQUESTS, ReplySender};
 
@@ -28,14 +29,14 @@ pub(super) const BATCH_MAX: usize = 64;
 
 /// How long a pipelined service may delay publishing progress while no reply is pending. Publishing
 /// can wake the network thread.
-const PUBLISH_AFTER: Duration = Duration::from_millis(5);
+const PUBLISH_DELAY_MAX: Duration = Duration::from_millis(5);
 /// How often to yield before sleeping, which avoids most wakeups under load.
-const YIELDS: usize = 6;
+const YIELDS_BEFORE_SLEEP: usize = 6;
 
 pub(super) enum Item {
     /// A batch of jobs, and the congestion mark for their replies.
     Work(Vec<Job>, Mark),
-    Report,
+    ReportRequest,
 }
 
 pub(super) struct Shared {
@@ -44,7 +45,7 @@ pub(super) struct Shared {
     pub(super) progress: Mutex<Option<PendingProgress>>,
     pub(super) network: WakeFlag,
     pub(super) stop: AtomicBool,
-    pub(super) ended: AtomicBool,
+    pub(super) has_exited: AtomicBool,
 }
 
 pub(super) struct PendingProgress {
@@ -58,20 +59,20 @@ impl Shared {
             progress: Mutex::new(None),
             network: WakeFlag::new(),
             stop: AtomicBool::new(false),
-            ended: AtomicBool::new(false),
+            has_exited: AtomicBool::new(false),
         }
     }
 }
 
 /// Signals the apply thread's exit, even on a panic.
-struct EndGuard {
+struct ExitGuard {
     shared: Arc<Shared>,
     waker: Waker,
 }
 
-impl Drop for EndGuard {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
-        self.shared.ended.store(true, Ordering::Release);
+        self.shared.has_exited.store(true, Ordering::Release);
         self.waker.wake();
     }
 }
@@ -80,7 +81,7 @@ pub(super) struct ApplyThread {
     applier: Applier,
     snapshot_store: SnapshotStoreHandle,
     local: LocalReplica,
-    answers: ReplySender,
+    reply_sender: ReplySender,
     clock: Clock,
     waker: Waker,
     shared: Arc<Shared>,
@@ -88,18 +89,18 @@ pub(super) struct ApplyThread {
     recorder: Recorder,
     workers: Workers,
     /// Signals that a worker has finished a job.
-    bell: Receiver<()>,
-    batch: TransmitBatch,
+    worker_done: Receiver<()>,
+    replies: TransmitBatch,
     last_flush: Instant,
-    is_unflushed: bool,
+    has_unflushed_work: bool,
     published_report: ApplyReport,
     published_halt: Option<Halt>,
     load: Mark,
 }
 
 impl ApplyThread {
-    pub(super) fn new(setup: Setup, replies: ReplySender, shared: Arc<Shared>) -> Self {
-        let Setup {
+    pub(super) fn new(setup: ExecutionSetup, replies: ReplySender, shared: Arc<Shared>) -> Self {
+        let ExecutionSetup {
             applier,
             snapshot_store,
             local,
@@ -121,19 +122,19 @@ impl ApplyThread {
                 applier.workers(),
                 Arc::new(move || _ = worker_done_sender.try_send(())),
             ),
-            bell: worker_done,
+            worker_done,
             applier,
             snapshot_store,
             local,
-            answers: replies,
+            reply_sender: replies,
             clock,
             waker,
             shared,
             on_panic,
             recorder,
-            batch,
+            replies: batch,
             last_flush,
-            is_unflushed: false,
+            has_unflushed_work: false,
             published_report: ApplyReport::default(),
             published_halt: None,
             load: Mark::NONE,
@@ -145,9 +146,9 @@ impl ApplyThread {
         mut self,
         items: &Receiver<Item>,
         reports: &Sender<Report>,
-        mut returner: Returner<Vec<Job>>,
+        mut returner: ReturnSender<Vec<Job>>,
     ) -> Result<(), RunError> {
-        let _guard = EndGuard {
+        let _guard = ExitGuard {
             shared: Arc::clone(&self.shared),
             waker: self.waker.clone(),
         };
@@ -160,7 +161,7 @@ impl ApplyThread {
             };
             if matches!(next, Err(TryRecvError::Empty)) {
                 self.flush()?;
-                next = self.wait(items);
+                next = self.wait_for_item(items);
             }
             let item = match next {
                 Ok(item) => item,
@@ -195,13 +196,13 @@ impl ApplyThread {
                     // If the ring is full, the buffer is simply dropped.
                     let _ = returner.give(batch.into());
                 }
-                Item::Report => {
+                Item::ReportRequest => {
                     self.flush()?;
-                    let mut report = Report::of(&self.applier, &self.recorder);
-                    report.counters.extend(self.answers.counters());
+                    let mut report = Report::collect(&self.applier, &self.recorder);
+                    report.counters.extend(self.reply_sender.counters());
                     // Can't be full, since only one report is requested at a time.
                     let _ = reports.try_send(report);
-                    self.wake();
+                    self.wake_network_thread();
                 }
             }
         }
@@ -219,18 +220,18 @@ impl ApplyThread {
             self.applier.look_ahead(queued_work.clone());
             match self.applier.route(queued_work) {
                 Route::Now => {
-                    if !self.execute(batch)? {
+                    if !self.execute_next(batch)? {
                         return Ok(false);
                     }
                 }
                 Route::Schedule(plan) => {
                     self.workers.schedule_first(&mut self.applier, batch, plan)
                 }
-                Route::Split => split_first(batch),
+                Route::Split => split_first_bundle(batch),
                 Route::Wait => {
                     if !self.advance_workers()? {
                         self.flush()?;
-                        _ = self.wait(&crossbeam_channel::never());
+                        _ = self.wait_for_item(&crossbeam_channel::never());
                     }
                 }
             }
@@ -242,10 +243,10 @@ impl ApplyThread {
 
     /// Waits for the next item by polling, yielding and finally blocking. Returns `Empty` if a
     /// worker finishes first.
-    fn wait(&self, items: &Receiver<Item>) -> Result<Item, TryRecvError> {
-        let has_no_input = || self.bell.is_empty() && items.is_empty();
+    fn wait_for_item(&self, items: &Receiver<Item>) -> Result<Item, TryRecvError> {
+        let has_no_input = || self.worker_done.is_empty() && items.is_empty();
         if !self.applier.is_idle() {
-            let mut may_poll = polling(self.clock, self.applier.workers());
+            let mut may_poll = poll_budget(self.clock, self.applier.workers());
             while has_no_input() && may_poll() {}
         }
 
@@ -253,7 +254,7 @@ impl ApplyThread {
         let yields = if self.applier.has_pipeline() {
             0
         } else {
-            YIELDS
+            YIELDS_BEFORE_SLEEP
         };
         for _ in 0..yields {
             if !has_no_input() {
@@ -263,7 +264,7 @@ impl ApplyThread {
         }
 
         select_biased! {
-            recv(self.bell) -> _ => Err(TryRecvError::Empty),
+            recv(self.worker_done) -> _ => Err(TryRecvError::Empty),
             recv(items) -> item => item.map_err(TryRecvError::from),
         }
     }
@@ -275,12 +276,12 @@ impl ApplyThread {
         }
         let has_advanced =
             self.workers
-                .advance(&mut self.applier, &mut self.batch, &mut self.recorder)?;
+                .advance(&mut self.applier, &mut self.replies, &mut self.recorder)?;
         if !has_advanced {
             return Ok(false);
         }
 
-        self.is_unflushed = true;
+        self.has_unflushed_work = true;
         if self.clock.now() >= self.last_flush + SLICE {
             self.flush()?;
         }
@@ -289,15 +290,15 @@ impl ApplyThread {
 
     /// Executes the first job, or part of it if it's a bundle. Returns `false` if the node is
     /// stopping.
-    fn execute(&mut self, jobs: &mut VecDeque<Job>) -> Result<bool, RunError> {
+    fn execute_next(&mut self, jobs: &mut VecDeque<Job>) -> Result<bool, RunError> {
         let work = &jobs[0].work;
         let slice = self.applier.slice(work);
-        if !self.is_unflushed && slice > SLICE {
+        if !self.has_unflushed_work && slice > SLICE {
             // Restart the slice, or time spent asleep since the last flush would split the first
             // reply.
             self.last_flush = self.clock.now();
         }
-        self.is_unflushed = true;
+        self.has_unflushed_work = true;
 
         let mut stage_times = None;
         match work {
@@ -321,7 +322,7 @@ impl ApplyThread {
                 jobs,
                 self.clock,
                 self.last_flush,
-                &mut self.batch,
+                &mut self.replies,
             ) {
                 Ok(times) => stage_times = times,
                 Err(panic) => self.on_panic.handle(panic)?,
@@ -329,13 +330,13 @@ impl ApplyThread {
         }
 
         let now = self.clock.now();
-        self.recorder.executed(now, stage_times);
+        self.recorder.record_executed(now, stage_times);
 
         let can_delay_flush = self.applier.has_pipeline()
-            && self.batch.is_empty()
+            && self.replies.is_empty()
             && !self.applier.has_waiting_replies();
         let interval = if can_delay_flush {
-            PUBLISH_AFTER
+            PUBLISH_DELAY_MAX
         } else {
             slice
         };
@@ -348,36 +349,36 @@ impl ApplyThread {
     /// Sends the replies, and only then publishes the applied index.
     fn flush(&mut self) -> Result<(), RunError> {
         self.last_flush = self.clock.now();
-        if !self.is_unflushed {
+        if !self.has_unflushed_work {
             return Ok(());
         }
-        self.is_unflushed = false;
+        self.has_unflushed_work = false;
 
         self.snapshot_store
             .check_tables()
             .map_err(StopReason::from)?;
         self.local.deliver_replies(&mut self.applier);
 
-        let batch = &mut self.batch;
+        let batch = &mut self.replies;
         self.applier
             .flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
-        if !self.batch.is_empty() {
-            self.batch.stamp(self.last_flush, self.load);
-            self.answers
-                .transmit(&mut self.batch)
+        if !self.replies.is_empty() {
+            self.replies.stamp(self.last_flush, self.load);
+            self.reply_sender
+                .transmit(&mut self.replies)
                 .map_err(RunError::Sockets)?;
         }
 
         let now = self.clock.now();
-        self.recorder.answered(now);
-        self.publish(now);
+        self.recorder.record_replies_sent(now);
+        self.publish_progress(now);
         Ok(())
     }
 
     /// Makes the applier's progress available to the network thread, and wakes that thread only if
     /// the progress is urgent or awaited.
-    fn publish(&mut self, now: Instant) {
-        let mut progress = Progress::of(&mut self.applier, now);
+    fn publish_progress(&mut self, now: Instant) {
+        let mut progress = Progress::take_from(&mut self.applier, now);
         let previous_report = std::mem::replace(&mut self.published_report, progress.apply_report);
         let previous_halt = std::mem::replace(&mut self.published_halt, progress.halt);
         let mut is_urgent = progress.digest.is_some()
@@ -394,7 +395,7 @@ impl ApplyThread {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         if let Some(pending) = slot.take() {
-            progress.absorb(pending.progress);
+            progress.merge_earlier(pending.progress);
             is_urgent |= pending.is_urgent;
         }
         *slot = Some(PendingProgress {
@@ -404,13 +405,13 @@ impl ApplyThread {
         drop(slot);
 
         if is_urgent {
-            self.wake();
+            self.wake_network_thread();
         } else if self.shared.network.signal_progress() {
             self.waker.wake();
         }
     }
 
-    fn wake(&self) {
+    fn wake_network_thread(&self) {
         if self.shared.network.wake() {
             self.waker.wake();
         }

@@ -12,24 +12,24 @@ use hovercraft_core::log::entry::EntryKind;
 use r2p2::Instant;
 
 /// A batch is released after this time, or when it reaches either limit below.
-const INTERVAL: Duration = Duration::from_millis(25);
-const ENTRIES_MAX: usize = 32;
-const BYTES_MAX: usize = 64 << 10;
+const DELAY_MAX: Duration = Duration::from_millis(25);
+const OPERATIONS_MAX: usize = 32;
+const WRITE_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Deferral {
-    until: Instant,
-    entries: usize,
-    bytes: usize,
+    deadline: Instant,
+    operations: usize,
+    write_bytes: usize,
 }
 
 impl Deferral {
     /// `now` is when the apply thread was last given work.
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            until: now + INTERVAL,
-            entries: 0,
-            bytes: 0,
+            deadline: now + DELAY_MAX,
+            operations: 0,
+            write_bytes: 0,
         }
     }
 
@@ -40,17 +40,19 @@ impl Deferral {
             Work::Apply(committed)
                 if committed.entry.kind == EntryKind::Request && committed.entry.replier != me =>
             {
-                self.entries += usize::from(committed.count());
+                self.operations += usize::from(committed.count());
                 if !committed.entry.read_only {
-                    self.bytes += committed.body.len();
+                    self.write_bytes += committed.body.len();
                 }
             }
-            _ => self.until = Instant::ZERO,
+            _ => self.deadline = Instant::ZERO,
         }
     }
 
-    pub(super) fn holds(&self, now: Instant) -> bool {
-        now < self.until && self.entries < ENTRIES_MAX && self.bytes < BYTES_MAX
+    pub(super) fn should_hold(&self, now: Instant) -> bool {
+        now < self.deadline
+            && self.operations < OPERATIONS_MAX
+            && self.write_bytes < WRITE_BYTES_MAX
     }
 }
 
@@ -84,10 +86,10 @@ mod tests {
 
     #[test]
     fn only_entries_of_other_repliers_wait_and_only_within_limits() {
-        assert!(after(ENTRIES_MAX - 1, 2, 8).holds(Instant::ZERO));
-        assert!(!after(ENTRIES_MAX, 2, 8).holds(Instant::ZERO));
-        assert!(!after(1, 2, BYTES_MAX).holds(Instant::ZERO));
-        assert!(!after(1, 2, 8).holds(Instant::ZERO + INTERVAL));
-        assert!(!after(1, 1, 8).holds(Instant::ZERO));
+        assert!(after(OPERATIONS_MAX - 1, 2, 8).should_hold(Instant::ZERO));
+        assert!(!after(OPERATIONS_MAX, 2, 8).should_hold(Instant::ZERO));
+        assert!(!after(1, 2, WRITE_BYTES_MAX).should_hold(Instant::ZERO));
+        assert!(!after(1, 2, 8).should_hold(Instant::ZERO + DELAY_MAX));
+        assert!(!after(1, 1, 8).should_hold(Instant::ZERO));
     }
 }

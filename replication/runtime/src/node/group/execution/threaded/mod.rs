@@ -19,9 +19,9 @@ use r2p2_udp::{Clock, TransmitBatch};
 
 use self::apply::{ApplyThread, BATCH_MAX, Item, Shared};
 use self::deferral::Deferral;
-use super::{Backlog, Execution, Job, Progress, Report, Setup};
+use super::{Backlog, Execution, ExecutionSetup, Job, Progress, Report};
 use crate::node::error::RunError;
-use crate::node::handoff::{Returns, return_ring};
+use crate::node::handoff::{ReturnReceiver, return_ring};
 use crate::node::process::ReplySender;
 
 /// Channel capacity, in batches. Any more work stays in the backlog.
@@ -30,14 +30,14 @@ const BATCHES_MAX: usize = 64;
 pub(in crate::node::group) struct Threaded {
     backlog: Backlog,
     /// The last send found the channel full, so the apply thread must wake us when it progresses.
-    is_full: bool,
+    is_channel_full: bool,
     /// `None` unless the service pipelines operations to another process.
     deferral: Option<Deferral>,
     clock: Clock,
-    report: ReportRequest,
+    report_request: ReportRequest,
     to_apply: Option<Sender<Item>>,
     reports: Receiver<Report>,
-    returns: Returns<Vec<Job>>,
+    returns: ReturnReceiver<Vec<Job>>,
     shared: Arc<Shared>,
     node: NodeId,
     thread: Option<JoinHandle<Result<(), RunError>>>,
@@ -52,8 +52,11 @@ enum ReportRequest {
 }
 
 impl Threaded {
-    pub(in crate::node::group) fn spawn(setup: Setup, replies: ReplySender) -> io::Result<Self> {
-        let Setup {
+    pub(in crate::node::group) fn spawn(
+        setup: ExecutionSetup,
+        replies: ReplySender,
+    ) -> io::Result<Self> {
+        let ExecutionSetup {
             ref applier,
             clock,
             node,
@@ -75,10 +78,10 @@ impl Threaded {
         let deferral = has_pipeline.then(|| Deferral::new(clock.now()));
         Ok(Self {
             backlog: Backlog::default(),
-            is_full: false,
+            is_channel_full: false,
             deferral,
             clock,
-            report: ReportRequest::None,
+            report_request: ReportRequest::None,
             to_apply: Some(to_apply),
             reports,
             returns,
@@ -89,7 +92,7 @@ impl Threaded {
     }
 
     /// Sends `item` to the apply thread without blocking, or hands it back if the channel is full.
-    fn send(&mut self, item: Item) -> Result<(), Item> {
+    fn try_send(&mut self, item: Item) -> Result<(), Item> {
         // A disconnected channel means that the thread has exited, which `advance` reports.
         let Some(to_apply) = &self.to_apply else {
             return Err(item);
@@ -127,11 +130,13 @@ impl Execution for Threaded {
 
     /// Sends the backlog to the apply thread in batches, until the channel is full.
     fn advance(&mut self, _: &mut TransmitBatch, load: Mark) -> Result<bool, RunError> {
-        if self.report == ReportRequest::Pending && self.send(Item::Report).is_ok() {
-            self.report = ReportRequest::Sent;
+        if self.report_request == ReportRequest::Pending
+            && self.try_send(Item::ReportRequest).is_ok()
+        {
+            self.report_request = ReportRequest::Sent;
         }
 
-        self.is_full = false;
+        self.is_channel_full = false;
         while self.has_work() {
             let mut batch = self.returns.take().unwrap_or_default();
             let mut operations = 0;
@@ -145,11 +150,11 @@ impl Execution for Threaded {
                 batch.push(job);
             }
 
-            if let Err(item) = self.send(Item::Work(batch, load)) {
+            if let Err(item) = self.try_send(Item::Work(batch, load)) {
                 if let Item::Work(mut batch, _) = item {
                     self.backlog.put_back(&mut batch);
                 }
-                self.is_full = true;
+                self.is_channel_full = true;
                 break;
             }
             if let Some(deferral) = &mut self.deferral
@@ -159,13 +164,13 @@ impl Execution for Threaded {
             }
         }
 
-        if self.shared.ended.load(Ordering::Acquire) {
+        if self.shared.has_exited.load(Ordering::Acquire) {
             self.join()?;
         }
         Ok(false)
     }
 
-    fn answered(&mut self, _: Instant) {}
+    fn on_replies_sent(&mut self, _: Instant) {}
 
     fn take_progress(&mut self) -> Option<Progress> {
         let pending = self.shared.progress.try_lock().ok()?.take()?;
@@ -173,18 +178,18 @@ impl Execution for Threaded {
     }
 
     fn has_work(&self) -> bool {
-        if self.is_full || self.backlog.is_empty() {
+        if self.is_channel_full || self.backlog.is_empty() {
             return false;
         }
         self.deferral
             .as_ref()
-            .is_none_or(|deferral| !deferral.holds(self.clock.now()))
+            .is_none_or(|deferral| !deferral.should_hold(self.clock.now()))
     }
 
     fn may_sleep(&self, awaits_progress: &dyn Fn() -> bool) -> bool {
         self.shared
             .network
-            .prepare_sleep(self.is_full || awaits_progress())
+            .prepare_sleep(self.is_channel_full || awaits_progress())
     }
 
     fn resume(&self) {
@@ -192,14 +197,14 @@ impl Execution for Threaded {
     }
 
     fn request_report(&mut self) {
-        if self.report == ReportRequest::None {
-            self.report = ReportRequest::Pending;
+        if self.report_request == ReportRequest::None {
+            self.report_request = ReportRequest::Pending;
         }
     }
 
     fn take_report(&mut self) -> Option<Report> {
         let report = self.reports.try_recv().ok()?;
-        self.report = ReportRequest::None;
+        self.report_request = ReportRequest::None;
         Some(report)
     }
 

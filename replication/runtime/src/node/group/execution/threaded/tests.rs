@@ -16,7 +16,7 @@ use r2p2::{Address, Digest, Instant};
 
 use super::*;
 use crate::metrics::telemetry::{Recorder, StageTimes};
-use crate::node::group::execution::{OnPanic, execute_first, split_first};
+use crate::node::group::execution::{OnPanic, execute_first, split_first_bundle};
 use crate::node::group::snapshot_store::SnapshotThread;
 use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
@@ -36,7 +36,7 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
         execution.push(job(Work::Apply(committed(index))));
         execution.advance(&mut none, Mark::NONE).unwrap();
     }
-    assert!(execution.is_full && !execution.backlog.is_empty());
+    assert!(execution.is_channel_full && !execution.backlog.is_empty());
     assert!(
         !execution.has_work(),
         "the network thread can only wait until the apply thread has made room"
@@ -180,7 +180,7 @@ fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
     );
     assert_eq!(*gate.seen.lock().unwrap(), [2]);
 
-    split_first(&mut jobs);
+    split_first_bundle(&mut jobs);
     let is_recorded = [(); 3].map(|()| run(&mut jobs).is_some());
     assert_eq!(is_recorded, [true, true, false]);
     assert!(jobs.is_empty());
@@ -267,7 +267,7 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let clock = Clock::new();
     let sockets = Sockets::plain(loopback_datapath(clock), clock);
     let config = ClusterConfig::local(1, &LocalPorts::default());
-    let replies = sockets.answers(&config, &config.nodes[0], None);
+    let replies = sockets.reply_sender(&config, &config.nodes[0], None);
     let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
     let snapshot_store = SnapshotThread::spawn(
         Box::new(MemorySnapshotStore::new()),
@@ -280,7 +280,7 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let node = NodeId(1);
     let waker = sockets.waker();
     let recorder = Recorder::new(NodeId(1), clock, 100);
-    let setup = Setup {
+    let setup = ExecutionSetup {
         applier,
         snapshot_store: snapshot_store.handle(),
         local: crate::node::LocalReplica::new(),

@@ -8,13 +8,13 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::recording::{Part, Recording, Step};
-use super::replay::{Course, is_same, replay};
-use super::trial::{COPIES, Candidate, Trial, panic_among, write};
+use super::replay::{RestartMode, are_same_facts, replay};
+use super::trial::{COPIES, Candidate, Trial, find_panic, take_snapshot};
 use crate::output::Failure;
 use crate::replica::{Call, Replica};
-use crate::requests::{Draw, missing_requests};
+use crate::requests::{RequestGenerator, missing_generator_failure};
 
-const PARTS: usize = 2;
+const PARTS_PER_HISTORY: usize = 2;
 
 const PART_ENTRIES_MAX: usize = 120;
 
@@ -24,36 +24,38 @@ const PART_ENTRIES_MIN: usize = 100;
 
 const PART_BYTES_MAX: usize = 16_000;
 
-const CLIENTS: usize = 3;
+const CLIENT_COUNT: usize = 3;
 
 /// Limits how far to jump ahead to a timer, since a far-future one may mean "never".
-const WAIT_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
+const TIMER_JUMP_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
 
 /// Records a random history. Without `requests`, it uses random values of the request type.
 ///
 /// Fails if no request can be generated, or the service has indescribable types, panics on a write
 /// or is nondeterministic.
-pub(super) fn draw(
+pub(super) fn generate_recording(
     candidate: &Candidate,
     name: &str,
-    requests: Option<&Draw>,
+    requests: Option<&RequestGenerator>,
 ) -> Result<Recording, Failure> {
     let versions = candidate.versions(name).map_err(cannot_record)?;
     let current = versions.own();
     let trial = Trial::new(candidate, current, current);
-    let mut log = Log {
+    let mut log = HistoryGenerator {
         candidate,
         requests,
         trial: &trial,
-        replica: trial.start(),
+        replica: trial.new_replica(),
         rng: SmallRng::seed_from_u64(1),
         index: 0,
         now: Instant::ZERO,
-        sessions: [None; CLIENTS],
-        ends: [SessionEnd::Evicted, SessionEnd::Expired, SessionEnd::Closed],
+        sessions: [None; CLIENT_COUNT],
+        session_end_reasons: [SessionEnd::Evicted, SessionEnd::Expired, SessionEnd::Closed],
     };
 
-    let parts = (0..PARTS).map(|_| log.part()).collect::<Result<_, _>>()?;
+    let parts = (0..PARTS_PER_HISTORY)
+        .map(|_| log.generate_part())
+        .collect::<Result<_, _>>()?;
     let mut recording = Recording {
         descriptor: (**current).clone(),
         parts,
@@ -80,13 +82,13 @@ fn cannot_record(reason: impl std::fmt::Display) -> Failure {
 /// reply may legally depend on `HashMap` iteration order.
 fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
     let mut varying = Vec::new();
-    let modes = [Course::Whole; COPIES]
+    let modes = [RestartMode::Never; COPIES]
         .into_iter()
-        .chain(Course::all(recording));
+        .chain(RestartMode::all(recording));
     for mode in modes {
         // The replay afterwards reports any other problem.
         _ = mode.run(trial, recording, &mut |replica, step| {
-            if !is_same(&trial.execute(replica, step), &step.facts) {
+            if !are_same_facts(&trial.execute(replica, step), &step.facts) {
                 varying.push(step.index);
             }
             Ok(())
@@ -99,28 +101,28 @@ fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
     }
 }
 
-struct Log<'a> {
+struct HistoryGenerator<'a> {
     candidate: &'a Candidate,
-    requests: Option<&'a Draw>,
+    requests: Option<&'a RequestGenerator>,
     trial: &'a Trial<'a>,
     replica: Replica,
     rng: SmallRng,
     /// The last entry's index. `now` is its timestamp.
     index: u64,
     now: Instant,
-    sessions: [Option<ClientId>; CLIENTS],
+    sessions: [Option<ClientId>; CLIENT_COUNT],
     /// The reasons for ending a session. They are used in rotation, because so few sessions end
     /// that a random choice could miss one.
-    ends: [SessionEnd; 3],
+    session_end_reasons: [SessionEnd; 3],
 }
 
-impl Log<'_> {
-    fn part(&mut self) -> Result<Part, Failure> {
+impl HistoryGenerator<'_> {
+    fn generate_part(&mut self) -> Result<Part, Failure> {
         let mut steps = Vec::new();
         let mut text_len = 0;
         for entry_count in 1..=PART_ENTRIES_MAX {
             let first_new_step = steps.len();
-            self.entry(&mut steps)?;
+            self.generate_entry(&mut steps)?;
             text_len += steps[first_new_step..]
                 .iter()
                 .map(|step| step.to_string().len())
@@ -132,11 +134,11 @@ impl Log<'_> {
             }
         }
 
-        let snapshot = write(&self.replica).map_err(cannot_record)?;
+        let snapshot = take_snapshot(&self.replica).map_err(cannot_record)?;
         let text = self
             .candidate
             .state_value(&snapshot)
-            .map(|state| state.short())
+            .map(|state| state.to_short_string())
             .unwrap_or_default();
         Ok(Part {
             steps,
@@ -146,7 +148,7 @@ impl Log<'_> {
     }
 
     /// Fires any timers that are due, then executes a random entry, appending each call to `steps`.
-    fn entry(&mut self, steps: &mut Vec<Step>) -> Result<(), Failure> {
+    fn generate_entry(&mut self, steps: &mut Vec<Step>) -> Result<(), Failure> {
         self.index += 1;
         self.now = self.next_time();
         while let Some((_, id)) = self.next_timer().filter(|(at, _)| *at <= self.now) {
@@ -154,7 +156,7 @@ impl Log<'_> {
             self.index += 1;
         }
 
-        let slot = self.rng.random_range(0..CLIENTS);
+        let slot = self.rng.random_range(0..CLIENT_COUNT);
         steps.push(match self.sessions[slot] {
             None => {
                 let client = *self.sessions[slot].insert(ClientId(self.index));
@@ -162,8 +164,8 @@ impl Log<'_> {
             }
             Some(client) if self.rng.random_ratio(1, 25) => {
                 self.sessions[slot] = None;
-                self.ends.rotate_left(1);
-                let call = Call::SessionClosed(client, self.ends[0]);
+                self.session_end_reasons.rotate_left(1);
+                let call = Call::SessionClosed(client, self.session_end_reasons[0]);
                 self.execute(None, call, String::new())?
             }
             Some(client) => {
@@ -171,8 +173,8 @@ impl Log<'_> {
                     Some(generate) => generate(&mut self.rng, slot as u64).1,
                     None => self
                         .candidate
-                        .draw(&mut self.rng)
-                        .map_err(|_| missing_requests("record"))?,
+                        .random_request(&mut self.rng)
+                        .map_err(|_| missing_generator_failure("record"))?,
                 };
                 let call = self.replica.classify(self.candidate.version(), &request);
                 self.execute(Some(client), call, self.candidate.request_text(&request))?
@@ -191,7 +193,7 @@ impl Log<'_> {
         let timer = self
             .next_timer()
             .map(|(at, _)| at)
-            .filter(|at| *at <= self.now + WAIT_MAX);
+            .filter(|at| *at <= self.now + TIMER_JUMP_MAX);
         let millis_max = match (self.rng.random_range(0..100), timer) {
             (0..8, Some(at)) => return at.max(self.now),
             (8..14, _) => 3000,
@@ -218,7 +220,7 @@ impl Log<'_> {
             facts: Vec::new(),
         };
         step.facts = self.trial.execute(&mut self.replica, &step);
-        match panic_among(&step.facts) {
+        match find_panic(&step.facts) {
             // A panic in a read only fails that request.
             Some(panic) if !matches!(step.call, Call::Read(_)) => {
                 Err(cannot_record(format!("at {}, {panic}", step.title()))

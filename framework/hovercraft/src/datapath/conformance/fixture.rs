@@ -12,9 +12,9 @@ use r2p2_udp::{
 
 use super::host::Host;
 
-pub(super) const FIRST: SocketId = SocketId(0);
+pub(super) const FIRST_SOCKET: SocketId = SocketId(0);
 
-pub(super) struct Bench {
+pub(super) struct Fixture {
     here: Host,
     /// `None` if the receivers are on the same host as the senders.
     there: Option<Host>,
@@ -22,7 +22,7 @@ pub(super) struct Bench {
     clock: Clock,
 }
 
-impl Bench {
+impl Fixture {
     pub(super) fn new(here: Host, there: Option<Host>, timeout: Duration) -> Self {
         Self {
             here,
@@ -91,14 +91,14 @@ impl Bench {
     }
 
     /// Opens a sender with one socket.
-    pub(super) fn open(&self, options: SocketOptions) -> Box<dyn Datapath> {
+    pub(super) fn open_sender(&self, options: SocketOptions) -> Box<dyn Datapath> {
         self.open_with(&self.here, vec![self.here.bind()], options, Duration::ZERO)
     }
 
     /// Opens a sender and a receiver with one socket each.
-    pub(super) fn pair(&self, options: SocketOptions) -> [Box<dyn Datapath>; 2] {
+    pub(super) fn open_pair(&self, options: SocketOptions) -> [Box<dyn Datapath>; 2] {
         [
-            self.open(options),
+            self.open_sender(options),
             self.open_with(
                 self.there(),
                 vec![self.there().bind()],
@@ -129,7 +129,7 @@ impl Bench {
     }
 
     /// Receives `count` datagrams, and checks that there are no more.
-    pub(super) fn receive(
+    pub(super) fn receive_exactly(
         &self,
         datapath: &mut dyn Datapath,
         socket: SocketId,
@@ -146,7 +146,7 @@ impl Bench {
             if wait_ignoring_wakes(datapath, deadline) == Wake::Readable
                 && datapath.readable(socket)
             {
-                take(datapath, socket, count + 1, &mut batch);
+                receive_available(datapath, socket, count + 1, &mut batch);
             }
         }
 
@@ -180,7 +180,7 @@ pub(super) fn wait_ignoring_wakes(datapath: &mut dyn Datapath, deadline: Instant
     panic!("`wait` keeps returning `Woken`, although nothing uses the waker");
 }
 
-pub(super) fn take(
+pub(super) fn receive_available(
     datapath: &mut dyn Datapath,
     socket: SocketId,
     budget: usize,
@@ -199,7 +199,7 @@ pub(super) fn send(
 ) {
     let mut batch = TransmitBatch::new();
     for packet in packets {
-        batch.push_many(FIRST, to, Bytes::from(packet));
+        batch.push_many(FIRST_SOCKET, to, Bytes::from(packet));
     }
 
     datapath
@@ -208,7 +208,7 @@ pub(super) fn send(
     assert!(batch.is_empty(), "`transmit` leaves its batch empty");
 }
 
-pub(super) fn contents(batch: &ReceiveBatch) -> Vec<Vec<u8>> {
+pub(super) fn payloads(batch: &ReceiveBatch) -> Vec<Vec<u8>> {
     batch
         .iter()
         .map(|received| received.bytes.to_vec())

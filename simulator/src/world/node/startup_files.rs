@@ -1,21 +1,21 @@
 //! What a node leaves on disk for its next start, besides the WAL and snapshots.
 
-use hovercraft_admin::start::{Found, Write};
+use hovercraft_admin::start::{DataDirState, Write};
 use hovercraft_core::config::StaleStore;
 use hovercraft_core::storage::{Data, Identity};
 use hovercraft_core::{Incarnation, Node};
 
 #[derive(Debug, Default)]
-pub(super) struct Traces {
+pub(super) struct StartupFiles {
     store: Option<Identity>,
     /// Marks an incarnation's store as damaged, or as stale if there is evidence.
     mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
-impl Traces {
+impl StartupFiles {
     /// What the next start finds. `broken` replaces the identity if a fault has broken the store.
-    pub(super) fn found(&self, broken: Option<Data>) -> Found {
-        Found {
+    pub(super) fn read(&self, broken: Option<Data>) -> DataDirState {
+        DataDirState {
             data: broken.unwrap_or_else(|| self.store.clone().map_or(Data::None, Data::Store)),
             mark: self.mark,
         }
@@ -35,7 +35,7 @@ impl Traces {
     }
 
     /// Updates the stale-store marker as `node`'s process would have before exiting.
-    pub(super) fn follow(&mut self, node: &Node) {
+    pub(super) fn update_stale_marker(&mut self, node: &Node) {
         self.mark = node
             .stale_store()
             .map(|proof| (node.me().incarnation(), Some(proof)));

@@ -27,13 +27,13 @@ pub(super) enum KeyKind {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Seen {
+pub(super) struct LastSeenValues {
     values: BTreeMap<Bytes, Option<Bytes>>,
     /// The cache is cleared at this size, because the workload keeps moving on to new keys.
     registers_max: usize,
 }
 
-impl Seen {
+impl LastSeenValues {
     pub(super) fn new(registers_max: usize) -> Self {
         Self {
             values: BTreeMap::new(),
@@ -61,10 +61,10 @@ impl Seen {
 }
 
 impl Shares {
-    pub(super) fn draw(
+    pub(super) fn random_op(
         &self,
         rng: &mut SmallRng,
-        seen: &Seen,
+        seen: &LastSeenValues,
         pick_key: impl FnOnce(&mut SmallRng, KeyKind) -> Bytes,
         unique_value: impl FnOnce(&mut SmallRng) -> Bytes,
     ) -> Op {
@@ -115,7 +115,7 @@ mod tests {
             del: 5,
         };
         let mut rng = SmallRng::seed_from_u64(1);
-        let mut seen = Seen::new(2);
+        let mut seen = LastSeenValues::new(2);
         seen.remember(&Op::get("register"), &Ret::Value(Some("old".into())));
 
         let mut counts = [0; 5];
@@ -124,7 +124,8 @@ mod tests {
                 KeyKind::Counter => Bytes::from("counter"),
                 KeyKind::Register => Bytes::from("register"),
             };
-            let Op::Key { key, op } = shares.draw(&mut rng, &seen, key, |_| "new".into()) else {
+            let Op::Key { key, op } = shares.random_op(&mut rng, &seen, key, |_| "new".into())
+            else {
                 panic!("scans are never drawn")
             };
             let (at, keys) = match op {
@@ -148,7 +149,7 @@ mod tests {
 
     #[test]
     fn the_memory_of_seen_values_is_bounded() {
-        let mut seen = Seen::new(3);
+        let mut seen = LastSeenValues::new(3);
         for number in 0..100 {
             seen.remember(&Op::set(format!("{number}"), "x"), &Ret::Stored);
             assert!(seen.values.len() <= 3);

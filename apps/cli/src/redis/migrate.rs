@@ -11,7 +11,7 @@ use hovercraft::Instant;
 use hovercraft::client::ClientOptions;
 use hovercraft::command::{ClusterArgs, Failure, StopSignals, say, tell};
 use hovercraft_commands::command::{EXIT_FAILED, tell_progress};
-use hovercraft_commands::output::counted;
+use hovercraft_commands::output::pluralize;
 use hovercraft_redis::moving::{Directory, Error, Export, Importer, Observer, Progress, Source};
 use hovercraft_redis::read_password;
 use r2p2_udp::Clock;
@@ -97,7 +97,7 @@ pub(super) fn import(args: &ImportArgs, cluster: &ClusterArgs) -> Result<(), Fai
 fn import_file(importer: &mut Importer, path: &Path) -> Result<(), Failure> {
     let file = File::open(path)
         .map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))?;
-    let imported = importer.file(&file, &mut Terminal::new()?);
+    let imported = importer.file(&file, &mut ImportObserver::new()?);
     let keys = imported.map_err(|error| match error {
         Error::Unavailable(_) => Failure::new(error)
             .means("The file was imported either completely or not at all.")
@@ -110,14 +110,14 @@ fn import_file(importer: &mut Importer, path: &Path) -> Result<(), Failure> {
 
     say(format_args!(
         "imported {} from {}",
-        counted(keys, "key"),
+        pluralize(keys, "key"),
         path.display()
     ));
     Ok(())
 }
 
 fn follow_source(importer: &mut Importer, source: &Source) -> Result<(), Failure> {
-    if let Err(error) = importer.follow(source, &mut Terminal::new()?) {
+    if let Err(error) = importer.follow(source, &mut ImportObserver::new()?) {
         let failure = Failure::new(error);
         if !importer.has_copy() {
             return Err(failure);
@@ -264,13 +264,13 @@ impl Drop for ProgressLine {
 }
 
 /// Shows an import's progress and turns stop signals into interrupts.
-struct Terminal {
+struct ImportObserver {
     signals: StopSignals,
     line: ProgressLine,
     activity: Option<Discriminant<Progress>>,
 }
 
-impl Terminal {
+impl ImportObserver {
     fn new() -> Result<Self, Failure> {
         Ok(Self {
             signals: StopSignals::listen()?,
@@ -280,7 +280,7 @@ impl Terminal {
     }
 }
 
-impl Observer for Terminal {
+impl Observer for ImportObserver {
     fn report(&mut self, progress: Progress) {
         let activity = Some(discriminant(&progress));
         let is_new_activity = self.activity != activity;
@@ -297,7 +297,7 @@ impl Observer for Terminal {
                 Progress::Uploading { sent, len } => format!("sent {}", format_progress(sent, len)),
                 Progress::Checking => "checking the file on one node".to_owned(),
                 Progress::Loading { keys } => {
-                    format!("loading {} on all nodes", counted(keys, "key"))
+                    format!("loading {} on all nodes", pluralize(keys, "key"))
                 }
                 Progress::Following { bytes, delay } => {
                     format!(

@@ -10,11 +10,11 @@ use r2p2::Instant;
 /// Bounds may differ between replicas, so they must never affect the result: sessions expire in the
 /// order of their actual expiry times.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OwnExpiries {
+pub(super) struct CustomExpiries {
     bounds: BTreeSet<(Instant, u64)>,
 }
 
-impl OwnExpiries {
+impl CustomExpiries {
     pub(super) fn insert(&mut self, client: u64, expiry: Instant) {
         self.bounds.insert((expiry, client));
     }
@@ -76,7 +76,10 @@ impl OwnExpiries {
     }
 
     /// The earliest actual expiry. Refreshes stale bounds along the way.
-    pub(super) fn next(&mut self, expiry_of: impl Fn(u64) -> Option<Instant>) -> Option<Instant> {
+    pub(super) fn next_expiry(
+        &mut self,
+        expiry_of: impl Fn(u64) -> Option<Instant>,
+    ) -> Option<Instant> {
         loop {
             let &(bound, client) = self.bounds.first()?;
             let expiry = expiry_of(client);
@@ -99,14 +102,14 @@ mod tests {
     #[test]
     fn real_ends_decide_and_bounds_do_not() {
         let at = Instant::from_nanos;
-        let mut expiries = OwnExpiries::default();
+        let mut expiries = CustomExpiries::default();
         for client in 1..=4 {
             expiries.insert(client, at(client));
         }
         // Session 1 was used again, and session 2 has closed.
         let end_of = |client| [Some(9), None, Some(8), Some(4)][client as usize - 1].map(at);
-        assert_eq!(expiries.clone().next(end_of), Some(at(4)));
+        assert_eq!(expiries.clone().next_expiry(end_of), Some(at(4)));
         assert_eq!(expiries.take_expired(at(8), end_of), [4, 3]);
-        assert_eq!(expiries.next(end_of), Some(at(9)));
+        assert_eq!(expiries.next_expiry(end_of), Some(at(9)));
     }
 }
