@@ -5,7 +5,7 @@ use crate::id::NodeId;
 use crate::message::Message;
 use crate::node::output::{Counters, Outbox};
 
-/// The current time, the outbox and a read-only view of Raft, so that parts can't step it.
+/// Raft is read-only here, so that parts can't step it.
 pub(crate) struct Context<'a> {
     pub(crate) now: Instant,
     pub(crate) raft: &'a Consensus,

@@ -160,9 +160,7 @@ pub struct Node {
 }
 
 enum State {
-    /// A single server without a log. Never changes to another state.
     Unreplicated,
-    /// The storage was damaged at startup. Changes to `Running` once the log is complete.
     Repairing(Box<Repair>),
     Running,
 }
@@ -261,16 +259,14 @@ impl Node {
         self.parts.leave_fast_path();
     }
 
-    /// Prepares for a slow-path input. Returns `false` if the node has stopped.
+    /// Returns `false` if the node has stopped.
     fn begin_slow_path_input(&mut self, now: Instant) -> bool {
         self.parts.leave_fast_path();
         self.begin_input(now)
     }
 
-    /// Prepares for an input that may stay on the fast path. Returns `false` if the node has
-    /// stopped.
-    ///
-    /// On a steady node, it is up to the handler to flag any resulting work.
+    /// Returns `false` if the node has stopped. On a steady node, the handler must flag any work
+    /// that the input causes.
     fn begin_input(&mut self, now: Instant) -> bool {
         self.parts.now = now;
         self.parts.has_work |= self.parts.steady_deadline.is_none();
@@ -315,7 +311,6 @@ impl Node {
         timeouts::fast_path_deadline(&self.parts, deadline)
     }
 
-    /// Returns the earliest timer that client operations can't affect.
     #[inline(never)]
     fn slow_path_deadline(&self) -> Deadline {
         let deadline = match &self.state {
@@ -482,7 +477,6 @@ impl Node {
     }
 }
 
-/// Local reads. See docs/internals/protocol/services.md#local-reads.
 impl Node {
     /// Starts a local read.
     ///
@@ -883,7 +877,6 @@ impl Node {
         Ok(())
     }
 
-    /// Applies `change`. For an admission, returns the member's id once it is committed.
     fn apply_change(&mut self, change: Change) -> Result<Option<MemberId>, CommandError> {
         match (&mut self.state, change) {
             (State::Repairing(repair), change) => {
@@ -1154,11 +1147,8 @@ impl Node {
         self.parts.queues()
     }
 
-    /// Checks the node's invariants, in time linear in the queue lengths. Used by the simulator.
-    ///
-    /// # Errors
-    ///
-    /// Returns a description of the first violated invariant.
+    /// Checks the node's invariants for the simulator, in time linear in the queue lengths, and
+    /// describes the first violation.
     pub fn check(&self) -> Result<(), String> {
         self.parts.out.check()?;
         if self.is_stopped() {

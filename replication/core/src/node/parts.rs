@@ -36,10 +36,8 @@ use crate::service::Class;
 use crate::storage::Stored;
 use crate::storage::starts::{Start, Starts};
 
-/// The components of a node, which the [handlers](super::handlers) borrow individually.
 pub(super) struct Parts {
     pub(super) config: Arc<NodeConfig>,
-    /// Time of the current input.
     pub(super) now: Instant,
     pub(super) next_tick: Instant,
     /// Whether the next poll has a batch of inputs to process.
@@ -139,7 +137,6 @@ impl Parts {
         parts
     }
 
-    /// Reinitializes the parts from the repaired log.
     pub(super) fn resume(&mut self, restored: Restored, stored: Stored) {
         let Restored {
             log,
@@ -154,7 +151,6 @@ impl Parts {
         self.load_stored_state(stored, wal);
     }
 
-    /// Loads the stored snapshot, state hashes, settings and membership into the parts.
     fn load_stored_state(&mut self, stored: Stored, wal: WalTracker) {
         if let Some((info, _)) = &stored.snapshot
             && stored.log.is_replaced_by((info.index, info.term))
@@ -219,7 +215,6 @@ impl Parts {
         is_accepted
     }
 
-    /// Processes Raft's output: new entries, messages, and changes of settings, role or membership.
     pub(super) fn process_raft_output(&mut self) {
         let mut messages = self.replica.store(
             self.now,
@@ -240,7 +235,6 @@ impl Parts {
         }
     }
 
-    /// Passes a message that Raft wants to send to the role that builds it.
     #[inline]
     fn handle_duty(&mut self, duty: Duty) {
         match (duty, &mut self.leader) {
@@ -264,7 +258,6 @@ impl Parts {
         }
     }
 
-    /// Tells the other parts about changes of settings, role or membership.
     fn propagate_changes(&mut self) {
         if self.steady_deadline.is_some() {
             self.leave_fast_path();
@@ -281,7 +274,6 @@ impl Parts {
         }
     }
 
-    /// Resets per-term state, and drops or creates the [`Leader`].
     fn handle_role_change(&mut self, previous: (Term, Role)) {
         let (previous_term, _) = previous;
         let now = self.now;
@@ -340,7 +332,6 @@ impl Parts {
         }
     }
 
-    /// Updates the peers, the leader, and the gateways and routers after a membership change.
     fn handle_membership_change(&mut self) {
         self.intake.forwarders_mut().announce_now(self.now);
         let has_changed = self.peers.sync_membership(context!(self));
@@ -392,7 +383,6 @@ impl Parts {
         self.advance_local_reads();
     }
 
-    /// Dispatches or fails the local reads that are done waiting, without leaving the fast path.
     #[inline(never)]
     pub(super) fn advance_local_reads(&mut self) {
         let readable = self.check_readable();

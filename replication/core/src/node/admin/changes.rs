@@ -1,9 +1,4 @@
-//! Decides on changes to the membership, settings and leadership, and returns each as a [`Change`]
-//! for the node to carry out.
-//!
-//! Settings are stored in the log, so all replicas switch at the same index. A cluster's first
-//! leader proposes its own settings, and later leaders raise the service version once every member
-//! reports the same build. The version never decreases.
+//! Plans changes to the membership, settings and leadership, for the node to carry out.
 //!
 //! See docs/internals/protocol/membership.md#membership and
 //! docs/internals/protocol/upgrades.md#settings.
@@ -43,21 +38,15 @@ const PROMOTABLE_LEARNER: MemberRole = MemberRole::Learner { promote: true };
 
 #[derive(Debug)]
 pub(crate) enum Change {
-    /// The requested state is already reached, or the change is in progress.
     None,
-    /// The applicant has already been added as this member.
     Admitted(MemberId),
     Propose(AppendEntry),
     Transfer(MemberId),
-    /// The leader was asked to remove itself. It rejects the command for now and transfers
-    /// leadership to the successor, if any.
+    /// The leader was asked to remove itself, so it hands over to this successor, if any.
     StepDown(Option<MemberId>),
-    /// Append this single-member membership and continue alone.
     Recover(LogRecord),
     AcceptTime,
-    /// Resolve a divergence in favor of the leader's state.
     AcceptState,
-    /// Set the quota of an unreplicated node, which has no log.
     LocalQuota(Quota),
     /// Take a snapshot, unless the latest one covers this index or the current state.
     Snapshot(LogIndex),
@@ -73,11 +62,8 @@ pub(crate) struct ChangePlanner<'a> {
     pub(crate) snapshots: &'a Snapshots,
 }
 
-/// Operator commands. See docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 impl ChangePlanner<'_> {
-    /// Decides how to carry out `command`, provided that the cluster still matches `precondition`.
-    ///
-    /// A command that has already taken effect is always accepted, because it may be a
+    /// Skips the precondition if `command` has already taken effect, since it may be a
     /// retransmission.
     pub(crate) fn plan_command(
         &self,
@@ -115,7 +101,6 @@ impl ChangePlanner<'_> {
         Ok(())
     }
 
-    /// Returns the change that `command` calls for, or [`Change::None`] if there is nothing to do.
     fn required_change(
         &self,
         command: &AdminCommand,
@@ -192,7 +177,6 @@ impl ChangePlanner<'_> {
         }
     }
 
-    /// Requests a snapshot that covers `min_index`, or explains why this node can't take one.
     fn request_snapshot(&self, min_index: LogIndex) -> Result<Change, CommandError> {
         let divergence = self.execution.divergence();
         let missing = self.snapshots.shortfall_to_serve();
@@ -273,7 +257,7 @@ impl ChangePlanner<'_> {
     /// Returns the next step in adding `applicant` as a learner.
     ///
     /// If the node is still a member from before it lost its storage, the old member is removed
-    /// first. See docs/internals/protocol/restart.md.
+    /// first.
     pub(crate) fn admit(&self, applicant: &Applicant) -> Result<Change, CommandError> {
         self.check_can_change_membership()?;
         let Applicant {
@@ -346,7 +330,6 @@ impl ChangePlanner<'_> {
         Ok(())
     }
 
-    /// Starts removing `node`. A leader steps down instead of removing itself.
     pub(crate) fn remove(&self, node: NodeId) -> Result<Change, CommandError> {
         self.check_can_change_membership()?;
         let next = self.raft().membership().without(node)?;
@@ -357,7 +340,6 @@ impl ChangePlanner<'_> {
         }
     }
 
-    /// Makes this node the only member after the majority was lost.
     pub(crate) fn recover(&self) -> Result<Change, CommandError> {
         if self.config.mode == Mode::Unreplicated {
             return Err(CommandError::Unreplicated);
@@ -404,12 +386,10 @@ impl ChangePlanner<'_> {
         Ok(Change::Transfer(id))
     }
 
-    /// Returns the follower with the longest log among those that keep up and may lead.
     pub(crate) fn successor(&self) -> Option<MemberId> {
         self.leader?.followers().successor(self.now, self.raft())
     }
 
-    /// Whether there is neither a joint change to complete nor a learner to promote.
     pub(crate) fn is_membership_settled(&self) -> bool {
         let membership = self.raft().membership();
         !membership.is_joint()
@@ -419,8 +399,7 @@ impl ChangePlanner<'_> {
                 .any(|member| member.role == PROMOTABLE_LEARNER)
     }
 
-    /// Returns the next step of a joint membership change, or else promotes a learner that has
-    /// caught up.
+    /// Completes a joint change, or else promotes a learner that has caught up.
     #[inline]
     pub(crate) fn next_membership_change(&self) -> Option<Change> {
         let membership = self.raft().membership();
@@ -450,7 +429,7 @@ impl ChangePlanner<'_> {
         self.propose_membership(&next).ok()
     }
 
-    /// Proposes `next`, provided that we've recently heard from a quorum of its voters.
+    /// Fails unless we've recently heard from a quorum of `next`'s voters.
     pub(crate) fn propose_membership(&self, next: &Membership) -> Result<Change, CommandError> {
         let max_silence = self.config.timing.election_min();
         let now = self.now;
@@ -462,6 +441,7 @@ impl ChangePlanner<'_> {
             .collect();
 
         if !next.is_quorum(|id| responsive.contains(&id)) {
+            // The error names the member being removed, or this node if there is none.
             let members = &self.raft().membership().members;
             let removed = members.iter().find(|(id, member)| {
                 next.get(**id).is_none_or(|updated| {
@@ -482,8 +462,6 @@ impl ChangePlanner<'_> {
         }))
     }
 
-    /// Checks that this node may propose a membership.
-    ///
     /// Only one change may be in flight. The leader must also have committed an entry in its own
     /// term, or it can't know which changes its predecessors committed.
     pub(crate) fn check_can_change_membership(&self) -> Result<(), CommandError> {
@@ -645,7 +623,6 @@ impl ChangePlanner<'_> {
         self.propose_settings(&next)
     }
 
-    /// Updates the default quota to match the voters' disk sizes.
     pub(crate) fn derive_quota(&self, own_disk_size: Option<u64>) -> Result<Change, CommandError> {
         let followers = self.require_leader()?.followers();
         let disk_size = |voter| {
@@ -667,18 +644,14 @@ impl ChangePlanner<'_> {
         }
     }
 
-    /// Revokes a client key, or reinstates it if `undo` is set. See
-    /// docs/internals/protocol/keys.md.
-    ///
-    /// Nodes reject the key as soon as the revocation is in their log, so the leader appends no
-    /// more requests that use it. Its sessions end when the entry is executed.
+    /// Nodes reject a key as soon as its revocation is in their log, but its sessions end only when
+    /// the entry is executed. `undo` reinstates the key.
     fn revoke_key(&self, key: u32, undo: bool) -> Result<Change, CommandError> {
         self.require_leader()?;
         self.propose_settings(&self.raft().settings().with_revocation(key, undo)?)
     }
 
-    /// Makes all nodes skip the operation at `position` in entry `index`, on which the service
-    /// panics.
+    /// Makes all nodes skip an operation on which the service panics.
     pub(crate) fn skip_operation(
         &self,
         index: LogIndex,
@@ -764,7 +737,6 @@ impl ChangePlanner<'_> {
         Ok(())
     }
 
-    /// Checks that every follower has reported in, and that none has executed the entry at `index`.
     fn check_no_follower_executed(
         &self,
         leader: &Leader,
@@ -800,7 +772,6 @@ impl ChangePlanner<'_> {
                 .any(|snapshot| snapshot.index < halted_at && snapshot.index + 1 >= first_index)
     }
 
-    /// Proposes `next`, unless the log already contains these settings.
     pub(crate) fn propose_settings(&self, next: &Settings) -> Result<Change, CommandError> {
         if next == self.raft().settings() {
             return Ok(Change::None);
@@ -813,7 +784,7 @@ impl ChangePlanner<'_> {
         Ok(Change::Propose(self.settings_entry(next, leader)))
     }
 
-    /// Whether the leader can propose settings now. Only one settings entry may be uncommitted.
+    /// Only one settings entry may be uncommitted at a time.
     fn can_propose_settings(&self, leader: &Leader) -> bool {
         let raft = self.raft();
         let has_uncommitted_settings = raft.log().settings_since() > raft.commit();
@@ -837,7 +808,6 @@ impl ChangePlanner<'_> {
         }
     }
 
-    /// Builds the settings of a brand-new cluster from this node's configuration.
     fn configured_settings(&self) -> Settings {
         let limits = &self.config.limits;
         let build = self.config.service.own();

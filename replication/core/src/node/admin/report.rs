@@ -33,7 +33,7 @@ pub(crate) struct Report<'a> {
     pub(crate) time: &'a Timekeeper,
     pub(crate) load: &'a Load,
     pub(crate) out: &'a Outbox,
-    /// Index of the latest snapshot, or 0 if there is none.
+    /// 0 if there is no snapshot.
     pub(crate) snapshot_index: LogIndex,
     pub(crate) missing_space: Option<DiskShortage>,
     pub(crate) repair: Option<&'a Repair>,
@@ -221,7 +221,6 @@ impl Report<'_> {
         ServiceReport { active }
     }
 
-    /// Returns when the node's readiness lapses, or `None` if it isn't ready.
     pub(crate) fn ready_until(&self) -> Option<Instant> {
         if self.config.mode == Mode::Unreplicated {
             return Some(Instant::FAR_FUTURE);
@@ -234,7 +233,6 @@ impl Report<'_> {
         Some(up_to_date_at + LAG_MAX)
     }
 
-    /// See [`StatusReport::is_serving`].
     fn is_serving(&self, now: Instant) -> bool {
         if self.load.stalled_for(now) >= STALL_MAX || self.execution.halted_at().is_some() {
             return false;

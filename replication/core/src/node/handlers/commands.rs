@@ -13,7 +13,6 @@ use crate::node::context::context;
 use crate::node::output::CommandError;
 use crate::node::parts::Parts;
 
-/// Applies `change`. For an admission, returns the member's id once it is committed.
 pub(crate) fn apply_change(
     parts: &mut Parts,
     change: Change,
@@ -100,8 +99,6 @@ pub(super) fn propose_empty_entry(parts: &mut Parts) -> bool {
     parts.propose(vec![AppendEntry { entry, body: None }])
 }
 
-/// Proposes the leader's own entries: initial settings, the next step of a membership change, and
-/// tick entries.
 pub(super) fn propose_leader_entries(parts: &mut Parts) {
     if let Some(change) = parts.changes().propose_initial_settings(&parts.time) {
         _ = apply_change(parts, change);
@@ -138,7 +135,6 @@ pub(super) fn propose_leader_entries(parts: &mut Parts) {
     }
 }
 
-/// On the leader, corrects the agreed time of day if it has drifted from the members' clocks.
 pub(super) fn check_time_of_day(parts: &mut Parts) {
     let Some(leader) = &parts.leader else { return };
     let applied = parts.execution.applied();
@@ -171,7 +167,6 @@ pub(crate) fn read_entries(parts: &mut Parts, query: Entries) -> Bytes {
     report.emit()
 }
 
-/// Starts a new single-member cluster from the current state, after the majority was lost.
 fn recover_as_sole_member(parts: &mut Parts, membership: LogRecord) {
     let raft = parts.raft();
     tracing::warn!(

@@ -22,7 +22,6 @@ use crate::node::parts::Parts;
 use crate::node::requests::intake::ClientRequest;
 use crate::node::requests::reads;
 
-/// Queues a request's reads, with a congestion mark based on the local backlog.
 pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
     let overtakes_writes = parts
         .leader
@@ -43,7 +42,6 @@ pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
     parts.reads.admit(request, mark, capacity, &mut parts.out);
 }
 
-/// On a follower, confirms the latest round and requests a read index.
 #[inline]
 pub(super) fn advance_as_follower(parts: &mut Parts) {
     if parts.reads.has_work_for_leader() {
@@ -53,7 +51,6 @@ pub(super) fn advance_as_follower(parts: &mut Parts) {
     }
 }
 
-/// On the leader, requests a read index for its own new reads.
 #[inline]
 pub(super) fn query_as_leader(parts: &mut Parts) {
     let cx = context!(parts);
@@ -64,7 +61,6 @@ pub(super) fn query_as_leader(parts: &mut Parts) {
     }
 }
 
-/// On the leader, proposes any entry that reads need, releases read indexes and starts a round.
 #[inline]
 pub(super) fn advance_as_leader(parts: &mut Parts) {
     let is_entry_due = parts
@@ -155,7 +151,6 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Re
         .record_packet(parts.now, from, &mut parts.replica);
 }
 
-/// Completes reads whose replies were sent at `sent_at`, and requeues the postponed ones.
 pub(crate) fn handle_executed(parts: &mut Parts, sent_at: Instant, executed: ExecutedReads) {
     parts.reads.handle_executed(executed.last);
     parts

@@ -7,7 +7,6 @@ use crate::message::Vote;
 use crate::node::parts::Parts;
 use crate::node::roles::election::{Rivalry, SuspicionReason};
 
-/// Handles the exit of `member`'s process. A leader takes over its outstanding replies.
 pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     let raft = parts.replica.raft();
     if let Some(leader) = &mut parts.leader {
@@ -19,7 +18,6 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     }
 }
 
-/// Schedules a campaign and reconsiders the pre-votes rejected while the leader was trusted.
 pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
     let rejected =
         parts
@@ -51,7 +49,6 @@ pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &
         .on_vote_request(parts.now, from, term, vote, parts.replica.raft());
 }
 
-/// Campaigns if it is this node's turn, and retransmits vote requests.
 pub(super) fn campaign_if_due(parts: &mut Parts) {
     let is_our_turn = parts
         .election
@@ -64,7 +61,6 @@ pub(super) fn campaign_if_due(parts: &mut Parts) {
         .retransmit_vote_requests(parts.now, &parts.replica, &mut parts.out);
 }
 
-/// Starts a leadership transfer, which Raft completes once `successor` has caught up.
 pub(super) fn transfer_leadership(parts: &mut Parts, successor: Option<MemberId>) {
     if let Some(to) = successor {
         parts.step(|raft| raft.transfer_leadership(to));

@@ -77,7 +77,6 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
     parts.transfer.advance(&parts.execution, context!(parts));
 }
 
-/// Abandons the repair on a recovery command, and rejects any other change.
 pub(crate) fn apply_change(
     parts: &mut Parts,
     repair: &mut Repair,
@@ -90,7 +89,7 @@ pub(crate) fn apply_change(
     }
 }
 
-/// Advances the repair and returns whether it is complete.
+/// Returns whether the repair is complete.
 pub(crate) fn process_batch(parts: &mut Parts, repair: &mut Repair) -> bool {
     let is_complete = repair.advance(
         parts.now,
@@ -114,7 +113,6 @@ pub(crate) fn process_batch(parts: &mut Parts, repair: &mut Repair) -> bool {
     false
 }
 
-/// Resumes normal operation with the repaired log.
 pub(crate) fn finish(parts: &mut Parts, repair: Repair) {
     let continues_alone = repair.is_abandoned();
     let (restored, stored) = repair.finish(&mut parts.out);

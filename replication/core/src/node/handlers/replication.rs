@@ -31,7 +31,7 @@ pub(super) enum RequestSource {
     Follower,
 }
 
-/// Dispatches a client message. Returns whether it is a new request for the log.
+/// Returns whether the message is a new request for the log.
 pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> bool {
     match incoming {
         Incoming::Request(via, request) => return handle_request(parts, *via, request),
@@ -56,7 +56,7 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
     false
 }
 
-/// Handles a request that needs a log entry, and returns whether it is new.
+/// Returns whether the request is new.
 fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> bool {
     // A follower answers unicast retransmissions itself if it has already applied the request.
     if via == Via::Unicast
@@ -78,7 +78,7 @@ fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> b
     admit_request(parts, request)
 }
 
-/// Adds a request to the unordered set unless it is a duplicate. Returns whether it is new.
+/// Returns whether the request is new.
 pub(super) fn admit_request(parts: &mut Parts, request: &mut ClientRequest) -> bool {
     let Admission { is_new, queued } = parts.intake.admit(
         request,
@@ -96,7 +96,6 @@ pub(super) fn admit_request(parts: &mut Parts, request: &mut ClientRequest) -> b
     is_new
 }
 
-/// Queues a request for ordering on the leader, and retries any Appends blocked on its body.
 pub(super) fn enqueue_request(parts: &mut Parts, queued: Option<Queued>, source: RequestSource) {
     let Some(queued) = queued else { return };
     if let Some(leader) = &mut parts.leader {
@@ -111,7 +110,7 @@ pub(super) fn enqueue_request(parts: &mut Parts, queued: Option<Queued>, source:
     }
 }
 
-/// Processes all inputs since the last call. Returns whether the node has just become steady.
+/// Returns whether the node has just become steady.
 pub(crate) fn process_batch(parts: &mut Parts) -> bool {
     let is_slow_path = parts.steady_deadline.is_none();
     if is_slow_path {
@@ -197,7 +196,6 @@ fn is_steady(parts: &Parts) -> bool {
     is_config_committed && is_replayed && is_role_steady && parts.bodies.missing_count() == 0
 }
 
-/// Proposes pending requests and sends Appends.
 fn run_leader_batch(parts: &mut Parts) {
     // Choose the read index first, so reads don't wait for the writes in this batch.
     direct_reads::query_as_leader(parts);
@@ -223,7 +221,6 @@ fn can_order(parts: &Parts) -> bool {
     leader.may_order(&parts.replica, &parts.peers) && parts.time.knows_time_of_day()
 }
 
-/// Appends pending requests to the log, with one proposal per batch.
 fn order_pending_requests(parts: &mut Parts) {
     while let Some(leader) = &parts.leader
         && leader.pending_requests() > 0
@@ -356,7 +353,6 @@ fn append_entries(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     true
 }
 
-/// Sends the pending acknowledgement, if any, which covers everything since the previous one.
 fn send_pending_ack(parts: &mut Parts) {
     let cx = context!(parts);
     let Some(gaps) = parts.follower.poll_ack(&parts.peers, cx) else {
@@ -375,7 +371,7 @@ fn send_pending_ack(parts: &mut Parts) {
     parts.follower.send_ack(ack, gaps, &parts.peers, cx);
 }
 
-/// Writes all changes to the WAL in one batch, which also drops entries covered by a saved state.
+/// Writes all changes to the WAL in one batch, including any compaction.
 fn persist(parts: &mut Parts) {
     if !parts.config.durable {
         return;
@@ -415,7 +411,6 @@ pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
     parts.replica.release_promises(may_promise, &mut parts.out);
 }
 
-/// On the leader, records a follower's acknowledgement, which may advance the commit index.
 pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &AppendAck) {
     parts.out.counters_mut().acks_received += 1;
     let current_term = parts.raft().term();
@@ -470,16 +465,12 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     parts.has_work |= parts.raft().commit() > previous_commit || has_blocked_work(parts);
 }
 
-/// Whether requests or reads are waiting for a log entry, e.g. because the window or the repliers'
-/// queues are full.
 fn has_blocked_work(parts: &Parts) -> bool {
     parts.leader.as_ref().is_some_and(|leader| {
         leader.pending_requests() > 0 || leader.read_indexes().awaits_entry(parts.raft())
     })
 }
 
-/// Handles the aggregator's merged acknowledgements.
-///
 /// The leader counts each member's index as an acknowledgement. A follower only learns the commit
 /// index.
 pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommit) {
@@ -529,7 +520,6 @@ pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommi
     }
 }
 
-/// Whether progress by the applier would unblock any work.
 pub(crate) fn awaits_applied(parts: &Parts) -> bool {
     let is_behind = parts.execution.dispatched() < parts.raft().applicable_index();
     is_behind
@@ -537,7 +527,6 @@ pub(crate) fn awaits_applied(parts: &Parts) -> bool {
         || (parts.leader.is_none() && parts.follower.would_report(parts.execution.owed_replies()))
 }
 
-/// Records that all entries up to `index` were executed and answered at `applied_at`.
 pub(crate) fn handle_applied(parts: &mut Parts, applied_at: Instant, index: LogIndex) {
     parts.has_work |= awaits_applied(parts);
 
@@ -548,7 +537,6 @@ pub(crate) fn handle_applied(parts: &mut Parts, applied_at: Instant, index: LogI
         None => parts.follower.record_replies(applied_at, replies_sent),
     }
 
-    // Compact the log, but keep the entries that followers and snapshot transfers still need.
     let held_for_followers = parts
         .leader
         .as_ref()

@@ -15,7 +15,6 @@ use crate::node::snapshots::Meta;
 use crate::snapshot::{Sealed, SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::{StorageError, StoredRecord};
 
-/// Dispatches the completion of a snapshot, WAL or scrub operation.
 pub(crate) fn handle_event(parts: &mut Parts, event: SnapshotStoreEvent) {
     let now = parts.now;
     let execution = &parts.execution;
@@ -81,7 +80,7 @@ pub(crate) fn handle_event(parts: &mut Parts, event: SnapshotStoreEvent) {
     }
 }
 
-/// Handles one step of the WAL scrub. `Ok(true)` means that it reached the end.
+/// `Ok(true)` means that the scrub has reached the end of the WAL.
 fn handle_wal_scrubbed(parts: &mut Parts, result: Result<bool, StorageError>) {
     match result {
         Ok(false) => parts.scrubber.finish_step(parts.now),
@@ -93,7 +92,6 @@ fn handle_wal_scrubbed(parts: &mut Parts, result: Result<bool, StorageError>) {
     }
 }
 
-/// Passes WAL records to the part that requested them, and replaces the WAL if the read failed.
 fn handle_wal_read(
     parts: &mut Parts,
     first: LogIndex,
@@ -118,7 +116,6 @@ fn handle_wal_read(
     parts.bodies.answer_deferred(context!(parts));
 }
 
-/// Registers a fully received snapshot and runs `install`, stopping the node if that fails.
 pub(super) fn finish_transfer(
     parts: &mut Parts,
     info: SnapshotInfo,
@@ -134,7 +131,6 @@ pub(super) fn finish_transfer(
         .remove_unused(parts.now, &parts.execution, &mut parts.out);
 }
 
-/// Starts a new WAL and requests a snapshot to replace the damaged one.
 fn replace_wal(parts: &mut Parts, error: &StorageError) {
     let last = parts.replica.raft().log().last();
     let needs_new_segment = parts
@@ -145,7 +141,6 @@ fn replace_wal(parts: &mut Parts, error: &StorageError) {
     }
 }
 
-/// Installs a received snapshot, unless it is outdated or unusable or this node is the leader.
 fn install_snapshot(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let SnapshotInfo { index, term, .. } = info;
     let raft = parts.replica.raft();
@@ -185,7 +180,6 @@ fn install_snapshot(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     replace_state(parts, info, meta);
 }
 
-/// Replaces the log and the replicated state with a snapshot.
 fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let SnapshotInfo {
         index, term, len, ..
@@ -229,8 +223,6 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     }
 }
 
-/// Checks a new state hash against the one stored before the restart, and shares it with the other
-/// members.
 pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
     let cx = context!(parts);
     let newest_snapshot = parts.snapshots.newest_started_index();
@@ -260,7 +252,6 @@ pub(super) fn compare_state_hashes(parts: &mut Parts) {
     }
 }
 
-/// Hands over leadership, if held, and fetches a snapshot to replace a diverged state.
 pub(super) fn repair_diverged_state(parts: &mut Parts) {
     let now = parts.now;
     let applied = parts.execution.applied();

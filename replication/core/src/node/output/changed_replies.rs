@@ -16,7 +16,7 @@ pub struct ChangedReplies {
 }
 
 impl ChangedReplies {
-    /// Creates an error for a difference in the entries `equal_at + 1..=index`.
+    /// The difference is in the entries `equal_at + 1..=index`.
     pub(crate) fn new(
         equal_at: LogIndex,
         index: LogIndex,

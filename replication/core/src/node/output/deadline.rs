@@ -1,6 +1,5 @@
 use r2p2::Instant;
 
-/// A timer's expiry, labeled for diagnostics.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
     pub(crate) at: Instant,

@@ -99,7 +99,7 @@ impl Histogram {
     }
 }
 
-/// Returns a bucket's inclusive upper bound.
+/// The bound is inclusive.
 fn upper_bound(bucket: usize) -> Duration {
     let shift = (bucket / SUB_BUCKETS).saturating_sub(1);
     let scaled = (bucket - shift * SUB_BUCKETS) as u64;

@@ -1,7 +1,5 @@
-//! The queue of outputs for the driver, along with message encoding and counters.
-//!
-//! The outbox depends on no other part, so routes, the cluster id and the packet size are pushed to
-//! it when they change.
+//! Encodes messages and queues outputs for the driver. The outbox depends on no other part, so
+//! routes, the cluster id and the packet size are pushed to it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -195,7 +193,6 @@ impl Outbox {
         self.encode_and_queue(to, 0, message, usize::MAX);
     }
 
-    /// Encodes `message` and queues it as one or more datagrams of at most `packet_max` bytes.
     fn encode_and_queue(
         &mut self,
         to: Destination,
@@ -289,8 +286,7 @@ impl Outbox {
         });
     }
 
-    /// Checks that an `Output::Stop` is queued only if the node has stopped, and precedes any other
-    /// output.
+    /// Checks that an `Output::Stop` is queued only after stopping, and ahead of any other output.
     pub(crate) fn check(&self) -> Result<(), String> {
         let stop = self
             .outputs

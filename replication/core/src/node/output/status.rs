@@ -369,7 +369,6 @@ impl DivergenceReport {
         }
     }
 
-    /// A divergence between replicas that run different builds.
     pub(crate) fn by_upgrade(
         affected_from: LogIndex,
         (node, build): (NodeId, BuildInfo),
@@ -506,7 +505,6 @@ pub enum NotReady {
 }
 
 impl NotReady {
-    /// Returns the reason why the role of `me` in `membership` makes it unready, if it does.
     pub(crate) fn from_membership(membership: &Membership, me: MemberId) -> Option<Self> {
         match membership.get(me).map(|member| member.role) {
             Some(MemberRole::Voter | MemberRole::Learner { promote: false }) => None,

@@ -1,8 +1,5 @@
-//! Rebuilds the log at startup from the snapshot, if any, and the entries after it.
-//!
-//! Entries covered by the snapshot keep only their terms. Later ones are all read and checked, but
-//! committed entries are evicted from memory as on a running node. Sessionless requests are
-//! conservatively treated as if they had just arrived.
+//! Rebuilds the log at startup from the snapshot, if any, and the entries after it. Sessionless
+//! requests are conservatively treated as if they had just arrived.
 
 use std::sync::Arc;
 
@@ -40,17 +37,15 @@ impl Needed {
     }
 }
 
-/// A log being restored in index order.
 pub(crate) struct Restoration {
     config: Arc<NodeConfig>,
     stored: Stored,
     restored: Restored,
-    /// Index of the last entry of the complete log.
     target_index: LogIndex,
 }
 
 impl Restoration {
-    /// Starts from the snapshot in `stored`, if any. Fails if its metadata is unreadable.
+    /// Fails if the snapshot's metadata is unreadable.
     pub(crate) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -244,7 +239,6 @@ impl Restoration {
         }
     }
 
-    /// Discards all entries that haven't been restored.
     pub(crate) fn truncate(&mut self) {
         self.target_index = self.log().last();
         self.stored.log.truncate(self.target_index + 1);

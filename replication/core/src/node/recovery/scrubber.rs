@@ -1,8 +1,7 @@
 //! Finds disk damage before the data is needed. See docs/internals/protocol/restart.md.
 //!
-//! A *pass* reads everything a restart would: the newest snapshot or the tables, then the WAL. It
-//! proceeds in small steps to leave disk bandwidth for writes. A damaged snapshot or WAL is
-//! replaced by a new snapshot, while damaged tables stop the node.
+//! A *pass* reads everything a restart would, in small steps to leave disk bandwidth for writes. A
+//! damaged snapshot or WAL is replaced by a new snapshot, while damaged tables stop the node.
 
 use std::sync::Arc;
 
@@ -54,7 +53,6 @@ impl Scrubber {
         }
     }
 
-    /// Starts the next step of the scrub if it is due.
     pub(crate) fn tick(&mut self, now: Instant, newest: Option<SnapshotInfo>, out: &mut Outbox) {
         if self.next_step_at.is_none_or(|due| now < due) {
             return;
@@ -75,7 +73,6 @@ impl Scrubber {
         });
         pass.steps_started += 1;
 
-        // Move on once the snapshot is fully checked or has been superseded.
         if let Step::Snapshot { info, next_chunk } = pass.next
             && (next_chunk >= info.chunks().max(1) || newest != Some(info))
         {

@@ -32,7 +32,6 @@ pub(super) enum PinOwner {
 #[derive(Clone, Copy, Debug)]
 struct Snapshot {
     info: SnapshotInfo,
-    /// When each kind of [`PinOwner`] expires.
     pin_expiries: [Instant; 2],
 }
 

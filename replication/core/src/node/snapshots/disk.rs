@@ -1,6 +1,3 @@
-//! Tracks free disk space and the log held for other members. See
-//! docs/internals/protocol/snapshots.md#disk-space.
-
 use std::collections::BTreeMap;
 
 use r2p2::Instant;
@@ -73,7 +70,6 @@ impl Disk {
             .map(|(member, hold)| (*member, hold.after))
     }
 
-    /// Replaces the hold of `member`, or releases it if `after` is `None`.
     pub(super) fn set_hold(&mut self, member: MemberId, after: Option<LogIndex>, until: Instant) {
         match after {
             Some(after) => self.requested_holds.insert(member, Hold { after, until }),

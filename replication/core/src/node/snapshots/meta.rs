@@ -40,7 +40,6 @@ pub(crate) const SESSIONLESS_MAX: usize = 65_536;
 const FIXED_HEADER_LEN: usize = 2 + 4 * 8;
 
 const REQUEST_LEN: usize = Address::LEN + 8 + 16;
-/// Size of the membership length, the settings length and the request count.
 const LENGTH_FIELDS_LEN: usize = 3 * size_of::<u32>();
 
 /// Metadata of a snapshot.
@@ -66,7 +65,6 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Parses metadata, and checks that it belongs to the snapshot `info`.
     pub(crate) fn parse_for_snapshot(
         info: &SnapshotInfo,
         meta: Option<&[u8]>,

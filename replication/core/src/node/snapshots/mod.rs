@@ -177,7 +177,6 @@ impl Snapshots {
         self.remove_unused(now, execution, out);
     }
 
-    /// Removes the saved states that no restart, reader, install or export needs.
     pub(super) fn remove_unused(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         let is_in_use = |index| {
             let is_being_installed = execution
@@ -193,7 +192,6 @@ impl Snapshots {
         );
     }
 
-    /// Stops offering an unreadable snapshot, and saves a replacement.
     pub(super) fn handle_damaged(&mut self, id: u64, error: &StorageError, out: &mut Outbox) {
         let Some(info) = self.fetchable().find(|info| info.id == id) else {
             return;
@@ -402,7 +400,6 @@ impl Snapshots {
         self.register(now, info);
     }
 
-    /// Ends a save that didn't complete, and backs off if it failed with an error.
     pub(super) fn handle_not_saved(
         &mut self,
         now: Instant,
@@ -446,7 +443,6 @@ impl Snapshots {
         }
     }
 
-    /// Whether entries may be dispatched, or must wait for a save.
     #[inline]
     pub(super) fn permits_execution(&mut self, execution: &Execution, out: &mut Outbox) -> bool {
         // A halted service restarts from the latest saved state, so it has to wait for a running
@@ -516,7 +512,6 @@ impl Snapshots {
             && self.disk.shortfall_for_readers() == 0
     }
 
-    /// Continues the export, or cancels it if disk space has run low.
     pub(super) fn handle_exporting(&mut self, bytes: u64, out: &mut Outbox) {
         match &mut self.export {
             Some(export) if self.disk.shortfall_for_readers() == 0 => {
@@ -606,7 +601,6 @@ impl Snapshots {
     }
 }
 
-/// Disk space. See docs/internals/protocol/snapshots.md#disk-space.
 impl Snapshots {
     pub(super) fn disk(&self) -> &Disk {
         &self.disk
@@ -649,7 +643,6 @@ impl Snapshots {
         self.disk.shortfall_above_floor(self.estimated_file_size())
     }
 
-    /// Returns the shortfall in bytes for serving a new snapshot to a peer or backup.
     pub(super) fn shortfall_to_serve(&self) -> u64 {
         if self.has_tables() {
             self.disk.shortfall_for_readers()
@@ -711,7 +704,6 @@ impl Snapshots {
             && self.find_snapshot(fetch, execution).is_none()
     }
 
-    /// Starts reading the requested chunks, or replies that the snapshot is missing.
     pub(super) fn handle_fetch(
         &mut self,
         from: MemberId,
@@ -727,6 +719,7 @@ impl Snapshots {
         } = *fetch;
 
         let Some(info) = self.find_snapshot(fetch, execution) else {
+            // An id of 0 asks for any snapshot that covers `min`.
             let soon = id == 0
                 && (self.can_export(min, execution) || self.can_save(min, execution, cx.raft));
             if soon {
@@ -752,7 +745,6 @@ impl Snapshots {
         }
     }
 
-    /// Starts reading chunk `number` of snapshot `id` for a backup, and keeps the snapshot pinned.
     pub(super) fn read_for_operator(
         &mut self,
         now: Instant,
@@ -780,7 +772,7 @@ impl Snapshots {
         self.start_read(to, id, number, out);
     }
 
-    /// Starts reading a chunk. Returns `false` if too many reads are in flight.
+    /// Returns `false` if too many reads are in flight.
     fn start_read(&mut self, to: ChunkRequester, id: u64, number: u64, out: &mut Outbox) -> bool {
         if self.reads_in_flight >= self.config.limits.snapshots.reads_in_flight_max {
             out.counters_mut().snapshot_chunks_refused += 1;
@@ -791,7 +783,6 @@ impl Snapshots {
         true
     }
 
-    /// Sends a chunk that the store has read, unless its snapshot may hold a diverged state.
     pub(super) fn send_chunk(
         &mut self,
         to: ChunkRequester,
@@ -833,8 +824,6 @@ impl Snapshots {
         }
     }
 
-    /// Tells `to` that snapshot `id` is unavailable, because it's damaged, possibly diverged, or
-    /// gone.
     pub(super) fn refuse_chunk(&mut self, to: ChunkRequester, id: u64, cx: &mut Context<'_>) {
         self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
         match to {
@@ -901,7 +890,6 @@ impl Snapshots {
     }
 }
 
-/// Whether the state at the dispatched index may be saved.
 fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
     // Until we've dispatched the decision to skip an entry, we may have executed that entry.
@@ -921,7 +909,6 @@ fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
         )
 }
 
-/// Builds the metadata for a snapshot at `index`.
 fn build_meta(
     now: Instant,
     index: LogIndex,

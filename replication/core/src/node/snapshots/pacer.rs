@@ -126,7 +126,6 @@ impl Pacer {
         self.limit = unsaved_max - withheld as u64;
     }
 
-    /// Records a checkpoint that contains the changes up to `growth`.
     pub(super) fn finish(&mut self, now: Instant, growth: u64) {
         self.set_growth(growth);
         self.saved_growth = growth;

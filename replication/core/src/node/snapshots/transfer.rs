@@ -1,13 +1,9 @@
-//! Downloads a snapshot from one source at a time, trying followers before the leader.
+//! Downloads a snapshot from one source at a time. It starts over with another snapshot only if no
+//! source can supply the current one.
 //!
-//! A [`ChunkWindow`] limits the chunks in flight, and those that are overtaken or time out are
-//! requested again. If a source is silent or doesn't have the snapshot, the transfer continues from
-//! the next one. It starts over with another snapshot only if no source can supply the current one.
-//!
-//! As long as the transfer or the catch-up after it makes progress, all members hold the log after
-//! the snapshot, so a leader change loses nothing.
-//!
-//! See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//! While the transfer or the catch-up after it makes progress, all members hold the log after the
+//! snapshot, so a leader change loses nothing. See
+//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,7 +44,6 @@ const CHUNK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
-/// Pause after trying all sources without success.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
 /// Minimum wait for a silent source whose snapshot nobody else has. We wait as long as the transfer
@@ -181,7 +176,6 @@ impl Transfer {
         self.receiver.as_ref()?.next_due()
     }
 
-    /// Requests more chunks, or has the store verify the snapshot once all have arrived.
     pub(crate) fn advance(&mut self, execution: &Execution, cx: &mut Context<'_>) {
         let now = cx.now;
         let raft = cx.raft;
@@ -198,8 +192,7 @@ impl Transfer {
         self.fill_window(now, raft.term(), cx.out);
     }
 
-    /// Validates a received chunk and passes it to the store. The first chunk from a source
-    /// determines which snapshot we download.
+    /// The first chunk from a source determines which snapshot we download.
     pub(crate) fn handle_chunk(
         &mut self,
         from: MemberId,
@@ -310,8 +303,7 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Handles a source's reply that it has no snapshot, by waiting if it is taking one and trying
-    /// the next source otherwise.
+    /// Waits if the source is still taking its snapshot, and tries the next source otherwise.
     pub(crate) fn handle_missing(
         &mut self,
         from: MemberId,
@@ -340,7 +332,6 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Handles the store's result for chunk `number`, requesting it again if it was rejected.
     pub(crate) fn handle_written(
         &mut self,
         number: u64,
@@ -360,7 +351,6 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Discards the download after the store has run out of space, and waits for more.
     pub(crate) fn handle_out_of_space(
         &mut self,
         now: Instant,
@@ -450,7 +440,6 @@ impl Transfer {
         let has_progress =
             now.since(self.last_progress_at) < self.config.limits.snapshots.keep_after_use;
         if hold_after.is_none() || !has_progress {
-            // Release our hold, if we have one.
             return self.repeat_hold_at.take().map(|_| Hold { after: None });
         }
 
@@ -461,8 +450,6 @@ impl Transfer {
         Some(Hold { after: hold_after })
     }
 
-    /// Handles a failed verification, by requesting missing chunks again or restarting from another
-    /// source.
     pub(crate) fn handle_not_sealed(
         &mut self,
         sealed: Sealed,
@@ -488,7 +475,6 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Ends the transfer once the store has verified the snapshot.
     pub(crate) fn finish(&mut self, now: Instant, out: &mut Outbox) {
         self.receiver = None;
         self.catching_up = Some(CatchUp {
@@ -564,7 +550,6 @@ impl Transfer {
         }
     }
 
-    /// Whether the snapshot is no longer of use, and isn't already being verified.
     fn is_obsolete(&self, raft: &Consensus, execution: &Execution) -> bool {
         let Some(receiver) = &self.receiver else {
             return false;
@@ -621,7 +606,6 @@ impl Transfer {
         out.send(source.node(), term, &Message::SnapshotFetch(fetch));
     }
 
-    /// Requests as many chunks as the window allows, or seals the snapshot if it's complete.
     fn fill_window(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else {
             return;
@@ -722,7 +706,6 @@ fn min_useful_index(raft: &Consensus, execution: &Execution) -> LogIndex {
     }
 }
 
-/// Decides which source to ask for which chunks, and when.
 #[derive(Debug)]
 struct Receiver {
     min_index: LogIndex,
@@ -747,9 +730,8 @@ struct Receiver {
     initial_request_at: Instant,
     /// Whether a request to the current source has timed out, which makes replies ambiguous.
     has_retransmitted: bool,
-    /// Whether requests are paused until the next attempt.
     is_paused: bool,
-    /// Bytes of disk space that we're waiting for.
+    /// Disk space that we're waiting for, in bytes.
     needed_space: Option<u64>,
     /// Earliest time to resume once `needed_space` is free.
     check_space_at: Instant,
@@ -784,7 +766,6 @@ impl Receiver {
         }
     }
 
-    /// The index of the snapshot being received, or the minimum if none has been offered.
     fn index(&self) -> LogIndex {
         self.chunks
             .as_ref()
@@ -799,8 +780,7 @@ impl Receiver {
         }
     }
 
-    /// Updates the sources after a possible membership change, keeping the current one if it's
-    /// listed.
+    /// Keeps the current source if it's still listed.
     fn set_sources(&mut self, sources: Vec<MemberId>) {
         let source = self.source();
         self.source_index = sources
@@ -833,8 +813,7 @@ impl Receiver {
         self.start_timeout(now);
     }
 
-    /// Handles a source that's still taking its snapshot, and returns whether to keep waiting for
-    /// it.
+    /// Returns whether to keep waiting for a source that's still taking its snapshot.
     fn try_schedule_poll(&mut self, now: Instant, written: u64) -> bool {
         if written > self.source_bytes_written {
             // The source is making progress, so give it more time. Resetting the count to zero
@@ -925,7 +904,6 @@ fn initial_rtt() -> RoundTrip {
 #[derive(Debug)]
 struct Download {
     info: SnapshotInfo,
-    /// The first chunk that hasn't been requested yet.
     next_unrequested: u64,
     /// Includes the chunks that are being written.
     in_flight_max: usize,
@@ -980,7 +958,6 @@ impl Download {
         numbers.len() as u64
     }
 
-    /// Takes up to `count` chunk numbers to request next, starting with the retries.
     fn take_next_requests(&mut self, count: usize) -> Vec<u64> {
         let mut numbers: Vec<u64> = self.retry_queue.iter().copied().take(count).collect();
 

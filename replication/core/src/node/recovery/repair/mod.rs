@@ -2,16 +2,11 @@
 //! (FAST 2018). See docs/internals/protocol/restart.md.
 //!
 //! Storage knows the term of every entry, even an unreadable one. Index and term identify an entry,
-//! so any member can supply it and no leader is needed. [`Repair`] restores the log in order,
-//! reading from the WAL where it can and asking the members otherwise. Meanwhile the node neither
-//! steps Raft nor executes.
+//! so any member can supply it and no leader is needed. During a repair, the node neither steps
+//! Raft nor executes.
 //!
-//! | Reply | Action |
-//! |---|---|
-//! | The entry | Store it and continue |
-//! | A snapshot has replaced it | Fetch a snapshot and restart from there |
-//! | Proof that it was never committed | Drop it and all later entries |
-//! | Anything else, or none | Retry, and log what is missing |
+//! A compacted entry is replaced by a snapshot, and one that provably never committed is dropped
+//! along with all later entries.
 //!
 //! The node never votes or acknowledges without an entry it once acknowledged, unless no leader can
 //! ever count that acknowledgement. The repair ends only once the repaired log is persisted.
@@ -104,7 +99,7 @@ impl Repair {
         self.restoration.needed().map(Needed::describe)
     }
 
-    /// Index of the entry or snapshot needed next, or the last index if nothing is missing.
+    /// Falls back to the last index if nothing is missing.
     pub(crate) fn needed_index(&self) -> LogIndex {
         match self.restoration.needed() {
             Some(Needed::Snapshot(index, _) | Needed::Entry(index, _)) => index,
@@ -123,7 +118,7 @@ impl Repair {
         self.search.as_ref().map(Search::next_due)
     }
 
-    /// Starts the next read or fetch. Returns whether the repair is complete.
+    /// Returns whether the repair is complete.
     pub(crate) fn advance(
         &mut self,
         now: Instant,
@@ -162,7 +157,6 @@ impl Repair {
         false
     }
 
-    /// Appends the readable records of a WAL read, or starts a search if there are none.
     pub(crate) fn handle_read(
         &mut self,
         now: Instant,
@@ -186,8 +180,6 @@ impl Repair {
         }
     }
 
-    /// Handles a member's reply by storing the entries that it supplies, or by truncating the log
-    /// if the lost entry was never committed.
     pub(crate) fn handle_reply(
         &mut self,
         now: Instant,

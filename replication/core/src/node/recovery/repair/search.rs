@@ -1,8 +1,3 @@
-//! Searches the members for one lost entry or snapshot.
-//!
-//! All members are polled repeatedly. The first to send part of the entry is asked for the rest
-//! immediately.
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -42,7 +37,6 @@ pub(super) enum Outcome {
     NotFound,
 }
 
-/// The member that supplied the previous entry.
 pub(super) struct LastSource {
     pub(super) member: MemberId,
     pub(super) partial_record: Vec<u8>,
@@ -106,7 +100,6 @@ impl Search {
         }
     }
 
-    /// Index of the lost entry, or of the lost snapshot's last entry.
     pub(super) fn index(&self) -> LogIndex {
         self.fetch_template.index
     }
@@ -144,6 +137,7 @@ impl Search {
             .any(|holding| *holding == RepairOffer::Compacted);
 
         self.attempts += 1;
+        // Warn after the first few attempts, and periodically from then on.
         if self.attempts % ATTEMPTS_BETWEEN_WARNINGS == ATTEMPTS_BEFORE_WARNING {
             self.log_stalled_search(members);
         }
@@ -225,7 +219,6 @@ impl Search {
         }
     }
 
-    /// Buffers a piece of the lost record, and returns the records once at least one is complete.
     fn handle_bytes(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Outcome {
         self.denied_by.remove(&from);
         self.denied_polls = 0;
@@ -253,7 +246,6 @@ impl Search {
         Outcome::Pending
     }
 
-    /// Logs why the search is stuck, and what the operator can do about it.
     fn log_stalled_search(&self, members: &[MemberId]) {
         let describe_reply = |member: &MemberId| {
             let reply = match self.last_replies.get(&member.node()) {

@@ -15,7 +15,6 @@ use crate::storage::{StorageError, Stored, StoredRecord};
 
 const CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Serves log entries, caching one run of records and keeping at most one WAL read in flight.
 #[derive(Debug)]
 pub(crate) struct RepairSource {
     config: Arc<NodeConfig>,
@@ -47,10 +46,8 @@ impl RepairSource {
         }
     }
 
-    /// Answers a repair request, or starts the WAL read it needs.
-    ///
-    /// If this node is itself under repair, Raft's log is incomplete, so the answer comes from
-    /// `damaged_store`.
+    /// Answers a repair request, or starts the WAL read it needs. If this node is itself under
+    /// repair, Raft's log is incomplete, so the answer comes from `damaged_store`.
     pub(crate) fn handle_fetch(
         &mut self,
         from: MemberId,
@@ -122,7 +119,6 @@ impl RepairSource {
             .is_some_and(|pending| pending.fetch.index == first)
     }
 
-    /// Answers the pending request, and passes on any read error.
     pub(crate) fn handle_read(
         &mut self,
         read: Result<Vec<StoredRecord>, StorageError>,
@@ -163,7 +159,6 @@ impl RepairSource {
             .take_if(|run| now.since(run.used_at) >= CACHE_IDLE_TIMEOUT);
     }
 
-    /// Returns the requested piece if the cached records contain the entry.
     fn cached_piece(&mut self, now: Instant, fetch: &RepairFetch) -> Option<RepairOffer> {
         let run = self.cache.as_mut()?;
         let offset = usize::try_from(fetch.index.checked_sub(run.first)?).ok()?;
