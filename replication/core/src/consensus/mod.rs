@@ -34,7 +34,6 @@ use crate::membership::{MemberRole, Membership};
 use crate::message::{Append, AppendAck, AppendEntry, Vote, VoteReply};
 use crate::storage::HardState;
 
-/// Limits the election timeout's backoff; see [`Timing::ELECTION_TICKS`].
 const ELECTION_BACKOFF_DOUBLINGS_MAX: u32 = 4;
 
 const TERMS_BEFORE_BACKOFF: u32 = 2;
@@ -83,14 +82,13 @@ struct Verified {
     index: LogIndex,
 }
 
-/// The contents of the entries last passed to `raft`.
 #[derive(Default)]
 struct Staged {
     first: LogIndex,
     entries: Vec<AppendEntry>,
 }
 
-/// Entries of one term that replace the log from [`Self::first`] on.
+/// Entries of one term that replace the log from `first` on.
 #[derive(Debug)]
 pub(crate) struct Unstable {
     pub(crate) first: LogIndex,
@@ -210,7 +208,7 @@ impl Consensus {
         self.after_step();
     }
 
-    /// Proposes a batch, and returns whether Raft accepted it.
+    /// Returns whether Raft accepted the batch.
     pub(crate) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
         // `raft` would forward a follower's proposal, and panics on an empty one.
         if !self.is_leader() || entries.is_empty() {
@@ -299,7 +297,6 @@ impl Consensus {
         self.raft.raft_log.applied = self.raft.raft_log.applied.max(forgotten);
     }
 
-    /// Whether the log still holds all unapplied entries, any of which `raft` may read.
     pub(crate) fn has_unapplied_entries(&self) -> bool {
         self.raft.raft_log.applied + 1 >= self.log().oldest()
     }
@@ -319,7 +316,6 @@ impl Consensus {
         messages
     }
 
-    /// Hands the vector from [`Self::take_messages`] back for reuse, before the next step.
     pub(crate) fn recycle_messages(&mut self, messages: Vec<Message>) {
         verify!(
             messages.is_empty() && self.raft.msgs.is_empty(),
@@ -346,7 +342,6 @@ impl Consensus {
         }
     }
 
-    /// Updates the election timeout after `raft` may have changed its term, role or leader.
     fn after_step(&mut self) {
         let term = self.raft.term;
         let role = self.raft.state;
@@ -377,7 +372,7 @@ impl Consensus {
         }
 
         // `raft` picks its timeout from the thread RNG, so override it to keep runs reproducible.
-        // While there is a leader, the node does its own failure detection.
+        // While there is a leader, use the maximum, because the node detects failures itself.
         let timeout = if self.raft.leader_id == INVALID_ID {
             self.timeout.ticks
         } else {
@@ -451,7 +446,8 @@ impl Consensus {
         if let Some(reject) = ack.reject {
             message.reject = true;
             message.index = reject.index;
-            // Clamp the hint to our log. Its term doesn't apply to the clamped index.
+            // Clamp the hint to our log. Its term doesn't apply to the clamped index, so pass 0
+            // (unknown).
             message.reject_hint = reject.hint.min(self.log().last());
             message.log_term = if reject.hint <= self.log().last() {
                 reject.hint_term
@@ -570,8 +566,7 @@ impl Consensus {
         self.commit_to(index, Some(self.term()))
     }
 
-    /// Advances the commit index if the entry at `index` is in the log and matches `only_in_term`.
-    /// Returns whether it advanced.
+    /// Returns whether the commit index advanced.
     fn commit_to(&mut self, index: LogIndex, only_in_term: Option<Term>) -> bool {
         // Past the end of the log, `raft` accepts any term as a match and panics. See
         // `tests/raft_traps/commit.rs`.
@@ -892,7 +887,7 @@ impl Consensus {
         self.rebuild(self.raft.raft_log.applied);
     }
 
-    /// Rebuilds `raft` from the log as a follower, keeping the term, vote, leader and commit index.
+    /// Rebuilds `raft` from the log, as a follower.
     fn rebuild(&mut self, applied: LogIndex) {
         let hard_state = self.hard_state();
         let mut log = std::mem::replace(self.log_mut(), Log::new(Membership::default()));
@@ -932,7 +927,6 @@ fn new_raft(config: &raft::Config, log: Log) -> Raft<Log> {
         .expect("the configuration is valid, and reading the log in memory cannot fail")
 }
 
-/// Translates the difference between two consecutive memberships into a `raft` change.
 fn conf_change(before: &Membership, after: &Membership) -> ConfChangeV2 {
     let is_learner =
         |membership: &Membership, id| membership.learners().any(|learner| learner == id);

@@ -25,14 +25,12 @@ const CLUSTER_ID_KEY: MemberId = MemberId::from_raft(0);
 #[derive(Debug)]
 pub(super) struct ClusterIdentity {
     config: Arc<NodeConfig>,
-    /// May be incomplete until the first settings are committed.
     id: ClusterId,
     reported_clusters: BTreeSet<(GroupId, ClusterId)>,
     has_reported_anonymous: bool,
 }
 
 impl ClusterIdentity {
-    /// Prefers the stored cluster id, and falls back to the configuration and then the log.
     pub(super) fn new(
         config: &Arc<NodeConfig>,
         stored: &Stored,
@@ -73,7 +71,6 @@ impl ClusterIdentity {
         self.id
     }
 
-    /// Adopts the cluster id from the committed settings if it isn't known yet.
     pub(super) fn adopt_committed_id(&mut self, replica: &mut Replica, out: &mut Outbox) {
         if self.id.is_complete() {
             return;
@@ -96,7 +93,6 @@ impl ClusterIdentity {
         replica.store_boot_id(CLUSTER_ID_KEY, cluster.0);
     }
 
-    /// Whether a message may be from this group and cluster. Warns if not.
     pub(super) fn should_admit(
         &mut self,
         from: Address,
@@ -117,7 +113,6 @@ impl ClusterIdentity {
         false
     }
 
-    /// Warns once per cause about requests with a foreign or missing cluster id.
     pub(super) fn report_misdirected(&mut self, misdirected: Misdirected) {
         let Misdirected { from, cluster } = misdirected;
         match cluster {

@@ -12,7 +12,6 @@ const UNKNOWN_SENDER_REPLIES_PER_TICK: u32 = 16;
 
 #[derive(Debug)]
 pub(super) struct Inquiries {
-    /// When a leader was last heard or last searched for.
     search_timer_started_at: Instant,
     search_count: usize,
     /// The last unknown node that refused this process, to be asked for its membership.
@@ -36,8 +35,6 @@ impl Inquiries {
         self.search_timer_started_at = now;
     }
 
-    /// Returns the next of `sources` to ask for the membership if no leader was heard for
-    /// `timeout`.
     pub(super) fn poll_leader_search(
         &mut self,
         now: Instant,

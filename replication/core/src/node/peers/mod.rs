@@ -4,9 +4,9 @@
 //! latest committed one. An uncommitted membership may still be overwritten, possibly by the very
 //! leader it was meant to remove.
 //!
-//! A node that was down for a long time may know none of the current members. It then asks unknown
-//! senders for the membership and listens to the members they list, but never uses that list for
-//! quorums. Nodes share only *committed* memberships, so an epoch always denotes the same members.
+//! After a long downtime, a node may know none of the current members. It then asks unknown senders
+//! for the membership and listens to the members they list, but never uses that list for quorums.
+//! Nodes share only *committed* memberships, so an epoch always denotes the same members.
 //!
 //! See docs/internals/protocol/restart.md and docs/internals/protocol/membership.md#membership.
 
@@ -55,7 +55,6 @@ const ACK_TAG_DOMAIN: u64 = 2;
 
 const REASSEMBLY_SLOTS_PER_PEER: usize = 256;
 
-/// Bytes that a peer message may need in addition to its payload.
 const MESSAGE_OVERHEAD_MAX: usize = 4096;
 
 pub(super) struct Peers {
@@ -79,12 +78,10 @@ pub(super) struct Peers {
 
 type Parsed = Result<(Envelope, Message), MessageError>;
 
-/// The datagram is not a valid packet of a peer message.
 struct Malformed;
 
 #[derive(Debug)]
 pub(super) enum Received {
-    /// Rejected or fully handled.
     Nothing,
     /// Looped-back multicast from this node, or from an earlier process with its id.
     Own,
@@ -92,7 +89,6 @@ pub(super) enum Received {
     Fragment,
     /// May have revealed a new membership or address, so the roster may need updating.
     RosterUpdate,
-    /// A member has accepted this process.
     PeerHelloAck,
     Aggregator(Term, Message),
     Member(MemberId, Term, Message),
@@ -147,7 +143,7 @@ impl Peers {
         }
     }
 
-    /// The other members in the log's latest membership, committed or not.
+    /// The other members in the log's latest membership.
     pub(super) fn members(&self) -> &[MemberId] {
         self.roster.peers()
     }
@@ -167,7 +163,6 @@ impl Peers {
         self.roster.boot_id(member)
     }
 
-    /// Whether an exit notification is for the process of `member` that we know.
     pub(super) fn should_accept_exit(
         &self,
         member: MemberId,
@@ -236,8 +231,7 @@ impl Peers {
         self.roster.is_outdated(raft.committed_membership().epoch)
     }
 
-    /// Adopts the log's latest memberships. Returns `false` if this node was removed and has
-    /// stopped.
+    /// Returns `false` if this node was removed and has stopped.
     pub(super) fn sync_membership(&mut self, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let me = self.config.me.node();
@@ -279,7 +273,7 @@ impl Peers {
         }
     }
 
-    /// Stops this node because `reporter` knows a `membership` that has removed or superseded it.
+    /// Handles a `membership`, known to `reporter`, that has removed or superseded this node.
     fn stop_after_removal(
         &mut self,
         reporter: NodeId,
@@ -297,7 +291,6 @@ impl Peers {
         }
     }
 
-    /// Starts a new cluster from this node's data, for disaster recovery.
     pub(super) fn start_recovered_cluster(&mut self, replica: &mut Replica, out: &mut Outbox) {
         if !mutated!(RecoveryKeepsCluster) {
             self.identity.generate_new_id(replica, out);
@@ -330,7 +323,6 @@ impl Peers {
         ]
     }
 
-    /// Checks that the roster matches the log and the outbox, and has an address for every member.
     pub(super) fn check(&self, raft: &Consensus, out: &Outbox) -> Result<(), String> {
         let others = raft
             .membership()
@@ -360,7 +352,7 @@ impl Peers {
 
 impl Peers {
     /// Reassembles a datagram from another node or the aggregator, and checks its cluster, address
-    /// and process. Every rejection is counted by reason.
+    /// and process.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -399,7 +391,8 @@ impl Peers {
             return Received::Own;
         }
 
-        // An Append relayed by the aggregator counts as coming from its leader.
+        // An Append relayed by the aggregator, which has a nonzero arm id, counts as coming from
+        // its leader.
         let is_from_aggregator = out.aggregator() == Some(from);
         let is_relayed =
             is_from_aggregator && matches!(&message, Message::Append(append) if append.arm != 0);
@@ -485,8 +478,6 @@ impl Peers {
         self.warn_malformed(now, from);
     }
 
-    /// Parses the message that `packet` completes, or returns `None` if fragments are still
-    /// missing.
     #[inline]
     fn reassemble_and_parse(
         &mut self,
@@ -514,8 +505,6 @@ impl Peers {
         Ok(reassembled.map(|reassembled| Message::parse(&reassembled.body)))
     }
 
-    /// Handles messages about addresses, restarts and path MTU, and returns all others to the
-    /// caller.
     #[inline]
     fn handle_member_message(
         &mut self,
@@ -564,7 +553,6 @@ impl Peers {
         Received::Nothing
     }
 
-    /// Whether `sender` is a member that this node listens to, and `from` is its address.
     fn is_member_at(&self, sender: MemberId, from: Address, raft: &Consensus) -> bool {
         let has_moved = self.roster.has_moved_to(sender, from);
         self.roster.accepted_memberships(raft).any(|membership| {
@@ -609,8 +597,9 @@ impl Peers {
                 out.counters_mut().peer_messages_ignored_other_process += 1;
                 (Refusal::OtherProcess, 0)
             }
-            // A node with a stale store may not know our process either. Its refusal asks for our
-            // PeerHello, without which it would never hear a leader and rejoin.
+            // Accept refusals even from an unconfirmed process. A node with a stale store may not
+            // know ours either, and without the PeerHello that it asks for, it would never hear a
+            // leader and rejoin.
             _ if matches!(message, Message::Refused(_)) => return true,
             ProcessStatus::NoPeerHello => {
                 out.counters_mut().peer_messages_ignored_no_peer_hello += 1;
@@ -731,7 +720,6 @@ impl Peers {
         }
     }
 
-    /// Answers a membership query, refuses a removed member, or asks for the sender's membership.
     fn reply_to_non_member(
         &self,
         sender: &Envelope,
@@ -755,7 +743,6 @@ impl Peers {
         refusal_for(sender, reason, 0)
     }
 
-    /// Handles a member's refusal of this process, which usually stops the node.
     fn handle_refusal(&mut self, from: MemberId, refused: Refused, cx: &mut Context<'_>) {
         if refused.boot_id != self.config.boot_id && !mutated!(AnyRefusalObeyed) {
             // Meant for another process with the same member id.
@@ -786,7 +773,6 @@ impl Peers {
         }
     }
 
-    /// Learns a committed membership from another node if it is newer than ours.
     fn handle_members(&mut self, reporter: NodeId, reported: &Membership, cx: &mut Context<'_>) {
         let me = self.config.me;
         // An old membership proves nothing, not even our removal. It may predate our joining, or
@@ -810,7 +796,6 @@ impl Peers {
 }
 
 impl Peers {
-    /// Runs periodic work. On a leader, `is_silent` identifies unresponsive followers.
     pub(super) fn tick(
         &mut self,
         now: Instant,
@@ -835,7 +820,6 @@ impl Peers {
         self.exchange_wal_positions(now, replica, out);
     }
 
-    /// Sends the PeerHellos and PeerHelloAcks that were waiting for the disk.
     pub(super) fn handle_persisted(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
         if self.peer_hellos.record_start_persisted(now) {
             self.send_peer_hellos(&mut Context::new(now, replica.raft(), out));
@@ -867,17 +851,16 @@ impl Peers {
         }
     }
 
-    /// Builds a membership query, which doubles as the PeerHello.
+    /// The query doubles as the PeerHello.
     fn members_query(&self) -> Message {
         Message::MembersQuery(MembersQuery {
             starts: self.peer_hellos.starts().clone(),
         })
     }
 
-    /// Periodically sends a PeerHello to each member that hasn't accepted this process yet.
-    ///
-    /// Followers exchange no other messages. A follower that never learned another's process
-    /// couldn't detect that it restarted without its data.
+    /// Announces this process to the members that haven't accepted it yet. Followers exchange no
+    /// other messages, so they couldn't otherwise detect that one of them restarted without its
+    /// data.
     fn send_peer_hellos(&mut self, cx: &mut Context<'_>) {
         // A node votes once its wait for refusals ends, so retry every tick until then. Otherwise a
         // few lost datagrams could hide a stale store.
@@ -1057,8 +1040,6 @@ impl Peers {
         !self.config.has_keys()
     }
 
-    /// Verifies that a member really acknowledged the match index that the aggregator reports for
-    /// it.
     pub(super) fn has_valid_ack_tag(
         &self,
         arm: u64,

@@ -33,7 +33,6 @@ pub(super) struct Moves {
     config: Arc<NodeConfig>,
     next_check_at: Instant,
     address_conflict_warning: Recurring,
-    /// This node's configured or resolved addresses.
     own_addresses: Option<Addresses>,
     own_name: Option<HostName>,
     /// Host names reported to this leader. Members repeat theirs until it is in the log.
@@ -52,7 +51,6 @@ impl Moves {
         }
     }
 
-    /// Adopts the first address if `node` is this node, and otherwise stores them all as hints.
     pub(super) fn handle_address(
         &mut self,
         node: NodeId,
@@ -73,8 +71,6 @@ impl Moves {
         self.own_name = name;
     }
 
-    /// Periodically searches for members that may have moved, and reports this node's own move to
-    /// the leader.
     pub(super) fn check_addresses(
         &mut self,
         is_silent: impl Fn(MemberId) -> bool,
@@ -117,6 +113,7 @@ impl Moves {
             && let Some(listed) = membership.get(self.config.me)
             && (listed.addresses != addresses || is_renamed)
         {
+            // A nonce of 0 answers no challenge, so it prompts the leader to send one.
             let located = Located {
                 nonce: 0,
                 addresses,
@@ -185,7 +182,6 @@ impl Moves {
         true
     }
 
-    /// Whether `message` is a challenge from a known process, or a correct response to one of ours.
     pub(super) fn is_handshake(
         &self,
         from: Address,
@@ -209,7 +205,6 @@ impl Moves {
         }
     }
 
-    /// Echoes a challenge, proving that this node is reachable at the challenged address.
     pub(super) fn answer_locate(
         &self,
         node: NodeId,
@@ -228,7 +223,6 @@ impl Moves {
         }
     }
 
-    /// Handles a response to a challenge, and switches to the new address if it is correct.
     pub(super) fn handle_located(
         &mut self,
         sender: Sender<'_>,
@@ -352,7 +346,6 @@ impl Moves {
     }
 }
 
-/// The sender of a message, possibly a member at a new address.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sender<'a> {
     pub(super) from: Address,

@@ -35,7 +35,7 @@ pub(super) struct PathMtu {
 }
 
 impl PathMtu {
-    /// Sets the largest UDP payload this machine can send, including `seal_len` bytes of overhead.
+    /// `limit` is the largest UDP payload this machine can send, including `seal_len`.
     pub(super) fn set_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
         let limit = limit.max(PROBE_SIZES[PROBE_SIZES.len() - 1]);
         let verified_len = if self.probe_sizes.is_empty() {
@@ -52,8 +52,7 @@ impl PathMtu {
         self.set_packet_size(verified_len, out);
     }
 
-    /// Sends a round of probes and updates the packet size from earlier replies. Returns `false` if
-    /// no round is due.
+    /// Also updates the packet size from earlier replies. Returns `false` if no round is due.
     pub(super) fn probe(&mut self, now: Instant, roster: &Roster, out: &mut Outbox) -> bool {
         if self.probe_sizes.is_empty() || now < self.next_round_at {
             return false;

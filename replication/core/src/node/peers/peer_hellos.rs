@@ -21,7 +21,6 @@ pub(super) struct PeerHellos {
     ready_at: Option<Instant>,
     next_round_at: Instant,
     accepted_by: BTreeSet<MemberId>,
-    /// Members waiting for a PeerHelloAck, which is sent once their process is persisted.
     pending_acks: BTreeSet<MemberId>,
 }
 
@@ -42,7 +41,7 @@ impl PeerHellos {
         &self.starts
     }
 
-    /// Records that this process's start is persisted. Returns `true` the first time.
+    /// Returns `true` the first time.
     pub(super) fn record_start_persisted(&mut self, now: Instant) -> bool {
         if self.ready_at.is_some() {
             return false;
@@ -51,7 +50,6 @@ impl PeerHellos {
         true
     }
 
-    /// Whether PeerHellos are due. If so, schedules the next round after `interval`.
     pub(super) fn poll_next_round(&mut self, now: Instant, interval: Duration) -> bool {
         let is_due = self.ready_at.is_some() && now >= self.next_round_at;
         if is_due {
@@ -81,7 +79,6 @@ impl PeerHellos {
         self.accepted_by.contains(&member)
     }
 
-    /// Whether all `members` have accepted this process, or have had `timeout` to refuse it.
     pub(super) fn is_complete(
         &self,
         now: Instant,

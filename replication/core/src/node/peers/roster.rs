@@ -1,9 +1,7 @@
 //! The addresses and boot ids of the members that a node talks to.
 //!
-//! Quorums depend only on the latest membership in the log, but the log may be far behind. A node
-//! therefore also listens to the latest committed membership, and to any newer one it has learned
-//! from a peer. See docs/internals/protocol/restart.md and
-//! docs/internals/protocol/membership.md#membership.
+//! A node listens to its log's latest and latest committed memberships and, because the log may be
+//! far behind, to any newer one learned from a peer.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -28,7 +26,6 @@ pub(super) struct Roster {
     peers: Vec<MemberId>,
     /// The other members in the newest known membership, whether logged or learned.
     sources: Vec<MemberId>,
-    /// Addresses of all nodes that this node listens to.
     addresses: BTreeMap<NodeId, Address>,
     /// Members that have moved, until the membership catches up.
     relocated: BTreeMap<MemberId, VerifiedMove>,
@@ -40,9 +37,7 @@ pub(super) struct Roster {
     /// A committed membership from the configuration or a peer, kept until the log commits a newer
     /// one.
     learned_membership: Option<Membership>,
-    /// The log's committed epoch as of the last update.
     committed_epoch: u64,
-    /// Whether a membership or address was learned since the last update.
     is_outdated: bool,
 }
 
@@ -52,9 +47,8 @@ struct VerifiedMove {
     old_address: Address,
     /// The source address of the member's messages, and the destination of ours.
     new_address: Address,
-    /// The addresses the member reports for itself.
     addresses: Addresses,
-    /// Whether the member has answered at `at` since the last check.
+    /// Whether the member has answered at `new_address` since the last check.
     is_confirmed: bool,
 }
 
@@ -71,22 +65,19 @@ pub(super) struct Departed {
 
 #[derive(Clone, Copy, Debug)]
 struct ProcessRecord {
-    /// The boot id in the member's first message.
     boot_id: u64,
     /// The current process id. `None` if it was neither stored nor heard since startup.
     process: Option<u32>,
     /// The last WAL batch that the process is known to have written, or 0.
     last_batch: u64,
-    /// Whether `process` or `stored` has changed since it was last persisted.
+    /// Whether `process` or `last_batch` has changed since it was last persisted.
     is_dirty: bool,
 }
 
-/// How a message's sender compares with the process on record for that member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ProcessStatus {
     /// The first message from this member. Its process is now on record.
     New,
-    /// The process on record.
     Known,
     /// The first message from a restarted process, which is accepted.
     Started,
@@ -95,12 +86,12 @@ pub(super) enum ProcessStatus {
     /// A process with a different boot id, and so without the member's data.
     OtherBootId,
     /// A process whose data directory was rolled back.
-    StaleStore { stored: u64 },
+    StaleStore {
+        stored: u64,
+    },
 }
 
 impl Roster {
-    /// Creates a roster that stays empty until the first [`update`](Self::update). `boot_ids` and
-    /// `storage` come from disk.
     pub(super) fn new(
         me: MemberId,
         configured: Membership,
@@ -187,7 +178,7 @@ impl Roster {
         self.heard.len()
     }
 
-    /// Records a member's move, and returns whether the address is new.
+    /// Returns whether the address is new.
     pub(super) fn record_move(
         &mut self,
         member: MemberId,
@@ -299,6 +290,7 @@ impl Roster {
             return ProcessStatus::OtherBootId;
         }
 
+        // Another process has replaced one that had stored data, so check for a rollback.
         if let Some(previous_process) = record.process
             && previous_process != process
             && record.last_batch > 0
@@ -360,7 +352,6 @@ impl Roster {
         }
     }
 
-    /// Records a committed membership from a peer. It takes effect at the next `update`.
     pub(super) fn learn_membership(&mut self, membership: Membership) {
         self.learned_membership = Some(membership);
         self.is_outdated = true;

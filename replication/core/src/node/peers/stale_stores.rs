@@ -18,11 +18,9 @@ use crate::message::Message;
 use crate::node::context::Context;
 use crate::node::output::{Outbox, StopReason};
 
-/// How long a stale node waits for a leader before logging recovery instructions.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Ticks that must pass in addition to `POLL_TIMEOUT`, so that a clock jump can't trigger the
-/// message.
+/// Ticks that must pass too, so that a clock jump can't end the wait.
 const LEADER_WAIT_TICKS_MIN: u32 = 100;
 
 #[derive(Debug)]
@@ -37,7 +35,6 @@ pub(super) struct StaleStores {
 #[derive(Clone, Copy, Debug)]
 struct OverruledEvidence {
     proof: StaleStore,
-    /// The WAL batch that records the decision.
     batch: u64,
 }
 
@@ -61,7 +58,7 @@ impl Staleness {
 }
 
 impl StaleStores {
-    /// `loaded` is the last WAL batch on disk, or 0.
+    /// `loaded` is 0 if the WAL is empty.
     pub(super) fn new(
         now: Instant,
         me: MemberId,
@@ -81,8 +78,6 @@ impl StaleStores {
         self.staleness.map(|outdated| outdated.proof)
     }
 
-    /// Returns the evidence that applies to the data on disk, which is durable up to batch
-    /// `persisted`.
     pub(super) fn evidence_on_disk(&self, persisted: u64) -> Option<StaleStore> {
         match self.overruled {
             Some(OverruledEvidence { proof, batch }) if batch > persisted => {
@@ -96,8 +91,7 @@ impl StaleStores {
         self.loaded_batch > 0
     }
 
-    /// Whether this node may handle `message`. A stale node handles only refusals, PeerHellos and
-    /// memberships, and stops when it hears a leader.
+    /// Also stops a stale node when it hears a leader.
     pub(super) fn may_handle(&self, message: &Message, out: &mut Outbox) -> bool {
         let Some(outdated) = self.staleness else {
             return true;
@@ -119,8 +113,7 @@ impl StaleStores {
         }
     }
 
-    /// Marks this node's store as stale, because member `by` knows that it once held WAL batch
-    /// `stored`.
+    /// Member `by` knows that this node once held WAL batch `stored`.
     pub(super) fn handle_refusal(&mut self, by: NodeId, stored: u64, cx: &mut Context<'_>) {
         if self.staleness.is_some() {
             return;
@@ -176,8 +169,7 @@ impl StaleStores {
             .map(|Staleness { proof, .. }| OverruledEvidence { proof, batch });
     }
 
-    /// Whether this node may take part in elections. Logs recovery instructions if a stale node has
-    /// waited too long for a leader.
+    /// Also logs recovery instructions if a stale node has waited too long for a leader.
     pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
         let Some(outdated) = &mut self.staleness else {
             return true;

@@ -62,7 +62,6 @@ impl LocalClock {
         });
     }
 
-    /// Trusts the latest system clock reading, even if it was refused as a jump.
     pub(crate) fn confirm(&mut self) {
         if let Some(last) = self.last_sample {
             self.store(Sample {
@@ -114,7 +113,7 @@ impl Reading {
         }
     }
 
-    /// Clears the refusal flag, since a silent member may no longer be running.
+    /// For a silent member, which may no longer be running.
     pub(crate) fn without_refusal(self) -> Self {
         Self {
             is_ignoring_jump: false,
@@ -163,7 +162,6 @@ impl Readings {
         })
     }
 
-    /// The lower and upper median, which coincide for an odd number of readings.
     fn medians(&self) -> [Reading; 2] {
         [
             self.sorted[(self.sorted.len() - 1) / 2],
@@ -185,8 +183,7 @@ impl Readings {
         exceeds_jump_limit(lower.zero, upper.zero)
     }
 
-    /// Decides whether to correct the agreed time. No jump is refused if an operator has confirmed
-    /// the clocks.
+    /// No jump is refused if an operator has confirmed the clocks.
     pub(crate) fn decide_correction(&self, agreed: AgreedClock, is_confirmed: bool) -> Verdict {
         let agreed_time = agreed.at(self.log_time);
         let [lower, upper] = self.medians();
@@ -194,6 +191,7 @@ impl Readings {
             return Verdict::Correct(lower.zero);
         }
 
+        // Use the lower median, unless it would mean a large jump backwards.
         let is_far_behind = |reading| agreed_time.since(self.time_of_day(reading)) > CLOCK_JUMP_MAX;
         let median = if is_far_behind(lower) { upper } else { lower };
         let refusal = Verdict::Refuse(seconds_ahead(self.time_of_day(median), agreed_time));
@@ -222,7 +220,6 @@ impl Readings {
     }
 }
 
-/// Wall-clock time at monotonic zero, given that it is `date` at monotonic `time`.
 fn time_of_day_at_zero(date: UnixTime, time: Instant) -> UnixTime {
     UnixTime::from_nanos(date.as_nanos().saturating_sub(time.as_nanos()))
 }

@@ -50,7 +50,6 @@ const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct Follower {
     config: Arc<NodeConfig>,
-    /// Identifies this build's service version in acknowledgements.
     fingerprint: u64,
     /// Appends waiting for an earlier Append or a body.
     pending: PendingAppends,
@@ -63,25 +62,22 @@ pub(crate) struct Follower {
 /// State that is reset on every change of term or role.
 #[derive(PartialEq, Debug, Default)]
 struct TermState {
-    /// When an entry last arrived with a congestion mark, which signals an overloaded leader.
+    /// When an entry last signaled an overloaded leader.
     congestion_marked_at: Option<Instant>,
     ack_due: bool,
     heartbeat_ack_due: bool,
     /// The unanswered heartbeat arrived by multicast, not just as a unicast copy.
     heard_multicast_heartbeat: bool,
     matched_at_heartbeat: LogIndex,
-    /// Highest index received in catch-up Appends since the last acknowledgement, or 0.
+    /// Highest index in catch-up Appends since the last acknowledgement, or 0.
     highest_arrived: LogIndex,
-    /// Report newly overdue gaps after the current batch of inputs.
     new_gaps_due: bool,
     /// Report the first [`REPORTED_GAPS_MAX`] gaps after the current batch, even if already
     /// reported.
     all_gaps_due: bool,
     stall: Stall,
-    /// Index up to which pending Appends have been searched for missing bodies.
     searched_up_to: LogIndex,
     searched_appends: VecDeque<SearchedAppend>,
-    /// Sum of `body_bytes` over `searched_appends`.
     searched_bytes: usize,
     next_eviction_at: Instant,
     /// Highest commit index announced by a notice in this term.
@@ -112,7 +108,6 @@ struct SearchedAppend {
     body_bytes: usize,
 }
 
-/// The parts of an acknowledgement that matter to the aggregator.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 struct AggregatedAck {
     arm: u64,
@@ -140,7 +135,6 @@ impl Follower {
         }
     }
 
-    /// Clears the per-term state, including acknowledgements owed to the former leader.
     pub(crate) fn reset(&mut self) {
         self.term_state = TermState::default();
     }
@@ -149,13 +143,11 @@ impl Follower {
         self.term_state == TermState::default()
     }
 
-    /// Discards the pending Appends, on becoming leader or after a snapshot replaces the log.
     pub(crate) fn drop_pending(&mut self) {
         self.pending.clear();
         self.forget_search();
     }
 
-    /// Makes the next search for missing bodies start over from the end of the log.
     fn forget_search(&mut self) {
         self.term_state.searched_up_to = 0;
         self.term_state.searched_bytes = 0;
@@ -215,7 +207,6 @@ impl Follower {
         })
     }
 
-    /// When the next gap times out and the missing Append is considered lost.
     pub(crate) fn next_overdue(&self, raft: &Consensus) -> Option<Instant> {
         if self.pending.is_empty() {
             return None;
@@ -279,7 +270,6 @@ impl Follower {
         state.searched_up_to = searched_up_to;
     }
 
-    /// Whether another Append is likely soon, because entries arrived within the last tick.
     pub(crate) fn expects_append(&self, now: Instant) -> bool {
         self.term_state
             .appended_at
@@ -354,7 +344,7 @@ impl Follower {
             }
         }
 
-        // A late copy of an armed Append says nothing about whether later ones are armed.
+        // A late copy of an Append must not make us acknowledge through an outdated aggregator arm.
         let is_late_armed = append.arm != 0 && append.last() < raft.log().last();
         let prepared = PreparedAppend {
             new_inline_bodies: inline_bodies,
@@ -368,7 +358,6 @@ impl Follower {
         Some((append, prepared))
     }
 
-    /// Buffers all but the first `available` entries of `append`, and fetches their missing bodies.
     fn await_bodies(
         &mut self,
         append: &Append,
@@ -412,8 +401,7 @@ impl Follower {
         self.fetch_pending_bodies(bodies, cx);
     }
 
-    /// Finishes an Append after Raft has processed the prefix from [`Self::prepare_append`], and
-    /// commits whatever the longer log allows.
+    /// Call this after Raft has processed the prefix from [`Self::prepare_append`].
     pub(crate) fn finish_append(
         &mut self,
         prepared: PreparedAppend,
@@ -494,10 +482,7 @@ impl Follower {
         backlog >= entries_max || (backlog > 0 && log.bytes_after(execution.applied()) >= bytes_max)
     }
 
-    /// Buffers an Append that is waiting for a predecessor or a body, dropping one if the buffer is
-    /// full.
-    ///
-    /// Old Appends that are still missing bodies are evicted, because the leader retransmits old
+    /// Also evicts old Appends that are still missing bodies, because the leader retransmits old
     /// entries with their bodies anyway.
     fn buffer_append(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
         if now >= self.term_state.next_eviction_at {
@@ -603,8 +588,7 @@ impl Follower {
     }
 
     /// Commits up to the highest index announced in this term, as far as the log is known to match
-    /// the leader's. See
-    /// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
+    /// the leader's.
     pub(crate) fn apply_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
         self.term_state.notified_commit = self.term_state.notified_commit.max(commit);
         replica.commit_by_notice(self.term_state.notified_commit);
@@ -646,8 +630,6 @@ impl Follower {
         }
     }
 
-    /// Commits up to the index announced by the aggregator, or keeps the message until it can be
-    /// verified.
     pub(crate) fn handle_agg_commit(
         &mut self,
         term: Term,
@@ -735,8 +717,6 @@ impl Follower {
         self.term_state.heartbeat_ack_due = true;
     }
 
-    /// Records that `count` more replies were sent to clients.
-    ///
     /// The leader bounds each replier's queue, so an acknowledgement is due once a quarter of the
     /// smallest bound is unreported. Smaller counts are reported after a delay, to avoid doubling
     /// the traffic.
@@ -795,7 +775,6 @@ impl Follower {
         Some(gaps)
     }
 
-    /// Sends `ack` to the leader or the aggregator, followed by one rejection per gap.
     pub(crate) fn send_ack(
         &mut self,
         ack: AppendAck,
@@ -918,6 +897,7 @@ impl Follower {
             matched,
             applied: execution.applied(),
             commit: raft.commit(),
+            // `acknowledge_via_aggregator` fills in these three.
             arm: 0,
             epoch: 0,
             tag: 0,
@@ -1054,8 +1034,6 @@ impl Follower {
         true
     }
 
-    /// Builds an Installed message for the commit index, and returns it with its recipient. Returns
-    /// `None` if there is no leader or the index isn't persisted.
     pub(crate) fn installed_message(raft: &Consensus) -> Option<(NodeId, Message)> {
         let index = raft.commit();
         let leader = raft.other_leader()?;
@@ -1128,7 +1106,6 @@ impl Follower {
     }
 }
 
-/// Whether the entry at `index` can be appended without fetching its body.
 fn has_body(item: &AppendEntry, index: LogIndex, raft: &Consensus, bodies: &Bodies) -> bool {
     let request = &item.entry.request;
     // A late copy of an Append may refer to long-committed entries whose bodies have left the log.
@@ -1177,7 +1154,7 @@ fn strip_committed_entries(append: Append, raft: &Consensus) -> Append {
     append
 }
 
-/// Stores a body that was sent inline, as in `raft` mode. Returns its identity if it was new.
+/// Returns the body's identity if it was new.
 fn store_inline_body(
     now: Instant,
     item: &AppendEntry,

@@ -89,13 +89,10 @@ pub(crate) struct Timekeeper {
     is_clock_checked: bool,
     correction: Option<ClockCorrection>,
     refusing_since: Option<Instant>,
-    /// Seconds by which the refused median is ahead, once the refusal has lasted
-    /// `READINGS_TIMEOUT`.
+    /// How far ahead the refused median is, once the refusal has lasted `READINGS_TIMEOUT`.
     refused_median_s: Option<i64>,
     pending_updates: PendingUpdates,
-    /// When the next tick entry is due, if that is in the future.
     next_wake_at: Option<Instant>,
-    /// Whether a tick entry is already due.
     is_overdue: bool,
     next_probe_at: Instant,
     /// Probe all clients once this index is applied, because a node failure or leader change may
@@ -117,7 +114,6 @@ struct ClockCorrection {
     goes_back: bool,
 }
 
-/// Identifies a session update or SACK across retransmissions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct UpdateId {
     client: u64,
@@ -146,7 +142,6 @@ enum SessionRequest {
     Sack(Work),
 }
 
-/// Session updates waiting for the next tick entry.
 #[derive(Debug, Default)]
 struct PendingUpdates {
     updates: BTreeMap<SessionKey, SessionUpdate>,
@@ -158,8 +153,6 @@ struct PendingUpdates {
 }
 
 impl PendingUpdates {
-    /// Queues an update, or merges it into a queued one for the same session and key.
-    ///
     /// Returns `false` if the queue, or the key's fair share of it, is full.
     fn add(&mut self, now: Instant, update: SessionUpdate, count_max: usize) -> bool {
         let session = SessionKey {
@@ -193,7 +186,6 @@ impl PendingUpdates {
         true
     }
 
-    /// Removes as many updates as fit in one tick entry.
     fn take_batch(&mut self, now: Instant) -> Vec<SessionUpdate> {
         let mut updates = Vec::new();
         while updates.len() < UPDATES_MAX
@@ -303,7 +295,7 @@ impl Timekeeper {
         self.probe_all_after = Some(last);
     }
 
-    /// Stores the applier's latest report, and returns the previous one.
+    /// Returns the previous report.
     pub(crate) fn set_apply_report(&mut self, apply_report: ApplyReport) -> ApplyReport {
         std::mem::replace(&mut self.apply_report, apply_report)
     }
@@ -355,7 +347,6 @@ impl Timekeeper {
 }
 
 impl Timekeeper {
-    /// Records a reading of the system clock, and logs when a jump starts or stops being ignored.
     pub(crate) fn set_time_of_day(
         &mut self,
         now: Instant,
@@ -386,8 +377,7 @@ impl Timekeeper {
         }
     }
 
-    /// Records an operator's confirmation that the clocks are right, which accepts any ignored
-    /// jump.
+    /// Records an operator's confirmation that the clocks are right.
     pub(crate) fn accept_time(&mut self, now: Instant) {
         self.local_clock.confirm();
         self.confirmed_until = now + CLOCK_CONFIRMATION_PERIOD;
@@ -397,7 +387,6 @@ impl Timekeeper {
         self.local_clock.encode(now)
     }
 
-    /// Size in seconds of the local clock jump being ignored, if any.
     pub(crate) fn refused_own_s(&self) -> Option<i64> {
         self.local_clock.ignored_jump_secs()
     }
@@ -490,13 +479,10 @@ impl Timekeeper {
         })
     }
 
-    /// The agreed clock, including any correction proposed by this leader.
     fn latest_agreed_clock(&self) -> AgreedClock {
         self.proposed_clock.unwrap_or(self.apply_report.clock)
     }
 
-    /// The current agreed time of day. Returns `None` until it has been set and the log time is
-    /// known.
     fn agreed_time(&self, now: Instant, leader: Option<&Leader>) -> Option<UnixTime> {
         let log_time = match leader {
             Some(leader) => leader.time(now),
@@ -526,7 +512,6 @@ impl Timekeeper {
         }
     }
 
-    /// The voters' clock readings, if those of a quorum are known.
     fn quorum_clock_readings(
         &self,
         now: Instant,
@@ -542,8 +527,6 @@ impl Timekeeper {
         Readings::new(membership.voters().filter_map(reading), leader.time(now))
     }
 
-    /// Prepares the correction that `verdict` calls for, if any.
-    ///
     /// Returns the size in seconds of a refused jump, once, when the refusal has lasted
     /// `READINGS_TIMEOUT`.
     fn apply_verdict(&mut self, now: Instant, verdict: Verdict) -> Option<i64> {
@@ -576,7 +559,6 @@ impl Timekeeper {
 }
 
 impl Timekeeper {
-    /// Parses a session update or SACK, and counts it if it is invalid.
     fn parse_session_request(
         now: Instant,
         head: &RequestHead,
@@ -616,7 +598,6 @@ impl Timekeeper {
         }
     }
 
-    /// Has the applier retransmit the events missing from a SACK.
     fn retransmit_events(work: Work, out: &mut Outbox) {
         out.counters_mut().sacks_received += 1;
         if !mutated!(MessagesNotRetransmitted) {
@@ -624,9 +605,6 @@ impl Timekeeper {
         }
     }
 
-    /// Handles a session update or SACK. The leader queues updates for the log, and acts on SACKs
-    /// immediately.
-    ///
     /// A follower forwards the request if it was retransmitted or unicast, because the client's
     /// multicast may not be reaching the leader.
     pub(crate) fn handle_update(
@@ -668,6 +646,7 @@ impl Timekeeper {
         }
     }
 
+    /// Returns whether `id` was already seen.
     fn record_seen(&mut self, id: UpdateId) -> bool {
         if self.seen_updates.len() == SEEN_UPDATES_MAX {
             self.seen_updates.clear();
@@ -789,7 +768,6 @@ impl Timekeeper {
         })
     }
 
-    /// Drains the pending correction and session updates into a tick entry.
     fn build_tick_entry(&mut self, now: Instant, log_time: Instant) -> TickEntry {
         let correction = self.correction.take();
         if let Some(ClockCorrection { zero, goes_back }) = correction {
@@ -806,7 +784,6 @@ impl Timekeeper {
     }
 
     /// Time until an entry is needed just to persist log time, given the `age` of the last one.
-    /// Returns `None` if the cluster isn't durable or nothing can expire.
     fn time_until_record(&self, age: Duration) -> Option<Duration> {
         if !self.config.durable || self.apply_report.due == Instant::FAR_FUTURE {
             return None;
@@ -823,7 +800,6 @@ impl Timekeeper {
 
 /// `unreplicated` mode, in which log time is simply this node's own clock.
 impl Timekeeper {
-    /// Fires due timers and probes clients with unacknowledged events.
     pub(crate) fn poll_unreplicated(
         &mut self,
         now: Instant,
@@ -851,7 +827,6 @@ impl Timekeeper {
             .min();
     }
 
-    /// Corrects the service's time of day if it differs from this node's wall clock.
     #[inline]
     pub(crate) fn sync_time_unreplicated(
         &mut self,
@@ -886,7 +861,6 @@ impl Timekeeper {
         }
     }
 
-    /// Executes a session update immediately, or retransmits the events missing from a SACK.
     pub(crate) fn handle_update_unreplicated(
         &self,
         now: Instant,
@@ -921,8 +895,7 @@ impl Timekeeper {
     }
 }
 
-/// Parses a session update's body into the number of the last consumed event, and how the session
-/// ends, if it does.
+/// Returns the number of the last consumed event, and how the session ends, if it does.
 fn parse_update_body(body: &[u8]) -> Option<(u64, Option<SessionEnd>)> {
     let (acknowledged, rest) = body.split_first_chunk()?;
     let acknowledged = u64::from_be_bytes(*acknowledged);

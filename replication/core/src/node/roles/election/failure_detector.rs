@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use crate::config::Timing;
 
-/// Lower bound on the usual limit: six heartbeat intervals.
+/// Six heartbeat intervals.
 const USUAL_LIMIT_TICKS_MIN: u32 = 12;
 /// Ticks without a heartbeat or Append after which the leader is always suspected.
 pub(super) const TICKS_MAX: u32 = 80;
@@ -86,7 +86,6 @@ impl FailureDetector {
         self.ticks_awaiting_append = None;
     }
 
-    /// Records a heartbeat or Append that arrived `elapsed` after the leader's previous packet.
     pub(super) fn record_heartbeat(&mut self, elapsed: Duration) {
         self.record_packet(elapsed);
         self.ticks_since_heartbeat = 0;
@@ -140,7 +139,6 @@ impl FailureDetector {
         self.ticks_since_heartbeat >= TICKS_MAX || self.silent >= TICKS_MAX
     }
 
-    /// Counts a tick, and returns whether the usual limit has been reached.
     pub(super) fn tick(&mut self) -> bool {
         self.silent = self.silent.saturating_add(1);
         self.ticks_since_heartbeat = self.ticks_since_heartbeat.saturating_add(1);

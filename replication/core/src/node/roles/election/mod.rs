@@ -28,7 +28,6 @@ use crate::node::output::Outbox;
 use crate::node::output::status::ElectionStatus;
 use crate::node::replica::Replica;
 
-/// Why a node suspects its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SuspicionReason {
     /// The leader's operating system reported that its process exited.
@@ -48,7 +47,6 @@ impl SuspicionReason {
     }
 }
 
-/// How to treat a vote request that may compete with our own pre-vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rivalry {
     /// Let Raft answer as usual.
@@ -62,10 +60,8 @@ pub(crate) enum Rivalry {
 #[derive(Debug)]
 pub(crate) struct Election {
     config: Arc<NodeConfig>,
-    /// The most recently heard leader, and its term.
     leader: Option<(Term, MemberId)>,
     failure_detector: FailureDetector,
-    /// When the leader's last packet arrived.
     last_heard_at: Instant,
     /// Exact expiry of the failure detector's short limit, set once it is less than a tick away.
     /// Counting ticks could fire up to a tick early.
@@ -151,7 +147,6 @@ impl Election {
         true
     }
 
-    /// Records that `from` leads the current `term`, and withdraws any suspicion.
     pub(crate) fn record_leader_alive(
         &mut self,
         now: Instant,
@@ -415,13 +410,11 @@ impl Election {
         true
     }
 
-    /// Returns `true`, once, when the scheduled campaign is due and there is still no leader.
     pub(crate) fn poll_campaign(&mut self, now: Instant, raft: &Consensus) -> bool {
         let is_due = self.campaign_at.take_if(|at| now >= *at).is_some();
         is_due && raft.role() == Role::Follower && raft.leader().is_none()
     }
 
-    /// Retransmits the vote requests with exponential backoff.
     pub(crate) fn retransmit_vote_requests(
         &mut self,
         now: Instant,
@@ -457,7 +450,6 @@ impl Election {
         }
     }
 
-    /// The next deadline of any election timer.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let retransmit_at = self.campaign.map(|campaign| campaign.retransmit_at);
         self.campaign_at
@@ -467,7 +459,7 @@ impl Election {
             .min()
     }
 
-    /// Updates the election state after a change from the term and role in `before`.
+    /// `before` is the previous term and role.
     pub(crate) fn on_role_change(&mut self, before: (Term, Role), cx: &mut Context<'_>) {
         let (old_term, old_role) = before;
         let now = cx.now;

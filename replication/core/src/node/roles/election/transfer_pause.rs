@@ -28,14 +28,13 @@ impl TransferPause {
         pause_after_transfers(self.count, window).saturating_sub(now.since(self.last_transfer_at))
     }
 
-    /// Records a transfer started by this node, and returns the count to send to the other members.
+    /// Returns the count to send to the other members.
     pub(crate) fn begin_transfer(&mut self, now: Instant, window: Duration) -> u8 {
         self.record(now, window, self.recent_transfers(now, window) + 1);
         self.count
     }
 
-    /// Records the start of a transfer. `count` is the number of recent transfers, including this
-    /// one.
+    /// `count` is the number of recent transfers, including this one.
     pub(crate) fn record(&mut self, now: Instant, window: Duration, count: u8) {
         *self = Self {
             count: count.max(self.recent_transfers(now, window)).min(COUNT_MAX),
@@ -43,9 +42,7 @@ impl TransferPause {
         };
     }
 
-    /// Number of recent transfers.
-    ///
-    /// This resets only after twice the longest pause, so clients can't provoke more frequent
+    /// The count resets only after twice the longest pause, so clients can't provoke more frequent
     /// transfers by waiting it out.
     fn recent_transfers(&self, now: Instant, window: Duration) -> u8 {
         if now.since(self.last_transfer_at)

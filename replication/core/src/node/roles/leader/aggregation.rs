@@ -3,7 +3,6 @@
 //! Followers acknowledge to the aggregator ([`hovercraft_multicast::aggregator`]), which answers
 //! with one [`AggCommit`] for the whole group. See docs/internals/protocol/aggregator.md.
 //!
-//! # The leader
 //! The leader arms the aggregator whenever it is disarmed, except during a membership change. Only
 //! *new* entries carry the arm id. Retransmissions are acknowledged directly, so progress never
 //! depends on the aggregator. If an AggCommit is late, the leader disarms and retries with
@@ -12,12 +11,8 @@
 //! The leader never adopts an AggCommit's commit index. It only passes the members' indexes to Raft
 //! as acknowledgements.
 //!
-//! # Followers
-//! A follower acknowledges to the aggregator from an armed Append until the next unarmed one.
-//! Heartbeat replies and rejections always go to the leader. An AggCommit acts as a commit notice,
-//! so it commits only verified entries (see
-//! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries).
 //!
+//! A follower acknowledges to the aggregator from an armed Append until the next unarmed one.
 //! Messages from the aggregator are no evidence that any node is alive.
 
 use std::collections::BTreeMap;
@@ -34,7 +29,7 @@ use crate::message::{AggCommit, AppendAck, Arm, ArmMember, Armed, MemberProgress
 use crate::node::context::Context;
 use crate::node::peers::Peers;
 
-/// Time without a late AggCommit after which `leniency` is halved.
+/// Time without a late AggCommit after which `timeout_floor` is halved.
 const TIMEOUT_FLOOR_HALF_LIFE: Duration = Duration::from_secs(1);
 
 /// Armings without any commit after which multicast is assumed to be broken.
@@ -50,7 +45,6 @@ const UNICAST_FALLBACK_DURATION: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct Aggregation {
     config: Arc<NodeConfig>,
-    /// Index of the first entry of the term.
     term_start: LogIndex,
     state: State,
     arm_sequence: u64,
@@ -60,20 +54,17 @@ pub(crate) struct Aggregation {
     arm_backoff: Duration,
     awaited_append: Option<AwaitedAppend>,
     lateness: Lateness,
-    /// Lower bound on the AggCommit timeout. Doubles when one is late, and halves after a period in
-    /// which none was.
+    /// Lower bound on the AggCommit timeout, which doubles when one is late.
     timeout_floor: Duration,
     timeout_floor_changed_at: Instant,
     /// Time from an Append to the AggCommit that covers it.
     rtt: RttEstimator,
     /// Last index sent under the current arm id, or 0.
     last_sent: LogIndex,
-    /// Highest persisted index reported to the aggregator.
     reported_persisted: LogIndex,
     /// Highest commit index announced under the current arm id.
     announced: LogIndex,
     member_indexes: BTreeMap<MemberId, MemberIndexes>,
-    /// Whether the last Arm asked for unicast instead of multicast.
     unicast: bool,
     /// Consecutive multicast armings that yielded no commit.
     failed_multicast_arms: u32,
@@ -84,14 +75,12 @@ pub(crate) struct Aggregation {
     cancelled_waits: u32,
 }
 
-/// The oldest armed Append that no AggCommit has covered yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct AwaitedAppend {
     last: LogIndex,
     sent_at: Instant,
 }
 
-/// The highest indexes that the aggregator has reported for a member.
 #[derive(Debug, Default)]
 struct MemberIndexes {
     matched: LogIndex,
@@ -116,7 +105,6 @@ enum State {
     Arming {
         retry_at: Instant,
     },
-    /// Followers acknowledge to the aggregator.
     Armed {
         id: u64,
     },
@@ -163,10 +151,8 @@ impl Aggregation {
         self.unicast
     }
 
-    /// Arms, rearms or disarms the aggregator as needed.
-    ///
-    /// Returns whether to retransmit the unacknowledged entries now, so that they are acknowledged
-    /// directly.
+    /// Arms, rearms or disarms the aggregator. Returns whether to retransmit the unacknowledged
+    /// entries now, so that they are acknowledged directly.
     pub(crate) fn maintain(
         &mut self,
         has_deaf_follower: bool,
@@ -226,7 +212,6 @@ impl Aggregation {
         false
     }
 
-    /// The next deadline for sending an Arm, receiving an AggCommit or ending the unicast fallback.
     pub(crate) fn next_due(&self, raft: &Consensus) -> Option<Instant> {
         if !may_arm(raft) {
             return None;
@@ -271,7 +256,6 @@ impl Aggregation {
             .send_to_aggregator(cx.raft.term(), &Message::Arm(arm));
     }
 
-    /// Handles the reply to an Arm. Only the latest request of this term counts.
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
         let is_awaiting_reply = matches!(self.state, State::Arming { .. });
         let is_reply = is_awaiting_reply && armed.request == self.arm_sequence;
@@ -283,7 +267,6 @@ impl Aggregation {
             return;
         }
 
-        // Clear the state of the previous arming.
         self.disarm(Instant::FAR_FUTURE);
         self.state = State::Armed { id: armed.arm };
         self.last_sent = 0;
@@ -357,7 +340,6 @@ impl Aggregation {
         arm
     }
 
-    /// Records an armed Append that ends at `last` and carries the leader's `persisted` index.
     fn record_append(&mut self, now: Instant, last: LogIndex, persisted: LogIndex) {
         self.last_sent = last;
         self.reported_persisted = persisted;
@@ -433,13 +415,14 @@ impl Aggregation {
 
         counters.agg_commits_received += 1;
         self.cancelled_waits = 0;
+        // With keys, the index isn't trusted yet, so `finish_agg_commit` records it.
         if !self.config.has_keys() {
             self.record_announced_commit(cx.now, commit.commit.min(raft.log().last()));
         }
         true
     }
 
-    /// Records a follower's indexes from an AggCommit, and returns whether they are valid and new.
+    /// Returns whether a follower's indexes in an AggCommit are valid and new.
     pub(crate) fn accept_progress(
         &mut self,
         arm: u64,
@@ -496,7 +479,7 @@ impl Aggregation {
         self.rtt.timeout().max(self.timeout_floor)
     }
 
-    /// Handles a missed AggCommit, and returns the delay before rearming.
+    /// Returns the delay before rearming.
     fn handle_missed_commit(&mut self, now: Instant) -> Duration {
         let timeout = self.timeout();
         self.rtt.timed_out(timeout);
@@ -519,8 +502,6 @@ impl Aggregation {
         self.back_off()
     }
 
-    /// Records the aggregator's commit index, and adapts the timeouts if it covers the awaited
-    /// Append.
     fn record_announced_commit(&mut self, now: Instant, commit: LogIndex) {
         self.announced = self.announced.max(commit);
         let Some(awaited) = self.awaited_append.filter(|awaited| awaited.last <= commit) else {

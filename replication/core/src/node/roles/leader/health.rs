@@ -20,14 +20,13 @@ use crate::node::roles::election::Election;
 /// Minimum number of missed requests per window for a leader to count as deaf, so that a few lost
 /// datagrams don't cause a transfer.
 const DEAF_MISSES_MIN: u64 = 16;
-/// Length of a period in `disk_waits`. A wait is remembered for one to two periods.
 const DISK_WAIT_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Health {
     window_started_at: Option<Instant>,
     ordered: u64,
-    /// How many of those were known only from ForwardIds, by client key.
+    /// Ordered requests that were known only from ForwardIds, by client key.
     misses_by_key: BTreeMap<u32, u64>,
     losses: Losses,
     single_client_warning: Recurring,
@@ -100,7 +99,7 @@ impl Losses {
 }
 
 impl Health {
-    /// Counts an ordered request. `forwarded` is its head if it was known only from ForwardIds.
+    /// `forwarded` is the request's head if it was known only from ForwardIds.
     pub(super) fn ordered(&mut self, forwarded: Option<&RequestHead>) {
         self.ordered += 1;
         if let Some(head) = forwarded {
@@ -110,7 +109,6 @@ impl Health {
         }
     }
 
-    /// Counts a request that `follower` received but this leader didn't.
     pub(super) fn record_miss(&mut self, follower: MemberId, packets_total: u64) {
         self.last_reporter = Some(follower);
         if self.losses.missed_requests == 0 {
@@ -119,7 +117,6 @@ impl Health {
         self.losses.missed_requests += 1;
     }
 
-    /// Returns a successor if this leader is deaf, unless an earlier transfer was too recent.
     pub(super) fn successor_if_deaf(
         &mut self,
         config: &NodeConfig,
@@ -239,11 +236,9 @@ impl Health {
         self.standstill_warning.occurs(now)
     }
 
-    /// Starts a new window, and returns a successor if the leader missed most requests in the last
-    /// one.
-    ///
-    /// Misses don't count if overload explains them or, with authenticated clients, if a single
-    /// client could have caused them on purpose.
+    /// Returns a successor if the leader missed most requests in the window. Misses don't count if
+    /// overload explains them or, with authenticated clients, if a single client could have caused
+    /// them on purpose.
     fn end_deafness_window(
         &mut self,
         now: Instant,
@@ -327,7 +322,6 @@ impl Health {
         self.disk_lag
     }
 
-    /// Whether committed entries have been waiting for `timeout` without any being applied.
     fn is_stuck(
         &mut self,
         now: Instant,

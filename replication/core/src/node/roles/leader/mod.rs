@@ -54,8 +54,7 @@ use crate::node::requests::intake::Intake;
 use crate::requests::fetcher::Missing;
 use crate::requests::repliers::QUEUE_MIN;
 
-/// Minimum interval between log lines about a pending upgrade. Also gives a new leader time to hear
-/// from its followers.
+/// Also gives a new leader time to hear from its followers.
 const UPGRADE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a leader with diverged or lost state waits for a follower to get ahead before handing
@@ -84,7 +83,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Creates a leader whose first entry of the term is already in the log.
+    /// The term's first entry must already be in the log.
     pub(crate) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -112,7 +111,6 @@ impl Leader {
         }
     }
 
-    /// The current log time, which is monotonic and independent of the wall clock.
     pub(crate) fn time(&self, now: Instant) -> Instant {
         self.log_time_at_election + now.since(self.elected_at)
     }
@@ -141,8 +139,7 @@ impl Leader {
         self.followers().has_heard_quorum(now, timeout, raft)
     }
 
-    /// Returns a predicate for followers that haven't acknowledged within an election timeout. It
-    /// is always false if `leader` is `None`.
+    /// Returns a predicate for followers that haven't acknowledged within an election timeout.
     pub(crate) fn silence_predicate(
         leader: Option<&Self>,
         now: Instant,
@@ -159,9 +156,7 @@ impl Leader {
         }
     }
 
-    /// Whether the leader has a quorum and its term is persisted.
-    ///
-    /// A sole voter needs no votes, so it wins before its term is persisted. After a crash it would
+    /// The term must be persisted, because a sole voter wins before it is. After a crash it would
     /// lead the same term again, with different entries at the same indices.
     pub(crate) fn may_propose(&self, now: Instant, replica: &Replica) -> bool {
         !guard!(
@@ -209,7 +204,6 @@ impl Leader {
         !guard!("order-before-term-persisted", !replica.is_term_persisted())
     }
 
-    /// Applies a membership change. All `members` receive the log, but only voters act as repliers.
     pub(crate) fn set_members(&mut self, now: Instant, members: &[MemberId], raft: &Consensus) {
         let voters: Vec<NodeId> = raft.membership().incoming().map(MemberId::node).collect();
         self.replicator.set_members(now, members);
@@ -296,7 +290,6 @@ impl Leader {
         Some(batch.entries)
     }
 
-    /// Dequeues the requests that Raft has appended from index `first` on.
     pub(crate) fn finish_batch(&mut self, first: LogIndex, log: &Log, out: &mut Outbox) {
         let counters = out.counters_mut();
         counters.batches_proposed += 1;
@@ -376,10 +369,8 @@ impl Leader {
         }
     }
 
-    /// Whether to fetch a request that `from` reported in ForwardIds.
-    ///
-    /// This can be necessary even if the request is in the log, because the follower's copy carries
-    /// the client's current address.
+    /// A request may be worth fetching even if it is in the log, because the follower's copy
+    /// carries the client's current address.
     fn wants_forwarded_id(
         &self,
         now: Instant,
@@ -451,6 +442,7 @@ impl Leader {
             }
 
             let head = record.entry.request;
+            // We iterate newest first, so each client's latest `first_unacked` is the one recorded.
             let is_answered = match head.session {
                 Some(session) if !head.opens_session() => {
                     let first_unacked = first_unacked_by_client
@@ -499,8 +491,6 @@ impl Leader {
 }
 
 impl Leader {
-    /// Sends new entries and commit indexes to the followers, and reports the leader's own progress
-    /// to the aggregator.
     pub(crate) fn replicate(&mut self, applied: LogIndex, peers: &Peers, cx: &mut Context<'_>) {
         let time = self.time(cx.now);
         let Self {
@@ -529,8 +519,6 @@ impl Leader {
         aggregation.report_persisted(applied, peers, cx);
     }
 
-    /// Arms the aggregator, if there is one, or falls back to direct acknowledgements if it doesn't
-    /// respond.
     pub(crate) fn maintain_aggregator(&mut self, peers: &Peers, cx: &mut Context<'_>) {
         if cx.out.aggregator().is_none() {
             return;
@@ -543,8 +531,6 @@ impl Leader {
         }
     }
 
-    /// Whether the leader has committed in its term, isn't transferring leadership, and has no
-    /// inherited replies left.
     pub(crate) fn is_steady(&self, raft: &Consensus) -> bool {
         raft.has_committed_in_term()
             && !raft.is_transferring()
@@ -571,8 +557,8 @@ impl Leader {
             .retransmit_unacknowledged(&self.aggregation, cx);
     }
 
-    /// Records an acknowledgement from the current term, and returns the one to pass on to Raft.
-    /// Returns `None` if it points beyond the log or `from` isn't a follower.
+    /// Returns the acknowledgement to pass on to Raft, unless it is invalid. `ack` must be from the
+    /// current term.
     pub(crate) fn record_ack(
         &mut self,
         from: MemberId,
@@ -662,8 +648,7 @@ impl Leader {
         &mut self.aggregation
     }
 
-    /// Records a member's progress as reported by the aggregator. Returns whether the caller must
-    /// pass it to Raft as an acknowledgement.
+    /// Returns whether the caller must pass `progress` to Raft as an acknowledgement.
     pub(crate) fn record_aggregated_progress(
         &mut self,
         arm: u64,
@@ -701,7 +686,6 @@ impl Leader {
         &mut self.read_indexes
     }
 
-    /// Accepts a read index query from the current term. `from` may be this node.
     pub(crate) fn handle_read_query(
         &mut self,
         from: MemberId,
@@ -727,7 +711,6 @@ impl Leader {
 }
 
 impl Leader {
-    /// Returns the pending upgrade, if any member supports a newer service version or format.
     pub(crate) fn pending_upgrade(
         &self,
         now: Instant,
@@ -754,8 +737,7 @@ impl Leader {
         Upgrade::find(&settings.service, settings.is_upgrade_held, offers)
     }
 
-    /// Returns whether an upgrade is ready, and otherwise logs any change in what blocks it. Called
-    /// every tick.
+    /// Returns whether an upgrade is ready, and otherwise logs any change in what blocks it.
     pub(crate) fn poll_upgrade(
         &mut self,
         now: Instant,

@@ -39,7 +39,6 @@ pub(crate) struct Orderer {
     execution_delay: Duration,
 }
 
-/// A reference to a request in the unordered set.
 #[derive(Clone, Copy, Debug)]
 struct PendingRequest {
     identity: Digest,
@@ -48,7 +47,6 @@ struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Looks up the request, which may have been dropped since it was queued.
     fn get(self, bodies: &Bodies) -> Option<&Waiting> {
         let waiting = bodies.unordered().get(&self.identity);
         waiting.filter(|waiting| waiting.serial == self.serial)
@@ -94,18 +92,14 @@ impl ReplierNeeds {
 
 #[derive(Clone, Copy, Debug)]
 enum Unorderable {
-    /// The client has timed out, or will before the request is executed. See
-    /// docs/internals/protocol/flow-control.md.
+    /// The client has timed out, or will before the request is executed.
     Late,
-    /// The client's key has been revoked.
     Revoked,
-    /// Followers may already have dropped the body, but the client can still retransmit it. See
-    /// docs/internals/protocol/loss.md#missing-body.
+    /// Followers may already have dropped the body, but the client can still retransmit it.
     Old,
 }
 
 impl Orderer {
-    /// Queues all unordered requests, and rebuilds the replier queues from the unapplied entries.
     pub(super) fn new(
         config: &Arc<NodeConfig>,
         raft: &Consensus,
@@ -170,7 +164,6 @@ impl Orderer {
         &mut self.repliers
     }
 
-    /// Adapts the next batch to the service's speed, given its `unapplied` operations.
     #[inline]
     pub(super) fn adapt_to_service(&mut self, backlog: &Backlog, unapplied: u64) {
         self.repliers.limit_work(|time| backlog.capacity(time));
@@ -234,7 +227,6 @@ impl Orderer {
         }
     }
 
-    /// Creates entries for the requests at the front of the queue, and assigns their repliers.
     pub(super) fn next_batch(
         &mut self,
         position: LogPosition,
@@ -328,8 +320,6 @@ impl Orderer {
         applied + 1 >= self.term_start
     }
 
-    /// Returns the reason, if any, why a request must no longer be ordered.
-    ///
     /// The estimated execution delay is capped relative to the wait so far, so that a bad estimate
     /// never drops a request that has just arrived or has a distant deadline.
     #[inline]
@@ -362,8 +352,7 @@ impl Orderer {
         }
     }
 
-    /// Chooses the replier for the next entry, and adds the entry to its queue. Returns `None` if
-    /// no node can take it.
+    /// Also adds the entry to the replier's queue. Returns `None` if no node can take it.
     pub(super) fn assign_replier(
         &mut self,
         now: Instant,
@@ -398,7 +387,7 @@ impl Orderer {
         Some(replier)
     }
 
-    /// Dequeues a request that has been ordered. Returns whether it was known only from ForwardIds.
+    /// Returns whether the dequeued request was known only from ForwardIds.
     pub(super) fn pop(&mut self) -> bool {
         self.pending
             .pop()
@@ -464,8 +453,7 @@ struct OrderedBody {
 }
 
 impl ByteWindow {
-    /// Whether `len` more bytes fit. An empty window accepts any size, so that a large body can't
-    /// block the queue.
+    /// An empty window accepts any size, so that a large body can't block the queue.
     fn fits(&self, len: usize, bytes_max: usize) -> bool {
         self.total_bytes + len <= bytes_max || self.bodies.is_empty()
     }

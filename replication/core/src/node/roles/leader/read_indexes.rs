@@ -28,7 +28,7 @@ pub(crate) struct ReadIndexes {
     /// Oldest first.
     pending_queries: VecDeque<PendingQuery>,
     latest_round: u64,
-    /// When that round times out, unless a quorum has confirmed it.
+    /// When the latest round times out, unless a quorum has confirmed it.
     round_deadline: Option<Instant>,
     confirmed_rounds: BTreeMap<MemberId, u64>,
     /// Highest read index of any query. Beyond the log while a read is waiting for a new entry.
@@ -60,7 +60,6 @@ impl ReadIndexes {
         }
     }
 
-    /// Assigns a read index to a query, and queues it until a quorum confirms this leader's term.
     pub(super) fn handle_query(
         &mut self,
         from: MemberId,
@@ -178,7 +177,7 @@ impl ReadIndexes {
         own_reply
     }
 
-    /// Removes the confirmed queries, and returns the latest reply for each node.
+    /// Returns only the latest reply for each node.
     fn take_confirmed_replies(&mut self, raft: &Consensus) -> Vec<ReadIndex> {
         let mut replies: Vec<ReadIndex> = Vec::new();
         let mut waiting = std::mem::take(&mut self.pending_queries);
@@ -241,7 +240,6 @@ impl ReadIndexes {
         }
     }
 
-    /// Whether a read is waiting for an entry that isn't in the log yet.
     pub(crate) fn awaits_entry(&self, raft: &Consensus) -> bool {
         self.highest_read_index > raft.log().last()
     }

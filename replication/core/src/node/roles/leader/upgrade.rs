@@ -37,7 +37,7 @@ impl Offer {
 pub(crate) struct Upgrade {
     newest_offer: Offer,
     offered_by: NodeId,
-    /// Members that don't match `newest` yet, with their offers (`None` if silent).
+    /// Members that don't match `newest_offer` yet, with their offers (`None` if silent).
     outdated: BTreeMap<NodeId, Option<Offer>>,
     is_held: bool,
     is_format_only: bool,
@@ -90,7 +90,6 @@ impl Upgrade {
         self.outdated.is_empty() && !self.is_held
     }
 
-    /// Whether `node` blocks the upgrade, by being outdated or silent.
     pub(crate) fn is_waiting_for(&self, node: NodeId) -> bool {
         self.outdated.contains_key(&node)
     }

@@ -14,14 +14,12 @@ use crate::log::entry::ENTRY_LEN;
 use crate::message::{APPEND_LEN, Append, AppendEntries, AppendEntry, ENVELOPE_LEN, PIECE_LEN};
 use crate::node::output::Outbox;
 
-/// A range of entries to send, truncated at about `bytes_max` bytes.
 pub(super) struct EntryRange {
     pub(super) range: RangeInclusive<LogIndex>,
     pub(super) bytes_max: usize,
 }
 
 impl EntryRange {
-    /// Covers both ranges, with the lower of the two byte limits.
     pub(super) fn merge(self, other: Self) -> Self {
         let start = *self.range.start().min(other.range.start());
         let end = *self.range.end().max(other.range.end());

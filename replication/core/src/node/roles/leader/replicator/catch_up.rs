@@ -164,6 +164,7 @@ impl CatchUp {
             return false;
         }
 
+        // A reported arrival also counts all earlier Appends as delivered.
         let mut delivered_up_to = matched;
         let mut queueing = Queueing::None;
         let reported = self
@@ -198,7 +199,6 @@ impl CatchUp {
         delivered_count > 0
     }
 
-    /// Forgets the repairs and unacknowledged Appends that `matched` covers.
     fn release_up_to(&mut self, matched: LogIndex) {
         while let Some(repair) = self.repairs.first_entry()
             && *repair.key() <= matched
@@ -270,7 +270,6 @@ impl CatchUp {
         Some(repaired_up_to)
     }
 
-    /// Records that all unacknowledged entries are being resent, which repairs every gap.
     pub(super) fn record_restart(&mut self, now: Instant) {
         self.restarted_at = Some(now);
     }

@@ -8,7 +8,6 @@ use crate::id::LogIndex;
 use crate::message::{CommitNotice, Message};
 use crate::node::context::Context;
 
-/// The highest indexes announced to the followers in step.
 #[derive(Debug, Default)]
 pub(super) struct CommitNotices {
     announced_commit: LogIndex,
@@ -21,7 +20,6 @@ impl CommitNotices {
         self.announced_persisted = persisted;
     }
 
-    /// Sends a commit notice if a node is waiting for an index that the followers don't know yet.
     pub(super) fn send_if_awaited(
         &mut self,
         aggregator_commit: LogIndex,
@@ -36,6 +34,7 @@ impl CommitNotices {
             return;
         }
 
+        // Followers that know the leader's persisted index can commit without a notice.
         if commit <= self.announced_persisted && can_all_followers_commit_early(cx.raft) {
             self.announced_commit = commit;
         } else if is_awaited(self.announced_commit, commit) {
@@ -55,7 +54,6 @@ impl CommitNotices {
     }
 }
 
-/// Whether the group is exactly three voters, whose followers can commit without a notice.
 fn can_all_followers_commit_early(raft: &Consensus) -> bool {
     let membership = raft.membership();
     membership.members.len() == 3 && membership.has_three_voters()

@@ -78,7 +78,6 @@ impl Followers {
         self.all.is_empty()
     }
 
-    /// Multicasts a message, and unicasts a copy to each follower that multicast doesn't reach.
     pub(crate) fn send_to_group(&self, message: &Message, cx: &mut Context<'_>) {
         cx.out.send_to(Destination::Group, cx.raft.term(), message);
 
@@ -160,14 +159,12 @@ impl Followers {
         })
     }
 
-    /// The best target for a leadership transfer: the eligible follower with the longest log.
     pub(crate) fn successor(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
         self.eligible_successors(now, raft)
             .max_by_key(|follower| follower.matched())
             .map(|follower| follower.member())
     }
 
-    /// Like [`Self::successor`], but prefers the highest applied index.
     pub(crate) fn most_applied_successor(
         &self,
         now: Instant,
@@ -268,7 +265,6 @@ impl Followers {
             .min()
     }
 
-    /// Followers that are in step and have answered recently.
     fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> + Clone {
         self.iter()
             .filter(move |follower| follower.is_keeping_up(now, self.config.timing.fresh))

@@ -39,7 +39,6 @@ impl Heartbeats {
         self.is_due = true;
     }
 
-    /// Updates whether the leader is cut off from its quorum. Called every tick.
     pub(super) fn tick_quorum_silence(
         &mut self,
         now: Instant,
@@ -63,7 +62,6 @@ impl Heartbeats {
         }
     }
 
-    /// Sends a heartbeat if one is due.
     pub(super) fn send_if_due(
         &mut self,
         log_time: Instant,
@@ -99,7 +97,6 @@ impl Heartbeats {
             return;
         }
 
-        // Unicast a copy to each follower that multicast may not reach.
         let copy = Message::Heartbeat(Heartbeat {
             is_copy: true,
             is_optional: false,
@@ -115,6 +112,7 @@ impl Heartbeats {
             }
         }
     }
+
     /// Whether followers that are acknowledging entries may leave the next heartbeat unanswered,
     /// which is allowed for every second one.
     fn can_skip_replies(&self, commit: LogIndex, followers: &Followers, timing: &Timing) -> bool {

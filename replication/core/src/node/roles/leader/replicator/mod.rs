@@ -1,13 +1,10 @@
 //! Replicates the leader's log and tracks the followers' acknowledgements.
 //!
-//! A follower is *in step* if it has been sent the entire log, and then receives new entries
-//! through a shared Append. Other followers catch up by unicast: Raft probes for the last common
-//! entry, and the rest follows as fast as the [`catch_up`] window allows. Only the gaps that a
-//! follower reports are retransmitted.
+//! Followers that are in step receive new entries through a shared Append. The others catch up by
+//! unicast: Raft probes for the last common entry, and the rest follows as fast as the [`catch_up`]
+//! window allows. Only the gaps that a follower reports are retransmitted.
 //!
-//! [`Followers`] holds one [`Progress`] per follower, which owns its retransmission [`timer`], its
-//! catch-up window, its multicast [`reach`] and its [`reported`] state. See
-//! docs/internals/protocol/normal-case.md#append and
+//! See docs/internals/protocol/normal-case.md#append and
 //! docs/internals/protocol/loss.md#lost-or-reordered-append.
 
 mod appends;
@@ -56,7 +53,7 @@ pub(crate) struct Replicator {
 }
 
 impl Replicator {
-    /// Creates the state for a new term, whose first entry is at `last`.
+    /// `last` is the index of the term's first entry.
     pub(crate) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -120,8 +117,7 @@ impl Replicator {
         );
     }
 
-    /// Records an acknowledgement, and returns the one to pass to Raft, or `None` if `from` isn't a
-    /// follower.
+    /// Returns the acknowledgement to pass to Raft, or `None` if `from` isn't a follower.
     pub(crate) fn record_ack(
         &mut self,
         now: Instant,
@@ -212,15 +208,12 @@ impl Replicator {
         self.heartbeats.schedule();
     }
 
-    /// Schedules an Append that probes whether a follower's log matches at `prev`.
     pub(crate) fn schedule_probe(&mut self, to: MemberId, prev: LogIndex) {
         if let Some(follower) = self.followers.get_mut(to) {
             follower.schedule_probe(prev);
         }
     }
 
-    /// Sends any probes, new entries, commit notice and heartbeat that are due.
-    ///
     /// `is_commit_awaited(old, new)` tells whether a node is waiting for entries between those two
     /// commit indexes.
     pub(crate) fn replicate(
@@ -303,7 +296,6 @@ impl Replicator {
         self.retransmit_unacknowledged(aggregation, cx);
     }
 
-    /// Sends the entries up to `last` to the followers that are in step.
     fn send_new_entries(
         &mut self,
         last: LogIndex,

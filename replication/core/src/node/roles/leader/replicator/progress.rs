@@ -40,7 +40,6 @@ pub(crate) struct Progress {
     /// Highest index whose body is too large to send inline, and was probably missed by the
     /// follower.
     highest_to_fetch: LogIndex,
-    /// Whether the follower has been sent the entire log, and so receives the shared Append.
     in_step: bool,
     timer: RetransmitTimer,
     catch_up: CatchUp,
@@ -137,7 +136,6 @@ impl Progress {
         }
     }
 
-    /// Checks that nothing beyond `last` was sent, and that a lost shared Append would be noticed.
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
         invariant!(
             self.matched.max(self.sent) <= last,
@@ -153,7 +151,6 @@ impl Progress {
 }
 
 impl Progress {
-    /// Records an acknowledgement before Raft counts it.
     pub(super) fn record_ack(
         &mut self,
         now: Instant,
@@ -190,8 +187,7 @@ impl Progress {
         self.reported.update(log_time, ack);
     }
 
-    /// Reacts to `ack` after Raft has counted it, by repairing a gap, offering a snapshot or
-    /// confirming that the logs match. Returns whether the follower is in step.
+    /// Call this after Raft has counted `ack`. Returns whether the follower is in step.
     pub(super) fn follow_up_on_ack(
         &mut self,
         ack: &AppendAck,
@@ -206,6 +202,7 @@ impl Progress {
         self.advance_match_index(cx.now, matched, ack.arrived);
 
         let next = raft.next_index(self.member);
+        // A follower with an empty log needs a snapshot unless it can replay everything.
         let first_sendable = if next == Some(1) {
             floor.min_snapshot_index(raft, None) + 1
         } else {
@@ -244,8 +241,6 @@ impl Progress {
         self.in_step
     }
 
-    /// Records that the follower has acknowledged up to `matched` and received an Append ending at
-    /// `arrived`.
     pub(super) fn advance_match_index(
         &mut self,
         now: Instant,
@@ -272,7 +267,7 @@ impl Progress {
         }
     }
 
-    /// Records indexes relayed by the aggregator, and returns whether `matched` is new.
+    /// Returns whether `matched` is new.
     pub(super) fn record_aggregated_progress(
         &mut self,
         matched: LogIndex,
@@ -302,7 +297,6 @@ impl Progress {
         }
     }
 
-    /// Takes the follower out of step if it is silent or too far behind `last`.
     pub(super) fn fall_out_if_lagging(
         &mut self,
         now: Instant,
@@ -323,7 +317,6 @@ impl Progress {
         self.timer.expire(now);
     }
 
-    /// Returns the entries to retransmit, if the timer has expired.
     pub(super) fn take_overdue(
         &mut self,
         config: &NodeConfig,
@@ -355,7 +348,7 @@ impl Progress {
         })
     }
 
-    /// Handles a retransmission timeout, and returns how many bytes to retransmit.
+    /// Returns how many bytes to retransmit.
     fn handle_timeout(&mut self, now: Instant) -> usize {
         self.timer.back_off(now);
         let is_catching_up = !self.in_step && self.catch_up.has_unacknowledged();
@@ -446,12 +439,12 @@ impl Progress {
         self.send(append, cx);
     }
 
-    /// Sends a lagging but responsive follower as many entries as its window allows.
     pub(super) fn catch_up(&mut self, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
         if self.in_step || !self.was_heard_within(now, config.timing.fresh) {
             return;
         }
+        // Wait until Raft has found where the logs match.
         let Some((matched, true)) = cx.raft.peer_progress(self.member) else {
             return;
         };
@@ -509,7 +502,6 @@ impl Progress {
         }
     }
 
-    /// Tells the follower that the entries it needs have been compacted.
     pub(super) fn send_behind(&mut self, floor: &SnapshotFloor, cx: &mut Context<'_>) {
         // A transfer can take a long time. Its snapshot stays useful as long as the WAL continues
         // from it.

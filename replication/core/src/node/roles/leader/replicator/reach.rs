@@ -16,10 +16,8 @@ const WARN_AFTER_COPY_REPLIES: u32 = 20;
 
 #[derive(Debug)]
 pub(super) struct MulticastReach {
-    /// Heartbeats since the follower last answered a multicast one.
     heartbeats_since_multicast_reply: u32,
     has_multicast_worked: bool,
-    /// Heartbeats since the last acknowledgement of any kind.
     heartbeats_since_ack: u32,
     /// Consecutive heartbeats answered only by way of their unicast copy.
     copies_answered: u32,
@@ -37,7 +35,7 @@ impl MulticastReach {
         }
     }
 
-    /// Counts a multicast heartbeat, and returns whether to send a unicast copy too.
+    /// Returns whether to send a unicast copy too.
     pub(super) fn record_heartbeat(&mut self) -> bool {
         self.heartbeats_since_multicast_reply =
             self.heartbeats_since_multicast_reply.saturating_add(1);
@@ -64,8 +62,7 @@ impl MulticastReach {
         self.copies_answered >= WARN_AFTER_COPY_REPLIES
     }
 
-    /// Records an acknowledgement. Returns the new value of [`is_deaf`](Self::is_deaf) if it
-    /// changed.
+    /// Returns the new value of [`is_deaf`](Self::is_deaf) if it changed.
     pub(super) fn record_ack(&mut self, ack: &AppendAck) -> Option<bool> {
         let was_deaf = self.is_deaf();
 

@@ -3,7 +3,6 @@
 use crate::consensus::Consensus;
 use crate::id::LogIndex;
 
-/// The parts of the leader's execution state that constrain a follower's snapshot.
 #[derive(Debug)]
 pub(super) struct SnapshotFloor {
     applied: LogIndex,

@@ -8,10 +8,8 @@ use crate::config::Timing;
 use crate::flow::RoundTrip;
 use crate::id::LogIndex;
 
-/// Times out the entries in flight to a follower, and measures the round trip.
 #[derive(Debug)]
 pub(super) struct RetransmitTimer {
-    /// `None` while stopped.
     due: Option<Instant>,
     timeout: Duration,
     /// Time from an Append to its acknowledgement, including the follower's disk write.
@@ -69,7 +67,6 @@ impl RetransmitTimer {
         }
     }
 
-    /// Restarts the expired timer with a longer timeout.
     pub(super) fn back_off(&mut self, now: Instant) {
         self.record_retransmission();
         let wait = self.round_trip.on_timeout(self.timeout);
@@ -86,7 +83,6 @@ impl RetransmitTimer {
         }
     }
 
-    /// Starts timing the entry at `index`, unless a sample is already in progress.
     pub(super) fn begin_sample(&mut self, now: Instant, index: LogIndex) {
         if self.sample.is_none() {
             self.sample = Some(RoundTripSample {
@@ -97,7 +93,6 @@ impl RetransmitTimer {
         }
     }
 
-    /// Completes the sample if `matched` covers its entry.
     pub(super) fn end_sample(&mut self, now: Instant, matched: LogIndex) {
         if let Some(sample) = self.sample
             && matched >= sample.index
