@@ -32,8 +32,7 @@ impl Case {
         self.overrides.generate(self.seed)
     }
 
-    /// Parses the [`Display`](fmt::Display) format. `features` lists the names that `--without`
-    /// accepts.
+    /// `features` lists the names that `--without` accepts.
     pub(super) fn parse(features: &[&'static str], text: &str) -> Result<Self, String> {
         let mut seed = None;
         let mut overrides = Overrides::default();

@@ -1,8 +1,7 @@
 //! Overrides for generated options, used to restrict a swarm or shrink a failing run.
 //!
-//! [`FEATURES`] lists what can be disabled, and [`QUANTITIES`] what can be set. Adding a row
-//! exposes an option to the command line, replay commands and the shrinker. [Further
-//! phases](crate::swarm::FurtherPhases) can add their own features.
+//! A new row in [`FEATURES`] or [`QUANTITIES`] is available to the command line, replay commands
+//! and the shrinker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -308,7 +307,6 @@ impl Overrides {
 
     /// Disables the feature `name`, failing if it is not in `known`. `all` disables every known
     /// feature, and `+name` re-enables one.
-    /// Fails if the feature is not in `known`.
     pub fn disable(&mut self, known: &[&'static str], name: &str) -> Result<(), String> {
         if name == "all" {
             self.without.extend(known);
@@ -441,7 +439,6 @@ impl fmt::Display for Overrides {
     }
 }
 
-/// Writes ` --name a,b,c`, or nothing if `items` is empty.
 fn write_list(
     f: &mut fmt::Formatter<'_>,
     name: &str,

@@ -12,8 +12,8 @@ use crate::World;
 /// restores their data.
 pub(crate) const UNAIDED_RECOVERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Injects bit rot, either immediately on the running node `id`, or later on any number of disks,
-/// when they restart or receive a snapshot. Returns `None` if there was nothing to damage.
+/// Injects bit rot, either now on node `id`, or when nodes next restart or receive a snapshot.
+/// Returns `None` if there was nothing to damage.
 pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option<()> {
     if rng.random_bool(0.6) {
         for id in 1..=world.hosts() {
@@ -49,7 +49,7 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 }
 
 /// Restores and restarts each damaged node whose data no member can supply, because the protocol
-/// would wait forever. Does nothing while there is a leader.
+/// would wait forever.
 ///
 /// Nodes in `affected` have lasting faults and don't count as sources, although a majority may need
 /// one of them.
@@ -65,7 +65,6 @@ pub(crate) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     }
 }
 
-/// Returns whether node `id` has damaged data that no running node outside `affected` can supply.
 fn has_unrecoverable_damage(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
     let Some(node) = world.node(id) else {
         return false;

@@ -1,8 +1,7 @@
 //! An outsider that eavesdrops on all traffic and forges messages that only nodes may send.
 //!
-//! It claims that requests were answered, that a member has persisted everything, that all entries
-//! are committed, and that the group has moved. None of this may have any effect. If the nodes use
-//! keys, it also spoofs the aggregator's address and reuses captured authentication tags.
+//! The forgeries must have no effect. If the nodes use keys, the forger also spoofs the
+//! aggregator's address and reuses captured authentication tags.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -25,15 +24,13 @@ const FORGER_ADDRESS: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 9_000);
 
 const RECENT_REQUESTS_MAX: usize = 32;
 
-/// Forges messages from the most recent ones that it observed.
+/// Forges messages from those that it observed.
 #[derive(Debug, Default)]
 pub struct Forger(Rc<RefCell<Observations>>);
 
 #[derive(Debug, Default)]
 struct Observations {
-    /// Recent requests to a gateway or router.
     requests: VecDeque<RpcId>,
-    /// Latest acknowledgement sent to an aggregator.
     last_ack: Option<(Envelope, AppendAck)>,
     /// Last log index of the latest Append sent to an aggregator.
     last_index: u64,
@@ -87,6 +84,7 @@ impl Forger {
         let mut forged = Vec::new();
         let mut spoofed = Vec::new();
 
+        // Claim that the requests were answered, and that the group has moved.
         for &RpcId { client, rid } in &observed.requests {
             forged.push((gateway_address(), write_feedback(&Feedback { rid, client })));
         }
@@ -106,6 +104,7 @@ impl Forger {
             ));
         }
 
+        // Claim that a member has persisted everything.
         if let Some((envelope, ack)) = &observed.last_ack {
             let ack_for_aggregator = Message::AppendAck(AppendAck {
                 matched: observed.last_index,
@@ -126,6 +125,7 @@ impl Forger {
             );
         }
 
+        // Claim that all entries are committed.
         if let Some((envelope, commit)) = &observed.last_commit {
             let mut commit = commit.clone();
             commit.commit = observed.last_index;

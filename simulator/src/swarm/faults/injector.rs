@@ -1,5 +1,3 @@
-//! Executes the fault schedule.
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -32,7 +30,6 @@ use crate::swarm::options::{Fault, FaultId, FaultKind, Options, RETAINED_MAX};
 use crate::world::{DiskConfig, DiskFault, DiskTrap, Squeeze, Step};
 use crate::{NetworkConfig, Party, World};
 
-/// Exclusive upper bound on the number of outputs after which a node crashes.
 const OUTPUTS_MAX: u32 = 60;
 /// Fraction of snapshot chunks dropped in runs with lagging followers, so that their transfers
 /// overlap.
@@ -63,7 +60,6 @@ pub(crate) struct Injector {
     /// Pending changes, keyed by time and a sequence number that breaks ties.
     pending_changes: BTreeMap<(Instant, u64), FaultChange>,
     last_sequence: u64,
-    /// The links that each active partition blocks, as `(from, to)`.
     cuts: BTreeMap<FaultId, Vec<(Party, Party)>>,
     paused: BTreeMap<u16, FaultId>,
     operator: Operator,
@@ -73,7 +69,6 @@ pub(crate) struct Injector {
     nodes_to_restart: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
     late_commands: LateCommands,
-    /// The target of each active `SlowService` or `SnapshotStoreFull` fault.
     impaired: BTreeMap<FaultId, u16>,
     paths: PathFaults,
     seals: SealFaults,
@@ -147,7 +142,7 @@ impl Injector {
         self.end
     }
 
-    /// Returns whether a `Tail` fault has requested a burst from all clients since the last call.
+    /// Returns whether a `Tail` fault has requested a burst from all clients.
     pub(crate) fn take_burst(&mut self) -> bool {
         std::mem::take(&mut self.wants_burst)
     }
@@ -158,7 +153,6 @@ impl Injector {
             .map_or(Instant::FAR_FUTURE, |((at, _), _)| *at)
     }
 
-    /// Returns the nodes with a lasting fault.
     pub(crate) fn affected(&self) -> &BTreeSet<u16> {
         &self.operator.affected
     }
@@ -174,7 +168,6 @@ impl Injector {
             .or_else(|| self.service.unfinished(world))
     }
 
-    /// Polls the operators and ongoing faults, then starts or ends the faults that are due.
     pub(crate) fn act(&mut self, options: &Options, world: &mut World) {
         if let Some(rollout) = &mut self.rollout {
             rollout.act(options, world, &mut self.operator);
@@ -204,7 +197,7 @@ impl Injector {
         }
     }
 
-    /// Pauses `node` until the partition `id` ends, unless it already has.
+    /// Pauses `node` until the partition `id` ends.
     fn pause_during(&mut self, world: &mut World, id: FaultId, node: u16) {
         let is_active = self.cuts.contains_key(&id);
         if is_active && world.node(node).is_some() && !self.paused.contains_key(&node) {
@@ -255,7 +248,6 @@ impl Injector {
         }
     }
 
-    /// Starts `fault`. Returns `None` if the fault has no suitable target.
     fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         match fault.id.kind {
@@ -485,7 +477,6 @@ impl Injector {
         Some(())
     }
 
-    /// Has another process use up most of the free space on a node's disk.
     fn squeeze_disk(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
         let id = pick_victim(world, rng)?;
         // Half of the squeezes last until the operator frees the space.
@@ -511,7 +502,7 @@ impl Injector {
         Some(())
     }
 
-    /// Delays the next occurrence of a random storage step on every node, or one node's startup.
+    /// Delays a random storage step once on every node, or one node's startup.
     fn delay_step(
         &mut self,
         options: &Options,
@@ -536,7 +527,6 @@ impl Injector {
         Some(())
     }
 
-    /// Restarts a durable node and pauses it until `fault` ends.
     fn delay_startup(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
         let id = pick_victim(world, rng)?;
         if !world.config().node.durable || self.paused.contains_key(&id) {
@@ -550,7 +540,7 @@ impl Injector {
         Some(())
     }
 
-    /// Isolates the leader together with the clients, so that it appends entries that never commit.
+    /// Isolates the leader with the clients, so that it appends entries that never commit.
     fn start_tail(
         &mut self,
         options: &Options,
@@ -629,8 +619,8 @@ impl Injector {
         }
     }
 
-    /// Ends the temporary faults, restarts every node that may return, and starts the run's lasting
-    /// fault, if any. `SlowStep` delays stay in place.
+    /// Ends the temporary faults, except `SlowStep` delays, and starts the run's lasting fault, if
+    /// any.
     pub(crate) fn heal(&mut self, options: &Options, world: &mut World) {
         world.network_mut().heal();
         world.network_mut().set_config(NetworkConfig::default());
@@ -794,7 +784,6 @@ fn ask_for_snapshots(world: &mut World, rng: &mut SmallRng) {
     }
 }
 
-/// Picks the leader half of the time, if there is one, and otherwise any running node.
 fn pick_victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
     let prefers_leader = rng.random_bool(0.5);
     let running = world.running();

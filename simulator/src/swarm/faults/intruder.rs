@@ -1,12 +1,8 @@
 //! A client with a valid read-only key that tries to exceed its permissions.
 //!
-//! It writes, hijacks other clients' sessions and sends admin commands, and the entry checkers
-//! detect any attempt that succeeds. An operator occasionally revokes and reinstates its key. Its
-//! packets carry the key number but are unencrypted, as if a packet protector had already decrypted
-//! them.
-//!
-//! It also opens its own sessions, which a revocation must close. In those it uses seqs at both
-//! edges of the window, which no honest client does. See docs/internals/protocol/keys.md.
+//! The entry checkers detect any attempt that succeeds. Its packets are unencrypted, as if a packet
+//! protector had already decrypted them. In its own sessions, which revoking its key must close, it
+//! uses seqs at both edges of the window, unlike honest clients.
 
 use std::time::Duration;
 
@@ -40,8 +36,7 @@ const TERMS: SessionTerms = SessionTerms {
     is_anonymous: true,
 };
 
-/// Sends one request as the intruder, or has the operator revoke or reinstate its key. Returns
-/// `None` if nothing was sent.
+/// Sends one request as the intruder, or has the operator revoke or reinstate its key.
 pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let leader = world.leader()?;
     let node = world

@@ -39,7 +39,7 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
     let mut nodes = world.running();
     nodes.shuffle(&mut stream(options.seed, "lasting nodes", 0));
     if kind == LastingFault::Deaf {
-        // Move the leader to the front, so that it becomes the victim.
+        // Make the leader the victim.
         nodes.sort_by_key(|id| Some(*id) != world.leader());
     }
     let &[victim, peer, ..] = &nodes[..] else {

@@ -13,7 +13,7 @@ use rand::seq::IndexedRandom;
 use crate::World;
 use crate::swarm::timing::HEAL_BOUND;
 
-/// An untargeted leap lasts this long, doubled up to `DOUBLINGS_MAX` times (about 6 days).
+/// A random leap lasts this long, doubled up to `DOUBLINGS_MAX` times (about 6 days).
 const LEAP_MIN: Duration = Duration::from_secs(60);
 const DOUBLINGS_MAX: u32 = 13;
 
@@ -29,7 +29,6 @@ struct PendingTimer {
     wait: Duration,
 }
 
-/// Leaps to just before a distant timer, or by a random amount.
 pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
     let distant_timers: Vec<_> = pending_timers(world)
         .into_iter()
@@ -81,7 +80,6 @@ pub(crate) fn fire_remaining_timers(world: &mut World) {
     }
 }
 
-/// Returns the leader's timers, earliest first.
 fn pending_timers(world: &World) -> Vec<PendingTimer> {
     let Some(applier) = world.leader().and_then(|leader| world.applier(leader)) else {
         return Vec::new();

@@ -17,7 +17,6 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// An increment that no client of the cluster under test uses.
 const INCREMENT: u64 = 1_000;
 
-/// A fault-free three-node cluster whose client keeps incrementing a register.
 pub(crate) struct Neighbour {
     world: World,
     head_start: Duration,
@@ -67,8 +66,6 @@ impl Neighbour {
             .submit(Class::Write, Request::Add(0, INCREMENT).encode());
     }
 
-    /// Describes any sign of interference: a violation, a stopped node, or a wrong or missing reply
-    /// to the last write.
     fn find_interference(&mut self) -> Option<String> {
         if let Some(violation) = self.world.observer().violation() {
             return Some(violation.to_string());

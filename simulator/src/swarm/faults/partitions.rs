@@ -39,8 +39,8 @@ pub(super) fn random_split(
     pairs
 }
 
-/// Extends a partition to the operators' hosts. Each operator either reaches all nodes, or has the
-/// same links blocked as one node, which may be an isolated leader.
+/// Extends a partition to the operators' hosts. Each reaches all nodes, or has the same links
+/// blocked as one node.
 pub(super) fn with_operators(
     mut pairs: Vec<(Party, Party)>,
     world: &World,
@@ -127,7 +127,7 @@ fn cut_random_directions(
     connections.flat_map(cut).collect()
 }
 
-/// Isolates a minority, picked from the running followers with the highest ids.
+/// Isolates a minority of the followers with the highest ids.
 pub(super) fn isolate_minority(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let running = world.running();
     let followers = running

@@ -1,8 +1,5 @@
-//! Service faults, and the operator's response. See docs/internals/protocol/divergence.md.
-//!
-//! - A write panics on every replica, and the operator skips its entry.
-//! - One replica's state is corrupted, which the replicas must detect and repair. If snapshots have
-//!   spread the damage to half of them, the operator picks the leader's state.
+//! Service faults: a write that panics on every replica, and corruption of one replica's state. See
+//! docs/internals/protocol/divergence.md.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +36,6 @@ impl ServiceFaults {
         }
     }
 
-    /// Skips an entry on which the service panicked, and resolves divergence in the leader's favor.
     pub(super) fn act(&self, options: &Options, world: &mut World) {
         if options.panics()
             && let Some(halt) = world
@@ -47,6 +43,7 @@ impl ServiceFaults {
                 .and_then(|id| world.applier(id))
                 .and_then(Applier::halt)
         {
+            // The operator skips the entry on which the service panicked.
             // The leader refuses until every member has reported that it hasn't applied the entry.
             _ = world
                 .cluster_mut()

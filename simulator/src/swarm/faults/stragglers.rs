@@ -1,8 +1,7 @@
 //! Messages that arrive much too late: after an election, restart or membership change.
 //!
-//! Random latency only delays single datagrams, which are soon retransmitted. This fault holds back
-//! all messages of some kinds, or copies of a client's replies, until the cluster has moved on. A
-//! *filter* fault drops them instead.
+//! Random latency only delays single datagrams, which are soon retransmitted, so this fault holds
+//! back all messages of some kinds. A *filter* fault drops them instead.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -113,8 +112,8 @@ struct Held {
 }
 
 impl Stragglers {
-    /// Starts holding back a random selection of message kinds, or copies of them, on their way to
-    /// `node` or from it to the aggregator.
+    /// Starts holding back random kinds of messages, or copies of them, sent to `node` or from it
+    /// to the aggregator.
     pub(super) fn start(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
         let is_brief = !id.number.is_multiple_of(2) && rng.random_bool(0.5);
         let seal_delay = if is_brief {
@@ -166,6 +165,7 @@ impl Stragglers {
                 return false;
             }
 
+            // Repeating the first heartbeat keeps the node from learning of new commits.
             if misses_commits && flight.what == "heartbeat" {
                 held.heartbeat
                     .get_or_insert_with(|| Datagram::capture(flight));
@@ -182,7 +182,6 @@ impl Stragglers {
         self.0.insert(id, ActiveFault { loss_rule, held });
     }
 
-    /// Starts holding back copies of the replies to `client`, which must have a session.
     pub(super) fn start_replies(&mut self, world: &mut World, id: FaultId, client: usize) {
         let held = Rc::<RefCell<Held>>::default();
         let shared = held.clone();
@@ -265,7 +264,6 @@ impl Stragglers {
         }
     }
 
-    /// Delivers the messages held by fault `id`. A no-op for other kinds of fault.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         let Some(ActiveFault { loss_rule, held }) = self.0.remove(&id) else {
             return;
@@ -290,7 +288,6 @@ impl Stragglers {
     }
 }
 
-/// Injects held datagrams into the network, as if they had only now arrived.
 fn deliver(world: &mut World, datagrams: impl IntoIterator<Item = Datagram>) {
     for Datagram {
         from,

@@ -27,7 +27,6 @@ pub(super) struct Traps {
 }
 
 impl Traps {
-    /// Makes a node crash after a few file operations, or at its next snapshot.
     pub(super) fn crash_soon(id: u16, world: &mut World, rng: &mut SmallRng) {
         let trap = if rng.random_bool(0.3) {
             DiskTrap::CrashAtTake

@@ -45,9 +45,8 @@ impl Backups {
         self.start(world, from);
     }
 
-    /// Starts a backup of node `from`, or of the leader, in which case it must include every
-    /// acknowledged write.
     fn start(&mut self, world: &mut World, from: Option<u16>) {
+        // Only a backup of the leader must include every acknowledged write.
         self.required_index = if from.is_none() {
             world.clients().highest_acknowledged()
         } else {
@@ -107,9 +106,7 @@ impl Backups {
     }
 }
 
-/// Returns whether injected faults can explain `error`, in which case the backup is retried.
-///
-/// `Waiting` is like `NoReply`, except that a node outside the cluster answered.
+/// Returns whether injected faults can explain `error`.
 pub fn is_explained_by_faults(error: &BackupError) -> bool {
     matches!(
         error,

@@ -1,8 +1,8 @@
 //! Admin commands that arrive after the cluster has moved on. See
 //! docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 //!
-//! Each command is built for a node's current state and withheld across elections, restarts and
-//! recoveries. It is delivered when it would do harm, and must have no effect.
+//! A command is built for a node's current state, withheld until it would do harm, and must then
+//! have no effect.
 
 use hovercraft_core::admin::{AdminCommand, Applicant, Precondition, Setting};
 use hovercraft_core::membership::UNCLAIMED;
@@ -30,8 +30,7 @@ struct Withheld {
 }
 
 impl LateCommands {
-    /// Builds `command` for the current state of `node` and withholds it. A no-op if the node is
-    /// down.
+    /// Builds `command` for the current state of `node`, if it's up, and withholds it.
     pub fn withhold(&mut self, world: &World, node: u16, command: AdminCommand) {
         let Some(target) = world.node(node) else {
             return;
@@ -107,7 +106,7 @@ pub(crate) fn recover_despite_leader(world: &mut World, id: u16) {
 }
 
 /// Sends the leader a join request from a process that predates the latest incarnation of node
-/// `id`, whether or not that incarnation is still a member.
+/// `id`.
 pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
     let leader = world.leader()?;
     let node = world.node(leader)?;
@@ -136,7 +135,7 @@ pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
     Some(())
 }
 
-/// Hands `command` to node `id`, and reports a violation if it has any effect.
+/// Reports a violation if `command` has any effect on node `id`.
 fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Precondition) {
     let from = Address::new([10, 9, 8, 8], 888);
     let request = AdminRequest {
@@ -159,7 +158,6 @@ fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Preconditio
     }
 }
 
-/// Returns the state that any of the withheld commands would change, if obeyed.
 fn command_footprint(node: &Node) -> (LogIndex, bool) {
     (
         node.consensus().log().last(),

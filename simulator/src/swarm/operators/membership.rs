@@ -1,8 +1,7 @@
 //! An operator that adds, removes and replaces nodes during faults. See
 //! docs/internals/protocol/membership.md#membership.
 //!
-//! It works on one task at a time, running the real commands in a [`Terminal`]. A command that
-//! reports success must have taken effect.
+//! A command that reports success must have taken effect.
 //!
 //! The operator knows which nodes are alive, and never removes or fails one that the majority
 //! needs, since that outage wouldn't be a bug. A `Recipe` doesn't use this knowledge, and stops a
@@ -28,7 +27,6 @@ use crate::swarm::options::{Fault, FaultKind, Options, REPLACEABLE_MIN};
 use crate::swarm::terminal::{Purpose, SHORT_TIMEOUT, Terminal, UNLIMITED};
 use crate::world::{DataCopy, Launch, Unmounted};
 
-/// Interval between steps. A finished command triggers the next step immediately.
 const STEP_INTERVAL: Duration = Duration::from_millis(2);
 
 const REJECTION_TIMEOUT: Duration = Duration::from_millis(300);
@@ -51,8 +49,8 @@ pub struct Operator {
     /// A node that started without data and hasn't been admitted yet.
     joining: Option<u16>,
     launch: Launch,
-    /// Nodes that a command may still add or remove, each with the time by which the command's last
-    /// datagram will have arrived. Until then, even a failed command can take effect.
+    /// Nodes that a command, even a failed one, may still add or remove, until its last datagram
+    /// has arrived.
     pending_changes: BTreeMap<u16, Instant>,
     machine_failures: usize,
     /// The old data for [`Task::KeepCopy`], or `None` if it simulates a power loss.
@@ -223,12 +221,10 @@ impl Operator {
         may_begin
     }
 
-    /// A rolled-back node is being replaced, so it must not be restarted.
     fn has_rolled_back(&self, id: u16) -> bool {
         matches!(self.task, Some(Task::RollBack { id: other, .. }) if other == id)
     }
 
-    /// Ends the fault phase, after which only the current task is completed.
     pub(crate) fn heal(&mut self) {
         self.is_healed = true;
         self.queued_faults.clear();
@@ -237,8 +233,7 @@ impl Operator {
         }
     }
 
-    /// Describes the unfinished membership change, if any, whether the operator or the group itself
-    /// is driving it.
+    /// Describes the unfinished membership change, if any.
     pub fn unfinished(&self, world: &World) -> Option<String> {
         if let Some(task) = self.task {
             return Some(format!(
@@ -295,8 +290,8 @@ impl Operator {
         }
     }
 
-    /// Advances `task`, and returns the task to continue with. If a command has just finished,
-    /// `outcome` says whether it succeeded.
+    /// Returns the task to continue with. If a command has just finished, `outcome` says whether it
+    /// succeeded.
     fn advance(&mut self, world: &mut World, task: Task, outcome: Option<bool>) -> Option<Task> {
         match task {
             Task::KeepCopy {
@@ -366,7 +361,6 @@ impl Operator {
         }
     }
 
-    /// Rolls a node back to its saved copy, or simulates a power loss if there is none.
     fn restore_copy(
         &mut self,
         world: &mut World,
@@ -428,8 +422,8 @@ impl Operator {
         Some(Task::FollowRecipe)
     }
 
-    /// Records that `cluster add` or `remove` has returned. `is_false_success` means that it
-    /// reported a change that isn't committed.
+    /// `is_false_success` means that `cluster add` or `remove` reported a change that isn't
+    /// committed.
     fn end_change(&mut self, world: &mut World, id: u16, is_false_success: bool) {
         self.pending_changes.insert(id, world.last_arrival());
         if is_false_success {
@@ -440,7 +434,6 @@ impl Operator {
         }
     }
 
-    /// Starts the task for `fault`, or returns `None` if that isn't possible right now.
     fn start_task(&mut self, world: &mut World, fault: Fault) -> Option<Task> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         let members = self.stable_membership(world)?.clone();
@@ -505,8 +498,7 @@ impl Operator {
         }
     }
 
-    /// Simulates the unplanned loss of a member's machine and starts replacing it, unless the group
-    /// needs that member.
+    /// Simulates the loss of a member's machine and starts replacing it.
     fn fail_machine(
         &mut self,
         world: &mut World,
@@ -554,7 +546,6 @@ impl Operator {
         self.start_admit(world, id, true)
     }
 
-    /// Saves the data that a `Rollback` or `PowerLoss` will later take node `id` back to.
     fn keep_copy(
         &mut self,
         world: &mut World,
@@ -610,8 +601,6 @@ impl Operator {
         })
     }
 
-    /// Restarts a node with its previous incarnation's volume, unless the group needs the current
-    /// one.
     fn return_volume(&mut self, world: &mut World, id: u16) -> Option<Task> {
         let volume = self.unmounted.take()?;
         if self.is_dead(id) || !self.can_spare(world, id) {
@@ -626,7 +615,6 @@ impl Operator {
         })
     }
 
-    /// Restarts node `id` with an empty disk and has it ask to join. See [`Launch::speed`].
     fn start_empty(&mut self, world: &mut World, id: u16, promote: bool, speed: u32) {
         world.node_mut(id).kill();
         world.disk_mut(id).replace();
@@ -818,6 +806,7 @@ fn can_clients_reach(world: &World, members: &Membership, is_alive: impl Fn(u16)
         staying.any(|member| member.addresses.requests == *address)
     };
     world.clients().iter().all(|client| match client.group() {
+        // A multicast client needs no addresses, unless it has yet to learn the cluster id.
         Receivers::Multicast(_)
             if !client.core().config().needs_cluster || client.core().cluster() != 0 =>
         {

@@ -1,17 +1,9 @@
-//! The documented procedures (*recipes*) that stop nodes: rolling restart and machine replacement.
-//! Only the real commands decide when the next node stops.
+//! The documented procedures (*recipes*) for a rolling restart and a machine replacement. Only the
+//! real commands decide when the next node stops.
 //!
-//! For each node, the operator runs `cluster can-stop`, restarts the node and runs `cluster wait`
-//! for it. If all members are alive, it may just run a cluster-wide `cluster wait` between nodes. A
-//! wiped node joins during the wait.
-//!
-//! Recipes promise not to lose anything, which is checked against the true state of the hosts:
-//!
-//! - When a node stops, the other members that have their data form a quorum.
-//! - When `cluster wait` returns, each awaited node is a member and has its vote.
-//!
-//! Neither command protects against later failures, so a recipe is abandoned if a machine fails
-//! permanently.
+//! The hosts' true state must confirm that a quorum remains when a node stops, and that
+//! `cluster wait` only returns once the awaited nodes have their votes. Neither command protects
+//! against later failures, so a permanent machine failure ends a recipe.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -117,8 +109,8 @@ impl Recipe {
         self.remaining_nodes.truncate(2);
     }
 
-    /// Advances the recipe. `deaths` counts permanent machine failures. If a command has just
-    /// finished, `outcome` says whether it allows the next step.
+    /// `deaths` counts permanent machine failures. `outcome` says whether a command that has just
+    /// finished allows the next step.
     pub(super) fn act(
         &mut self,
         world: &mut World,
@@ -147,7 +139,6 @@ impl Recipe {
         RecipeAction::Continue
     }
 
-    /// Moves on to the next node, asking `cluster can-stop` first if the recipe checks each node.
     fn next_node(
         &mut self,
         world: &mut World,
@@ -184,8 +175,6 @@ impl Recipe {
         };
     }
 
-    /// Returns how to restart node `id`, or reports a violation if stopping it would break the
-    /// quorum.
     pub(super) fn check_stop(
         &self,
         world: &mut World,
@@ -237,8 +226,8 @@ impl Recipe {
         });
     }
 
-    /// Checks that the nodes that `cluster wait` waited for have their final role. They may have
-    /// crashed since replying, so this only looks at facts that survive a crash.
+    /// Checks that the awaited nodes have their final role. They may have crashed since replying,
+    /// so this only uses facts that survive a crash.
     fn check_ready(&self, world: &mut World, started: Option<u16>) {
         let members = world.checkers().newest_membership();
         let mut awaited: Vec<u16> = started.into_iter().collect();

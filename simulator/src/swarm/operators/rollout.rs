@@ -1,9 +1,7 @@
 //! A rolling upgrade during faults. See docs/internals/protocol/upgrades.md#rolling-upgrade.
 //!
-//! Nodes get the new binary in random order, by a restart or, if diskless, by replacement. Some are
-//! downgraded again, and get the new binary back if it's too late for the old one to run. The
-//! operator may also hold the version change, or tell the leader not to wait for dead members.
-//! After the faults, every member must run the new binary, and its version must be active.
+//! Nodes get the new binary in random order, and some are downgraded again. After the faults, every
+//! member must run the new binary, and its version must be active.
 
 use std::time::Duration;
 
@@ -49,7 +47,6 @@ pub(crate) struct Rollout {
     downgraded: Option<u16>,
     may_downgrade: bool,
     is_healed: bool,
-    /// Runs `upgrade hold` and `upgrade release`. The next step retries on failure.
     terminal: Terminal<()>,
 }
 
@@ -80,7 +77,6 @@ impl Rollout {
         })
     }
 
-    /// Ends the fault phase, after which the remaining nodes are upgraded without delay.
     pub(crate) fn heal(&mut self, world: &World) {
         self.is_healed = true;
         self.wants_hold = false;
@@ -108,7 +104,6 @@ impl Rollout {
         ))
     }
 
-    /// Repairs nodes that refuse to run, and takes the next step when it's due.
     pub(crate) fn act(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
         self.observe(world);
         self.terminal.poll(world);
@@ -150,8 +145,8 @@ impl Rollout {
         }
     }
 
-    /// Records which members run the new binary. When the version change first appears in a log,
-    /// checks that it isn't held back or premature.
+    /// Records which members run the new binary, and checks that the version change isn't held back
+    /// or premature.
     fn observe(&mut self, world: &mut World) {
         let Some(version) = self.new_version else {
             return;
@@ -207,8 +202,7 @@ impl Rollout {
         }
     }
 
-    /// Takes one step: holds or releases the version change, downgrades a node, or upgrades one
-    /// node or all.
+    /// Holds or releases the version change, downgrades a node, or upgrades one node or all.
     fn step(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
         let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
             return;
@@ -266,7 +260,6 @@ impl Rollout {
         }
     }
 
-    /// Stops all running members, and only then starts them with the new binary.
     fn upgrade_all(
         &self,
         world: &mut World,

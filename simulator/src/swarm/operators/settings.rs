@@ -74,7 +74,7 @@ pub(crate) fn change_random_setting(
     Some(())
 }
 
-/// Appends a settings entry that affects no limit, by changing `seed`.
+/// Appends a settings entry that affects no limit.
 pub(crate) fn change_seed(world: &mut World) {
     let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
         return;
@@ -87,7 +87,7 @@ pub(crate) fn change_seed(world: &mut World) {
     }
 }
 
-/// Picks a setting and a value, and updates `settings` to the expected result.
+/// Also updates `settings` to the expected result.
 fn pick_setting(
     options: &Options,
     settings: &mut Settings,

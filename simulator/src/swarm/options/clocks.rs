@@ -60,7 +60,6 @@ impl ClockOptions {
     }
 }
 
-/// Choices for `jump_max`. The largest exceeds every timeout.
 const JUMP_LIMITS: [Duration; 6] = [
     Duration::ZERO,
     Duration::ZERO,

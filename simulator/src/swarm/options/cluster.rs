@@ -111,8 +111,8 @@ impl ClusterOptions {
     }
 }
 
-/// Returns whether the run is forced to have a router in front of independent nodes. Such runs are
-/// cheap, and no others cover that code.
+/// Forces a router in front of independent nodes. Such runs are cheap, and no others cover that
+/// code.
 pub(super) fn is_routed(sampler: Sampler) -> bool {
     sampler.chance("routed", 0.05)
 }
@@ -129,7 +129,7 @@ fn random_mode(sampler: Sampler) -> Mode {
     }
 }
 
-/// Modes, repeated for weight. `mode` derives `hovercraft++` from `hovercraft`.
+/// Repeated for weight. `random_mode` derives `hovercraft++` from `hovercraft`.
 const MODES: [Mode; 12] = {
     let mut modes = [Mode::Hovercraft; 12];
     modes[9] = Mode::Raft;

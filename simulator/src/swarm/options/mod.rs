@@ -1,8 +1,7 @@
 //! Everything about a run that its seed determines.
 //!
-//! Each part of [`Options`] generates its own fields and applies them to the [`WorldConfig`]; rules
-//! that span parts are methods of `Options`. Every field has its own random stream ([`Sampler`]),
-//! so adding an option doesn't change the others.
+//! Every field has its own random stream ([`Sampler`]), so adding an option doesn't change the
+//! others.
 
 mod aggregator;
 mod bundles;
@@ -169,7 +168,6 @@ impl Options {
         options
     }
 
-    /// Shortens the run, keeping about as many faults.
     fn condense(&mut self) {
         self.schedule.fault_time = self.schedule.fault_time / 4 + self.cluster.tick * 30;
         self.schedule.fault_every /= 3;
@@ -179,7 +177,6 @@ impl Options {
         }
     }
 
-    /// Gives rolling restarts and upgrades enough time and load, and picks the service's schemas.
     fn prepare_restarts_and_upgrade(&mut self, sampler: Sampler) {
         // A rolling restart waits for each node in turn.
         if self.restarts_nodes() {
@@ -213,8 +210,7 @@ impl Options {
         }
     }
 
-    /// Shortens the log so that faults overlap snapshot transfers. `has_disks` is the generated
-    /// value, before the mode overrides it.
+    /// Shortens the log so that faults overlap snapshot transfers. `has_disks` ignores the mode.
     fn favor_snapshots(&mut self, sampler: Sampler, has_disks: bool) {
         let has_service_faults = self.panics() || self.damages_state();
         if self.network.stragglers && !has_service_faults && sampler.chance("late snapshots", 0.4) {
@@ -240,7 +236,6 @@ impl Options {
         }
     }
 
-    /// Keeps the cluster busy while it recovers from a panic, a damaged state or laggards.
     fn prepare_repairs(&mut self, sampler: Sampler) {
         // Timers must be due at the panicking entry, with more entries queued behind it.
         if self.panics() {
@@ -595,7 +590,6 @@ impl Options {
         self.service.damaged_state && self.keeps_members() && self.cluster.nodes >= 3
     }
 
-    /// Returns whether the group is replicated and all initial members work until the end.
     fn keeps_members(&self) -> bool {
         self.cluster.is_replicated()
             && self.processes.kills == 0

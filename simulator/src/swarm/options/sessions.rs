@@ -10,7 +10,6 @@ use crate::WorldConfig;
 /// A reply cache this large never evicts during a run.
 pub(crate) const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 
-/// Longer than any run.
 const LONG_EXPIRY: Duration = Duration::from_secs(600);
 
 /// Session limits and lifetimes.

@@ -67,7 +67,6 @@ impl WorkloadOptions {
         }
     }
 
-    /// Writes the last line of the description, without a newline.
     pub(super) fn describe(
         &self,
         f: &mut fmt::Formatter<'_>,

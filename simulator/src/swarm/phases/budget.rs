@@ -1,7 +1,6 @@
 //! Traffic budgets for a fault-free cluster.
 //!
-//! A [`Meter`] compares what all processes send with a budget per heartbeat, log entry and
-//! operation, derived from docs/internals/protocol/normal-case.md. A multicast counts once.
+//! The budgets derive from docs/internals/protocol/normal-case.md. A multicast counts once.
 
 use std::ops::{Add, Mul};
 use std::time::Duration;
@@ -31,7 +30,6 @@ const IDLE_MEASUREMENT_TICKS: u32 = 50;
 /// Deadline for traffic to fall to the idle level. A follower may wait 7 s for a snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Waits for traffic to fall to the idle level. `is_impaired` is as in [`Meter::check`].
 pub(super) fn await_idle(world: &mut World, is_impaired: bool) -> checkers::Result {
     let end = world.now() + IDLE_TIMEOUT;
     loop {
@@ -49,7 +47,7 @@ pub type Lengths = (usize, usize);
 
 /// Checks a cluster's traffic against a budget.
 pub struct Meter {
-    // Counter values at the start of the measurement.
+    // Counter values at the start.
     since: Instant,
     sent: Sent,
     traffic: Traffic,
@@ -144,7 +142,7 @@ impl Meter {
             .count()
     }
 
-    /// Returns the datagrams sent per kind, counting a multicast once per receiver.
+    /// Counts a multicast once per receiver.
     fn sent_by_kind(&self, world: &World) -> impl Iterator<Item = (&'static str, u64)> {
         let kinds = world.network().traffic().iter().zip(self.traffic.iter());
         kinds.map(|((kind, now), (_, before))| (kind, now.sent - before.sent))
@@ -373,7 +371,6 @@ impl Prices {
         }
     }
 
-    /// Heartbeats, announcements, elections and keep-alives within `time`.
     fn idle(&self, time: Duration) -> Cost {
         let times = |every| firings_max(time, every);
         let others = self.members - 1.0;
@@ -392,16 +389,14 @@ impl Prices {
             + self.session_update() * self.session_clients * keep_alives
     }
 
-    /// Path probes within `time`. A client probes the group and each node, and each node replies
-    /// with the membership.
+    /// A client probes the group and each node, and each node replies with the membership.
     fn probes(&self, time: Duration) -> Cost {
         let probes =
             self.message(0) * (1.0 + self.running) + self.member_list() * 2.0 * self.running;
         probes * self.probing_clients * firings_max(time, PROBE_INTERVAL)
     }
 
-    /// Upper bound on the state hash datagrams that new entries add to the periodic ones in
-    /// [`Self::idle`].
+    /// Bounds the state hashes that new entries add to the periodic ones.
     fn hashes_max(&self, time: Duration, entries: u64) -> f64 {
         if entries == 0 {
             return 0.0;
@@ -422,7 +417,7 @@ impl Prices {
         self.round(ENTRY_LEN) + self.round(0)
     }
 
-    /// One operation: its request, reply and FEEDBACK.
+    /// A request, its reply and FEEDBACK.
     fn operation(&self, (request, reply): Lengths) -> Cost {
         // In `raft` mode, the body travels with its entry.
         let replicas = if self.mode == Mode::Raft {
@@ -448,7 +443,7 @@ impl Prices {
         self.message(self.packet_max - EMPTY_MESSAGE_LEN) + self.session_update()
     }
 
-    /// One keep-alive or SACK, including its reply and FEEDBACK.
+    /// A keep-alive or SACK, its reply and FEEDBACK.
     fn session_update(&self) -> Cost {
         self.message(0) * (self.to_nodes + (1.0 + self.frontends) * self.answers)
     }

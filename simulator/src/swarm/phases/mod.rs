@@ -40,8 +40,7 @@ const STRAGGLER_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// Extra phases that follow each clean run, on clusters of their own.
 ///
-/// They test the protocol rather than the service, so only the built-in simulation has any. Their
-/// options derive from the case's seed and disabled features.
+/// They test the protocol rather than the service, so only the built-in simulation has any.
 pub trait FurtherPhases: Sync {
     /// Returns the names of the features that a case can disable in these phases.
     fn features(&self) -> Vec<&'static str>;
@@ -67,7 +66,6 @@ const OPERATIONS_AFTER_FAULTS: usize = 3;
 
 const OPERATIONS_AFTER_UPGRADE: usize = 8;
 
-/// Simulates one run of the service in `plan` and judges it. A panic becomes a verdict.
 pub(crate) fn run_plan(
     options: &Options,
     recording: Option<RecordingConfig>,
@@ -138,7 +136,6 @@ pub(crate) fn run_plan(
     (report, recorded)
 }
 
-/// Returns options and a plan that agree on whether the run has an upgrade.
 fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
     let plan = plan.for_run(options);
     let old = if options.upgrades() {
@@ -369,7 +366,7 @@ fn advance(world: &mut World, at: Instant) {
     while world.step(at) && !world.clients().has_completions() {}
 }
 
-/// Returns the verdict of a finished run. Safety violations take precedence over liveness failures.
+/// Safety violations take precedence over liveness failures.
 fn judge_run(
     options: &Options,
     world: &World,

@@ -16,7 +16,6 @@ const WAIT_MAX: Duration = Duration::from_millis(400);
 /// ticks to resign (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
 const WAIT_TICKS_MAX: u32 = 125;
 
-/// Tracks how long the leader has been unchanged with its whole log applied.
 #[derive(Debug, Default)]
 pub(super) struct StableLeader {
     leader: Option<(u16, Term)>,
@@ -151,7 +150,6 @@ fn unfinished_frontend(world: &World) -> Option<String> {
     Some(format!("the gateway still holds {credits} credits"))
 }
 
-/// Returns whether the removed `node` has any way to find out that it's no longer in `members`.
 fn can_learn_of_removal(world: &World, node: &Node, members: &Membership) -> bool {
     // The node has to be able to reach the group at one of the addresses that it knows.
     let known_members = &node.membership().members;
@@ -178,8 +176,6 @@ fn can_learn_of_removal(world: &World, node: &Node, members: &Membership) -> boo
         })
 }
 
-/// Describes what member `id` still has to do to recover: apply the log, repair its disk or take a
-/// snapshot.
 fn unfinished_member(options: &Options, world: &World, leader: &Node, id: u16) -> Option<String> {
     let node = world.node(id)?;
     let log = node.consensus().log();

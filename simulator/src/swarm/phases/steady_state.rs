@@ -1,9 +1,7 @@
 //! The final phase, which checks that the recovered cluster works as well as a new one.
 //!
-//! Retransmissions hide many bugs, so the network now drops them all and every operation must
-//! succeed on its first copy, unless one of the [`setbacks`] occurs. The leader is then killed with
-//! operations in flight, which the others must finish. See
-//! docs/internals/protocol/elections.md#leader-dies.
+//! Retransmissions hide many bugs, so the network drops them all, unless one of the [`setbacks`]
+//! occurs. The leader is then killed with operations in flight, which the others must finish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,7 +37,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CLIENTS_DURING_FAILOVER: usize = 3;
 
-/// Runs the steady-state check. `affected` are the nodes with a lasting fault.
 pub(super) fn run(
     options: &Options,
     world: &mut World,
@@ -138,7 +135,6 @@ impl<'a> SteadyStateCheck<'a> {
         }
     }
 
-    /// Waits until nothing is left over from the earlier phases.
     fn quiesce(&self, world: &mut World) -> Result {
         world.run_for(world.last_arrival().since(world.now()) + IDLE_TIME);
         if let Some(gateway) = &self.options.frontend.gateway {
@@ -182,8 +178,6 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
-    /// Has each client write and read once, checks elections, traffic, time and leaks, then kills
-    /// the leader.
     fn run(&mut self, world: &mut World) -> Result {
         self.quiesce(world)?;
 
@@ -239,7 +233,6 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
-    /// Checks the traffic since `baseline`, unless a fault or setback explains an excess.
     fn check_traffic(&self, world: &mut World, baseline: TrafficBaseline) {
         if !self.is_healthy || setbacks(world, true) != baseline.setbacks {
             return;
@@ -269,8 +262,8 @@ impl<'a> SteadyStateCheck<'a> {
         }
     }
 
-    /// Whether the client sent a direct read that the nodes classify as a write, so that the leader
-    /// only learns of it through ForwardIds.
+    /// The leader only learns through ForwardIds of a direct read that the nodes classify as a
+    /// write.
     fn needs_forward_ids(&self, operation: &Operation) -> bool {
         self.options.clients.direct_reads && self.workload.is_ordered_read(operation)
     }
@@ -346,7 +339,6 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
-    /// Runs one operation with retransmissions dropped, and fails unless it's answered in time.
     fn check_operation(&mut self, world: &mut World, client: usize, class: Class) -> Result {
         let mut has_waited_for_dead_node = false;
         // Retry, because the session may have expired.
@@ -673,7 +665,6 @@ fn await_followers(world: &mut World) -> Result {
     }
 }
 
-/// Returns a running member whose log ends before `goal(leader)`.
 fn find_lagging_member(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
     let leader = world.node(world.leader()?)?;
     let is_behind = |node: &Node| {

@@ -1,10 +1,8 @@
 //! Coverage-guided seed selection.
 //!
-//! The explorer keeps a seed for each situation reached so far. Up to half of all runs are
-//! variations of these, favoring rare situations and short runs; the rest use fresh seeds.
-//!
-//! A seed depends only on the reports of much earlier runs, which are evaluated in run order, so a
-//! swarm is the same on any number of threads.
+//! Up to half of all runs are variations of seeds that reached rare situations. A seed depends only
+//! on much earlier runs, which are evaluated in run order, so a swarm is the same on any number of
+//! threads.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,16 +21,15 @@ type Situation = (&'static str, bool);
 /// A single threshold, because more would only favor long runs.
 const FREQUENT_COUNT: u64 = 16;
 
-/// Picks the seeds of a swarm: fresh ones, and variations of those that reached rare situations.
+/// Picks the seeds of a swarm.
 #[derive(Debug)]
 pub struct Explorer {
     swarm: u64,
     first: u64,
-    /// Number and seed of the runs that may start.
+    /// Run number and seed.
     ready: VecDeque<(u64, u64)>,
     next_to_plan: u64,
     next_to_evaluate: u64,
-    /// Runs that finished out of order, by number.
     ended: BTreeMap<u64, Finished>,
     reached: BTreeMap<Situation, Reached>,
     variation_counts: BTreeMap<u64, u64>,
@@ -52,7 +49,6 @@ struct Reached {
     parent: Parent,
 }
 
-/// A parent seed, with its run's delivered datagrams as a measure of cost.
 #[derive(Clone, Copy, Debug)]
 struct Parent {
     seed: u64,
@@ -60,7 +56,6 @@ struct Parent {
 }
 
 impl Parent {
-    /// Returns the cost of one more variation, which grows with each one so far.
     fn variation_cost(self, varied: &BTreeMap<u64, u64>) -> u64 {
         (self.datagrams + 1_000) * (2 + varied.get(&self.seed).unwrap_or(&0))
     }
@@ -130,8 +125,6 @@ impl Explorer {
         }
     }
 
-    /// Picks seeds until the limit on runs in flight is reached. Every second run is a variation,
-    /// if possible.
     fn plan(&mut self) {
         let ahead = (IN_FLIGHT_MIN + (self.next_to_evaluate - self.first) / 4).min(IN_FLIGHT_MAX);
         while self.next_to_plan < self.next_to_evaluate + ahead {
@@ -147,8 +140,7 @@ impl Explorer {
         }
     }
 
-    /// Returns a new variation of a seed that reached a rare situation, one that at most a tenth of
-    /// all runs reach.
+    /// Varies a seed that reached a rare situation, one that at most a tenth of all runs reach.
     fn vary(&mut self, number: u64) -> Option<u64> {
         let evaluated_runs = self.next_to_evaluate - self.first;
         let mut rare = Vec::new();

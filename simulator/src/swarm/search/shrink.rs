@@ -1,8 +1,6 @@
 //! Shrinks a failing run to make it easier to understand.
 //!
-//! A reduction is kept if the run still fails with the same [`VerdictKind`]. Faults are removed by
-//! delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", TSE
-//! 2002), and everything else greedily.
+//! A reduction is kept if the run still fails with the same [`VerdictKind`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -135,7 +133,7 @@ struct Shrinker<'a, R, G> {
 }
 
 impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
-    /// Tries every reduction once. Returns whether any was kept.
+    /// Returns whether any reduction was kept.
     fn round(&mut self) -> bool {
         let kept = self.progress.kept;
         self.shorten_fault_phase();
@@ -145,7 +143,6 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         self.progress.kept > kept && !self.is_stopped
     }
 
-    /// Runs `case`, and keeps it if it fails in the same way.
     fn try_case(&mut self, case: Case) -> bool {
         self.is_stopped = self.is_stopped || !(self.keep_going)(self.progress);
         if self.is_stopped || case == self.smallest_case {
@@ -171,7 +168,6 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         }
     }
 
-    /// Ends the fault phase after the last fault, or at the time of the failure.
     fn shorten_fault_phase(&mut self) {
         let Some(quantity) = QUANTITIES
             .iter()
@@ -193,8 +189,8 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         }
     }
 
-    /// Tries to remove one chunk of faults at a time, and doubles the number of chunks whenever
-    /// none can go.
+    /// Delta debugging: removes one chunk of faults at a time, and doubles the number of chunks
+    /// whenever none can go.
     fn remove_faults(&mut self) {
         let options = self.smallest_case.options();
         let mut faults: Vec<FaultId> = options.faults().iter().map(|fault| fault.id).collect();
@@ -233,7 +229,6 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
 
     fn reduce_quantities(&mut self) {
         for (index, quantity) in QUANTITIES.iter().enumerate() {
-            // Bisect between `low` and the value in the best case so far.
             let mut low = quantity.min;
             loop {
                 let high = quantity.value_in(&self.smallest_case.options());

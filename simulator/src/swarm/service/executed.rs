@@ -1,10 +1,7 @@
-//! Records the service calls that replicas execute, and checks that their results agree.
+//! Checks that replicas agree on the results of service calls, even across an upgrade.
 //!
 //! The first replica to execute a call sets the expected result. A replica with a different log is
 //! ignored, since that is a protocol bug for the [checkers](crate::checkers) to report.
-//!
-//! Results must also agree across the two binaries of an upgrade. So must the snapshots of a
-//! `Service`, because both write the active version's layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -187,7 +184,6 @@ pub struct Executed {
     repetitions: Vec<(Bytes, CallResult)>,
     /// Where each request was executed, by any replica.
     indices: BTreeMap<Bytes, BTreeSet<LogIndex>>,
-    /// Remaining snapshot budget in bytes. Each call adds [`COMPARED_BYTES_PER_CALL`].
     snapshot_budget: usize,
     last_snapshot_len: usize,
     pub(crate) finding: Option<Finding>,
@@ -229,8 +225,8 @@ impl Executed {
         )
     }
 
-    /// Records a call, or compares its result and state with those of the first replica to execute
-    /// it. Returns whether this replica is the first.
+    /// Records a call, or compares it with the first replica's execution. Returns whether this
+    /// replica is the first.
     pub(super) fn record_call(
         &mut self,
         progress: &mut Progress,
@@ -399,8 +395,8 @@ impl Executed {
         }
     }
 
-    /// Returns whether a replica gave `answer` through the idempotency key, without executing
-    /// `request` again. Unless it's an error, the answer must match one that an execution produced.
+    /// Returns whether a replica gave `answer` through the idempotency key. Unless it's an error,
+    /// an execution must have produced it too.
     pub(crate) fn has_repeated(&self, request: &Bytes, answer: &CallResult) -> bool {
         let was_produced = |index| {
             self.answers(index, request)
@@ -429,7 +425,6 @@ impl Executed {
         }
     }
 
-    /// Saves the state after a call for later comparison, if the snapshot budget allows.
     fn keep_state(
         &mut self,
         at: CallPosition,
@@ -463,7 +458,6 @@ impl Executed {
         self.indices.get(request).into_iter().flatten().copied()
     }
 
-    /// Returns the executions of `request` at `index`, with their replies.
     pub(crate) fn answers(
         &self,
         index: LogIndex,

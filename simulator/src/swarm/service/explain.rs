@@ -1,5 +1,4 @@
-//! Turns a service bug into a report with the request, replicas, first difference and probable
-//! cause.
+//! Turns a service bug into a report with its probable cause.
 
 use std::fmt::Write;
 
@@ -294,8 +293,7 @@ fn describe_not_undone(plan: &Plan, log: &Executed, call: &Call, done: &CallOutp
     Violation::InvariantBroken { what }
 }
 
-/// Appends the probable cause to `what`. The upgrade is only a suspect if copies of the same binary
-/// agree, that is, unless `copies_differ`.
+/// Appends the probable cause. If copies of the same binary differ, the upgrade isn't a suspect.
 fn with_cause(
     what: String,
     by: [Replica; 2],
@@ -326,7 +324,6 @@ fn with_cause(
     }
 }
 
-/// Returns the cause of a difference after `call`, if the upgrade is to blame.
 fn cause_in_upgrade(
     plan: &Plan,
     log: &Executed,
@@ -386,7 +383,6 @@ fn cause_in_upgrade(
 }
 
 /// Returns whether binary `age` executes `call` differently after restoring its own snapshot.
-/// `call` precedes the version change.
 fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) -> bool {
     let mut copy = replay_until(plan, log, call, age);
     let restored = copy
@@ -452,8 +448,6 @@ fn first_nondeterministic_call(
     None
 }
 
-/// Finds the first difference between two encoded values, by structure if they decode, and
-/// otherwise by byte.
 fn find_difference(
     decode: fn(&[u8]) -> Option<Value>,
     known: &Bytes,

@@ -1,16 +1,9 @@
 //! Checks the replies that clients received against the log that the nodes executed.
 //!
-//! | Check | Finds |
-//! |---|---|
-//! | Every reply matches an execution | Mixed-up, damaged or invented replies |
-//! | Only requests that the version doesn't support are refused | Misread or rejected requests |
-//! | No operation takes effect more often than it was submitted | Lost deduplication |
-//! | The log agrees with real time | Stale reads |
-//! | Fresh copies give the same replies and states | Wrong execution, nondeterminism |
-//! | The history agrees with the model, if any | Bugs in the service itself |
-//!
-//! The first five prove that the history is linearizable, with the service as its own
-//! specification.
+//! Every reply must match an execution, no operation may take effect more often than it was
+//! submitted, and the log must agree with real time and with a replay. This proves the history
+//! linearizable, with the service as its own specification. Only a model finds bugs in the
+//! service's logic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, MutexGuard};
@@ -46,7 +39,6 @@ pub(crate) fn explain_first_finding(plan: &Arc<Plan>, logs: &Logs) -> Option<Vio
 /// Replies up to this size fit in one packet, so they can't be a mix of two.
 const SINGLE_PACKET_REPLY_MAX: usize = 1024;
 
-/// Returns the last calls of the log with a bug, or of the first log.
 pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
     let all = logs.all();
     let log = all
@@ -57,8 +49,8 @@ pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// Checks a finished run. For a service bug, stores it as the log's `finding` and returns `Clean`,
-/// leaving the report to [`explain_first_finding`].
+/// For a service bug, stores the log's `finding` and returns `Clean`, leaving the report to
+/// [`explain_first_finding`].
 pub(crate) fn judge(
     options: &Options,
     plan: &Arc<Plan>,
@@ -184,7 +176,7 @@ fn request_text(plan: &Plan, operation: &Operation) -> String {
     plan.build(operation.age).request_text(&operation.request)
 }
 
-/// Reports an unjustified refusal, or an execution by a version with a different interface.
+/// Also reports an execution by a version with a different interface.
 fn find_wrong_refusal(
     options: &Options,
     plan: &Plan,
@@ -315,7 +307,6 @@ fn find_excess_execution(plan: &Plan, log: &Executed, operations: &[Operation]) 
     None
 }
 
-/// Reports two operations whose log order contradicts their real-time order.
 fn find_real_time_violation(plan: &Plan, operations: &[Operation]) -> Option<String> {
     // A read sees the write at its own index.
     let log_position = |operation: &Operation| Some((operation.index?, operation.is_read));

@@ -1,8 +1,7 @@
 //! The service under test, and the checks that don't need a model of it.
 //!
-//! A `plan` describes the service in terms of bytes. The `observed` module wraps each replica, and
-//! records its calls in the shared log of `executed`. Afterwards, `judge` compares that log with
-//! what the clients saw, and with a `replay` on fresh copies of the service.
+//! `observed` records each replica's calls in `executed`, and `judge` compares them with what the
+//! clients saw and with a `replay`.
 
 pub(crate) mod age;
 pub(crate) mod executed;

@@ -363,7 +363,7 @@ pub(super) fn state_of(
     })
 }
 
-/// Takes a snapshot. Like `restore` and `migrate`, this turns a panic of the service into an error.
+/// Like `restore` and `migrate`, turns a panic of the service into an error.
 pub(super) fn snapshot_of(machine: &dyn Machine) -> Result<Bytes, String> {
     let mut state = Vec::new();
     panics::catch(|| machine.view().write(&mut state))?.map_err(|error| error.to_string())?;

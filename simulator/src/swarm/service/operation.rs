@@ -22,7 +22,6 @@ pub(crate) struct Operation {
 }
 
 impl Operation {
-    /// Returns whether the client was told that the operation wasn't executed.
     pub(crate) fn is_refused(&self) -> bool {
         matches!(
             self.end,

@@ -73,7 +73,6 @@ impl Plan {
             .map_or(self, |(_, plan)| plan)
     }
 
-    /// Disables the linearizability search, so that models only accept the log's order.
     pub(crate) fn without_search(&self) -> Self {
         let limited = |model: Model| -> Model {
             Arc::new(move |operations, indices, _| model(operations, indices, 0))

@@ -1,8 +1,7 @@
 //! Replays a committed log on fresh copies of the service, outside the cluster.
 //!
-//! This needs no model, because the service running in a single process is the reference. In an
-//! upgrade, both binaries execute every call before the version change, which exposes differences
-//! regardless of which nodes ran those calls.
+//! In an upgrade, both binaries execute every call before the version change, which exposes
+//! differences regardless of which nodes ran those calls.
 
 use hovercraft_core::service::audit::audited;
 use hovercraft_core::service::{Effects, Machine};
@@ -119,7 +118,7 @@ impl<'a> ServiceCopy<'a> {
         Ok(())
     }
 
-    /// Advances to `index`, dropping the timers that were due in skipped entries.
+    /// Drops the timers that were due in skipped entries.
     fn skip_to(&mut self, index: LogIndex, log: &Executed) {
         let last = std::mem::replace(&mut self.last_index, index);
         for (skipped, &time) in &log.skipped {
@@ -196,8 +195,7 @@ impl<'a> ServiceCopy<'a> {
     }
 }
 
-/// Replays `log` with each binary, comparing all results and states. One more pass restores from
-/// snapshots at random, switching binaries as long as the version allows.
+/// Replays `log` with each binary, and once more with random restores from snapshots.
 pub(super) fn replay(plan: &Plan, log: &Executed, restores: &mut SmallRng) -> Option<Finding> {
     for &age in plan.ages() {
         if let Err(finding) = replay_from(plan, age, log, None) {
@@ -209,8 +207,6 @@ pub(super) fn replay(plan: &Plan, log: &Executed, restores: &mut SmallRng) -> Op
     result.err().map(|finding| *finding)
 }
 
-/// Replays `log` starting with binary `age`. With `restores`, the copy is sometimes restored from a
-/// snapshot.
 fn replay_from(
     plan: &Plan,
     age: Age,

@@ -1,8 +1,7 @@
 //! Shrinks a log to the fewest calls that reproduce a service bug without a cluster.
 //!
-//! A smaller cluster run generates different requests, so it rarely gets down to the few that
-//! matter. Here we remove calls from a fixed log instead. Timers fire and sessions open
-//! automatically, so a real cluster could execute every candidate.
+//! A smaller cluster run generates different requests, so we remove calls from a fixed log instead.
+//! Timers fire and sessions open automatically, so a real cluster could execute every candidate.
 
 use std::collections::BTreeSet;
 
@@ -20,10 +19,7 @@ const COPIES: usize = 6;
 const CALL_BUDGET: usize = 60_000;
 const SHOWN_CALLS_MAX: usize = 30;
 
-/// Describes the shortest list of calls found to reproduce `finding`.
-///
-/// Returns `None` if the bug doesn't reproduce or needs too many calls. Only tries for a typed
-/// service, a log without skipped entries and a finding with an index.
+/// Returns `None` if the bug doesn't reproduce or needs too many calls.
 pub(super) fn shortest_reproduction(
     plan: &Plan,
     log: &Executed,

@@ -54,7 +54,6 @@ struct ClientWork {
     state: SimulatedClient,
     operations_left: usize,
     pipeline: usize,
-    /// If the client submits in bursts, the options and the RNG for burst sizes.
     bursts: Option<(Bundles, SmallRng)>,
     next_submit_at: Instant,
     outstanding: BTreeMap<Ticket, Outstanding>,
@@ -197,7 +196,6 @@ impl Workload {
         }
     }
 
-    /// Processes completions, then cancels and submits the operations that are due.
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
@@ -300,7 +298,6 @@ impl Workload {
         world.client_mut(number).drive();
     }
 
-    /// Submits an operation, preferably of `class`. `think` is the mean time until the next one.
     fn submit(
         &mut self,
         options: &Options,
@@ -388,7 +385,6 @@ impl Workload {
         sent.map(|()| true)
     }
 
-    /// Queues and records an operation, which is sent when the client is next driven.
     fn send(
         &mut self,
         world: &mut World,
@@ -431,7 +427,6 @@ impl Workload {
             && self.plan.new.classifier()(self.version, &operation.request) != Class::Read
     }
 
-    /// Reports a request that the two binaries classify differently while both may receive it.
     fn find_class_mismatch(&self, number: usize, request: &Bytes) -> Option<String> {
         let old = self.plan.old.as_ref()?;
         if !self.plan.is_before_change(self.version) {
@@ -460,8 +455,7 @@ impl Workload {
         ))
     }
 
-    /// Records an operation's outcome and the index at which it executed, and starts its client's
-    /// think time.
+    /// Records an operation's outcome, and starts its client's think time.
     pub(super) fn complete(
         &mut self,
         options: &Options,
@@ -531,8 +525,7 @@ impl Workload {
         operation.end = Some((at, completion.outcome));
     }
 
-    /// Returns whether `outcome` is impossible for a `len`-byte request in this run. Replies are
-    /// compared with the log later.
+    /// Returns whether `outcome` is impossible for a `len`-byte request in this run.
     fn is_unjustified(&self, options: &Options, outcome: &Outcome, len: usize) -> bool {
         let request_max = options.limits.request_max;
         match outcome {

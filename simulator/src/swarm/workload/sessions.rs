@@ -65,7 +65,6 @@ impl Sessions {
         self.event_len_max = self.event_len_max.min(len_max);
     }
 
-    /// Checks the service calls and client events since the last check.
     pub(super) fn check(&mut self, options: &Options, world: &mut World, logs: &Logs) -> Result {
         // Behind a router there are no sessions, and many logs.
         if options.router().is_some() {
@@ -123,8 +122,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Checks that the service was told about every session that has left the session table.
-    /// Skipping an entry also skips its callbacks, so `was_skipped` excuses this.
+    /// Checks that the service knows of every session that has ended, unless a skipped entry
+    /// swallowed the callback.
     fn compare_with_table(&mut self, world: &World, was_skipped: bool) -> Result {
         let last = self.last_checked_call.map_or(0, |((index, _), _)| index);
         let is_ahead = |applied| {
@@ -170,8 +169,6 @@ impl Sessions {
             .map_or(0, |session| count.saturating_sub(session.taken))
     }
 
-    /// Checks that a call's time, token and seed follow those of earlier calls, and that its
-    /// session is open.
     fn check_call(&mut self, place: CallPosition, call: &Call) -> Result {
         let Call {
             action, context, ..
@@ -223,8 +220,6 @@ impl Sessions {
         Ok(())
     }
 
-    /// Checks that session `id` receives the next event that was sent, or misses only events that
-    /// may be dropped.
     fn check_event(&mut self, id: u64, event: &Event, is_outdated: bool) -> Result {
         let Session { sent, taken, .. } = self.all.entry(id).or_default();
         let may_miss = |at: usize| {

@@ -1,4 +1,4 @@
-//! History of the leader's applied index, used to check the reported age of an archive.
+//! History of the leader's applied index, for checking an archive's reported age.
 
 use hovercraft_core::{ClusterId, LogIndex, Node, Term};
 use r2p2::Instant;
@@ -7,7 +7,6 @@ use crate::World;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderHistory {
-    /// In chronological order, without consecutive duplicates.
     samples: Vec<Sample>,
 }
 

@@ -53,8 +53,8 @@ pub struct Archiving {
     leaders: LeaderHistory,
     /// The highest index reported as recoverable, per cluster.
     claimed: BTreeMap<ClusterId, LogIndex>,
-    /// Whether to check the claims at the end of this poll. Checking earlier could miss that a
-    /// later event has pruned a replaced cluster, and wrongly expect its entries on disk.
+    /// Defers the check to the end of the poll, since a later event may report that a replaced
+    /// cluster was pruned.
     are_claims_due: bool,
 }
 
@@ -65,7 +65,7 @@ impl Archiving {
         config.records_states = true;
     }
 
-    /// Creates a machine with an empty disk and a stopped archiver that never prunes.
+    /// Creates a machine with a stopped archiver that never prunes.
     pub fn new(seed: u64, config: ArchiverConfig) -> Self {
         let mut rng = stream(seed, "archiver", 0);
         Self {
@@ -137,7 +137,7 @@ impl Archiving {
         ))
     }
 
-    /// Lists the archive. Panics if the directory is unreadable, which no injected fault causes.
+    /// Lists the archive. Panics if the directory is unreadable.
     pub fn list(&self) -> Archive {
         Archive::list(&self.disk.files(), Path::new(DIRECTORY)).expect("the archive can be listed")
     }
@@ -240,8 +240,8 @@ impl Archiving {
         }
     }
 
-    /// Runs `cluster replay` on `history` up to `target` with the world's binary number `program`.
-    /// Checks the resulting backup against the replicas' state, and returns it.
+    /// Runs `cluster replay` up to `target` with binary number `program`, and checks and returns
+    /// the resulting backup.
     pub fn replay(
         &mut self,
         world: &mut World,
@@ -293,8 +293,7 @@ impl Archiving {
         }
     }
 
-    /// Records what `status` claims to be recoverable, for [`check_claims`](Self::check_claims).
-    /// `now` is on the archiver's clock.
+    /// Records what `status` claims to be recoverable. `now` is on the archiver's clock.
     fn observe(&mut self, world: &mut World, now: r2p2::Instant, status: Status) {
         if status.gaps > self.status.gaps {
             world.tally_mut().count("archive_gaps");
@@ -334,8 +333,6 @@ impl Archiving {
         }
     }
 
-    /// Reports a violation if `archive` is missing entries that the archiver has called
-    /// recoverable.
     fn check_claims(&self, world: &mut World, archive: &Archive) {
         if let Some(error) = archive.unreadable().first() {
             report_failure(world, format!("a base cannot be read: {}", error.detail()));

@@ -56,7 +56,6 @@ struct Shared {
 
 #[derive(Debug, Default)]
 enum Base {
-    /// Nothing to start or report.
     #[default]
     NoChange,
     Wanted,
@@ -108,7 +107,6 @@ impl Process {
         self.base_terminal.interrupt(world);
     }
 
-    /// Advances the archiver and any base backup that it requested, and returns the new events.
     pub(super) fn poll(&mut self, world: &mut World) -> Vec<Event> {
         let exit = self.log_terminal.poll(world);
 
@@ -134,8 +132,7 @@ impl Process {
         events
     }
 
-    /// Moves a copied base backup into the archive, then prunes. Returns `None` if no base was
-    /// added.
+    /// Moves a copied base backup into the archive, then prunes.
     fn publish(
         &self,
         world: &mut World,
@@ -187,7 +184,6 @@ impl Process {
     }
 }
 
-/// Runs the archiver until it's asked to stop, and requests base backups through `shared`.
 async fn run_archiver(
     mut archiver: Archiver,
     operator: &mut Operator<Link>,

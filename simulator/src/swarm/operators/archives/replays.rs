@@ -24,7 +24,6 @@ use crate::world::Program;
 
 const RANGES_MAX: usize = 4;
 
-/// For up to `RANGES_MAX` ranges, replays to the end, a random entry and a random time.
 pub(super) fn check_samples(
     world: &mut World,
     files: &Files,
@@ -69,8 +68,8 @@ pub(super) fn check_samples(
     }
 }
 
-/// Replays `history` with binary number `program`, loads the result as a backup, and reports a
-/// violation unless it matches the state at `target`.
+/// Replays `history` with binary number `program`, and reports a violation unless the result
+/// matches the state at `target`.
 pub(super) fn replay(
     world: &mut World,
     files: &Files,
