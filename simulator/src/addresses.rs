@@ -1,5 +1,3 @@
-//! The address plan of a simulated world.
-
 use std::net::Ipv4Addr;
 
 use hovercraft_core::{Addresses, Incarnation, MemberId, Membership, NodeId};
@@ -9,7 +7,7 @@ use crate::flight::Party;
 
 pub(crate) const REQUEST_PORT: u16 = 9000;
 pub(crate) const PEER_PORT: u16 = 9100;
-/// Source port for the requests that a node sends to the members during startup.
+/// Source port of a node's requests during startup.
 pub(crate) const START_PORT: u16 = 9300;
 
 /// Where node `id` receives requests.
@@ -44,7 +42,7 @@ pub fn gateway_address() -> Address {
     Address::v4(Ipv4Addr::new(10, 3, 0, 1), REQUEST_PORT)
 }
 
-/// Multicast group for requests. The world does the fan-out itself.
+/// Multicast group for requests.
 pub(crate) const REQUEST_GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), REQUEST_PORT);
 
 /// All addresses of node `id`.
@@ -56,7 +54,6 @@ pub fn addresses(id: u16) -> Addresses {
     }
 }
 
-/// A node's `address` after its host has moved `moves` times.
 pub(crate) fn after_moves(address: Address, moves: u8) -> Address {
     let [a, b, _, d] = octets(address);
     Address::v4(Ipv4Addr::new(a, b, moves, d), address.port())
@@ -74,8 +71,7 @@ pub(crate) fn first_membership(nodes: u16) -> Membership {
     Membership::from_voters((1..=nodes).map(|id| (first_incarnation(id), addresses(id))))
 }
 
-/// Finds the party that uses `address`. Nodes are at `10.0.<moves>.<id>`, and clients at
-/// `10.1.<subnet>.<host>`.
+/// Nodes are at `10.0.<moves>.<id>`, and clients at `10.1.<subnet>.<host>`.
 pub(crate) fn party_at(address: Address, hosts: u16, clients: usize) -> Party {
     match octets(address) {
         [10, 2, ..] if address == aggregator_address() => Party::Aggregator(0),
@@ -94,7 +90,6 @@ pub(crate) fn party_at(address: Address, hosts: u16, clients: usize) -> Party {
     }
 }
 
-/// The IPv4 part of an address, which is enough to identify a party.
 pub(crate) fn octets(address: Address) -> [u8; 4] {
     (address.ipv6().to_bits() as u32).to_be_bytes()
 }

@@ -61,7 +61,6 @@ pub fn packets(packet: Bytes) -> Vec<Bytes> {
     packets
 }
 
-/// Whether a packet flushed by an applier is a response rather than a FEEDBACK message.
 pub(crate) fn has_replies(packet: &[u8]) -> bool {
     parse_header(packet).is_some_and(|header| header.kind == MessageType::Response)
 }

@@ -1,7 +1,7 @@
 //! Tests your own service in simulated clusters.
 //!
 //! [`check`] runs the service on whole clusters in virtual time, with all of this crate's faults
-//! and checkers. A test takes only a few lines:
+//! and checkers:
 //!
 //! ```
 //! # use hovercraft_core::{Class, Context, QueryContext, Service};
@@ -372,8 +372,6 @@ struct LoggedOperation {
     ticket: history::Ticket,
 }
 
-/// Partitions the history with `split`, and checks that each part is linearizable under `M`.
-///
 /// `indices` holds each operation's log index, if known. The checker tries the log's order first.
 fn check_parts<M: Model, Part: Ord + fmt::Debug>(
     operations: &[Operation],

@@ -17,8 +17,8 @@ use hovercraft_storage::space::check_growth;
 use hovercraft_storage::tables::TableFiles;
 
 const HEADER_LEN: usize = 16;
-/// A length that encodes an absent key or value. A change without a value deletes its key, and one
-/// without a key is a checkpoint whose value lists the tables to retain.
+/// Encodes an absent key or value. A change without a value is a deletion, and one without a key is
+/// a checkpoint.
 const ABSENT_LEN: u32 = u32::MAX;
 
 /// Fails the next lookup or scrub on one disk, like a bad sector. Scans never fail, because the
@@ -105,7 +105,7 @@ impl Contents {
                 continue;
             }
 
-            // A change without a key is a checkpoint, which lists the tables to retain.
+            // A checkpoint lists the tables to retain.
             let ids = value.unwrap_or_default();
             let tables = ids.chunks(size_of::<TableId>()).map(|mut id| TableSize {
                 id: id.get_u64(),
@@ -125,7 +125,6 @@ impl Contents {
 }
 
 impl SimulatedEngine {
-    /// Reads the change log at `path`, verifies its checksum and replays it into memory.
     fn open(files: &Files, path: &Path, fault: &ReadFault) -> Result<Self, StorageError> {
         let read = || {
             let file = files.open(path, Access::Write)?;

@@ -1,5 +1,3 @@
-//! The events of a simulated run, as shown in the recording and its HTML page.
-
 use std::fmt;
 use std::time::Duration;
 

@@ -126,7 +126,6 @@ pub fn message(datagram: &Bytes) -> Option<(Envelope, Message)> {
     Message::parse(&body).ok()
 }
 
-/// Builds the [`Flight`] for a plaintext packet, naming its kind from the header.
 pub(crate) fn describe<'a>(
     at: Instant,
     from: Party,
@@ -167,7 +166,7 @@ pub(crate) fn internal_kind(packet: &Bytes) -> &'static str {
     if !view.is_first() {
         return "fragment";
     }
-    // The second byte of an internal message is the code of its kind.
+    // The second byte of an internal message is its kind code.
     let Some(code) = view.payload().get(1) else {
         return "fragment";
     };
@@ -178,7 +177,6 @@ pub(crate) fn internal_kind(packet: &Bytes) -> &'static str {
         .map_or("fragment", |(name, _)| name)
 }
 
-/// Splits an encoded internal message into datagrams, for tests that forge messages.
 pub(crate) fn internal_packets(body: &[u8]) -> Vec<Bytes> {
     const DATAGRAM_MAX: usize = 1472;
 
@@ -189,6 +187,5 @@ pub(crate) fn internal_packets(body: &[u8]) -> Vec<Bytes> {
         rid: 1,
         extensions,
     };
-    // A message that can't be encoded produces no datagrams.
     head.packets(body, DATAGRAM_MAX).unwrap_or_default()
 }

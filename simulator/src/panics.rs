@@ -12,7 +12,6 @@ thread_local! {
 /// Runs `f`, returning the message and source location if it panics. Calls may be nested.
 pub fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
-    // Panics outside `catch` still go to the previous hook.
     HOOK.call_once(|| {
         let previous = take_hook();
         set_hook(Box::new(move |info| {

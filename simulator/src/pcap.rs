@@ -134,7 +134,6 @@ fn checksum(bytes: &[u8]) -> u16 {
         .map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
     let mut sum: u64 = words.map(u64::from).sum();
 
-    // Fold the carries back in.
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }

@@ -6,8 +6,8 @@ use hovercraft_core::service::Machine;
 use hovercraft_core::{ClientId, Context, QueryContext, Reply, SessionEnd};
 use r2p2::Instant;
 
-/// Accessors for an applier's service, supplied by the [`Program`](crate::world::Program) because
-/// only it knows the service's type.
+/// Accessors supplied by the [`Program`](crate::world::Program), because only it knows the
+/// service's type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Probe {
     /// Drains the recorded calls, or returns `None` if the service doesn't record them.
@@ -27,7 +27,6 @@ pub(crate) struct RecordedCall {
     pub(crate) output: CallOutput,
     /// The deadline and id of the next timer after the call, or `None` for a read.
     pub(crate) next_timer: Option<(Instant, u64)>,
-    /// Whether the call modified a parallel service.
     pub(crate) has_partitions: bool,
     /// The log time at which the reply to a time-dependent read expires.
     pub(crate) expiry: Option<Instant>,
@@ -50,7 +49,6 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    /// Calls the service. Only requests write to `reply`.
     pub(crate) fn execute(
         &self,
         machine: &mut dyn Machine,

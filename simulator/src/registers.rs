@@ -140,7 +140,6 @@ impl StateMachine for Registers {
         if let Some(Request::Get(key)) = Request::decode(request) {
             reply.write(&self.value(key).to_be_bytes());
 
-            // The key's upper half selects the length of the reply.
             let reply_len = (key >> 32) as usize;
             let padding = reply_len
                 .saturating_sub(size_of::<u64>())

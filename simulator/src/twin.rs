@@ -98,8 +98,8 @@ impl Twin {
         self.expected.local_replies.insert(reply.id, reply.clone());
     }
 
-    /// Queues work that the original has executed, with the state digest it produced, if any. Pass
-    /// its packets to `expect` first. Fails if the twin has diverged so far.
+    /// Queues work that the original has executed, with its state digest, if any. Call
+    /// [`expect_packets`](Self::expect_packets) first. Fails if the twin has diverged so far.
     pub fn enqueue(&mut self, work: Work, digest: Option<StateDigest>) -> Result {
         self.expected.digests.extend(digest);
         self.backlog.push_back(work);
@@ -171,8 +171,6 @@ impl Twin {
             .expect("a frozen state can be restored");
     }
 
-    /// Works through the backlog, finishing running jobs at random.
-    ///
     /// Whenever the applier has to wait, a job finishes with `finish_probability` and otherwise
     /// this returns, so 1.0 completes all work.
     fn advance(&mut self, finish_probability: f64) {
@@ -234,8 +232,7 @@ impl Twin {
         });
     }
 
-    /// Gives the applier its next piece of work, or steps its scheduler if it can't take any.
-    /// Returns whether that made progress.
+    /// Feeds the applier or steps its scheduler, and returns whether that made progress.
     fn step(&mut self) -> std::result::Result<bool, ApplyPanic> {
         let send = &mut |to, packet| self.expected.match_packet(to, packet);
         self.applier.look_ahead(&self.backlog);
@@ -273,7 +270,6 @@ impl PendingResults {
         }
     }
 
-    /// Crosses a packet that the twin sent off the list of the original's packets.
     fn match_operation(&mut self, to: Address, packet: Bytes) {
         let key = (to, packet.clone());
         if let Some(count) = self.packets.remove(&key) {

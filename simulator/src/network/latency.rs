@@ -94,7 +94,6 @@ fn scale_capped(duration: Duration, factor: f64, max: Duration) -> Duration {
 fn sample_standard_normal(rng: &mut SmallRng) -> f64 {
     let mut sum = 0;
     for _ in 0..3 {
-        // Each random word supplies four of the numbers.
         let word: u64 = rng.random();
         for shift in [0, 16, 32, 48] {
             sum += (word >> shift) & 0xffff;
@@ -104,8 +103,7 @@ fn sample_standard_normal(rng: &mut SmallRng) -> f64 {
     (sum as f64 - 12.0 * 32_767.5) / 65_536.0
 }
 
-/// Computes e^x for moderate `x`, by evaluating the power series near 0, where it converges
-/// quickly, and squaring the result repeatedly.
+/// Computes e^x for moderate `x`, using the power series near 0, where it converges quickly.
 fn exp(x: f64) -> f64 {
     const HALVINGS: i32 = 6;
     // e^x = (e^(x / 2^n))^(2^n)

@@ -1,5 +1,3 @@
-//! One direction of a host's link: a queue that drains at the link's bandwidth.
-
 use std::time::Duration;
 
 use r2p2::Instant;
@@ -10,8 +8,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Queues `len` bytes and returns when their transmission finishes, or `None` if the backlog,
-    /// including the datagram being transmitted, would exceed `queue_max` bytes.
+    /// Returns when transmission finishes, or `None` if the backlog would exceed `queue_max` bytes.
     pub(super) fn enqueue(
         &mut self,
         now: Instant,

@@ -7,7 +7,7 @@
 //! 3. the switch's queue for the receiver's link ([`Network::arrive`]);
 //! 4. the receiver's socket buffer ([`Sockets`]).
 //!
-//! The caller owns the datagrams and the clock; this module never looks inside a datagram.
+//! The caller owns the datagrams and the clock.
 
 mod config;
 mod latency;
@@ -151,8 +151,6 @@ impl Network {
         self.downlinks[to].enqueue(now, len, bandwidth, self.config.queue_max)
     }
 
-    /// Samples a datagram's arrival time, keeping it behind earlier ones on its route if so
-    /// configured.
     fn sample_arrival(
         &mut self,
         departed: Instant,

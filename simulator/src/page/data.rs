@@ -1,5 +1,3 @@
-//! Converts a recording into JSON for the page's script.
-//!
 //! Times are virtual nanoseconds, which JavaScript represents exactly for up to 104 days. To keep
 //! the page small, datagrams are stored by column and their descriptions are interned.
 
@@ -18,7 +16,6 @@ use crate::event::EventKind;
 use crate::flight::Party;
 use crate::recording::{Datagram, Moment, Operation, Recording, outcome_name};
 
-/// In display order.
 const FATES: [&str; 6] = [
     "delivered",
     "lost",
@@ -28,7 +25,6 @@ const FATES: [&str; 6] = [
     "in flight",
 ];
 
-/// Builds the JSON document that the page's script renders.
 pub(super) fn to_json(recording: &Recording, about: &About) -> Value {
     let parties = parties(recording);
     let columns: BTreeMap<Party, usize> = parties
@@ -126,7 +122,6 @@ fn parties(recording: &Recording) -> Vec<Party> {
     parties
 }
 
-/// Numbers the datagram kinds that occur, in alphabetical order.
 fn kind_numbers(recording: &Recording) -> BTreeMap<&'static str, usize> {
     let mut kinds: BTreeMap<&'static str, usize> = recording
         .datagrams()
@@ -263,8 +258,8 @@ struct SentRequest<'a> {
     seq: u64,
 }
 
-/// Finds the session and seq of each operation, by matching it to the client's first unclaimed
-/// request with the same body. Returns a label for each, which is empty if nothing matches.
+/// Labels each operation with the session and seq of its client's first unclaimed request with the
+/// same body.
 fn session_labels(recording: &Recording) -> Vec<String> {
     let mut unclaimed = requests_by_client(recording);
     recording

@@ -1,10 +1,8 @@
 //! Renders a recorded run as an HTML space-time diagram, with one column per process and time
 //! running downwards.
 //!
-//! The page is self-contained, so it can be opened from disk or attached to a report. The view and
-//! filters are kept in the URL fragment (`#t=10ms..20ms&kind=append,vote&from=n1&text=commit`), so
-//! they can be shared as a link. Only the visible part is rendered, which keeps large runs
-//! responsive.
+//! The page is self-contained. The view and filters are kept in the URL fragment
+//! (`#t=10ms..20ms&kind=append,vote&from=n1&text=commit`), so they can be shared as a link.
 
 mod about;
 mod data;
@@ -41,7 +39,6 @@ pub fn page(recording: &Recording, about: &About) -> String {
     )
 }
 
-/// Substitutes each `{{name}}` in `template`, without expanding the inserted values.
 fn fill_template(template: &str, values: &[(&str, &str)]) -> String {
     let values_len: usize = values.iter().map(|(_, value)| value.len()).sum();
     let mut page = String::with_capacity(template.len() + values_len);

@@ -1,7 +1,6 @@
 //! Records the datagrams, process events and client operations of a run.
 //!
-//! Recording is enabled in a [`World`](crate::World)'s configuration and never affects the run.
-//! When a limit is reached, the oldest records are evicted and counted in [`Evicted`], because the
+//! Recording never affects the run. At a limit, the oldest records are evicted, because the
 //! interesting part of a failed run is its end.
 
 mod datagram;
@@ -199,8 +198,8 @@ impl Recording {
         self.datagrams.get_mut(index)
     }
 
-    /// Adds a blocked pair to the previous event if that is a simultaneous `Blocked`, so that a
-    /// whole partition shows up as one event. Returns whether the pair was merged.
+    /// Merges a blocked pair into a simultaneous `Blocked` event, if there is one, so that a
+    /// partition shows up as one event.
     fn merge_blocked(&mut self, at: Instant, from: Party, to: Party) -> bool {
         const LISTED_MAX: usize = 60;
 
@@ -284,7 +283,7 @@ impl fmt::Display for Moment {
     }
 }
 
-/// Makes space for one more record, and returns whether that evicted the oldest one.
+/// Returns whether a record was evicted.
 fn evict_if_full<T>(records: &mut VecDeque<T>, max: usize) -> bool {
     if records.len() < max.max(1) {
         return false;

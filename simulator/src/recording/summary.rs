@@ -93,10 +93,8 @@ fn response_summary(header: &Header, body: &[u8], describe: fn(&[u8]) -> String)
     }
 }
 
-/// Formats the session, rid, entry index and fragment position, where present.
 fn header_fields(header: &Header) -> String {
     let mut text = String::new();
-    // Writing to a `String` can't fail.
     if let Some(session) = header.extensions.session {
         _ = write!(text, " · session {} seq {}", session.client, session.seq);
     }
@@ -342,7 +340,7 @@ fn arm_suffix(arm: u64) -> String {
     }
 }
 
-/// Abbreviates an identity to 32 bits, which is enough to tell requests apart.
+/// 32 bits are enough to tell requests apart.
 fn short_identity(identity: Digest) -> String {
     format!("{:08x}", identity.0 >> 96)
 }

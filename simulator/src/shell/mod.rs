@@ -21,8 +21,7 @@ use crate::swarm::service::exercised::Exercised;
 use crate::swarm::simulation::Simulation;
 use crate::swarm::{Case, Report, Verdict};
 
-/// The environment variable that makes [`Check::runs`](crate::check::Check::runs) replay a single
-/// run.
+/// Makes [`Check::runs`](crate::check::Check::runs) replay a single run.
 const REPLAY_VAR: &str = "HOVERCRAFT_REPLAY";
 
 const SHRINK_TIME_MAX: Duration = Duration::from_secs(60);
@@ -34,7 +33,6 @@ const DATAGRAMS_MAX: usize = 50_000;
 
 const EVENTS_SHOWN: usize = 30;
 
-/// Executes `count` runs, or the one in [`REPLAY_VAR`], and panics on failure.
 #[track_caller]
 pub(crate) fn assert_clean(simulation: &Simulation, swarm_seed: u64, count: u64) {
     if let Ok(text) = std::env::var(REPLAY_VAR) {
@@ -49,7 +47,6 @@ pub(crate) fn assert_clean(simulation: &Simulation, swarm_seed: u64, count: u64)
     }
 }
 
-/// Executes `count` runs derived from the seed `swarm_seed`, and shrinks the first failure.
 pub(crate) fn find(simulation: &Simulation, swarm_seed: u64, count: u64) -> Option<Failure> {
     let exercised = Mutex::default();
     let Some((number, report)) = first_failure(simulation, swarm_seed, count, &exercised) else {
@@ -145,8 +142,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Describes a verdict without the category of a safety violation, which a service's author doesn't
-/// need.
+/// Omits the category of a safety violation, which a service's author doesn't need.
 fn failure_reason(verdict: &Verdict) -> String {
     match verdict {
         Verdict::Safety(violation) => violation.to_string(),
@@ -164,7 +160,7 @@ fn write_log(f: &mut impl fmt::Write, report: &Report) -> fmt::Result {
     Ok(())
 }
 
-/// Executes up to `count` runs in parallel, and returns the lowest-numbered failure.
+/// Returns the lowest-numbered failure of `count` parallel runs.
 fn first_failure(
     simulation: &Simulation,
     swarm_seed: u64,
@@ -207,7 +203,7 @@ fn first_failure(
     failure.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Replays one run with verbose output, and returns its failure message, if any.
+/// Returns the run's failure message, if any.
 fn replay(simulation: &Simulation, case: Case) -> Option<String> {
     let (report, recording) = run_again(
         simulation,
@@ -233,12 +229,10 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
         return None;
     }
     let mut text = format!("{}\n", report.verdict);
-    // Writing to a `String` can't fail.
     _ = write_log(&mut text, &report);
     Some(text)
 }
 
-/// Repeats a failed run with recording enabled, and returns the path of its saved diagram.
 fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<PathBuf> {
     let fails_again = |(report, _): &(Report, _)| report.verdict.kind() == failed.verdict.kind();
     let (report, recording) = run_again(

@@ -86,7 +86,7 @@ impl<'a> ClocksMut<'a> {
         }
     }
 
-    /// Handles wake-up `number` of a party's timer, and returns whether its deadline has passed.
+    /// Returns whether the timer's deadline has passed.
     pub(super) fn handle_wake_up(&mut self, party: Party, number: u64) -> bool {
         let now = self.cx.now();
         let Some(timer) = self.timer_mut(party) else {

@@ -73,7 +73,6 @@ impl<'a> ClusterMut<'a> {
             return Ok(None);
         };
 
-        // Wait until the membership with the new member is committed.
         let Some(leader) = self.nodes.leading_node() else {
             return Ok(None);
         };
@@ -169,8 +168,7 @@ impl<'a> ClusterMut<'a> {
         last_kept
     }
 
-    /// Leaves all hosts but `survivor` in the replaced cluster, where `old_checkers` keeps checking
-    /// them.
+    /// Leaves all hosts but `survivor` in the replaced cluster, under `old_checkers`.
     fn leave_behind(&mut self, old_checkers: Checkers, survivor: Option<u16>) {
         self.cx.lineage.abandon();
         self.cx.config.left_behind = (1..=self.cx.config.hosts())

@@ -18,8 +18,7 @@ use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
 use crate::flight::Party;
 
-/// State shared by everything in a world. Its fields are exposed so that callers can borrow several
-/// at once.
+/// Shared state, with exposed fields so that callers can borrow several at once.
 pub(crate) struct Context {
     pub(super) config: WorldConfig,
     pub(super) programs: Vec<Program>,

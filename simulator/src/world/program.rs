@@ -85,7 +85,6 @@ impl Program {
         Applier::new(self.make(0), config)
     }
 
-    /// The classifier takes the active version and the request body.
     pub(super) fn classifier(&self) -> fn(u32, &[u8]) -> Class {
         self.classify
     }

@@ -121,8 +121,7 @@ impl<'a> ClientMut<'a> {
         self.clients.take_completions(self.number)
     }
 
-    /// Returns the index that the service saw for a completed operation, or `None` if its entry
-    /// isn't a bundle that contains it.
+    /// The index that the service saw for an operation, if it was in a bundle.
     pub(crate) fn index_in_bundle(&mut self, completion: &Completion) -> Option<u64> {
         let name = self.host_mut().own_fate().session_seq(completion.ticket)?;
         self.cx.checkers[0]
@@ -154,7 +153,7 @@ impl<'a> ClientMut<'a> {
         self.drive();
     }
 
-    /// Starts a process for an operator's command, and returns the previous endpoint.
+    /// Returns the previous endpoint.
     pub(crate) fn begin_command(&mut self, name: &'static str, node: Option<u16>) -> Endpoint {
         self.cx.tally.count("operator_commands");
         self.cx.record(EventKind::Command {
@@ -167,7 +166,6 @@ impl<'a> ClientMut<'a> {
         self.end_command()
     }
 
-    /// Replaces the command's endpoint with an idle one, and returns it.
     pub(crate) fn end_command(&mut self) -> Endpoint {
         // Discard completions, since their process is gone.
         self.take_completions();
@@ -183,7 +181,6 @@ impl<'a> ClientMut<'a> {
             .replace_process(nodes, seed, &self.cx.config)
     }
 
-    /// Calls the endpoint with its local time, then drives it.
     pub(crate) fn with_endpoint(&mut self, call: impl FnOnce(&mut Endpoint, Instant)) {
         let local = self.local_now();
         call(self.host_mut().endpoint_mut(), local);
@@ -280,8 +277,6 @@ impl<'a> ClientMut<'a> {
         }
     }
 
-    /// Queues a completion for the application, checking and recording it unless the client is an
-    /// operator.
     fn complete(&mut self, completion: Completion) {
         let client = self.number;
         let now = self.cx.now();

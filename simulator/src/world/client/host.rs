@@ -20,7 +20,6 @@ use crate::world::time::clock::Clock;
 use crate::world::time::timer::Timer;
 use crate::{bundles, checkers};
 
-/// A host whose client runs for the lifetime of the world.
 pub(crate) struct ClientHost {
     endpoint: Endpoint,
     timer: Timer,
@@ -83,7 +82,6 @@ impl ClientHost {
         }
     }
 
-    /// Swaps in a fresh operator endpoint configured with `nodes`, and returns the old one.
     pub(super) fn replace_process(
         &mut self,
         nodes: Vec<(NodeId, Address)>,
@@ -123,8 +121,8 @@ impl ClientHost {
         &mut self.timer
     }
 
-    /// Polls the endpoint, letting the application read pending events before a timeout is
-    /// returned. `now` is world time and `local` is the client's.
+    /// Lets the application read pending events before a timeout is returned. `now` is world time
+    /// and `local` is the client's.
     pub(super) fn poll_output(&mut self, now: Instant, local: Instant) -> EndpointOutput {
         loop {
             let output = self.endpoint.poll_output(local);
@@ -132,7 +130,6 @@ impl ClientHost {
                 return output;
             }
 
-            // The endpoint is idle, so the application gets a chance to read an event.
             let session = self.endpoint.core().session();
             let has_new_session = session.is_some() && session != self.last_idle_session;
             let reads_events = !self.ignores_events && (!self.is_slow || has_new_session);
@@ -142,8 +139,7 @@ impl ClientHost {
                 None
             };
             let Some(event) = event else {
-                // Remember which session the events came from that a slow application leaves
-                // unread.
+                // Remember which session the unread events came from.
                 let has_unread_events = self.is_slow && self.endpoint.core().has_event();
                 self.unread_session = if has_unread_events {
                     self.unread_session.or(session)
@@ -209,7 +205,6 @@ impl ClientHost {
             .check_received(packet, self.endpoint.core())
     }
 
-    /// Shows each operation in an outgoing packet to the client's checkers.
     pub(super) fn check_packet(&mut self, local: Instant, packet: &[u8]) -> checkers::Result {
         let core = self.endpoint.core();
         self.own_fate
@@ -242,7 +237,6 @@ impl ClientHost {
         Ok(())
     }
 
-    /// Checks that an outcome is consistent with the packets that the client sent and received.
     /// Must be called before [`complete`](Self::complete).
     pub(super) fn check_completion(&mut self, completion: &Completion) -> checkers::Result {
         if let Some(first_packet) = self.outcomes.first_packet(completion.ticket) {
@@ -261,7 +255,7 @@ impl ClientHost {
         self.outcomes.check_completion(completion)
     }
 
-    /// Checks a client that will be idle from `local` until `timeout_at`, both on its own clock.
+    /// `local` and `timeout_at` are both on the client's clock.
     pub(super) fn check_idle(&mut self, local: Instant, timeout_at: Instant) -> checkers::Result {
         self.own_fate.check_idle(timeout_at)?;
         self.outcomes.check_idle(self.endpoint.core().cluster())?;

@@ -1,6 +1,4 @@
-//! A keyless attacker who records sealed datagrams and replays them.
-//!
-//! A replay may have a different receiver or source, or be tampered with. It arrives immediately,
+//! A keyless attacker who records sealed datagrams and replays them. A replay arrives immediately,
 //! so it can overtake the original.
 
 use std::net::Ipv4Addr;
@@ -17,7 +15,6 @@ use crate::flight::Party;
 use crate::world::datagram::Datagram;
 
 const ATTACKER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), 9_000);
-/// At this size, the older half of the recording is discarded.
 const RECORDED_MAX: usize = 1 << 15;
 const BURST_MAX: usize = 32;
 
@@ -67,7 +64,6 @@ impl Eavesdropper {
             .collect()
     }
 
-    /// Copies a recorded datagram, sometimes redirecting it, forging its source or corrupting it.
     fn tampered_copy(&self, original: &Datagram, rng: &mut SmallRng) -> Datagram {
         let mut copy = original.copy_for(original.to, original.destination);
         let other = &self.recorded[rng.random_range(0..self.recorded.len())];

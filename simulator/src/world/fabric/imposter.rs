@@ -1,7 +1,7 @@
 //! Injects invalid internal messages, and checks that they have no effect.
 //!
 //! Each is a real message with a field that docs/internals/protocol/messages.md forbids, or one
-//! that makes no sense in the receiver's state. Nodes must also count most kinds as rejected.
+//! that makes no sense in the receiver's state.
 
 use std::net::Ipv4Addr;
 
@@ -32,7 +32,6 @@ const ATTEMPTS: u32 = 6;
 
 #[derive(Debug)]
 pub(crate) struct Imposter {
-    /// Fraction of real messages that are preceded by invalid ones.
     share: f64,
     hosts: u16,
     rng: SmallRng,
@@ -48,7 +47,7 @@ impl Imposter {
     }
 
     /// May feed a node invalid variants of the `packet` that it's about to receive, and checks that
-    /// it rejects them. `node` is `None` if it isn't running.
+    /// it rejects them.
     pub(crate) fn attack_node(
         &mut self,
         now: Instant,
@@ -127,8 +126,7 @@ impl Imposter {
         Ok(())
     }
 
-    /// Picks how many invalid variants of `packet` to try. Rare kinds of message are always
-    /// attacked.
+    /// Rare kinds of message are always attacked.
     fn pick_attempt_count(&mut self, packet: &Bytes) -> u32 {
         let is_rare = matches!(
             internal_kind(packet),
@@ -146,12 +144,10 @@ struct InvalidMessage {
     from: Address,
     packet: Bytes,
     defect: &'static str,
-    /// Whether the receiver must count the message as rejected.
     must_be_counted: bool,
 }
 
-/// Whether `sender` wrote the message itself, rather than forwarding or replaying it. Only then can
-/// the imposter be sure that a change makes the message invalid.
+/// Only if `sender` wrote the message itself is a changed copy sure to be invalid.
 fn is_author(sender: Party, packet: &Bytes) -> bool {
     message(packet).is_some_and(|(envelope, _)| match sender {
         Party::Node(id) => envelope.from.node() == NodeId(id),
@@ -160,8 +156,8 @@ fn is_author(sender: Party, packet: &Bytes) -> bool {
     })
 }
 
-/// Derives an invalid message for `node` from a real one, by injecting a random defect. Returns
-/// `None` if that defect doesn't apply to this message or to the node's state.
+/// Injects a random defect into a real message. Returns `None` if it doesn't apply to this message
+/// or the node's state.
 fn forge_for_node(
     rng: &mut SmallRng,
     node: &Node,
@@ -383,8 +379,7 @@ fn is_one_whole_body(message: &Message) -> bool {
     matches!(&bodies.found[..], [piece] if piece.is_whole())
 }
 
-/// Gives a random field of `message` an impossible value. Returns `None` if there is no suitable
-/// field.
+/// Gives a random field an impossible value, or returns `None` if none is suitable.
 fn corrupt_field(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
     let field: usize = rng.random_range(0..4);
     let corrupts_entries_term = rng.random_bool(0.5);
@@ -496,12 +491,10 @@ enum Damage {
     Flag,
     /// Flips a bit in the first unacknowledged seq of a `Bodies` message's first request.
     Head,
-    /// Flips a bit in the last byte.
     Body,
 }
 
-/// Encodes a message and applies `damage`. Returns `None` if that doesn't apply, or the message
-/// needs several datagrams.
+/// Returns `None` if `damage` doesn't apply, or the message needs several datagrams.
 fn encode_damaged(envelope: &Envelope, message: &Message, damage: Damage) -> Option<Bytes> {
     let mut body = message.emit(envelope);
     match damage {
@@ -527,7 +520,6 @@ fn encode_damaged(envelope: &Envelope, message: &Message, damage: Damage) -> Opt
     }
 }
 
-/// Everything that an invalid message must not change.
 fn protected_state(node: &Node) -> [u64; 15] {
     let consensus = node.consensus();
     let counters = node.counters();

@@ -33,8 +33,8 @@ impl Translation {
         };
     }
 
-    /// Opens a mapping from the client's `private` address to `to`, and returns its public address,
-    /// or `None` if the datagram is blocked.
+    /// Opens a mapping and returns the client's public address, or `None` if the datagram is
+    /// blocked.
     pub(super) fn translate_outbound(
         &mut self,
         private: Address,

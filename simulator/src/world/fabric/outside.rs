@@ -38,7 +38,6 @@ impl Outside {
         self.mailboxes.remove(&address).unwrap_or_default()
     }
 
-    /// Queues a datagram for the other world if it's multicast or addressed to a host there.
     pub(super) fn export(&mut self, from: Address, to: Address, packet: &Bytes) {
         let is_multicast = matches!(to, REQUEST_GROUP | PEER_GROUP);
         let is_from_here = octets(from)[0] != OTHER_WORLD_OCTET;
@@ -56,13 +55,13 @@ impl Outside {
         }
     }
 
-    /// Drains the datagrams for the other world. None are collected before the first call.
+    /// Nothing is collected before the first call.
     pub(super) fn take_exports(&mut self) -> Vec<Export> {
         self.exports.replace(Vec::new()).unwrap_or_default()
     }
 }
 
-/// An address as the other world sees it, which swaps the networks 10 and 11.
+/// Swaps the networks 10 and 11.
 fn translated(address: Address) -> Address {
     let [a, b, c, d] = octets(address);
     Address::v4(Ipv4Addr::new(a ^ 1, b, c, d), address.port())

@@ -25,7 +25,6 @@ use crate::world::time::event_queue::ScheduledEvent;
 /// Seals, fans out and NAT-translates datagrams, then passes them to [`Transit`].
 pub(crate) struct Fabric {
     transit: Transit,
-    /// Where each node host can currently be reached, in id order.
     routes: Vec<Addresses>,
     translations: Vec<Translation>,
     seals: Option<Seals>,
@@ -89,7 +88,6 @@ impl Fabric {
         &self.routes
     }
 
-    /// Moves a host. Datagrams to its previous addresses are lost.
     pub(crate) fn reroute(&mut self, id: u16, addresses: Addresses) {
         self.routes[host_index(id)] = addresses;
     }
@@ -153,7 +151,6 @@ impl Fabric {
         }
     }
 
-    /// Puts a datagram on the sender's link, and carries a copy to each of its receivers.
     fn send_now(&mut self, sender: Party, mut datagram: Datagram, cx: &mut Context) {
         datagram.exchange_position = cx.exchanges.position();
         if cx.config.checks {
@@ -214,8 +211,7 @@ impl Fabric {
         }
     }
 
-    /// Carries a datagram through any NAT and across the network. `departed` is `None` if the
-    /// sender's queue overflowed.
+    /// `departed` is `None` if the sender's queue overflowed.
     fn carry(
         &mut self,
         departed: Option<Instant>,
@@ -239,8 +235,7 @@ impl Fabric {
         );
     }
 
-    /// Applies the NAT of a sending or receiving client, and returns whether it lets the datagram
-    /// through.
+    /// Returns whether the client's NAT lets the datagram through.
     fn traverse_nat(&mut self, sender: Party, datagram: &mut Datagram, cx: &mut Context) -> bool {
         match (sender, datagram.to) {
             (Party::Client(number), _) => {
@@ -269,7 +264,7 @@ impl Fabric {
         }
     }
 
-    /// Whether `address` is a former address of host `id`. The third octet counts the host's moves.
+    /// The third octet of an address counts the host's moves.
     fn has_moved_from(&self, id: u16, address: Address) -> bool {
         octets(address)[2] != octets(self.routes[host_index(id)].peers)[2]
     }
@@ -335,8 +330,8 @@ impl Fabric {
         from
     }
 
-    /// Unseals a datagram, returning `None` if the protector rejects or consumes it. `date` is the
-    /// receiver's time of day.
+    /// Returns `None` if the protector rejects or consumes the datagram. `date` is the receiver's
+    /// time of day.
     pub(crate) fn unseal(
         &mut self,
         datagram: Datagram,
@@ -357,7 +352,6 @@ impl Fabric {
         opened
     }
 
-    /// Sends the protector's own responses to `datagram`, such as challenges.
     fn send_control_packets(&mut self, datagram: &Datagram, date: WallTime, cx: &mut Context) {
         let receiver = datagram.to;
         let source = match receiver {

@@ -1,8 +1,8 @@
 //! Key files and packet protectors; see docs/internals/protocol/keys.md.
 //!
-//! Every process uses the real [`PacketProtector`], configured as in production. A node has one for
-//! its network thread, and half the time another for its apply thread. Operators and even-numbered
-//! clients hold the cluster's key file, while other clients have their own keys.
+//! A node has a real [`PacketProtector`] for its network thread, and half the time another for its
+//! apply thread. Operators and even-numbered clients hold the cluster's key file, while other
+//! clients have their own keys.
 //!
 //! Protectors see their machine's time of day plus an offset. Shifting that offset lets a short run
 //! cover the renewal and expiry of salts.
@@ -185,8 +185,8 @@ impl Seals {
             .get_or_insert_default();
     }
 
-    /// Replaces a party's protectors with new ones for its role, using the machine's current key
-    /// file. `addresses` is set only for a running node.
+    /// Replaces a party's protectors, using its current key file. `addresses` is set only for a
+    /// running node.
     pub(crate) fn start_protectors(
         &mut self,
         party: Party,
@@ -310,7 +310,6 @@ impl Seals {
         self.outbox.push(datagram);
     }
 
-    /// Seals the queued datagrams, and returns them with the checker's verdict.
     pub(super) fn seal(
         &mut self,
         party: Party,
@@ -360,8 +359,7 @@ impl Seals {
         (datagrams, verdict)
     }
 
-    /// Unseals a datagram with its receiver's protector. Returns the plaintext, unless the
-    /// protector rejects or consumes the datagram, and the checker's verdict.
+    /// Returns the plaintext, unless the protector rejects or consumes the datagram.
     pub(crate) fn open(
         &mut self,
         now: Instant,
@@ -407,8 +405,7 @@ impl Seals {
         (Some(opened), verdict)
     }
 
-    /// Takes the next control packet, such as a challenge, from a party's protector. It must be
-    /// sent from the port on which the last datagram arrived.
+    /// The packet must be sent from the port on which the last datagram arrived.
     pub(super) fn poll_control(&mut self, party: Party, date: WallTime) -> Option<ControlPacket> {
         let machine = self.machines.get_mut(&party)?;
         let now = machine.protector_time(date);
@@ -459,7 +456,6 @@ fn is_same_buffer(one: &[u8], other: &[u8]) -> bool {
     std::ptr::eq(one, other)
 }
 
-/// Operators and even-numbered clients use the owner's key, and the other clients their own.
 fn client_keys(secrets: &ClusterSecrets, number: usize, first_operator: usize) -> ClientKeys {
     if number.is_multiple_of(2) || number >= first_operator {
         secrets.owner()

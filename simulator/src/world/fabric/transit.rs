@@ -108,7 +108,6 @@ impl Transit {
         }
     }
 
-    /// Returns `false` if this direction was already blocked.
     pub(super) fn block(&mut self, from: Party, to: Party) -> bool {
         self.blocked.insert((from, to))
     }
@@ -152,9 +151,8 @@ impl Transit {
         self.network.depart(now, link, len)
     }
 
-    /// Applies corruption, loss, drop rules and partitions to a [departed](Self::depart) datagram,
-    /// and schedules its arrival if it survives. `is_reachable` is false if a NAT or stale address
-    /// is in the way.
+    /// Applies faults to a [departed](Self::depart) datagram, and schedules its arrival if it
+    /// survives. `is_reachable` is false if a NAT or stale address is in the way.
     pub(super) fn cross(
         &mut self,
         departed: Option<Instant>,
@@ -244,8 +242,7 @@ impl Transit {
         event_queue.schedule(at, arrival_event(Datagram { id, ..datagram }));
     }
 
-    /// Flips a bit in a datagram, or may truncate a sealed one. Uses its own random stream, so that
-    /// other datagrams are unaffected.
+    /// Uses its own random stream, so that other datagrams are unaffected.
     fn corrupt(&self, now: Instant, from: Party, datagram: &mut Datagram) {
         let rng = &mut stream(self.seed, "bit", self.sent);
         if let Some(sealed) = &mut datagram.sealed {
@@ -360,8 +357,7 @@ fn mix(hash: u64, word: u64) -> u64 {
         .rotate_left(23)
 }
 
-/// Flips one of the bits in a plaintext packet that the protocol must check; see
-/// [`NetworkConfig::corrupt`].
+/// Flips a bit that the protocol must check; see [`NetworkConfig::corrupt`].
 fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
     // Bits are numbered from the left.
     const MAGIC_BITS: std::ops::Range<usize> = 0..8;

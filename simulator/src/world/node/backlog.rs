@@ -32,7 +32,6 @@ impl Backlog {
         !std::mem::replace(&mut self.is_paused, true)
     }
 
-    /// Returns `false` if not paused.
     pub(super) fn resume(&mut self) -> bool {
         take(&mut self.is_paused)
     }
@@ -44,7 +43,6 @@ impl Backlog {
         };
     }
 
-    /// Whether a new datagram can be handled without queueing.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_paused && self.sockets.is_empty()
     }
@@ -87,8 +85,7 @@ impl Backlog {
         self.busy_until
     }
 
-    /// Returns whether the node should handle datagrams now. A paused node starts another read when
-    /// it resumes.
+    /// Returns whether the node should handle datagrams now.
     pub(super) fn end_read(&mut self, generation: u64) -> bool {
         if generation != self.generation {
             return false;
@@ -101,7 +98,7 @@ impl Backlog {
         self.sockets.pop()
     }
 
-    /// Holds `notice` back if the node is paused, and returns whether it did.
+    /// Returns whether `notice` was deferred.
     pub(super) fn defer(&mut self, notice: StorageCompletion) -> bool {
         if self.is_paused {
             self.deferred_notices[notice as usize] = true;

@@ -21,7 +21,6 @@ const USUAL_DELAY_MICROS: std::ops::Range<u64> = 50..400;
 const LATE_DELAY_MICROS: std::ops::Range<u64> = 400..300_000;
 
 impl ExitDetectionConfig {
-    /// Samples how long a node takes to detect an exit, or returns `None` if it never does.
     pub(super) fn sample_delay(self, rng: &mut SmallRng) -> Option<Duration> {
         let is_undetected = rng.random_bool(self.never);
         let is_late = rng.random_bool(self.late);

@@ -82,7 +82,6 @@ impl<'a> NodeMut<'a> {
         self.start();
     }
 
-    /// Runs the node once startup has determined its identity.
     pub(crate) fn run(&mut self, startup: Startup) {
         let id = self.id;
         let me = startup.identity.member;
@@ -162,7 +161,6 @@ impl<'a> NodeMut<'a> {
         }
         self.cx.record(EventKind::Resumed(id));
 
-        // Deliver everything that was held back during the pause.
         for notice in [
             StorageCompletion::Synced,
             StorageCompletion::SnapshotStoreDone,
@@ -235,7 +233,6 @@ impl<'a> NodeMut<'a> {
         Some(id)
     }
 
-    /// Calls a running node with its local time, then drives it.
     pub(crate) fn with_node<T>(&mut self, call: impl FnOnce(&mut Node, Instant) -> T) -> Option<T> {
         let host = &mut self.nodes[self.id];
         let local = host.timer().local(self.cx.now());
@@ -339,7 +336,6 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    /// Handles a datagram immediately if that takes no time, and queues it otherwise.
     fn read_or_queue(&mut self, datagram: Datagram) {
         let NetworkConfig {
             processing,
@@ -362,8 +358,6 @@ impl<'a> NodeMut<'a> {
         self.begin_read();
     }
 
-    /// Schedules the next read from the node's sockets, unless it's paused, already reading, or has
-    /// nothing to read.
     fn begin_read(&mut self) {
         let host = &mut self.nodes[self.id];
         let Some(generation) = host.backlog().begin_read() else {
@@ -379,7 +373,6 @@ impl<'a> NodeMut<'a> {
         self.cx.event_queue.schedule(start + duration, event);
     }
 
-    /// Completes a read by feeding the node a batch from its sockets.
     pub(crate) fn end_read(&mut self, generation: u64) {
         let id = self.id;
         if !self.nodes[id].backlog().end_read(generation) {
@@ -408,7 +401,7 @@ impl<'a> NodeMut<'a> {
         self.begin_read();
     }
 
-    /// Handles the node's timeout, or defers it until a paused node resumes.
+    /// A paused node handles its timeout when it resumes.
     pub(crate) fn wake(&mut self) {
         let host = &mut self.nodes[self.id];
         if host.is_paused() {
@@ -429,7 +422,7 @@ impl<'a> NodeMut<'a> {
     }
 
     /// Notifies the node that its connection to `member` closed, unless a partition hides that.
-    /// `process` is the number of the local process that held the connection.
+    /// `process` is the local process that held the connection.
     pub(crate) fn handle_exit(&mut self, process: u64, member: MemberId, boot_id: u64) {
         let is_partitioned = self
             .fabric
@@ -457,7 +450,6 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    /// Handles the node's outputs, restarting it if it stops on damaged data.
     fn drive(&mut self) {
         if self.driver().drive() == Next::Restart {
             self.cx.tally.count("restarts_for_damage");

@@ -382,8 +382,7 @@ impl Host {
         self.packets.sent += 1;
     }
 
-    /// Creates the process that determines the node's identity. `hosts` holds all current
-    /// addresses.
+    /// `hosts` holds all current addresses.
     pub(super) fn launch(
         &mut self,
         now: Instant,
@@ -468,8 +467,6 @@ impl Host {
         self.was_rolled_back = true;
     }
 
-    /// Starts the node's process from its stored data, building the node, its applier and their
-    /// checkers.
     pub(super) fn start(
         &mut self,
         now: Instant,
@@ -621,8 +618,7 @@ impl Host {
         self.process_count += 1;
     }
 
-    /// Ends the process, losing its input and possibly its unsynced data. `reason` is set if it
-    /// exited on its own.
+    /// `reason` is set if the process exited on its own.
     pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
         self.startup_process = None;
         if let Some(process) = &mut self.process {
@@ -645,7 +641,7 @@ impl Host {
         self.process.take()
     }
 
-    /// Feeds a datagram to the running process. `arrived` is when it reached the socket.
+    /// `arrived` is when the datagram reached the socket.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -725,7 +721,6 @@ impl Host {
         }
     }
 
-    /// Schedules a progress report after `service_delay`, if one is owed and none is pending.
     pub(super) fn schedule_report(&mut self, event_queue: &mut EventQueue) {
         let delay = self.settings.service_delay;
         if !delay.is_zero()
@@ -737,7 +732,7 @@ impl Host {
         }
     }
 
-    /// Delivers a scheduled progress report, and returns `false` if the node is paused or stopped.
+    /// Returns `false` if the node is paused or stopped.
     pub(super) fn report_applied(&mut self, now: Instant) -> bool {
         self.is_report_pending = false;
         if self.backlog.is_paused() {
@@ -756,8 +751,7 @@ impl Host {
         }
     }
 
-    /// Reports a small disk's free space to the node. `largest_state` is the size of the largest
-    /// snapshot or table file on any disk so far.
+    /// `largest_state` is the size of the largest snapshot or table file on any disk so far.
     pub(super) fn measure_disk(&mut self, now: Instant, largest_state: &mut u64) {
         let node = self.process.as_ref().map(Process::node);
         if let Some(space) = self.volume.measure(now, node, largest_state)
@@ -767,7 +761,6 @@ impl Host {
         }
     }
 
-    /// Drains and checks the node's outputs, handling the local ones and collecting the packets.
     pub(super) fn drain(&mut self, now: Instant, checkers: &mut Checkers) -> DrainedOutputs {
         let mut drained = DrainedOutputs::new();
         checkers.advance(now);
@@ -784,8 +777,8 @@ impl Host {
         drained
     }
 
-    /// Polls the node until it's idle, stops or crashes. Storage and service work is started here,
-    /// and packets are collected in `drained`.
+    /// Polls the node until it's idle, stops or crashes, starting its storage and service work and
+    /// collecting its packets.
     fn poll_outputs(
         &mut self,
         now: Instant,
@@ -821,7 +814,6 @@ impl Host {
         process.node_mut().set_time_of_day(now, uptime, time_of_day);
         loop {
             let output = process.poll_output(now, self.volume.stored(), drained);
-            // Count down to a planned crash.
             if !matches!(output, Output::Timeout(..))
                 && let Some(outputs_left) = &mut self.crash_after
             {
@@ -868,7 +860,6 @@ impl Host {
                         process.node_mut().answer_admin(&request, &status);
                     }
                 }
-                // Already recorded by the process.
                 Output::LocalReadFailed { .. } => {}
                 Output::Stop(reason) => return DrainEnd::Stopped(reason),
                 Output::Timeout(..) if process.service_due() <= now => {
@@ -910,7 +901,7 @@ impl Host {
         }
     }
 
-    /// Runs all checks on the node's current state. `is_settled` means that it has no more outputs.
+    /// `is_settled` means that the node has no more outputs.
     pub(super) fn check_state(
         &mut self,
         is_settled: bool,
@@ -933,8 +924,7 @@ impl Host {
             .check_persisted(process.node(), process.node().consensus().persisted())
     }
 
-    /// Checks the node's messages to its peers, including that they promise only what is on disk,
-    /// and its replies to clients.
+    /// Checks outgoing packets, including that they promise only what is on disk.
     fn check_packets(
         &self,
         sends: &[Output],
@@ -973,7 +963,6 @@ impl Host {
         Ok(())
     }
 
-    /// Returns an event if the role or term changed since the last call.
     pub(super) fn take_role_change(&mut self) -> Option<EventKind> {
         let node = self.process.as_ref()?.node();
         let role = node.consensus().role();
@@ -1010,8 +999,7 @@ impl Host {
     }
 }
 
-/// Creates a process's twin with a random number of workers. Returns `None` if that number is 0 or
-/// the service has no partitions.
+/// Returns `None` if the service has no partitions, or the random number of workers is 0.
 fn new_twin(
     stream_number: u64,
     config: &ApplierConfig,

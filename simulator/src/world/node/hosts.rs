@@ -18,7 +18,6 @@ use crate::world::time::event_queue::ScheduledEvent;
 /// All node hosts, indexed by id, with an omniscient view of the cluster.
 pub struct Nodes {
     hosts: Vec<Host>,
-    /// The name server's records; empty until published.
     published: Vec<Addresses>,
     exit_delays: SmallRng,
     largest_state: u64,
@@ -125,7 +124,6 @@ impl Nodes {
         self.hosts[host_index(id)].measure_disk(now, &mut self.largest_state);
     }
 
-    /// Kills a host's process, which counts as a fault only if a node was running.
     pub(crate) fn kill(&mut self, id: u16, cx: &mut Context) {
         let host = &self[id];
         if host.node().is_some() {
@@ -135,8 +133,7 @@ impl Nodes {
         self.end_process(id, None, cx);
     }
 
-    /// Ends a process and schedules exit notifications for its peers. `reason` is set if it exited
-    /// on its own.
+    /// Ends a process and schedules exit notifications for its peers.
     pub(crate) fn end_process(&mut self, id: u16, reason: Option<StopReason>, cx: &mut Context) {
         if self.leader() == Some(id) {
             let now = cx.now();

@@ -20,8 +20,8 @@ use crate::world::time::event_queue::ScheduledEvent;
 
 const RESTART_DELAY_MAX: Duration = Duration::from_millis(10);
 
-/// Drives a host's startup, retrying it on failure. Its methods return the [`Startup`] once the
-/// node's identity is known, so that the caller can run the node.
+/// Drives a host's startup, retrying on failure. Its methods return the [`Startup`] once the node's
+/// identity is known.
 pub(super) struct Launcher<'a> {
     id: u16,
     nodes: &'a mut Nodes,
@@ -44,7 +44,6 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Creates a new startup process and drives it. Spare hosts always join.
     pub(super) fn launch(&mut self, launch: Launch) -> Option<Startup> {
         let now = self.cx.now();
         let launch = Launch {
@@ -70,8 +69,7 @@ impl<'a> Launcher<'a> {
         self.drive()
     }
 
-    /// Feeds a datagram to the startup process and drives it. `socket` is `None` for the client
-    /// socket that queries the members.
+    /// `socket` is `None` for the client socket that queries the members.
     pub(super) fn receive(
         &mut self,
         socket: Option<Socket>,
@@ -89,7 +87,6 @@ impl<'a> Launcher<'a> {
         self.drive()
     }
 
-    /// Performs the startup process's actions until it waits or finishes.
     pub(super) fn drive(&mut self) -> Option<Startup> {
         let id = self.id;
         let me = Party::Node(id);
@@ -125,8 +122,6 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Applies a startup write to the host, first letting the checkers see any identity that it
-    /// stores.
     fn apply_write(&mut self, write: Write) {
         match &write {
             Write::SetAside(_) => self.cx.tally.count("stale_stores_set_aside"),

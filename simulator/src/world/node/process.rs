@@ -63,10 +63,8 @@ impl DrainedOutputs {
 }
 
 pub(super) enum DrainEnd {
-    /// Idle until this deadline.
     Idle(Instant),
     Stopped(StopReason),
-    /// Crashed between two outputs, losing the rest.
     Crashed,
 }
 
@@ -159,7 +157,6 @@ impl Process {
         &self.applier
     }
 
-    /// Feeds a datagram to the node, and checks how a peer's message changes its state.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -216,7 +213,6 @@ impl Process {
         &mut self.local_reads
     }
 
-    /// Marks the node's next step as an operator's command.
     pub(crate) fn mark_command(&mut self) {
         if let Some(checkers) = &mut self.checkers {
             checkers.on_command();
@@ -230,7 +226,7 @@ impl Process {
         }
     }
 
-    /// Polls and checks the node's next output. `stored` is its durable data, if it has a disk.
+    /// `stored` is the node's durable data, if it has a disk.
     pub(super) fn poll_output(
         &mut self,
         now: Instant,
@@ -343,8 +339,8 @@ impl Process {
         }
     }
 
-    /// Flushes the replies if the service is idle, its time slice is used up, or a progress report
-    /// is owed. The node must not learn of an applied entry before its replies have left.
+    /// Flushes the replies if they're due. The node must not learn of an applied entry before its
+    /// replies have left.
     pub(super) fn end_batch(&mut self, now: Instant, drained: &mut DrainedOutputs) {
         if !self.has_unflushed_replies {
             return;
@@ -355,7 +351,6 @@ impl Process {
         }
     }
 
-    /// Sends pending replies and FEEDBACK, and checks the replies against the [`Shadows`].
     fn flush(&mut self, now: Instant, drained: &mut DrainedOutputs) {
         self.batch_started_at = now;
         self.has_unflushed_replies = false;
@@ -390,8 +385,7 @@ impl Process {
         drained.record_verdict(restored_verdict.and(twin_verdict).and(owed_verdict));
     }
 
-    /// Executes and checks `work`. Replies to a bundle are held until
-    /// [`end_batch`](Self::end_batch).
+    /// Replies to a bundle are held until [`end_batch`](Self::end_batch).
     pub(super) fn apply(
         &mut self,
         now: Instant,
@@ -479,8 +473,7 @@ impl Process {
         drained.snapshot_job_duration = drained.snapshot_job_duration.or(duration);
     }
 
-    /// Executes work that may call the service, handling storage errors and panics. Returns the
-    /// unexecuted remainder of a bundle.
+    /// Returns the unexecuted remainder of a bundle.
     fn run_service(
         &mut self,
         now: Instant,
@@ -687,7 +680,6 @@ impl Process {
         }
     }
 
-    /// Lets the twin finish, and checks the replies it sent ahead of a panic.
     fn drain_twin(&mut self, checkers: &mut Checkers) -> checkers::Result {
         self.finish_workers()?;
         let Some(twin) = &mut self.twin else {
@@ -699,7 +691,6 @@ impl Process {
         Ok(())
     }
 
-    /// Resets the applier after an operator has skipped an entry.
     fn reset(&mut self, checkers: &mut Checkers) -> checkers::Result {
         self.drain_twin(checkers)?;
         self.applier
@@ -768,7 +759,6 @@ impl Process {
         twin_verdict.and(install_verdict)
     }
 
-    /// Stops the node after a disk failure damaged the service's state, dropping pending replies.
     fn lose_state(&mut self, error: StorageError) {
         self.has_lost_state = true;
         self.has_unflushed_replies = false;
@@ -806,14 +796,12 @@ impl Process {
         self.report_deferred_at = if self.owes_report() { Some(now) } else { None };
     }
 
-    /// Delivers the deferred report, unless there are unflushed replies.
     pub(super) fn deliver_deferred_report(&mut self, now: Instant) {
         if self.report_deferred_at.is_some() && !self.has_unflushed_replies {
             self.report_applied(now);
         }
     }
 
-    /// Tells the node how far the applier has got, and which direct reads it executed.
     pub(super) fn report_applied(&mut self, now: Instant) {
         self.apply_report = self.applier.apply_report();
         self.node.handle_apply_report(self.apply_report);
@@ -831,7 +819,6 @@ impl Process {
         }
     }
 
-    /// Lets the twin catch up, and compares its state with the applier's.
     pub(crate) fn finish_workers(&mut self) -> checkers::Result {
         match &mut self.twin {
             Some(twin) => twin.catch_up(&self.applier),
@@ -848,7 +835,6 @@ impl Process {
     }
 }
 
-/// Whether the work's request arrived in a bundle, so that its reply may share a packet.
 fn is_from_bundle(work: &Work) -> bool {
     let request = match work {
         Work::Apply(committed) => &committed.entry.request,

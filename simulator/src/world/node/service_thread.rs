@@ -86,7 +86,6 @@ impl ServiceThread {
         self.queue.is_empty()
     }
 
-    /// When the oldest work will finish, or `FAR_FUTURE` if there is none.
     pub(super) fn next_finish_at(&self) -> Instant {
         let Some(oldest) = self.queue.front() else {
             return Instant::FAR_FUTURE;
@@ -95,7 +94,6 @@ impl ServiceThread {
         started_at + oldest.pace.duration
     }
 
-    /// Pops the oldest work if it has finished, along with its finish time.
     pub(super) fn pop(&mut self, now: Instant) -> Option<(QueuedWork, Instant)> {
         let due = self.next_finish_at();
         if due > now {

@@ -83,7 +83,6 @@ pub(super) enum Action {
     End(Decision),
 }
 
-/// A process that is still determining its identity.
 pub(crate) struct StartupProcess {
     options: Launch,
     known_peers: Vec<NodeId>,
@@ -113,8 +112,7 @@ struct Shared {
 }
 
 impl StartupProcess {
-    /// Creates the startup process. `found` is what earlier processes left in storage, and `hosts`
-    /// holds all current addresses.
+    /// `found` is what earlier processes left in storage, and `hosts` holds all current addresses.
     pub(super) fn new(
         now: Instant,
         launch: Launch,
@@ -187,7 +185,6 @@ impl StartupProcess {
         self.environment.0.borrow_mut().addresses = addresses;
     }
 
-    /// Updates the hosts' request addresses, like a name server.
     pub(crate) fn set_seeds(&mut self, hosts: &[Address]) {
         let seeds = self
             .known_peers
@@ -197,8 +194,7 @@ impl StartupProcess {
         self.environment.0.borrow_mut().endpoint.set_seeds(seeds);
     }
 
-    /// Passes a datagram to the endpoint if `socket` is `None`. Otherwise queues it for the startup
-    /// code, unless the socket is closed or full.
+    /// `socket` is `None` for the endpoint's own socket.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -217,8 +213,7 @@ impl StartupProcess {
         }
     }
 
-    /// Runs the endpoint and the startup code until they need the world to act. Call this until it
-    /// returns [`Action::Wait`] or [`Action::End`].
+    /// Call this until it returns [`Action::Wait`] or [`Action::End`].
     pub(super) fn poll(&mut self, now: Instant) -> Action {
         loop {
             let mut shared = self.environment.0.borrow_mut();
@@ -351,7 +346,6 @@ impl start::Host for Environment {
         false
     }
 
-    /// Simulates a storage write, which takes a random time and may be preceded by a crash.
     fn write(&mut self, write: Write) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
             let duration = {

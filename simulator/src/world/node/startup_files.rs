@@ -13,7 +13,7 @@ pub(super) struct StartupFiles {
 }
 
 impl StartupFiles {
-    /// What the next start finds. `broken` replaces the identity if a fault has broken the store.
+    /// `broken` replaces the identity if a fault has broken the store.
     pub(super) fn read(&self, broken: Option<Data>) -> DataDirState {
         DataDirState {
             data: broken.unwrap_or_else(|| self.store.clone().map_or(Data::None, Data::Store)),

@@ -23,7 +23,6 @@ impl Failovers {
         &self.completed
     }
 
-    /// Starts a failover, unless one is in progress.
     pub(crate) fn record_leader_exit(&mut self, now: Instant, commit: LogIndex) {
         self.current.get_or_insert(Failover {
             started_at: now,

@@ -83,7 +83,6 @@ impl Observer {
         self.violation.as_ref()
     }
 
-    /// Keeps the first violation, or panics unless [`WorldConfig::collect`] is set.
     #[inline]
     pub(crate) fn record_verdict(&mut self, now: Instant, verdict: checkers::Result) {
         let Err(violation) = verdict else { return };

@@ -98,8 +98,6 @@ impl Tally {
     }
 }
 
-// The functions below pick only the most useful counters of each component.
-
 pub(crate) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) {
     for (name, count) in [
         ("client_timeouts", counters.timeouts),

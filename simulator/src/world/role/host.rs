@@ -75,7 +75,6 @@ impl<C> RoleHost<C> {
         self.paused_queue.take()
     }
 
-    /// Returns the datagram if it can be handled now, and otherwise queues or drops it.
     pub(super) fn receive(&mut self, datagram: Datagram) -> Option<Datagram> {
         self.core.as_ref()?;
         let Some(waiting) = &mut self.paused_queue else {

@@ -1,5 +1,3 @@
-//! The network roles: aggregators, and the gateway or router.
-
 pub(super) mod aggregator;
 pub(super) mod forwarder;
 pub(super) mod gateway;

@@ -77,8 +77,7 @@ impl DiskThread {
         self.idle_work = IdleWork::Never;
     }
 
-    /// Starts a sync of the queued batches, and returns `false` if there are none or a sync is in
-    /// progress.
+    /// Returns `false` if nothing is queued or a sync is in progress.
     pub(super) fn begin_sync(&mut self) -> bool {
         if !self.syncing.is_empty() || self.queue.is_empty() {
             return false;
@@ -87,8 +86,7 @@ impl DiskThread {
         true
     }
 
-    /// Performs the current sync's writes and records them as written. The caller reports them as
-    /// durable.
+    /// Performs the sync's writes. The caller reports them as durable.
     pub(super) fn end_sync(
         &mut self,
         acknowledged: &mut ExpectedStore,

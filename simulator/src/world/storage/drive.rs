@@ -116,9 +116,7 @@ pub enum Restoration {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NextStart {
     Unchanged,
-    /// Flip one to three random bits.
     Damaged,
-    /// Flip bits in the WAL batches holding the term and vote.
     DamagedVote,
     /// Undo all damage and rewrite the lost records.
     Repaired,
@@ -189,7 +187,6 @@ impl Drive {
         self.acknowledged.stored()
     }
 
-    /// Records found damaged at a start and not yet rewritten.
     pub(super) fn lost_records(&self) -> &BTreeSet<LogIndex> {
         self.acknowledged.lost()
     }
@@ -250,7 +247,6 @@ impl Drive {
         None
     }
 
-    /// Tries to produce a copy in which bit flips have destroyed the term and vote.
     pub(super) fn copy_with_lost_vote(&mut self, wal: &DiskWal) -> Option<DataCopy> {
         let vote_ranges = wal.locate_vote(self.stored().hard_state);
         for _ in 0..ATTEMPTS {
@@ -384,7 +380,6 @@ impl Drive {
         Ok(Some(space))
     }
 
-    /// Runs `work` on a full disk, without affecting the WAL.
     pub(super) fn while_full<T>(&mut self, work: impl FnOnce() -> T) -> T {
         self.disk.run_background();
         if self.fault.is_none() {
@@ -508,7 +503,6 @@ impl Drive {
         }
     }
 
-    /// Picks a byte range in a random WAL segment, snapshot, table file or bookmark.
     fn pick_file_range(&mut self) -> Option<(PathBuf, std::ops::Range<u64>)> {
         let files = self.disk.files();
         let directory = Path::new(DATA_DIR).join(if self.rng.random() { SNAPSHOTS } else { "" });
@@ -550,7 +544,6 @@ impl Drive {
     pub(super) fn break_store(&mut self, damage: StoreDamage) {
         let files = self.disk.files();
         let data = Path::new(DATA_DIR);
-        // The WAL segments are directly in the data directory.
         let directories = match damage {
             StoreDamage::Wal => &[""][..],
             StoreDamage::Registers => &[MANIFEST],
@@ -570,7 +563,7 @@ impl Drive {
         self.is_broken = true;
     }
 
-    /// What a start finds if the store has lost its term and vote.
+    /// Describes the data directory if the store has lost its term and vote.
     pub(super) fn broken_data(&self) -> Option<Data> {
         if !self.is_broken {
             return None;
@@ -617,9 +610,8 @@ impl Drive {
         }
     }
 
-    /// Restores a backup as a member of the new group `membership`, then ends the process and
-    /// classifies what it left on disk. With `may_crash`, the command dies after a random number of
-    /// changes.
+    /// Restores a backup, ends the process and classifies what it left on disk. With `may_crash`,
+    /// the command dies after a random number of changes.
     pub(super) fn restore(
         &mut self,
         backup: Opened,
@@ -698,7 +690,6 @@ impl Drive {
         }
         self.small_disk.force_measurement();
 
-        // Some attempts crash partway through opening the files.
         let mut crashes = 0;
         while self.config.start_crashes && self.rng.random_ratio(1, 3) {
             self.crash_within(START_CHANGES_MAX);
@@ -781,7 +772,7 @@ impl Drive {
     // Audits require that all of the process's batches have been reported as safe. Their errors
     // describe what would be lost or changed.
 
-    /// Counts a sync, and returns whether the next audit is due.
+    /// Counts a sync.
     pub(super) fn poll_audit_due(&mut self) -> bool {
         self.syncs_until_audit = self.syncs_until_audit.saturating_sub(1);
         self.syncs_until_audit == 0
@@ -807,8 +798,6 @@ impl Drive {
         }
     }
 
-    /// Checks that `copy` holds everything reported as durable, with no gap between its snapshots
-    /// and its WAL.
     fn check_survivors(
         &mut self,
         copy: &SimulatedDisk,
@@ -841,8 +830,6 @@ impl Drive {
         Ok(())
     }
 
-    /// Flips a bit in a snapshot on `copy`, sometimes in its trailer, and checks that a scrub
-    /// detects it.
     fn audit_scrub(
         &mut self,
         copy: &SimulatedDisk,
@@ -1064,9 +1051,8 @@ impl Drive {
         expected.check(&stored, &mut wal)
     }
 
-    /// Excludes the peers and hashes from a comparison with `expected` if the disk was ever
-    /// damaged. The store doesn't promise to keep them then, even after the next start, because a
-    /// power loss may destroy the bookmark that holds them.
+    /// Excludes the peers and hashes from a comparison if the disk was ever damaged, because a
+    /// power loss may then destroy the bookmark that holds them.
     fn exempt_damage(&self, loaded: &mut Stored, expected: &Stored) {
         if self.was_damaged {
             loaded.peers = expected.peers.clone();
@@ -1080,7 +1066,6 @@ impl Drive {
         self.undamaged_copy(seed)
     }
 
-    /// Delays the next audit by a random number of syncs that grows with the size of the files.
     fn postpone_audit(&mut self) {
         self.syncs_until_audit += self
             .audit_rng
@@ -1097,7 +1082,6 @@ impl Drive {
         }
     }
 
-    /// Checks that a start on `copy` would resume from the checkpoint.
     fn check_checkpoint(&self, copy: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
         let files = copy.files();
         let directory = Path::new(DATA_DIR).join(SNAPSHOTS);
@@ -1142,7 +1126,6 @@ impl Drive {
     }
 }
 
-/// A batch with one entry of up to a page, `ahead` positions past the end of `stored`.
 fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
     let body = Bytes::from(vec![0xff; rng.random_range(0..4096)]);
     let entry = Entry::tick(NodeId(1), body.len(), Instant::ZERO);

@@ -40,7 +40,6 @@ pub(super) struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Starts a competing process that leaves little free beyond the node's `used` bytes.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant, used: u64) {
         let left = match squeeze {
             Squeeze::Leaves(sixteenths) => SMALL_DISK.floor() * sixteenths / 16,
@@ -76,8 +75,7 @@ impl SmallDisk {
         self.measure_at = Instant::ZERO;
     }
 
-    /// Returns whether a measurement is due. If so, schedules the next one and ends any expired
-    /// squeeze.
+    /// If a measurement is due, also schedules the next one and ends any expired squeeze.
     pub(super) fn begin_measurement(&mut self, now: Instant) -> bool {
         if now < self.measure_at {
             return false;
@@ -87,7 +85,6 @@ impl SmallDisk {
         true
     }
 
-    /// Total bytes available to `node`, including those it has `used`.
     pub(super) fn usable(&mut self, node: Option<&Node>, used: u64) -> u64 {
         // The sizing formula from docs/guide/tables.md: three copies of the state, plus the WAL and
         // the reserve.

@@ -1,7 +1,7 @@
 //! A node's snapshot thread: the real snapshot store plus simulated latency.
 //!
 //! Jobs run one at a time. A job's file operations all happen when it completes, or partially if
-//! the process dies first. Nodes without a disk keep their snapshots in memory.
+//! the process dies first.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use rand::{Rng, SeedableRng};
 
 use super::disk::DiskConfig;
 
-/// Caps the time to write a snapshot or checkpoint. That time is fixed when the job starts, so
-/// without a cap, a disk that hung briefly would block later jobs long after it recovered.
+/// Caps the time to write a snapshot or checkpoint, so that a disk that hung briefly doesn't block
+/// later jobs long after it recovered.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A kind of snapshot or WAL work that can be delayed on its own.
@@ -52,7 +52,6 @@ pub(crate) struct SnapshotStore {
     /// The first job is in progress.
     jobs: VecDeque<Job>,
     seal_delay: Duration,
-    /// One-shot extra time per kind of step.
     delays: BTreeMap<Step, Duration>,
     delays_applied: u64,
 }
@@ -228,7 +227,6 @@ impl SnapshotStore {
         self.store.as_ref()?.checkpoint().map(|(info, _)| info)
     }
 
-    /// The snapshots that have their own file, by index.
     pub(super) fn files(&self) -> Vec<SnapshotInfo> {
         self.snapshots
             .list()
@@ -237,7 +235,6 @@ impl SnapshotStore {
             .collect()
     }
 
-    /// The newest snapshot or checkpoint held by the table database.
     pub(super) fn newest_in_store(&self) -> Option<SnapshotInfo> {
         let snapshots = self
             .snapshots

@@ -49,7 +49,6 @@ pub enum DiskTrap {
     FailedSync,
 }
 
-/// Carried over when a volume is replaced.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counters {
     crashes_between_file_changes: u64,
@@ -160,15 +159,12 @@ impl Volume {
         self.drive.as_mut()?.copy_after_power_loss(known)
     }
 
-    /// Copies a running node's data, with bit flips that destroy the term and vote.
     pub(crate) fn copy_with_lost_vote(&mut self) -> Option<DataCopy> {
         self.drive
             .as_mut()?
             .copy_with_lost_vote(self.thread.as_mut()?.wal())
     }
 
-    /// Crashes the process soon after it next stores a term or vote, and then corrupts those WAL
-    /// batches.
     pub(crate) fn corrupt_next_vote(&mut self) {
         self.should_corrupt_vote = true;
     }
@@ -300,7 +296,6 @@ impl Volume {
         self.crashes_at_install = true;
     }
 
-    /// Whether a trap has killed a process since the last call or start.
     pub(crate) fn take_trapped(&mut self) -> bool {
         std::mem::take(&mut self.was_trapped)
     }
@@ -342,8 +337,6 @@ impl Volume {
         }
     }
 
-    /// Measures a small disk if that is due, recording a violation if the node has used too much of
-    /// it.
     pub(crate) fn measure(
         &mut self,
         now: Instant,
@@ -375,7 +368,7 @@ impl Volume {
         self.snapshot_store.sealed_index()
     }
 
-    /// Sets or clears a disk fault, and returns whether that changed anything.
+    /// Returns whether the fault changed.
     pub(crate) fn set_fault(&mut self, fault: Option<DiskFault>) -> bool {
         self.drive
             .as_mut()
@@ -446,8 +439,7 @@ impl Volume {
         }
     }
 
-    /// Opens the files for a new process and returns their data, or `None` without a disk. Panics
-    /// if they can't be loaded.
+    /// Returns `None` without a disk, and panics if the files can't be loaded.
     pub(crate) fn load(&mut self, identity: &Identity) -> Option<Stored> {
         if self.thread.is_some() {
             self.crash();
@@ -516,7 +508,6 @@ impl Volume {
     /// file changes.
     pub(crate) fn crash(&mut self) {
         let was_trapped = self.has_crashed();
-        // An orderly shutdown closes the store before the process ends.
         if std::mem::take(&mut self.closes_at_kill) && !was_trapped {
             self.thread = None;
             if let Some(drive) = &mut self.drive {
@@ -588,8 +579,7 @@ impl Volume {
         Some(self.speed.sample_duration(&mut self.rng))
     }
 
-    /// Completes the current sync. Returns the last durable batch number, and the duration of the
-    /// next sync if one starts.
+    /// Returns the last durable batch number, and the duration of the next sync if one starts.
     pub(crate) fn end_sync(&mut self) -> Result<(u64, Option<Duration>), StorageError> {
         let (drive, thread) = self
             .drive
@@ -640,8 +630,8 @@ impl Volume {
         Ok((durable_batch, self.begin_sync()))
     }
 
-    /// Checks on a copy how the store handles damage to the newest term and vote. If
-    /// [`Self::corrupt_next_vote`] was called, also crashes the node and damages its real files.
+    /// Audits damage to the newest term and vote. After [`Self::corrupt_next_vote`], also crashes
+    /// the node and damages its real files.
     fn damage_vote(&mut self) {
         let Some((drive, thread)) = self.drive.as_mut().zip(self.thread.as_mut()) else {
             return;
@@ -677,7 +667,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Completes the current snapshot store job. Returns its event and the next job's duration.
+    /// Returns the finished job's event and the next job's duration.
     pub(crate) fn end_job(
         &mut self,
     ) -> Result<(Option<SnapshotStoreEvent>, Option<Duration>), StorageError> {
@@ -717,7 +707,6 @@ impl Volume {
         Ok((event, self.snapshot_store.start_next_job()))
     }
 
-    /// Audits the drive's durability, and occasionally also its handling of damage and restarts.
     fn audit(&mut self) {
         if !self.is_audited {
             return;

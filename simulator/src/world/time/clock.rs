@@ -35,7 +35,6 @@ pub(crate) struct Clock {
     world: Instant,
     /// The reading at `world` in nanoseconds, ignoring `floor`.
     local: i128,
-    /// Keeps the reading from decreasing.
     floor: Instant,
     /// Local microseconds per world second.
     rate: u64,
@@ -124,7 +123,6 @@ impl Clock {
         self.local -= by.as_nanos() as i128;
     }
 
-    /// Ends a stall, continuing from the current reading.
     pub(crate) fn resume(&mut self, now: Instant) {
         self.rebase(now);
         self.local = self.local.max(self.floor.as_nanos().into());
@@ -140,7 +138,6 @@ impl Clock {
         };
     }
 
-    /// The reading at `world` in nanoseconds, ignoring any stall.
     fn unclamped_nanos(&self, world: Instant) -> i128 {
         let world_nanos = world.as_nanos().saturating_sub(self.world.as_nanos());
         let scaled = u128::from(world_nanos) * u128::from(self.rate);

@@ -15,26 +15,32 @@ pub(crate) enum ScheduledEvent {
     /// A datagram reaches its receiver.
     Deliver(Datagram),
     /// A node finishes processing a datagram.
-    Read { node: u16, generation: u64 },
-    /// A party's timer may be due.
-    WakeUp { party: Party, number: u64 },
-    /// A process learns that a peer has exited.
+    Read {
+        node: u16,
+        generation: u64,
+    },
+    WakeUp {
+        party: Party,
+        number: u64,
+    },
     ProcessExit {
         to: u16,
         process: u64,
         member: MemberId,
         boot_id: u64,
     },
-    /// Storage work for `process` completes.
     StorageDone {
         id: u16,
         process: u64,
         notice: StorageCompletion,
     },
-    /// A startup timer may be due.
-    Start { id: u16 },
+    Start {
+        id: u16,
+    },
     /// A slow service reports its progress.
-    Applied { id: u16 },
+    Applied {
+        id: u16,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -50,7 +50,7 @@ impl Timer {
         self.clock = clock;
     }
 
-    /// Sets the local deadline, and returns an event if an earlier one is needed.
+    /// Returns an event if an earlier one is needed for the local `deadline`.
     pub(crate) fn set_deadline(&mut self, deadline: Instant, now: Instant) -> Option<WakeUp> {
         self.deadline = deadline;
         let at = self.clock.world(deadline).max(now);
@@ -69,7 +69,6 @@ impl Timer {
         self.set_deadline(self.deadline, now)
     }
 
-    /// Handles wake-up event `number`, consuming the deadline if it has passed.
     pub(crate) fn handle_wake_up(&mut self, number: u64, now: Instant) -> WakeUpOutcome {
         if number != self.wake_up_number {
             return WakeUpOutcome::NotDue(None);
