@@ -1,7 +1,4 @@
-//! [`Typed`] adapts a [`Service`] to a state machine.
-//!
-//! During a rolling upgrade, the cluster's active version may be older than this binary. The
-//! adapter then makes the service behave like that version:
+//! During a rolling upgrade, [`Typed`] makes a [`Service`] behave like the older, active version:
 //!
 //! | Active version | Executed by | Accepted requests | Snapshot layout |
 //! |---|---|---|---|
@@ -9,9 +6,8 @@
 //! | Older, but compatible | The service | Those without new variants | Omits new fields |
 //! | Before the migration | The previous service | Delegated | Delegated |
 //!
-//! Until the version changes, old and new binaries therefore give the same replies, refuse the same
-//! requests and can read each other's snapshots. See
-//! docs/internals/protocol/upgrades.md#rolling-upgrade.
+//! Old and new binaries therefore give the same replies and can read each other's snapshots
+//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -73,9 +69,6 @@ impl<S: Service> Typed<S> {
     }
 
     /// Decodes a [snapshot](StateMachine::snapshot) of the service's own version.
-    ///
-    /// # Errors
-    /// Fails if the bytes are not such a snapshot.
     pub fn from_snapshot(snapshot: &[u8]) -> Result<Self, DecodeError> {
         decode(snapshot).map(|(keys, service)| Self(service, keys, ActiveVersion::Own))
     }
@@ -93,8 +86,6 @@ impl<S: Service> Typed<S> {
         (self.0, self.1)
     }
 
-    /// Decodes a request and its idempotency key, unless it is malformed or unknown to the active
-    /// version.
     #[inline]
     fn decode_known_request<'a>(&self, request: &'a [u8]) -> Option<(S::Request, Option<&'a str>)> {
         match &self.2 {
@@ -103,8 +94,7 @@ impl<S: Service> Typed<S> {
         }
     }
 
-    /// Determines how the `active` version relates to this binary's, for a version that needs no
-    /// migration.
+    /// `active` must be a version that needs no migration.
     fn compare_with(active: &Descriptor) -> ActiveVersion {
         match active.version() {
             0 => ActiveVersion::Unset,
@@ -135,7 +125,6 @@ impl<S: Service> Typed<S> {
         partitions.restrict(Some(Filter::new(is_known, tables)));
     }
 
-    /// Runs the service's migration, which replaces our state with one converted from `previous`.
     fn migrate(
         &mut self,
         mut previous: Box<dyn Machine>,
@@ -166,7 +155,6 @@ impl<S: Service> Typed<S> {
         Ok(())
     }
 
-    /// Appends the service's state to `buffer`, in the active version's layout.
     fn encode_state(&self, mut buffer: Vec<u8>) -> Result<Vec<u8>, String> {
         let ActiveVersion::Older(older) = &self.2 else {
             encode_append(&mut buffer, &self.0);
@@ -214,7 +202,6 @@ impl OlderVersion {
         }
     }
 
-    /// Whether `request` uses only enum variants that exist in the older version.
     fn knows_request<S: Service>(&self, request: &[u8]) -> bool {
         if self.requests.added().is_none() {
             return true;
@@ -281,7 +268,6 @@ impl<S: Service> StateMachine for Typed<S> {
             return;
         };
 
-        // If this idempotency key has been used before, answer from the cache.
         if let Some(key) = key {
             self.1.expire(context.now());
             if self.1.repeat_reply(context, key, request, reply) {
@@ -359,8 +345,6 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    /// Summarizes the tables by serializing the service, which visits each table of the active
-    /// version.
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let has_tables = || Schemas::of::<S>().is_ok_and(|schemas| schemas.state().has_tables());
         match &self.2 {
@@ -383,8 +367,7 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    /// Encodes the idempotency keys and the state. Panics if the active version's layout can't
-    /// represent the state.
+    /// Panics if the active version's layout can't represent the state.
     fn snapshot(&self) -> Vec<u8> {
         let mut snapshot = Vec::new();
         let result = if let ActiveVersion::Previous(previous) = &self.2 {
@@ -486,10 +469,8 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 }
 
-/// Refuses a request that the active version doesn't know.
-///
-/// The text is replicated state, so old and new binaries must agree on it. It therefore doesn't say
-/// whether the request is undecodable or just too new.
+/// The refusal's text is replicated state that old and new binaries must agree on, so it doesn't
+/// say whether the request is undecodable or just too new.
 #[cold]
 pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     reply.refuse(&format!(

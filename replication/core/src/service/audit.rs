@@ -21,7 +21,6 @@ pub enum Mistake {
 
 /// Runs `call` with the checks enabled, and returns its result and the first bug found.
 pub fn audited<R>(call: impl FnOnce() -> R) -> (R, Option<Mistake>) {
-    /// Disables the checks on drop, even if the service panics.
     struct DisableOnDrop;
     impl Drop for DisableOnDrop {
         fn drop(&mut self) {

@@ -1,5 +1,4 @@
-//! Encodes requests, replies, events and state with [postcard](https://postcard.jamesmunns.com), a
-//! compact binary format with a stable specification.
+//! Encodes requests, replies, events and state with [postcard](https://postcard.jamesmunns.com).
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -62,7 +61,6 @@ pub(crate) fn encode_append<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
     postcard::serialize_with_flavor(value, Append(bytes)).expect(SERIALIZE_FAILED)
 }
 
-/// Encodes a reply, without allocating if it is small.
 pub(super) fn encode_reply<T: Serialize>(value: &T, reply: &mut Reply) {
     // Each nesting level takes at least one byte, so a value that fits this buffer can't be too
     // deep.
@@ -85,7 +83,7 @@ pub(super) fn encode_event<T: Serialize>(event: &T) -> Bytes {
     }
 }
 
-/// The error returned by [`decode`], naming the expected type and what is wrong with the bytes.
+/// A [`decode`] error, naming the expected type and what is wrong.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct DecodeError(String);

@@ -1,5 +1,3 @@
-//! What a service can observe and do, apart from its state and the request.
-
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
@@ -78,7 +76,6 @@ impl Caller {
         key: 0,
         is_operator: false,
     };
-    /// An operator reading a backup, without a session or key.
     pub(crate) const OPERATOR: Self = Self {
         is_operator: true,
         ..Self::NONE
@@ -110,7 +107,6 @@ pub struct QueryContext {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecordedContext(#[serde(with = "ContextFields")] pub QueryContext);
 
-/// Mirrors [`QueryContext`] for serde. With `remote`, the compiler checks that no field is missing.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "QueryContext")]
 struct ContextFields {
@@ -141,8 +137,7 @@ impl RecordedContext {
 }
 
 impl QueryContext {
-    /// Creates a context at `index` for replays and internal tests: time and seed 0, version 1, a
-    /// 64 KiB reply limit and no client.
+    /// Creates a context at `index` without a client, for replays and internal tests.
     #[doc(hidden)]
     pub const fn at(index: u64) -> Self {
         Self {
@@ -217,14 +212,13 @@ impl QueryContext {
         Self { clock, ..self }
     }
 
-    /// Sets the [`timeline`](Self::timeline).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_timeline(self, timeline: Timeline) -> Self {
         Self { timeline, ..self }
     }
 
-    /// Sets the [`token`](Self::token). Call this after [`with_timeline`](Self::with_timeline).
+    /// Call this after [`with_timeline`](Self::with_timeline).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_token(self, token: u64) -> Self {
@@ -251,7 +245,6 @@ impl QueryContext {
         }
     }
 
-    /// Sets [`reply_max`](Self::reply_max), saturating at `u32::MAX`.
     #[must_use]
     #[doc(hidden)]
     pub fn with_reply_max(self, bytes: usize) -> Self {
@@ -580,9 +573,6 @@ impl<'a, E> Context<'a, E> {
     /// });
     /// assert_eq!((paid, balances.get("bob")), (Err("no such account"), None));
     /// ```
-    ///
-    /// # Errors
-    /// Returns the error from `write`.
     pub fn transaction<S: Serialize + ?Sized, T, Error>(
         &mut self,
         state: &mut S,
@@ -615,6 +605,7 @@ impl<'a, E> Context<'a, E> {
         }
         self.effects.messages.truncate(message_count);
 
+        // Report any change that survived the rollback.
         if let Some((old_fields, old_tables)) = state_before {
             let (fields, tables) = capture(state);
             let mut pairs = old_tables.iter().zip(&tables);

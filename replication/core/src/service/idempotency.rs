@@ -1,8 +1,7 @@
 //! Idempotency keys, which deduplicate writes across clients.
 //!
-//! A session only deduplicates one client's retransmissions. If that client dies and another
-//! repeats its request, only a key identifies the two requests as the same. Keys and their replies
-//! are replicated state.
+//! A session only deduplicates one client's retransmissions, not another client's repeat of the
+//! request. Keys and their replies are replicated state.
 //!
 //! Each idempotency key belongs to the client key that used it, its *owner*. Other owners can't
 //! read its reply, claim it first or evict it.
@@ -39,6 +38,7 @@ pub const KEY_BYTES_MAX: usize = 16 << 20;
 /// repeats the request is refused with [`KEY_REUSED`]. The prefix is not part of the key.
 pub const KEY_OF_SESSION: char = '\0';
 
+/// A request digest that matches every retry.
 const ANY_REQUEST: u128 = 0;
 
 /// The error returned by [`check_key`].
@@ -70,8 +70,6 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
     [request, &encode(&key)].concat().into()
 }
 
-/// Caches the replies to writes by idempotency key.
-///
 /// Only `executed` is serialized; the other fields are derived from it.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "Vec<CachedWrite>")]
@@ -82,7 +80,7 @@ pub(super) struct IdempotencyTable {
     bytes: usize,
 }
 
-/// An index of one owner's writes in `IdempotencyTable::writes`. Never empty.
+/// Indexes one owner's writes in `IdempotencyTable::executed`. Never empty.
 #[derive(Clone, Debug, Default)]
 struct OwnerIndex {
     by_key: BTreeMap<String, u64>,
@@ -103,7 +101,6 @@ struct CachedWrite {
 }
 
 impl CachedWrite {
-    /// Returns the bytes that count against [`KEY_BYTES_MAX`].
     fn size(&self) -> usize {
         const OVERHEAD: usize = 128;
 
@@ -151,7 +148,6 @@ impl IdempotencyTable {
         true
     }
 
-    /// Caches `reply` under `key`, and evicts older writes if the table exceeds its limits.
     pub(super) fn record(
         &mut self,
         context: &QueryContext,

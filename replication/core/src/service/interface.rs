@@ -18,11 +18,8 @@ pub trait Interface: 'static {
     /// The type of events that the service pushes to clients.
     type Event;
 
-    /// Describes this interface, so that nodes running a different service can refuse the client.
-    /// Empty by default; a [`Service`] lists its message types.
-    ///
-    /// # Errors
-    /// Names a message type that can't be encoded.
+    /// Lets nodes that run a different service refuse the client. Fails if a message type can't be
+    /// encoded.
     #[doc(hidden)]
     fn client_hello() -> Result<ClientHello, String> {
         Ok(ClientHello::default())
@@ -38,16 +35,10 @@ pub trait Interface: 'static {
     /// Encodes a request.
     fn encode_request(request: &Self::Request) -> Bytes;
 
-    /// Decodes a reply.
-    ///
-    /// # Errors
-    /// Fails if the bytes are not a valid reply.
+    /// Decodes a reply, or fails if the bytes are invalid.
     fn decode_reply(reply: Bytes) -> Result<Self::Reply, BoxError>;
 
-    /// Decodes an event.
-    ///
-    /// # Errors
-    /// Fails if the bytes are not a valid event.
+    /// Decodes an event, or fails if the bytes are invalid.
     fn decode_event(event: Bytes) -> Result<Self::Event, BoxError>;
 }
 

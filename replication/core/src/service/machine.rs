@@ -22,10 +22,8 @@ pub trait Machine: Any + Send {
     /// See [`StateMachine::IN_FLIGHT_MAX`].
     fn in_flight_max(&self) -> usize;
 
-    /// Describes the versions of the service `name` that this binary supports.
-    ///
-    /// # Errors
-    /// Fails if no node could run the service, for example because a type can't be encoded.
+    /// Describes the versions of the service `name` that this binary supports. Fails if no node
+    /// could run it.
     fn versions(&self, name: &str) -> Result<Versions, String>;
 
     /// See [`StateMachine::set_active_version`].
@@ -34,10 +32,7 @@ pub trait Machine: Any + Send {
     /// May panic for a version that fails [`Versions::check`].
     fn set_active_version(&mut self, active: &Descriptor);
 
-    /// Upgrades the state to the newer version `to`, which must have passed [`Versions::check`].
-    ///
-    /// # Errors
-    /// See [`StateMachine::upgrade`].
+    /// See [`StateMachine::upgrade`]. `to` must have passed [`Versions::check`].
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String>;
 
     /// Returns [`StateMachine::classify`] as a function of the active version and the request.
@@ -83,9 +78,6 @@ pub trait Machine: Any + Send {
     /// See [`StateMachine::view`].
     fn view(&self) -> Box<dyn SnapshotView>;
 
-    /// Replaces the state with one written by a [`view`](Self::view).
-    ///
-    /// # Errors
     /// See [`StateMachine::restore_from`].
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String>;
 
@@ -100,10 +92,7 @@ pub fn is_read(classify: fn(u32, &[u8]) -> Class, version: u32, request: &[u8]) 
 }
 
 impl dyn Machine {
-    /// Returns the underlying state machine, for tests and invariants.
-    ///
-    /// # Panics
-    /// Panics if it is not an `M`.
+    /// Returns the underlying state machine, for tests and invariants. Panics if it is not an `M`.
     #[track_caller]
     pub fn downcast<M: StateMachine>(&self) -> &M {
         match (self as &dyn Any).downcast_ref::<Adapter<M>>() {
@@ -134,8 +123,7 @@ impl<M: StateMachine> From<M> for Box<dyn Machine> {
     }
 }
 
-/// Implements [`Machine`] for a [`StateMachine`]. A blanket impl would make their shared method
-/// names ambiguous.
+/// A blanket impl of [`Machine`] would make the shared method names ambiguous.
 struct Adapter<M>(M);
 
 impl<M: StateMachine> Machine for Adapter<M> {

@@ -1,5 +1,3 @@
-//! Prometheus metrics that a service derives from its state.
-
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::ops::{Deref, DerefMut};
@@ -143,7 +141,7 @@ impl Metrics {
         self.error.as_ref()
     }
 
-    /// Writes the Prometheus text format, adding the preformatted `common` labels to every series.
+    /// Like `Display`, but adds the preformatted `common` labels to every series.
     #[doc(hidden)]
     pub fn encode(&self, common: &str, out: &mut dyn fmt::Write) -> fmt::Result {
         for (name, family) in &self.families {
@@ -177,7 +175,6 @@ impl Metrics {
         }
     }
 
-    /// Adds a series with the current labels, after checking its name and the size limits.
     fn try_add(
         &mut self,
         kind: Kind,
@@ -195,7 +192,6 @@ impl Metrics {
                 .map(|label| (label.name.as_str(), label.value.as_str())),
         );
 
-        // Only the first series of a metric stores the help text.
         let help_len = if self.families.contains_key(name) {
             0
         } else {
@@ -320,7 +316,7 @@ fn format_labels<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> String
     text
 }
 
-/// Truncates a name for an error message, since it may come from client data.
+/// Keeps error messages short, since a name may come from client data.
 fn truncate_name(name: &str) -> String {
     name.chars().take(100).collect()
 }

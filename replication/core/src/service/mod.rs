@@ -7,8 +7,8 @@
 //! | Has its own encoding | [`StateMachine`], which works on bytes | `M` |
 //! | Has its own encoding and slow requests | [`ParallelMachine`] as well | `Parallel<M, Bytewise>` |
 //!
-//! These are layered: [`Parallel`] combines many partitions into one service, and [`Typed`] adapts
-//! a service to a state machine. The node then runs every state machine as a boxed [`Machine`].
+//! [`Parallel`] combines partitions into one service, [`Typed`] adapts a service to a state
+//! machine, and the node runs that as a boxed [`Machine`].
 
 mod adapter;
 #[doc(hidden)]
@@ -72,8 +72,8 @@ pub use version::{
 };
 pub use wall_clock::{AgreedClock, UnixTime, UnixTimeError};
 
-/// A type-erased error returned by a service. Create one from any error with `?`, or from a string
-/// with `.into()`.
+/// A service's type-erased error. Create one from any error with `?`, or from a string with
+/// `.into()`.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A deterministic state machine that works on raw bytes.
@@ -139,8 +139,7 @@ pub trait StateMachine: Send + 'static {
     /// next leader too.
     fn classify(request: &[u8]) -> Class;
 
-    /// Like [`classify`](Self::classify), while `version` is active. Only a service with a
-    /// migration needs to override this.
+    /// Like [`classify`](Self::classify), while `version` is active. Only migrations need this.
     #[doc(hidden)]
     fn classify_in(version: u32, request: &[u8]) -> Class {
         let _ = version;
@@ -336,10 +335,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Describes the versions of the service `name` that this binary can run. Only wrappers
-    /// override this, to delegate.
-    ///
-    /// # Errors
-    /// Explains why no node can run the service.
+    /// override this.
     #[doc(hidden)]
     fn versions(name: &str) -> Result<Versions, String> {
         Ok(Versions::bytewise(name, Self::VERSION))
@@ -353,8 +349,7 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Returns the partitions of a `Parallel` service, for lending to worker threads. Only wrappers
-    /// override this, to delegate.
+    /// Returns the partitions of a `Parallel` service. Only wrappers override this.
     #[doc(hidden)]
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None

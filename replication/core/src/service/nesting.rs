@@ -21,7 +21,6 @@ pub const NESTING_MAX: usize = 128;
 /// The error for exceeding [`NESTING_MAX`]. It borrows a variant that postcard never returns.
 pub(super) const TOO_DEEP: Error = Error::NotYetImplemented;
 
-/// Decodes a value of at most [`NESTING_MAX`] levels, and returns it with the remaining bytes.
 #[inline]
 pub(super) fn decode_limited<'de, T: Deserialize<'de>>(
     bytes: &'de [u8],
@@ -35,8 +34,7 @@ pub(super) fn decode_limited<'de, T: Deserialize<'de>>(
     Ok((value, from.finalize()?))
 }
 
-/// Whether `value` exceeds [`NESTING_MAX`]. The check stops at the limit, so it can't overflow the
-/// stack.
+/// Stops at [`NESTING_MAX`], so it can't overflow the stack.
 pub(super) fn is_too_deep<T: Serialize>(value: &T) -> bool {
     value.serialize(DepthBudget(NESTING_MAX)) == Err(TOO_DEEP)
 }

@@ -1,4 +1,4 @@
-//! Fencing tokens in a parallel service. See docs/internals/protocol/clusters.md#timelines.
+//! Fencing tokens in a parallel service (docs/internals/protocol/clusters.md#timelines).
 
 use super::parallel::{PARTITIONS_MAX, PartitionSet};
 use crate::mixing::mix;

@@ -1,5 +1,5 @@
-//! Tracks how a query's reply depends on time. See
-//! docs/internals/protocol/normal-case.md#direct-reads.
+//! Tracks how a query's reply depends on time
+//! (docs/internals/protocol/normal-case.md#direct-reads).
 //!
 //! This is thread-local because [`QueryContext`](super::QueryContext) is `Copy`.
 
@@ -11,7 +11,6 @@ thread_local! {
     static EXPIRY: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Records that the current call's result may change once the log time reaches `at`.
 #[inline]
 pub(super) fn expire_at(at: Instant) {
     EXPIRY.set(Some(EXPIRY.get().map_or(at, |earlier| earlier.min(at))));

@@ -1,4 +1,4 @@
-//! Keeps tokens and leases safe across restores. See docs/internals/protocol/clusters.md#timelines.
+//! Keeps tokens and leases safe across restores (docs/internals/protocol/clusters.md#timelines).
 
 use std::time::Duration;
 
@@ -111,10 +111,8 @@ impl Timeline {
             .saturating_add(index.saturating_sub(self.first_index))
     }
 
-    /// Returns a copy with a larger `lead` if the token at `index` is more than `lead` ahead of
-    /// `date`.
-    ///
-    /// The next timeline starts at the wall clock plus `lead`, so this keeps its tokens above ours.
+    /// Raises `lead` if the token at `index` is further ahead of `date`. The next timeline starts
+    /// at the wall clock plus `lead`, so this keeps its tokens above ours.
     pub(crate) fn with_raised_lead(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(to_micros(date));
         if lead <= self.lead {
@@ -126,7 +124,7 @@ impl Timeline {
         })
     }
 
-    /// Returns the fields in the order in which the settings store them.
+    /// The order is that of the stored settings.
     pub(crate) const fn to_numbers(self) -> [u64; 5] {
         [
             self.first_index,

@@ -1,4 +1,4 @@
-//! A service's timers, which are replicated state. See docs/internals/protocol/services.md#timers.
+//! A service's replicated timers (docs/internals/protocol/services.md#timers).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,9 +15,7 @@ pub const TIMERS_MAX: usize = 1 << 20;
 /// A service can't set or cancel this timer, so its own ids never collide with it.
 pub const MIGRATION_TIMER: u64 = u64::from_be_bytes(*b"\xffmigrate");
 
-/// The error returned when a timer can't be set.
-///
-/// Either [`TIMERS_MAX`] timers (or a partition's share of them) are pending, or the id is
+/// [`TIMERS_MAX`] timers (or a partition's share of them) are pending, or the id is
 /// [`MIGRATION_TIMER`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(
@@ -42,7 +40,6 @@ pub struct Timers {
 struct Pending {
     by_time: BTreeSet<(Instant, u64)>,
     by_id: BTreeMap<u64, Instant>,
-    /// Partition masks of the multi-partition timers.
     partition_masks: BTreeMap<(Instant, u64), u64>,
     hash_sum: u64,
 }
@@ -50,9 +47,7 @@ struct Pending {
 #[derive(Debug)]
 pub(super) struct SavedTimer {
     id: u64,
-    /// `None` if the timer wasn't set.
     at: Option<Instant>,
-    /// `None` unless it was a multi-partition timer.
     partitions: Option<u64>,
 }
 
@@ -64,7 +59,6 @@ static NO_TIMERS: Pending = Pending {
 };
 
 impl Timers {
-    /// Creates an empty set limited to one partition's share of [`TIMERS_MAX`].
     pub(crate) fn per_partition(partitions: usize) -> Self {
         Self {
             reserved: TIMERS_MAX - TIMERS_MAX / partitions,
@@ -81,10 +75,7 @@ impl Timers {
         }
     }
 
-    /// Sets a timer, or reschedules it if it is already pending.
-    ///
-    /// # Errors
-    /// Returns [`TooManyTimers`] if a new timer would exceed the limit.
+    /// Sets or reschedules a timer. Fails if a new timer would exceed the limit.
     pub fn set(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
         if self.len() + self.reserved >= TIMERS_MAX && self.get(id).is_none() {
             return Err(TooManyTimers);
@@ -99,8 +90,7 @@ impl Timers {
         Ok(())
     }
 
-    /// Turns the pending timer `id` into a multi-partition timer for the `partitions` mask, until
-    /// it is set again.
+    /// The timer must be pending, and keeps the mask until it is set again.
     pub(crate) fn set_partitions(&mut self, id: u64, partitions: u64) {
         let pending = self.pending.as_mut().expect("the timer is pending");
         let at = pending.by_id[&id];
@@ -120,8 +110,7 @@ impl Timers {
         SavedTimer { id, at, partitions }
     }
 
-    /// Returns a timer to its saved state. Undo later changes first, so that the timer fits within
-    /// the limit.
+    /// Undo later changes first, so that the timer fits within the limit.
     pub(super) fn restore(&mut self, SavedTimer { id, at, partitions }: SavedTimer) {
         self.cancel(id);
         let Some(at) = at else {
@@ -185,7 +174,7 @@ impl Timers {
         self.pending().by_time.iter().copied()
     }
 
-    /// Like [`Self::iter`], plus each timer's partition mask, which is 0 for an ordinary timer.
+    /// Yields each timer's time, id and partition mask, which is 0 for an ordinary timer.
     pub(crate) fn iter_with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
         self.iter().map(|(at, id)| {
             let partitions = self.pending().partition_masks.get(&(at, id)).copied();
@@ -208,7 +197,6 @@ impl Timers {
         self.pending().hash_sum
     }
 
-    /// Checks that the indexes and the running hash agree.
     pub(crate) fn check(&self) -> Result<(), String> {
         let do_indexes_agree = self.pending().by_time.len() == self.pending().by_id.len()
             && self.iter().all(|(at, id)| self.get(id) == Some(at));
@@ -240,7 +228,6 @@ impl Timers {
 }
 
 impl Pending {
-    /// Removes a timer from everything except `by_id`.
     fn unindex(&mut self, id: u64, at: Instant) {
         self.by_time.remove(&(at, id));
         let partitions = self.partition_masks.remove(&(at, id)).unwrap_or(0);

@@ -50,7 +50,6 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// `docs/guide/upgrading.md` in the source repository.
     const VERSION: u32 = 1;
 
-    /// The number of partitions, which is 0 except in [`Parallel`](super::Parallel).
     #[doc(hidden)]
     const PARTITION_COUNT: usize = 0;
 
@@ -211,8 +210,6 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         None
     }
 
-    /// Returns the partitions to lend to worker threads. Only [`Parallel`](super::Parallel) has
-    /// any.
     #[doc(hidden)]
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None

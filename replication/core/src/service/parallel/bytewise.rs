@@ -1,5 +1,3 @@
-//! Parallel execution for state machines that work on bytes.
-//!
 //! A snapshot starts with the partition count. Each partition then stores its timer count, its
 //! timers (time, id and partition mask), and its state in [blocks](crate::snapshot::blocks). All
 //! numbers are big-endian `u64`s.

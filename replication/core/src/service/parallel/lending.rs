@@ -1,5 +1,3 @@
-//! The scheduler's type-erased interface to a [`Parallel`] service.
-
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +26,7 @@ pub trait Partitions {
     #[doc(hidden)]
     fn restrict(&mut self, filter: Option<Filter>);
 
-    /// Returns the partitions to notify when a session opens (`end` is `None`) or ends.
+    /// `end` is `None` for a new session.
     #[doc(hidden)]
     fn needed_by_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
 
@@ -37,15 +35,15 @@ pub trait Partitions {
     #[doc(hidden)]
     fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>>;
 
-    /// Takes back an exclusive loan. Other loans can simply be dropped.
+    /// Only exclusive loans must be taken back.
     #[doc(hidden)]
     fn take_back(&mut self, loan: Box<dyn Loan>);
 
-    /// Updates the partition's wake-up after a worker has completed a write and returned the loan.
+    /// Call this after a worker has completed a write and returned the loan.
     #[doc(hidden)]
     fn update_wakeup(&mut self, partition: u64, wakeups: &mut Timers);
 
-    /// Returns when the next timer of a partition that isn't lent to a write is due.
+    /// The partition must not be lent to a write.
     #[doc(hidden)]
     fn next_timer(&self, partition: u64) -> Option<Instant>;
 
@@ -108,16 +106,13 @@ pub trait Loan: Any + Send {
     );
 }
 
-/// Lets [`Parallel`] treat a [`ParallelService`](super::ParallelService) (via `Valuewise`) and a
-/// [`ParallelMachine`](super::ParallelMachine) (via `Bytewise`) alike.
+/// Lets [`Parallel`] treat a `ParallelService` and a `ParallelMachine` alike.
 #[doc(hidden)]
 pub trait Layer<S>: Sized + 'static {
-    /// The number of partitions.
     const COUNT: usize;
 
     fn cost(request: &[u8]) -> Duration;
 
-    /// Returns `None` if the request can't run on a worker.
     fn needs(request: &[u8]) -> Option<Needs>;
 
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs;

@@ -1,7 +1,5 @@
-//! Runs a service's requests on several threads.
-//!
-//! A write on a worker thread owns its partitions and a read shares them, so the compiler rules out
-//! data races. A single thread runs the same code with the same results.
+//! Runs a service's requests on several threads
+//! (docs/internals/protocol/services.md#parallel-execution).
 //!
 //! Each partition has its own timers. The applier sees only one *wake-up* timer per partition,
 //! whose id is the partition's number and whose deadline is that of its earliest timer.
@@ -9,8 +7,6 @@
 //! A timer can only access the partitions of the call that set it. A request on other partitions
 //! can therefore overtake a running write without conflicting with timers that the write has yet to
 //! set.
-//!
-//! See docs/internals/protocol/services.md#parallel-execution.
 
 mod bytewise;
 mod lending;
@@ -94,7 +90,6 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         )
     }
 
-    /// Assembles a service from the state and timers of all its partitions, in order.
     fn from_partitions(partitions: impl Iterator<Item = (S, Timers)>) -> Self {
         const {
             let is_valid = Kind::COUNT.is_power_of_two() && Kind::COUNT <= PARTITIONS_MAX;
@@ -124,8 +119,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Executes a write with its partitions' token and seed. Calls `in_one` for a `Needs::one`, and
-    /// `across` otherwise.
+    /// Calls `in_one` for a `Needs::one`, and `across` otherwise.
     #[inline]
     fn execute_write<Input, E, R>(
         &mut self,
@@ -167,7 +161,6 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Calls `visit` on the partitions in `needs`, skipping those lent to a write.
     fn for_each_available(&self, needs: Needs, visit: impl Fn(&S)) {
         for number in needs.for_request(Kind::COUNT).iter() {
             if let Some(state) = self.parts.state_if_available(number) {
@@ -176,7 +169,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Runs a session callback on each interested partition. `end` is `None` for a new session.
+    /// `end` is `None` for a new session.
     fn run_session_callback<E>(
         &mut self,
         client: ClientId,
@@ -192,7 +185,6 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Runs `call` with mutable access to one partition and its timers.
     #[inline]
     fn with_partition_mut<E, R>(
         &mut self,
@@ -210,8 +202,6 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         result
     }
 
-    /// Runs `call` with mutable access to the partitions in `set`, and to the timers of the first
-    /// one.
     fn with_partitions_mut<E, R>(
         &mut self,
         set: PartitionSet,
@@ -229,8 +219,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         result
     }
 
-    /// Fires the partition's next timer. Calls `across` if it was set with `Parts::set_timer`, and
-    /// `in_one` otherwise.
+    /// Calls `across` if the timer was set with `Parts::set_timer`, and `in_one` otherwise.
     fn fire_next_timer<E>(
         &mut self,
         number: u64,
@@ -255,8 +244,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Pops the partition's earliest timer and updates its wake-up. Returns the timer's id and
-    /// declared partitions, which are empty for an ordinary timer.
+    /// Returns the earliest timer's id and declared partitions, which are empty for an ordinary
+    /// timer.
     fn pop_timer(&mut self, number: u64, wakeups: &mut Timers) -> Option<(u64, PartitionSet)> {
         let timers = &mut self.parts.partition_mut(number).timers;
         let (_, id, partitions) = timers.iter_with_partitions().next()?;
@@ -277,8 +266,6 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Combines the state hashes and timers of all partitions, or returns `None` if one has no
-    /// hash.
     fn combined_hash(&self, state_hash: fn(&S) -> Option<u64>) -> Option<u64> {
         let mut hash = 0;
         for partition in self.parts.all_partitions() {
@@ -289,7 +276,6 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     }
 }
 
-/// Runs `call` as a timer or session callback on `set`, with a token and seed of its own.
 fn run_as_callback<E>(
     set: PartitionSet,
     context: &mut Context<'_, E>,
@@ -319,8 +305,8 @@ fn with_timers<E, R>(
     result
 }
 
-/// Adds a timer from a snapshot to partition `number` of `count`, after validating its partition
-/// mask.
+/// Adds a snapshot's timer to partition `number` of `count`. A `partitions` mask of 0 means an
+/// ordinary timer.
 fn restore_timer(
     timers: &mut Timers,
     number: u64,

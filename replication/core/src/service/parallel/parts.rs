@@ -55,7 +55,6 @@ impl<S> Parts<S> {
         slots.map(|(_, slot)| slot.as_mut().expect(NOT_ON_LOAN).split_mut().0)
     }
 
-    /// Takes the state and timers out of each partition. Panics if one is on loan.
     pub(super) fn into_states(self) -> impl Iterator<Item = (S, Timers)> {
         self.partitions.into_iter().map(|slot| {
             let Partition { state, timers } = slot.expect(NOT_ON_LOAN);
@@ -100,8 +99,7 @@ impl<S> Parts<S> {
         self
     }
 
-    /// Copies the partitions in `set` for a read, without their timers. Returns `None` if
-    /// `copy_state` does.
+    /// Copies the partitions in `set` for a read, without their timers.
     pub(super) fn copy(
         &self,
         set: PartitionSet,
@@ -174,7 +172,7 @@ impl<S> Parts<S> {
         held_below.count_ones() as usize
     }
 
-    /// Reduces `number` modulo the partition count, and panics unless that partition was declared.
+    /// Returns `number` modulo the partition count.
     #[track_caller]
     fn check_declared(&self, number: u64) -> u64 {
         let number = number % self.count as u64;

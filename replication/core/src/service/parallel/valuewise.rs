@@ -1,5 +1,3 @@
-//! Parallel execution for typed services.
-
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -26,8 +26,7 @@ pub(crate) enum Rules {
     State,
 }
 
-/// Describes how to convert values between an old schema and a compatible new one. The default is
-/// the identity mapping.
+/// Converts values between an old schema and a compatible new one. The default is the identity.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mapping {
     /// One per pair of corresponding types, starting with the roots. Persisted in table catalogs.
@@ -73,7 +72,6 @@ struct Part {
     default: Option<(Vec<u8>, usize)>,
 }
 
-/// The step index for types that need no conversion.
 const IDENTITY_STEP: usize = u32::MAX as usize;
 
 impl Part {
@@ -96,7 +94,6 @@ pub(crate) enum NewVariants {
     Kept,
 }
 
-/// Tracks the position in a [`Mapping`] while a value is encoded or decoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor<'a> {
     steps: &'a [Step],
@@ -116,6 +113,7 @@ impl Mapping {
         self.removed.as_deref()
     }
 
+    /// Names the first new field that isn't known to have a default.
     pub(in crate::service) fn unproven(&self) -> Option<&str> {
         self.unproven.as_deref()
     }
@@ -156,8 +154,8 @@ impl Mapping {
     /// Fields are matched by position, so they may be renamed in between. The defaults in `next`
     /// must use its new layout.
     pub(crate) fn compose(&self, next: &Self) -> Self {
-        // Each composed step stands for a pair of steps, one from each mapping. Starting at the
-        // roots, we compose each pair in turn, which may queue further pairs.
+        // Each composed step stands for one step from each mapping. Composing a pair may queue
+        // further pairs, starting with the roots.
         let mut pairs = vec![(0, 0)];
         let mut step_by_pair = BTreeMap::from([((0, 0), 0)]);
         let mut steps = Vec::new();
@@ -195,9 +193,8 @@ impl Mapping {
     }
 }
 
-/// Composes the parts that one type has in two consecutive mappings.
-///
-/// `intern_pair` returns the composed step for a step from each mapping.
+/// Composes one type's parts in two consecutive mappings. `intern_pair` returns the composed step
+/// for a pair of steps.
 fn compose_parts(
     earlier: &[Part],
     later: &[Part],
@@ -272,12 +269,10 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Like [`part`](Self::part), but a new part keeps its new layout.
     pub(super) fn part_or_identity(self, position: usize) -> Self {
         self.part(position).unwrap_or(Self { step: None, ..self })
     }
 
-    /// Descends into variant `index`, or returns `None` if it is new and those are refused.
     pub(super) fn variant(self, index: u32) -> Option<Self> {
         match self.new_variants {
             NewVariants::Kept => Some(self.part_or_identity(index as usize)),
@@ -307,10 +302,8 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Compares two schemas and returns the mapping between them, or describes the first difference
-/// that changes the meaning of a value.
-///
-/// Either schema may have trailing enum variants that the other doesn't.
+/// Returns the mapping between two schemas, or describes the first difference that changes a
+/// value's meaning. Either may have extra trailing variants.
 pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, String> {
     let is_unit =
         |schema: &Schema| *schema.shape(Schema::ROOT) == Shape::Primitive(Primitive::Unit);
@@ -343,7 +336,6 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
     };
     walk.intern_pair(Schema::ROOT, Schema::ROOT, None);
 
-    // Comparing a pair queues its nested types, so this runs until each pair has a step.
     let mut parts_seen = 0;
     while let Some(&pair) = walk.pairs.get(walk.mapping.steps.len()) {
         let parts = walk.compare_pair(pair)?;
@@ -395,7 +387,6 @@ struct TypePair<'a> {
 
 #[derive(Clone, Copy)]
 struct EnclosingTable {
-    /// The enclosing table's id in the new schema.
     id: ShapeId,
     is_key: bool,
 }
@@ -413,7 +404,6 @@ struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// Returns the step that maps `old` to `new`, queueing the pair if it hasn't been seen.
     fn intern_pair(
         &mut self,
         old: ShapeId,
@@ -436,10 +426,8 @@ impl<'a> Comparison<'a> {
         self.table.is_some_and(|table| table.is_key)
     }
 
-    /// Records that table `new` corresponds to table `old`.
-    ///
     /// Fails if two tables that had different row types now share a type. Layouts are looked up by
-    /// type, so we couldn't tell their old layouts apart.
+    /// type, so their old layouts would be indistinguishable.
     fn match_tables(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
         let first_match = *self.mapping.tables.entry(new).or_insert(old);
         if self.rules != Rules::State || first_match == old {
@@ -462,8 +450,7 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Compares one pair of types, queues the types nested in them, and returns the parts of the
-    /// pair's step.
+    /// Queues the pair's nested types, and returns the parts of its step.
     fn compare_pair(&mut self, pair: TypePair<'a>) -> Result<Vec<Part>, String> {
         // A newtype may be renamed. But if its old name is still in use, it was replaced with a
         // different newtype, such as another kind of id.
@@ -516,7 +503,6 @@ impl<'a> Comparison<'a> {
             _ => return Err(self.describe_change(TypePair { old, new, ..pair })),
         }
 
-        // The remaining shapes match their nested types by position.
         let nested_pairs = old_shape.children().zip(new_shape.children());
         Ok(nested_pairs
             .map(|(old, new)| Part::with_step(self.intern_pair(old, new, pair.within)))
@@ -548,8 +534,7 @@ impl<'a> Comparison<'a> {
         )
     }
 
-    /// Matches the fields of struct `name`. Every old field must remain, in the same order, but new
-    /// fields may appear anywhere.
+    /// Every old field must remain, in the same order, but new fields may appear anywhere.
     fn compare_fields(
         &mut self,
         name: &'a str,
@@ -594,7 +579,6 @@ impl<'a> Comparison<'a> {
         Ok(parts)
     }
 
-    /// Records a new field of the struct `name`, if the rules allow one here.
     fn add_field(&mut self, name: &str, field: &Field) -> Result<(), String> {
         let names = &field.names;
         if let Some(EnclosingTable { id, is_key: true }) = self.table {
@@ -634,7 +618,6 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Matches the variants of enum `name` by position, and records any that only one side has.
     fn compare_variants(
         &mut self,
         name: &'a str,
@@ -713,7 +696,7 @@ fn find_table(schema: &Schema, id: ShapeId) -> Option<ShapeId> {
 }
 
 fn newtype_chain(schema: &Schema, id: ShapeId) -> impl Iterator<Item = (ShapeId, &Shape)> {
-    // The bound is needed because a client may send a cycle of newtypes.
+    // A client may send a cycle of newtypes.
     const NEWTYPES_MAX: usize = 64;
 
     let inner = |id: &ShapeId| match schema.shape(*id) {

@@ -41,7 +41,6 @@ impl Defaults {
         }
         defaults
     }
-
     pub(crate) fn collect_from_row(&mut self, after: &Schema, row: &[u8]) {
         let mut walk = DefaultScanner {
             schema: after,

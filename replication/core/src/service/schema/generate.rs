@@ -1,9 +1,7 @@
 //! Generates diverse values of a type, to check key order and find the defaults of new fields.
 //!
-//! Each part of a value is chosen from a few *options*. The search first finds a value that the
-//! type accepts, and then tries every option for each part while holding the others fixed. This
-//! yields values that differ in one part only, even if several parts validate their input. If an
-//! option exposes new parts, as a variant does, those are varied in turn.
+//! The search first finds a value that the type accepts, and then tries each *option* for one part
+//! at a time, so it works even if several parts validate their input.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -37,13 +35,12 @@ const SORT_ORDER_STRINGS: &[&str] = &[
     "-0001-01-01T01:01:01", "-0002-01-01T01:01:01", "01BX5ZZKBKACTAV9WEVGEMMVRZ",
 ];
 
-/// Generates values of `T`, each with a human-readable description. Empty if `T` rejects them all.
+/// Generates values of `T` with their descriptions. Empty if `T` rejects them all.
 pub(crate) fn generate<T: Message>(schema: &Schema) -> Vec<(T, String)> {
     Search::new(schema, &Mapping::default()).run(|_| true)
 }
 
-/// Generates values of `T` that the older `schema` can represent, covering each variant and
-/// optional part. Newer fields get their defaults.
+/// Generates values that the older `schema` can represent, covering each variant and optional part.
 pub(super) fn generate_older<T: Message>(
     schema: &Schema,
     mapping: &Mapping,
@@ -60,7 +57,6 @@ struct Choice {
     option_count: usize,
     /// Whether this determines which other parts exist, as a variant or length does.
     is_structural: bool,
-    /// Byte offset in the encoded value.
     offset: usize,
 }
 
@@ -86,7 +82,6 @@ impl<'a, T: Message> Search<'a, T> {
         }
     }
 
-    /// Generates values by trying every option of each choice that `should_vary` selects.
     fn run(mut self, should_vary: fn(&Choice) -> bool) -> Vec<(T, String)> {
         let mut queue = VecDeque::from_iter(
             (0..INITIAL_VALUES)
@@ -106,7 +101,6 @@ impl<'a, T: Message> Search<'a, T> {
                         continue;
                     };
 
-                    // If this option exposed new parts, vary those too.
                     let seen_before = seen_paths.len();
                     seen_paths.extend(accepted.keys());
                     if seen_paths.len() > seen_before {
@@ -125,8 +119,8 @@ impl<'a, T: Message> Search<'a, T> {
         self.values
     }
 
-    /// Varies the parts that aren't `given` until `T` accepts the value. Stores that value and
-    /// returns its choices, or returns `None` after giving up.
+    /// Varies the parts that aren't `given` until `T` accepts the value, then stores it and returns
+    /// its choices.
     fn complete_value(&mut self, given: &Choices, attempts_max: usize) -> Option<Choices> {
         let mut fixed = given.clone();
         for attempt in 1..=attempts_max {
@@ -192,8 +186,7 @@ struct Generator<'a> {
 }
 
 impl Generator<'_> {
-    /// Chooses one of `count` options for the part at `path`: the given one, or else a pseudorandom
-    /// one.
+    /// Chooses the given option for the part at `path`, or else a pseudorandom one.
     fn choose(&mut self, path: u64, count: usize, is_structure: bool) -> usize {
         let random = (mix(&[self.attempt, path]) % count.max(1) as u64) as usize;
         let option = self.given.get(&path).map_or(random, |given| given.option);
@@ -207,7 +200,6 @@ impl Generator<'_> {
         option
     }
 
-    /// Chooses and encodes a length, flag or variant index.
     fn choose_prefix(&mut self, path: u64, count: usize) -> usize {
         let chosen = self.choose(path, count, true);
         encode_append(&mut self.bytes, &chosen);
@@ -219,7 +211,6 @@ impl Generator<'_> {
         self.description.push(format!("{value:?}"));
     }
 
-    /// Appends a value of type `id`. Returns `None` if it is too deep or contains an unknown type.
     fn write_value(&mut self, id: ShapeId, path: u64, depth: u32) -> Option<()> {
         if depth > DEPTH_MAX {
             return None;

@@ -124,7 +124,6 @@ impl Names {
         self.iter().next().unwrap_or_default()
     }
 
-    /// Whether the two share a name, and so refer to the same field or variant.
     fn overlaps(&self, other: &Self) -> bool {
         self.iter()
             .any(|name| other.iter().any(|other_name| name == other_name))
@@ -158,7 +157,7 @@ impl Schema {
         trace::trace_binary::<T>(false).map(|(schema, _)| schema)
     }
 
-    /// Like [`of`](Self::of), but also checks and returns the table types in a service's state.
+    /// Also checks and returns the table types in the state.
     pub(super) fn of_state<T: Message>() -> Result<(Self, Vec<(ShapeId, TableType)>), String> {
         trace::trace_binary::<T>(true)
     }
@@ -196,8 +195,7 @@ impl Schema {
         tables.filter_map(|id| self.key_and_row_schemas(id).map(|[_, rows]| (id, rows)))
     }
 
-    /// Names the fields that contain shape `id`, for an error message. Falls back to the name of
-    /// its type.
+    /// Names the fields that contain shape `id`, or else its type.
     pub(crate) fn describe_location(&self, id: ShapeId) -> String {
         // Search outwards through unnamed containers, until a struct or newtype provides a name.
         let mut queue = vec![id];
@@ -288,7 +286,6 @@ impl Schema {
         self.format_type_within(id, &Cell::new(FORMATTED_SHAPES_MAX))
     }
 
-    /// Formats a type, spending one unit of `budget` per shape so that the output stays short.
     fn format_type_within(&self, id: ShapeId, budget: &Cell<usize>) -> String {
         let Some(remaining) = budget.get().checked_sub(1) else {
             return "…".to_owned();
@@ -304,6 +301,7 @@ impl Schema {
             Shape::Option(item) => format!("Option<{}>", nested(item)),
             Shape::Seq(item) => format!("Vec<{}>", nested(item)),
             Shape::Map(key, value) => format!("Map<{}, {}>", nested(key), nested(value)),
+            // Serde presents arrays as tuples, so show a long tuple as an array.
             Shape::Tuple(items) if items.len() > 8 => {
                 format!("[{}; {}]", nested(&items[0]), items.len())
             }

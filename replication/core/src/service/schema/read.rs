@@ -1,7 +1,7 @@
 //! Decodes values from the layout of an older schema.
 //!
-//! If a struct has new fields without recorded defaults, we present its old fields as a map, so
-//! that its derived `Deserialize` fills in the others. Unchanged parts go straight to postcard.
+//! A struct whose new fields have no recorded defaults is presented as a map, so that its derived
+//! `Deserialize` fills them in.
 
 use std::marker::PhantomData;
 
@@ -50,7 +50,7 @@ pub(crate) fn uses_only_old_variants<T: DeserializeOwned>(bytes: &[u8], mapping:
     .is_ok()
 }
 
-/// Like [`decode_older`], but fails with the number of bytes consumed.
+/// Fails with the number of bytes consumed.
 pub(super) fn try_decode_older<T: DeserializeOwned>(
     bytes: &[u8],
     mapping: &Mapping,
@@ -66,7 +66,6 @@ pub(super) fn try_decode_older<T: DeserializeOwned>(
 
 type Input<'de> = postcard::Deserializer<'de, Slice<'de>>;
 
-/// Deserializes one value, directly with postcard if its layout is unchanged.
 fn read<'de, T: DeserializeSeed<'de>>(
     input: &mut Input<'de>,
     cursor: Cursor<'de>,
@@ -253,7 +252,6 @@ struct Elements<'a, 'de> {
 }
 
 impl<'de> Elements<'_, 'de> {
-    /// Decodes the part at `position` from the input, or from its default if it is new.
     fn read_element<T: DeserializeSeed<'de>>(
         &mut self,
         position: usize,

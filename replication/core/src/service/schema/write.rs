@@ -7,7 +7,6 @@ use serde::ser::{self, Serialize, Serializer};
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
 
-/// Appends `value` to `to` in the older layout, omitting new fields. Fails on a refused variant.
 pub(crate) fn encode_older<T: Serialize>(
     value: &T,
     mapping: &Mapping,
@@ -46,7 +45,6 @@ impl Place<'_> {
         }
     }
 
-    /// Descends into a variant, or records its name and fails if it is refused.
     fn variant<E: ser::Error>(
         self,
         name: &'static str,
@@ -74,7 +72,6 @@ impl<T: Serialize + ?Sized> Serialize for InOlderLayout<'_, T> {
     }
 }
 
-/// Forwards to the serializer `to`, omitting new fields.
 struct Writer<'a, S> {
     to: S,
     place: Place<'a>,

@@ -12,7 +12,7 @@ use super::scope::{self, Deserialized};
 use super::{Meter, Scan, undo};
 use crate::small_bytes::SmallBytes;
 
-/// Rows in an iterator's first page. Most ranges are small, or aren't read to the end.
+/// Most ranges are small, or aren't read to the end.
 const PAGE_MIN: usize = 4;
 /// Pages grow quickly because each one costs a seek in every run on disk.
 const PAGE_GROWTH: usize = 4;
@@ -102,8 +102,6 @@ impl ByteTable {
         replaced
     }
 
-    /// Sets `key` to `value`, or deletes it if `value` is `None`. Passes the old value, if any, to
-    /// `on_old`.
     #[inline(always)]
     fn change(&mut self, key: &[u8], value: Option<&[u8]>, mut on_old: impl FnMut(&SmallBytes)) {
         if undo::is_recording() {
@@ -141,7 +139,6 @@ impl ByteTable {
         }
     }
 
-    /// Adds this table to the current thread's [`Meter`], unless it already has one.
     #[cold]
     pub(crate) fn attach_to_meter(&self) {
         if let Some(meter) = Meter::current()
@@ -372,8 +369,6 @@ impl Pairs<'_> {
         Some(key)
     }
 
-    /// Returns the next row in the given direction, reading another page from the table if
-    /// necessary.
     pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, Bytes)> {
         let (buffer, opposite_buffer) = if is_reversed {
             (&mut self.back, &mut self.front)
@@ -413,7 +408,7 @@ impl Pairs<'_> {
     }
 }
 
-/// Whether the range can contain a key. `BTreeMap::range` panics on some empty ranges.
+/// `BTreeMap::range` panics on some empty ranges.
 fn can_contain_keys(start: &KeyBound, end: &KeyBound) -> bool {
     match (start, end) {
         (Bound::Included(start), Bound::Included(end)) => start <= end,

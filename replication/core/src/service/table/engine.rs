@@ -1,4 +1,4 @@
-//! The storage engine traits behind tables, implemented by both the runtime and the simulator.
+//! The storage engine traits behind tables.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -1,5 +1,3 @@
-//! Open engine files, and the on-disk part of a table.
-
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -28,7 +26,6 @@ pub(crate) struct TableFile {
     guard: FileGuard,
 }
 
-/// Identifies a file, and deletes it on drop if it is obsolete.
 #[derive(Debug)]
 struct FileGuard {
     directory: Arc<Directory>,
@@ -86,8 +83,8 @@ impl TableFile {
         self.last_id.fetch_max(id, Ordering::Relaxed);
     }
 
-    /// Records a read failure, and returns the error to stop the node with. A damaged file is set
-    /// aside so that the next start doesn't fail the same way.
+    /// Returns the error to stop the node with. A damaged file is set aside so that the next start
+    /// doesn't fail the same way.
     #[cold]
     pub(crate) fn record_failure(&self, error: &StorageError) -> StorageError {
         let failure = &self.guard.directory.failure;
@@ -99,7 +96,6 @@ impl TableFile {
         }
     }
 
-    /// Renames the damaged file and records the failure, unless one has already been recorded.
     fn set_aside(&self, mut message: String) -> StorageError {
         let FileGuard {
             directory, number, ..
@@ -135,7 +131,6 @@ impl Base {
         }
     }
 
-    /// Returns a handle that doesn't see later commits.
     pub(super) fn pin(&self) -> Self {
         Self {
             pinned: Some(self.version()),

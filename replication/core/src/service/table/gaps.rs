@@ -1,9 +1,8 @@
-//! Remembers key ranges in which scans found only tombstones.
+//! Remembers *gaps*: key ranges in which scans found only tombstones.
 //!
-//! A table used as a queue is read from the front, where its tombstones pile up until a checkpoint
-//! and a compaction remove them. Remembering that range as a *gap* lets the next scan skip it, so
-//! each tombstone is visited about once. Gaps describe a table's logical contents, so they survive
-//! checkpoints and compactions. They aren't replicated.
+//! A queue's tombstones pile up at its front until a compaction, and a gap lets later scans skip
+//! them. Gaps describe logical contents, so they survive checkpoints and compactions. They aren't
+//! replicated.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,7 +11,6 @@ use super::Scan;
 
 /// Memory limit per table. Beyond it, all gaps are dropped and scans rediscover them.
 const BYTES_MAX: usize = 128 << 10;
-/// Bytes per gap, on top of its keys.
 const GAP_OVERHEAD: usize = 96;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -52,9 +50,8 @@ impl Span {
         !self.ends_after(&self.start)
     }
 
-    /// Truncates the span after `key`, in the direction of the scan.
-    ///
-    /// This ends a gap at its last tombstone, so that appending to an empty queue doesn't split it.
+    /// Ends a gap at its last tombstone `key`, so that appending to an empty queue doesn't split
+    /// it.
     pub(super) fn truncate_after(self, key: &[u8], is_reversed: bool) -> Self {
         if is_reversed {
             Self {
@@ -84,7 +81,6 @@ impl Span {
         }
     }
 
-    /// Returns the part of this span above `inner`, which is empty if `inner` is unbounded.
     fn above(&self, inner: &Self) -> Self {
         match &inner.end {
             Some(end) => Self {
@@ -119,7 +115,6 @@ pub(super) struct Gaps {
 }
 
 impl Gaps {
-    /// Returns the gap in which a scan of `span` starts.
     pub(super) fn at_start_of(&self, span: &Span, is_reversed: bool) -> Option<&Span> {
         if !is_reversed {
             return self.containing(&span.start);
@@ -142,12 +137,10 @@ impl Gaps {
         gap.ends_after(key).then_some(gap)
     }
 
-    /// Adds a gap, merging it with any that it overlaps.
     pub(super) fn insert(&mut self, mut span: Span) {
         while let Some(old) = self.overlapping(&span).cloned() {
             self.remove(&old);
             span.start = span.start.min(old.start);
-            // An unbounded end on either side makes the merged gap unbounded.
             span.end = span.end.zip(old.end).map(|(new, old)| new.max(old));
         }
 

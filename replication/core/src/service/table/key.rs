@@ -3,10 +3,8 @@ use std::cmp::Ordering;
 const HEAD_LEN: usize = 16;
 const INLINE_TAIL_LEN: usize = 22;
 
-/// A lexicographically ordered byte string, optimized for fast comparison.
-///
-/// The first 16 bytes are stored as integers, which decide most comparisons without leaving the
-/// tree node, like PostgreSQL's abbreviated keys. Keys of up to 38 bytes don't allocate.
+/// A byte string whose first 16 bytes are stored as integers, which decide most comparisons without
+/// leaving the tree node. Keys of up to 38 bytes don't allocate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Key {
     /// Big-endian and zero-padded.
@@ -82,7 +80,6 @@ impl Key {
         bytes.extend_from_slice(tail);
     }
 
-    /// Returns how many bytes of `head` are in use, and the bytes after it.
     fn head_len_and_tail(&self) -> (usize, &[u8]) {
         match &self.tail {
             Tail::Short { len, bytes } => {

@@ -57,8 +57,7 @@ fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
     }
 }
 
-/// Checks that encoding preserves the order of generated keys. The caller prefixes the error with
-/// the table's name.
+/// The caller prefixes the error with the table's name.
 pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), String> {
     let keys = generate::<K>(schema);
     if keys.is_empty() {
@@ -81,7 +80,7 @@ pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), Strin
 }
 
 /// Describes the first key that doesn't round-trip, or whose encoding sorts differently from its
-/// `Ord`. Each key comes with a description for that message.
+/// `Ord`.
 fn find_order_violation<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
     keys.sort_by(|(one, _), (other, _)| one.cmp(other));
 

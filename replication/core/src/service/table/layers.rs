@@ -1,8 +1,8 @@
 //! Stores a table as layers of in-memory changes on top of an optional file.
 //!
-//! A copy of a table shares its layers. Shared layers are immutable, so the next write starts a new
-//! layer on top. Once the copy is dropped, each write merges a few changes downwards. A checkpoint
-//! takes such a copy, writes it to the file, and then drops the layers that it wrote.
+//! Copies, including a checkpoint's, share the table's layers. Shared layers are immutable, so the
+//! next write starts a new one. Once the copy is dropped, each write merges a few changes
+//! downwards.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -28,12 +28,10 @@ const MERGES_PER_CHANGE: usize = 4;
 /// don't pile up layers.
 const COPIED_CHANGES_MAX: usize = 128;
 
-/// Bytes of memory per change, on top of its key and value.
 const CHANGE_OVERHEAD: usize = 128;
 
 const REPORTED_GAPS_MAX: usize = 16;
 
-/// Receives each key of a scan, with `None` for a tombstone.
 type KeyCallback<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 
 /// Changes by key, with `None` for a tombstone.
@@ -55,7 +53,6 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    /// Adds a row, and returns its hash.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> u64 {
         let hash = pair_hash(key, value);
         self.len += 1;
@@ -121,8 +118,7 @@ impl Layers {
         }
     }
 
-    /// Sets a key to `value`, or deletes it, and updates the totals. Passes any old value to
-    /// `on_old` first.
+    /// Sets or deletes a key, passing any old value to `on_old` first.
     #[inline(always)]
     pub(super) fn change(
         &mut self,
@@ -213,7 +209,6 @@ impl Layers {
         }
     }
 
-    /// Returns the index of the layer to write to, which is the lowest one above all shared layers.
     #[inline]
     fn prepare_writable_layer(&mut self) -> usize {
         if matches!(&self.layers[..], [only] if Arc::strong_count(only) == 1) {
@@ -223,8 +218,7 @@ impl Layers {
         }
     }
 
-    /// Slow path of [`prepare_writable_layer`](Self::prepare_writable_layer). Adds a layer if the
-    /// top one is shared, or else merges a few changes into the writable one.
+    /// Adds a layer if the top one is shared, or else merges a few changes into the writable one.
     #[inline(never)]
     fn add_or_merge_layer(&mut self) -> usize {
         let highest_shared = self
@@ -260,8 +254,7 @@ impl Layers {
         index
     }
 
-    /// Reads up to `rows_max` rows from the start of a range, and at least one if there is any.
-    /// Remembers a run of tombstones before the first row as a gap.
+    /// Reads at least one row if the range has any. Remembers a run of leading tombstones as a gap.
     pub(super) fn read_page(&self, scan: Scan<'_>, rows_max: usize) -> Page {
         let mut page = Page::new(rows_max);
         let known_gaps = self.gaps().clone();
@@ -308,8 +301,7 @@ impl Layers {
         }
     }
 
-    /// Passes each key in the range to `callback` until it breaks, merging the file with the
-    /// in-memory layers.
+    /// Scans the file merged with the in-memory layers, until `callback` breaks.
     fn visit(&self, scan: Scan<'_>, callback: &mut KeyCallback<'_>) -> ControlFlow<()> {
         let mut changes = self.newest_changes(scan).peekable();
         let mut buffer = Vec::new();
@@ -346,7 +338,6 @@ impl Layers {
         changes.try_for_each(|change| visit_change(callback, change))
     }
 
-    /// Iterates over the latest in-memory change to each key in the range.
     fn newest_changes(&self, scan: Scan<'_>) -> impl Iterator<Item = (&Key, &Option<Value>)> {
         let keys = (scan.keys.0.map(Key::new), scan.keys.1.map(Key::new));
         let mut layers = Vec::from_iter(
@@ -371,8 +362,7 @@ impl Layers {
         lock(&self.gaps)
     }
 
-    /// Returns a [copy](Self::copy) for a slow read, which reports the gaps it finds back to this
-    /// table.
+    /// Returns a copy for a slow read, which reports the gaps it finds to this table.
     pub(super) fn view(&self) -> Self {
         // Rows may have been inserted into the gaps that earlier views reported, so rescan them.
         // This records the parts that are still empty.
@@ -395,7 +385,6 @@ impl Layers {
         }
     }
 
-    /// Returns a copy that is unaffected by later writes and checkpoints.
     pub(crate) fn copy(&self) -> Self {
         let mut copy = self.share();
         if let Some(top) = copy.layers.last_mut()
@@ -406,8 +395,7 @@ impl Layers {
         copy
     }
 
-    /// Like [`copy`](Self::copy), but always shares the top layer too, so that
-    /// [`rebase`](Self::rebase) can recognize it.
+    /// Like `copy`, but always shares the top layer, so that `rebase` can recognize it.
     pub(crate) fn share(&self) -> Self {
         Self {
             layers: self.layers.clone(),
@@ -434,7 +422,6 @@ impl Layers {
         self.base = None;
     }
 
-    /// Returns the latest in-memory change to each key in order, with `None` for a deletion.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
         let changes = self.newest_changes(Scan::ascending_from(None));
         changes.map(|(key, value)| {
@@ -464,7 +451,6 @@ fn find_change<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Val
         .map(Option::as_ref)
 }
 
-/// Whether deleting `key` needs a tombstone to hide a row in these layers or the file.
 #[inline(never)]
 fn has_row(layers: &[Arc<Layer>], base: Option<&Base>, key: &[u8]) -> bool {
     match find_change(layers, &Key::new(key)) {
@@ -481,7 +467,6 @@ fn split_gap_around(gaps: &mut Arc<Gaps>, key: &[u8]) {
     }
 }
 
-/// Removes all changes to `key`, and returns the latest.
 #[inline(never)]
 fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
     layers

@@ -1,17 +1,16 @@
 //! Tracks the row layouts that a table accumulates across service versions.
 //!
 //! Rows carry no version tag. Instead, a table has one [`ByteTable`] per layout, and each key is in
-//! exactly one of them. A version that adds fields starts a new `ByteTable`, to which `put` moves
-//! rows. The earlier ones keep their bytes, and a *catalog* stores the [`Mapping`] from each to the
-//! active layout. See docs/internals/protocol/snapshots.md#tables.
+//! exactly one of them. A *catalog* stores the [`Mapping`] from each earlier layout to the active
+//! one (docs/internals/protocol/snapshots.md#tables).
 //!
 //! # Invariants
 //! 1. Only `put` encodes rows, always in the active version's layout.
 //! 2. The catalog changes only at the entry that changes the version, and identically in all
 //!    binaries.
 //!
-//! The layouts of an older active version are thread-local, because any call may create a table and
-//! serde can't pass arguments down. Each table remembers the layout that it found there.
+//! An older version's layouts are thread-local, because any call may create a table and serde can't
+//! pass arguments down.
 
 use std::any::TypeId;
 use std::cell::RefCell;
@@ -32,7 +31,6 @@ pub(crate) const ROWS_CHECKED: usize = 64;
 
 const COMPATIBILITY_CHECKED: &str = "this build's state extends the active version's";
 
-/// A type-erased description of a `Table<K, V>`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TableType {
     id: TypeId,
@@ -61,8 +59,7 @@ impl TableType {
         }
     }
 
-    /// Checks that a table can store these types. The caller prefixes the error with the table's
-    /// name.
+    /// The caller prefixes the error with the table's name.
     pub(crate) fn check(&self) -> Result<(), String> {
         let schemas = self
             .schemas()
@@ -70,8 +67,8 @@ impl TableType {
         (self.check_order)(&schemas[0])
     }
 
-    /// Re-encodes the first `ROWS_CHECKED` rows, to test new fields on real data. Generated rows
-    /// aren't enough, because a type that validates its input may reject them all.
+    /// Tests new fields on real rows, because a type that validates its input may reject all
+    /// generated ones.
     fn rewrite_sample_rows(
         &self,
         rows: &ByteTable,
@@ -124,7 +121,6 @@ struct Layout {
     rows: Mapping,
 }
 
-/// The table layouts of the active version, which may be older than ours.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveLayouts {
     layouts: Vec<Arc<Layout>>,
@@ -187,8 +183,7 @@ impl Drop for LayoutsGuard {
 }
 
 impl ActiveLayouts {
-    /// Derives the layouts from the active version's state schema `old`, and its `mapping` to this
-    /// binary's schema `own`.
+    /// `mapping` leads from the active version's state schema `old` to this binary's `own`.
     pub(crate) fn new(
         [old, own]: [&Schema; 2],
         mapping: &Mapping,
@@ -222,8 +217,8 @@ impl ActiveLayouts {
             .any(|layout| self.find_differing(layout.table.id).is_some())
     }
 
-    /// Returns the layouts of `next`, along with the changes that lead there from `self`. While the
-    /// result is entered, tables are converted as they are deserialized.
+    /// While the returned layouts are entered, tables are converted to `next` as they are
+    /// deserialized.
     pub(crate) fn for_upgrade_to(&self, next: &Self) -> Self {
         let change_for = |before: &Arc<Layout>| {
             // Both schemas come from the log, so all binaries write the same catalog.
@@ -283,8 +278,7 @@ pub(super) struct Layouts {
 }
 
 impl Layouts {
-    /// Returns the layouts for a table that is receiving its first row, or `None` if the active
-    /// layout equals ours.
+    /// Returns `None` if the active layout equals ours.
     pub(super) fn for_new_table(table: TableType) -> Option<Box<Self>> {
         let active = ACTIVE_LAYOUTS
             .with_borrow(|active| active.as_ref()?.find_differing(table.id).cloned())?;
@@ -377,8 +371,6 @@ impl Layouts {
         scope::register(pairs, &Vec::from_iter(self.hashed_tables()), premature)
     }
 
-    /// Iterates over the auxiliary tables covered by the state hash: the catalog and the earlier
-    /// layouts, if there are any.
     pub(super) fn hashed_tables(&self) -> impl Iterator<Item = &ByteTable> {
         let catalog = (!self.earlier.is_empty()).then_some(&self.catalog);
         catalog
@@ -451,14 +443,12 @@ impl Layouts {
             .find_map(|(rows, mapping)| Some(decode_older_row(&rows.get_pinned(key)?, mapping)))
     }
 
-    /// Deletes `key` from the earlier layouts, and returns its encoded row and mapping.
     pub(super) fn delete_earlier(&mut self, key: &[u8]) -> Option<(bytes::Bytes, &Mapping)> {
         let mut nonempty = self.earlier.iter_mut().filter(|(rows, _)| !rows.is_empty());
         nonempty.find_map(|(rows, mapping)| Some((rows.delete(key)?, &**mapping)))
     }
 }
 
-/// Decodes a row, from an older layout if there is a `mapping`.
 #[inline]
 pub(super) fn decode_row<V: Message>(bytes: &[u8], mapping: Option<&Mapping>) -> V {
     match mapping {

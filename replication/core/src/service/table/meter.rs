@@ -1,8 +1,7 @@
 //! Tracks the total size of a replica's tables, which the leader compares with the quota.
 //!
-//! Finding the tables means serializing the state, which is too slow to do after every write.
-//! Instead, each table attaches itself to the meter of the thread that first changes it, and
-//! reports its size there until dropped.
+//! Finding the tables after every write would be too slow, so each one reports its size to the
+//! meter of the thread that first changes it.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Meter>> = const { RefCell::new(None) };
 }
 
-/// The sum of the [usage](super::ByteTable::usage) of all attached tables. Clones share the sum.
+/// The total usage of all attached tables. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Meter(Arc<AtomicU64>);
 

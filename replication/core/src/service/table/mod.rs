@@ -1,12 +1,9 @@
 //! Ordered maps in a service's state, which may be larger than memory.
 //!
-//! A [`Table`] is a field of a service. Without a data directory, all its rows are in memory. A
-//! durable node keeps only recent changes there, and the rest in an [`Engine`] file.
-//! [`crate::table`] writes that file and documents the invariants. See
-//! docs/internals/protocol/snapshots.md#tables.
+//! A durable node keeps only a [`Table`]'s recent changes in memory, and the rest in an [`Engine`]
+//! file, which [`crate::table`] writes (docs/internals/protocol/snapshots.md#tables).
 //!
-//! Tables live in `service` because the two depend on each other: a state's schema lists its
-//! tables, and each table has a row schema.
+//! Tables live in `service` because they and the schemas depend on each other.
 
 pub(crate) mod bytewise;
 mod engine;

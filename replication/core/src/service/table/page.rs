@@ -2,17 +2,14 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-/// The number of consecutive tombstones that justifies a [gap](super::gaps). Skipping a gap takes a
-/// seek, which costs about as much as visiting this many.
+/// Skipping a gap takes a seek, which costs about as much as visiting this many tombstones.
 const GAP_TOMBSTONES_MIN: usize = 16;
 
 /// Ends a page early at this many bytes per requested row, to avoid reading large rows ahead.
 const BYTES_PER_ROW_MAX: usize = 4 << 10;
 
-/// Collects the next rows of a range scan.
-///
-/// The caller may need only one row, so a nonempty page stops at a run of tombstones rather than
-/// paying to skip it.
+/// The next rows of a range scan. The caller may need only one, so a nonempty page stops at a run
+/// of tombstones.
 #[derive(Debug)]
 pub(super) struct Page {
     rows: Vec<(Bytes, Bytes)>,
@@ -38,7 +35,6 @@ impl Page {
         }
     }
 
-    /// Adds a row, or a tombstone if `value` is `None`. Breaks once the page is complete.
     pub(super) fn visit(&mut self, key: &[u8], value: Option<&[u8]>) -> ControlFlow<()> {
         match value {
             Some(value) => {
@@ -70,7 +66,6 @@ impl Page {
         self.rows.is_empty() && self.leading_tombstones.is_multiple_of(GAP_TOMBSTONES_MIN)
     }
 
-    /// Returns the last tombstone before the first row, if there were enough for a gap.
     pub(super) fn gap_end(&self) -> Option<&[u8]> {
         if self.leading_tombstones < GAP_TOMBSTONES_MIN {
             return None;

@@ -3,8 +3,7 @@
 //! This is handwritten because every replica runs it on every write. A library hasher buffers input
 //! between calls, which takes 50% more instructions for a small row.
 
-/// Hashes the concatenation of `key` and `value`. Replicas compare this hash and backups store it,
-/// so it must never change.
+/// Replicas compare this hash and backups store it, so it must never change.
 pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
     // SipHash's initialization constants, with the second half of its key set to zero.
     let k0 = key.len() as u64;
@@ -71,7 +70,6 @@ fn sip_round([a, b, c, d]: &mut [u64; 4]) {
     *c = c.rotate_left(32);
 }
 
-/// Reads fewer than eight bytes as a little-endian number.
 #[inline(always)]
 fn read_partial_word(bytes: &[u8]) -> u64 {
     bytes

@@ -1,10 +1,8 @@
 //! Lets the applier find a service's tables, which may be anywhere in its state.
 //!
-//! Only serde can find all of them. Within [`collect`], a table adds itself to a list and
-//! serializes as its index. Within [`provide`], it is deserialized from such a list. Everywhere
-//! else it is a plain map, as tools and tests expect.
-//!
-//! The list is thread-local because serde can't pass arguments down to a field.
+//! Within [`collect`], a table adds itself to a list and serializes as its index. Within
+//! [`provide`], it is deserialized from such a list. Elsewhere it is a plain map. The list is
+//! thread-local because serde can't pass arguments down.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -42,7 +40,6 @@ thread_local! {
     static GROWTH: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Restores the previous scope on drop, even if the service panics.
 struct ScopeGuard(Scope);
 
 impl Drop for ScopeGuard {
@@ -51,7 +48,6 @@ impl Drop for ScopeGuard {
     }
 }
 
-/// Runs `serialize`, and returns its result with handles to the tables that it serialized.
 pub(crate) fn collect<R>(serialize: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
     let _guard = ScopeGuard(SCOPE.replace(Scope::Collecting(Vec::new())));
     let result = serialize();
@@ -61,7 +57,6 @@ pub(crate) fn collect<R>(serialize: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
     (result, tables)
 }
 
-/// Runs `serialize`, and summarizes the tables that it serialized. Returns `None` if it fails.
 pub(crate) fn inspect<T, E>(serialize: impl FnOnce() -> Result<T, E>) -> Option<Summary> {
     let _guard = ScopeGuard(SCOPE.replace(Scope::Inspecting(Summary::default())));
     serialize().ok()?;
@@ -73,9 +68,6 @@ pub(crate) fn inspect<T, E>(serialize: impl FnOnce() -> Result<T, E>) -> Option<
 
 /// Copies a [`Service`](crate::Service)'s state from one machine to another, as a snapshot would.
 /// Table rows are carried over without being re-encoded.
-///
-/// # Errors
-/// Fails if the state can't be serialized or restored.
 pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String> {
     let mut state = Vec::new();
     let (written, tables) = collect(|| from.view().write(&mut state));
@@ -83,8 +75,8 @@ pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String
     provide(tables.clone(), || to.restore_from(&mut &state[..]))
 }
 
-/// Runs `deserialize` on a state that was serialized within [`collect`], supplying its `tables`. If
-/// there are none, tables are read as plain maps.
+/// Supplies the `tables` that [`collect`] returned. If there are none, tables are read as plain
+/// maps.
 pub(crate) fn provide<R>(tables: Vec<ByteTable>, deserialize: impl FnOnce() -> R) -> R {
     let scope = if tables.is_empty() {
         Scope::None
@@ -95,8 +87,7 @@ pub(crate) fn provide<R>(tables: Vec<ByteTable>, deserialize: impl FnOnce() -> R
     deserialize()
 }
 
-/// Returns the total bytes that this thread has added to tables' in-memory layers. Sample it around
-/// a call to measure that call.
+/// The total bytes that this thread has added to tables' in-memory layers.
 #[inline]
 pub(crate) fn growth() -> u64 {
     GROWTH.get()
@@ -107,12 +98,10 @@ pub(super) fn count_growth(bytes: usize) {
     GROWTH.set(GROWTH.get() + bytes as u64);
 }
 
-/// The byte tables that make up one `Table`.
 pub(super) struct TableParts {
     pub(super) pairs: ByteTable,
     /// The catalog and the rows in earlier layouts, if any.
     pub(super) others: Vec<ByteTable>,
-    /// Keys of rows that the active version can't decode.
     pub(super) premature: Option<ByteTable>,
 }
 
@@ -121,10 +110,8 @@ pub(super) struct TableParts {
 const PREMATURE_SHIFT: u32 = 32;
 const OTHERS_SHIFT: u32 = 33;
 
-/// Adds a table's [parts](Parts) to the current scope. `premature` includes the table's name.
-///
-/// Returns the number to serialize in the table's place, which is 0 within [`inspect`]. Returns
-/// `None` if the table should be serialized as a map.
+/// Adds a table's parts to the current scope, and returns the number to serialize in its place, or
+/// `None` to serialize it as a map. `premature` includes the table's name.
 pub(super) fn register(
     pairs: &ByteTable,
     others: &[&ByteTable],
@@ -187,7 +174,6 @@ fn take_registered(number: u64) -> Option<TableParts> {
     })
 }
 
-/// Serializes a table as its registered `number`, or else as a map.
 pub(super) fn serialize<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, S: Serializer>(
     number: Option<u64>,
     len: u64,
@@ -205,8 +191,7 @@ pub(super) enum Deserialized<T> {
     Parts(TableParts),
 }
 
-/// Inverse of [`serialize`]. `put` inserts the rows of a map, and `table` is `None` for a
-/// `ByteTable`.
+/// `table` is `None` for a `ByteTable`.
 pub(super) fn deserialize<
     'de,
     T: Default,
@@ -222,8 +207,7 @@ pub(super) fn deserialize<
     deserializer.deserialize_newtype_struct(TYPE_NAME, TableVisitor { put })
 }
 
-/// Creates a serde error, and saves `why` for [`take_saved_error`] because postcard discards error
-/// messages.
+/// Saves `why` for [`take_saved_error`], because postcard discards error messages.
 pub(super) fn save_error<E: serde::de::Error>(why: String) -> E {
     let error = E::custom(&why);
     SAVED_ERROR.set(Some(why));
@@ -234,8 +218,6 @@ pub(crate) fn take_saved_error(error: impl Into<String>) -> String {
     SAVED_ERROR.take().unwrap_or_else(|| error.into())
 }
 
-/// Returns the type of the table this thread last started deserializing, or `None` for a
-/// [`ByteTable`].
 pub(crate) fn last_table_type() -> Option<TableType> {
     LAST_TABLE_TYPE.get()
 }

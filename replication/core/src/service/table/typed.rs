@@ -81,8 +81,6 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         }
     }
 
-    /// Inserts or replaces a row in the active version's layout, removing it from any earlier
-    /// layout.
     #[inline]
     pub(super) fn store<Q: Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
         with_encoded_key(key, |buffer| {
@@ -106,7 +104,6 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         });
     }
 
-    /// Checks that a new key round-trips, and that its `Ord` puts it between its stored neighbours.
     #[cold]
     fn audit_order(&self, key: &K) {
         let encoded_key = encode_key(key);
@@ -190,7 +187,6 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         Range::new(self.sources(&select, decode_row))
     }
 
-    /// Returns one source per stored layout, over the range chosen by `select`.
     pub(super) fn sources<'a, T>(
         &'a self,
         select: &impl Fn(&'a ByteTable) -> Pairs<'a>,

@@ -1,5 +1,4 @@
-//! The undo log for [transactions](crate::Context::transaction). It can be thread-local because a
-//! write never changes threads.
+//! The undo log for transactions. It can be thread-local because a write never changes threads.
 
 use std::cell::{Cell, RefCell};
 
@@ -35,7 +34,6 @@ impl UndoLog {
     }
 
     pub(crate) fn undo(self) {
-        // Don't record the changes that the rollback itself makes.
         IS_RECORDING.set(false);
 
         while let Some(mut change) = self.pop_change() {

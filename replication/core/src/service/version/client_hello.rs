@@ -38,10 +38,7 @@ impl ClientHello {
         }
     }
 
-    /// Describes the request, reply and event types of `S`.
-    ///
-    /// # Errors
-    /// Fails with the name of a type that can't be encoded.
+    /// Describes the message types of `S`, or names one that can't be encoded.
     pub fn of<S: Service>() -> Result<Self, String> {
         Ok(Self::new(Some(Schemas::of::<S>()?.messages().clone())))
     }

@@ -36,12 +36,10 @@ pub struct Descriptor {
     /// The version that the migration converts, or 0 if there is none.
     migrates_from: u32,
     schemas: Option<Schemas>,
-    /// See [`StateMachine::engine`](crate::StateMachine::engine). Encoded last, so that it takes no
-    /// space if empty.
+    /// Encoded last, so that it takes no space if empty.
     #[serde(skip)]
     engine: String,
-    /// HovercRaft's own wire and file format, stored here because it follows the same upgrade
-    /// rules. Encoded before `engine`, unless it is `Format::FIRST`.
+    /// HovercRaft's own wire and file format, which follows the same upgrade rules.
     #[serde(skip)]
     format: Format,
 }
@@ -62,7 +60,6 @@ pub(super) const MESSAGE_KINDS: [(&str, Rules); 3] = [
 ];
 
 impl Descriptor {
-    /// Describes a [`StateMachine`](crate::StateMachine), which has no schemas.
     #[doc(hidden)]
     pub fn bytewise(name: &str, version: u32) -> Self {
         Self {
@@ -102,8 +99,8 @@ impl Descriptor {
         }
     }
 
-    /// Returns HovercRaft's wire and file format: the one in use if this came from the log, or the
-    /// latest supported if it describes a binary.
+    /// HovercRaft's format: the one in use if this came from the log, or else the latest that the
+    /// binary supports.
     #[doc(hidden)]
     pub fn format(&self) -> Format {
         self.format
@@ -152,7 +149,6 @@ impl Descriptor {
         self.schemas.is_some()
     }
 
-    /// Returns the variants of the request type, or none if it isn't an enum.
     #[doc(hidden)]
     pub fn request_variants(&self) -> &[Variant] {
         let Some(schemas) = &self.schemas else {
@@ -164,8 +160,6 @@ impl Descriptor {
         }
     }
 
-    /// Returns a warning if this version adds a field to the state of `older` that isn't known to
-    /// have a default.
     #[doc(hidden)]
     pub fn default_warning(&self, older: &Self) -> Option<String> {
         if self.has_migration_from(older.version) {
@@ -189,7 +183,6 @@ impl Descriptor {
         mix_bytes(&self.emit())
     }
 
-    /// Returns the hello that a client built for this version would send.
     #[doc(hidden)]
     pub fn client_hello(&self) -> ClientHello {
         let messages = self
@@ -219,8 +212,6 @@ impl Descriptor {
             return None;
         }
 
-        // The serde fields are followed by the format, unless it is the first, and the engine's
-        // name.
         let (descriptor, rest) = postcard::take_from_bytes(bytes).ok()?;
         let (format, engine) = match rest {
             [FORMAT_MARKER, number @ 2..=u8::MAX, engine @ ..] => (Format::new(*number)?, engine),
@@ -257,8 +248,8 @@ impl Schemas {
         Self::with_tables::<S>().map(|(schemas, _)| schemas)
     }
 
-    /// Returns the schemas and table types of `S`. They are cached, because a simulation starts
-    /// thousands of nodes and an HTTP server opens a client per session.
+    /// Cached, because a simulation starts thousands of nodes and an HTTP server opens a client per
+    /// session.
     pub(in crate::service) fn with_tables<S: Service>() -> Result<Traced, String> {
         static TRACED: Mutex<BTreeMap<TypeId, Result<Traced, String>>> =
             Mutex::new(BTreeMap::new());

@@ -67,8 +67,6 @@ impl<S: Service> Migration<S> {
         (self.initial)()
     }
 
-    /// Converts `previous`, which must come from [`initial`](Self::initial), keeping its
-    /// idempotency keys.
     pub(in crate::service) fn run(
         &self,
         previous: Box<dyn Machine>,

@@ -1,9 +1,7 @@
-//! Service versions and their compatibility. See
-//! docs/internals/protocol/upgrades.md#rolling-upgrade.
+//! Service versions and their compatibility (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
-//! [`Versions::check`] decides whether a binary may execute a log. [`ClientHello::fit`] decides
-//! whether a client's requests are executed, which affects the replicated state, so it must depend
-//! only on the log and never on the binary.
+//! [`ClientHello::fit`] affects the replicated state, so it must depend only on the log and never
+//! on the binary.
 
 mod client_hello;
 mod descriptor;

@@ -144,7 +144,6 @@ impl Versions {
         }
     }
 
-    /// Returns the versions of `S` and its chain of migrations, or why no node could run it.
     pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
         let own = Descriptor::of::<S>(name)?;
         let version = own.version();
@@ -228,9 +227,6 @@ impl Versions {
 
     /// Checks that this binary can execute entries and restore snapshots of the `active` version.
     /// Version 0 stands for an empty log, and is always compatible.
-    ///
-    /// # Errors
-    /// Returns the first incompatibility.
     pub fn check(&self, active: &Descriptor) -> Result<(), Incompatibility> {
         let version = active.version();
         if version == 0 {
@@ -276,8 +272,6 @@ impl Versions {
         self.check_schemas(active, ours)
     }
 
-    /// Checks that `ours` extends the schemas of `active`, and that it has a higher version if it
-    /// adds anything.
     fn check_schemas(&self, active: &Descriptor, ours: &Descriptor) -> Result<(), Incompatibility> {
         let version = active.version();
         let is_same_version = ours.version() == version;
@@ -322,9 +316,6 @@ impl Versions {
     ///
     /// This binary must run a migration at that entry exactly if the binary that introduced `to`
     /// did.
-    ///
-    /// # Errors
-    /// Returns the first incompatibility.
     pub fn check_change(&self, from: u32, to: &Descriptor) -> Result<(), Incompatibility> {
         self.check(to)?;
 
@@ -339,8 +330,7 @@ impl Versions {
         Ok(())
     }
 
-    /// Whether this binary would upgrade from `from` to `to` differently than the binary that
-    /// introduced `to`.
+    /// Compares this binary's upgrade with that of the binary that introduced `to`.
     fn migrates_differently(&self, from: u32, to: &Descriptor) -> bool {
         // This binary runs a migration if it uses different services for the two versions.
         let service_for = |version| {
@@ -374,10 +364,7 @@ impl Versions {
     }
 
     /// Checks that this binary can execute a log written under the `stored` versions, oldest first.
-    ///
-    /// # Errors
-    /// Fails if a version, or an upgrade between two, is incompatible. Later versions are reported
-    /// first.
+    /// Later versions' errors are reported first.
     pub fn check_log(&self, stored: &[Arc<Descriptor>]) -> Result<(), Incompatibility> {
         for descriptor in stored.iter().rev() {
             self.check(descriptor)?;

@@ -1,5 +1,3 @@
-//! The deserializer that feeds samples to a type and reports its requests to the [`Tracer`].
-
 use std::any::type_name;
 use std::hash::{Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,15 +14,13 @@ use crate::service::table::{TYPE_NAME, scope};
 
 type Traced<T> = Result<T, Refused>;
 
-/// Supplies a sample for one slot, and records the slot's type.
 pub(super) struct SlotDeserializer<'a> {
     tracer: &'a mut Tracer,
     location: Location<'a>,
 }
 
 impl<'a> SlotDeserializer<'a> {
-    /// Calls `deserialize` for the slot at `location`, and records whether the type accepted its
-    /// sample.
+    /// Calls `deserialize`, and records whether the type accepted its sample.
     pub(super) fn enter<T>(
         tracer: &mut Tracer,
         location: Location<'_>,
@@ -48,7 +44,6 @@ impl<'a> SlotDeserializer<'a> {
         result
     }
 
-    /// Records a compound type in this slot, and returns access to its parts.
     fn enter_compound(self, layout: Layout, rust_type: Option<&'static str>) -> CompoundAccess<'a> {
         let Self { tracer, location } = self;
         let id = tracer.record_compound(location.slot, layout, rust_type);
@@ -62,7 +57,6 @@ impl<'a> SlotDeserializer<'a> {
         }
     }
 
-    /// Like [`enter_compound`](Self::enter_compound), identifying the Rust type by its visitor.
     fn enter_compound_for<'de, V: Visitor<'de>>(self, layout: Layout) -> CompoundAccess<'a> {
         self.enter_compound(layout, Some(type_name::<(V, V::Value)>()))
     }
@@ -209,7 +203,6 @@ impl SlotDeserializer<'_> {
     }
 }
 
-/// Access to the fields, elements or variants of a compound type.
 struct CompoundAccess<'a> {
     tracer: &'a mut Tracer,
     location: Location<'a>,
@@ -221,12 +214,10 @@ struct CompoundAccess<'a> {
 }
 
 impl CompoundAccess<'_> {
-    /// Returns the position of the part that leads to the pass's target, if any.
     fn next_on_route(&self) -> Option<usize> {
         self.location.route?.first().copied()
     }
 
-    /// Returns the pass's goal if this type is its target.
     fn goal_if_target(&self) -> Option<Goal> {
         match self.location.route? {
             [] => Some(self.tracer.goal()),
@@ -239,8 +230,6 @@ impl CompoundAccess<'_> {
         self.next_on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample { .. })
     }
 
-    /// Deserializes the part at `position`, which stays on the route only if it is the route's next
-    /// step.
     fn enter_part<T>(
         &mut self,
         position: usize,
@@ -259,8 +248,8 @@ impl CompoundAccess<'_> {
         SlotDeserializer::enter(self.tracer, location, run)
     }
 
-    /// Returns how many items to put in an option, sequence or map. It stays empty unless we need
-    /// an item to reach the target or to vary the value.
+    /// An option, sequence or map stays empty unless we need an item to reach the target or to vary
+    /// the value.
     fn choose_item_count(&mut self) -> usize {
         let sample = self.tracer.next_sample(self.location);
         let len = if !self.tracer.can_be_filled(self.id) {
@@ -278,10 +267,8 @@ impl CompoundAccess<'_> {
         }
     }
 
-    /// Feeds a struct the fields that the current pass needs.
-    ///
-    /// A pass that needs a complete value gets all fields as a sequence. Other passes present
-    /// selected fields by name, and then end.
+    /// Presents all fields as a sequence if the pass needs a complete value. Otherwise presents
+    /// selected fields by name, and ends the pass.
     fn visit_struct<'de, V: Visitor<'de>>(
         self,
         fields: &'static [&'static str],
@@ -323,8 +310,8 @@ impl CompoundAccess<'_> {
         Err(tracer.end_pass())
     }
 
-    /// Records which field or variant the name at `name_index` refers to, so that aliases can be
-    /// grouped. Ends the pass.
+    /// Records which field or variant a name refers to, so that aliases can be grouped. Ends the
+    /// pass.
     fn identify<'de, K: DeserializeSeed<'de>>(&mut self, name_index: usize, seed: K) -> Refused {
         if let Layout::Struct(_, names) | Layout::Enum(_, names) = self.layout
             && let Some(name) = names.get(name_index)
@@ -454,7 +441,6 @@ impl<'de> VariantAccess<'de> for CompoundAccess<'_> {
     }
 }
 
-/// Presents selected fields of a struct as a map.
 struct NamedFields<'a> {
     parts: CompoundAccess<'a>,
     /// A stack of the remaining field positions.

@@ -1,11 +1,9 @@
 //! Discovers the schema of a type by repeatedly deserializing it from synthetic input.
 //!
-//! A type tells its deserializer what it expects next. Each *pass* follows one *route* from the
-//! root to a part that is still unknown, and records these expectations along the way. Most routes
-//! need no valid values, because we can enter a struct by field name and a map by its value.
-//!
-//! Tuple elements, however, are decoded in order, so reaching one requires samples for those before
-//! it. If a type rejects a sample, as a UUID rejects a single byte, the next pass tries another.
+//! Each *pass* follows one *route* from the root to an unknown part, and records what the types ask
+//! for. Most routes need no valid values, because we can enter a struct by field name and a map by
+//! its value. Tuple elements are decoded in order, however, so reaching one needs accepted samples
+//! for those before it.
 //!
 //! The result depends only on the type, so every node finds the same schema.
 
@@ -27,8 +25,8 @@ use tracer::{Goal, Tracer};
 pub(super) use samples::SAMPLE_STRINGS;
 pub(super) use tracer::PANICS_MAX;
 
-/// Traces the postcard schema of `T` and the table types in it, and checks that postcard can
-/// round-trip `T`. With `check_tables`, also validates the tables' key and row types.
+/// Traces the postcard schema of `T` and its table types, and checks that postcard can round-trip
+/// `T`.
 pub(super) fn trace_binary<T: Message>(
     check_tables: bool,
 ) -> Result<(Schema, Vec<(ShapeId, TableType)>), String> {
@@ -65,7 +63,6 @@ fn self_describing_error(place: &str, rust_type: &str) -> String {
     format!("{place} needs a self-describing encoding, which postcard is not. {remedy}")
 }
 
-/// Checks that generated values of `T` can be decoded again after they have been encoded.
 fn check_round_trips<T: Message>(tracer: &mut Tracer) -> Result<(), String> {
     for (sample, place) in generate_samples::<T>(tracer) {
         match catch(|| round_trip_error(&sample)) {
@@ -90,8 +87,7 @@ fn check_round_trips<T: Message>(tracer: &mut Tracer) -> Result<(), String> {
     Ok(())
 }
 
-/// Generates values that contain each slot of `T`, along with the slot's name. Each slot is tried
-/// with both empty and non-empty samples.
+/// Generates an empty and a non-empty sample through each slot of `T`, with the slot's name.
 fn generate_samples<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
     let passes = tracer
         .routes()

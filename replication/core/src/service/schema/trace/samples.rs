@@ -1,6 +1,3 @@
-//! Sample values for types that validate their input.
-
-/// Strings in common formats, such as UUIDs, dates and addresses.
 pub(in crate::service::schema) const SAMPLE_STRINGS: &[&str] = &[
     "",
     "1",
@@ -65,8 +62,6 @@ const NUMBERS: &[u64] = &[
 /// Variations to try before concluding that a type accepts none.
 pub(super) const VARIATIONS_MAX: u32 = 200;
 
-/// Determines one sample value.
-///
 /// Variation 0 gives the simplest values. Odd variations give ever longer lists, and ascending
 /// numbers to satisfy rules like "start before end". Even ones cycle through `SAMPLE_STRINGS` and
 /// `NUMBERS`.
@@ -109,7 +104,6 @@ impl Sample {
         }
     }
 
-    /// Returns the length to try for a list or string.
     pub(super) fn len(self) -> usize {
         self.variation.div_ceil(2) as usize
     }

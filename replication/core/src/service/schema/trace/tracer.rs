@@ -1,5 +1,3 @@
-//! Records what each pass has found, and chooses the next one.
-
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -8,7 +6,7 @@ use super::samples::{Sample, VARIATIONS_MAX};
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
 use crate::service::table::TableType;
 
-/// Stops a pass through a recursive type that has no finite value.
+/// Stops types that have no finite value.
 const DEPTH_MAX: u32 = 200;
 
 /// Limits the primitives, lengths and variant choices sampled in one pass.
@@ -43,7 +41,6 @@ struct Slot {
     content: Content,
     /// Incremented each time the type rejects a sample.
     variation: u32,
-    /// Whether the type rejects all samples.
     rejects_all_samples: bool,
     panics: u32,
     /// Whether this is a variant that contains its own enum.
@@ -58,13 +55,11 @@ pub(super) enum Content {
     Unreached,
     /// The type called `deserialize_any`, or asked for different data in different passes.
     Varying,
-    /// A unit variant.
     UnitVariant,
     Primitive(Primitive),
     Compound(CompoundId),
 }
 
-/// The kind of a compound type, with the names it passed to serde.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Layout {
     Option,
@@ -77,19 +72,16 @@ pub(super) enum Layout {
     Enum(&'static str, &'static [&'static str]),
 }
 
-/// A type with fields, elements or variants.
 struct Compound {
     layout: Layout,
     /// One slot is reserved per name, so aliases leave the last ones unused.
     slots: Range<SlotId>,
-    /// Where this type was first seen.
     found_in: SlotId,
     /// One per name, and equal for aliases. `None` if the type doesn't accept the name as input.
     identities: Vec<Option<u64>>,
     has_default: Vec<Option<bool>>,
 }
 
-/// What a pass should find out about its target.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Goal {
     /// Its type, and a value that it accepts.
@@ -123,7 +115,6 @@ enum PassEnd {
     NoValidSample,
 }
 
-/// A pass's current slot, and the remaining route to its target.
 #[derive(Clone, Copy)]
 pub(super) struct Location<'a> {
     pub(super) slot: SlotId,
@@ -146,7 +137,6 @@ impl Tracer {
         }
     }
 
-    /// Discovers all parts of a type. `run_pass` deserializes the type once.
     pub(super) fn explore(
         &mut self,
         run_pass: &dyn Fn(&mut Self, Location<'_>) -> Result<(), Refused>,
@@ -175,8 +165,7 @@ impl Tracer {
         }
     }
 
-    /// Runs passes along `route` until `goal` is reached or proves unreachable. Returns the last
-    /// pass's value, if it completed.
+    /// Repeats passes until `goal` is reached or proves unreachable.
     pub(super) fn run_passes<T>(
         &mut self,
         route: &[usize],
@@ -202,8 +191,8 @@ impl Tracer {
         }
     }
 
-    /// Enters the slot at `location`, and returns the location with the variation to use inside it.
-    /// On success, the caller must [`leave_slot`](Self::leave_slot) the slot.
+    /// Returns `location` with the variation to use inside it. On success, the caller must call
+    /// `leave_slot`.
     pub(super) fn enter_slot<'a>(
         &mut self,
         location: Location<'a>,
@@ -233,8 +222,8 @@ impl Tracer {
         self.slots[slot].panics += 1;
     }
 
-    /// Leaves the slot at `location`. If its type rejected the sample, prepares the next pass to
-    /// try another. Fails if this pass has ended.
+    /// If the slot's type rejected the sample, prepares the next pass to try another. Fails if this
+    /// pass has ended.
     pub(super) fn leave_slot(
         &mut self,
         location: Location<'_>,
@@ -274,7 +263,6 @@ impl Tracer {
         }
     }
 
-    /// Whether the pass needs a complete value here, rather than just descending through.
     fn needs_value(&self, location: Location<'_>) -> bool {
         match (location.route, self.pass.goal) {
             (None, _) | (_, Goal::Sample { .. }) => true,
@@ -282,7 +270,6 @@ impl Tracer {
         }
     }
 
-    /// Ends the pass, returning an error that makes `Deserialize` bail out.
     pub(super) fn end_pass(&mut self) -> Refused {
         self.pass.end.get_or_insert(PassEnd::Finished);
         Refused::VALUE
@@ -306,7 +293,6 @@ impl Tracer {
         }
     }
 
-    /// Whether the slot's type has rejected a sample, and therefore validates its input.
     pub(super) fn has_rejected_sample(&self, slot: SlotId) -> bool {
         self.slots[slot].variation > 0
     }
@@ -345,7 +331,6 @@ impl Tracer {
 }
 
 impl Tracer {
-    /// Records the slot's type, or marks it as varying if an earlier pass found a different one.
     pub(super) fn record(&mut self, slot: SlotId, content: Content) {
         let recorded = &mut self.slots[slot].content;
         *recorded = if [Content::Unreached, content].contains(recorded) {
@@ -364,9 +349,6 @@ impl Tracer {
         self.tables.insert(id, table);
     }
 
-    /// Records a compound type in `slot` and returns its id, which is reused if the type has been
-    /// seen before.
-    ///
     /// `rust_type` is `None` for the fields of a variant, which occur nowhere else.
     pub(super) fn record_compound(
         &mut self,
@@ -416,8 +398,6 @@ impl Tracer {
         self.compounds[id].identities[name_index] = Some(identity);
     }
 
-    /// Records whether the field at `position` has a default, given the `result` of deserializing
-    /// without it.
     pub(super) fn record_omitted(
         &mut self,
         id: CompoundId,
@@ -474,7 +454,6 @@ impl Tracer {
         }
     }
 
-    /// Returns the type that contains `slot` and its position there, or `None` for the root.
     fn parent_of(&self, slot: SlotId) -> Option<(CompoundId, usize)> {
         self.slots[slot]
             .parent
@@ -492,13 +471,11 @@ impl Tracer {
 }
 
 impl Tracer {
-    /// Returns the place and Rust type of the first part that needs a self-describing format.
     pub(super) fn self_describing(&self) -> Option<(String, &'static str)> {
         self.self_describing
             .map(|(slot, rust_type)| (self.describe_slot(slot), rust_type))
     }
 
-    /// Lists the route and place of every slot that was reached.
     pub(super) fn routes(&self) -> Vec<(Vec<usize>, String)> {
         let reached =
             (0..self.slots.len()).filter(|slot| self.slots[*slot].content != Content::Unreached);
@@ -507,13 +484,11 @@ impl Tracer {
             .collect()
     }
 
-    /// Names the innermost field, variant or newtype around `slot`, for error messages.
     fn describe_slot(&self, slot: SlotId) -> String {
         self.path(slot)
             .map_or("the outermost type".to_owned(), |path| format!("`{path}`"))
     }
 
-    /// Returns the `Type::field` path of `slot`, looking through unnamed containers.
     fn path(&self, slot: SlotId) -> Option<String> {
         let (id, position) = self.parent_of(slot)?;
         match (
@@ -535,7 +510,6 @@ impl Tracer {
         }
     }
 
-    /// Builds the schema, numbering shapes breadth first, and lists its tables.
     pub(super) fn build_schema(&self) -> (Schema, Vec<(ShapeId, TableType)>) {
         let mut contents = vec![self.slots[ROOT].content];
         let mut shapes = Vec::new();
@@ -575,7 +549,6 @@ impl Tracer {
         }
     }
 
-    /// Converts a compound type to a shape. `intern` assigns ids to the types nested in it.
     fn build_shape(&self, id: CompoundId, intern: &mut dyn FnMut(Content) -> ShapeId) -> Shape {
         let Compound { layout, slots, .. } = &self.compounds[id];
         let content = |position: usize| self.slots[slots.start + position].content;
