@@ -30,11 +30,8 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Counts how often a node has lost its storage.
-///
-/// Such a node, for example after a restart with `durability = "memory"`, has forgotten its vote
-/// and acknowledgements, and must rejoin under a new identity. See
-/// docs/internals/protocol/restart.md.
+/// Counts how often a node has lost its storage, and with it its vote and acknowledgements. It must
+/// then rejoin under a new identity. See docs/internals/protocol/restart.md.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Incarnation(pub u32);
 

@@ -1,12 +1,8 @@
 //! The processes that sit between clients and nodes: the [`aggregator`], [`gateway`] and
 //! [`router`]. They keep only soft state, so losing one costs performance but never safety.
 //!
-//! Each is a sans-I/O core that implements [`Role`], so the simulator can run the same code. The
-//! `shell` feature adds two modules: `shell` drives a core with real sockets, and `fan_out` sends a
-//! datagram to all nodes.
-//!
-//! The cores know nothing about Raft beyond node identities ([`id`]) and a few fixed wire layouts
-//! ([`message`]).
+//! Each is a sans-I/O core that implements [`Role`]. The `shell` feature adds the modules `shell`
+//! and `fan_out`, which provide real sockets.
 
 #[macro_use(guard, invariant, mutated, verify)]
 extern crate r2p2;

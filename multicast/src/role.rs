@@ -3,22 +3,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use r2p2::{Address, Instant};
 
-/// The core of an aggregator, gateway or router.
-///
-/// It does no I/O, reads no clock and has no randomness beyond its seed, so the simulator can run
-/// the same code as `shell::start`.
+/// The sans-I/O core of an aggregator, gateway or router.
 ///
 /// # Contract
 ///
-/// *Mutate, then drain.* After `handle_packet` or `handle_timeout`, the shell carries out each
-/// [`poll_output`](Self::poll_output) until it gets [`Output::Timeout`], and calls `handle_timeout`
-/// at that time. Time must not run backwards.
+/// After `handle_packet` or `handle_timeout`, the shell carries out each
+/// [`poll_output`](Self::poll_output) until it gets [`Output::Timeout`]. Time must not run
+/// backwards.
 ///
-/// The shell sends from a single socket at the role's address. It may receive on others too, such
-/// as a multicast group's, without telling the core which.
-///
-/// Status requests (the *admin* extension in docs/internals/protocol/sessions.md) never reach the
-/// core; the shell answers them with a [`RoleStatus`](crate::RoleStatus).
+/// The shell sends from a single socket at the role's address, but may receive on others too. It
+/// answers status requests itself.
 pub trait Role: Send + 'static {
     /// A single word that names the role in logs and status reports, and names its thread.
     const NAME: &'static str;

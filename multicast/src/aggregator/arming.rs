@@ -24,7 +24,6 @@ pub(super) struct Arming {
     leader_last_index: LogIndex,
     /// Stays 0 until a majority has an entry from this term.
     commit: LogIndex,
-    /// Whether `commit` has advanced since it was last announced.
     commit_advanced: bool,
     /// When to report pending progress that hasn't advanced `commit`.
     report_due_at: Option<Instant>,
@@ -111,7 +110,6 @@ impl Arming {
         }
     }
 
-    /// Returns whether a message was sent by this arming's leader, in the same term.
     pub(super) fn is_from_leader(&self, from: Address, envelope: &Envelope) -> bool {
         let is_sending_leader =
             |member: &Member| member.id == self.leader && member.is_sender(from, envelope);
@@ -123,7 +121,7 @@ impl Arming {
     }
 
     /// Records how far the leader's log reaches, and counts the acknowledgements that were waiting
-    /// for this Append. The caller must have checked [`is_from_leader`](Self::is_from_leader).
+    /// for it. The caller must have checked `is_from_leader`.
     pub(super) fn handle_append(
         &mut self,
         now: Instant,
@@ -149,7 +147,6 @@ impl Arming {
         self.update_commit();
     }
 
-    /// Counts a member's acknowledgement towards the commit index, or returns why it doesn't count.
     pub(super) fn handle_ack(
         &mut self,
         now: Instant,
@@ -273,7 +270,6 @@ impl Arming {
         }
     }
 
-    /// Checks that no member is ahead of the leader's log, and recomputes the commit index naively.
     pub(super) fn check(&self) -> Result<(), String> {
         let ahead = self
             .members
@@ -306,7 +302,6 @@ impl Arming {
         Ok(())
     }
 
-    /// Counts the early acknowledgements that the leader's log now covers.
     fn apply_early_acks(&mut self, now: Instant, config: &AggregatorConfig) {
         let last = self.leader_last_index;
         let is_ready = |EarlyAck {
@@ -328,9 +323,7 @@ impl Arming {
         }
     }
 
-    /// Advances the commit index to the highest entry of this term that a majority of voters has.
     fn update_commit(&mut self) {
-        // Sort on the stack to avoid allocating.
         let mut matched = [0; MEMBERS_MAX];
         let mut voter_count = 0;
         for member in self.members.iter().filter(|member| member.voter) {

@@ -1,45 +1,27 @@
-//! Merges a group's acknowledgements into a single message to all members.
-//!
-//! See docs/internals/protocol/aggregator.md.
-//!
-//! # Operation
-//! A leader *arms* the aggregator by sending [`Arm`] with the members for its term, and gets an arm
-//! id back. Followers acknowledge Appends carrying that id to the aggregator instead of the leader.
-//! Once a majority of voters has acknowledged a new index in the term, the aggregator announces it
-//! in an [`AggCommit`], along with every member's progress. Other progress is reported to the
-//! leader at most every [`AggregatorConfig::forward_after`].
+//! Merges a group's acknowledgements into a single [`AggCommit`] for all members, once a leader has
+//! sent it an [`Arm`]. See docs/internals/protocol/aggregator.md.
 //!
 //! # Contract
-//! The core must receive every datagram sent to the group as well as its own, either by joining the
-//! multicast group or by being sent a copy. Without multicast, the leader sends armed Appends only
-//! to the aggregator, which relays them unchanged.
-//!
-//! An acknowledgement can overtake its Append within a batch, so one beyond the known end of the
-//! leader's log is held for up to [`AggregatorConfig::early_max`].
+//! The core must receive every datagram sent to the group as well as its own. Without multicast,
+//! the leader sends armed Appends only to the aggregator, which relays them.
 //!
 //! # Invariants
 //! - *Soft state only.* Losing it can't affect safety, and no message from an aggregator proves
 //!   that a node is alive.
 //!
 //! - *Only acknowledgements for the current arming count.* They must match its id, term and epoch,
-//!   and come from the process and address that the leader listed. The epoch comes from the
-//!   sender's own log, so a member with a newer membership never counts towards an older one. The
-//!   leader counts like any other member, up to the index it has *persisted*.
+//!   and come from the process and address that the leader listed. The leader counts like any other
+//!   member, up to the index it has *persisted*.
 //!
 //! - *It never announces* an index before the term's first entry, beyond the leader's log, or
 //!   without a majority of *voters*. Leaders don't arm it for joint memberships.
 //!
-//! - *Arm ids are unique*, even across processes, which makes restarts, rival leaders, rival
-//!   aggregators and late messages harmless.
+//! - *Arm ids are unique*, even across processes, which makes restarts, rivals and late messages
+//!   harmless.
 //!
-//! - *An arming is protected while its leader is active:* earlier terms are rejected, as are
-//!   leaders in neither the configuration nor the arming. After [`AggregatorConfig::silence`] any
-//!   leader of the group may take over, because the nodes may have been replaced or restarted while
-//!   the aggregator was unreachable.
-//!
-//! - *Memory is bounded.* Each configured group has one arming, with at most
-//!   [`MEMBERS_MAX`](crate::message::MEMBERS_MAX) members and one early acknowledgement per member.
-//!   Invalid packets only increment [`Counters`].
+//! - *An arming is protected while its leader is active.* After [`AggregatorConfig::silence`] any
+//!   leader of the group may take over, because the nodes may have been replaced while the
+//!   aggregator was unreachable.
 
 mod arming;
 mod counters;
@@ -73,8 +55,7 @@ pub struct AggregatorConfig {
     pub boot_id: u64,
     /// The groups to serve. All others are ignored.
     pub groups: Vec<GroupConfig>,
-    /// Minimum interval between reports to the leader that don't advance the commit index (`d` in
-    /// the protocol description).
+    /// Minimum interval between reports to the leader that don't advance the commit index.
     pub forward_after: Duration,
     /// How long to hold an acknowledgement that arrived before its Append.
     pub early_max: Duration,
@@ -108,7 +89,7 @@ impl AggregatorConfig {
     }
 }
 
-/// The aggregator's sans-I/O state machine. See the [module documentation](self).
+/// The aggregator's sans-I/O state machine.
 #[derive(Debug)]
 pub struct Aggregator {
     config: AggregatorConfig,
@@ -130,9 +111,8 @@ struct Outgoing {
     packet: Bytes,
 }
 
-/// Enough for one receive batch. Excess replies are dropped, and leaders retry.
+// Both limits cover one receive batch. Leaders retry whatever is dropped.
 const REPLIES_MAX: usize = 64;
-/// Enough for one receive batch. Excess Appends are dropped, and leaders retransmit them.
 const RELAYED_MAX: usize = 512;
 
 impl Aggregator {
@@ -219,7 +199,6 @@ impl Aggregator {
         }
     }
 
-    /// Records an Append from the leader, and relays it to the followers if there is no multicast.
     fn handle_append(
         &mut self,
         now: Instant,
@@ -284,7 +263,6 @@ impl Aggregator {
         }
     }
 
-    /// Starts a new arming for the group at `index`, unless the request is unauthorized or stale.
     fn handle_arm(
         &mut self,
         now: Instant,
@@ -485,8 +463,7 @@ impl Aggregator {
 
 const AGGREGATOR_SENDER_ID: MemberId = MemberId::new(NodeId::NONE, Incarnation(0));
 
-/// Derives the nonzero id of this process's `count`th arming with SplitMix64. Ids don't repeat
-/// within a process, and collisions between processes are negligibly rare.
+/// Derives the nonzero id of this process's `count`th arming with SplitMix64.
 fn arm_id(boot_id: u64, count: u64) -> u64 {
     let mut id = boot_id.wrapping_add(count.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     id = (id ^ id >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -5,21 +5,17 @@ use std::time::Duration;
 use ahash::RandomState;
 use r2p2::{Handle, Instant, OrderedSlab};
 
-/// An arbitrary value for the last of the hasher's four seeds.
 const FIXED_HASH_SEED: u64 = 0x6167_6569_6e67;
 
 /// A bounded map whose entries share one TTL, and so expire in insertion order.
 ///
-/// Operations take constant time, and only allocate when the map grows past its previous peak.
-///
-/// Keys may come from untrusted clients, so hashes are seeded with a secret. This doesn't affect
-/// determinism, because nothing iterates in hash order.
+/// Keys may come from untrusted clients, so hashes are seeded with a secret. Nothing iterates in
+/// hash order, so this stays deterministic.
 #[derive(Debug)]
 pub(crate) struct ExpiringMap<K, V> {
     ttl: Duration,
     limit: usize,
     handles: HashMap<K, Handle, RandomState>,
-    /// Oldest first.
     entries: OrderedSlab<Entry<K, V>>,
 }
 
@@ -31,7 +27,6 @@ struct Entry<K, V> {
 }
 
 impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
-    /// Creates a map of at most `limit` entries, which is clamped to `1..=u32::MAX`.
     pub(crate) fn new(ttl: Duration, limit: usize, seed: u64) -> Self {
         let hasher = RandomState::with_seeds(seed, !seed, seed.rotate_left(32), FIXED_HASH_SEED);
         Self {
@@ -92,7 +87,6 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
         Some(self.entries.remove(handle).value)
     }
 
-    /// Yields each entry with its expiry time, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V, Instant)> {
         self.entries
             .iter()

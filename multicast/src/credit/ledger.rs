@@ -15,9 +15,7 @@ pub struct RpcId {
     pub rid: u16,
 }
 
-/// The credits in use, one for each request in flight.
-///
-/// Each credit stores an `O`, which is handed back when it's released.
+/// The credits in use, one for each request in flight. Each stores an `O`.
 #[derive(Debug)]
 pub struct Credits<O> {
     held: ExpiringMap<RpcId, Credit<O>>,

@@ -1,8 +1,7 @@
 //! Credits, which limit the requests in flight behind a gateway or router.
 //!
 //! Credits are tracked per RPC id rather than as a count, so duplicate or forged FEEDBACK can't
-//! corrupt the total. If FEEDBACK is lost, the credit is reclaimed at its deadline. See
-//! docs/internals/protocol/flow-control.md.
+//! corrupt the total. See docs/internals/protocol/flow-control.md.
 
 mod expiring_map;
 mod ledger;

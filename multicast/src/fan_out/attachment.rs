@@ -1,8 +1,5 @@
-//! Keeps sockets attached to their group as interfaces change.
-//!
-//! The kernel ties a group membership to an interface index, and a sending socket to the
-//! interface's index and address. When a container gets a new interface or address, these sockets
-//! stop working without reporting an error.
+//! The kernel ties a multicast socket to an interface's index and address. When a container gets a
+//! new interface or address, such sockets stop working without reporting an error.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -99,8 +96,8 @@ impl Attachment {
         }
     }
 
-    /// Moves the socket's membership to the `current` interface. The old membership is dropped
-    /// first, because it counts towards the socket's limit of 20 even if its interface is gone.
+    /// The old membership is dropped first, because it counts towards the socket's limit of 20 even
+    /// if its interface is gone.
     fn rejoin(&self, group: IpAddr, current: &LocalInterface) -> io::Result<()> {
         let socket = SockRef::from(&self.socket);
         let old = self.interface.as_ref().unwrap_or(current);

@@ -29,7 +29,6 @@ impl Interface {
         self.find(interfaces().map_err(InterfaceError::List)?)
     }
 
-    /// Picks the entry of `interfaces` that this configuration refers to, if it's usable.
     fn find(&self, mut interfaces: Vec<LocalInterface>) -> Result<LocalInterface, InterfaceError> {
         if let Self::Toward(host) = self {
             if let Ok(route) = Route::to(*host)
@@ -113,7 +112,6 @@ pub struct LocalInterface {
 }
 
 impl LocalInterface {
-    /// Identifies this interface when joining or leaving an IPv4 group.
     pub(crate) fn ipv4_multicast_interface(&self) -> InterfaceIndexOrAddress {
         let first_ipv4 = self.addresses.iter().find_map(|ip| match ip {
             IpAddr::V4(ip) => Some(*ip),
@@ -180,7 +178,6 @@ pub enum InterfaceError {
 pub fn interfaces() -> io::Result<Vec<LocalInterface>> {
     let mut interfaces: Vec<LocalInterface> = Vec::new();
 
-    // The OS returns a separate entry for each address of an interface, in any family.
     for entry in read_address_entries()? {
         if let Some(existing) = interfaces
             .iter_mut()
@@ -233,7 +230,6 @@ struct AddressEntry {
     address: Option<IpAddr>,
 }
 
-/// Copies the entries that `getifaddrs` returns, omitting link-local IPv6 addresses.
 fn read_address_entries() -> io::Result<Vec<AddressEntry>> {
     let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
     // SAFETY: `list` is valid for writes.

@@ -1,7 +1,7 @@
 //! Sockets for sending one datagram to all nodes of a group.
 //!
-//! A [`Group`] is either an IP multicast address, where the network makes the copies, or a list of
-//! addresses, where the sender does. Both are used the same way:
+//! A [`Group`] is either an IP multicast address or a list of addresses. Both are used the same
+//! way:
 //!
 //! ```
 //! use std::net::Ipv4Addr;
@@ -23,8 +23,6 @@
 //! # Ok(()) }
 //! assert_eq!(group.receivers(), [address]);
 //! ```
-//!
-//! Apart from [`probe`], this module only configures sockets.
 
 mod attachment;
 mod group;

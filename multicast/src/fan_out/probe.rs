@@ -10,7 +10,6 @@ use crate::fan_out::group::{Group, JoinError, SenderError, TTL_DEFAULT, join_mul
 /// The default probe timeout. A successful probe takes only microseconds.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// The probe is repeated because a single datagram might be lost.
 const ATTEMPTS: u32 = 3;
 
 /// Checks that multicast works on this host, waiting at most `timeout`.
@@ -46,7 +45,6 @@ pub fn probe(group: &Group, timeout: Duration) -> Result<(), ProbeError> {
     Ok(())
 }
 
-/// Sends a probe datagram up to [`ATTEMPTS`] times, and returns whether one arrived in time.
 fn send_and_await_probe(
     sender: &UdpSocket,
     receiver: &UdpSocket,

@@ -46,7 +46,6 @@ impl Default for GatewayConfig {
 }
 
 impl GatewayConfig {
-    /// Clamps each value to its documented range.
     pub(super) fn sanitized(mut self) -> Self {
         self.in_flight_max = self.in_flight_max.max(1);
         self.credit_deadline = self.credit_deadline.max(Duration::from_millis(1));

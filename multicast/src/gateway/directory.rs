@@ -1,11 +1,10 @@
 //! Tracks the nodes behind a gateway.
 //!
-//! Membership reports are only trusted from configured nodes and from nodes listed in earlier
-//! reports. Reports from other clusters are ignored. So are those with an earlier epoch, because a
-//! lagging node still lists members that have left.
+//! Membership reports are only trusted from known nodes. Those from other clusters are ignored, as
+//! are those with an earlier epoch, because a lagging node still lists members that have left.
 //!
-//! These rules are relaxed after [`UNVERIFIED_STATE_RULE`], since a new group may have taken over
-//! the addresses, or all nodes may have moved.
+//! These rules are relaxed after [`MEMBERSHIP_TIMEOUT`], since a new group may have taken over the
+//! addresses, or all nodes may have moved.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -74,7 +73,6 @@ impl Directory {
         self.epoch
     }
 
-    /// Returns whether `cluster` is the one behind this gateway, or that isn't known yet.
     pub(super) fn accepts_cluster(&self, cluster: u64) -> bool {
         self.cluster == 0 || self.cluster == cluster
     }
@@ -97,7 +95,6 @@ impl Directory {
             && nodes.nodes.iter().any(|node| node.requests == from)
     }
 
-    /// Starts or stops unicast copies to `node`, depending on whether it's receiving our multicast.
     pub(super) fn update_reachability(&mut self, node: Address, received: u64, sent: u64) {
         let is_member = |member: &NodeAddresses| member.requests == node;
         if self.multicast.is_none() || !self.members.iter().any(is_member) {
@@ -125,7 +122,6 @@ impl Directory {
             .map(|(address, _)| *address)
     }
 
-    /// Checks that every member can send us FEEDBACK and is sent requests.
     pub(super) fn check(&self) -> Result<(), String> {
         for member in &self.members {
             let requests = member.requests;
@@ -164,7 +160,6 @@ impl Directory {
         };
     }
 
-    /// Applies a membership report from a trusted sender.
     pub(super) fn update(&mut self, now: Instant, nodes: &Nodes) -> Update {
         let is_other_cluster = nodes.cluster != 0 && !self.accepts_cluster(nodes.cluster);
         let is_stale = nodes.epoch < self.epoch;

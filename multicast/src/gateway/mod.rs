@@ -1,35 +1,20 @@
 //! Admission control in front of a group, so that overload never reaches the nodes.
 //!
-//! Clients with sessions back off by themselves. The gateway protects against those that don't,
-//! such as the C implementation, and against floods. It also fans out requests for clients that
-//! can't. See docs/internals/protocol/flow-control.md.
+//! Clients with sessions back off by themselves. The gateway protects against those that don't, and
+//! against floods. See docs/internals/protocol/flow-control.md.
 //!
 //! To clients, a [`Gateway`] looks like a single server. Admitted requests go to all nodes with the
 //! client's address in the *forwarded* extension, so replies bypass the gateway. The rest are
 //! answered with DROP.
 //!
 //! # Admission
-//! Each request needs a [credit](crate::credit), which is released when a node reports by FEEDBACK
-//! that it has answered or refused the request, or otherwise at a deadline.
+//! Each request needs a [credit](crate::credit). Retransmissions of an admitted operation pass even
+//! at the limit, since the group usually answers them from its cache. A sessionless request is only
+//! remembered while it holds a credit, because its rid may be reused afterwards. The packets of a
+//! message are admitted or refused together.
 //!
-//! Admitted operations are remembered for as long as clients may retransmit them. Retransmissions
-//! pass even at the limit, since the group usually answers them from its cache. A sessionless
-//! request is only remembered while it holds a credit, because its rid may be reused afterwards.
-//! The packets of a message are admitted or refused together, in whatever order they arrive.
-//!
-//! Session updates need no credit, or overload would expire the sessions of idle clients. They're
-//! cheap, as the leader keeps one per session and orders up to 256 in an entry. Beyond 4,096 per
-//! 100 ms, shared among client keys, they're treated like other requests.
-//!
-//! # Limit
-//! At most [`GatewayConfig::in_flight_max`] requests are in flight. [`GatewayConfig::delay_target`]
-//! lowers that to what the group can currently answer in time, so requests that would be late are
-//! refused immediately.
-//!
-//! # Nodes
-//! The gateway starts with the configured nodes, then follows the membership reports that nodes
-//! send every 250 ms and after each change. It trusts reports from any node it knows, so all nodes
-//! can be replaced one by one.
+//! Session updates need no credit, or overload would expire the sessions of idle clients. Beyond
+//! 4,096 per 100 ms, shared among client keys, they're treated like other requests.
 //!
 //! # Meaning of a DROP
 //! A dropped sessionless request was certainly not executed, provided that it was sent only once
@@ -76,7 +61,7 @@ const _: () = assert!(UPDATE_LEN_MAX < r2p2::wire::Sack::LEN_MIN);
 /// Delays timeouts so that several are handled together.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
 
-/// The gateway's sans-I/O state machine. See the [module documentation](self).
+/// The gateway's sans-I/O state machine.
 #[derive(Debug)]
 pub struct Gateway {
     config: GatewayConfig,
@@ -85,9 +70,7 @@ pub struct Gateway {
     /// Requests in flight per client key.
     shares: Shares,
     update_budget: UpdateBudget,
-    /// Lets further packets and retransmissions of these operations through.
     admitted: ExpiringMap<OperationId, Admitted>,
-    /// Multi-packet messages whose remaining packets must be dropped too.
     refused: ExpiringMap<OperationId, ()>,
     adaptive_limit: Option<AdaptiveLimit>,
     forwarder: Forwarder,
@@ -97,7 +80,6 @@ pub struct Gateway {
     counters: GatewayCounters,
 }
 
-/// Identifies an operation across retransmissions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct OperationId {
     /// Clients with different keys may use the same session id.
@@ -158,8 +140,6 @@ struct UpdateBudget {
 }
 
 impl UpdateBudget {
-    /// Charges a session update or SACK of `len` bytes to `key`, or returns `false` if it's over
-    /// budget.
     fn try_charge(&mut self, now: Instant, key: u32, len: usize) -> bool {
         if now.since(self.window_start) >= UPDATES_WINDOW {
             *self = Self {
@@ -345,7 +325,6 @@ impl Role for Gateway {
 }
 
 impl Gateway {
-    /// Forwards a request packet to the nodes if it's valid and passes admission.
     fn handle_request(
         &mut self,
         now: Instant,
@@ -451,8 +430,6 @@ impl Gateway {
         true
     }
 
-    /// Charges a credit to a new operation and remembers it, or returns `false` if none is
-    /// available.
     fn admit_operation(&mut self, now: Instant, rpc: RpcId, id: OperationId) -> bool {
         // If the RPC id already holds a credit, the client has abandoned that operation and we can
         // take the credit over.
@@ -480,7 +457,6 @@ impl Gateway {
         true
     }
 
-    /// Answers a request with DROP, and remembers to ignore its remaining packets.
     fn refuse(&mut self, now: Instant, client: Address, header: &Header, id: OperationId) {
         self.counters.requests_refused += 1;
 
@@ -518,7 +494,6 @@ impl Gateway {
         while self.admitted.pop_expired(now).is_some() {}
     }
 
-    /// Handles FEEDBACK from a node, which reports either answered requests or the membership.
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let report = Nodes::of(packet);
         let is_moved_node = match &report {

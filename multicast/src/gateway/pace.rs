@@ -3,10 +3,6 @@
 //! By Little's law, the limit is the reply rate times the target. As in BBR, the rate is the
 //! maximum over the last [`WINDOW_COUNT`] windows. A window without refusals may just have been
 //! lightly loaded, so it can only raise the estimate.
-//!
-//! While the limit is too low, each window measures a higher rate than the one before, so the limit
-//! grows as long as the target exceeds the minimum latency. If the group slows down, its old rates
-//! age out.
 
 use std::time::Duration;
 
@@ -33,7 +29,6 @@ pub(super) struct AdaptiveLimit {
 }
 
 impl AdaptiveLimit {
-    /// The limit starts at `ceiling` and never exceeds it.
     pub(super) fn new(target: Duration, ceiling: usize) -> Self {
         Self {
             target,
@@ -61,7 +56,6 @@ impl AdaptiveLimit {
         self.reply_count += 1;
     }
 
-    /// Starts a new window if the current one has ended, and updates the limit from its reply rate.
     fn advance_window(&mut self, now: Instant) {
         let window_start = *self.window_start.get_or_insert(now);
         let elapsed = now.since(window_start);

@@ -16,8 +16,8 @@ pub(super) struct Reachability {
 }
 
 impl Reachability {
-    /// Records that the node has `received` multicast packets while we have `sent` that many in
-    /// total, and returns whether `needs_copies` changed.
+    /// Compares the node's count of `received` packets with our count of `sent` ones, and returns
+    /// whether `needs_copies` changed.
     pub(super) fn record_report(&mut self, received: u64, sent: u64) -> bool {
         let needed_copies = self.needs_copies;
         let is_first_report = self.sent.is_none();

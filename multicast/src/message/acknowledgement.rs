@@ -23,8 +23,8 @@ const FORMAT_SHIFT: u8 = 2;
 /// to as well.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppendAck {
-    /// The highest index for which the follower has accepted an Append in this term, *verified(T)*
-    /// in docs/reference/glossary.md. The leader sends its persisted index.
+    /// The highest index for which the follower has accepted an Append in this term. The leader
+    /// sends its persisted index.
     pub matched: LogIndex,
     /// Highest applied index.
     pub applied: LogIndex,

@@ -92,6 +92,7 @@ impl Arm {
             writer.u32(member.id.incarnation().0);
             writer.u64(member.boot_id);
             writer.bytes(&member.address.to_bytes());
+            // Reserved.
             writer.u16(0);
         }
     }
@@ -169,6 +170,7 @@ impl AggCommit {
         writer.u32(self.members.len() as u32);
         for progress in &self.members {
             writer.u16(progress.id.node().0);
+            // Reserved.
             writer.u16(0);
             writer.u32(progress.id.incarnation().0);
             writer.u64(progress.matched);

@@ -59,7 +59,6 @@ pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
     }
 }
 
-/// Returns the extensions and body of `packet` if it's a valid single-packet internal message.
 pub(crate) fn parse_single_packet_message(packet: &[u8]) -> Option<(Extensions, &[u8])> {
     let view = Packet::new_checked(packet).ok()?;
     let header = Header::parse(&view).ok()?;

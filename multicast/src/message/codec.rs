@@ -182,10 +182,8 @@ impl<'a> Reader<'a> {
         Ok(number)
     }
 
-    /// Reads a list's length, validating it so that a sender can't force a large allocation.
-    ///
-    /// Fails with `BadValue(name)` if the length exceeds `max`, or with `Truncated` if that many
-    /// items of `item_len_min` bytes can't follow.
+    /// Reads a list's length, and checks it against `max` and the remaining bytes so that a sender
+    /// can't force a large allocation.
     #[inline]
     pub fn list_len(
         &mut self,

@@ -1,9 +1,7 @@
 //! The internal messages that the aggregator reads or writes. The rest are in `hovercraft-core`.
 //!
-//! Each is an R2P2 RAFT_MSG that starts with an [`Envelope`], and has a fixed layout in network
-//! byte order. The aggregator receives [`Arm`], [`AppendHead`] and [`AppendAck`], and sends
-//! [`Armed`] and [`AggCommit`]. Parsing never panics or allocates more than the message's length.
-//! See docs/internals/protocol/messages.md.
+//! Each is an R2P2 RAFT_MSG that starts with an [`Envelope`], in network byte order. Parsing never
+//! panics or allocates more than the message's length. See docs/internals/protocol/messages.md.
 
 mod acknowledgement;
 mod append;
@@ -56,8 +54,7 @@ pub struct Envelope {
     pub from: MemberId,
     /// The sender's cluster, as far as it knows.
     pub cluster: ClusterId,
-    /// A random number generated when the sender started without data, and kept by durable nodes.
-    /// It distinguishes processes with the same member id.
+    /// Distinguishes processes with the same member id. Durable nodes keep it across restarts.
     pub boot_id: u64,
     /// The sender's term. Vote requests and replies use the election's term, and an aggregator uses
     /// its leader's.
@@ -152,7 +149,6 @@ impl AggregatorInput {
         let mut reader = Reader::new(bytes);
         let (envelope, kind) = Envelope::parse(&mut reader)?;
         let input = match kind {
-            // Leave the entries unread.
             kind::APPEND => Self::Append(AppendHead::parse(&mut reader)?),
             kind::APPEND_ACK => {
                 let ack = AppendAck::parse(&mut reader)?;

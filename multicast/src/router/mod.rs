@@ -1,35 +1,12 @@
 //! Balances requests with the *load-balanced* policy over unreplicated servers, called workers.
 //!
-//! The [`Router`] forwards all packets of a request to one worker, without reading the body, and
-//! puts the client's address in the *forwarded* extension. The worker replies to the client
-//! directly and notifies the router by FEEDBACK. See docs/internals/protocol/flow-control.md.
-//!
-//! # Choosing a worker
-//!
-//! With [`Choice::Jbsq`], each request goes to the least loaded worker, up to `bound` per worker.
-//! The rest wait in a single queue *in the router* for the first worker to free up. With a `bound`
-//! of 1, a request therefore never waits behind a slow one while another worker is idle. The other
-//! choices never wait for a worker.
-//!
-//! # Workers
-//!
-//! A worker registers from a permitted address by sending FEEDBACK with the *registers* flag, and
-//! is evicted after `silence` without any. After a restart it has a new epoch and no requests in
-//! flight.
+//! All packets of a request go to one worker, which replies to the client directly and notifies the
+//! router by FEEDBACK. Until then, the request holds a [credit](crate::credit). See
+//! docs/internals/protocol/flow-control.md.
 //!
 //! Plain R2P2 servers ([`RouterConfig::servers`]) can't register, and would mistake extensions for
 //! part of the body. Their requests are forwarded unchanged from the client's address, which needs
 //! a raw socket, and requests with extensions are refused.
-//!
-//! # Credits
-//!
-//! Each request holds a [credit](crate::credit) until its worker reports it or the deadline passes.
-//! Under `Jbsq`, an unresponsive worker therefore gets at most `bound` requests per deadline.
-//!
-//! # Contract
-//!
-//! *Mutate, then drain.* After `handle_packet` or `handle_timeout`, call [`Router::poll_transmit`]
-//! until it returns `None`, and set a timer for [`Router::next_timeout`].
 
 mod config;
 mod counters;
@@ -56,7 +33,7 @@ pub use counters::{RouterCounters, RouterGauges, WorkerGauges};
 use waiting::{PushError, WaitQueue};
 use workers::{Registration, WorkerRef, Workers};
 
-/// The router's sans-I/O state machine. See the [module documentation](self).
+/// The router's sans-I/O state machine.
 #[derive(Debug)]
 pub struct Router {
     config: RouterConfig,
@@ -205,8 +182,6 @@ impl Role for Router {
         }
     }
 
-    /// Reclaims overdue credits, evicts silent workers and refuses requests that have waited too
-    /// long.
     fn handle_timeout(&mut self, now: Instant) {
         while let Some((_, Credit { owner, .. })) = self.credits.pop_expired(now) {
             self.workers.finish_request(owner);
@@ -278,7 +253,6 @@ impl Role for Router {
 }
 
 impl Router {
-    /// Forwards a request packet to the worker that is handling its request, or finds it a worker.
     fn handle_request(
         &mut self,
         now: Instant,
@@ -329,8 +303,6 @@ impl Router {
         self.dispatch_or_queue(now, rpc, header, bytes);
     }
 
-    /// Sends a new request straight to a free worker if nothing is queued ahead of it. Otherwise
-    /// queues the packet, or refuses the request if the queue is full.
     fn dispatch_or_queue(&mut self, now: Instant, rpc: RpcId, header: &Header, packet: Bytes) {
         let is_new = !self.waiting.contains(&rpc);
         if is_new {
@@ -399,7 +371,6 @@ impl Router {
         !self.config.servers.is_empty()
     }
 
-    /// Sends queued requests to workers, oldest first, until no worker or credit is free.
     fn dispatch_waiting(&mut self, now: Instant) {
         while self.workers.has_free_worker()
             && let Some((rpc, packets)) = self.waiting.first()
@@ -424,8 +395,6 @@ impl Router {
 }
 
 impl Router {
-    /// Handles a worker's FEEDBACK, which may register it, report answered requests or deregister
-    /// it.
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let answered = match Answered::of(packet) {
             Ok(answered) => answered,

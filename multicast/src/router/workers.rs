@@ -39,7 +39,6 @@ pub(super) struct Workers {
     choice: Choice,
     bound: usize,
     limit: usize,
-    /// In order of registration.
     registered: Vec<Worker>,
     /// The last `limit` processes that were replaced, oldest first.
     replaced: VecDeque<Process>,
@@ -48,7 +47,6 @@ pub(super) struct Workers {
     rng: SmallRng,
 }
 
-/// One run of a worker.
 #[derive(PartialEq, Eq, Debug)]
 struct Process {
     address: Address,
@@ -90,8 +88,6 @@ impl Workers {
             .map(|known| known.id.address)
     }
 
-    /// Adds the worker process identified by `address` and `epoch`, replacing an earlier process at
-    /// the same address.
     pub(super) fn register(&mut self, now: Instant, address: Address, epoch: u64) -> Registration {
         let existing = self
             .registered
@@ -159,7 +155,6 @@ impl Workers {
         self.registered.len() < before
     }
 
-    /// Evicts the workers not heard from for `silence`, and returns their addresses.
     pub(super) fn evict_silent(&mut self, now: Instant, silence: Duration) -> Vec<Address> {
         let is_silent = |worker: &Worker| worker.last_heard_at + silence <= now;
         let evicted = self
@@ -213,8 +208,6 @@ impl Workers {
             .map(|(index, _)| index)
     }
 
-    /// Checks that addresses are unique, loads match the credits, and no eviction falls before the
-    /// router's next `timeout`.
     pub(super) fn check(
         &self,
         timeout: Instant,

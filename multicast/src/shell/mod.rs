@@ -23,7 +23,6 @@ use crate::{CounterValue, Output, Role, RoleStatus};
 #[cfg(test)]
 mod tests;
 
-/// Datagrams read from one socket before moving on to the next.
 const RECEIVE_BUDGET: usize = 256;
 /// Status requests answered per iteration. The rest are dropped, and clients retry.
 const STATUS_REQUESTS_MAX: usize = 16;
@@ -151,7 +150,6 @@ pub fn start<R: Role>(
     })
 }
 
-/// Creates a protector that expects each `joined` socket to be shared by all members and this role.
 fn new_protector(config: ProtectorConfig, joined: &[SocketId]) -> PacketProtector {
     let mut protector = PacketProtector::new(config);
     for socket in joined {
@@ -177,7 +175,6 @@ pub struct RunningRole {
     relocator: mpsc::SyncSender<Location>,
     rekeyer: mpsc::SyncSender<ProtectorConfig>,
     stopper: RoleStopper,
-    /// `None` once joined.
     thread: Option<JoinHandle<Result<(), RoleError>>>,
 }
 
@@ -219,10 +216,8 @@ impl RunningRole {
         self.stopper.clone()
     }
 
-    /// Waits for the thread to exit and close its sockets.
-    ///
-    /// # Errors
-    /// If the role stopped without being asked to.
+    /// Waits for the thread to exit and close its sockets. Fails if the role stopped without being
+    /// asked to.
     pub fn wait(mut self) -> Result<(), RoleError> {
         self.join()
     }
@@ -388,7 +383,6 @@ impl<R: Role> Shell<R> {
         Ok(())
     }
 
-    /// Applies pending address and key changes.
     fn reconfigure(&mut self) {
         if let Ok(Location { addresses, source }) = self.location_rx.try_recv() {
             self.datapath
@@ -427,7 +421,6 @@ impl<R: Role> Shell<R> {
         Ok(has_more)
     }
 
-    /// Passes the received packets to the core, except for admin requests.
     fn handle_received(&mut self, now: Instant) {
         // Our own socket is read first but handled last, because its packets refer to those sent to
         // the group.
@@ -461,7 +454,6 @@ impl<R: Role> Shell<R> {
         self.received.clear();
     }
 
-    /// Queues the core's packets, and returns its next timeout.
     fn drain_outputs(&mut self, now: Instant) -> Instant {
         loop {
             match self.core.poll_output(now) {
@@ -518,7 +510,6 @@ impl<R: Role> Shell<R> {
         self.datapath.transmit(&mut self.outgoing)
     }
 
-    /// Collects all counters and gauges, prefixing each name with the component it belongs to.
     fn status(&self) -> RoleStatus {
         let runtime = self
             .counters
@@ -591,7 +582,6 @@ enum AdminRequest {
     Unsupported,
 }
 
-/// The *admin* extension's type code. See docs/internals/protocol/sessions.md.
 const ADMIN_EXTENSION: u8 = 7;
 
 impl AdminRequest {

@@ -46,7 +46,7 @@ pub enum BindError {
     },
 }
 
-/// Describes the keys that can set `field`. Most files only use the `advertise` shorthand.
+/// Most files only use the `advertise` shorthand, so errors mention it too.
 fn describe_config_keys(field: &str) -> String {
     match field {
         "requests" => "the node's `advertise` (or its `requests`)".to_owned(),
@@ -80,7 +80,6 @@ pub fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindErro
     })
 }
 
-/// Binds a socket. `::` is always dual-stack, regardless of the system default.
 pub(crate) fn open_socket(address: Address) -> io::Result<UdpSocket> {
     let address = SocketAddr::from(address);
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;

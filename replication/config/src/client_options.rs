@@ -127,7 +127,6 @@ impl ClientOptions {
         }
     }
 
-    /// Attaches the client's datapath. Kernel bypass is only allowed with a key.
     #[doc(hidden)]
     pub fn attach_datapath(&self) -> Result<Provider, SetupError> {
         let provider = Provider::named(&self.datapath)?;
@@ -154,8 +153,7 @@ impl ClientOptions {
         }
     }
 
-    /// Adapts the options for fetching reports, which can be larger than the service's replies.
-    /// Never bypasses the kernel.
+    /// Reports can be larger than the service's replies.
     #[doc(hidden)]
     pub fn for_reports(&self) -> Self {
         let reply_max = self
@@ -183,7 +181,6 @@ impl ClientOptions {
         })
     }
 
-    /// Creates a sans-I/O client for callers with their own sockets, such as load generators.
     #[doc(hidden)]
     pub fn endpoint(&self, seed: u64) -> Endpoint {
         Endpoint::new(self.core_config(), self.contacts(), seed)
@@ -217,7 +214,6 @@ impl ClientOptions {
         Ok(socket)
     }
 
-    /// Creates a packet protector for the clients on one thread, or `None` with `insecure`.
     #[doc(hidden)]
     pub fn protector(&self) -> Result<Option<PacketProtector>, KeyError> {
         let Some(keys) = self.keys.load()? else {

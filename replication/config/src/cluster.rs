@@ -157,8 +157,7 @@ section! {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FanOut {
-    /// Use IP multicast, falling back to unicast for nodes that it doesn't reach. See
-    /// docs/internals/protocol/networks.md#networks-without-multicast.
+    /// Use IP multicast, falling back to unicast for nodes that it doesn't reach.
     #[default]
     Auto,
     /// Send each node its own copy, for networks without multicast.
@@ -243,8 +242,7 @@ impl ClusterConfig {
     /// If the file has a top-level `[hovercraft]` table, only that table is used, so an application
     /// can keep its own settings in the same file.
     ///
-    /// # Errors
-    /// If the file can't be read, another user can modify it, or [`parse`](Self::parse) fails.
+    /// Fails if the file can't be read or another user can modify it.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
         let text =
@@ -262,11 +260,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Like [`load`](Self::load), but waits for `node`'s host name to resolve to a usable address,
-    /// because DNS lags behind a new container.
-    ///
-    /// # Errors
-    /// As for [`load`](Self::load). Lookup failures are retried until `timeout` has passed.
+    /// Like [`load`](Self::load), but waits up to `timeout` for `node`'s host name to resolve to a
+    /// usable address, because DNS lags behind a new container.
     #[expect(clippy::disallowed_methods, reason = "DNS has no change notifications")]
     pub fn load_for_node(
         path: impl AsRef<Path>,
@@ -301,7 +296,6 @@ impl ClusterConfig {
         }
     }
 
-    /// Checks that `node`'s host name resolved to an address that it can start with.
     #[doc(hidden)]
     pub fn check_node_host_name(&self, node: NodeId) -> Result<(), ConfigError> {
         if self.names.discovery.is_some() && self.names.nodes.is_empty() {
@@ -362,15 +356,10 @@ impl ClusterConfig {
 
     /// Parses and validates TOML, using only its `[hovercraft]` table if there is one. Blocks for
     /// up to 12 s to resolve host names.
-    ///
-    /// # Errors
-    /// Returns the first syntax error, unknown key or invalid value.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         File::parse(text)?.try_into()
     }
 
-    /// Builds a validated configuration from `file`, resolving its host names and discovering its
-    /// nodes.
     fn from_file(file: &File) -> Result<Self, ConfigError> {
         let schema = Self::schema();
         file.check_keys(&schema)?;
@@ -440,7 +429,6 @@ impl ClusterConfig {
         text
     }
 
-    /// Describes this configuration's tables, in file order.
     fn sections(&self) -> Vec<Section> {
         let tables = [
             ("", Some(self.fields())),
@@ -483,10 +471,8 @@ impl TryFrom<File> for ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// Checks everything that can be checked without opening a socket.
-    ///
-    /// # Errors
-    /// Returns the first problem found.
+    /// Checks everything that can be checked without opening a socket, and returns the first
+    /// problem.
     pub fn validate(&self) -> Result<(), ConfigError> {
         Ok(self.validate_all()?)
     }
@@ -552,7 +538,6 @@ impl ClusterConfig {
         warnings
     }
 
-    /// Like [`memory_advice`](Self::memory_advice), but only for clusters that span machines.
     #[doc(hidden)]
     pub fn memory_warning(&self) -> Option<String> {
         let mut hosts = self
@@ -595,7 +580,7 @@ impl ClusterConfig {
         Ok(())
     }
 
-    /// Whether the router forwards to plain R2P2 servers, which takes a raw socket.
+    /// Whether the router forwards to plain R2P2 servers.
     fn has_plain_servers(&self) -> bool {
         self.router
             .as_ref()
@@ -672,7 +657,6 @@ impl ClusterConfig {
         Ok(())
     }
 
-    /// Checks that each address is usable for its purpose, and that none is used twice.
     fn validate_addresses(&self) -> Result<(), Problem> {
         let mut used: BTreeMap<Address, String> = BTreeMap::new();
         let mut claim = |address: Address, field: &str| {
@@ -746,7 +730,6 @@ impl ClusterConfig {
         Ok(())
     }
 
-    /// Checks that each node's sockets have the right IP family for every address they send to.
     fn validate_families(&self) -> Result<(), Problem> {
         for (index, entry) in self.nodes.iter().enumerate() {
             let can_reach = |advertised: Address, target: Address| {
@@ -780,8 +763,6 @@ impl ClusterConfig {
         Ok(())
     }
 
-    /// Checks that a cluster reachable from other machines has a key file or is explicitly
-    /// `insecure`.
     fn validate_exposure(&self) -> Result<(), Problem> {
         if self.insecure {
             return match self.key_file {
@@ -866,10 +847,8 @@ impl ClusterConfig {
         }
     }
 
-    /// Returns the directory for an in-memory cluster's default key file.
-    ///
-    /// Unless `runtime_dir` is set, this is a per-user, per-group subdirectory of the system's
-    /// temporary directory.
+    /// Returns the directory for an in-memory cluster's default key file, by default a per-user,
+    /// per-group temporary directory.
     pub fn runtime_dir(&self) -> PathBuf {
         self.runtime_dir.clone().unwrap_or_else(|| {
             std::env::temp_dir()
@@ -898,10 +877,8 @@ impl ClusterConfig {
         self.durability() != Durability::Memory
     }
 
-    /// Returns `node`'s data directory, which is `node-<id>` in `data_dir`.
-    ///
-    /// # Errors
-    /// If `data_dir` is not set.
+    /// Returns `node`'s data directory, which is `node-<id>` in `data_dir`. Fails if `data_dir`
+    /// isn't set.
     pub fn node_dir(&self, node: NodeId) -> Result<PathBuf, ConfigError> {
         let data_dir = self
             .data_dir
@@ -910,7 +887,6 @@ impl ClusterConfig {
         Ok(data_dir.join(format!("node-{}", node.0)))
     }
 
-    /// Where clients send requests for all nodes.
     #[doc(hidden)]
     pub fn request_fan_out(&self) -> Group {
         self.fan_out_group(self.request_group, |entry| {
@@ -918,7 +894,6 @@ impl ClusterConfig {
         })
     }
 
-    /// Where nodes send messages for all nodes.
     #[doc(hidden)]
     pub fn peer_fan_out(&self) -> Group {
         self.fan_out_group(self.peer_group, |entry| Some(entry.peers))
@@ -969,7 +944,6 @@ impl ClusterConfig {
         self.limits.packet_max.unwrap_or(default)
     }
 
-    /// Whether internal messages travel over a network that other machines can reach.
     #[doc(hidden)]
     pub fn uses_external_network(&self) -> bool {
         let has_remote_node = self.nodes.iter().any(|entry| {
@@ -1291,7 +1265,6 @@ fn check_servers(servers: &[Address]) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Checks that `address` identifies a single host and port.
 fn check_host(field: &str, address: Address) -> Result<(), Problem> {
     let ip = address.ip();
     let why = if address.port() == 0 {
@@ -1311,7 +1284,6 @@ fn check_host(field: &str, address: Address) -> Result<(), Problem> {
     })
 }
 
-/// Builds the error for a host name that didn't resolve, with the resolver's reason.
 fn look_up_error(name: &str) -> ConfigError {
     // This doesn't query DNS again while a file is being read, because answers are cached.
     let why = host::look_up(name)

@@ -1,8 +1,5 @@
-//! Selects and attaches a process's datapath.
-//!
 //! Kernel bypass needs privileges and is limited to one process per interface, so a bypassing
-//! `datapath` only applies to nodes and network roles. Clients opt in with `client.datapath`; our
-//! own commands and internal clients never do.
+//! `datapath` only applies to nodes and network roles. Clients opt in with `client.datapath`.
 
 use std::net::IpAddr;
 
@@ -18,8 +15,6 @@ pub(crate) fn without_bypass(name: &str) -> &str {
     }
 }
 
-/// Attaches `provider` to the interface if it bypasses the kernel. `advertised` lists the process's
-/// own addresses, where known.
 pub(crate) fn attach(
     provider: Provider,
     interface: impl FnOnce() -> Interface,
@@ -51,8 +46,7 @@ enum DeviceError {
     AddressOnOtherDevice(String),
 }
 
-/// Returns the name of the network device behind `interface`, checking that it receives the traffic
-/// for the `advertised` addresses.
+/// Checks that the device behind `interface` receives the traffic for the `advertised` addresses.
 fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String, DeviceError> {
     let found = interface.resolve()?;
     if let Interface::Toward(host) = interface

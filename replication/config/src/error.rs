@@ -85,7 +85,6 @@ pub(crate) enum Problem {
     Syntax(Box<toml::de::Error>),
     #[error("`{key}` is invalid:{}", format_toml_error(error))]
     Value {
-        /// For example, `nodes[1].advertise`.
         key: String,
         error: Box<toml::de::Error>,
     },
@@ -235,7 +234,6 @@ pub(crate) enum Problem {
     NoSuchNode { node: u16, known: Vec<u16> },
 }
 
-/// Quotes the offending line, if it's known.
 fn format_toml_error(error: &toml::de::Error) -> String {
     if error.span().is_some() {
         format!("\n{error}")

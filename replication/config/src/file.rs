@@ -14,7 +14,6 @@ const HOVERCRAFT_TABLE: &str = "hovercraft";
 #[serde(transparent)]
 pub(crate) struct File {
     root: Table,
-    /// The source of `root`, if known.
     #[serde(skip)]
     text: Option<String>,
 }
@@ -85,7 +84,6 @@ impl File {
         self.hovercraft_table().unwrap_or(&self.root)
     }
 
-    /// Deserializes the [configuration's table](Self::table).
     pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         // Parse the text again to get line numbers in errors.
         let parse = |text| toml::Deserializer::parse(text).map_err(syntax_error);

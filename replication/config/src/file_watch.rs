@@ -1,4 +1,4 @@
-//! Detects changes to a file by polling its metadata.
+//! Polls a file's metadata.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

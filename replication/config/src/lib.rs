@@ -1,9 +1,7 @@
 //! Cluster configuration: a single TOML file shared by all of a group's nodes and clients.
 //!
-//! Every field has a default, so an empty file describes three nodes on this machine. Unknown
-//! fields are rejected with a suggestion, and [`ClusterConfig::validate`] explains how to fix
-//! invalid values. Text for operators calls a field a *key*, as TOML does; the code reserves that
-//! word for cryptographic keys.
+//! Every field has a default, so an empty file describes three nodes on this machine. Text for
+//! operators calls a field a *key*, as TOML does.
 //!
 //! ```
 //! use hovercraft_config::{ClusterConfig, FanOut};
@@ -16,9 +14,6 @@
 //! let error = ClusterConfig::parse("fanout = \"unicast\"").unwrap_err();
 //! assert!(error.to_string().contains("did you mean `fan_out`?"));
 //! ```
-//!
-//! This crate also loads the [`keys`] and resolves the host [`names`] that the file refers to. It
-//! only reads [`trusted`] files.
 //!
 //! None of this is on the request path, so the `release` profile doesn't optimize this crate. Call
 //! serde and toml only from non-generic functions, because generic ones are compiled in the

@@ -204,7 +204,6 @@ impl NodeEntry {
         Address::new(listen.ip(), address.port().wrapping_add(port_offset))
     }
 
-    /// The node's member id in a new group.
     #[doc(hidden)]
     pub fn member(&self) -> MemberId {
         MemberId::new(self.node(), Incarnation(1))

@@ -56,9 +56,6 @@ impl LocalPorts {
 
     /// Picks ports that are currently free and random multicast addresses, so that tests and demos
     /// can run concurrently.
-    ///
-    /// # Errors
-    /// If no port is free, or sockets can't be opened.
     pub fn free(nodes: usize) -> io::Result<Self> {
         let random = entropy::random_u64();
         let start =

@@ -85,7 +85,6 @@ section! {
 }
 
 impl LimitsSection {
-    /// Converts to the core's limits, with defaults for those that have no key.
     pub(super) fn core_limits(&self, packet_max: usize, is_durable: bool) -> Limits {
         let default = Limits::default();
         let limits = Limits {
@@ -146,7 +145,7 @@ impl LimitsSection {
         (2 * available).clamp(MEMORY_MIN, memory)
     }
 
-    /// Size of the table cache.
+    /// In bytes.
     #[doc(hidden)]
     pub fn cache_bytes(&self) -> u64 {
         self.effective_memory_budget() as u64 / 8

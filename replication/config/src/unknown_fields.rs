@@ -38,7 +38,6 @@ const REMOVED_KEYS: &[&str] = &[
     "router.worker_timeout_ms",
 ];
 
-/// Reports all removed fields in `file`, or else the first unknown one.
 pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
     let contains_path = |path: &str| match path.split_once('.') {
         None => file.contains_key(path),
@@ -100,12 +99,11 @@ fn tables<'a>(file: &'a Table, section: &str) -> Vec<(String, &'a Table)> {
     }
 }
 
-/// Whether `name` looks like a typo for `candidate`.
 pub(super) fn is_likely_typo(name: &str, candidate: &str) -> bool {
     edit_distance(name, candidate) <= name.len().max(candidate.len()) / 2
 }
 
-/// Returns the Levenshtein distance, keeping only one row of the usual table.
+/// Returns the Levenshtein distance.
 fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();

@@ -2,8 +2,7 @@
 //!
 //! Standard error may be a stalled pipe, a full disk or a closed terminal. A blocked write would
 //! stop heartbeats, and `eprintln!` panics on failure, so lines go through a bounded queue to a
-//! dedicated thread. Lines that can't be queued or written are dropped and [counted](counters), and
-//! the gap is noted once output resumes.
+//! dedicated thread. Lines that can't be written are dropped and [counted](counters).
 //!
 //! The `hovercraft` binary logs this way, and applications can too:
 //!
@@ -29,7 +28,6 @@ use r2p2_udp::Clock;
 pub const LINES_MAX: usize = 1024;
 /// Maximum line length in bytes. Longer lines are truncated.
 pub const LINE_LEN_MAX: usize = 16 << 10;
-/// How long a panicking main thread waits for its message to be written.
 const PANIC_TIMEOUT: Duration = Duration::from_millis(500);
 
 static QUEUE: OnceLock<Sender<Item>> = OnceLock::new();
@@ -122,7 +120,6 @@ pub fn counters() -> LogCounters {
     }
 }
 
-/// The [`counters`], named as in status reports.
 pub(crate) fn named_counters() -> Vec<(String, u64)> {
     with_prefix("log", counters().iter()).collect()
 }
@@ -157,8 +154,7 @@ impl<W: Write + AsRawFd> Output<W> {
         }
     }
 
-    /// Writes `line`, after a note about any lines dropped since the last note. `dropped` is the
-    /// running total. Returns whether the whole line was written.
+    /// Writes `line`, after a note about any newly dropped lines. `dropped` is the running total.
     fn write_line(&mut self, line: &[u8], dropped: u64) -> bool {
         let missing = dropped - self.reported_drops;
         if missing > 0 {
@@ -174,7 +170,6 @@ impl<W: Write + AsRawFd> Output<W> {
         self.write_bytes(line)
     }
 
-    /// Writes all of `bytes`, or returns `false` on failure.
     fn write_bytes(&mut self, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
             match self.writer.write(bytes) {

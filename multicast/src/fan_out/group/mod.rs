@@ -235,7 +235,6 @@ pub(crate) fn join_multicast(
     Ok(socket.into())
 }
 
-/// Whether `ip` is reserved for link-local control traffic.
 fn is_reserved(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.octets()[..3] == [224, 0, 0],

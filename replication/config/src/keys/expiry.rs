@@ -7,7 +7,6 @@ const MINUTES_PER_DAY: u64 = 24 * 60;
 /// How many minutes before expiry the warnings start.
 const WARNING_PERIOD: u64 = 14 * MINUTES_PER_DAY;
 
-/// Returns the current time, in minutes since the Unix epoch.
 pub(super) fn now_minutes() -> u64 {
     wall_time() / 60_000_000
 }

@@ -134,7 +134,6 @@ fn with_article(noun: &str) -> String {
     format!("{article} {noun}")
 }
 
-/// The kind of process that a key file is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Owner {
@@ -221,7 +220,6 @@ impl KeyFile {
         }
     }
 
-    /// Reads a file that only this user or root could have written.
     pub(super) fn read(path: &Path) -> Result<Self, KeyError> {
         let unreadable = |source| KeyError::unreadable(path, source);
         let file = trusted::open_secret(path).map_err(unreadable)?;
@@ -271,7 +269,6 @@ impl KeyFile {
         written.map_err(|source| KeyError::unwritable(path, source))
     }
 
-    /// Atomically replaces the file at `path`.
     pub(super) fn replace(&self, path: &Path) -> Result<(), KeyError> {
         let temp_path = path.with_extension("replacement");
         _ = fs::remove_file(&temp_path);

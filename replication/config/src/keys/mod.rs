@@ -1,16 +1,9 @@
 //! Key files, and the [packet protectors](r2p2_seal::PacketProtector) built from them. See
 //! docs/internals/protocol/keys.md.
 //!
-//! The cluster key file, which nodes hold, contains three secrets. [`ClusterSecrets`] derives every
-//! other key from them.
-//!
-//! | Secret | Protects |
-//! |---|---|
-//! | `members` | Traffic and connections between nodes, traffic with network roles, and backups |
-//! | `clients` | Requests and replies |
-//! | `archive` | Request identities in the log, and address tokens. Never rotated |
-//!
-//! Clients, gateways and aggregators get their own files, which don't reveal these secrets.
+//! The cluster key file, which nodes hold, contains the secrets from which [`ClusterSecrets`]
+//! derives every other key. Clients, gateways and aggregators get their own files, which don't
+//! reveal these secrets.
 
 mod backup;
 mod expiry;
@@ -61,7 +54,6 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Reads a key file, and checks that it has all the secrets that its kind of owner needs.
     fn read(path: &Path) -> Result<Self, KeyError> {
         let file = KeyFile::read(path)?;
         let invalid = |why: &str| KeyError::Invalid {
@@ -276,7 +268,6 @@ impl Keys {
             .or(self.aggregator.as_ref().map(|keys| &keys.roles))
     }
 
-    /// Empty unless this is the cluster key file.
     fn member_secrets(&self) -> &[(u8, Secret)] {
         self.cluster.as_ref().map_or(&[], ClusterSecrets::members)
     }
@@ -339,7 +330,6 @@ impl Keys {
             .any(|expected| r2p2_seal::is_equal(&expected, signature))
     }
 
-    /// One signing secret per accepted epoch, current first.
     fn backup_secrets(&self) -> impl Iterator<Item = Secret> {
         self.member_secrets()
             .iter()

@@ -1,8 +1,7 @@
-//! Parses and resolves addresses such as `10.0.0.1:7400`, `[fd00::1]:7400` and `node-1:7400`.
+//! Parses and resolves `host:port` addresses.
 //!
 //! A stopped container disappears from DNS, but the other nodes must still start, so an
-//! unresolvable name gets a placeholder address. When the node returns, it's treated as having
-//! changed its address.
+//! unresolvable name gets a placeholder address.
 
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 
@@ -44,7 +43,6 @@ pub fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     Ok(addresses)
 }
 
-/// Returns the SRV targets of `name` as a sorted, non-empty list of `host:port`.
 pub(crate) fn look_up_service(name: &str) -> Result<Vec<String>, String> {
     let failed = |why| {
         format!(
@@ -101,7 +99,6 @@ pub(crate) fn look_up_or_placeholder(text: &str) -> Result<Address, String> {
     look_up(text).or_else(|_| placeholder(text))
 }
 
-/// Deserializes an address, using a placeholder if its host name doesn't resolve.
 pub(crate) fn one<'de, D: Deserializer<'de>>(from: D) -> Result<Address, D::Error> {
     look_up_or_placeholder(&String::deserialize(from)?).map_err(de::Error::custom)
 }
@@ -119,7 +116,6 @@ pub(crate) fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Addres
     }
 }
 
-/// Deserializes a list of addresses, all of which must resolve.
 pub(crate) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Address>, D::Error> {
     let texts = Vec::<String>::deserialize(from)?;
     texts

@@ -131,7 +131,6 @@ impl Names {
             .collect()
     }
 
-    /// Returns the host name that `placeholder` stands in for, if any.
     pub(crate) fn name_of_placeholder(&self, placeholder: Address) -> Option<&str> {
         self.iter_names()
             .find(|name| host::placeholder(name) == Ok(placeholder))
@@ -199,7 +198,7 @@ impl NodeNames {
         })
     }
 
-    /// Reads one `[[nodes]]` table. Returns `None` if it's incomplete or has only IP addresses.
+    /// Returns `None` if the `[[nodes]]` table is incomplete or has only IP addresses.
     fn from_entry(entry: &Value) -> Option<Self> {
         let text = |key| entry.get(key).and_then(Value::as_str).map(str::to_owned);
         let node = NodeId(u16::try_from(entry.get("id")?.as_integer()?).ok()?);
@@ -225,7 +224,6 @@ impl NodeNames {
         })
     }
 
-    /// Returns a full set of addresses for each IP address that `peers` resolves to.
     pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, String> {
         let (peers_host, _) = host::split_host_port(&self.peers)?;
         let addresses_for = |peers: Address| {

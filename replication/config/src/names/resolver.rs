@@ -62,7 +62,6 @@ pub(super) fn look_up(name: &str) -> Answer {
     })
 }
 
-/// Queries the system resolver, without a time limit.
 fn query(name: &str) -> Answer {
     if srv::is_srv_name(name) {
         return srv::query(name);
@@ -119,8 +118,6 @@ impl LookUps {
         self.answers.insert(name.to_owned(), answer);
     }
 
-    /// Waits for the answer for `name` until the shared time limit, caching other answers that
-    /// arrive meanwhile.
     fn wait_for_answer(&mut self, name: &str) -> Answer {
         self.start(name);
         loop {

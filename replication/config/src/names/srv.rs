@@ -1,7 +1,5 @@
-//! SRV lookups (RFC 2782), which the standard library doesn't support.
-//!
-//! Queries go through the libc resolver, so they use the same name servers and search domains as
-//! host lookups.
+//! SRV lookups (RFC 2782), through the libc resolver so that they use the same name servers and
+//! search domains as host lookups.
 
 use std::ffi::{CString, c_char, c_int};
 
@@ -32,7 +30,6 @@ pub(crate) fn is_srv_name(name: &str) -> bool {
     name.starts_with('_')
 }
 
-/// Returns the SRV targets of `name`, without a time limit.
 pub(super) fn query(name: &str) -> Result<Vec<String>, String> {
     let failed = || "no records found".to_owned();
     let text = CString::new(name).map_err(|_| failed())?;
@@ -55,8 +52,7 @@ pub(super) fn query(name: &str) -> Result<Vec<String>, String> {
         .ok_or_else(failed)
 }
 
-/// Extracts each SRV target from a DNS response as `host:port`. Returns `None` if the response is
-/// malformed.
+/// Returns `None` if the DNS response is malformed.
 fn parse_targets(message: &[u8]) -> Option<Vec<String>> {
     let mut counts = message.get(4..8)?;
     let question_count = counts.get_u16();

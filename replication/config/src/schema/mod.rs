@@ -1,8 +1,6 @@
-//! The schema of the configuration file.
-//!
-//! [`section!`] declares each field once, and generates the serde struct, its defaults and a list
-//! of [`Field`]s. That list drives range checks, unknown-field errors, generated files and the
-//! tables in `docs/reference/configuration.md`.
+//! [`section!`] declares each field of the configuration file once. Its list of [`Field`]s drives
+//! range checks, unknown-field errors, generated files and the tables in
+//! `docs/reference/configuration.md`.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -67,7 +65,6 @@ macro_rules! section {
         }
 
         impl $Section {
-            /// Describes each field, with ranges computed from the current values.
             pub(super) fn fields(&self) -> Vec<$crate::schema::Field> {
                 let $this = self;
                 vec![$(
@@ -80,11 +77,9 @@ macro_rules! section {
 }
 pub(super) use section;
 
-/// Declares a [`section!`]'s twin, if it has one.
 macro_rules! twin {
     ([] $($section:tt)*) => {};
     ([$Twin:ident] $Section:ident { $($(#[$attribute:meta])* $name:ident: $Type:ty,)* }) => {
-        /// The fields before validation.
         #[derive(serde::Deserialize)]
         #[serde(default, deny_unknown_fields)]
         pub(crate) struct $Twin {
@@ -113,7 +108,6 @@ pub(super) struct Field {
     help: &'static [&'static str],
     link: Option<&'static str>,
     is_common: bool,
-    /// For example, "1 to 255".
     range: Option<String>,
     out_of_range_value: Option<String>,
 }
@@ -164,7 +158,6 @@ impl Field {
 }
 
 pub(super) struct Section {
-    /// Empty for the top level.
     name: &'static str,
     /// Position in an array of tables, such as `[[nodes]]`.
     index: Option<usize>,
@@ -217,7 +210,6 @@ impl Section {
         Ok(())
     }
 
-    /// Looks up `field` in a whole configuration `file`.
     fn value<'a>(&self, field: &Field, file: &'a Value) -> Option<&'a Value> {
         let mut table = file;
         if !self.name.is_empty() {
@@ -229,8 +221,6 @@ impl Section {
         table.get(field.name)
     }
 
-    /// Renders this table of `file` as TOML, or as nothing if it's empty.
-    ///
     /// Common fields always appear with their help, commented out if unset or false. Others appear
     /// only if they differ from `defaults`. In an array, only the first table gets comments.
     pub(super) fn to_toml(&self, file: &Value, defaults: &Value) -> String {

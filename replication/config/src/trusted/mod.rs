@@ -182,7 +182,6 @@ fn check_mode(path: &Path, metadata: &Metadata) -> Result<(), Untrusted> {
     check_hidden_access(path, Access::Write)
 }
 
-/// Fails if other users may have `access` in a way that the permission bits don't show.
 fn check_hidden_access(path: &Path, access: Access) -> Result<(), Untrusted> {
     match hidden_access(path, access) {
         Some(why) => Err(Untrusted::Hidden {
@@ -193,7 +192,6 @@ fn check_hidden_access(path: &Path, access: Access) -> Result<(), Untrusted> {
     }
 }
 
-/// Makes `path` absolute, because `.` isn't much help in an error message.
 fn for_display(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
@@ -208,8 +206,8 @@ pub fn check_tree(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Recursively checks `path`. Ownership always matters, but permission bits only if the path
-/// `is_reachable` by other users, since our own files just follow the umask.
+/// Ownership always matters, but permission bits only if the path `is_reachable` by other users,
+/// since our own files just follow the umask.
 fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
     let metadata = fs::metadata(path)?;
     check_owner(path, &metadata)?;
@@ -330,7 +328,6 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     }
 }
 
-/// A dry run of [`create_directory`], which also checks that we could create files in `path`.
 pub(crate) fn check_create_directory(path: &Path) -> io::Result<()> {
     check(path)?;
     check_creatable(path)

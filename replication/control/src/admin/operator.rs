@@ -117,7 +117,6 @@ impl Operator {
         block_on(self.core.service(timeout))
     }
 
-    /// Returns the latest active version that any of `nodes` reports.
     pub(crate) fn service_of(
         &mut self,
         nodes: &[Address],

@@ -1,5 +1,3 @@
-//! Non-blocking connection handling, so that a stalled client can't delay the others.
-
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
@@ -71,7 +69,6 @@ impl Connections {
         })
     }
 
-    /// Serves requests until the [`STOP`] waker fires.
     pub(super) fn serve(mut self, mut handler: impl FnMut(Request) -> Response) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX);
         loop {
@@ -108,7 +105,6 @@ impl Connections {
         }
     }
 
-    /// Accepts all pending connections, first reloading the bearer token if the key file changed.
     fn accept(&mut self, handler: &mut impl FnMut(Request) -> Response) {
         self.resume_accept_at = None;
         // Keep the old token if the new file has none, rather than opening the metrics to everyone.
@@ -167,7 +163,6 @@ impl Connections {
         self.advance(token, handler);
     }
 
-    /// Evicts the oldest connection, preferring one that hasn't sent a full request.
     fn close_oldest(&mut self) {
         let idle = self
             .open
@@ -199,7 +194,7 @@ fn unguessable_token() -> String {
 }
 
 impl Connection {
-    /// Reads and writes until it would block. Returns whether the whole response was sent.
+    /// Returns whether the whole response has been sent.
     fn advance(
         &mut self,
         bearer: Option<&str>,
@@ -228,7 +223,6 @@ impl Connection {
         Ok(true)
     }
 
-    /// Reads until it would block, and returns the request once it's complete.
     fn receive(&mut self, bearer: Option<&str>) -> io::Result<Option<Request>> {
         let mut buffer = [0; REQUEST_MAX];
         loop {

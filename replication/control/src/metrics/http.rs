@@ -1,5 +1,3 @@
-//! Minimal HTTP, with one size-limited request per connection.
-
 use std::fmt::Display;
 use std::net::IpAddr;
 

@@ -6,20 +6,12 @@
 //! | `/livez` | 200 if the process is responsive |
 //! | `/readyz` | 200 if it also participates fully in the group, otherwise 503 with the reason |
 //!
-//! A [`MetricsServer`] runs on its own thread. It queries the process's status over UDP as an
-//! operator would, and returns 503 if there is no answer. Metrics therefore cost nothing until
-//! they're scraped, and reveal nothing that an operator can't see. The service's own metrics come
-//! from a local read. Archivers don't answer datagrams, so they publish to [`ArchiverMetrics`]
-//! instead.
-//!
-//! A node's server outlives its restarts, during which only `/livez` succeeds.
+//! A [`MetricsServer`] queries the process's status over UDP as an operator would, so metrics cost
+//! nothing until they're scraped. A node's server outlives its restarts, during which only `/livez`
+//! succeeds.
 //!
 //! `/metrics` requires a bearer token derived from the cluster key. On loopback, this user and root
-//! don't need it, because they can read the key anyway. That exemption doesn't cover requests from
-//! web pages.
-//!
-//! Metrics are named `hovercraft_<part>_<name>`, plus `_total` for counters, and are labeled with
-//! `group` and either `node` or `role`.
+//! don't need it, because they can read the key anyway.
 
 mod archiver;
 mod connections;
@@ -129,7 +121,7 @@ impl MetricsListener {
         self.spawn(&keys, move |request| reporter.respond(request))
     }
 
-    /// Spawns the server thread. `answer` only sees valid, authorized requests.
+    /// `answer` only sees valid, authorized requests.
     fn spawn(
         self,
         keys: &KeySource,
@@ -241,7 +233,6 @@ impl Reporter {
         Response::new("200 OK", "ok\n")
     }
 
-    /// Returns the subject's status, querying it unless a recent result is cached.
     fn report(&mut self) -> Result<Report, String> {
         let now = self.clock.now();
         if let Some(last) = &self.cached

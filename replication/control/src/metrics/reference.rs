@@ -1,7 +1,5 @@
-//! The name, type, labels and help text of every metric.
-//!
-//! Status reports only carry names and values. The rest is derived from the counter declarations,
-//! as is `docs/reference/metrics.md`, so they can't drift apart.
+//! The name, type, labels and help text of every metric. They're derived from the counter
+//! declarations, as is `docs/reference/metrics.md`, so they can't drift apart.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -57,7 +55,6 @@ pub(super) struct Metric {
     reasons: BTreeMap<&'static str, String>,
 }
 
-/// The time series for one counter in a status report.
 #[derive(Debug)]
 pub(super) struct Series {
     pub(super) metric: String,
@@ -184,7 +181,6 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     exported
 });
 
-/// Every declared metric, exported or not.
 fn declared_metrics() -> Reference {
     let mut all = Reference::default();
 
@@ -319,8 +315,8 @@ impl Reference {
         self.add(part, Kind::Gauge, None, described);
     }
 
-    /// Registers the `described` pairs of name and help text, deriving each Prometheus name.
-    /// Counters that differ only in their reason share one metric.
+    /// Derives a Prometheus name for each pair of name and help text. Counters that differ only in
+    /// their reason share one metric.
     fn add(
         &mut self,
         part: &'static str,
@@ -360,7 +356,6 @@ impl Reference {
 }
 
 impl Metric {
-    /// The counter's documentation, or that of all its reasons combined.
     pub(super) fn help(&self) -> String {
         if let Some(only) = self.reasons.get("") {
             return only.clone();

@@ -1,5 +1,3 @@
-//! Renders status reports in the Prometheus text format.
-
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -71,7 +69,6 @@ fn node_gauges(report: &StatusReport) -> NodeGauges {
     }
 }
 
-/// Renders the service's own metrics with the node's labels, or a comment explaining their absence.
 pub(super) fn render_service(
     report: &StatusReport,
     metrics: &Result<Metrics, LocalReadError>,
@@ -133,7 +130,6 @@ impl Families {
         ])
     }
 
-    /// Adds a `part.name` or `part.name.label` value, unless it isn't exported.
     pub(super) fn add(&mut self, name: &str, value: u64) {
         let Some((labels, samples)) = self.series(name) else {
             return;
@@ -162,8 +158,8 @@ impl Families {
         samples.push(format!("_count{{{labels}}} {count}"));
     }
 
-    /// Looks up a `part.name` or `part.name.label`, and returns its formatted labels and its
-    /// metric's samples. Returns `None` if it isn't exported.
+    /// Returns the formatted labels and the samples for a `part.name` or `part.name.label`, unless
+    /// it isn't exported.
     fn series(&mut self, name: &str) -> Option<(String, &mut Vec<String>)> {
         let (name, label_value) = match name.match_indices('.').nth(1) {
             Some((dot, _)) => (&name[..dot], &name[dot + 1..]),

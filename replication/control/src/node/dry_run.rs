@@ -1,7 +1,5 @@
-//! A read-only dry run of node startup.
-//!
-//! It shares code with the real startup, but skips anything that writes files or changes the group,
-//! so it can't tell whether the group would admit the node.
+//! A dry run of node startup. It changes neither files nor the group, so it can't tell whether the
+//! group would admit the node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +73,6 @@ fn check_ports(
     Ok(())
 }
 
-/// Checks that the node's data directory is usable, and reads what it contains.
 fn check_data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartError> {
     if config.durability() == Durability::Memory {
         return Ok(StoredState::default());

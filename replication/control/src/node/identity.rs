@@ -56,8 +56,6 @@ struct Directory {
 }
 
 impl UnidentifiedNode {
-    /// Gathers what the node knows at startup: its configuration and, if it's durable, the contents
-    /// of its data directory.
     pub(super) fn read(
         config: &ClusterConfig,
         entry: &NodeEntry,
@@ -167,8 +165,7 @@ impl UnidentifiedNode {
             .or_else(|refusal| self.files.refusal_to_result(refusal))
     }
 
-    /// Waits for an identity, polling `should_keep_waiting` every few milliseconds. Returns `None`
-    /// if that cancels the wait.
+    /// Returns `None` if `should_keep_waiting` cancels the wait.
     pub(super) fn wait_for_identity(
         &mut self,
         config: &ClusterConfig,
@@ -223,7 +220,6 @@ impl Files {
         })
     }
 
-    /// Whether a restore or a late mount has put a store in the previously empty directory.
     fn has_data_appeared(&self) -> bool {
         self.was_empty
             && self
@@ -232,8 +228,6 @@ impl Files {
                 .is_some_and(|directory| directory.path.join(MANIFEST).exists())
     }
 
-    /// Applies a change to the data directory on behalf of the start procedure. Does nothing for an
-    /// in-memory node.
     fn write(&mut self, node: NodeId, write: Write) -> Result<(), StartError> {
         let Some(Directory { path, safety }) = &self.directory else {
             return Ok(());
@@ -242,7 +236,6 @@ impl Files {
         match write {
             Write::Mark(incarnation) => stale_store::mark_damaged(path, incarnation)?,
             Write::SetAside(incarnation) => {
-                // Close the old store's files.
                 self.store = Ok(None);
                 let aside = stale_store::set_aside(path, incarnation, *safety)?;
                 tracing::warn!(
@@ -255,6 +248,7 @@ impl Files {
                 if self.has_data_appeared() {
                     return Err(StartError::DataAppeared(path.clone()));
                 }
+                // Incarnations start at 1.
                 let was_member = identity.member.incarnation().0 > 1;
                 if was_member && stale_store::read(path)?.is_none() {
                     tracing::warn!(

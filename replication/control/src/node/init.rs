@@ -5,11 +5,7 @@ use hovercraft_config::ClusterConfig;
 
 use crate::admin::Operator;
 
-/// Initializes the cluster described by `config`, like `hovercraft cluster init`. See
-/// `hovercraft::init` for details.
-///
-/// # Errors
-/// If the cluster wasn't initialized within `timeout`, or the outcome is unknown.
+/// Initializes the cluster described by `config`. See `hovercraft::init` for details.
 pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
     let mut operator = Operator::connect(&config.client_options())
         .map_err(|error| InitError(OperatorError::Socket(std::io::Error::other(error)).into()))?;

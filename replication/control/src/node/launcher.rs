@@ -19,7 +19,7 @@ use super::preflight;
 use crate::log_output;
 use crate::metrics::{MetricsListener, MetricsServer, Subject, SupervisorCounters};
 
-/// A run's network thread, which is the last of its threads to exit.
+/// A run's network thread, which exits last.
 pub(super) type Run = JoinHandle<Result<(), RunError>>;
 
 pub(super) struct Launcher {
@@ -80,7 +80,7 @@ impl Launcher {
         self.metrics = None;
     }
 
-    /// Starts a run with a fresh service instance. Its sockets are open when this returns.
+    /// The run's sockets are open when this returns.
     pub(super) fn start(&mut self) -> Result<Run, StartError> {
         // Any fallible step added here must also be added to `dry_run`.
         let Self {
@@ -194,7 +194,6 @@ struct StartingNode {
 }
 
 impl StartingNode {
-    /// Waits for an identity and builds the event loop. Returns `None` if asked to stop first.
     fn wait_for_identity(mut self) -> Result<Option<Driver>, StartError> {
         let DriverParts {
             config,

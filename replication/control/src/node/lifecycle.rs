@@ -14,7 +14,6 @@ use super::error::NodeError;
 /// no progress while it reads its WAL and snapshot.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// State shared by the supervisor thread, the node's handles and the metrics server.
 #[derive(Debug)]
 pub(super) struct Lifecycle {
     id: NodeId,
@@ -98,7 +97,6 @@ impl Lifecycle {
         self.restarts.fetch_add(1, Ordering::Release);
     }
 
-    /// Records the outcome and wakes all waiters.
     pub(super) fn set_stopped(&self, outcome: Result<(), NodeError>) {
         let mut state = self.lock();
         if let Err(error) = &outcome {

@@ -1,14 +1,8 @@
 //! Starts and supervises nodes, dry-runs their startup and restores them from backups.
 //!
 //! A [`Supervisor`] is the handle to a node. Each *run* checks the build's compatibility,
-//! determines the node's identity and hands over to the [runtime](hovercraft_runtime::node). When a
-//! run fails, the supervisor either starts another or stops. The `node` command and
-//! `hovercraft::Node` differ only in their [`OnFailure`].
-//!
-//! A durable node resumes from its directory in `data_dir`. A node without data waits until the
-//! group adds it or [`init`] creates a cluster. If a node's store is stale or can't be loaded, it
-//! moves those files aside and waits in the same way. An incompatible build never modifies any
-//! files. See docs/internals/protocol/restart.md.
+//! determines the node's identity and hands over to the [runtime](hovercraft_runtime::node). An
+//! incompatible build never modifies any files. See docs/internals/protocol/restart.md.
 
 mod dry_run;
 mod error;

@@ -19,7 +19,6 @@ use hovercraft_storage::snapshot_store::SNAPSHOT_SUFFIX;
 
 use super::stored_state::StoredState;
 
-/// Validates the configuration for `node`, and returns its entry.
 pub(super) fn validated_entry(
     config: &ClusterConfig,
     node: NodeId,
@@ -32,8 +31,6 @@ pub(super) fn validated_entry(
     Ok(*entry)
 }
 
-/// Returns the service versions that this build supports, warning about any types whose
-/// compatibility can't be checked.
 pub(super) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versions>, StartError> {
     let versions = service.versions(name).map_err(StartError::Types)?;
     for warning in versions.warnings() {
@@ -43,7 +40,7 @@ pub(super) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versi
 }
 
 /// Checks that this build can load a durable node's data, and returns the service in its initial
-/// state. Skipped if there is no `stamp` or it's already on disk.
+/// state.
 pub(super) fn check_data(
     config: &ClusterConfig,
     node: NodeId,
@@ -66,7 +63,6 @@ pub(super) fn check_data(
     }
 }
 
-/// Checks that this user can create the data directory, or write to it and its contents.
 pub(super) fn check_writable(path: &Path) -> Result<(), StorageError> {
     let failed =
         |path: &Path, error| io_error_in(format_args!("cannot write to {}", path.display()), error);

@@ -130,9 +130,6 @@ impl StoredState {
     /// version.
     ///
     /// This loads and upgrades the state, so it needs as much memory as a running node.
-    ///
-    /// # Errors
-    /// Explains why the node would fail to start, stop, or halt at the upgrade.
     pub fn try_with(
         &mut self,
         config: &ClusterConfig,
@@ -190,7 +187,6 @@ impl StoredState {
             .map_err(StartError::Restore)
     }
 
-    /// Opens the checkpoint or newest snapshot that the node would start from, if any.
     fn open_source(&mut self) -> Result<Option<Source>, StorageError> {
         if let Some(checkpoint) = &self.checkpoint {
             return Ok(Some(Source::Checkpoint(checkpoint.clone())));
@@ -202,15 +198,13 @@ impl StoredState {
     }
 }
 
-/// Where a trial loads the service's state from.
 enum Source {
     Snapshot(Opened),
     Checkpoint(Checkpoint),
 }
 
 impl Source {
-    /// Prepares `applier` for [`Self::restore`]. A snapshot's table rows are discarded, because
-    /// they may not fit in memory.
+    /// A snapshot's table rows are discarded, because they may not fit in memory.
     fn prepare_applier(&self, applier: Applier) -> Applier {
         match self {
             Self::Snapshot(_) => applier.without_rows(),

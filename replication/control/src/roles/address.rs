@@ -31,8 +31,6 @@ impl RoleAddress {
         }
     }
 
-    /// Binds the role's socket. `address_key` and `listen_key` are the configuration keys to
-    /// mention in errors.
     pub(super) fn bind(
         &self,
         address_key: &'static str,
