@@ -1,5 +1,3 @@
-//! Applier configuration.
-
 use r2p2::Address;
 use r2p2::server::RESPONSE_BYTES_MAX;
 use r2p2::wire::{HEADER_LEN, PAYLOAD_MAX};

@@ -1,6 +1,4 @@
-//! Detects divergence by comparing the replicas' state hashes at equal log indices.
-//!
-//! Reports may be lost or arrive in any order. See
+//! Detects divergence from state hashes, whose reports may be lost or reordered. See
 //! docs/internals/protocol/divergence.md#replicas-that-differ.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -65,8 +63,7 @@ pub(crate) enum Verdict {
 pub(crate) struct StateDigests(BTreeMap<MemberId, VecDeque<StateHash>>);
 
 impl StateDigests {
-    /// Records a member's hash. Discards any at the same or a later index, because a restarted
-    /// member replays entries.
+    /// Discards any hash at the same or a later index, because a restarted member replays entries.
     pub(crate) fn add(&mut self, member: MemberId, hash: StateHash) {
         let history = self.0.entry(member).or_default();
         history.retain(|earlier| earlier.index < hash.index);
@@ -88,10 +85,8 @@ impl StateDigests {
         self.0.get(&member)?.iter().find(|hash| hash.index == index)
     }
 
-    /// Compares our hashes since index `from` with those of the other voters.
-    ///
-    /// Returns the verdict for the newest index that a quorum has decided, or else the oldest
-    /// dispute.
+    /// Judges our hashes since index `from`: the newest one that a quorum has decided, or else the
+    /// oldest dispute.
     pub(crate) fn verdict(
         &self,
         me: MemberId,
@@ -133,7 +128,7 @@ impl StateDigests {
         dispute
     }
 
-    /// Polls the voters on the hash that `select` picks. Voters that haven't reported it abstain.
+    /// Voters that haven't reported the hash picked by `select` abstain.
     fn vote(
         &self,
         ours: &StateHash,

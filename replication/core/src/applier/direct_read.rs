@@ -1,5 +1,3 @@
-//! The applier's side of docs/internals/protocol/normal-case.md#direct-reads.
-
 use bytes::Bytes;
 use r2p2::Instant;
 use r2p2::wire::Mark;

@@ -1,5 +1,3 @@
-//! Outcomes of the applier's work, and their counters.
-
 /// The outcome of one work item.
 ///
 /// An entry has the same effect on every replica, except that a read is

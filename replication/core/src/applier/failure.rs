@@ -132,7 +132,6 @@ impl ApplyPanic {
     }
 }
 
-/// A panic in a call that may have modified the service's state.
 #[derive(Debug)]
 pub(super) struct Panic {
     pub(super) cause: Cause,

@@ -68,14 +68,12 @@ pub(super) struct StoreVersion {
     pub(super) generation: u64,
 }
 
-/// Everything in a snapshot before the service's state.
 pub(super) struct Head {
     pub(super) sections: Sections,
     pub(super) hash: Option<u64>,
     pub(super) build_version: u32,
 }
 
-/// The replicated state other than the service's own.
 pub(super) struct Sections {
     pub(super) applied: LogIndex,
     pub(super) numbering: Numbering,
@@ -122,7 +120,6 @@ impl Frozen {
         }
     }
 
-    /// Writes everything but the tables, and returns the tables.
     fn write_without_tables(self, to: &mut dyn Write) -> io::Result<Vec<Image>> {
         self.head.write(to)?;
 
@@ -157,7 +154,6 @@ impl Frozen {
 }
 
 impl SnapshotView for Frozen {
-    /// Writes the whole snapshot, turning a service panic into an error.
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
         catch(|| stream::write(&self.tables, to)).map_err(io::Error::other)??;
         self.write_without_tables(to).map(drop)
@@ -209,7 +205,7 @@ impl Head {
         to.write_all(&SECTION_END.to_be_bytes())
     }
 
-    /// Decodes the head that follows the format `version`. Safe to call on arbitrary bytes.
+    /// Safe to call on arbitrary bytes.
     pub(super) fn read(
         (version, from): (u16, &mut dyn Read),
         applied_min: LogIndex,
@@ -256,7 +252,6 @@ impl Head {
             return Err(damaged("the build's service version cannot be read"));
         }
 
-        // The numbering section is optional.
         let mut numbering = Numbering::without_bundles(applied, settings.timeline);
         let mut tokens = PartitionTokens::default();
         let mut kind = u16::from_be_bytes(read_array(from)?);
@@ -328,7 +323,6 @@ impl Sections {
     }
 }
 
-/// Reads the leading tables, if any, and the format version of the rest of the snapshot.
 pub(super) fn read_tables(
     from: &mut dyn Read,
     to: &Destination,
@@ -378,8 +372,7 @@ fn damaged(reason: &'static str) -> RestoreError {
     SnapshotError::Damaged(reason).into()
 }
 
-/// Writes a section. Calls `write` twice, first to measure the length, because buffering would
-/// double the memory use.
+/// Calls `write` twice, first to measure the length, because buffering would double the memory use.
 fn write_section(
     to: &mut dyn Write,
     kind: u16,

@@ -1,5 +1,3 @@
-//! Reads by the process that embeds the node (docs/internals/protocol/services.md#local-reads).
-
 use bytes::Bytes;
 
 use super::ApplierCounters;
@@ -123,7 +121,6 @@ impl LocalReply {
         }
     }
 
-    /// Collects the service's metrics, turning a panic or an invalid metric into an error.
     pub(super) fn collect_metrics(
         id: LocalReadId,
         service: &dyn Machine,

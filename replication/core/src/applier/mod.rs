@@ -1,15 +1,7 @@
 //! Applies committed entries to the session table and the service, and replies to clients.
 //!
-//! This file holds the control flow of [`Applier`]
-//! (docs/internals/protocol/normal-case.md#apply-and-reply). Its state has five parts:
-//!
-//! | Part | Owns | In snapshots |
-//! |---|---|---|
-//! | `Replicated` | service, sessions, settings, timers, events, wall clock | yes |
-//! | `ReplyWriter` | packets to clients, gateways and routers | no |
-//! | `Health` | service panics, and the entry an operator chose to skip | no |
-//! | `Pipeline` | requests the service has started early | no |
-//! | `Scheduler` | requests queued for or running on worker threads | no |
+//! Only `Replicated` is stored in snapshots. See
+//! docs/internals/protocol/normal-case.md#apply-and-reply.
 //!
 //! An entry's effect on `Replicated` depends only on the entry and on `Replicated` itself. The
 //! choice of replier only affects which packets are sent.
@@ -526,8 +518,7 @@ impl Applier {
         result
     }
 
-    /// Executes a request entry's operations. If it has to pause, returns the position to resume
-    /// at.
+    /// Returns the position to resume at if it has to pause.
     #[inline(never)]
     fn execute_operations(
         &mut self,
@@ -567,8 +558,7 @@ impl Applier {
         }
     }
 
-    /// Finishes an operation or a non-request entry. Every node queues the events it produced, but
-    /// only the replier sends them.
+    /// Every node queues the events that an operation produced, but only the replier sends them.
     #[inline(always)]
     fn finish_operation(
         &mut self,
@@ -658,7 +648,6 @@ impl Applier {
         Ok(Effect::Settings)
     }
 
-    /// Handles a request that won't reach the service, and replies if appropriate.
     #[cold]
     fn decline(
         &mut self,
@@ -717,8 +706,8 @@ impl Applier {
         }
     }
 
-    /// Refuses an admitted request. The refusal is cached, so a retransmission is refused too, even
-    /// if `reason` no longer applies.
+    /// The refusal is cached, so a retransmission is refused too, even if `reason` no longer
+    /// applies.
     fn refuse(
         &mut self,
         shared: &RequestState,
@@ -741,8 +730,8 @@ impl Applier {
         Effect::Refused
     }
 
-    /// Refuses a write that exceeds the quota. If its idempotency key shows that it already ran,
-    /// repeats the original reply instead.
+    /// If the write's idempotency key shows that it already ran, repeats the original reply
+    /// instead.
     fn refuse_over_quota(
         &mut self,
         shared: &RequestState,
@@ -773,8 +762,7 @@ impl Applier {
         Effect::Duplicate
     }
 
-    /// Executes an admitted request, or collects its result from `started` if a worker already ran
-    /// it.
+    /// Only collects the result from `started` if a worker already ran the request.
     #[inline(always)]
     fn execute_request(
         &mut self,
@@ -843,8 +831,6 @@ impl Applier {
         Ok(effect)
     }
 
-    /// Opens a session, sends its id to the client and notifies the service.
-    ///
     /// Incompatible clients get a session too, because that is where refusals are cached.
     fn open_session(
         &mut self,
@@ -894,7 +880,6 @@ impl Applier {
         Ok(Effect::SessionOpened)
     }
 
-    /// Applies a tick entry's clock correction and session updates, such as keep-alives.
     fn update_clock_and_sessions(
         &mut self,
         entry_context: EntryContext,
@@ -1166,7 +1151,6 @@ impl Applier {
         self.scheduler.complete(partitions, job);
     }
 
-    /// Pops the oldest scheduled work and executes whatever a worker hasn't already done.
     fn retire(&mut self, send: &mut Transmit<'_>) -> Result<Step, ApplyPanic> {
         let Retired {
             ticket,
@@ -1321,7 +1305,6 @@ impl Applier {
         Ok(self.replicated.into_service())
     }
 
-    /// Returns to the initial state, so that the log can be replayed after a service panic.
     fn reset(&mut self) -> Effect {
         if let Err(error) = self.replicated.reset() {
             tracing::error!(
@@ -1514,7 +1497,6 @@ fn skip_operation(Committed { index, entry, .. }: &Committed, reply: &mut Reply)
     reply.refuse(SKIPPED);
 }
 
-/// Runs a read, turning a panic into an error reply.
 fn run_query(
     service: &dyn Machine,
     (index, context): (LogIndex, &QueryContext),

@@ -1,5 +1,3 @@
-//! Operation numbers and fencing tokens (docs/internals/protocol/bundles.md).
-
 use crate::id::LogIndex;
 use crate::message::NUMBER_MAX;
 use crate::service::{PartitionTokens, Timeline};
@@ -19,7 +17,6 @@ pub(super) struct Numbering {
 }
 
 impl Numbering {
-    /// The numbering of a log without bundles.
     pub(super) const fn without_bundles(applied: LogIndex, timeline: Timeline) -> Self {
         Self {
             last: applied,
@@ -106,7 +103,6 @@ impl Numbering {
             .wrapping_add(self.token_offset)
     }
 
-    /// Encodes the last number, the timeline's first number and token, and any token offsets.
     pub(super) fn to_numbers(self, partitions: &PartitionTokens) -> Vec<u64> {
         let (first_number, first_token) = self.timeline.first_index_and_token();
         let mut numbers = vec![self.last, first_number, first_token];
@@ -117,7 +113,6 @@ impl Numbering {
         numbers
     }
 
-    /// The inverse of [`to_numbers`](Self::to_numbers).
     pub(super) fn from_numbers(
         numbers: &[u64],
         log_timeline: Timeline,

@@ -1,5 +1,3 @@
-//! Pipelined execution (docs/internals/protocol/normal-case.md#apply-and-reply).
-
 use r2p2::wire::Session;
 
 use super::health::Health;
@@ -56,8 +54,6 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Lets the service begin as many `upcoming` requests as possible.
-    ///
     /// A begun request can't be undone, so this stops at the first one that its session might
     /// refuse, or that a timer or callback might precede.
     pub(super) fn fill(

@@ -16,7 +16,6 @@ const REJECTION_LEN_MAX: usize = 1024;
 /// address may be unverified.
 const REJECTION_EXCESS_MAX: usize = 256;
 
-/// Explains the refusal of a read-only client's request that isn't classified as a read.
 pub(super) fn read_only_key(compatibility: Compatibility, active: &Descriptor) -> String {
     if !compatibility.is_ahead() {
         return format!("{READ_ONLY_KEY}, and the service does not take this request for a read");
@@ -42,8 +41,7 @@ pub(super) fn incompatible_client(active: &Descriptor) -> String {
     )
 }
 
-/// Like [`incompatible_client`], but adds as much of the `difference` as the reply to a ClientHello
-/// of `hello_len` bytes may hold.
+/// Adds as much of the `difference` as the reply to a ClientHello of `hello_len` bytes may hold.
 pub(super) fn incompatible_client_hello(
     hello_len: usize,
     difference: &str,

@@ -32,14 +32,13 @@ use crate::table::{ByteTable, Summary};
 
 const PROBES_PER_BATCH_MAX: usize = 256;
 
-/// Sends an event to a client, given its address and client key.
+/// The second argument is the client's address and key.
 pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
 
 /// The service and everything else that goes into a snapshot. It depends only on the log.
 #[derive(Debug)]
 pub(super) struct Replicated {
     service: Box<dyn Machine>,
-    /// Cached to save a call per request.
     build_version: u32,
     newest_format: Format,
     applied: LogIndex,
@@ -50,7 +49,6 @@ pub(super) struct Replicated {
     settings_hash: u64,
     seed: Seed,
     sessions: SessionTable,
-    /// Pending timers, and events produced by the current entry.
     effects: Effects,
     unacknowledged: Unacknowledged,
     clock: AgreedClock,
@@ -62,7 +60,6 @@ pub(super) struct Replicated {
     initial_settings: Settings,
 }
 
-/// The entry being applied, as seen by timer and session callbacks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryContext {
     pub(super) index: LogIndex,
@@ -157,7 +154,6 @@ impl Replicated {
         self.numbering.last()
     }
 
-    /// Whether a bundle is partly executed, so that the state matches no log index.
     pub(super) fn is_in_bundle(&self) -> bool {
         self.is_in_bundle
     }
@@ -218,7 +214,6 @@ impl Replicated {
         earliest.unwrap_or(Instant::FAR_FUTURE)
     }
 
-    /// Builds the context that the service sees for operation `number`.
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // In `unreplicated` mode, the build's own version is active.
         let version = if self.has_logged_settings() {
@@ -253,10 +248,8 @@ impl Replicated {
         self.settings.service_version() > 0
     }
 
-    /// Starts or resumes the entry at `index`, expires sessions, and returns the log time.
-    ///
-    /// The log time never decreases, although `time` may be 0 in a term's first entry, or anything
-    /// in a corrupt message.
+    /// Expires sessions and returns the log time. That never decreases, although `time` may be 0 in
+    /// a term's first entry, or anything in a corrupt message.
     pub(super) fn begin_entry(&mut self, index: LogIndex, time: Instant) -> Instant {
         assert_eq!(
             index,
@@ -266,7 +259,6 @@ impl Replicated {
         self.sessions.advance(time)
     }
 
-    /// Finishes one operation. The applied index advances with the entry's last one.
     #[inline]
     pub(super) fn finish_operation(&mut self, part: Part) {
         if part.is_last || !mutated!(BundleSharesIndex) {
@@ -278,8 +270,7 @@ impl Replicated {
         self.is_in_bundle = !part.is_last;
     }
 
-    /// Notifies the service of closed sessions and then fires due timers, before an entry is
-    /// applied (docs/internals/protocol/services.md#timers).
+    /// Reports closed sessions and then fires due timers, before an entry is applied.
     #[inline]
     pub(super) fn run_callbacks(
         &mut self,
@@ -311,7 +302,6 @@ impl Replicated {
         let mut warn_threshold = scope::growth() + BURST_BYTES;
         while let Some(id) = self.effects.timers.take_due(entry_context.time) {
             if scope::growth() > warn_threshold {
-                // Warn only once per entry.
                 warn_threshold = u64::MAX;
                 tracing::warn!(
                     index = entry_context.index,
@@ -336,7 +326,6 @@ impl Replicated {
         Ok(())
     }
 
-    /// Notifies the service of closed sessions and drops their unacknowledged events.
     pub(super) fn close_sessions(
         &mut self,
         entry_context: EntryContext,
@@ -352,7 +341,6 @@ impl Replicated {
         Ok(())
     }
 
-    /// Opens a session, possibly evicting another, and returns its id.
     pub(super) fn open_session(
         &mut self,
         index: LogIndex,
@@ -407,7 +395,6 @@ impl Replicated {
         Ok(())
     }
 
-    /// Runs a timer or session callback, unless the entry's callbacks are skipped.
     fn run_callback(
         &mut self,
         entry_context: EntryContext,
@@ -429,7 +416,7 @@ impl Replicated {
             .map_err(|message| Panic { cause, message })
     }
 
-    /// Applies a keep-alive, acknowledgement or close. Returns whether the session was open.
+    /// Returns whether the session was open.
     pub(super) fn update_session(&mut self, index: LogIndex, update: &SessionUpdate) -> bool {
         let is_open = self
             .sessions
@@ -486,8 +473,8 @@ impl Replicated {
         self.settings.timeline = next;
     }
 
-    /// Applies a settings entry. Closes sessions that exceed the new limits or use a revoked key,
-    /// or all of them if a new timeline starts.
+    /// Closes sessions that exceed the new limits or use a revoked key, or all of them if a new
+    /// timeline starts.
     pub(super) fn change_settings(
         &mut self,
         index: LogIndex,
@@ -532,7 +519,6 @@ impl Replicated {
         self.settings.quota = quota;
     }
 
-    /// Checks that this build supports a snapshot's service version and data format.
     pub(super) fn check_compatible(&self, active: &Descriptor) -> Result<(), RestoreError> {
         let versions = self
             .service
@@ -541,7 +527,6 @@ impl Replicated {
         Ok(versions.with_format(self.newest_format).check(active)?)
     }
 
-    /// Activates version `to`, migrating the service's state if necessary.
     pub(super) fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
         assert!(
             to.version() <= self.build_version,
@@ -600,7 +585,7 @@ impl Replicated {
         }
     }
 
-    /// Offers an operation to the service's pipeline. Returns whether it was accepted.
+    /// Returns whether the service accepted the operation.
     pub(super) fn begin_pipelined(
         &mut self,
         number: u64,
@@ -659,7 +644,6 @@ impl Replicated {
         self.effects.messages.append(&mut effects.messages);
     }
 
-    /// Caches a write's reply for retransmissions and adds it to the reply hash.
     #[inline(always)]
     pub(super) fn record_reply(
         &mut self,
@@ -686,8 +670,7 @@ impl Replicated {
         !self.effects.messages.is_empty()
     }
 
-    /// Numbers and queues the events produced by entry `index`, and sends them if `deliver` is
-    /// given (docs/internals/protocol/services.md#events).
+    /// Numbers and queues the events of entry `index`, and sends them if `deliver` is given.
     #[inline(never)]
     pub(super) fn queue_events(
         &mut self,
@@ -733,8 +716,7 @@ impl Replicated {
         }
     }
 
-    /// Probes clients with unacknowledged events, either once due or, with `probe_all`,
-    /// immediately.
+    /// With `probe_all`, probes are sent even if they aren't due.
     pub(super) fn probe(
         &mut self,
         now: Instant,
@@ -751,8 +733,7 @@ impl Replicated {
             });
     }
 
-    /// Resends the events that a SACK reports missing, provided that `key` owns the session. They
-    /// go to the address recorded in the log, not to the SACK's source.
+    /// Missing events go to the address recorded in the log, not to the SACK's source.
     pub(super) fn retransmit(
         &mut self,
         now: Instant,
@@ -780,7 +761,7 @@ impl Replicated {
             .map(|service| mix(&[service, self.hash_without_service()]))
     }
 
-    /// The service's own hash. A panic is ignored, or it would stop every replica on every restart.
+    /// A panic is ignored, or it would stop every replica on every restart.
     fn service_hash(&self) -> Option<u64> {
         catch(|| self.service.state_hash()).ok()?
     }
@@ -802,7 +783,6 @@ impl Replicated {
         self.table_summary()?.premature
     }
 
-    /// Returns the hashes that replicas compare, and any [premature row](Self::premature_row).
     pub(super) fn digest(&self) -> (StateDigest, Option<String>) {
         let tables = self.table_summary();
         let digest = StateDigest {
@@ -859,7 +839,7 @@ impl Replicated {
         Frozen::new(head, &*self.service, origin)
     }
 
-    /// Restores from a snapshot's `head` and its remainder. On error, the state is unspecified.
+    /// On error, the state is unspecified.
     pub(super) fn restore(
         &mut self,
         head: Head,

@@ -18,7 +18,6 @@ use crate::session::{CachedReply, Remembered};
 
 const REPLY_FITS_MESSAGE: &str = "reply_max is at most what fits packets of packet_max bytes";
 
-/// Sends replies and events to clients, and feedback to gateways and routers.
 #[derive(Debug)]
 pub(super) struct ReplyWriter {
     packet_max: usize,
@@ -61,7 +60,6 @@ impl Responder {
     }
 }
 
-/// Response header fields that don't come from the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct HeaderFields {
     cluster: ClusterId,
@@ -120,10 +118,8 @@ impl<'a> Response<'a> {
         }
     }
 
-    /// Responds to a duplicate write from the session's cache.
-    ///
-    /// If the reply was evicted, its index is lost. `latest` is sent as an upper bound, because the
-    /// client's position must cover every write that it knows was executed.
+    /// If the cached reply was evicted, its index is lost. `latest` is sent as an upper bound,
+    /// because the client's position must cover every write that it knows was executed.
     pub(super) fn for_duplicate(
         remembered: &'a Remembered,
         latest: LogIndex,
@@ -218,8 +214,7 @@ impl ReplyWriter {
         self.forwarders = forwarders;
     }
 
-    /// Directs the reply for entry `index` to the client's NAT address, replacing any earlier
-    /// translation (docs/internals/protocol/networks.md#clients-behind-nat).
+    /// Replaces any earlier translation (docs/internals/protocol/networks.md#clients-behind-nat).
     pub(super) fn set_nat_address(&mut self, index: LogIndex, address: Address) {
         self.nat_index = index;
         self.nat_address = address;
@@ -302,8 +297,7 @@ impl ReplyWriter {
         self.send_as(self.header_fields, request, reply, counters, send);
     }
 
-    /// Like [`send`](Self::send), with the `origin` captured when a job started, so that the reply
-    /// is the same as without workers.
+    /// `origin` was captured when a job started, so that the reply is the same as without workers.
     pub(super) fn send_as(
         &mut self,
         origin: HeaderFields,
@@ -316,7 +310,6 @@ impl ReplyWriter {
         self.responses.can_reuse_header = false;
     }
 
-    /// Sends the requested packets of the large reply for entry `index`.
     pub(super) fn send_pulled(
         &mut self,
         (request, index, pull): (&RequestHead, LogIndex, Pull),
@@ -341,7 +334,7 @@ impl ReplyWriter {
         }
     }
 
-    /// Sends an event or probe. An event without a body is sent as REPLY GONE.
+    /// An event without a body is sent as REPLY GONE.
     pub(super) fn send_message(
         &self,
         message: &Outgoing<'_>,
@@ -378,7 +371,6 @@ impl ReplyWriter {
             .expect(REPLY_FITS_MESSAGE);
     }
 
-    /// Queues feedback for a request that was answered or needs no reply, releasing its credit.
     #[inline]
     pub(super) fn queue_feedback(&mut self, request: &RequestHead) {
         if !self.forwarders.is_empty() {
@@ -473,7 +465,6 @@ fn respond(
     false
 }
 
-/// Counts a refusal, and replaces an oversized reply with an error.
 #[inline(always)]
 pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
     if reply.refused() {

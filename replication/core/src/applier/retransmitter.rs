@@ -46,7 +46,7 @@ const FLIGHTS_MAX: usize = 8 * EVENTS_PER_ROUND_MAX;
 /// SACKs processed per client and [`RATE_LIMIT_PERIOD`], twice as many as a client sends.
 const SACKS_PER_PERIOD_MAX: u32 = 8;
 
-/// The rate limiting period. Shorter than a client's SACK retransmission interval.
+/// Shorter than a client's SACK retransmission interval.
 const RATE_LIMIT_PERIOD: Duration = Duration::from_millis(4);
 
 /// Each new event adds this multiple of its size to the budget. At 30% loss, a 1 MiB event needs
@@ -56,7 +56,6 @@ const BUDGET_FACTOR: usize = 8;
 /// Steady refill of the budget, so that events eventually arrive at any loss rate.
 const REFILL_BYTES_PER_SECOND: f64 = 128_000.0;
 
-/// How many bytes the leader may still retransmit to a client.
 #[derive(Clone, Debug)]
 struct Budget {
     /// Goes negative if the last event cost more than was left.
@@ -66,7 +65,6 @@ struct Budget {
 }
 
 impl Budget {
-    /// Credits the elapsed time and any new events, up to a cap proportional to the backlog.
     fn refill(
         &mut self,
         now: Instant,
@@ -114,7 +112,6 @@ pub(super) struct Retransmitter {
     budget: Budget,
 }
 
-/// A retransmitted event that isn't yet known to be received or lost.
 #[derive(Clone, Copy, Debug)]
 struct Flight {
     round: u64,
@@ -216,7 +213,6 @@ impl Retransmitter {
         Some((label, Round::Messages(numbers)))
     }
 
-    /// Returns `false` if the SACK is stale, a duplicate, or over the rate limit.
     fn accept_sack(&mut self, now: Instant, number: u32) -> bool {
         // A reordered SACK would ask for events that have since arrived.
         let distance = number.wrapping_sub(self.last_sack_number.unwrap_or(number))
@@ -248,7 +244,6 @@ impl Retransmitter {
         self.round as u16 | !LABEL_MASK
     }
 
-    /// Removes the flights that `sack` shows were received or lost, and updates the window.
     fn settle_flights(&mut self, now: Instant, sack: &Sack) {
         // If the SACK echoes the label of a newer round, take a round-trip sample.
         let rounds_ago = u64::from((self.round as u16).wrapping_sub(sack.label) & LABEL_MASK);
@@ -297,8 +292,8 @@ impl Retransmitter {
         }
     }
 
-    /// Selects the oldest missing events to resend, as far as the window, the client's buffer and
-    /// the budget allow. Returns their numbers and costs.
+    /// Returns the numbers and costs of the oldest missing events that fit the window, the client's
+    /// buffer and the budget.
     fn select_retransmissions(
         &mut self,
         now: Instant,

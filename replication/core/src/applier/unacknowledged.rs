@@ -50,7 +50,6 @@ pub(super) struct Unacknowledged {
 struct Queue {
     /// The client has received, or knows it missed, every event up to this number.
     acknowledged: u64,
-    /// The next event number, starting at 1.
     next_number: u64,
     /// The newest unacknowledged events, in order. Older ones may have been dropped.
     retained: VecDeque<Handle>,
@@ -173,8 +172,7 @@ impl Message {
 }
 
 impl Unacknowledged {
-    /// Queues an event from entry `index`. Returns how many were dropped to stay within
-    /// `bytes_max`.
+    /// Returns how many events were dropped to stay within `bytes_max`.
     pub(super) fn push(
         &mut self,
         client: u64,
@@ -220,8 +218,8 @@ impl Unacknowledged {
         dropped
     }
 
-    /// Returns the newest event for its first transmission, or `None` if the client's buffer may be
-    /// full and the event must wait for a SACK.
+    /// Returns the newest event, or `None` if the client's buffer may be full and it must wait for
+    /// a SACK.
     pub(super) fn first_transmission(&self, client: u64) -> Option<Outgoing<'_>> {
         let queue = self.queues.get(&client)?;
         // Dropped events no longer count in `bytes`, but may still occupy the client's buffer.
@@ -290,7 +288,6 @@ impl Unacknowledged {
         !self.probes.unscheduled.is_empty() || !self.probes.due.is_empty()
     }
 
-    /// Responds to a numbered SACK, resending as many missing events as the window allows.
     pub(super) fn retransmit(
         &mut self,
         now: Instant,
@@ -328,7 +325,6 @@ impl Unacknowledged {
         queue.retransmitter = Some(retransmitter);
     }
 
-    /// Sends up to `budget` due probes. With `probe_all`, every scheduled probe becomes due.
     pub(super) fn probe(
         &mut self,
         now: Instant,
@@ -361,8 +357,6 @@ impl Unacknowledged {
         }
     }
 
-    /// Schedules the first probe of each session that has none, and with `probe_all` moves every
-    /// probe up to `now`.
     fn schedule_probes(&mut self, now: Instant, probe_all: bool) {
         let delay = if probe_all {
             Duration::ZERO
@@ -507,7 +501,7 @@ impl Unacknowledged {
         Ok(())
     }
 
-    /// The inverse of [`Self::write`]. Safe to call on arbitrary bytes.
+    /// Safe to call on arbitrary bytes.
     pub(super) fn read(from: &mut FieldReader<'_>) -> Result<Self, SnapshotError> {
         let damaged = SnapshotError::Damaged("a message to a client is out of order");
         let mut table = Self::default();

@@ -126,7 +126,6 @@ impl Committed {
             (Bundling::Single, 1)
         };
         let mut items = valid_items.unwrap_or(Items::new(&[], 0));
-        // Skip the operations that have already been executed.
         items.by_ref().take(position.into()).for_each(drop);
 
         let entry = Entry {
@@ -206,7 +205,6 @@ impl Operations<'_> {
         let position = self.position;
         self.position += 1;
         let Some(bundle) = &mut self.bundle else {
-            // An unbundled entry is its own only operation.
             return if position == whole.part.position {
                 Some(whole)
             } else {

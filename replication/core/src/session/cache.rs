@@ -28,7 +28,6 @@ const RUN_BYTES_MAX: usize = 2048;
 
 const REPLY_HASH_TAG: u64 = 3;
 
-/// The cached replies of all sessions in log order, with memory use tracked per client key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyCache {
     runs: OrderedSlab<Run>,
@@ -118,7 +117,6 @@ impl ReplyCache {
         self.hash_sum = self.hash_sum.wrapping_add(hash);
         self.len += 1;
 
-        // Extend the open run if the reply belongs to the same entry and fits.
         let mut new_run = None;
         let offset = if let Some(run) = self.open_run.map(|open| self.runs.get_mut(open))
             && run.index == write.index
@@ -161,7 +159,6 @@ impl ReplyCache {
         *self.open_run.insert(self.runs.push_back(run))
     }
 
-    /// Moves the open run out of `buffer` into an allocation of its exact size.
     fn close_run(&mut self) {
         let Some(open) = self.open_run.take() else {
             return;
@@ -198,7 +195,6 @@ impl ReplyCache {
         None
     }
 
-    /// Like [`trim`](Self::trim), for a run in which some replies remain.
     fn trim_part(&mut self, handle: Handle, seq: u64) -> u64 {
         self.close_run();
 

@@ -34,7 +34,6 @@ enum Verdict {
     Foreign,
 }
 
-/// How request, reply and event types differ between consecutive service versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Change {
     Same,
@@ -62,7 +61,6 @@ impl Change {
 }
 
 impl Compatibility {
-    /// Checks an encoded ClientHello against the `active` version, describing any incompatibility.
     pub(crate) fn from_client_hello(
         client_hello: &[u8],
         active: &Descriptor,
@@ -113,7 +111,6 @@ impl Compatibility {
         Some(Self { verdict, ..self })
     }
 
-    /// Whether the active version interprets the client's bytes correctly.
     #[inline]
     pub(crate) fn is_compatible(self) -> bool {
         matches!(self.verdict, Verdict::Covered | Verdict::Ahead)
@@ -140,7 +137,7 @@ impl Compatibility {
         write_u64s(to, [self.fingerprint])
     }
 
-    /// The inverse of [`write`](Self::write). Safe to call on untrusted input.
+    /// Safe to call on untrusted input.
     pub(super) fn parse(from: &mut FieldReader<'_>) -> Result<Self, SnapshotError> {
         let verdict = match from.u8()? {
             0 => Verdict::Covered,

@@ -36,7 +36,6 @@ impl CustomExpiries {
         self.bounds.first().is_some_and(|(bound, _)| *bound <= now)
     }
 
-    /// Removes and returns the sessions that have expired by `now`, in order of expiry.
     pub(super) fn take_expired(
         &mut self,
         now: Instant,
@@ -75,7 +74,6 @@ impl CustomExpiries {
         Ok(())
     }
 
-    /// The earliest actual expiry. Refreshes stale bounds along the way.
     pub(super) fn next_expiry(
         &mut self,
         expiry_of: impl Fn(u64) -> Option<Instant>,

@@ -6,7 +6,6 @@ use super::SnapshotError;
 
 const PREALLOCATION_MAX: u64 = 64 << 10;
 
-/// Reads the fields of one untrusted section.
 pub(crate) struct FieldReader<'a> {
     from: io::Take<&'a mut dyn Read>,
     /// The underlying I/O error, which the methods report as truncation.

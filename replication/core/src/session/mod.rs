@@ -282,11 +282,9 @@ impl SessionTable {
         });
     }
 
-    /// Chooses a session to evict to make room for one from `owner`.
-    ///
     /// The victim comes from a key with the most sessions, preferably `owner`, so that no key can
-    /// push out one that has fewer (docs/internals/protocol/keys.md). It is that key's least
-    /// recently used session, or its oldest if the bounded search finds none.
+    /// push out one that has fewer. It is that key's least recently used session, or its oldest if
+    /// the bounded search finds none.
     fn eviction_victim(&self, owner: u32) -> Option<Handle> {
         let (highest_count, fallback) = self.owners.busiest()?;
         let mut candidates = self.sessions.iter().take(EVICTION_SCAN_MAX);
@@ -340,7 +338,6 @@ impl SessionTable {
         Some(handle)
     }
 
-    /// The per-operation half of [`admit`](Self::admit).
     #[inline(always)]
     pub(crate) fn admit_in(&mut self, handle: Handle, seq: u64, read_only: bool) -> Admission {
         let session = self.sessions.get_mut(handle);
@@ -403,7 +400,6 @@ impl SessionTable {
         self.record_in(handle, (seq, index), status, body)
     }
 
-    /// Like [`record`](Self::record), for a session that has already been looked up.
     #[inline(always)]
     pub(crate) fn record_in(
         &mut self,
@@ -445,8 +441,7 @@ impl SessionTable {
         Some(self.cache_reply((handle, owner), write, body))
     }
 
-    /// Evicts replies to fit `cost` more bytes for `owner`. Returns `false` if the new reply should
-    /// be dropped instead.
+    /// Returns `false` if the new reply, of `cost` bytes, should be dropped instead.
     #[cold]
     fn evict_for(&mut self, owner: u32, cost: usize) -> bool {
         while self.cache.bytes() + cost > self.limits.cache_bytes_max {
@@ -459,7 +454,7 @@ impl SessionTable {
         true
     }
 
-    /// Caches a reply and returns its hash. Replies must be added in log order.
+    /// Returns the reply's hash. Replies must be added in log order.
     #[inline(always)]
     fn cache_reply(
         &mut self,
@@ -582,7 +577,6 @@ impl SessionTable {
         }
     }
 
-    /// Whether [`admit`](Self::admit) would definitely execute the request now.
     pub(crate) fn would_admit(&self, request: Session, owner: u32) -> bool {
         let Some(handle) = self.find(request.client, owner) else {
             return false;
@@ -739,7 +733,6 @@ impl SessionTable {
         Some(handle)
     }
 
-    /// Marks a session as used, and forgets its operations below `first_unacked`.
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let session = self.sessions.get_mut(handle);
         verify!(
@@ -771,7 +764,6 @@ impl SessionTable {
         self.sessions.move_to_back(handle);
     }
 
-    /// Removes a session and its cached replies, and queues the notification for the service.
     fn remove_session(&mut self, handle: Handle, reason: SessionEnd) {
         let session = self.sessions.remove(handle);
         if self.anonymous.remove(&session.client) {
@@ -873,7 +865,6 @@ impl SessionTable {
             last_index = table.restore_reply(from, last_index, &mut restored)?;
         }
 
-        // The hash catches any remaining inconsistency.
         table.hash_sum = table.recompute_hash_sum();
         if from.u64()? != table.hash() {
             return Err(SnapshotError::Damaged(
@@ -888,8 +879,7 @@ impl SessionTable {
         Ok(table)
     }
 
-    /// Decodes and adds a session. Returns its last use, which must not precede the `previous`
-    /// one's.
+    /// Returns the session's last use, which must not precede `previous`.
     fn restore_session(
         &mut self,
         from: &mut FieldReader<'_>,
@@ -948,7 +938,7 @@ impl SessionTable {
         Ok(used)
     }
 
-    /// Decodes and caches a reply, and returns its index. `restored` detects duplicates.
+    /// Returns the reply's index. `restored` detects duplicates.
     fn restore_reply(
         &mut self,
         from: &mut FieldReader<'_>,
@@ -1176,7 +1166,7 @@ impl SessionState {
             .fold(0, u64::wrapping_add)
     }
 
-    /// Looks up the cached reply to `seq`. A miss scans fewer than `seq_window` runs.
+    /// A miss scans fewer than `seq_window` runs.
     fn cached_reply(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
         let end = self.runs.partition_point(|run| run.first_seq <= seq);
         self.runs
@@ -1259,7 +1249,6 @@ fn read_window(from: &mut FieldReader<'_>, width: u64) -> Result<Window, Snapsho
     Ok(window)
 }
 
-/// When an open session with its own timeout will expire, unless it is used again.
 fn custom_expiry(
     by_client: &BTreeMap<u64, Handle>,
     sessions: &OrderedSlab<SessionState>,

@@ -3,7 +3,6 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Owners {
     sessions: BTreeMap<u32, BTreeSet<u64>>,
-    /// Each key with open sessions, ordered by how many it has.
     by_count: BTreeSet<(usize, u32)>,
 }
 

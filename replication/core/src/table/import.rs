@@ -67,7 +67,6 @@ impl Import {
         self.tables_left == Some(0) && self.rows_left == 0
     }
 
-    /// Buffers the state that follows the tables, and commits its pieces in batches.
     fn push_trailing_state(&mut self) -> Result<(), StorageError> {
         if !self.batch.is_empty() {
             self.flush()?;
@@ -84,8 +83,8 @@ impl Import {
             .commit(&mut |batch| write_pieces(batch, pieces.clone()))
     }
 
-    /// Parses the header, a table's length or a row. Returns `false` if more input is needed or the
-    /// tables have ended.
+    /// Parses one header, row count or row. Returns `false` if more input is needed or the tables
+    /// have ended.
     fn parse_item(&mut self) -> Result<bool, StorageError> {
         let mut rest = &self.unparsed[..];
         if self.tables_left.is_none() {

@@ -1,14 +1,8 @@
 //! Checkpoints and snapshots of a service's tables. See
 //! docs/internals/protocol/snapshots.md#tables.
 //!
-//! The tables themselves live in `service::table` and are re-exported here.
-//!
-//! | Module | Purpose |
-//! |---|---|
-//! | `store`, `saved`, `record` | Writing and loading checkpoints ([`Store`]) |
-//! | `stream` | The tables' encoding in snapshots and backups |
-//! | `snapshot_store`, `view`, `import` | Sending and receiving snapshots without a copy |
-//! | `work` | Executing the core's storage commands |
+//! `store` writes and loads checkpoints, `view` serves them as snapshots, and `import` receives
+//! those.
 //!
 //! # Contract
 //! A *checkpoint* is one engine transaction that holds all table changes since the previous one,

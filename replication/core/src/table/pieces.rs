@@ -18,7 +18,6 @@ const BOUNDARY_BITS: u32 = 13;
 
 pub(super) type PieceHash = [u8; 16];
 
-/// Splits its input into pieces, and buffers those that aren't stored yet.
 #[derive(Default)]
 pub(super) struct PieceWriter {
     /// The previous checkpoint's pieces that haven't reappeared so far.
@@ -93,7 +92,6 @@ impl PieceWriter {
         }
     }
 
-    /// Cuts one piece off the buffered input, and queues it unless it is already stored.
     fn cut_piece(&mut self) {
         let len = first_piece_len(&self.pending_input);
         let piece = &self.pending_input[..len];
@@ -123,7 +121,6 @@ impl Write for PieceWriter {
     }
 }
 
-/// Finds the first piece boundary in `bytes` with a rolling gear hash.
 fn first_piece_len(bytes: &[u8]) -> usize {
     // Each byte is shifted out of the hash after this many more.
     const HASH_WINDOW: usize = 64;

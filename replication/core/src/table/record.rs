@@ -16,7 +16,6 @@ use crate::storage::StorageError;
 const METADATA_TABLE: TableId = 0;
 /// The record's key. It can't collide with a piece, whose keys are longer.
 const RECORD_KEY: &[u8] = b"checkpoint";
-/// Stored as the record's first field.
 const FORMAT: u16 = 2;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -61,7 +60,7 @@ impl Record {
         }
     }
 
-    /// Writes the record and the changed pieces. Must come first in `batch`.
+    /// Must come first in `batch`.
     pub(super) fn write(&self, batch: &mut dyn Batch, pieces: &Pieces) -> Result<(), StorageError> {
         let encoded = encode(self);
         let bytes = pieces.distinct_bytes
@@ -84,7 +83,6 @@ impl Record {
         write_pieces(batch, changes)
     }
 
-    /// Loads the file's checkpoint record, if it has one, and checks its format and owner.
     pub(super) fn read(version: &dyn Version, owner: u64) -> Result<Option<Self>, StorageError> {
         let Some(bytes) = version.get(METADATA_TABLE, RECORD_KEY)? else {
             return Ok(None);
@@ -137,7 +135,7 @@ impl Record {
         self.last_id
     }
 
-    /// Describes the checkpoint. Its `len` only counts the tables' keys and values.
+    /// The `len` only counts the tables' keys and values.
     pub(super) fn info(&self) -> SnapshotInfo {
         let len = self.tables.iter().map(|table| table.totals.bytes).sum();
         SnapshotInfo {

@@ -55,8 +55,7 @@ impl DurableSnapshotStore {
         }
     }
 
-    /// Imports the buffered chunks up to the first gap, or hands them to the file store if the
-    /// snapshot has no tables.
+    /// Imports the chunks up to the first gap, or passes them to `files` if there are no tables.
     fn parse_chunks(&mut self, mut incoming: Incoming) -> Result<(), StorageError> {
         while let Some(chunk) = incoming.unparsed_chunks.get(&incoming.next_chunk).cloned() {
             incoming.next_chunk += 1;
@@ -108,7 +107,6 @@ impl DurableSnapshotStore {
     }
 }
 
-/// Splits a snapshot's prefix into metadata and state, once the metadata is complete.
 fn split_meta(prefix: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = prefix.split_first_chunk()?;
     rest.split_at_checked(u32::from_be_bytes(*len) as usize)

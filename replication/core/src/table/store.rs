@@ -117,7 +117,6 @@ impl Store {
         }))
     }
 
-    /// Opens table file `number` and returns its checkpoint, if it has one.
     fn load(
         directory: &Arc<Directory>,
         number: u64,
@@ -271,7 +270,7 @@ impl Store {
         Ok(Some(saved.record().info()))
     }
 
-    /// Makes `file` the live file, and assigns each table an id in it.
+    /// Also makes `file` the live file.
     fn place_tables<'a>(&self, file: &Arc<TableFile>, images: &'a [Image]) -> Vec<Placement<'a>> {
         let mut state = self.state();
         state.live_file = Some(Arc::clone(file));
@@ -296,7 +295,6 @@ impl Store {
         placements
     }
 
-    /// Writes a table's changes to `batch`, or all of its rows if it is new to the file.
     fn write_table(
         &self,
         batch: &mut dyn Batch,
@@ -432,8 +430,7 @@ impl Store {
 }
 
 impl Store {
-    /// Does one step of exporting the newest checkpoint. Errors are fatal, as for
-    /// [`check`](Self::check).
+    /// Does one step of the export. Errors are fatal.
     pub(crate) fn export(&self) -> Result<SnapshotStoreEvent, StorageError> {
         let in_progress = lock(&self.views).export.take();
         let export = match in_progress {
@@ -470,7 +467,6 @@ impl Store {
         lock(&self.views).export = None;
     }
 
-    /// The snapshots served from checkpoints rather than from files of their own.
     pub(super) fn views(&self) -> Vec<SnapshotInfo> {
         lock(&self.views).ready.iter().map(View::info).collect()
     }

@@ -35,7 +35,6 @@ pub fn peek_tables(backup: &mut Opened) -> Result<bool, StorageError> {
         .map_err(|error| StorageError::Damaged(format!("the backup cannot be read: {error}")))?;
     let found = has_tables(&prefix);
 
-    // Put the bytes back in front of the reader.
     let rest = std::mem::replace(&mut backup.state, Box::new(io::empty()));
     backup.state = Box::new(Read::chain(io::Cursor::new(prefix), rest));
     Ok(found)
@@ -79,7 +78,6 @@ pub(crate) enum Destination {
     TrialLoad,
 }
 
-/// A frozen copy of a table, which another thread can save.
 pub(crate) struct Image {
     pub(super) live: ByteTable,
     pub(super) copy: ByteTable,
@@ -92,7 +90,7 @@ impl Image {
     }
 }
 
-/// Encodes `tables`. Unwinds if their file can't be read.
+/// Unwinds if the tables' file can't be read.
 pub(crate) fn write(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
     to.write_all(&encode_header(tables.len()))?;
     for Image { copy, .. } in tables {

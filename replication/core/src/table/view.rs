@@ -95,7 +95,7 @@ impl View {
         &self.saved
     }
 
-    /// Returns a chunk of the snapshot, generating its block if it isn't cached. Errors are fatal.
+    /// Generates the chunk's block if it isn't cached. Errors are fatal.
     pub(super) fn chunk(&mut self, number: u64) -> Result<Chunk, StorageError> {
         let block_number = number / self.chunks_per_block();
         let cached = self
@@ -120,8 +120,8 @@ impl View {
         (self.info.chunks() / 64).clamp(1, BLOCK_CHUNKS_MAX)
     }
 
-    /// Generates and caches a block. Calls `visit_row` with the table's position, the key and the
-    /// value of each row that starts in it.
+    /// Calls `visit_row` with the table's position, key and value for each row that starts in the
+    /// block.
     fn generate_block(
         &mut self,
         number: u64,
@@ -202,13 +202,11 @@ impl View {
     }
 }
 
-/// The portion of `part`, which starts at `offset` in the stream, that lies within `range`.
 fn overlap<'a>(part: &'a [u8], offset: u64, range: &Range<u64>) -> &'a [u8] {
     let clamp = |bound: u64| bound.saturating_sub(offset).min(part.len() as u64) as usize;
     &part[clamp(range.start)..clamp(range.end)]
 }
 
-/// The snapshot's metadata, followed by the tables' header.
 fn encode_header(saved: &Checkpoint) -> Vec<u8> {
     let meta = saved.record().wanted().meta;
     let tables = saved.record().tables().len();
@@ -224,7 +222,6 @@ fn encode_header(saved: &Checkpoint) -> Vec<u8> {
 struct Item<'a> {
     section: usize,
     row: Option<(&'a [u8], &'a [u8])>,
-    /// The encoding, to be concatenated.
     parts: &'a [&'a [u8]],
 }
 
@@ -246,7 +243,7 @@ impl<'a> Item<'a> {
     }
 }
 
-/// Passes the items starting at `from` to `visit`, until it returns `false`.
+/// Stops once `visit` returns `false`.
 fn visit_items(
     saved: &Checkpoint,
     version: &dyn Version,
@@ -353,7 +350,6 @@ impl Export {
         })
     }
 
-    /// Checks the rows read against the recorded totals, and returns the view with its id set.
     fn finish(self) -> Result<View, StorageError> {
         let Self {
             mut view,

@@ -1,5 +1,3 @@
-//! Detects entries in the window that might get a later request refused.
-
 use std::collections::VecDeque;
 
 use r2p2::wire::Session;

@@ -51,7 +51,6 @@ pub(super) struct Task {
 }
 
 impl Job {
-    /// Creates a job, reusing the allocations of a [cleared](Self::clear) `spare`.
     pub(super) fn new(task: Task, reply_max: usize, spare: Option<Box<Self>>) -> Box<Self> {
         let Some(mut job) = spare else {
             return Box::new(Self {
@@ -141,7 +140,6 @@ impl Job {
         }
     }
 
-    /// Takes the direct read if it saw a stale time and must not be answered.
     pub(in crate::applier) fn take_postponed(&mut self) -> Option<DirectRead> {
         self.task
             .direct_read
@@ -152,8 +150,6 @@ impl Job {
         self.task.direct_read.is_some()
     }
 
-    /// Sends the reply if this node is the replier, unless a write panicked or a direct read needs
-    /// a log entry.
     pub(in crate::applier) fn send_reply(
         &mut self,
         reply_writer: &mut ReplyWriter,
@@ -186,8 +182,7 @@ impl Job {
             .map(|id| LocalReply::from_reply(id, &self.reply))
     }
 
-    /// Gives a write's partitions back to `service` and records their next timers. Returns `false`
-    /// for a read, which has already released them.
+    /// Returns `false` for a read, which has already released its partitions.
     pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
         let Some(loan) = self.task.loan.take() else {
             return false;
@@ -203,7 +198,6 @@ impl Job {
         true
     }
 
-    /// Moves a write's timers, events and reply out of the job, as if it had just run inline.
     pub(in crate::applier) fn retire(
         &mut self,
         replicated: &mut Replicated,
@@ -220,7 +214,7 @@ impl Job {
         }
     }
 
-    /// Drops the request and reply. Returns whether the job is small enough to keep for reuse.
+    /// Returns whether the job is small enough to keep for reuse.
     pub(super) fn clear(&mut self) -> bool {
         self.task.body = Bytes::new();
         self.task.direct_read = None;

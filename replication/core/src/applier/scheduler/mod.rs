@@ -1,19 +1,14 @@
 //! Runs independent requests in parallel, with the same results as serial execution.
 //!
-//! The scheduler works like a CPU's reorder buffer:
-//!
-//! 1. Work enters a window in log order and claims partitions.
-//! 2. A request starts once no earlier claim conflicts with it, its session is certain to admit it,
-//!    and no timer is due in its partitions or across partitions. It replies as soon as it
-//!    finishes.
-//! 3. Work retires in log order, through the same code as without workers. Only this step updates
-//!    sessions, cached replies, the applier's timers, event numbers and the applied index.
+//! Like a CPU's reorder buffer, work enters a window in log order and claims partitions. A request
+//! starts once no earlier claim, session or timer can affect it, and replies as soon as it
+//! finishes. Work then retires in log order, which is the only step that updates the applier's
+//! replicated state.
 //!
 //! A write that panics keeps its claim. Any later request that was already answered is therefore
 //! independent of it, and gets the same reply once the write is skipped.
 //!
-//! The scheduler spawns no threads and reads no clock, and cheap requests bypass it. See
-//! docs/internals/protocol/services.md#parallel-execution.
+//! See docs/internals/protocol/services.md#parallel-execution.
 
 mod fences;
 mod job;
@@ -104,7 +99,6 @@ pub enum Step {
     Retired,
 }
 
-/// Decides when, and on which thread, each request of a parallel service runs.
 #[derive(Debug)]
 pub(super) struct Scheduler {
     me: NodeId,
@@ -127,11 +121,9 @@ pub(super) struct Scheduler {
     is_draining: bool,
     /// Upcoming requests already known to conflict with an earlier one, which skip the lookahead.
     known_conflicts: usize,
-    /// Ensures that each stall is counted only once.
     is_stalled: bool,
 }
 
-/// The blocked prefix of the window, which the next search skips.
 #[derive(Clone, Copy, Debug, Default)]
 struct BlockedPrefix {
     len: usize,
@@ -255,7 +247,6 @@ impl Scheduler {
         self.is_drained() && self.views.is_empty()
     }
 
-    /// Whether `work` can skip the scheduler, because it is cheap and nothing is in flight.
     #[inline]
     pub(super) fn can_bypass(&self, service: &dyn Partitions, work: &Work) -> bool {
         if !self.is_idle() {
@@ -266,7 +257,6 @@ impl Scheduler {
             Work::Apply(bundle) if is_bundle(work) => {
                 let body = &bundle.body;
                 let mut items = Items::new(body, bundle.entry.request.operations());
-                // Skip the operations that have already been executed.
                 items
                     .by_ref()
                     .take(bundle.part.position.into())
@@ -283,7 +273,6 @@ impl Scheduler {
         }
     }
 
-    /// Decides whether `work` runs immediately, enters the window, or has to wait.
     pub(super) fn route(
         &mut self,
         applier: &mut BorrowedApplier<'_>,
@@ -371,7 +360,6 @@ impl Scheduler {
         self.first_ticket + self.window.len() as u64 - 1
     }
 
-    /// Records how a scheduled entry may affect the sessions of later requests.
     #[inline]
     fn track_entry(&mut self, sessions: &SessionTable, committed: &Committed) {
         let entry = &committed.entry;
@@ -426,8 +414,8 @@ impl Scheduler {
         next.index > at.index + VIEW_ENTRIES_MAX || next.entry.time > at.time + VIEW_AGE_MAX
     }
 
-    /// Determines the partitions and cost of `work`. Returns `None` if it must run alone, because
-    /// it needs the whole state or affects how later work is executed.
+    /// Returns `None` if `work` must run alone, because it needs the whole state or affects how
+    /// later work is executed.
     fn plan(&self, applier: &mut BorrowedApplier<'_>, work: &Work) -> Option<Plan> {
         if !applier.health.is_healthy() {
             return None;
@@ -507,8 +495,8 @@ impl Scheduler {
         })
     }
 
-    /// Whether a request should enter an empty window rather than run inline. A long request always
-    /// should, and a medium one only if an upcoming request can run alongside it.
+    /// A long request always enters an empty window, and a medium one only if an upcoming request
+    /// can run alongside it.
     fn is_worth_scheduling(
         &mut self,
         service: &dyn Partitions,
@@ -542,8 +530,7 @@ impl Scheduler {
         false
     }
 
-    /// Decides whether to start a request or retire the oldest work. `None` means that everything
-    /// is waiting for a running job.
+    /// `None` means that everything is waiting for a running job.
     pub(super) fn next_action(&mut self, applier: &mut BorrowedApplier<'_>) -> Option<NextAction> {
         let oldest = self.window.front()?;
         let should_retire = match oldest.state {
@@ -570,7 +557,6 @@ impl Scheduler {
         self.start_next_ready(applier)
     }
 
-    /// Starts the oldest waiting request that is allowed to run and has no earlier conflict.
     fn start_next_ready(&mut self, applier: &mut BorrowedApplier<'_>) -> Option<NextAction> {
         if !applier.health.is_healthy() {
             return None;
@@ -635,7 +621,6 @@ impl Scheduler {
         }
     }
 
-    /// Takes back a finished job and returns its partitions to `service`.
     pub(super) fn complete(&mut self, service: &mut dyn Partitions, mut job: Box<Job>) {
         if job.cost() >= LONG_COST {
             self.running_long_jobs -= 1;
@@ -668,7 +653,6 @@ impl Scheduler {
         }
     }
 
-    /// Long requests always use a worker; medium ones only if long ones don't occupy them all.
     fn should_use_worker(&self, slot: &Slot) -> bool {
         slot.cost >= LONG_COST
             || (slot.cost >= self.worker_cost_min && self.running_long_jobs < self.workers)
@@ -745,7 +729,6 @@ impl Scheduler {
         is_short || (is_long_chain && claim.is_write() && cost < CHAIN_COST_MAX)
     }
 
-    /// Borrows the partitions for the request at `position` and creates its job.
     fn start(&mut self, applier: &mut BorrowedApplier<'_>, position: usize) -> NextAction {
         let is_for_worker = self.should_use_worker(&self.window[position]);
         let ticket = self.first_ticket + position as u64;
@@ -836,7 +819,6 @@ fn is_bundle(work: &Work) -> bool {
     matches!(committed.entry.request.bundling, Bundling::Bundle { .. })
 }
 
-/// The service's estimate of a request's execution time, or zero if it panics.
 #[inline]
 fn estimate_cost(service: &dyn Partitions, request: &[u8]) -> Duration {
     catch(|| service.cost(request)).unwrap_or_default()

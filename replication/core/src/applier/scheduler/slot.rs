@@ -17,7 +17,6 @@ pub(super) struct Slot {
     /// The work's entry or, if it has none, the preceding entry. Likewise for `number`.
     pub(super) log_point: LogPoint,
     pub(super) number: u64,
-    /// Blocks later work that conflicts with it.
     pub(super) claim: Claim,
     pub(super) cost: Duration,
 }
@@ -78,7 +77,6 @@ impl Claim {
     }
 }
 
-/// A request that this node will execute, provided its session admits it.
 pub(super) struct Request<'a> {
     pub(super) head: &'a RequestHead,
     pub(super) body: &'a Bytes,
