@@ -110,7 +110,7 @@ impl Address {
 
     /// Folds the address into one word, for checksums and hash buckets.
     ///
-    /// An IPv4 address and port occupy the low 48 bits. IPv6 addresses can collide.
+    /// Different IPv6 addresses can collide.
     #[inline]
     pub const fn word(&self) -> u64 {
         const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -1,4 +1,4 @@
-//! Request forwarding. See docs/internals/protocol/sessions.md.
+//! Request forwarding.
 
 use bytes::{Bytes, BytesMut};
 

@@ -4,8 +4,7 @@
 //! It *decides* when it changes the outcome, typically by refusing or delaying an action. A
 //! simulation in which a guard never decides would pass without it, and so doesn't test it.
 //!
-//! Guards are marked with [`guard!`](crate::guard!), similar to FoundationDB's `CODE_PROBE`. This
-//! module requires the `mutations` feature.
+//! Guards are marked with [`guard!`](crate::guard!). Requires the `mutations` feature.
 
 use std::cell::RefCell;
 use std::sync::LazyLock;

@@ -15,7 +15,6 @@ macro_rules! mutated {
         $crate::mutation::is_active(stringify!($mutation))
     };
 }
-/// Always `false`, so that builds without the `mutations` feature contain no mutants.
 #[cfg(not(feature = "mutations"))]
 #[doc(hidden)]
 #[macro_export]
@@ -47,7 +46,6 @@ macro_rules! guard {
     }};
 }
 
-/// Just the condition, so guards cost nothing without the `mutations` feature.
 #[cfg(not(feature = "mutations"))]
 #[doc(hidden)]
 #[macro_export]

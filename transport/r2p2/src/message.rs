@@ -54,8 +54,6 @@ impl MessageHead {
         Ok(packets)
     }
 
-    /// Encodes the message if it fits in one packet.
-    ///
     /// The whole call chain is inlined so that a freshly built head is written straight into the
     /// packet, without copying [`Extensions`].
     #[inline(always)]
@@ -66,8 +64,7 @@ impl MessageHead {
         }
     }
 
-    /// Like [`single_packet`](Self::single_packet), but slices the packet from `chunk`, so that
-    /// creating and cloning it rarely allocates.
+    /// Slices the packet from `chunk`, so that creating and cloning it rarely allocates.
     ///
     /// Unsuitable for responses, because [`stamp`](crate::wire::stamp) can't modify such a packet
     /// in place.
@@ -162,8 +159,7 @@ pub fn write_packets(
     write_chosen_packets(head, body, packet_max, 0..u16::MAX, emit).map(drop)
 }
 
-/// Like [`write_packets`], but only emits the `chosen` indexes, which must be ascending. Returns
-/// the message's packet count.
+/// The `chosen` indexes must be ascending. Returns the message's packet count.
 #[inline]
 pub(crate) fn write_chosen_packets(
     head: &MessageHead,
@@ -217,7 +213,6 @@ struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
-    /// Computes how to split `body` into packets of at most `packet_max` bytes.
     #[inline(always)]
     fn new(head: &'a MessageHead, body: &'a [u8], packet_max: usize) -> Result<Self, TooLong> {
         let len = body.len();

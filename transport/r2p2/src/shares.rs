@@ -5,8 +5,7 @@ const HELD_PER_FREE: usize = 7;
 
 /// Tracks each client key's share of a limited resource. Key 0 stands for clients without one.
 ///
-/// As long as there is only one key, it may use everything, and accounting costs one comparison.
-/// See docs/internals/protocol/keys.md.
+/// As long as there is only one key, it may use everything.
 #[derive(Clone, Debug, Default)]
 pub struct Shares {
     first: Option<Share>,

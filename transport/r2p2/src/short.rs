@@ -1,5 +1,3 @@
-//! Single-allocation copies of small bodies.
-
 use bytes::Bytes;
 
 /// Returns a copy of `bytes` that's cheap to clone.

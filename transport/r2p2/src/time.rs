@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 /// A point in time, in nanoseconds since an origin chosen by the caller.
 ///
-/// Sans-IO code never reads a clock. Real shells convert from the monotonic clock once per batch of
-/// input, and the simulator starts at [`Instant::ZERO`] so that its traces are reproducible.
+/// Sans-IO code never reads a clock. Real shells convert from the monotonic clock, and the
+/// simulator starts at [`Instant::ZERO`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Instant(u64);
 

@@ -81,9 +81,7 @@ pub struct ClientConfig {
     ///
     /// [`Client::set_cluster`]: super::Client::set_cluster
     pub needs_cluster: bool,
-    /// Initial unicast addresses of the nodes, if known. See [`Client::set_nodes`].
-    ///
-    /// [`Client::set_nodes`]: super::Client::set_nodes
+    /// Initial unicast addresses of the nodes, if known.
     pub nodes: Vec<Address>,
     /// Destination of the first transmission of each request.
     pub fan_out: Route,
@@ -100,7 +98,7 @@ pub struct ClientConfig {
     /// leader if the log would need a sync.
     pub single_reads_to_group: bool,
     /// Maximum number of operations per request (1 to [`BUNDLE_MAX`]). More than 1 requires
-    /// sessions and servers that support bundles (docs/internals/protocol/bundles.md).
+    /// sessions and servers that support bundles.
     pub bundle_max: usize,
     /// R2P2 routing policy for requests. With `None`, the operation's [`Class`](super::Class)
     /// selects `Replicated` or `ReplicatedNoSideEffects`. Use `LoadBalanced` with a router.
@@ -116,9 +114,8 @@ pub struct ClientConfig {
     pub retransmit_max: Duration,
     /// Time from submission until an operation is abandoned, whether or not it was sent.
     pub timeout: Duration,
-    /// Whether to delay operations while the servers or the network are congested
-    /// (docs/internals/protocol/flow-control.md). Requires sessions. Disable it only to test how
-    /// servers cope with a flood.
+    /// Whether to delay operations while the servers or the network are congested. Requires
+    /// sessions. Disable it only to test how servers cope with a flood.
     pub congestion_control: bool,
     /// Number of request ids to cycle through (a power of two, 16 to 65,536). Simulations lower it
     /// so that late replies hit reused rids.
@@ -128,8 +125,7 @@ pub struct ClientConfig {
     pub updates_after: u32,
     /// Maximum number of operations in flight (1 to half of `rid_count`).
     pub outstanding_max: usize,
-    /// Maximum number of operations waiting to be sent (1 to 524,288). They are held while the
-    /// session opens, `outstanding_max` is reached, or the seq or congestion window is full.
+    /// Maximum number of operations waiting to be sent (1 to 524,288).
     pub held_max: usize,
     /// Maximum number of admin requests in flight (1 to 1,024, and at most a quarter of
     /// `rid_count`). They don't count as operations.
@@ -235,8 +231,7 @@ impl ClientConfig {
             .is_some_and(|probing| probing.delivery == Delivery::Multicast)
     }
 
-    /// Whether group packets may pass through a gateway or router, whose failure shows up only as
-    /// late replies.
+    /// The failure of a gateway or router shows up only as late replies.
     pub(super) fn may_have_forwarder(&self) -> bool {
         self.probing
             .as_ref()

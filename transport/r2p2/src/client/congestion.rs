@@ -1,12 +1,10 @@
 //! Client-side congestion control. See docs/internals/protocol/flow-control.md.
 //!
-//! As in Swift (SIGCOMM 2020), an operation must fit in two windows. The `nodes` window counts
-//! operations, and shrinks on marked replies, DROPs, abandoned operations and silence. The
-//! `network` window counts the bytes of requests and expected replies, and shrinks on queueing
-//! delay and loss.
+//! As in Swift (SIGCOMM 2020), an operation must fit in two windows: the node window counts
+//! operations, and the network window the bytes of requests and expected replies.
 //!
-//! Short requests, long requests and pulled reply packets can each use the whole `network` window,
-//! so a short request is never stuck behind a long one.
+//! Short requests, long requests and pulled reply packets can each use the whole network window, so
+//! a short request is never stuck behind a long one.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -18,9 +16,9 @@ use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, TARGET_DELAY, Window, Wi
 use crate::wire::{Pressure, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
-/// Cost of one operation in the `nodes` window, which can thus shrink to 1/1024 of an operation.
+/// Lets the node window shrink to 1/1024 of an operation.
 const OPERATION_COST: usize = 1024;
-/// Initial window size, in operations for `nodes` and in packets for `network`.
+/// In operations for the node window, and in packets for the network window.
 const INITIAL_WINDOW: usize = 32;
 const FULL_PACKET_BYTES: usize = 1500;
 const REQUEST_OVERHEAD: usize = 150;
@@ -31,7 +29,6 @@ const PACING_MAX: Duration = Duration::from_millis(20);
 /// less on a 20 Mbit/s link.
 const OVERLOAD_QUEUE_DELAY: Duration = Duration::from_millis(50);
 const OVERFLOW_PACKETS: usize = 4;
-/// How long a queue is assumed to persist after a congestion signal.
 const SIGNAL_LIFETIME: Duration = Duration::from_secs(1);
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(100);
 /// For this long after a measured path sees queueing, extra delay on new paths counts as queueing
@@ -39,8 +36,7 @@ const BACKLOG_THRESHOLD: Duration = Duration::from_millis(100);
 const QUEUE_EVIDENCE_LIFETIME: Duration = Duration::from_millis(250);
 /// Extra delay that is attributed to jitter rather than queueing while the window is small.
 const JITTER_TOLERANCE: Duration = Duration::from_millis(8);
-/// Minimum duration of a burst: a group of requests that may queue behind each other on an
-/// otherwise idle link.
+/// A *burst* is a group of requests that may queue behind each other on an otherwise idle link.
 const BURST_MIN: Duration = TARGET_DELAY;
 /// Caps a burst, because only its first request can reveal a queue.
 const BURST_MAX: Duration = Duration::from_millis(20);
@@ -91,7 +87,6 @@ impl Claim {
         self.bytes += other.bytes;
     }
 
-    /// Splits off the share of `operations` from a claim that covers `all` operations.
     pub(crate) const fn split_off(&mut self, operations: usize, all: usize) -> Self {
         let bytes = self.bytes * operations / all;
         self.bytes -= bytes;
@@ -99,7 +94,6 @@ impl Claim {
     }
 }
 
-/// Congestion measurements from one reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub(crate) from: Address,
@@ -141,7 +135,6 @@ struct Path {
 
 #[derive(Debug)]
 pub(crate) struct Congestion {
-    /// If `false`, every request is admitted and nothing is counted.
     is_enabled: bool,
     node_window: Window,
     network_window: Window,
@@ -152,7 +145,6 @@ pub(crate) struct Congestion {
     queue_seen_at: Option<Instant>,
     latest_burst: Range<Instant>,
     operations_in_flight: usize,
-    /// Bytes in flight, indexed by [`Length`].
     bytes_in_flight: [usize; 2],
     /// End of the pause that follows exceeding a window, indexed by [`Length`].
     resume_at: [Instant; 2],
@@ -160,8 +152,7 @@ pub(crate) struct Congestion {
     mean_reply_len: usize,
     /// Latest RTT of a request that wasn't retransmitted, measured from its last packet.
     latest_rtt: Duration,
-    /// RTT used for pacing: `measured`, or the flight time of an operation that was abandoned since
-    /// the last reply.
+    /// `latest_rtt`, or the flight time of an operation that was abandoned since the last reply.
     pacing_rtt: Duration,
     last_loss_at: Option<Instant>,
     last_network_queue_at: Option<Instant>,
@@ -235,7 +226,6 @@ impl Congestion {
             .admits(now, bytes, self.network_cost(len))
     }
 
-    /// Returns whether more is in flight than the windows now allow for requests like `claim`.
     pub(crate) const fn is_overfull(&self, claim: Claim) -> bool {
         self.operations_in_flight * OPERATION_COST > self.node_window.size()
             || self.bytes_in_flight[claim.length as usize] > self.network_window.size()
@@ -245,10 +235,8 @@ impl Congestion {
         self.resume_at[length as usize]
     }
 
-    /// Reserves window space for a request of `len` bytes, and computes its pacing.
-    ///
-    /// `copies` is the number of extra unicast copies per packet. Returns `None` if congestion
-    /// control is disabled.
+    /// Reserves window space for a request of `len` bytes. `copies` is the number of extra unicast
+    /// copies per packet.
     #[inline]
     pub(crate) fn reserve(
         &mut self,
@@ -294,8 +282,8 @@ impl Congestion {
         Some(claim)
     }
 
-    /// Returns the time over which to spread a request's packets. This time is deducted from the
-    /// pause after the request, so it costs no throughput.
+    /// Returns the time over which to spread a request's packets. It is deducted from the pause
+    /// that follows.
     #[inline]
     pub(crate) fn pacing(&self, claim: Claim, time_left: Duration) -> Duration {
         match claim.length {
@@ -308,8 +296,7 @@ impl Congestion {
         }
     }
 
-    /// Updates the windows from a reply. `claim` is per operation, and `None` when opening a
-    /// session.
+    /// `claim` is per operation, and `None` when opening a session.
     #[inline]
     pub(crate) fn on_reply(
         &mut self,
@@ -368,9 +355,8 @@ impl Congestion {
         self.pause_if_over_window(now, claim, operations, rng);
     }
 
-    /// Returns how many reply packets to pull next, with `pulled` already in flight.
-    ///
-    /// To keep pulls infrequent, this is 0 until a whole batch fits in the window.
+    /// Returns how many reply packets to pull next. To keep pulls infrequent, this is 0 until a
+    /// whole batch fits in the window.
     pub(crate) fn pull_allowance(&mut self, now: Instant, pulled: usize) -> usize {
         let window = (self.network_window.size() / FULL_PACKET_BYTES).max(1);
         let batch = window.div_ceil(4).min(Pull::PACKETS_MAX);
@@ -384,10 +370,8 @@ impl Congestion {
         }
     }
 
-    /// Updates the network window after the round trip of a pull or inquiry.
-    ///
-    /// `arrived` is `None` if the round trip says nothing about the network. `pulled` counts the
-    /// other pulled packets still in flight.
+    /// `arrived` is `None` if the round trip of this pull or inquiry says nothing about the
+    /// network. `pulled` counts the other pulled packets still in flight.
     pub(crate) fn on_flight_ended(
         &mut self,
         now: Instant,
@@ -409,8 +393,6 @@ impl Congestion {
         self.network_window.acknowledged(now, message, queue);
     }
 
-    /// Shrinks the network window after `lost` packets of a request or its reply went missing.
-    ///
     /// A few losses are treated as random and must not pause sending. Many indicate a full queue,
     /// which may let too few messages through to show up in the RTT.
     pub(crate) fn on_packets_lost(
@@ -432,7 +414,6 @@ impl Congestion {
         }
     }
 
-    /// Returns how many lost packets of a request may be retransmitted in one round.
     pub(crate) fn round_allowance(&mut self, now: Instant) -> usize {
         let size = self.network_window.size();
         // Called only to mark the sender as window-limited, so that the window can grow.
@@ -445,8 +426,8 @@ impl Congestion {
         self.network_window.pause(FULL_PACKET_BYTES, round_trip)
     }
 
-    /// Returns how much longer to wait for a reply after `node` answered an inquiry, sent at
-    /// `sent`, by reporting that it holds no packets of the request.
+    /// Called when `node` has answered an inquiry, sent at `sent`, by reporting that it holds no
+    /// packets of the request.
     ///
     /// The wait grows with the inquiry's queueing delay, because the log entry, its
     /// acknowledgements and the reply all cross the same queue, and may be dropped repeatedly.
@@ -478,8 +459,7 @@ impl Congestion {
         self.node_window.refused(now, self.node_window_sample(sent));
     }
 
-    /// Records an operation that missed its deadline. This counts as congestion, because badly
-    /// lagging servers give no other signal.
+    /// A missed deadline counts as congestion, because badly lagging servers give no other signal.
     pub(crate) fn on_abandoned(
         &mut self,
         now: Instant,
@@ -499,8 +479,8 @@ impl Congestion {
         self.pause_if_over_window(now, claim, 1, rng);
     }
 
-    /// Shrinks the windows after an operation's first retransmission timeout. `is_silent` means
-    /// that nothing has been answered since it was `sent`.
+    /// Called on an operation's first timeout. `is_silent` means that nothing has been answered
+    /// since it was `sent`.
     pub(crate) fn on_timeout(
         &mut self,
         now: Instant,
@@ -522,7 +502,7 @@ impl Congestion {
         self.bytes_in_flight[claim.length as usize] -= claim.bytes;
     }
 
-    /// Pauses sending if a request exceeded a whole window. `claim` is per operation.
+    /// `claim` is per operation.
     #[inline]
     fn pause_if_over_window(
         &mut self,
@@ -543,7 +523,7 @@ impl Congestion {
             return;
         }
 
-        // Jitter keeps clients that were marked together from resuming together.
+        // Scale by 0.5 to 1.5, so that clients that were marked together don't resume together.
         let jitter = rng.random_range(512..1536);
         for (resume, length) in self.resume_at.iter_mut().zip([Length::Short, Length::Long]) {
             let pause = if length == claim.length {
@@ -561,8 +541,8 @@ impl Congestion {
         self.has_backlog = submitted < now && now.since(submitted) >= threshold;
     }
 
-    /// Returns the overload signals to report to the servers. When congestion control works, the
-    /// only queue is in the client, so nothing else would reveal the overload.
+    /// When congestion control works, the only queue is in the client, so only this report reveals
+    /// the overload to the servers.
     #[inline]
     pub(crate) fn pressure(&self, now: Instant) -> Pressure {
         Pressure {
@@ -573,8 +553,6 @@ impl Congestion {
         }
     }
 
-    /// Returns whether a queue was seen recently, so that a missing reply doesn't imply a broken
-    /// path.
     pub(crate) fn is_overloaded(&self, now: Instant) -> bool {
         self.was_overloaded_since(now - SIGNAL_LIFETIME)
     }
@@ -643,11 +621,8 @@ impl Congestion {
         }
     }
 
-    /// Records the network `delay` of a round trip, and returns the excess delay if the client
-    /// should slow down.
-    ///
-    /// `bytes` is the size of the request, and `ahead` describes the client's own earlier packets,
-    /// which may explain part of the delay.
+    /// Returns the excess of `delay` if the client should slow down. `bytes` is the size of the
+    /// request.
     fn record_path_delay(
         &mut self,
         now: Instant,
@@ -709,7 +684,6 @@ impl Congestion {
         excess.checked_sub(base / 2 + jitter)
     }
 
-    /// Starts tracking the path to `node`, evicting the oldest if necessary, and returns its index.
     #[cold]
     fn add_path(&mut self, node: Address) -> usize {
         if self.paths.len() == PATHS_MAX {

@@ -21,14 +21,12 @@ struct Entry {
     wake_at: Instant,
 }
 
-/// Operations that were accepted but not yet sent, and so have no seq or rid.
-///
-/// They nearly always arrive and leave in timer order, so sorted queues replace trees.
+/// Operations that were accepted but not yet sent. They nearly always arrive and leave in timer
+/// order, so sorted queues replace trees.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     /// Indexed by [`Length`], each in submission order.
     queues: [VecDeque<Entry>; 2],
-    /// One per operation, earliest first.
     timers: VecDeque<(Instant, Ticket)>,
     turns: Turns,
     is_held_back: bool,
@@ -127,8 +125,6 @@ impl Held {
         }
     }
 
-    /// Returns an operation that has waited too long, for the caller to remove.
-    ///
     /// Operations are shed after half of their timeout under overload, or if one in flight was
     /// recently abandoned. During an outage they wait until their deadline.
     pub(crate) fn next_to_shed(
@@ -208,7 +204,6 @@ impl Held {
         Ok(())
     }
 
-    /// Inserts a timer, keeping the queue sorted.
     fn insert_timer(&mut self, timer: (Instant, Ticket)) {
         match self.timers.back() {
             Some(last) if *last > timer => {

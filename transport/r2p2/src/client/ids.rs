@@ -1,5 +1,3 @@
-//! The two ids of a request: its rid on the wire, and its [`RequestId`] inside the client.
-
 use super::outcome::Ticket;
 
 pub(crate) const RID_COUNT_MAX: usize = 1 << 16;

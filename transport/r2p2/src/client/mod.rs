@@ -1,19 +1,8 @@
-//! The sans-IO client: sessions, retransmission, and matching replies to operations.
+//! The sans-IO client: sessions, retransmission, and matching replies to operations. All randomness
+//! comes from its seed.
 //!
-//! The client never reads a clock or opens a socket, and derives all randomness from its seed.
-//!
-//! [`Client`] delegates to these modules, each of which depends only on those below it:
-//!
-//! | Module | Responsibility |
-//! |---|---|
-//! | `receiver` | Turns responses into outcomes |
-//! | `held` | Queues operations that can't be sent yet |
-//! | `sender` | Bundles, transmits and retransmits requests |
-//! | `session` | Tracks seqs, keep-alives and events |
-//! | `routing` | Chooses destinations |
-//! | `context` | Shared state |
-//! | `request` | A single request |
-//! | `congestion` | Congestion windows and pacing |
+//! Each of these modules depends only on those after it: `receiver`, `held`, `sender`, `session`,
+//! `routing`, `context`, `request`, `congestion`.
 
 mod config;
 mod congestion;
@@ -72,7 +61,7 @@ use session::{Current, Sessions, UpdateKind};
 ///
 /// The first submission opens a session, and operations are held until that completes. Each
 /// operation keeps its seq and rid across retransmissions, so the servers execute it at most once
-/// (docs/internals/protocol/sessions.md, docs/internals/protocol/invariants.md#at-most-once).
+/// (docs/internals/protocol/sessions.md).
 ///
 /// Operations in flight may execute in any order. To order two of them, wait for the first to
 /// complete before submitting the second. Abandoning an operation advances the first unacknowledged
@@ -103,9 +92,8 @@ use session::{Current, Sessions, UpdateKind};
 ///
 /// In this mode the client works with any R2P2 server, because it sends no extensions unless it has
 /// a [`nonce_seed`](ClientConfig::nonce_seed). Servers can't detect duplicates, so the client never
-/// retransmits, and a DROP fails the operation as not executed. For a multi-packet request, it
-/// sends the first packet and then sends the rest to whichever server acknowledges it
-/// (docs/internals/protocol/wire.md#multi-packet-messages).
+/// retransmits, and a DROP fails the operation as not executed. The rest of a multi-packet request
+/// goes to whichever server acknowledges its first packet.
 ///
 /// # Example
 ///
@@ -152,9 +140,7 @@ impl Client {
         }
     }
 
-    /// Submits an operation.
-    ///
-    /// It is sent immediately if the session is open and all limits allow, and held otherwise.
+    /// Submits an operation, which is held if it can't be sent yet.
     ///
     /// # Errors
     ///
@@ -193,6 +179,8 @@ impl Client {
         }
 
         let length = Length::of(body.len(), &self.cx.config);
+        // Half of the timeout passed in the caller's queue: the operation gets a ticket, then fails
+        // below.
         let is_stale = since < now && now.since(since) >= self.cx.config.timeout / 2;
         let mut is_admitted = false;
         if !is_stale && self.held.len() == 0 && self.prepare_to_send(now) {
@@ -709,12 +697,8 @@ impl Client {
 
     /// Checks the client's invariants, for tests and simulations.
     ///
-    /// They hold between any two calls. The cost grows with the peak number of outstanding
-    /// operations.
-    ///
-    /// # Errors
-    ///
-    /// Describes the first violated invariant, which indicates a bug in the client.
+    /// They hold between any two calls, so an error indicates a bug in the client. The cost grows
+    /// with the peak number of outstanding operations.
     pub fn check(&self) -> Result<(), String> {
         self.held.check()?;
         self.sender.check(&self.sessions, &self.cx.config)?;
@@ -739,7 +723,7 @@ impl Client {
         Ok(())
     }
 
-    /// Returns whether another operation may be sent now, requesting a session if needed.
+    /// Also requests a session if one is needed.
     #[inline(always)]
     fn prepare_to_send(&mut self, now: Instant) -> bool {
         let is_full = self.sender.requests().in_flight() >= self.cx.config.outstanding_max
@@ -794,7 +778,6 @@ impl Client {
         }
     }
 
-    /// Fails `ticket` as not executed if it is held, and returns whether it was.
     fn fail_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
         let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else {
             return false;
@@ -825,8 +808,6 @@ impl Client {
     }
 
     /// Opens a session if there is none or the current one has been idle for too long.
-    ///
-    /// With `session_expiry`, an idle session gets a keep-alive instead of being replaced.
     #[cold]
     fn ensure_session(&mut self, now: Instant) {
         match self.sessions.table.current() {
@@ -878,8 +859,7 @@ impl Client {
         self.sessions.table.set_opening(id);
     }
 
-    /// Sends a keep-alive or event acknowledgement if one is due. This bypasses congestion control,
-    /// which could otherwise let a lock holder's lease expire.
+    /// Updates bypass congestion control, which could otherwise let a lock holder's lease expire.
     fn send_due_update(&mut self, now: Instant) {
         if let Some(client) = self.session()
             && self.sessions.updates.is_due(now, &self.sessions.table)
@@ -888,8 +868,7 @@ impl Client {
         }
     }
 
-    /// Drives a pending [`renew`](Self::renew): finishes it once the servers have seen the session
-    /// in use, and otherwise sends a keep-alive or opens a session.
+    /// Advances a pending [`renew`](Self::renew), opening a session if there is none.
     fn drive_renewal(&mut self, now: Instant) {
         let is_confirmed = self.sessions.table.last_used_at() >= self.sessions.updates.renewal();
         if is_confirmed {
@@ -906,7 +885,6 @@ impl Client {
         }
     }
 
-    /// Sends a session update: a keep-alive or a close, which also acknowledges events.
     fn send_update(&mut self, now: Instant, client: u64, kind: UpdateKind) {
         let number = self.cx.nonces.next_update_number();
         let (role, body) = self.sessions.updates.build_update(client, number, kind);
@@ -940,7 +918,6 @@ impl Client {
         self.send_update(now, client, kind);
     }
 
-    /// Drops the session and completes everything in flight, except admin requests, as unknown.
     fn abandon_session(&mut self) {
         self.sender.complete_all(
             |role| !role.is_admin(),
@@ -977,7 +954,6 @@ impl Client {
             self.held.next_timer().map(|(at, _)| at),
             "give up held operation",
         );
-        // Fast path: neither timer exists without an expiry.
         if self.cx.config.session_expiry.is_some() {
             consider(updates.contact_lost_at(table), "report lost contact");
             consider(updates.keep_alive_at(table), "keep the session alive");

@@ -45,8 +45,6 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
-    /// Matches a response packet to an operation in flight, and completes the operation once its
-    /// whole reply has arrived.
     #[inline]
     pub(crate) fn handle_response(
         &mut self,
@@ -150,8 +148,8 @@ impl Receiver {
         self.has_opened_session
     }
 
-    /// Completes the operations answered by a bundle of replies. The packet's congestion and
-    /// routing signals are applied only once.
+    /// Applies the packet's congestion and routing signals only once, however many replies it
+    /// holds.
     fn handle_bundled_replies(
         &mut self,
         datagram: &Datagram<'_>,
@@ -254,8 +252,6 @@ impl Receiver {
         }
     }
 
-    /// Makes the session that the servers granted the current one, unless the reply is an error or
-    /// reuses a known id.
     fn handle_session_opened(
         &mut self,
         id: RequestId,
@@ -281,11 +277,11 @@ impl Receiver {
         cx.counters.sessions_opened += 1;
         self.has_opened_session = true;
         self.refusal_details = body;
+        // An open request has no completion, so the outcome is unused.
         sender.complete_request(id, &Outcome::Unknown, sessions, cx);
     }
 
-    /// Applies the response's membership, routing and congestion signals, and returns the request's
-    /// role if it's still in flight.
+    /// Returns the request's role if it's still in flight.
     #[inline]
     fn apply_signals(
         &mut self,
@@ -317,7 +313,6 @@ impl Receiver {
         }
     }
 
-    /// Tracks the highest log index, starting over if the cluster was replaced.
     #[inline]
     fn update_newest_entry(&mut self, cluster: u64, index: u64) {
         if index > self.newest_entry.index || cluster != self.newest_entry.cluster {
@@ -325,8 +320,7 @@ impl Receiver {
         }
     }
 
-    /// Completes the answered operations of request `id`. `next` yields each one's position, reply
-    /// status and body.
+    /// `next` yields the position, reply status and body of each answered operation.
     #[inline]
     fn complete_operations(
         &mut self,
@@ -422,8 +416,6 @@ impl Receiver {
     }
 }
 
-/// Handles a response that matches no operation in flight: it answers a probe, or else is counted
-/// as late, unknown or mismatched.
 fn handle_unmatched(
     datagram: &Datagram<'_>,
     is_own_cluster: bool,

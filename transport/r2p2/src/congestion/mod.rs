@@ -1,14 +1,5 @@
-//! Congestion control for any acknowledged flow of messages.
-//!
-//! | Type | Decides |
-//! |---|---|
-//! | [`Window`] | How much a sender may have in flight, and how long it pauses |
-//! | [`StandingQueue`] | Whether a queue is failing to drain |
-//! | [`PathDelay`] | How much of a round trip is queueing delay |
-//! | [`Turns`] | Whether a small message may overtake a large one |
-//!
-//! A sender checks its window before each message, and feeds it the path's queueing delay with each
-//! acknowledgement. See docs/internals/protocol/flow-control.md.
+//! Congestion control for any acknowledged flow of messages. See
+//! docs/internals/protocol/flow-control.md.
 //!
 //! ```
 //! use std::time::Duration;

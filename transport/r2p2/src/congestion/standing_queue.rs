@@ -3,10 +3,8 @@ use std::time::Duration;
 use super::TARGET_DELAY;
 use crate::Instant;
 
-/// How long the delay must stay above target before a queue counts as standing.
-///
-/// A busy machine can deschedule a thread for about half this long, and the resulting backlog isn't
-/// overload.
+/// How long the delay must stay above target. A busy machine can deschedule a thread for about half
+/// this long, and the resulting backlog isn't overload.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Distinguishes a queue that doesn't drain from a burst, like CoDel (RFC 8289).

@@ -35,14 +35,8 @@ pub struct InFlight {
     pub total: usize,
 }
 
-/// A congestion window, which grows toward the bandwidth-delay product.
-///
-/// | Event | Effect |
-/// |---|---|
-/// | Acknowledgement while window-limited | Grows by up to one unit per round trip, less while small. Doubles until the first decrease, and grows by a quarter after a second without one |
-/// | Acknowledgement with a standing queue | Shrinks by the queue's share of the RTT, at most by half, as in Swift (SIGCOMM 2020) |
-/// | Refusal | Halves |
-/// | Loss | Shrinks by the lost message, so random loss is cheap |
+/// A congestion window, which grows toward the bandwidth-delay product. See
+/// docs/internals/protocol/flow-control.md.
 ///
 /// # Invariants
 ///
@@ -125,11 +119,12 @@ impl Window {
         }
 
         let cost = message.cost as f64;
-        // Only grow if the window has limited the sender since this message was sent.
         if self.last_limited_at < Some(message.sent) && self.size >= cost.max(self.unit) {
             return;
         }
 
+        // Per round trip: double until the first decrease, grow by a quarter once calm, and
+        // otherwise add at most one unit.
         let is_calm = |last| now.since(last) >= FAST_GROWTH_DELAY && self.size >= self.unit;
         let last_decrease = self.last_shrunk_at.max(self.loss.map(|loss| loss.start));
         let step = match last_decrease {
@@ -196,8 +191,7 @@ impl Window {
         (message * self.unit).sqrt() / divisor
     }
 
-    /// Scales the used part of the window by `factor`. Messages sent before the last decrease are
-    /// ignored, because they don't reflect it yet.
+    /// Messages sent before the last decrease are ignored, because they don't reflect it yet.
     fn shrink(&mut self, now: Instant, message: InFlight, factor: f64) {
         if self.last_shrunk_at <= Some(message.sent) {
             let used = self.size.min((message.total as f64).max(self.unit));

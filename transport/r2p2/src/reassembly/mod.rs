@@ -1,4 +1,4 @@
-//! Message reassembly. See docs/internals/protocol/wire.md#multi-packet-messages.
+//! Message reassembly.
 
 mod counters;
 mod limits;
@@ -228,7 +228,6 @@ impl Reassembler {
 }
 
 impl Reassembler {
-    /// Adds one packet of a multi-packet message to that message's slot.
     pub(crate) fn assemble(
         &mut self,
         now: Instant,
@@ -250,8 +249,7 @@ impl Reassembler {
         self.add_fragment(serial, fragment)
     }
 
-    /// Returns which packets of `header`'s message have arrived, unless it's unknown or was
-    /// rejected as too large.
+    /// Returns `None` if `header`'s message is unknown or was rejected as too large.
     pub(crate) fn received_packets(
         &self,
         from: Address,
@@ -263,8 +261,7 @@ impl Reassembler {
             .map(Slot::received_packets)
     }
 
-    /// Restarts the expiry timer of `header`'s message, while its missing packets are being
-    /// requested.
+    /// Restarts the expiry timer of `header`'s message.
     pub(crate) fn renew(&mut self, now: Instant, from: Address, header: &Header) {
         let Some(serial) = self.by_key.get_mut(&Key::new(from, header)) else {
             return;
@@ -374,8 +371,6 @@ impl Reassembler {
         serial
     }
 
-    /// Stores `fragment` in a slot, subject to the size limits, and returns the message if that
-    /// completes it.
     fn add_fragment(&mut self, serial: Serial, fragment: Fragment<'_>) -> Result<Progress, Reject> {
         let limit = self.limits.len_max(fragment.header);
         let Some(slot) = self.slots.get_mut(&serial) else {

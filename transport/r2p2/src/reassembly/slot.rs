@@ -5,7 +5,6 @@ use crate::message::MessageHead;
 use crate::wire::{Header, MessageType};
 use crate::{Address, Instant};
 
-/// Identifies a message under reassembly, which the 16-bit `rid` alone can't do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Key {
     pub(super) from: Address,
@@ -41,8 +40,6 @@ impl Key {
         }
     }
 
-    /// Returns whether the key lacks a session, and so may recur when the sender reuses the request
-    /// id.
     pub(super) const fn is_sessionless(&self) -> bool {
         self.session.is_none()
     }
@@ -58,7 +55,6 @@ pub(super) struct Slot {
     pub(super) key: Key,
     pub(super) started_at: Instant,
     pub(super) renewed_at: Instant,
-    /// Set once packet 0 has arrived.
     head: Option<MessageHead>,
     first_len: usize,
     /// Packet count, known from the first or last packet. The last can imply 65,536, hence `u32`.
@@ -66,7 +62,7 @@ pub(super) struct Slot {
     total_min: u32,
     middle_len: Option<usize>,
     last_len: Option<usize>,
-    /// Concatenated bodies of packets `0..next`.
+    /// Concatenated bodies of packets `0..next_index`.
     assembled: Vec<u8>,
     next_index: u32,
     out_of_order: BTreeMap<u32, Box<[u8]>>,
@@ -171,7 +167,6 @@ impl Slot {
         self.check_len(fragment)
     }
 
-    /// Checks that the packet's index and implied packet count agree with earlier packets.
     fn check_total(&self, fragment: Fragment<'_>) -> Result<(), Reject> {
         if let Some(stated) = fragment.total() {
             let known = self.total.unwrap_or(self.total_min);
@@ -205,7 +200,6 @@ impl Slot {
         Ok(())
     }
 
-    /// Checks that all middle packets have the same length, and that the last is no longer.
     fn check_len(&self, fragment: Fragment<'_>) -> Result<(), Reject> {
         if fragment.header.first {
             return Ok(());
@@ -295,7 +289,6 @@ impl Slot {
         }
     }
 
-    /// Doubles the capacity for amortized growth, but not beyond `message_max`.
     fn capacity_for(&self, len: usize, message_max: usize) -> usize {
         let capacity = self.assembled.capacity();
         if len <= capacity {
@@ -305,8 +298,7 @@ impl Slot {
         }
     }
 
-    /// Appends the packet's body, or buffers it if it's out of order. The packet must not be a
-    /// duplicate.
+    /// The packet must not be a duplicate.
     pub(super) fn insert(&mut self, fragment: Fragment<'_>, message_max: usize) {
         let index = fragment.index();
         if index != self.next_index {

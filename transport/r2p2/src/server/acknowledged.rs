@@ -25,9 +25,9 @@ impl RpcId {
 pub(super) struct Acknowledged {
     limit: usize,
     acked_at: BTreeMap<RpcId, Instant>,
-    /// Each host's most recently completed id. Always a key of `at`.
+    /// Each host's most recently completed id. Always a key of `acked_at`.
     completed: BTreeMap<IpAddr, RpcId>,
-    /// Expiry queue. Entries whose time differs from `at` are stale.
+    /// Entries whose time differs from `acked_at` are stale.
     expiry_queue: VecDeque<(Instant, RpcId)>,
 }
 
@@ -54,7 +54,6 @@ impl Acknowledged {
         self.expire(now);
     }
 
-    /// Records a completed request, and releases the id that its host completed before it.
     #[inline]
     pub(super) fn complete(&mut self, id: RpcId) {
         if self.acked_at.is_empty() {

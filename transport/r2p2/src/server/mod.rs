@@ -48,7 +48,7 @@ use acknowledged::{Acknowledged, RpcId};
 /// same host are complete.
 ///
 /// For requests with a session, an ACK lists the missing packets when the last one arrives or the
-/// client asks. See docs/internals/protocol/wire.md#multi-packet-messages.
+/// client asks.
 #[derive(Debug)]
 pub struct Server {
     config: ServerConfig,
@@ -235,8 +235,6 @@ pub fn write_response(
 }
 
 impl Server {
-    /// Validates a request packet's source and cluster, then answers an inquiry or handshake, or
-    /// delivers the request once it's complete.
     #[inline]
     fn handle_request<'a>(
         &mut self,
@@ -289,7 +287,6 @@ impl Server {
         }
     }
 
-    /// Handles one packet of a multi-packet request, sending an ACK if the client needs one.
     fn assemble<'a>(
         &mut self,
         via: Via,
@@ -442,8 +439,6 @@ impl Server {
             .push_back((from, write_missing_packets_ack(header, missing)));
     }
 
-    /// Acknowledges the first packet of a unicast request. For a group request, the caller decides
-    /// whether to.
     fn handle_handshake<'a>(
         &mut self,
         via: Via,

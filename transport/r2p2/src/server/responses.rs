@@ -22,8 +22,7 @@ const RESPONSE_COST: usize = 512;
 ///
 /// A response is dropped once a later one shows that the client has acknowledged it. At the
 /// [limit](Self::with_limit), responses are evicted in LRU order, starting with client keys that
-/// use at least an average share, and their clients retransmit the request. See
-/// docs/internals/protocol/wire.md#multi-packet-messages.
+/// use at least an average share, and their clients retransmit the request.
 #[derive(Debug)]
 pub struct Responses {
     packet_max: usize,
@@ -102,8 +101,6 @@ impl Responses {
         Ok(())
     }
 
-    /// Sends a multi-packet response. If the client can pull, only the first packets go out and the
-    /// response is retained.
     #[inline(never)]
     fn send_large(
         &mut self,
@@ -184,7 +181,6 @@ impl Responses {
         Ok(())
     }
 
-    /// Retains a response for later pulls, evicting others to stay within the limit.
     fn retain(&mut self, id: ResponseId, mut head: MessageHead, body: &[u8]) {
         // Drop this session's responses that the client has acknowledged.
         let first_unacked = head
@@ -228,8 +224,7 @@ impl Responses {
         );
     }
 
-    /// Picks the least recently used response, preferring heavy client keys. The search is bounded
-    /// because it runs for every new response while we're full.
+    /// The search is bounded because it runs for every new response while we're full.
     fn eviction_candidate(&self) -> Option<ResponseId> {
         const SEARCH_MAX: usize = 64;
 

@@ -5,7 +5,7 @@ use super::{Feedback, HEADER_LEN, Packet, ParseError};
 
 /// Extension 10, which numbers the [`Feedback`] items in a FEEDBACK packet.
 ///
-/// Integers are big-endian. See docs/internals/protocol/flow-control.md.
+/// Integers are big-endian.
 ///
 /// | Bytes | Field |
 /// |---|---|

@@ -1,5 +1,3 @@
-//! Bundles, which carry several operations of one session in one packet.
-//!
 //! With the *bundle* extension, the body of a request or response is a list of big-endian items:
 //!
 //! | Bytes | Field |

@@ -1,5 +1,3 @@
-//! Control packets: ACK, DROP and FEEDBACK.
-
 use std::fmt;
 use std::net::IpAddr;
 

@@ -7,28 +7,11 @@ use crate::Address;
 /// The optional fields between the fixed header and the body.
 ///
 /// Each is encoded as a type byte, a length byte and a big-endian value, except for padding, which
-/// is a single zero byte. Parsers skip unknown types. See docs/internals/protocol/sessions.md.
+/// is a single zero byte. Parsers skip unknown types. All types are listed in
+/// docs/internals/protocol/sessions.md.
 ///
-/// | Type | Length | Extension | Sent on |
-/// |---|---|---|---|
-/// | 0 | - | padding | |
-/// | 1 | 24 | session: client id, seq, first unacknowledged seq | every packet, both directions |
-/// | 2 | 8 | entry index | every response packet; [pulls](super::Pull) |
-/// | 3 | 1 | reply status | first response packet |
-/// | 4 | 16 | digest | first packet of a multi-packet message |
-/// | 5 | 0 | no handshake | first packet of a multi-packet request |
-/// | 6 | 19 | forwarded: client IP address, port, hop | every forwarded packet |
-/// | 7 | 0 | admin | first request packet |
-/// | 8 | 5 or 52 | key: number u32, rights u8; more if [sealed](SEALED_KEY_LEN) | every authenticated packet, both directions |
-/// | 9 | 8 | membership epoch | first response packet |
-/// | 10 | 17 | [answered](super::Answered) | FEEDBACK |
-/// | 11 | 24 | [nodes](super::Nodes) | FEEDBACK |
-/// | 12 | 8 | cluster | every packet with a session |
-/// | 13 | 5 | [timing](Timing): µs u32, mark u8 | first packet of an operation's request and response |
-/// | 14 | 1 | bundle: [item](super::Items) count | single-packet requests and responses |
-///
-/// Types 10 and 11 are parsed separately. Never send extensions to the C implementation, which
-/// treats everything after byte 8 as the body.
+/// [`Answered`](super::Answered) and [`Nodes`](super::Nodes) are parsed separately. Never send
+/// extensions to the C implementation, which treats everything after byte 8 as the body.
 #[derive(Default, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extensions {
     /// The operation that this message belongs to.
@@ -247,7 +230,7 @@ impl Extensions {
     /// Returns the extensions for an ACK or DROP of this request.
     ///
     /// For authenticated clients they identify the request, so that a replay can't affect another
-    /// with the same request id. See docs/internals/protocol/keys.md.
+    /// with the same request id.
     pub fn echo(&self) -> Self {
         let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
         let session = match key {
@@ -318,10 +301,8 @@ impl Extensions {
         }
     }
 
-    /// Parses the extensions of a typical request or response, as a loop-free fast path.
-    ///
-    /// Expects [`emit`](Self::emit)'s order, except that *forwarded* comes first because gateways
-    /// prepend it. Returns `None` for anything else.
+    /// A loop-free fast path that expects [`emit`](Self::emit)'s order, except that *forwarded*
+    /// comes first because gateways prepend it. Returns `None` for anything else.
     #[inline]
     pub(super) fn parse_common(raw: RawExtensions<'_>) -> Option<Self> {
         let mut rest = raw.rest;
@@ -347,7 +328,6 @@ impl Extensions {
         Some(usual)
     }
 
-    /// Parses any extensions in any order.
     pub(super) fn parse(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
         let mut extensions = Self::default();
         let mut seen_kinds = 0u16;
@@ -368,7 +348,6 @@ impl Extensions {
         Ok(extensions)
     }
 
-    /// Decodes one extension's `value` into the field for its `kind`.
     fn decode_field(&mut self, kind: u8, value: &[u8]) -> Result<(), ParseError> {
         let bad_len = ParseError::BadExtension {
             kind,
@@ -404,8 +383,7 @@ impl Extensions {
         Ok(())
     }
 
-    /// Encodes the extensions into `buffer`, which must be exactly `header_len() - HEADER_LEN`
-    /// bytes long.
+    /// `buffer` must be exactly `header_len() - HEADER_LEN` bytes long.
     #[inline(always)]
     pub(super) fn emit(&self, buffer: &mut [u8]) {
         let mut rest = buffer;
@@ -473,7 +451,6 @@ fn to_array<const LEN: usize>(value: &[u8], error: ParseError) -> Result<[u8; LE
     value.try_into().map_err(|_| error)
 }
 
-/// Writes an extension's prefix, advances `rest`, and returns the value to fill in.
 #[inline]
 fn put_extension<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
     let (extension, after) = std::mem::take(rest).split_at_mut(PREFIX_LEN + len);
@@ -483,7 +460,6 @@ fn put_extension<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [
     value
 }
 
-/// Consumes the next extension if it has type `kind` and length `LEN`.
 #[inline]
 fn take_extension<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
     let [next_kind, next_len, after @ ..] = *rest else {
@@ -530,7 +506,7 @@ const fn decode_timing([micros @ .., mark]: [u8; TIMING_LEN]) -> Timing {
     }
 }
 
-/// Returns the offset of the timing value in a header written by [`Extensions::emit`].
+/// `header` must have been written by [`Extensions::emit`].
 pub(super) const fn timing_offset(header: &[u8]) -> Option<usize> {
     const TIMING_START: usize = HEADER_LEN + SESSION_END;
     let has_timing = header.len() > TIMING_START

@@ -3,7 +3,7 @@ use std::fmt;
 use super::packet::field;
 use super::{Extensions, HEADER_LEN, HEADER_LEN_MAX, MAGIC, Packet, ParseError};
 
-/// Message type. See docs/internals/protocol/wire.md#header.
+/// Message type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum MessageType {

@@ -50,7 +50,7 @@ pub(crate) fn parse_inquiry(header: &Header, body: &[u8]) -> Option<u16> {
     body.try_into().ok().map(u16::from_be_bytes)
 }
 
-/// Builds an ACK that lists as many of the `missing` packets as fit. They must be ascending.
+/// Lists as many of the `missing` packets as fit. They must be ascending.
 pub(crate) fn write_missing_packets_ack(
     header: &Header,
     missing: impl Iterator<Item = u16>,
@@ -67,7 +67,6 @@ pub(crate) fn write_missing_packets_ack(
     )
 }
 
-/// Consumes as many of the `missing` packets as one pull can cover.
 fn next_pull(missing: &mut std::iter::Peekable<impl Iterator<Item = u16>>) -> Option<Pull> {
     let end = usize::from(*missing.peek()?) + Pull::PACKETS_MAX;
     Pull::of(std::iter::from_fn(|| {
@@ -85,7 +84,6 @@ pub(crate) struct MissingPackets {
 }
 
 impl MissingPackets {
-    /// Decodes an ACK, or returns `None` if it lists no packets.
     pub(crate) fn parse(header: &Header, body: &[u8]) -> Option<Self> {
         let pulls = body.chunks(Pull::LEN).take(PULLS_MAX);
         let missing: BTreeSet<u16> = pulls

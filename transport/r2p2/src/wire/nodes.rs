@@ -7,8 +7,7 @@ use crate::Address;
 /// A node's report of its group's members to the gateway.
 ///
 /// Sent as FEEDBACK with extension 11, which holds `cluster`, `epoch` and `shared` as big-endian
-/// u64s. The body has two [encoded](Address::to_bytes) addresses per node. See
-/// docs/internals/protocol/flow-control.md.
+/// u64s. The body has two [encoded](Address::to_bytes) addresses per node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Nodes {
     /// Cluster id, or 0 if not yet known.

@@ -3,17 +3,8 @@ use std::fmt;
 use super::extension::RawExtensions;
 use super::{Feedback, HEADER_LEN, Header, MAGIC, MessageType, ParseError, Policy};
 
-/// A view of a UDP payload whose fixed header has been validated.
-///
-/// | Bytes | Field |
-/// |---|---|
-/// | 0 | magic 0xCC |
-/// | 1 | header size, including extensions |
-/// | 2 | type (high nibble), policy (low nibble) |
-/// | 3 | flags: 0x80 first packet, 0x40 last packet |
-/// | 4..6 | rid |
-/// | 6..8 | packet count in the first packet, otherwise the index |
-/// | 8.. | extensions, then body |
+/// A view of a UDP payload whose fixed header has been validated. See
+/// docs/internals/protocol/wire.md#header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Packet<T: AsRef<[u8]>> {
     bytes: T,
@@ -85,8 +76,8 @@ impl<T: AsRef<[u8]>> Packet<T> {
         Ok(())
     }
 
-    /// Returns whether this is a FEEDBACK from the C implementation. It leaves the header size,
-    /// flags, rid and order uninitialized, so we go by length and ignore those fields.
+    /// The C implementation leaves a FEEDBACK's header size, flags, rid and order uninitialized, so
+    /// we go by length and ignore those fields.
     fn is_c_feedback(&self) -> bool {
         let bytes = self.bytes.as_ref();
         bytes.len() == Feedback::PACKET_LEN

@@ -1,5 +1,3 @@
-//! State shared by all parts of the client, passed as `cx`.
-
 mod nonces;
 mod output;
 
@@ -71,8 +69,7 @@ impl Context {
         }
     }
 
-    /// Returns whether a session message comes from our cluster. Session ids alone aren't unique
-    /// across clusters.
+    /// Session ids alone aren't unique across clusters.
     #[inline]
     pub(crate) fn is_own_cluster(&self, message: &Extensions) -> bool {
         let is_other = match message.cluster {

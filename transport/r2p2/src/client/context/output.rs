@@ -63,8 +63,7 @@ impl Output {
         }
     }
 
-    /// Paces one transmission of request `id`, by spreading the queued packets after the first
-    /// `skipped` evenly over the period `over`.
+    /// Spreads the queued packets after the first `skipped` evenly over the period `over`.
     pub(crate) fn pace(
         &mut self,
         now: Instant,

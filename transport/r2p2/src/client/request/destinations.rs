@@ -3,9 +3,7 @@ use crate::client::outcome::Target;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Path {
-    /// To the presumed leader only.
     Sticky(Address),
-    /// To one node, as a direct read.
     Reader(Address),
     /// To the group, as a read that may be answered with or without a log entry.
     AnyReader,

@@ -21,7 +21,6 @@ use crate::{Address, Instant};
 pub(crate) use destinations::{Destinations, Path};
 pub(crate) use upload::{AckReport, NextStep, Part, Upload};
 
-/// A read or write from the application, or the payload of a session request.
 #[derive(Debug)]
 pub(crate) struct Operation {
     pub(crate) ticket: Ticket,
@@ -61,7 +60,6 @@ pub(crate) enum Role {
     Open {
         nonce: u64,
     },
-    /// A keep-alive, event acknowledgement or close, identified by `number`.
     Update {
         client: u64,
         number: u32,
@@ -101,7 +99,6 @@ impl Role {
         matches!(self, Self::Session { .. } | Self::Plain { .. })
     }
 
-    /// Returns whether the application submitted the request, and so expects a completion.
     pub(crate) const fn has_completion(self) -> bool {
         self.is_operation() || self.is_admin()
     }
@@ -159,7 +156,6 @@ pub(crate) struct Request {
     /// Pending operations, ordered by ticket and seq.
     operations: VecDeque<Operation>,
     was_answered: bool,
-    /// Computed on the first multi-packet transmission.
     digest: Option<Digest>,
     /// Only for multi-packet requests in a session.
     upload: Option<Box<Upload>>,
@@ -189,7 +185,7 @@ struct Transmissions {
 }
 
 impl Request {
-    /// `wait` is the initial retransmission timeout. `operations` is an empty buffer to reuse.
+    /// `wait` is the initial retransmission timeout, and `operations` an empty buffer to reuse.
     pub(crate) const fn new(
         now: Instant,
         role: Role,
@@ -246,8 +242,6 @@ impl Request {
         self.operations
     }
 
-    /// Returns whether an operation with `role` can join this bundle, which requires the same
-    /// session and a seq offset that fits in 16 bits.
     #[inline]
     pub(crate) fn can_append(&self, role: Role) -> bool {
         let Role::Session {
@@ -272,7 +266,7 @@ impl Request {
         }
     }
 
-    /// Removes an operation. Must be followed by [`Self::finish_removal`].
+    /// Must be followed by [`Self::finish_removal`].
     #[inline]
     pub(crate) fn take_operation(&mut self, position: usize) -> Option<Operation> {
         if position == 0 {
@@ -282,7 +276,6 @@ impl Request {
         }
     }
 
-    /// Updates the role after `removed` operations are gone, and splits off their claim.
     #[inline]
     pub(crate) fn finish_removal(&mut self, removed: usize) -> Option<Claim> {
         if let Some(first) = self.operations.front() {
@@ -292,8 +285,7 @@ impl Request {
         Some(self.claim.as_mut()?.split_off(removed, total))
     }
 
-    /// Moves an operation into its own request, which inherits the retransmission state.
-    /// `operations` is an empty buffer to reuse.
+    /// Moves an operation into its own request. `operations` is an empty buffer to reuse.
     pub(crate) fn detach(&mut self, position: usize, operations: VecDeque<Operation>) -> Self {
         let role = self.role.starting_at(&self.operations[position]);
         let mut detached = Self::new(
@@ -323,8 +315,8 @@ impl Request {
             .position(|operation| operation.seq == seq)
     }
 
-    /// Returns the position of the operation that `packet` identifies. The rid isn't enough,
-    /// because rids are reused and an attacker could replay a recorded reply for each.
+    /// The rid isn't enough to match on, because rids are reused and an attacker could replay a
+    /// recorded reply for each.
     #[inline]
     pub(crate) fn position_matching(&self, packet: &Extensions) -> Option<usize> {
         let is_match = match (self.role, packet.session) {
@@ -438,7 +430,6 @@ impl Request {
         self.transmissions.was_direct
     }
 
-    /// Returns whether the timer is a backoff after a DROP or NOT LEADER, rather than a timeout.
     pub(crate) const fn is_backing_off(&self) -> bool {
         self.transmissions.is_backing_off
     }
@@ -473,8 +464,8 @@ impl Request {
         Some(now.since(self.transmissions.first_sent))
     }
 
-    /// Emits the packets of one transmission. Without a session that is only the first packet, and
-    /// [`write_remainder`](Self::write_remainder) emits the rest.
+    /// Without a session this emits only the first packet, and
+    /// [`write_remainder`](Self::write_remainder) the rest.
     #[inline]
     pub(crate) fn write_transmission(
         &mut self,
@@ -545,8 +536,6 @@ impl Request {
         }
     }
 
-    /// Emits `part` of a multi-packet request. A sessionless operation sends only its first packet,
-    /// and waits for an ACK.
     #[inline(never)]
     fn write_multi_packet(
         &mut self,
@@ -600,8 +589,7 @@ impl Request {
         );
     }
 
-    /// Emits the remaining packets after the first was acknowledged. Returns `false` if no ACK was
-    /// expected.
+    /// Returns `false` if no ACK was expected.
     pub(crate) fn write_remainder(
         &mut self,
         config: &ClientConfig,
@@ -651,7 +639,6 @@ impl Request {
         self.transmissions.attempts = self.transmissions.attempts.saturating_add(1);
     }
 
-    /// Backs off after a retransmission timeout, and directs further attempts to the group.
     pub(crate) fn on_timeout(&mut self, rtt: &mut RttEstimator) {
         if !self.role.is_admin() && !self.role.is_update() {
             rtt.timed_out(self.transmissions.retransmit_timeout);
@@ -666,8 +653,8 @@ impl Request {
         self.transmissions.retransmit_timeout = rtt.doubled(self.transmissions.retransmit_timeout);
     }
 
-    /// Handles NOT LEADER and returns the presumed leader, or `None` if the request already went to
-    /// the group or is backing off.
+    /// Returns the presumed leader, or `None` if the request already went to the group or is
+    /// backing off.
     pub(crate) const fn on_not_leader(&mut self) -> Option<Address> {
         self.reply_started_at = None;
         let Path::Sticky(node) = self.transmissions.path else {

@@ -2,15 +2,12 @@
 //! docs/internals/protocol/wire.md#multi-packet-messages.
 //!
 //! A long request is never retransmitted blindly, because it may still be queued on a link. After a
-//! timeout the client sends an *inquiry*, and each server replies with an ACK that lists its
-//! missing packets and echoes the inquiry's timestamp. Only packets sent before that time count as
-//! lost, so each is retransmitted once however many servers report it.
+//! timeout the client sends an *inquiry*, and each server's ACK lists its missing packets. Only
+//! packets sent before the inquiry count as lost, so each is resent once however many servers
+//! report it.
 //!
-//! Lost packets are resent in *rounds* of one congestion window. If more remain, the round is
-//! followed by an inquiry, whose ACK starts the next round.
-//!
-//! Servers forget a request once it is complete. If none holds any of it, the reply may be on its
-//! way, so the client waits a little before resending everything.
+//! Lost packets are resent in *rounds* of one congestion window. Servers forget a complete request,
+//! so if none holds any of it, the client waits a little for the reply before resending everything.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +21,6 @@ const SPARE_ROUNDS: usize = 24;
 #[derive(Debug)]
 pub(crate) struct Upload {
     packets: Vec<Sent>,
-    /// Lost packets awaiting retransmission.
     lost_packets: BTreeSet<u16>,
     latest_round: Flight,
     rounds_since_restart: usize,
@@ -56,9 +52,8 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Part {
     Whole,
-    /// Only an inquiry.
     Inquiry,
-    /// At most this many lost packets.
+    /// Up to this many lost packets.
     Round(usize),
 }
 
@@ -116,9 +111,8 @@ impl Upload {
         self.rounds_since_restart >= self.packets.len() + SPARE_ROUNDS
     }
 
-    /// Handles an ACK that lists the `missing` packets below index `end`, and decides what to send
-    /// next. `inquired` is the echoed inquiry timestamp, or `None` if the request's last packet
-    /// triggered the ACK.
+    /// The ACK lists the `missing` packets below index `end`. `inquired` is the echoed inquiry
+    /// timestamp, or `None` if the request's last packet triggered the ACK.
     pub(crate) fn on_ack(
         &mut self,
         inquired: Option<Instant>,
@@ -174,7 +168,7 @@ impl Upload {
         }
     }
 
-    /// Selects the packets to send `now`. Also returns whether an inquiry must follow them.
+    /// Also returns whether an inquiry must follow the packets.
     pub(crate) fn select_packets(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
         let limit = match part {
             Part::Inquiry => return (Vec::new(), true),

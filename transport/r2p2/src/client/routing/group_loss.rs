@@ -4,7 +4,7 @@
 //! before reaching a node by unicast. To avoid that, a run of operations is unicast to every node
 //! as well, and then one tries the group alone again.
 
-/// Length of the first run, in operations. It doubles with each further loss.
+/// In operations. The run doubles with each further loss.
 const RUN_LEN_MIN: u32 = 64;
 const RUN_LEN_MAX: u32 = 1 << 14;
 
@@ -22,14 +22,12 @@ impl GroupLoss {
         }
     }
 
-    /// Returns whether to unicast the next operation too, and counts it.
     pub(super) const fn take_unicast_turn(&mut self) -> bool {
         let is_in_run = self.run_remaining > 0;
         self.run_remaining = self.run_remaining.saturating_sub(1);
         is_in_run
     }
 
-    /// Records the reply to an operation that was first sent to the group alone.
     pub(super) fn on_reply(&mut self, after_unicast: bool) {
         if !after_unicast {
             self.next_run_len = RUN_LEN_MIN;

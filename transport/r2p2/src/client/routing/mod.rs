@@ -1,5 +1,3 @@
-//! Chooses the destinations of each transmission.
-
 mod group_loss;
 mod paths;
 mod readers;
@@ -29,7 +27,7 @@ const LOAD_WEIGHT: u32 = 16;
 /// enough, because the read may have been waiting for a slow write.
 const GROUP_READ_TIMEOUTS_MAX: u32 = 3;
 
-/// Where to send a direct read. See docs/internals/protocol/normal-case.md#direct-reads.
+/// Where to send a direct read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DirectRead {
     /// To one node, which spreads the load.
@@ -62,8 +60,6 @@ impl Routing {
         }
     }
 
-    /// Chooses the destinations for the next transmission of `request`: a single node if one is
-    /// preferred, and otherwise the group, plus any unicast copies.
     #[inline]
     pub(crate) fn choose_destinations<'a>(
         &mut self,
@@ -141,8 +137,7 @@ impl Routing {
         now < self.busy_until
     }
 
-    /// Updates the reader statistics and the presumed leader from a reply. `load` is the queueing
-    /// delay that the node reported.
+    /// `load` is the queueing delay that the node reported.
     pub(crate) fn on_reply(
         &mut self,
         now: Instant,
@@ -226,7 +221,6 @@ impl Routing {
         }
     }
 
-    /// Steers later requests away from the path on which `request` timed out.
     pub(crate) fn on_timeout(&mut self, now: Instant, request: &Request) {
         match request.path() {
             Path::Sticky(node) => self.on_not_leader(node),

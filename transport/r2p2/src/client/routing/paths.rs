@@ -1,12 +1,8 @@
 //! Tracks which nodes multicast reaches, and keeps NATs open for replies. See
-//! docs/internals/protocol/networks.md#networks-without-multicast and
-//! docs/internals/protocol/networks.md#clients-behind-nat.
+//! docs/internals/protocol/networks.md#networks-without-multicast.
 //!
-//! A *probe* is an admin request that no operation waits for. Nodes that don't answer a multicast
-//! probe get a unicast copy of each request. Unicast probes open NATs and firewalls for a node's
-//! replies.
-//!
-//! Probes are only sent alongside requests, so an idle client sends none.
+//! A *probe* is an admin request that no operation waits for. Probes are only sent alongside
+//! requests, so an idle client sends none.
 
 use std::time::Duration;
 
@@ -29,12 +25,11 @@ pub(crate) struct Paths {
     unreached: Vec<Address>,
     last_group_probe: Option<ProbeId>,
     unanswered_nodes: Vec<Address>,
-    /// Requests since that probe, counted only if the nodes are remote.
+    /// Counted only if the nodes are remote.
     requests_since_probe: u32,
     next_group_probe_at: Instant,
     last_nat_probe_at: Instant,
     next_nat_probe_at: Instant,
-    /// Whether `unreached` was confirmed by a probe rather than assumed.
     is_confirmed: bool,
     has_warned: bool,
 }
@@ -105,7 +100,6 @@ impl Paths {
         }
     }
 
-    /// Counts a request to the group, and returns the probes to send with it.
     fn next_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
         let to_each_node = config.remote && now >= self.next_nat_probe_at;
         if to_each_node {
@@ -140,8 +134,8 @@ impl Paths {
         }
     }
 
-    /// Disregards the last probe, because a full queue may have dropped its replies and unicast
-    /// copies would only make that worse.
+    /// A full queue may have dropped the last probe's replies, and unicast copies would only make
+    /// that worse.
     pub(crate) fn disregard_probe(&mut self) {
         self.unanswered_nodes.clear();
     }
@@ -153,7 +147,6 @@ impl Paths {
         });
     }
 
-    /// Treats every node as unreached until it answers a multicast probe.
     pub(crate) fn assume_unreached(&mut self, config: &ClientConfig) {
         self.is_confirmed = false;
         self.expedite_nat_probes();
@@ -163,7 +156,7 @@ impl Paths {
         }
     }
 
-    /// Brings the next unicast probes forward, in case a NAT has dropped our mapping.
+    /// A NAT may have dropped our mapping.
     pub(crate) fn expedite_nat_probes(&mut self) {
         self.next_nat_probe_at = self
             .next_nat_probe_at
@@ -188,7 +181,6 @@ impl Paths {
         true
     }
 
-    /// Warns once if `node` is evidently up but multicast doesn't reach it.
     pub(crate) fn warn_if_unreached(&mut self, node: Address) {
         if self.is_confirmed && !self.has_warned && self.unreached.contains(&node) {
             self.has_warned = true;
@@ -209,7 +201,6 @@ impl Paths {
     }
 }
 
-/// Sends a probe to `target` and returns its header, or `None` if it couldn't be sent.
 fn send_probe(
     target: Target,
     spare_rid: impl FnOnce() -> Option<u16>,

@@ -31,8 +31,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// Updates the smoothed response time. It falls faster than it rises, because a slow node gets
-    /// few chances to correct it.
+    /// The average falls faster than it rises, because a slow node gets few chances to correct it.
     fn record_response_time(&mut self, sample: Duration) {
         let sample = sample.min(AVOID_PERIOD).as_nanos() as u64;
         self.delay = Some(match self.delay {
@@ -73,8 +72,7 @@ impl Readers {
         self.nodes.iter().map(|reader| reader.node)
     }
 
-    /// Picks the available node with the lowest pass, and charges it for that many `reads`. Returns
-    /// `None` if all nodes are unresponsive.
+    /// Picks an available node, and charges it for that many `reads`.
     pub(super) fn choose(&mut self, now: Instant, reads: usize) -> Option<Address> {
         let len = self.nodes.len();
         let first = self.first.checked_rem(len)?;
@@ -101,7 +99,6 @@ impl Readers {
         Some(node)
     }
 
-    /// Records a reply, with its response time if it was a direct read.
     pub(super) fn on_reply(
         &mut self,
         now: Instant,

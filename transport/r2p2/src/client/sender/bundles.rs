@@ -1,7 +1,4 @@
 //! Batches operations into bundles. See docs/internals/protocol/bundles.md.
-//!
-//! Each short operation joins the *open* request of its class, until that is full or the caller
-//! polls for packets.
 
 use std::collections::VecDeque;
 
@@ -102,7 +99,6 @@ impl Bundles {
         self.unsent[class as usize].back().copied()
     }
 
-    /// Makes `id` the bundle that new operations of `class` join.
     #[inline]
     pub(super) fn open(&mut self, id: RequestId, class: Class, config: &ClientConfig) {
         let class = class as usize;
@@ -188,8 +184,7 @@ impl Bundles {
         request.timeouts() >= timeouts_min
     }
 
-    /// Adapts the size limits to the first reply packet of a bundle, which `answered` that many
-    /// operations.
+    /// Adapts the size limits to the first reply packet of a bundle.
     #[inline]
     pub(super) fn record_answered(&mut self, request: &mut Request, answered: usize) {
         if request.operations().len() > 1 && !request.was_answered() {
@@ -206,10 +201,8 @@ impl Bundles {
         }
     }
 
-    /// Caps bundles at half the size of one with `sent` operations that got no reply.
-    ///
-    /// Otherwise, if the size was the cause, every such bundle would cost two timeouts. The cap
-    /// lasts longer each time that it is needed again.
+    /// Caps bundles at half of the `sent` operations. Otherwise, if the size was the cause, every
+    /// such bundle would cost two timeouts.
     pub(super) fn on_unanswered(&mut self, rid: u16, sent: usize) {
         if self.cap.requests_left == 0 {
             self.cap.duration = (8 * self.cap.duration).clamp(CAP_DURATION_MIN, CAP_DURATION_MAX);
@@ -229,8 +222,8 @@ impl Bundles {
         }
     }
 
-    /// Records a separate write reply of `len` bytes. Servers with worker threads answer every
-    /// write separately, so a burst of such replies also raises the limit.
+    /// Servers with worker threads answer every write separately, so a burst of such replies also
+    /// raises the limit.
     pub(super) fn on_separate_reply(
         &mut self,
         arrived: Instant,
@@ -257,8 +250,6 @@ impl Bundles {
         }
     }
 
-    /// Adjusts the limit after the first reply to a bundle `answered` some of the `sent`
-    /// operations.
     pub(crate) fn adjust_size_limit(&mut self, class: Class, sent: usize, answered: usize) {
         let limit = &mut self.size_limits[class as usize];
         // Shrink by only a quarter, because a node also splits replies whenever it happens to poll

@@ -1,8 +1,7 @@
 //! Pulls the packets of long responses. See docs/internals/protocol/wire.md#multi-packet-messages.
 //!
 //! A *download* requests the missing packets of one response in *passes* from first to last. Any
-//! missing packet before its cursor is in flight or lost, so it needs no per-packet state. If
-//! nothing arrives for a timeout, the next pass starts.
+//! missing packet before its cursor is in flight or lost, so it needs no per-packet state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use crate::{Address, Instant};
 
 const STALLED_PASSES_MAX: u32 = 2;
 
-/// Incomplete responses. Older operations are served first.
+/// Older operations are served first.
 #[derive(Debug, Default)]
 pub(crate) struct Downloads {
     by_request: BTreeMap<RequestId, Download>,
@@ -86,8 +85,7 @@ impl Downloads {
             .is_some_and(|download| download.is_marked)
     }
 
-    /// Records a packet of the response to request `id`, starting a download if necessary. Returns
-    /// a congestion sample about once per round trip.
+    /// Starts a download if necessary. Returns a congestion sample about once per round trip.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -172,8 +170,6 @@ impl Downloads {
         }
     }
 
-    /// Returns the next pull of at most `packets_max` packets, with the server and response that it
-    /// is for.
     fn next_pull(
         &mut self,
         now: Instant,
@@ -304,7 +300,6 @@ impl Download {
             .count()
     }
 
-    /// Starts a new pass, and returns the previous one.
     fn restart(&mut self) -> Flight {
         self.cursor = 0;
         self.unsolicited_packets = 0;

@@ -1,5 +1,3 @@
-//! Requests in flight, from first transmission to completion.
-
 mod bundles;
 mod downloads;
 mod repair;
@@ -40,8 +38,6 @@ pub(crate) struct Response<'a> {
     pub(crate) len: usize,
 }
 
-/// Transmits requests, and retransmits them until all their operations complete.
-///
 /// An operation in flight holds a seq, window space and possibly a download. It must leave through
 /// [`complete_operations`](Self::complete_operations), which releases all three.
 #[derive(Debug)]
@@ -59,7 +55,6 @@ pub(crate) struct Sender {
     /// Latest reply or DROP for a non-admin request, or change of cluster id.
     last_heard_at: Instant,
     waiting_since: Instant,
-    /// Whether a retransmission timeout has fired since the last [`Self::take_timed_out`].
     has_timed_out: bool,
 }
 
@@ -103,8 +98,7 @@ impl Sender {
         self.congestion.admits(now, length, len) || self.bundles.can_join(class, len, config)
     }
 
-    /// Assigns an operation its seq or nonce and sends it, or adds it to a bundle that goes out on
-    /// the next poll.
+    /// A bundled operation goes out only on the next poll.
     #[inline(always)]
     pub(crate) fn send_operation(
         &mut self,
@@ -134,7 +128,6 @@ impl Sender {
             .congestion
             .reserve(now, length, len, copies, operation.deadline);
 
-        // Operations that can't be bundled go out immediately.
         if cx.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
             let id = self.create_request(now, operation.ticket, role, class, sessions, &cx.config);
             self.requests.append(id, operation, claim);
@@ -156,7 +149,7 @@ impl Sender {
         self.requests.append(id, operation, claim);
     }
 
-    /// Sends `operation` in its own request, bypassing congestion control.
+    /// Bypasses bundling and congestion control.
     pub(crate) fn send_alone(
         &mut self,
         now: Instant,
@@ -210,7 +203,6 @@ impl Sender {
         }
     }
 
-    /// Reports missing events to the leader, if a SACK is due.
     pub(crate) fn send_due_sack(
         &mut self,
         now: Instant,
@@ -229,6 +221,8 @@ impl Sender {
             return;
         };
 
+        // Seq 0 marks a message about the session itself, and `first_unacked` then holds its
+        // number.
         let session = Some(wire::Session {
             client,
             seq: 0,
@@ -291,7 +285,6 @@ impl Sender {
         self.transmit(now, id, Part::Whole, sessions, cx);
     }
 
-    /// Routes and transmits `part` of a request, and arms its retransmission timer.
     fn transmit(
         &mut self,
         now: Instant,
@@ -402,7 +395,6 @@ impl Sender {
         }
     }
 
-    /// Switches to the configured nodes and resends session requests that aren't backing off.
     pub(crate) fn redirect(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         self.routing.set_nodes(&cx.config.nodes);
         self.paths.on_nodes_changed(&cx.config);
@@ -424,7 +416,6 @@ impl Sender {
         }
     }
 
-    /// Abandons operations that are past their deadline, and retransmits the rest if due.
     fn handle_timer(
         &mut self,
         now: Instant,
@@ -482,7 +473,6 @@ impl Sender {
         }
     }
 
-    /// Handles an overdue reply by retransmitting, sending an inquiry, or deferring both.
     fn handle_missing_reply(
         &mut self,
         now: Instant,
@@ -565,8 +555,7 @@ impl Sender {
         self.retransmit(now, id, part, wait, sessions, cx);
     }
 
-    /// Retransmits `part` of a request. If the transmit queue is full, retries after `wait` instead
-    /// and returns `false`.
+    /// If the transmit queue is full, retries after `wait` instead and returns `false`.
     fn retransmit(
         &mut self,
         now: Instant,
@@ -585,7 +574,6 @@ impl Sender {
         true
     }
 
-    /// Arms a request's timer for `wait` plus jitter, or for an earlier deadline.
     fn wake_after(
         &mut self,
         now: Instant,
@@ -606,8 +594,8 @@ impl Sender {
         self.requests.arm_timer(id);
     }
 
-    /// Records a reply packet for the operation at `position`, detaching it from its bundle.
-    /// Returns its request id and when the reply's first packet arrived.
+    /// Detaches the operation at `position` from its bundle, and returns its request id and when
+    /// its reply's first packet arrived.
     #[inline]
     pub(crate) fn record_reply(
         &mut self,
@@ -656,8 +644,7 @@ impl Sender {
         }
     }
 
-    /// Feeds a response to the RTT estimator, congestion control and routing. Returns the request's
-    /// role if it's still in flight.
+    /// Returns the request's role if it's still in flight.
     #[inline]
     pub(crate) fn apply_signals(
         &mut self,
@@ -741,8 +728,6 @@ impl Sender {
         Some(role)
     }
 
-    /// Advances the download of a long response by one packet, and feeds any completed round trip
-    /// to congestion control.
     pub(crate) fn handle_partial_response(&mut self, id: RequestId, datagram: &Datagram<'_>) {
         let &Datagram {
             now,
@@ -773,7 +758,6 @@ impl Sender {
         }
     }
 
-    /// Schedules a retransmission to the group after the presumed leader replied NOT LEADER.
     pub(crate) fn handle_not_leader(
         &mut self,
         now: Instant,
@@ -791,8 +775,6 @@ impl Sender {
         self.wake_after(now, id, cx.config.retransmit_min, sessions, cx);
     }
 
-    /// Handles a DROP by backing off before the next retransmission, or by failing a sessionless
-    /// operation.
     pub(crate) fn handle_drop(
         &mut self,
         now: Instant,
@@ -831,7 +813,7 @@ impl Sender {
         self.wake_after(now, id, wait, sessions, cx);
     }
 
-    /// Sends or schedules the packets that an ACK asks for. Returns whether the ACK was usable.
+    /// Returns whether the ACK was usable.
     pub(crate) fn handle_ack(
         &mut self,
         datagram: &Datagram<'_>,
@@ -950,7 +932,6 @@ impl Sender {
         });
     }
 
-    /// Completes the operations whose position and outcome `next` yields, and releases their state.
     #[inline]
     pub(crate) fn complete_operations(
         &mut self,

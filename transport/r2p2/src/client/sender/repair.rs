@@ -17,8 +17,7 @@ pub(super) enum Repair {
 }
 
 impl Repair {
-    /// Applies an ACK to the request's upload and the congestion windows, and decides when to
-    /// retransmit. Returns `None` if the ACK is unusable.
+    /// Applies an ACK, and decides when to retransmit. Returns `None` if the ACK is unusable.
     pub(super) fn plan(
         request: &mut Request,
         datagram: &Datagram<'_>,

@@ -9,10 +9,8 @@ use crate::client::ids::{RequestId, SLOTS_MAX};
 use crate::client::outcome::{Class, Ticket};
 use crate::client::request::{Operation, Request, Role};
 
-/// The requests in flight.
-///
-/// An operation keeps its rid even if it is [detached](Self::detach) from its bundle, so several
-/// requests can share a rid and differ only in their seqs.
+/// An operation keeps its rid when it is [detached](Self::detach) from its bundle, so several
+/// requests can share a rid.
 #[derive(Debug)]
 pub(crate) struct Requests {
     slots: Vec<Slot>,
@@ -26,7 +24,6 @@ pub(crate) struct Requests {
     detached: BTreeSet<(u16, RequestId)>,
     /// A timer may still be set to the deadline of a completed operation.
     timers: Timers,
-    /// Timed-out requests whose retransmission is deferred.
     deferred: BTreeSet<SendOrder>,
     /// The latest transmission that was answered. Earlier unanswered ones may be lost.
     newest_answered: Option<SendOrder>,
@@ -141,8 +138,7 @@ impl Requests {
         search(self.rids.find(rid)?).or_else(|| self.detached_with(rid).find_map(search))
     }
 
-    /// Finds an operation's request and position. Only cancellation needs this, so there's no
-    /// index.
+    /// Only cancellation needs this, so there's no index.
     pub(crate) fn find_by_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
         self.iter()
             .filter(|(slot, _)| slot.id.ticket() <= ticket)
@@ -202,8 +198,7 @@ impl Requests {
         claim
     }
 
-    /// Moves an operation into its own request with the same rid and timer, and returns that id.
-    /// Does nothing if it is already alone.
+    /// Moves an operation into its own request with the same rid, unless it is already alone.
     #[inline]
     pub(super) fn detach(&mut self, id: RequestId, position: usize) -> RequestId {
         let bundle = self
@@ -264,14 +259,13 @@ impl Requests {
             && !oldest.is_downloading()
     }
 
-    /// Defers a retransmission until a later request is answered.
     pub(super) fn defer_retransmission(&mut self, id: RequestId) {
         if let Some(request) = self.find(id) {
             self.deferred.insert(SendOrder::of_latest(id, request));
         }
     }
 
-    /// Must be called before each transmission, which changes the request's key in `withheld`.
+    /// Must be called before each transmission, which changes the request's key in `deferred`.
     #[inline]
     pub(super) fn cancel_deferral(&mut self, id: RequestId) {
         if !self.deferred.is_empty()
@@ -281,15 +275,12 @@ impl Requests {
         }
     }
 
-    /// Returns whether a transmission later than `copy` was answered.
     pub(super) fn is_overtaken(&self, copy: SendOrder) -> bool {
         self.newest_answered > Some(copy)
     }
 
-    /// Makes the deferred retransmissions due for all requests that were sent before the `answered`
-    /// one, if any.
-    ///
-    /// If the reply `needed_unicast`, they count as timeouts so that they fall back to unicast too.
+    /// Makes the deferred retransmissions of requests sent before the `answered` one due. If the
+    /// reply `needed_unicast`, they count as timeouts so that they fall back to unicast too.
     #[inline]
     pub(super) fn release_overtaken(
         &mut self,
@@ -433,7 +424,6 @@ impl Requests {
         if self.detached.is_empty() {
             self.rids.release(rid);
         } else if !self.detached.remove(&(rid, id)) {
-            // This request owned the rid.
             let successor = self.detached_with(rid).next();
             match successor {
                 Some(successor) => {

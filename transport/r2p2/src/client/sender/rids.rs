@@ -2,9 +2,8 @@ use std::collections::VecDeque;
 
 use crate::client::ids::RequestId;
 
-/// Cycles through all rids, skipping those in flight.
-///
-/// This maximizes the time before a rid is reused, so that late replies can drain.
+/// Cycles through all rids, skipping those in flight, so that late replies can drain before a rid
+/// is reused.
 #[derive(Debug)]
 pub(super) struct Rids {
     mask: u16,
@@ -28,8 +27,7 @@ impl Rids {
         }
     }
 
-    /// Assigns the next free rid to `id`, or returns `None` if all are in flight. At most half are,
-    /// so this checks fewer than two on average.
+    /// At most half of the rids are in flight, so this checks fewer than two on average.
     pub(super) fn allocate(&mut self, id: RequestId) -> Option<u16> {
         let rid = self.take_next(Some(id))?;
         self.in_flight += 1;
@@ -71,7 +69,6 @@ impl Rids {
         rid <= self.mask && u64::from(self.age(rid)) < self.issued
     }
 
-    /// Advances to the next free rid and records its `owner`. Returns `None` if all are in flight.
     #[inline]
     fn take_next(&mut self, owner: Option<RequestId>) -> Option<u16> {
         let count = usize::from(self.mask) + 1;

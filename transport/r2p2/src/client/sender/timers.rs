@@ -1,9 +1,8 @@
 use crate::Instant;
 use crate::client::ids::RequestId;
 
-/// At most one timer per request, ordered by time and then by id.
-///
-/// Nearly every timer is cancelled by a reply, so the heap tracks positions to avoid searching.
+/// At most one timer per request. Nearly every timer is cancelled by a reply, so the heap tracks
+/// positions to avoid searching.
 #[derive(Debug)]
 pub(super) struct Timers {
     heap: Vec<Timer>,
@@ -69,16 +68,13 @@ impl Timers {
         }
     }
 
-    /// Stores `timer` at `position` and restores the heap order.
     #[inline]
     fn sift(&mut self, mut position: usize, timer: Timer) {
-        // Sift up.
         while position > 0 && timer < self.heap[(position - 1) / 2] {
             let parent = (position - 1) / 2;
             self.place(position, self.heap[parent]);
             position = parent;
         }
-        // Sift down.
         while let Some(child) = self.earlier_child(position)
             && self.heap[child] < timer
         {

@@ -1,4 +1,4 @@
-//! Detects when the servers stop confirming a session. See docs/internals/protocol/normal-case.md.
+//! Detects when the servers stop confirming a session.
 //!
 //! A client that only waits for events can't otherwise tell a quiet service from an unreachable
 //! one.
@@ -24,8 +24,7 @@ impl Contact {
         self.report = None;
     }
 
-    /// Returns when to report lost contact, or `None` if no update is unconfirmed. Reports come at
-    /// least `expiry` after both the last confirmation and the previous report.
+    /// Reports come at least `expiry` after both the last confirmation and the previous report.
     pub(super) fn report_at(&self, confirmed_at: Instant, expiry: Duration) -> Option<Instant> {
         // If the client stalled and sent its keep-alive late, still give the servers the usual
         // time.
@@ -36,7 +35,6 @@ impl Contact {
         Some(overdue_at.max(period_start + expiry))
     }
 
-    /// Creates a report if one is due, replacing any pending one. Returns whether it did.
     pub(super) fn report_if_due(
         &mut self,
         now: Instant,

@@ -91,7 +91,7 @@ pub(super) struct Inbox {
     ready: VecDeque<Ready>,
     /// Last message that the application has polled or missed.
     last_polled: u64,
-    /// Total [`cost`] of `early` and `ready`.
+    /// Total [`cost`] of `out_of_order` and `ready`.
     bytes: usize,
 }
 
@@ -134,7 +134,6 @@ impl Inbox {
             return false;
         };
 
-        // Split the gap around this message.
         self.gaps.remove(&start);
         if start < number {
             self.gaps.insert(start, number);
@@ -156,7 +155,6 @@ impl Inbox {
             .max(oldest_retained.saturating_sub(1))
             .min(u64::MAX - 1);
         if newest > self.newest {
-            // Extend the last gap if it's adjacent.
             let start = match self.gaps.last_key_value() {
                 Some((&start, &end)) if end > self.newest => start,
                 _ => self.newest + 1,
@@ -180,7 +178,6 @@ impl Inbox {
                 .is_some_and(|(_, end)| *end > first)
     }
 
-    /// Builds an unlabeled SACK for the gaps up to `newest`.
     pub(super) fn sack(&self, newest: u64) -> Sack {
         let gaps = self
             .gaps
@@ -234,7 +231,6 @@ impl Inbox {
         self.last_polled = 0;
     }
 
-    /// Resets the inbox and queues [`Event::SessionEnded`], unless that is already the last event.
     pub(super) fn end_session(&mut self) {
         self.reset();
 
@@ -326,7 +322,6 @@ impl Inbox {
         }
     }
 
-    /// Reports `count` messages up to `last` as missed, merging with a preceding report.
     fn report_missed(&mut self, last: u64, count: u64) {
         if let Some(previous) = self.ready.back_mut()
             && let Event::Missed { count: total } = &mut previous.event

@@ -36,7 +36,7 @@ impl Sessions {
         self.table.opening().is_some() || self.updates.in_flight().is_some()
     }
 
-    /// Opens a session. Returns `false` if the id is 0 or already in use.
+    /// Returns `false` if the id is 0 or already in use.
     pub(crate) fn open(&mut self, client: u64, requested_at: Instant) -> bool {
         let is_new = self.table.open(client, requested_at);
         if is_new {
@@ -68,7 +68,6 @@ impl Sessions {
         }
     }
 
-    /// Reassembles an event or probe for the current session, and passes it to the inbox.
     pub(crate) fn handle_event(&mut self, datagram: &Datagram<'_>, cx: &mut Context) {
         let &Datagram {
             now,
@@ -100,6 +99,7 @@ impl Sessions {
         self.updates.record_label(now, header.rid);
         let unlabeled = Header { rid: 0, ..*header };
         match cx.reassembler.accept_parsed(now, from, &unlabeled, payload) {
+            // Events are numbered from 1, so seq 0 marks a probe from the leader.
             Ok(Some(probe)) if session.seq == 0 => {
                 self.updates
                     .receive_probe(now, session.first_unacked, &probe.body)

@@ -37,7 +37,7 @@ pub(super) struct Sacks {
     /// Latest label from the leader, to be echoed. Labels identify its retransmission rounds and
     /// probes; 0 means none.
     label: u16,
-    /// Highest message covered so far. Gaps up to here are at least [`REORDER_TOLERANCE`] old.
+    /// Highest message covered so far. Gaps up to here are at least [`REORDER_DELAY`] old.
     covered: u64,
     planned: Option<Planned>,
     /// Whether the leader needs the next SACK even without a new gap.
@@ -49,7 +49,6 @@ pub(super) struct Sacks {
 }
 
 impl Sacks {
-    /// Schedules a SACK to echo `label` if it is new.
     pub(super) fn record_label(&mut self, now: Instant, label: u16, inbox: &Inbox) {
         if label != 0 && label != self.label {
             self.label = label;
@@ -57,7 +56,6 @@ impl Sacks {
         }
     }
 
-    /// Schedules a SACK if there is a new gap, or if the leader needs one anyway (`is_required`).
     pub(super) fn schedule(&mut self, now: Instant, is_required: bool, inbox: &Inbox) {
         self.is_required |= is_required;
         let has_new_gap = inbox.is_missing_any(self.covered + 1, inbox.newest());
@@ -81,8 +79,7 @@ impl Sacks {
         }
     }
 
-    /// Returns the new or retransmitted SACK that is due, with its number, and schedules its
-    /// retransmission. Only a new SACK calls `next_number`.
+    /// Returns the SACK that is due, with its number, and schedules its retransmission.
     pub(super) fn take_due(
         &mut self,
         now: Instant,

@@ -1,5 +1,3 @@
-//! Session state: seq allocation, fencing of abandoned operations, and the current session.
-
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -33,8 +31,8 @@ pub(crate) struct Session {
 struct Unfenced {
     /// Highest abandoned seq.
     highest_abandoned: u64,
-    /// The first seq sent with `first_unacked` past `given_up`. Once it or a later one is in the
-    /// log, late copies are ignored.
+    /// The first seq sent with `first_unacked` past `highest_abandoned`. Once it or a later one is
+    /// in the log, late copies are ignored.
     fence_seq: Option<u64>,
 }
 
@@ -68,7 +66,7 @@ impl Session {
         (self.completed.len() as u64) < window
     }
 
-    /// Allocates the next seq. The caller must have checked [`has_space`](Self::has_space).
+    /// The caller must have checked [`has_space`](Self::has_space).
     fn allocate_seq(&mut self) -> u64 {
         let seq = self.first_unacked + self.completed.len() as u64;
         // Once `first_unacked` has passed all abandoned operations, this one can fence them.
@@ -107,7 +105,6 @@ impl Session {
         }
     }
 
-    /// Records that `seq` reached the log, which may fence the abandoned operations.
     fn on_ordered(&mut self, seq: u64, sent: Instant) {
         self.last_used_at = self.last_used_at.max(sent);
         self.unfenced = self
@@ -166,7 +163,6 @@ impl Session {
     }
 }
 
-/// The current session, and earlier ones that still have outstanding operations.
 #[derive(Debug)]
 pub(crate) struct SessionTable {
     /// Oldest first. There is nearly always just one.
@@ -228,7 +224,7 @@ impl SessionTable {
         }
     }
 
-    /// Makes `client` the current session. Returns `false` if the id is 0 or already in use.
+    /// Returns `false` if the id is 0 or already in use.
     pub(crate) fn open(&mut self, client: u64, requested_at: Instant) -> bool {
         if client == 0 || self.get(client).is_some() {
             return false;
@@ -277,7 +273,6 @@ impl SessionTable {
         }
     }
 
-    /// Builds the session header extension. `None` if the request has no known session.
     pub(crate) fn extension(&self, role: Role, config: &ClientConfig) -> Option<wire::Session> {
         match role {
             Role::Open { nonce } => {
@@ -286,6 +281,8 @@ impl SessionTable {
                     expiry,
                     is_anonymous: config.acts_for == ActsFor::Anyone,
                 };
+                // These requests reuse the fields: client 0 opens a session, and seq 0 marks an
+                // update.
                 Some(wire::Session {
                     client: 0,
                     seq: nonce,

@@ -1,8 +1,7 @@
 //! Session *updates*: keep-alives, event acknowledgements and closes. See
 //! docs/internals/protocol/services.md#session-updates.
 //!
-//! An update is a request with seq 0. Only one is in flight at a time, and it serves all pending
-//! purposes. SACKs are sent separately.
+//! Only one is in flight at a time, and it serves all pending purposes.
 
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ pub(crate) const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// below half of that.
 const CLOCK_DRIFT_DIVISOR: u32 = 500;
 
-/// What an update asks the servers to do with the session. The discriminant is sent on the wire.
+/// The discriminant is sent on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum UpdateKind {
     KeepAlive = 0,
@@ -41,7 +40,6 @@ struct InFlight {
 
 #[derive(Debug)]
 pub(crate) struct SessionUpdates {
-    /// Keep-alives are sent only if the client chose an expiry.
     expiry: Option<Duration>,
     inbox: Inbox,
     sacks: Sacks,
@@ -161,8 +159,6 @@ impl SessionUpdates {
         Some(sessions.last_used_at()? + (expiry - expiry / CLOCK_DRIFT_DIVISOR))
     }
 
-    /// Caps the retransmission timeout of an update.
-    ///
     /// The normal timeout may exceed the expiry, so one lost keep-alive could end the session. A
     /// deaf leader could end it too, because followers only forward retransmitted updates.
     pub(crate) fn retransmit_timeout_max(&self) -> Duration {
@@ -170,7 +166,6 @@ impl SessionUpdates {
             .map_or(Duration::MAX, |expiry| (expiry / 8).max(UPDATE_BATCH_DELAY))
     }
 
-    /// Builds an update, which also acknowledges all polled messages.
     pub(crate) fn build_update(&self, client: u64, number: u32, fate: UpdateKind) -> (Role, Bytes) {
         let acknowledged = self.inbox.last_polled();
         let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
@@ -183,7 +178,6 @@ impl SessionUpdates {
         (role, body.into())
     }
 
-    /// Records that an update was sent as request `id`.
     pub(crate) fn on_sent(&mut self, now: Instant, id: RequestId, fate: UpdateKind) {
         self.in_flight = Some(InFlight { id, kind: fate });
         self.needs_reack = false;
