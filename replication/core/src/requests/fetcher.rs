@@ -1,7 +1,6 @@
 //! Decides when to fetch missing request bodies, and from which peer.
 //!
-//! Bodies are fetched in separately requested pieces, which share one congestion window. Each peer
-//! has its own timeout, and nearby peers are preferred. See
+//! Bodies are fetched in separately requested pieces, which share one congestion window. See
 //! docs/internals/protocol/loss.md#missing-body.
 
 use std::collections::BTreeMap;
@@ -259,7 +258,6 @@ impl Fetcher {
         } = missing;
 
         if let Some(wanted) = self.pending.get_mut(&identity) {
-            // The index may change the body's priority.
             let was_waiting = self.waiting.remove(&wanted.priority()).is_some();
             wanted.index = wanted.index.max(index);
             if was_waiting {
@@ -339,7 +337,6 @@ impl Fetcher {
         };
         let was_len_unknown = wanted.len.replace(len).is_none();
         if was_len_unknown {
-            // Now that we know the length, the remaining pieces can be requested.
             self.waiting.insert(wanted.priority(), identity);
         }
 
@@ -358,8 +355,7 @@ impl Fetcher {
         Fetched::Whole(body)
     }
 
-    /// Retires the request for `piece`, and feeds its round trip into the congestion window and the
-    /// peer's timeout. Returns `false` if the piece wasn't in flight.
+    /// Returns `false` if `piece` wasn't in flight.
     fn complete_request(&mut self, now: Instant, from: MemberId, piece: PieceId) -> bool {
         let Some(request) = self.in_flight.remove(&piece) else {
             return false;
@@ -392,10 +388,8 @@ impl Fetcher {
         true
     }
 
-    /// Schedules an early retry for the pieces that `piece` has overtaken.
-    ///
-    /// Peers answer in order, so an earlier piece that's still missing a quarter of a round trip
-    /// later is lost, as in RACK (RFC 8985). Waiting for its timeout could take far longer.
+    /// Retries the pieces that `piece` has overtaken early. Peers answer in order, so one that's
+    /// still missing a quarter of a round trip later is lost, as in RACK (RFC 8985).
     fn detect_losses(&mut self, now: Instant, piece: PieceId, answered: Attempt) {
         let due = now + now.since(answered.sent_at) / 4;
         let first = PieceId::new(piece.identity, 0);
@@ -418,7 +412,6 @@ impl Fetcher {
         }
     }
 
-    /// Cuts short the backoff that a body's pieces built up during an outage.
     fn reset_backoff(&mut self, identity: Digest, peer_timeout: Duration) {
         let timeout_factor = self
             .pending
@@ -566,8 +559,7 @@ impl Fetcher {
         fetches
     }
 
-    /// Picks the peer for a piece's next attempt and arms the retry timer. If the piece has run out
-    /// of attempts, abandons the whole body and returns `None`.
+    /// Abandons the whole body and returns `None` if the piece has run out of attempts.
     fn start_attempt(
         &mut self,
         now: Instant,
@@ -632,7 +624,7 @@ impl Fetcher {
     }
 
     /// Returns the position in `peers` of a random nearby peer, avoiding any that were recently
-    /// missing a body. Also forgets the estimates of departed peers.
+    /// missing a body.
     fn pick_nearby_peer(&mut self, now: Instant, peers: &[MemberId]) -> usize {
         let FetchLimits {
             retry_min,
@@ -693,7 +685,7 @@ impl Fetcher {
         self.in_flight.len() < self.limits.in_flight_max && self.flow.available() > 0
     }
 
-    /// Returns the next piece to request. Retries come before new pieces.
+    /// Retries come before new pieces.
     fn pop_due(&mut self, now: Instant) -> Option<PieceId> {
         if let Some(retry) = self.retries.first_entry()
             && retry.key().at <= now
@@ -715,7 +707,6 @@ impl Fetcher {
         }
 
         let request = PieceRequest {
-            // `start_attempt` sets the real deadline.
             retry_due: Deadline { at: now, ticket: 0 },
             len: HEAD_LEN + len,
             attempts: Vec::new(),
@@ -728,7 +719,7 @@ impl Fetcher {
 }
 
 impl PendingBody {
-    /// Number of pieces, or 1 while the length is unknown.
+    /// 1 while the length is unknown.
     fn piece_count(&self) -> usize {
         self.len.unwrap_or(0).div_ceil(PIECE_LEN).max(1)
     }
@@ -748,7 +739,7 @@ impl PendingBody {
         timeout_factor(self.len.unwrap_or(0))
     }
 
-    /// Orders bodies by log index, with those that have no entry last.
+    /// Bodies without an entry (index 0) come last.
     fn priority(&self) -> Priority {
         Priority {
             log_position: self.index.checked_sub(1).unwrap_or(LogIndex::MAX),
@@ -757,7 +748,6 @@ impl PendingBody {
     }
 }
 
-/// Returns the peer after `last` in round-robin order, or the one at `preferred` to begin with.
 fn next_peer(peers: &[MemberId], preferred: usize, last: Option<MemberId>) -> MemberId {
     let position = match last.and_then(|last| peers.iter().position(|peer| *peer == last)) {
         Some(last) => last + 1,

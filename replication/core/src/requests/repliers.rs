@@ -3,7 +3,6 @@
 //! An entry stays in its replier's queue until it's reported as applied, so a distant majority or
 //! slow disks also fill the queue. Each queue's bound is therefore a [`Window`] that grows while
 //! latency stays at its idle level, and shrinks towards [`QUEUE_MIN`] when entries wait.
-//! [`Repliers::limit_work`] shortens the queues further for a slow service.
 //!
 //! See docs/internals/protocol/normal-case.md#order-and-replier.
 
@@ -42,7 +41,6 @@ pub enum ReplierChoice {
 #[derive(Debug)]
 pub struct Repliers {
     choice: ReplierChoice,
-    /// Preferred while the group is idle, because its reply would arrive first.
     idle_replier: NodeId,
     /// Hard limit on the operations per queue (B in the protocol).
     queue_max: usize,
@@ -82,7 +80,6 @@ struct Queue {
     last_chosen: u64,
     window: Window,
     bound: usize,
-    /// The entry whose latency is being measured, one per round trip.
     sample: Option<Sample>,
     applied_since_sample: usize,
     /// Delay from ordering to commit.
@@ -152,7 +149,7 @@ impl Queue {
         self.weight -= usize::from(owed.weight);
     }
 
-    /// Tracks the sampled entry, and adapts the bound to its latency once it's applied.
+    /// Adapts the bound to the sampled entry's latency, once it's applied.
     fn measure(&mut self, now: Instant, commit: LogIndex) {
         let Some(sample) = &mut self.sample else {
             return;
@@ -357,7 +354,6 @@ impl Repliers {
             return;
         }
 
-        // Each read weighs one, and all writes together weigh one.
         let weight = operations.min(reads + 1);
         queue.owed.push_back(OwedReply {
             index,

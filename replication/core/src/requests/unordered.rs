@@ -83,8 +83,6 @@ pub struct Waiting {
     pub is_ordered: bool,
     /// Whether a retransmission of the request has arrived.
     pub is_retransmitted: bool,
-    /// Whether a pending Append refers to the request, which will then execute even if its client
-    /// has given up.
     is_referenced: bool,
     /// Times we've sent the body to the leader of term `send_term` since the client's last copy.
     send_count: u8,

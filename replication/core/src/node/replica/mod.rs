@@ -102,7 +102,6 @@ impl Replica {
         step(&mut self.raft);
     }
 
-    /// Proposes `entries` as a Raft step, and returns whether they were accepted.
     #[must_use]
     pub(super) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
         self.raft.propose(entries)
@@ -137,7 +136,6 @@ impl Replica {
         self.raft.take_messages()
     }
 
-    /// Appends Raft's new entries to the log with their bodies, replacing any that conflict.
     fn store_entries(
         &mut self,
         now: Instant,
@@ -191,7 +189,6 @@ impl Replica {
         std::mem::take(&mut self.has_new_membership)
     }
 
-    /// Whether there may be an unhandled change of term, role, membership or settings.
     pub(super) fn has_pending_change(&self) -> bool {
         self.may_have_config_change
             || self.has_new_membership
@@ -329,14 +326,11 @@ impl Replica {
 }
 
 impl Replica {
-    /// Commits up to `commit` on a notice from the current term, but no further than the log is
-    /// known to match the leader's.
     pub(super) fn commit_by_notice(&mut self, commit: LogIndex) {
         self.raft.commit_by_notice(commit);
     }
 
-    /// Commits the entries that both we and the leader have persisted, and returns how many. Only
-    /// valid with three voters.
+    /// Returns how many entries it committed. Only valid with three voters.
     pub(super) fn commit_with_leader(&mut self, leader_persisted: LogIndex) -> u64 {
         let before = self.raft.commit();
         self.raft.commit_with_leader(leader_persisted);
@@ -347,12 +341,10 @@ impl Replica {
         self.raft.mark_applied(index);
     }
 
-    /// Takes a follower out of Raft's probe state after it has acknowledged `matched` again.
     pub(super) fn confirm_match(&mut self, follower: MemberId, matched: LogIndex) {
         self.raft.resume_replication(follower, matched);
     }
 
-    /// Forgets a leader that may have failed, so that we can vote for other candidates.
     pub(super) fn forget_leader(&mut self) {
         self.raft.forget_leader();
     }
@@ -410,9 +402,8 @@ impl Replica {
         self.raft.applicable_index().min(limit)
     }
 
-    /// Hands all pending changes to the driver as one batch.
-    ///
-    /// The batch drops entries up to `compacted`, which must not exceed [`Self::compaction_limit`].
+    /// The new batch drops entries up to `compacted`, which must not exceed
+    /// [`Self::compaction_limit`].
     pub(super) fn persist(
         &mut self,
         compacted: Option<(LogIndex, Term)>,
@@ -425,7 +416,6 @@ impl Replica {
         self.persistence.persist(&self.raft, compacted, wal, out);
     }
 
-    /// Delays acknowledgements until the WAL records the snapshot that the log starts from.
     pub(super) fn await_snapshot_in_wal(&mut self) {
         self.persistence.await_new_base();
     }
@@ -456,8 +446,7 @@ impl Replica {
         self.raft.log_mut()
     }
 
-    /// Marks the batches up to `number` as persisted. Returns the last newly persisted entry, which
-    /// the caller must report to Raft.
+    /// Returns the last newly persisted entry, which the caller must report to Raft.
     pub(super) fn mark_persisted(
         &mut self,
         number: u64,
@@ -492,8 +481,6 @@ impl Replica {
         self.persistence.promised_batch()
     }
 
-    /// Persists a member's boot id on first contact. The cluster id is stored the same way, under a
-    /// placeholder member.
     pub(super) fn store_boot_id(&mut self, member: MemberId, boot_id: u64) {
         self.persistence.record_boot_id(member, boot_id);
     }

@@ -45,7 +45,7 @@ pub(super) struct Persistence {
     promise_batches: VecDeque<u64>,
     pending_peer_updates: Vec<PeerStorage>,
     pending_hashes: ConfirmedHashes,
-    /// Whether `peers` and `hashes` have waited too long to piggyback on another write.
+    /// Whether pending peer updates and hashes have waited too long to piggyback on another write.
     is_overdue: bool,
     needs_new_segment: bool,
     pending_repair: Option<RepairedRecords>,
@@ -88,6 +88,7 @@ impl Persistence {
             first_changed: None,
             pending_boot_ids: Vec::new(),
             starts,
+            // A durable node's next batch records its own start.
             start_batch: last_batch + u64::from(durable),
             hard_state,
             hard_state_batch: 0,
@@ -127,7 +128,6 @@ impl Persistence {
         }
     }
 
-    /// Records that a peer's process has started, which forces a write.
     pub(super) fn record_peer_start(&mut self, peer: PeerStorage) {
         if self.durable && !mutated!(PeerHelloAckBeforeDisk) {
             PeerStorage::update(&mut self.pending_peer_updates, &[peer]);
@@ -149,7 +149,6 @@ impl Persistence {
         }
     }
 
-    /// Queues a confirmed hash and peer updates without forcing a write.
     pub(super) fn queue_hash(
         &mut self,
         (hash, outcome): (StateHash, Outcome),
@@ -169,7 +168,7 @@ impl Persistence {
         self.needs_new_segment = true;
     }
 
-    /// Adds lost `records` to the next batch, and returns its number.
+    /// Returns the number of the batch that will hold `records`.
     pub(super) fn repair(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
         verify!(
             self.pending_repair.is_none() && self.first_changed.is_none(),
@@ -196,8 +195,7 @@ impl Persistence {
         self.promised_batch
     }
 
-    /// Queues a new term or vote for the next batch. Panics if the term decreases or a vote
-    /// changes.
+    /// Panics if the term decreases or a vote changes.
     pub(super) fn set_hard_state(&mut self, hard_state: HardState) {
         if self.hard_state == hard_state {
             return;
@@ -257,8 +255,7 @@ impl Persistence {
         }
     }
 
-    /// Sends the held messages whose batch is now persisted, or drops them if `may_promise` is
-    /// false.
+    /// Drops the held messages instead of sending them if `may_promise` is false.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
         while let Some(next) = self.held_messages.front()
             && next.required_batch <= self.persisted_batch
@@ -271,7 +268,6 @@ impl Persistence {
         }
     }
 
-    /// Hands the pending changes to the driver as one batch, unless none of them requires a write.
     pub(super) fn persist(
         &mut self,
         raft: &Consensus,
@@ -372,8 +368,8 @@ impl Persistence {
         out.push(Output::Persist(batch));
     }
 
-    /// Marks the batches up to `number` as persisted. If they contained records, returns the log's
-    /// new persisted index and, if known, its term.
+    /// Returns the log's new persisted index and, if known, its term, if the batches up to `number`
+    /// contained records.
     pub(super) fn mark_persisted(&mut self, number: u64) -> Option<(LogIndex, Option<Term>)> {
         assert!(
             number <= self.last_batch,

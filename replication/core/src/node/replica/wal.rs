@@ -118,8 +118,7 @@ impl WalTracker {
         self.compacted
     }
 
-    /// Records that a finished save includes the growth `covered`, and releases the entries that
-    /// have been retained long enough.
+    /// Also releases the entries that have been retained long enough.
     pub(crate) fn mark_saved(&mut self, covered: Growth, limits: &SnapshotLimits) {
         self.unsaved.bytes = self.unsaved.bytes.saturating_sub(covered.bytes);
         self.unsaved.entries = self.unsaved.entries.saturating_sub(covered.entries);
@@ -141,6 +140,7 @@ impl WalTracker {
         }
 
         if self.points.len() >= POINTS_MAX {
+            // Keep every second point.
             self.points = self.points.iter().copied().skip(1).step_by(2).collect();
         }
 
@@ -177,7 +177,7 @@ impl WalTracker {
         self.released_up_to > self.compacted
     }
 
-    /// Advances compaction no further than `limit`, and returns the last entry to drop.
+    /// Returns the last entry to drop.
     pub(crate) fn compact(&mut self, limit: LogIndex) -> Option<(LogIndex, Term)> {
         let limit = limit.min(self.released_up_to);
         let count = self.points.partition_point(|point| point.index <= limit);
@@ -199,7 +199,7 @@ impl WalTracker {
         self.damaged_up_to
     }
 
-    /// Clamps the damaged range to `last`, since a new leader may have truncated the log.
+    /// A new leader may have truncated the log to `last`.
     pub(crate) fn clamp_damage_to(&mut self, last: LogIndex) {
         self.damaged_up_to = self.damaged_up_to.min(last);
     }

@@ -149,8 +149,7 @@ impl Load {
         }
     }
 
-    /// Records a datagram's wait in the socket. If `is_load`, the wait also affects the [load that
-    /// we report to clients](Self::reported_load).
+    /// If `is_load`, the wait also affects [`Self::reported_load`].
     #[inline]
     pub(crate) fn record_socket_wait(&mut self, now: Instant, wait: Duration, is_load: bool) {
         self.period.socket_waits.add(wait);
@@ -191,7 +190,6 @@ impl Load {
         ack.service_wait_us = micros(self.service_wait);
     }
 
-    /// Samples the waits after a batch of inputs, and ends the period when due.
     #[inline]
     pub(crate) fn observe(
         &mut self,
@@ -239,7 +237,6 @@ impl Load {
         now.since(self.period.end) < PERIOD * SCORED_PERIODS
     }
 
-    /// Publishes the waits of the current period, scores it for overload, and starts the next one.
     #[cold]
     fn end_period(&mut self, now: Instant, progress: Progress, counts: Counts) {
         if progress.pending.is_none() || !self.is_recent(now) {
@@ -284,7 +281,6 @@ impl Load {
         });
     }
 
-    /// Adds a finished period to the history, and updates the overload flag with hysteresis.
     fn record_period(&mut self, period: PeriodSummary) {
         self.history.push_back(period);
         while self.history.len() > PERIODS_MAX
@@ -347,8 +343,7 @@ impl Stage {
         }
     }
 
-    /// Returns the longest wait since the last [`take_mean_wait`](Self::take_mean_wait), including
-    /// one still in progress.
+    /// Includes a wait that is still in progress.
     fn longest_wait(&self, now: Instant) -> Duration {
         self.sample
             .map_or(Duration::ZERO, |sample| now.since(sample.since))

@@ -97,8 +97,6 @@ impl Reads {
         }
     }
 
-    /// Queues the reads in `request`, dropping any beyond the limits.
-    ///
     /// `capacity` is how many reads can be executed within [`WORK_MAX`].
     pub(crate) fn admit(
         &mut self,
@@ -124,7 +122,6 @@ impl Reads {
         });
     }
 
-    /// Queues one read for the next query. Returns `false` if it's dropped because of the limits.
     #[inline]
     fn try_enqueue(&mut self, read: DirectRead, capacity: usize, out: &mut Outbox) -> bool {
         let limits = &self.config.limits;
@@ -146,8 +143,7 @@ impl Reads {
         true
     }
 
-    /// Dispatches the reads whose read index is at most `last_entry`, and returns how many there
-    /// were.
+    /// Returns how many reads were dispatched.
     #[inline]
     pub(crate) fn dispatch(&mut self, last_entry: LogIndex, out: &mut Outbox) -> u64 {
         // Only the applier's report frees a slot, so a withheld read would leak one.
@@ -177,7 +173,7 @@ impl Reads {
         self.last_dispatched - previous_last
     }
 
-    /// Frees the slots of the reads up to number `last`.
+    /// `last` is the number of the last executed read.
     pub(crate) fn handle_executed(&mut self, last: u64) {
         let unfinished = self.last_dispatched.saturating_sub(last) as usize;
         let finished = self.dispatched.len().saturating_sub(unfinished);
@@ -187,7 +183,6 @@ impl Reads {
         }
     }
 
-    /// Requeues a time-dependent read, to be retried after a new entry.
     pub(crate) fn handle_postponed(&mut self, read: DirectRead, out: &mut Outbox) {
         out.counters_mut().direct_reads_postponed += 1;
         self.needs_entry |= self.try_enqueue(read, usize::MAX, out);
@@ -208,7 +203,6 @@ impl Reads {
         self.is_repeat_due = false;
     }
 
-    /// Drops the undispatched reads that were received before `cutoff`.
     fn expire(&mut self, cutoff: Instant) {
         let mut keep_or_release = |read: &DirectRead| {
             let is_expired = read.received < cutoff;
@@ -276,7 +270,7 @@ impl Reads {
         !self.awaiting_query.is_empty() || self.is_repeat_due
     }
 
-    /// Starts a query if any read needs one, and returns it for the caller to pass to the leader.
+    /// Returns a query for the caller to pass to the leader, if any read needs one.
     #[inline]
     pub(crate) fn start_query(&mut self, cx: &mut Context<'_>) -> Option<ReadQuery> {
         if !self.needs_query() {
@@ -315,7 +309,6 @@ impl Reads {
         }
     }
 
-    /// Records a leader's round, for [`Self::send_to_leader`] to confirm.
     pub(crate) fn handle_round(&mut self, round: u64) {
         self.unconfirmed_round = self.unconfirmed_round.max(Some(round));
     }
@@ -325,8 +318,6 @@ impl Reads {
         self.unconfirmed_round.is_some() || self.needs_query()
     }
 
-    /// Sends the leader this follower's confirmation of its latest round and our next query, if
-    /// either is due.
     pub(crate) fn send_to_leader(&mut self, stale_store: Option<StaleStore>, cx: &mut Context<'_>) {
         let round = self.unconfirmed_round.take();
         // A rolled-back store may have forgotten a vote, so its term proves nothing.
@@ -353,7 +344,6 @@ impl Reads {
         cx.send(leader.node(), &Message::ReadAck(ReadAck { round, query }));
     }
 
-    /// Assigns the leader's read index to the reads of the answered query and of all earlier ones.
     pub(crate) fn handle_read_index(&mut self, reply: &ReadIndex, out: &mut Outbox) {
         // A reply meant for our previous process predates our reads.
         if guard!(

@@ -1,8 +1,7 @@
 //! Request bodies on their way into the log.
 //!
-//! The log orders only metadata. A body arrives by multicast, waits in the unordered set, and moves
-//! into the log with its entry. This module also detects duplicates and fetches lost bodies. See
-//! docs/internals/protocol/normal-case.md#unordered-set and
+//! A body arrives by multicast, waits in the unordered set, and moves into the log with its entry.
+//! See docs/internals/protocol/normal-case.md#unordered-set and
 //! docs/internals/protocol/loss.md#missing-body.
 
 mod return_paths;
@@ -28,7 +27,6 @@ use crate::requests::fetcher::{Fetched, Fetcher, Missing};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::requests::unordered::{Arrival, UnorderedSet, Waiting};
 
-/// Bytes of a fetch reply's datagram that are reserved for headers.
 const REPLY_HEADROOM: usize = 128;
 
 pub(crate) struct Bodies {
@@ -50,7 +48,6 @@ pub(crate) enum Duplicate {
     Logged(LogIndex),
 }
 
-/// A request that was just added to the unordered set, for the leader to order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Queued {
     /// The client key, by which the leader shares its capacity among clients.
@@ -103,7 +100,6 @@ impl Bodies {
             && !self.unordered.contains(&head.identity)
     }
 
-    /// Checks whether an arriving request is a duplicate, and counts it if so.
     pub(crate) fn check_duplicate(
         &mut self,
         head: &RequestHead,
@@ -149,7 +145,7 @@ impl Bodies {
         self.return_paths.record_session_open(head);
     }
 
-    /// Adds a request to the unordered set, or returns `None` if the set is full.
+    /// Returns `None` if the set is full.
     pub(crate) fn insert(
         &mut self,
         now: Instant,
@@ -184,10 +180,8 @@ impl Bodies {
             self.unordered.expire_older(now, Duration::ZERO) as u64;
     }
 
-    /// Drops requests that have waited too long for an entry.
-    ///
-    /// A leader drops them sooner than its followers, because it can no longer order them and they
-    /// would crowd out new requests.
+    /// A leader drops unordered requests sooner than its followers, because it can no longer order
+    /// them and they would crowd out new ones.
     pub(crate) fn expire(&mut self, now: Instant, is_leader: bool, out: &mut Outbox) {
         let age_max = self.config.timing.order_age_max;
         let expired = if is_leader {
@@ -277,6 +271,7 @@ impl Bodies {
             None
         };
 
+        // If we reply, use the address that our own copy came from.
         if entry.replier == self.config.me.node()
             && let Some(copy) = own_copy.as_ref().or(waiting.as_ref())
             && copy.head.client != entry.request.client
@@ -314,8 +309,6 @@ impl Bodies {
         }
     }
 
-    /// Returns the request of an overwritten entry to the unordered set, so that it can be ordered
-    /// again.
     pub(crate) fn put_back(&mut self, record: LogRecord) {
         if !record.entry.is_request() {
             return;
@@ -358,8 +351,6 @@ impl Bodies {
         }
     }
 
-    /// Returns where we received this committed request from, if NAT makes that differ from the
-    /// address in its entry.
     pub(crate) fn take_return_path(
         &mut self,
         index: LogIndex,
@@ -383,7 +374,7 @@ impl Bodies {
         self.fetcher.is_fetching(identity)
     }
 
-    /// Handles a fetched piece, and returns the body if that completes it.
+    /// Returns the body if `piece` completes it.
     pub(crate) fn handle_piece(
         &mut self,
         now: Instant,
@@ -444,8 +435,6 @@ impl Bodies {
         }
     }
 
-    /// Replies with the requested pieces that we hold and the identities of those we don't, in
-    /// datagram-sized messages where possible.
     pub(crate) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let budget = cx.out.packet_max().saturating_sub(REPLY_HEADROOM);
@@ -517,7 +506,6 @@ impl Bodies {
         }
     }
 
-    /// Records that `from` doesn't have these bodies, so that we ask another member.
     pub(crate) fn handle_unavailable(
         &mut self,
         now: Instant,

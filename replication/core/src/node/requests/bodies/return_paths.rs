@@ -41,7 +41,6 @@ impl ReturnPaths {
         self.openings.push_back(head);
     }
 
-    /// Returns the identity of our own copy of `ordered`, a logged request to open a session.
     pub(super) fn find_own_copy(&self, ordered: &RequestHead) -> Option<Digest> {
         let key_of = |head: &RequestHead| (head.session, head.rid, head.key, head.client.ip());
         self.openings
@@ -58,8 +57,7 @@ impl ReturnPaths {
         self.sources.insert(index, source);
     }
 
-    /// Returns the source address recorded for the committed `request` at `index`, and forgets all
-    /// addresses up to that index.
+    /// Also forgets all addresses up to `index`.
     pub(super) fn take(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
         while let Some(first) = self.sources.first_entry()
             && *first.key() <= index

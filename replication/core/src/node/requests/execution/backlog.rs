@@ -72,7 +72,6 @@ struct Round {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RoundEnd {
     Entry(LogIndex),
-    /// The direct read with this number.
     Read(u64),
 }
 
@@ -151,7 +150,6 @@ impl Backlog {
         self.total_reads.saturating_sub(self.reads_done)
     }
 
-    /// Removes the rounds that end at or before `progress`, and updates the pace.
     #[inline]
     fn remove_complete(&mut self, now: Instant, progress: RoundEnd) {
         let mut completed = 0;
@@ -223,9 +221,7 @@ impl Backlog {
         now.since(oldest.dispatched_at)
     }
 
-    /// Returns the congestion mark for `request`.
-    ///
-    /// If the request may have overtaken older ones, a short wait doesn't prove that the queue has
+    /// If `request` may have overtaken older ones, a short wait doesn't prove that the queue has
     /// drained.
     #[inline]
     pub(crate) fn mark(

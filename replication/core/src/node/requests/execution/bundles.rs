@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use crate::id::LogIndex;
 
-/// Dispatched but unapplied bundles, bounded by the limit on unapplied operations.
 #[derive(Debug, Default)]
 pub(super) struct Bundles {
     unapplied: VecDeque<Bundle>,

@@ -77,7 +77,6 @@ struct ReplayMismatch {
 }
 
 impl Divergence {
-    /// The index at which a quorum disagreed with us, until the state is replaced.
     pub(crate) fn diverged_at(&self) -> Option<LogIndex> {
         self.diverged_at
     }
@@ -94,12 +93,10 @@ impl Divergence {
         self.confirmed_hash
     }
 
-    /// The index of a dispute that has lasted for [`DISPUTE_TIMEOUT`].
     pub(crate) fn disputed_at(&self) -> Option<LogIndex> {
         self.disputed_at
     }
 
-    /// The last index at which a quorum agreed with us.
     pub(crate) fn confirmed(&self) -> LogIndex {
         self.confirmed
     }
@@ -150,8 +147,7 @@ impl Divergence {
         }
     }
 
-    /// Starts a new hashing period if the current one has ended by `time`, and returns whether it
-    /// did.
+    /// Returns whether `time` starts a new hashing period.
     pub(super) fn advance_period(&mut self, time: Instant) -> bool {
         if time < self.period_end {
             return false;
@@ -180,7 +176,7 @@ impl Divergence {
         }
     }
 
-    /// Records our own hash. Returns `false` if a snapshot has since replaced the hashed state.
+    /// Returns `false` if a snapshot has since replaced the hashed state.
     pub(super) fn record_own_hash(&mut self, hash: StateHash) -> bool {
         if guard!("own-hash-outdated", hash.index < self.first_uncompared) {
             return false;
@@ -189,7 +185,7 @@ impl Divergence {
         true
     }
 
-    /// Records a peer's hash. Returns `false` for index 0, which means that it has none yet.
+    /// Returns `false` for index 0, which means that the peer has no hash yet.
     pub(super) fn record_peer_hash(&mut self, from: MemberId, hash: StateHash) -> bool {
         if hash.index == 0 {
             return false;
@@ -235,7 +231,7 @@ impl Divergence {
             .retain(|member| member == self.config.me || members.contains(&member));
     }
 
-    /// Sends our latest hash by unicast, so that this also works without multicast.
+    /// Uses unicast, so that this also works without multicast.
     pub(super) fn send_hash(
         &mut self,
         now: Instant,
@@ -255,10 +251,8 @@ impl Divergence {
         }
     }
 
-    /// Compares the hashes, and quarantines our state if a quorum disagrees with it.
-    ///
-    /// Returns our hash and its outcome if they should be persisted, to check the next replay
-    /// against.
+    /// Quarantines our state if a quorum disagrees with it. Returns our hash and its outcome if
+    /// they should be persisted, to check the next replay against.
     pub(super) fn compare_hashes(
         &mut self,
         repair_min: LogIndex,
@@ -338,8 +332,6 @@ impl Divergence {
         self.quarantine(index, repair_min, cx.out);
     }
 
-    /// Handles hashes without a quorum. Once that has lasted for [`DISPUTE_TIMEOUT`], reports the
-    /// dispute and applies the operator's decision, if any.
     fn handle_disputed(&mut self, newest: LogIndex, repair_min: LogIndex, cx: &mut Context<'_>) {
         let Dispute { since, index } = *self.dispute.get_or_insert(Dispute {
             since: cx.now,
@@ -368,7 +360,6 @@ impl Divergence {
         self.yield_to_leader(repair_min, cx);
     }
 
-    /// Describes a difference for the operator, blaming an upgrade if a member runs another build.
     fn describe_difference(&self, other_build: Option<(MemberId, BuildInfo)>) -> DivergenceReport {
         let Some((member, build)) = other_build else {
             return DivergenceReport::unexplained(self.confirmed + 1);
@@ -388,8 +379,6 @@ impl Divergence {
         self.is_repair_held = false;
     }
 
-    /// If we defer to the leader and its hash differs, abandons our state in order to fetch the
-    /// leader's.
     fn yield_to_leader(&mut self, repair_min: LogIndex, cx: &mut Context<'_>) {
         let raft = cx.raft;
         if !self.is_deferring {
@@ -423,7 +412,7 @@ impl Divergence {
         self.confirmed = self.confirmed.max(index);
     }
 
-    /// Resumes holding a diverged state that the replay has reproduced after a restart.
+    /// For a diverged state that the replay has reproduced after a restart.
     pub(super) fn resume_hold(&mut self, index: LogIndex, repair_min: LogIndex, out: &mut Outbox) {
         let difference =
             DivergenceReport::before_restart(self.confirmed.max(self.installed_snapshot) + 1);
@@ -438,7 +427,6 @@ impl Divergence {
         self.quarantine(index, repair_min, out);
     }
 
-    /// Quarantines a state whose replay produced different replies with the same build.
     pub(super) fn handle_replay_mismatch(
         &mut self,
         now: Instant,
@@ -459,10 +447,8 @@ impl Divergence {
         self.quarantine(changed.index(), repair_min, out);
     }
 
-    /// Stops the node after a replay mismatch if no member can supply a state in time.
-    ///
-    /// Any member that has sent us a hash can supply one, because members only share the hashes of
-    /// verified states.
+    /// After a replay mismatch, any member that has sent us a hash can supply a state, because
+    /// members only share the hashes of verified states.
     pub(super) fn stop_if_unrepairable(
         &self,
         now: Instant,
@@ -504,8 +490,6 @@ impl Divergence {
         self.next_repair_at = now + REPAIR_INTERVAL_MIN;
     }
 
-    /// Discards our hashes and ends any divergence, because the snapshot at `index` replaces our
-    /// state.
     pub(super) fn handle_state_replaced(&mut self, index: LogIndex, out: &mut Outbox) {
         let me = self.config.me;
         self.digests.retain(|member| member != me);

@@ -21,7 +21,6 @@ struct Sample {
 }
 
 impl Lag {
-    /// Samples the leader's `commit` index, unless we have yet to reach the previous sample.
     pub(super) fn record(&mut self, now: Instant, commit: LogIndex, applied: LogIndex) {
         self.up_to_date_at = self.up_to_date_at(applied);
         let is_behind = self
@@ -35,7 +34,6 @@ impl Lag {
         }
     }
 
-    /// Returns the time as of which we're up to date, or `None` if we've never caught up.
     pub(super) fn up_to_date_at(&self, applied: LogIndex) -> Option<Instant> {
         match self.pending_sample {
             Some(sample) if sample.commit <= applied => Some(sample.learned_at),

@@ -259,8 +259,7 @@ impl Execution {
         self.is_healthy() && self.is_verified()
     }
 
-    /// Records that entries up to `index` were executed, and returns how many operations we
-    /// answered.
+    /// Returns how many operations we answered.
     pub(crate) fn handle_applied(&mut self, now: Instant, index: LogIndex) -> usize {
         assert!(
             index <= self.dispatched,
@@ -295,8 +294,7 @@ impl Execution {
         self.installing.take_if(|installing| *installing <= index);
     }
 
-    /// Records a panic, or the recovery from one if `halt` is `None`. Returns whether anything
-    /// changed.
+    /// A `halt` of `None` means recovery from a panic. Returns whether anything changed.
     pub(crate) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
         if out.is_stopped() || halt == self.halt {
             return false;
@@ -309,10 +307,8 @@ impl Execution {
         true
     }
 
-    /// Records the leader's commit index, which we must reach to be up to date.
-    ///
-    /// The index is ignored until an entry of the current term commits, because it may be far too
-    /// low before that, for example after all nodes restart.
+    /// The leader's commit index is ignored until an entry of the current term commits, because it
+    /// may be far too low before that, for example after all nodes restart.
     pub(crate) fn record_leader_commit(
         &mut self,
         now: Instant,
@@ -393,10 +389,8 @@ impl Execution {
 }
 
 impl Execution {
-    /// Dispatches committed and persisted entries up to `limit`.
-    ///
-    /// At most `window_entries_max` operations may be unapplied, which bounds the queue in front of
-    /// a slow service.
+    /// Dispatches committed and persisted entries up to `limit`, while at most `window_entries_max`
+    /// operations are unapplied.
     pub(crate) fn dispatch(
         &mut self,
         limit: LogIndex,
@@ -438,6 +432,7 @@ impl Execution {
             // Entries name their replier by node id. If this incarnation wasn't a voter yet, the
             // reply was its predecessor's job, and the client may have reused the request id since.
             let is_for_predecessor = is_mine && !log.membership_at(index).is_voter(self.config.me);
+            // Entries marked as replayed are executed without a reply.
             let replayed = index <= self.replay_up_to
                 || is_inherited && !mutated!(RecoveredTailAnswered)
                 || guard!("reply-to-predecessors-entry", is_for_predecessor)
@@ -513,8 +508,6 @@ impl Execution {
         true
     }
 
-    /// Records that we must answer the entry at `index`, and tells the applier if NAT requires a
-    /// different reply address.
     #[inline]
     fn record_owed_reply(
         &mut self,
@@ -531,7 +524,6 @@ impl Execution {
         cx.counters().replies_assigned += u64::from(operations);
     }
 
-    /// Dispatches an entry in `unreplicated` mode, which has no log.
     #[inline(always)]
     pub(crate) fn dispatch_unreplicated(
         &mut self,
@@ -679,7 +671,6 @@ impl Execution {
         stop_if_incompatible(self.config.service.check_change(from, to), out)
     }
 
-    /// Tells the applier to install a snapshot and continue from there.
     pub(crate) fn install(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
         verify!(
             info.index >= self.divergence.trusted_from(),
@@ -798,8 +789,7 @@ impl Execution {
         false
     }
 
-    /// Records and broadcasts our own state hash. If this returns `true`, call
-    /// [`Self::judge_state`].
+    /// Broadcasts our own state hash. If this returns `true`, call [`Self::judge_state`].
     pub(crate) fn share_digest(
         &mut self,
         digest: StateDigest,
@@ -819,8 +809,7 @@ impl Execution {
         true
     }
 
-    /// Records a peer's state hash, if it has one yet. If this returns `true`, call
-    /// [`Self::judge_state`].
+    /// If this returns `true`, call [`Self::judge_state`].
     pub(crate) fn handle_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
         self.divergence.record_peer_hash(from, state)
     }

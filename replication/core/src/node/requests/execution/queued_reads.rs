@@ -12,7 +12,6 @@ use crate::collections::digest_map::DigestMap;
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
 
-/// Queued reads, bounded by the limit on unapplied operations.
 #[derive(Default)]
 pub(super) struct QueuedReads {
     by_index: VecDeque<Read>,
@@ -39,8 +38,7 @@ impl QueuedReads {
         !self.by_index.is_empty() && self.identities.contains_key(&head.identity)
     }
 
-    /// Forgets the reads up to `index`. A later retransmission means that the reply was lost, so it
-    /// must be executed again.
+    /// A later retransmission means that the reply was lost, so the read must be executed again.
     #[inline]
     pub(super) fn handle_applied(&mut self, index: LogIndex) {
         while let Some(read) = self.by_index.front()

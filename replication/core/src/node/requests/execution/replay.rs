@@ -52,7 +52,6 @@ impl Replay {
         self.update_withholding(out);
     }
 
-    /// Returns the index of the next hash to reproduce, or `None` once the state is verified.
     pub(super) fn next_index(&self) -> Option<LogIndex> {
         self.remaining_hashes
             .iter()
@@ -82,8 +81,6 @@ impl Replay {
             .map(|(hash, _)| hash.index)
     }
 
-    /// Compares a `replayed` hash with the next stored one, and moves past it unless that reveals
-    /// an unaccepted mismatch.
     pub(super) fn compare(&mut self, replayed: StateHash, out: &mut Outbox) -> Comparison {
         let Some((stored, outcome)) = self.remaining_hashes.iter().next() else {
             return Comparison::Skipped;
@@ -133,7 +130,6 @@ impl Replay {
         self.advance_to(index, out);
     }
 
-    /// Marks the state as correct up to `index`, by a matching hash or a snapshot.
     pub(super) fn advance_to(&mut self, index: LogIndex, out: &mut Outbox) {
         self.equal_at = index;
         self.remaining_hashes.remove_up_to(index);

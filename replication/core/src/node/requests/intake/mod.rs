@@ -65,8 +65,7 @@ impl SocketQueue {
         }
     }
 
-    /// Records that a datagram was read, and returns the time from which to measure its queueing
-    /// delay.
+    /// Returns the time from which to measure the datagram's queueing delay.
     fn read(&mut self, now: Instant, arrived_at: Instant) -> Instant {
         // If the datagram arrived after our previous read, it only waited for us to wake up.
         self.last_queued_at = if arrived_at > self.read {
@@ -111,7 +110,6 @@ pub(crate) struct Admission {
 
 #[derive(Debug)]
 pub(crate) enum Incoming {
-    /// A request that needs a log entry.
     Request(Via, ClientRequest),
     DirectRead(ClientRequest),
     /// A keep-alive or the end of a session.
@@ -186,7 +184,7 @@ impl Intake {
         }
     }
 
-    /// Handles a client's datagram, and returns the message that it completes, if any.
+    /// Returns the message that `packet` completes, if any.
     pub(crate) fn handle_packet(
         &mut self,
         arrived_at: Instant,
@@ -241,7 +239,6 @@ impl Intake {
         }
     }
 
-    /// Whether `packet` is part of a multi-packet request that needs a log entry.
     pub(crate) fn is_fragment_for_log(packet: &[u8]) -> bool {
         Packet::new_checked(packet).is_ok_and(|packet| {
             let is_whole = packet.is_first() && packet.is_last();
@@ -253,8 +250,6 @@ impl Intake {
         self.server.handle_timeout(now);
     }
 
-    /// Validates a request and determines its kind.
-    ///
     /// Returns `None` if the request is invalid or already handled: admin requests go straight to
     /// the driver, and pulls for the rest of a large reply to the applier.
     #[inline]
@@ -318,6 +313,7 @@ impl Intake {
 
         let arrival = record_arrival(&request, arrived_at, queued_at, cx);
         if !head.updates_session() && self.is_direct_read(&head, &request) {
+            // Only the leader answers a load-balanced read.
             if request.policy == Policy::LoadBalanced && !cx.raft.is_leader() {
                 return None;
             }
@@ -360,7 +356,6 @@ impl Intake {
         ))
     }
 
-    /// Whether a request is a read from a session that may bypass the log.
     fn is_direct_read(&self, head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
         let policy_allows = match request.policy {
             // The client has chosen this node.
@@ -386,7 +381,6 @@ impl Intake {
         self.classify(head, body).reads.count_ones() == u32::from(head.operations())
     }
 
-    /// Runs the service's classifier on each operation of a request, catching panics.
     #[inline]
     fn classify(&self, head: &RequestHead, body: &[u8]) -> Classes {
         let classify_one =
@@ -458,7 +452,7 @@ impl Intake {
             EntryKind::Request
         };
 
-        // These are bit masks over the operations. Reads are exempt from the quota.
+        // Reads are exempt from the quota.
         let Classes { reads, panicked } = self.classify(head, body);
         let over_quota = if self.quota.is_exceeded() {
             self.denied_over_quota(head, body) & !(reads | panicked)
@@ -526,7 +520,7 @@ impl Intake {
         self.server.acknowledge(to, rid, extensions);
     }
 
-    /// Decodes an admin request, or returns the refusal to send if it's malformed or not permitted.
+    /// The error is the refusal to send if the request is malformed or not permitted.
     pub(crate) fn decode_admin(
         request: &AdminRequest,
         cx: &mut Context<'_>,
@@ -629,7 +623,7 @@ impl Intake {
         }
     }
 
-    /// Adds a request to the unordered set. If that's full, a leader rejects the request.
+    /// If the unordered set is full, a leader rejects the request.
     pub(crate) fn insert(
         &mut self,
         request: &mut ClientRequest,
@@ -724,7 +718,7 @@ impl Intake {
         }
     }
 
-    /// Rejects a request with a DROP, which means "not accepted now".
+    /// Sends a DROP, which means "not accepted now".
     ///
     /// A sessionless client of a replicated group is left to time out instead. It would take a DROP
     /// to mean that the request will never execute, but a follower may hold a copy that the next
@@ -739,8 +733,8 @@ impl Intake {
         }
     }
 
-    /// Rejects an oversized request. A session client is told the limit. A sessionless one gets a
-    /// DROP, which is safe here because every node rejects the request.
+    /// A session client is told the limit. A sessionless one gets a DROP, which is safe here
+    /// because every node rejects the request.
     fn refuse_too_long(&mut self, head: &RequestHead, cx: &mut Context<'_>) {
         self.forwarders.finished(head);
         if head.session.is_none() {
@@ -778,7 +772,6 @@ impl Intake {
     }
 }
 
-/// Whether a bundle is well-formed. See docs/internals/protocol/bundles.md.
 fn is_valid_bundle(head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
     let Some(session) = head.session else {
         return false;
@@ -804,7 +797,6 @@ fn is_out_of_range(session: Session) -> bool {
     session.client != 0 && largest >= NUMBER_MAX
 }
 
-/// Reads a request's deadline and counts the congestion that its client reports.
 #[inline]
 fn record_arrival(
     request: &IncomingRequest<'_>,

@@ -3,7 +3,6 @@
 use crate::log::quota::Quota;
 use crate::storage::DiskSpace;
 
-/// Enforces the quota on the leader.
 #[derive(Debug, Default)]
 pub(crate) struct QuotaGate {
     /// The latest setting in the log, which applies to the next entry.
@@ -39,7 +38,6 @@ impl QuotaGate {
         self.used
     }
 
-    /// Bytes by which the tables may still grow.
     #[inline]
     pub(crate) fn remaining(&self) -> u64 {
         self.setting.bytes().saturating_sub(self.used)
