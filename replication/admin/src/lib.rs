@@ -12,7 +12,6 @@
 #[macro_use(guard, verify)]
 extern crate r2p2;
 
-/// Whether the named mutant is active. Always `false` without the `mutations` feature.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {
     ($mutation:ident) => {
@@ -31,5 +30,5 @@ pub mod start;
 
 use std::pin::Pin;
 
-/// A type-erased future, which trait objects can return and the polling crate needn't compile.
+/// A type-erased future, which trait objects can return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;

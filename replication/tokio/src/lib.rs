@@ -204,7 +204,6 @@ impl<S: Interface> AsyncClient<S> {
         }
     }
 
-    /// Starts ending the session with `begin`, and waits until the driver task sees it finish.
     fn end_session(&self, begin: fn(&mut Connection)) -> impl Future<Output = ()> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
         async move {
@@ -230,8 +229,6 @@ impl<S: Interface> AsyncClient<S> {
         self.driver.shared.state().connection.last_error()
     }
 
-    /// Runs one operation and decodes its reply. The future owns everything it needs, so that it
-    /// can be spawned.
     fn run(
         &self,
         class: Class,
@@ -266,9 +263,6 @@ impl AsyncClient<Bytes> {
     /// write.
     ///
     /// See [`Interface::classify`] for what the class means.
-    ///
-    /// # Errors
-    /// As for [`call`](Self::call).
     #[must_use = "the request is not sent unless the future is awaited"]
     pub fn call_as(
         &self,
@@ -397,7 +391,6 @@ struct Driver {
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
-    /// Wakes the driver task.
     wake_driver: Notify,
     /// One permit per outstanding operation, sent or not.
     permits: Semaphore,
@@ -410,7 +403,6 @@ struct State {
     pending_calls: VecDeque<PendingCall>,
     pending_closes: Vec<oneshot::Sender<()>>,
     pending_renewals: Vec<Renewal>,
-    /// Keyed by subscription id.
     queues: BTreeMap<u64, EventQueue>,
     last_subscription_id: u64,
     /// The driver task has ended, along with its runtime.
@@ -430,7 +422,6 @@ struct Renewal {
 }
 
 impl Driver {
-    /// Registers the connection's socket with tokio and spawns the driver task.
     fn start(connection: Connection) -> Result<Self, ConnectError> {
         let socket = connection
             .socket()
@@ -460,7 +451,6 @@ impl Driver {
         Ok(Self { shared, task })
     }
 
-    /// Waits for a slot, submits the operation and awaits its result.
     async fn run(&self, class: Class, request: Bytes) -> CallResult {
         let (_permit, waited) = self.shared.acquire_permit().await;
         let mut operation = Operation::submit(&self.shared, class, request, waited)?;
@@ -507,7 +497,6 @@ impl Shared {
     }
 }
 
-/// The driver task, which runs a turn whenever a caller, the socket or a timer needs one.
 async fn drive(shared: ShutdownGuard, socket: AsyncFd<OwnedFd>) {
     loop {
         let timeout = shared.0.state().turn();
@@ -542,8 +531,7 @@ impl Drop for ShutdownGuard {
 }
 
 impl State {
-    /// Does I/O and dispatches completions and events. Returns the maximum delay until the next
-    /// turn.
+    /// Returns the maximum delay until the next turn.
     fn turn(&mut self) -> Duration {
         match self.connection.poll() {
             Ok(completions) => self.complete(completions),
@@ -583,7 +571,6 @@ impl State {
         }
     }
 
-    /// Copies new events to every subscription, and returns whether there were any.
     fn deliver_events(&mut self) -> bool {
         let mut has_any = false;
         while let Some(event) = self.connection.poll_event() {
@@ -640,7 +627,6 @@ struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// Queues an operation. The time already `waited` for a slot counts towards its timeout.
     fn submit(
         shared: &'a Shared,
         class: Class,

@@ -38,7 +38,6 @@ pub struct Batch {
 struct RecordAssembler {
     first_index: LogIndex,
     records: Vec<StoredRecord>,
-    /// The bytes after the last complete record.
     partial: BytesMut,
     first_missing_piece: u64,
     out_of_order: BTreeMap<u64, Bytes>,
@@ -58,7 +57,6 @@ impl RecordAssembler {
         }
     }
 
-    /// Stores a piece, then parses the records in all pieces that are now contiguous.
     fn add_piece(&mut self, number: u64, piece: Bytes) {
         self.out_of_order.insert(number, piece);
         while !self.is_complete
@@ -92,9 +90,6 @@ impl Operator<dyn Transport + '_> {
     ///
     /// A batch ends after about a second or 4 MiB, or at an entry that the node must load from
     /// disk. It can therefore be empty even though the node has more entries.
-    ///
-    /// # Errors
-    /// Fails if the node refuses or doesn't reply.
     pub fn entries(
         &mut self,
         address: Address,
@@ -142,8 +137,8 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Fetches the entries up to `last` into `assembly`, until it is complete or the batch is full.
-    /// Unanswered queries are left in `in_flight`, mapped to their piece numbers.
+    /// Fetches entries up to `last` until the batch is full, leaving unanswered queries and their
+    /// piece numbers in `in_flight`.
     async fn copy_pieces(
         &mut self,
         address: Address,

@@ -64,7 +64,6 @@ use crate::BoxFuture;
 use pace::PollPacer;
 use target::Target;
 
-/// Timeout for a single query, or a single attempt at a command.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Delay before resending a command that has had no visible effect. Longer than an election.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -84,8 +83,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// It discovers the members and the leader through any running node among the
 /// [seeds](hovercraft_core::client::Endpoint::seeds).
 ///
-/// The commands are methods of `Operator<dyn Transport>`, so they are compiled once for all
-/// transports. `Operator<T>` dereferences to that type, like `Vec` to a slice.
+/// It dereferences to `Operator<dyn Transport>`, so the commands are compiled once for all
+/// transports.
 #[derive(Debug)]
 pub struct Operator<T: ?Sized> {
     /// The members' `requests` addresses from the last report. Queried along with the seeds,
@@ -110,7 +109,6 @@ struct Acceptance {
     term: Term,
 }
 
-/// Retry state of one command.
 #[derive(Default)]
 struct Attempts {
     last_failure: Option<OperatorError>,
@@ -128,9 +126,8 @@ struct RefusalStreak {
 }
 
 impl Attempts {
-    /// Returns the precondition for sending `command` to the leader that just sent `report`.
-    ///
-    /// Fails if the command would now target a later incarnation than on its first attempt.
+    /// Returns the precondition for `command`. Fails if it would now target a later incarnation of
+    /// the node than its first attempt did.
     fn precondition(
         &mut self,
         command: &AdminCommand,
@@ -217,13 +214,10 @@ impl<T: Transport + 'static> DerefMut for Operator<T> {
 
 impl Operator<dyn Transport + '_> {
     /// Makes the next command choose its cluster again.
-    ///
-    /// By default, all commands go to the cluster that the first one chose.
     pub fn forget_cluster(&mut self) {
         self.target.choose(ClusterId::UNKNOWN);
     }
 
-    /// Sets the addresses to query along with the seeds. No-op if `members` is empty.
     pub(crate) fn set_member_addresses(&mut self, members: Vec<Address>) {
         if !members.is_empty() {
             self.member_addresses = members;
@@ -245,9 +239,6 @@ impl Operator<dyn Transport + '_> {
     }
 
     /// Queries all `addresses` concurrently and returns the reports that arrive within `timeout`.
-    ///
-    /// # Errors
-    /// [`OperatorError::Forbidden`] if the nodes reject the operator's key.
     pub async fn statuses(
         &mut self,
         addresses: &[Address],
@@ -328,7 +319,6 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Tracks, for each node that replied, why it provided no membership report.
     fn record_refusals(&self, replies: &Replies, refusals: &mut BTreeMap<Address, OperatorError>) {
         for (address, reply) in replies {
             let Some(reply) = reply else {
@@ -481,9 +471,6 @@ impl Operator<dyn Transport + '_> {
     /// reported.
     ///
     /// Waits until shortly after the first reply, but no longer than `timeout`.
-    ///
-    /// # Errors
-    /// [`OperatorError::Forbidden`] if the nodes reject the operator's key.
     pub async fn service_of(
         &mut self,
         nodes: &[Address],
@@ -508,9 +495,6 @@ impl Operator<dyn Transport + '_> {
     ///
     /// Retrying after a lost reply is safe, because a command describes the desired state rather
     /// than a change.
-    ///
-    /// # Errors
-    /// The leader's refusal, or the reason why the last attempt failed.
     pub fn command<'a>(
         &'a mut self,
         command: &'a AdminCommand,
@@ -538,8 +522,6 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Fetches the membership for the next attempt. If no node replies, records that in `attempts`
-    /// and returns `None`.
     async fn members_for_attempt(
         &mut self,
         attempts: &mut Attempts,
@@ -549,7 +531,7 @@ impl Operator<dyn Transport + '_> {
         match self.members(remaining).await {
             Ok(report) => Ok(Some(report)),
             Err(error) if error.is_silence() => {
-                // Silence in a truncated last round says nothing about the nodes.
+                // A last round that the deadline cut short doesn't show that the nodes are down.
                 if remaining >= QUERY_TIMEOUT || attempts.last_failure.is_none() {
                     attempts.last_failure = Some(error);
                 }
@@ -559,8 +541,8 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
-    /// Sends a command once to the leader in `report`. On a retryable failure, records it in
-    /// `attempts` and returns `None`.
+    /// Sends a command once to the leader. Records a retryable failure in `attempts` and returns
+    /// `None`.
     async fn try_command(
         &mut self,
         command: &AdminCommand,
@@ -641,9 +623,6 @@ impl Operator<dyn Transport + '_> {
     /// Sends a command to the node at `address`, conditional on the state that it just reported.
     ///
     /// If that state changes in between, this retries for up to `timeout`.
-    ///
-    /// # Errors
-    /// Fails if the node refuses the command, doesn't reply, or belongs to another cluster.
     pub async fn command_to(
         &mut self,
         address: Address,
@@ -675,7 +654,6 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
-    /// Sends `command` to one node and decodes the reply, turning a refusal into an error.
     async fn send_command(
         &mut self,
         address: Address,
@@ -769,9 +747,6 @@ impl Operator<dyn Transport + '_> {
     /// Transfers leadership to `to`, or to any other node if `None`.
     ///
     /// Returns the previous leader and a report that shows the new one.
-    ///
-    /// # Errors
-    /// Fails if the leader didn't change, or if the outcome is unknown.
     pub async fn transfer(
         &mut self,
         to: Option<NodeId>,
@@ -800,6 +775,7 @@ impl Operator<dyn Transport + '_> {
                 None => leader != old_leader,
             })
         };
+        // Node id 0 means any other node.
         let command = AdminCommand::Transfer(to.map_or(0, u32::from));
         let report = self.command_until(&command, timeout, is_done).await?;
         Ok((old_leader, report))
@@ -833,6 +809,8 @@ impl Operator<dyn Transport + '_> {
             u8::try_from(status.halted_position).ok()
         };
 
+        // Find the operation's position in its bundle, or use 0 if the leader hasn't halted at
+        // `index`.
         let position = loop {
             let report = self
                 .members_by_leader(deadline.since(self.now()).max(SETTLE_TIME))
@@ -996,7 +974,6 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Resends a command to the current leader until `goal` is reached or `timeout` expires.
     fn retry_until<'a>(
         &'a mut self,
         command: &'a AdminCommand,
@@ -1061,7 +1038,6 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Evaluates `goal` against `report`, or against the status of the leader that it names.
     async fn is_goal_reached(
         &mut self,
         goal: &mut Goal<'_>,
@@ -1110,7 +1086,6 @@ impl Operator<dyn Transport + '_> {
         self.transport.now()
     }
 
-    /// Sends a request to one node. Fails if it doesn't reply or is still waiting for a cluster.
     fn ask_one(
         &mut self,
         address: Address,
@@ -1134,7 +1109,6 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Sends a request to all `nodes` concurrently. Those that don't reply in time yield `None`.
     async fn ask(
         &mut self,
         nodes: &[Address],
@@ -1144,7 +1118,7 @@ impl Operator<dyn Transport + '_> {
         self.ask_until(nodes, request, timeout, |_| None).await
     }
 
-    /// Like [`Self::ask`], but can stop early: once `grace_after` returns a duration for the
+    /// Sends a request to all `nodes` concurrently. Once `grace_after` returns a duration for the
     /// replies so far, the remaining nodes get only that much more time.
     async fn ask_until(
         &mut self,
@@ -1156,7 +1130,6 @@ impl Operator<dyn Transport + '_> {
         let mut deadline = self.now() + timeout;
         let mut replies: Vec<(Address, Option<Bytes>)> =
             nodes.iter().map(|node| (*node, None)).collect();
-        // Each request's ticket, with the index of its node.
         let mut in_flight = Vec::new();
         let mut submitted = 0;
         while submitted < nodes.len() || !in_flight.is_empty() {
@@ -1250,10 +1223,8 @@ impl Operator<dyn Transport + '_> {
     }
 }
 
-/// The queried addresses, each with its reply if one arrived.
 type Replies = [(Address, Option<Bytes>)];
 
-/// Decodes the membership reports in `replies`, skipping other groups and clusters.
 fn reports_for(target: Target, replies: &Replies) -> Vec<(Address, MembersReport)> {
     replies
         .iter()
@@ -1267,7 +1238,6 @@ fn request_addresses(report: &MembersReport) -> Vec<Address> {
     members.map(|member| member.addresses.requests).collect()
 }
 
-/// Picks the error that best explains why none of `asked` reported a membership.
 fn explain_missing_report(mut refusals: Vec<OperatorError>, asked: Vec<Address>) -> OperatorError {
     // A few nodes from another group or cluster don't explain why the rest are silent.
     let is_foreign = |refusal: &OperatorError| !refusal.is_silence();
@@ -1292,7 +1262,6 @@ fn recency(report: &MembersReport) -> (u64, Term, bool) {
     )
 }
 
-/// Whether a quorum of voters has reported the newest membership and its leader.
 fn has_quorum_agreed(reports: &[(Address, MembersReport)]) -> bool {
     let Some(newest) = reports
         .iter()
@@ -1334,9 +1303,6 @@ impl Operator<dyn Transport + '_> {
     /// Every node must confirm that it has no data, except those that join later and those in
     /// `without`. `without` may list only a minority of the initial members, which still become
     /// members and take part once they start.
-    ///
-    /// # Errors
-    /// Fails if no cluster forms within `timeout`, or if the outcome is unknown.
     pub fn init<'a>(
         &'a mut self,
         nodes: &'a [ConfiguredNode],
@@ -1512,9 +1478,6 @@ impl Operator<dyn Transport + '_> {
 /// Group-wide health checks, for example between the steps of an upgrade. See [`Overview`].
 impl Operator<dyn Transport + '_> {
     /// Fetches the membership and each member's status, without waiting for a leader.
-    ///
-    /// # Errors
-    /// [`OperatorError::NoReply`] if no node replies within `timeout`.
     pub fn overview(
         &mut self,
         timeout: Duration,
@@ -1543,9 +1506,6 @@ impl Operator<dyn Transport + '_> {
     ///
     /// A ready member can vote, has applied the committed entries, and is in contact with the
     /// leader.
-    ///
-    /// # Errors
-    /// [`OperatorError::Unready`], with the reasons, if `timeout` expires first.
     pub async fn wait_ready(
         &mut self,
         node: Option<NodeId>,
@@ -1576,9 +1536,6 @@ impl Operator<dyn Transport + '_> {
     ///
     /// A negative verdict is returned only after `timeout`, because elections and lag are
     /// transient.
-    ///
-    /// # Errors
-    /// [`OperatorError::NoReply`] if no node replies within `timeout`.
     pub async fn can_stop(
         &mut self,
         node: NodeId,
@@ -1627,9 +1584,6 @@ impl Operator<dyn Transport + '_> {
     /// Starts a snapshot on `node`, or on all members if `None`.
     ///
     /// Returns a result for each node asked, except any removed in the meantime.
-    ///
-    /// # Errors
-    /// [`OperatorError::NoReply`] if no node replies within `timeout`.
     pub async fn begin_snapshots(
         &mut self,
         node: Option<NodeId>,
@@ -1736,8 +1690,6 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Copies a snapshot from `source`, resuming a partial copy if the node still has that
-    /// snapshot.
     async fn attempt_backup(
         &mut self,
         source: BackupSource,
@@ -1837,8 +1789,8 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
-    /// Copies the chunks missing from `snapshot_store`. Requests still in flight are left in
-    /// `in_flight`, mapped to their chunk numbers.
+    /// Copies the missing chunks, leaving unfinished requests and their chunk numbers in
+    /// `in_flight`.
     async fn copy_chunks(
         &mut self,
         address: Address,
@@ -1930,7 +1882,6 @@ struct BackupSource {
 }
 
 impl BackupSource {
-    /// Selects `from`, or else the leader, as the node that a backup copies from.
     fn choose(overview: &Overview, from: Option<NodeId>) -> Result<Self, BackupError> {
         let node = match from {
             Some(node) => node,

@@ -58,8 +58,8 @@ impl Overview {
             .find(|status| status.node == u32::from(node.0))
     }
 
-    /// Returns the leader's status if it confirms both its leadership and this membership, or else
-    /// the reason why this overview may be out of date.
+    /// Returns the leader's status, or an error if it doesn't confirm its leadership and this
+    /// membership.
     pub fn leader(&self) -> Result<&StatusReport, String> {
         let leader = self.members.leader.ok_or("there is no leader")?;
         let status = self
@@ -74,8 +74,8 @@ impl Overview {
         }
     }
 
-    /// Returns the [leader](Self::leader)'s status if a quorum of voters reported the same term, or
-    /// else the reason why the leader is unconfirmed.
+    /// Returns the [leader](Self::leader)'s status, or an error unless a quorum of voters reported
+    /// its term.
     ///
     /// A partitioned leader may not know that it was replaced. The quorum proves that no newer
     /// leader had acknowledged a write before the reports were requested.
@@ -194,7 +194,6 @@ impl Overview {
         StopVerdict { remaining, reasons }
     }
 
-    /// Describes the problem and the options, if the member's state needs an operator's decision.
     fn state_alarm(&self, id: MemberId) -> Option<String> {
         let node = id.node();
         let status = self.status(node)?;
@@ -233,7 +232,6 @@ impl Overview {
         None
     }
 
-    /// Whether any running member has a different build than the node that sent `status`.
     fn has_other_build(&self, status: &StatusReport) -> bool {
         let members = self
             .members
@@ -246,7 +244,6 @@ impl Overview {
             .any(|other| other.build != status.build)
     }
 
-    /// Returns why the member isn't ready, or `None` if it is.
     fn unready_reason(&self, id: MemberId) -> Option<String> {
         if let Some(alarm) = self.state_alarm(id) {
             return Some(alarm);

@@ -15,13 +15,11 @@ const BURST_MAX: Duration = Duration::from_secs(2);
 /// A leaky bucket that lengthens the pauses between polls in proportion to the reply size.
 #[derive(Debug, Default)]
 pub(super) struct PollPacer {
-    /// The bucket level as of the last update.
     level: Duration,
     updated_at: Instant,
 }
 
 impl PollPacer {
-    /// Drains the bucket for the elapsed time, then adds the cost of a reply of `len` bytes.
     pub(super) fn record_reply(&mut self, now: Instant, len: usize) {
         let cost = PAUSE_PER_BYTE.saturating_mul(u32::try_from(len).unwrap_or(u32::MAX));
         let remaining = self.level.saturating_sub(now.since(self.updated_at));
@@ -29,7 +27,6 @@ impl PollPacer {
         self.updated_at = now;
     }
 
-    /// Returns how long to wait until the bucket has drained to the burst allowance.
     pub(super) fn next_pause(&self, now: Instant) -> Duration {
         self.level
             .saturating_sub(now.since(self.updated_at) + BURST_MAX)

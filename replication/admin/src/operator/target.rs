@@ -1,6 +1,4 @@
 //! Chooses the cluster that a command targets.
-//!
-//! See docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::id::{ClusterId, GroupId};
@@ -8,10 +6,8 @@ use r2p2::Address;
 
 use super::error::OperatorError;
 
-/// The configured group, and the cluster chosen within it.
-///
-/// The configured addresses may lead to several clusters, for example if a machine from a replaced
-/// cluster boots again. A command picks one and ignores the rest.
+/// The configured group, and the cluster chosen within it. The addresses may lead to several, for
+/// example if a machine from a replaced cluster boots again.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     group: GroupId,
@@ -68,7 +64,6 @@ impl Target {
             self.cluster = first.cluster;
         }
 
-        // Remember one other cluster of this group, for `Operator::ignored_cluster`.
         let other = reports
             .iter()
             .find(|(_, report)| report.group == self.group && !self.includes(report));
@@ -82,7 +77,6 @@ impl Target {
         report.group == self.group && report.cluster.agrees_with(self.cluster)
     }
 
-    /// Fails if `report`, received from `address`, is from another group or cluster.
     pub(super) fn check(
         self,
         address: Address,

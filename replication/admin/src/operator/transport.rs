@@ -25,7 +25,6 @@ pub trait Transport {
 }
 
 impl dyn Transport + '_ {
-    /// Like [`lend_endpoint`](Transport::lend_endpoint), but returns the result of `call`.
     pub(super) fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
         let mut call = Some(call);
         let mut result = None;

@@ -40,8 +40,6 @@ pub struct StartConfig {
 }
 
 impl StartConfig {
-    /// Builds the startup state for `identity`.
-    ///
     /// Until the first membership change, addresses come from the configuration, so that editing it
     /// can move the cluster. After that, they come from the log.
     pub(super) fn startup(&self, mut identity: Identity, is_stored: bool) -> Startup {
@@ -84,7 +82,6 @@ impl StartConfig {
         }
     }
 
-    /// Returns the first incarnation in a new cluster of the configured nodes.
     pub(super) fn first_identity(&self) -> Identity {
         self.identity(
             MemberId::new(self.node, Incarnation(1)),

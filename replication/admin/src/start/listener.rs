@@ -1,8 +1,5 @@
 //! Serves the sockets of a node that has no identity yet.
 //!
-//! Such a node reports its status, accepts `cluster init`, and refuses other commands with its
-//! reason for waiting. It ignores client requests.
-//!
 //! Its configuration may list none of the current members, so it also asks any peer that it hears
 //! from for the membership, and trusts a reply that lists this node at its own address.
 
@@ -33,8 +30,7 @@ use super::refusal::WaitReason;
 use crate::BoxFuture;
 use crate::operator::Transport;
 
-/// The transport for a starting node's `Operator`, which serves the node's sockets while the
-/// operator waits.
+/// A [`Transport`] that also serves the node's sockets while the operator waits.
 pub(super) struct Listener<'a> {
     config: &'a StartConfig,
     host: &'a mut dyn Host,
@@ -97,7 +93,6 @@ impl<'a> Listener<'a> {
         std::mem::take(&mut self.member_addresses)
     }
 
-    /// Records why the last join attempt failed, and logs the reason if it changed.
     pub(super) fn set_wait_reason(&mut self, wait: &WaitReason) {
         let is_silent = matches!(wait, WaitReason::NoNode);
         let may_be_new = !self.has_heard_data && self.unusable_data.is_none() && !self.config.join;
@@ -135,7 +130,6 @@ impl<'a> Listener<'a> {
             .unwrap_or_else(|| format!("{}, and looks for its cluster", self.data_state()))
     }
 
-    /// Answers admin requests and ignores all others.
     fn handle_request(&mut self, from: Address, packet: &[u8]) {
         let now = self.host.now();
         self.server.handle_timeout(now);
@@ -156,11 +150,10 @@ impl<'a> Listener<'a> {
             });
         }
 
-        // Discard whatever the server queued. Only the admin reply above is sent.
+        // Only the admin reply above is sent.
         while self.server.poll_transmit().is_some() {}
     }
 
-    /// Answers a status query or `cluster init`, and refuses any other message.
     fn reply_to(&mut self, message: AdminMessage) -> Bytes {
         match message {
             AdminMessage::Query(Query::Status) => self.status().encode_to_vec().into(),
@@ -210,8 +203,7 @@ impl<'a> Listener<'a> {
         }
     }
 
-    /// Handles `cluster init`, which makes this process an initial member. The error is the text of
-    /// the refusal.
+    /// Makes this process an initial member, or returns the text of the refusal.
     fn handle_init(&mut self, founders: &Founders) -> Result<(), String> {
         let boot_ids = &founders.boot_ids().map_err(|error| error.to_string())?;
         let StartConfig {
@@ -324,7 +316,6 @@ impl<'a> Listener<'a> {
     }
 }
 
-/// Parses a peer's message, if it is well-formed and fits in one packet.
 fn parse_peer_message(bytes: &Bytes) -> Option<(Envelope, Message)> {
     let packet = Packet::new_checked(bytes).ok()?;
     if !packet.is_first() || !packet.is_last() {
@@ -345,8 +336,7 @@ impl Transport for Listener<'_> {
         self.host.lend_endpoint(call);
     }
 
-    /// Waits for completions and then serves the node's sockets. Fails with `Interrupted` once
-    /// `cluster init` has assigned an identity or the node must stop.
+    /// Fails with `Interrupted` once `cluster init` has assigned an identity or the node must stop.
     fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
         Box::pin(async move {
             let is_interrupted =

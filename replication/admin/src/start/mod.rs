@@ -5,14 +5,11 @@
 //! from the leader of a running cluster or from `cluster init`, never from a timeout. See
 //! docs/internals/protocol/restart.md.
 //!
-//! # Contract
-//! The driver reads the data directory ([`SearchResult`]) and calls [`resume`]. If that returns
-//! `None`, the node needs its group, and the driver calls [`Start::run`] with a [`Host`] for all
-//! I/O.
+//! The driver reads the data directory ([`DataDirState`]) and calls [`resume`]. If that returns
+//! `None`, it calls [`Start::run`] with a [`Host`] for all I/O.
 //!
-//! Like an [operator](crate::operator) command, startup is `async` but needs no executor or waker.
-//! The process may crash around any write, and the next start continues from what it finds. Nothing
-//! is written while waiting.
+//! Like an [operator](crate::operator) command, startup is `async` but needs no executor. It
+//! survives a crash around any write, and writes nothing while waiting.
 //!
 //! | Found at startup | Identity |
 //! |---|---|
@@ -22,9 +19,6 @@
 //! | A stale store | Assigned by a leader; without one, the stored identity, not voting |
 //! | A superseded store | Assigned by a leader; if no member answers, the stored one, not voting |
 //! | Anything, in `unreplicated` mode | The first incarnation, as there is no group to vote in |
-//!
-//! The leader removes the node's previous incarnation, adds the new one as a learner, and promotes
-//! it once it has caught up.
 
 mod config;
 mod host;
@@ -50,7 +44,7 @@ use crate::operator::{Operator, OperatorError, Transport};
 use listener::Listener;
 use refusal::WaitReason;
 
-/// Timeout for each lookup in a join attempt: first the members, then the active version.
+/// Timeout for each lookup in a join attempt.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -148,7 +142,7 @@ impl<'a> Start<'a> {
         })
     }
 
-    /// Asks the group to replace incarnation `old`, whose store is stale, with a new member.
+    /// Asks the group to replace incarnation `old`, whose store is stale.
     ///
     /// Failing that, the node runs on the stale store without voting, because that data may be the
     /// newest left and a cluster can only be recovered from a running node.
@@ -212,7 +206,6 @@ impl<'a> Start<'a> {
         self.replace_marked(old, identity).await
     }
 
-    /// Sets aside the marked data of incarnation `old`, and creates an empty store for `identity`.
     async fn replace_marked(&mut self, old: Incarnation, identity: Identity) -> Decision {
         // Remove the mark last, or the next process could mistake leftover files for complete data.
         self.write(Write::SetAside(old)).await?;
@@ -242,7 +235,6 @@ impl<'a> Start<'a> {
         }
     }
 
-    /// Finds the members and asks their leader, once, to add this node.
     async fn try_join(&mut self, last: Option<Incarnation>) -> Result<Identity, JoinError> {
         let config = self.config;
         let identity_in =
@@ -311,7 +303,6 @@ impl<'a> Start<'a> {
         }
     }
 
-    /// Builds the request to join, superseding both `last` and any incarnation in `membership`.
     fn build_applicant(&mut self, last: Option<Incarnation>, membership: &Membership) -> Applicant {
         let StartConfig {
             node,

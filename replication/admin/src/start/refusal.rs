@@ -23,7 +23,6 @@ pub enum Refusal {
     Host(BoxError),
 }
 
-/// Why a starting process isn't a member yet.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WaitReason {
     #[error("no node with data answers")]

@@ -54,17 +54,11 @@ impl<S: Interface> Client<S> {
     }
 
     /// Waits up to `timeout` for an event from the service. See [`PipelinedClient::next_event`].
-    ///
-    /// # Errors
-    /// Fails on a socket error.
     pub fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event<S::Event>>> {
         self.pipelined.next_event(timeout)
     }
 
     /// Closes the session. See [`PipelinedClient::close`].
-    ///
-    /// # Errors
-    /// Fails on a socket error.
     pub fn close(&mut self, timeout: Duration) -> io::Result<()> {
         self.pipelined.close(timeout)
     }
@@ -137,9 +131,6 @@ impl Client<Bytes> {
     /// write.
     ///
     /// See [`Interface::classify`] for what the class means.
-    ///
-    /// # Errors
-    /// As for [`call`](Self::call).
     pub fn call_as(&mut self, class: Class, request: &[u8]) -> Result<Bytes, CallError> {
         let ticket = self.pipelined.submit_as(class, request)?;
         self.pipelined.wait_for_reply(ticket)

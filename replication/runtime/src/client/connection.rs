@@ -41,10 +41,8 @@ pub struct Connection {
     network_changes: NetworkChanges,
     /// `None` if authentication is off or doesn't use a client key.
     key: Option<ClientKey>,
-    /// When the next timer of the endpoint or the key fires.
     next_timer_at: Instant,
-    /// Whether the only outstanding request is still unsent, so that no reply can be waiting and
-    /// the socket needn't be read.
+    /// The only outstanding request is still unsent, so no reply can be waiting.
     can_skip_receive: bool,
     received: ReceiveBatch,
     transmit: TransmitBatch,
@@ -131,8 +129,7 @@ impl Connection {
         self.core.submit_admin(self.clock.now(), node, body)
     }
 
-    /// Cancels an operation, and returns whether it was still outstanding. It produces a completion
-    /// either way.
+    /// Returns whether the operation was still outstanding. It produces a completion either way.
     pub(super) fn cancel(&mut self, ticket: Ticket) -> bool {
         self.core.cancel(self.clock.now(), ticket)
     }
@@ -197,7 +194,6 @@ impl Connection {
         }
     }
 
-    /// Waits up to `timeout` for an event, or until the waker is called.
     pub(super) fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
         let deadline = self.clock.now() + timeout;
         let mut is_woken = false;
@@ -225,7 +221,6 @@ impl Connection {
         }
     }
 
-    /// Blocks until there is input, a wakeup or a timer to handle, but not past `deadline`.
     fn sleep_until(&mut self, deadline: Instant) -> io::Result<Wake> {
         let deadline = deadline.min(self.next_timer_at);
         self.datapath.inner_mut().wait(Some(deadline))
@@ -253,7 +248,6 @@ impl Connection {
         now
     }
 
-    /// Closes the session and waits up to `timeout` for confirmation.
     pub(super) fn close(&mut self, timeout: Duration) -> io::Result<()> {
         let deadline = self.clock.now() + timeout;
         self.begin_close();
@@ -296,7 +290,6 @@ impl Connection {
         self.clock.now()
     }
 
-    /// Returns a handle that interrupts `wait` from any thread.
     pub(super) fn waker(&self) -> Waker {
         self.datapath.inner().waker()
     }
@@ -362,7 +355,6 @@ impl Connection {
         Ok(may_have_more)
     }
 
-    /// Checks for key expiry or replacement, and switches keys when it's time.
     fn update_key(&mut self, now: Instant) {
         if let Some(key) = &mut self.key
             && let Some(new_protector) = key.update(now, &mut self.core)

@@ -53,7 +53,6 @@ impl ConnectError {
         }
     }
 
-    /// `reason` should name the unsupported type.
     #[doc(hidden)]
     pub fn unsupported_type(reason: String) -> Self {
         Self(Cause::UnsupportedType(reason))

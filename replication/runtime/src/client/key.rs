@@ -12,8 +12,7 @@ use hovercraft_config::keys::{KeyError, KeyWatch, Keys};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A client's authentication key. The file is checked only while the client is in use, since there
-/// is no background thread.
+/// A client's authentication key. The file is checked only while the client is in use.
 #[derive(Debug)]
 pub(super) struct ClientKey {
     watch: KeyWatch,
@@ -28,7 +27,6 @@ pub(super) struct ClientKey {
 }
 
 impl ClientKey {
-    /// Reads the key file, or returns `None` if authentication is off.
     pub(super) fn load(
         options: &ClientOptions,
     ) -> Result<Option<(Self, PacketProtector)>, KeyError> {
@@ -52,20 +50,17 @@ impl ClientKey {
         Ok(Some((key, protector)))
     }
 
-    /// Updates the frontend's address, if the client uses one.
     pub(super) const fn set_frontend(&mut self, frontend: Address) {
         if self.frontend.is_some() {
             self.frontend = Some(frontend);
         }
     }
 
-    /// When [`update`](Self::update) must be called next, even if nothing else happens.
     pub(super) fn next_deadline(&self) -> Instant {
         self.change.next_deadline()
     }
 
-    /// Tells `core` about expiry or replacement of the key. Returns a new protector if a new key
-    /// takes effect now.
+    /// Returns a new protector if a replacement key takes effect now.
     pub(super) fn update(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         if now >= self.next_check {
             self.next_check = now + CHECK_INTERVAL;
@@ -79,7 +74,6 @@ impl ClientKey {
         protector
     }
 
-    /// Reloads the key file if it has changed, and checks whether the current key has expired.
     fn check_file_and_expiry(&mut self) {
         if let Some((keys, _)) = self.watch.reload_if_changed(|keys| keys.client(None)) {
             self.replacement = Some(keys);

@@ -3,10 +3,8 @@
 //! [`Client`] runs one operation at a time and [`PipelinedClient`] runs many. For async
 //! applications, see the `hovercraft` crate.
 //!
-//! Both wrap two sans-I/O cores: [`r2p2::client`] handles sessions, retransmission and reply
-//! matching, and [`Endpoint`](hovercraft_core::client::Endpoint) tracks the membership, so every
-//! node can be replaced while operations are in flight. There is no background thread, so replies
-//! are received and requests retransmitted only while you are inside one of the client's methods.
+//! There is no background thread, so replies are received and requests retransmitted only while you
+//! are inside one of the client's methods.
 //!
 //! ```no_run
 //! use hovercraft_config::ClusterConfig;

@@ -53,9 +53,8 @@ impl NetworkChanges {
         })
     }
 
-    /// Refreshes the multicast interface and host names if requests are failing, and passes the
-    /// addresses from a finished lookup to `core`. Returns the frontend's address if that lookup
-    /// found one.
+    /// Starts a refresh if requests are failing, and passes the result of a finished lookup to
+    /// `core`. Returns the frontend's address if the lookup found one.
     pub(super) fn refresh(&mut self, now: Instant, core: &mut Endpoint) -> Option<Address> {
         if now >= self.next_refresh_at {
             self.refresh_if_failing(now, core);
@@ -70,8 +69,6 @@ impl NetworkChanges {
         resolved.frontend
     }
 
-    /// Renews the multicast attachment if a request has timed out or multicast misses a node. A
-    /// timeout also starts a lookup.
     fn refresh_if_failing(&mut self, now: Instant, core: &mut Endpoint) {
         let has_timed_out = core.take_timed_out();
         if !has_timed_out && core.core().unreached().is_empty() {
@@ -87,7 +84,6 @@ impl NetworkChanges {
         }
     }
 
-    /// Starts resolving all known host names on a new thread.
     #[cold]
     fn start_lookup(&mut self, core: &Endpoint) {
         if self.names.is_empty() && core.member_names().is_empty() {

@@ -153,7 +153,6 @@ impl<S: Interface> PipelinedClient<S> {
         }
     }
 
-    /// Converts raw completions into the application's, with decoded replies.
     fn decode_completions(
         &mut self,
         completed: Vec<r2p2::client::Completion>,
@@ -194,9 +193,6 @@ impl<S: Interface> PipelinedClient<S> {
     ///
     /// Completions that arrive in the meantime are kept for the next [`wait`](Self::wait). Returns
     /// `None` early if the [`waker`](Self::waker) is used.
-    ///
-    /// # Errors
-    /// Fails on a socket error.
     pub fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event<S::Event>>> {
         Ok(self.connection.next_event(timeout)?.map(decode_event::<S>))
     }
@@ -205,9 +201,6 @@ impl<S: Interface> PipelinedClient<S> {
     ///
     /// Waits up to `timeout` for confirmation, dropping any events that arrive in the meantime. The
     /// next operation opens a new session.
-    ///
-    /// # Errors
-    /// Fails on a socket error.
     pub fn close(&mut self, timeout: Duration) -> io::Result<()> {
         self.connection.close(timeout)
     }
@@ -230,18 +223,12 @@ impl<S: Interface> PipelinedClient<S> {
     }
 
     /// Sends and receives without blocking, and returns all completed operations.
-    ///
-    /// # Errors
-    /// Fails on a socket error.
     pub fn poll(&mut self) -> io::Result<Vec<Completion<S::Reply>>> {
         let completed = self.connection.poll()?;
         Ok(self.decode_completions(completed))
     }
 
     /// Sends all submitted requests.
-    ///
-    /// # Errors
-    /// Fails on a socket error.
     pub fn flush(&mut self) -> io::Result<()> {
         self.connection.flush()
     }
@@ -334,9 +321,6 @@ impl PipelinedClient<Bytes> {
     /// as a write.
     ///
     /// See [`Interface::classify`] for what the class means.
-    ///
-    /// # Errors
-    /// As for [`submit`](Self::submit).
     pub fn submit_as(&mut self, class: Class, request: &[u8]) -> Result<Ticket, CallError> {
         let body = Bytes::copy_from_slice(request);
         Ok(self.connection.submit(class, body)?)

@@ -1,6 +1,4 @@
 //! A node's counters, gauges and per-operation [`telemetry`].
-//!
-//! They are exported in the status report, which `hovercraft-control` converts for Prometheus.
 
 mod counters;
 pub mod telemetry;

@@ -16,7 +16,6 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// Polls `future` with a waker that unparks the calling thread.
 pub(super) fn poll_on_thread<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     future.poll(&mut Context::from_waker(&waker))

@@ -23,8 +23,8 @@ pub(super) struct DurableStorage {
     pub(super) tables: Tables,
 }
 
-/// Opens the snapshots and tables that go with the `loaded` WAL, and also returns its writer.
-/// Without a WAL, the data is empty and snapshots are kept in memory.
+/// Opens the snapshots and tables that go with the `loaded` WAL, or keeps snapshots in memory if
+/// there is none.
 pub(super) fn load(
     config: &ClusterConfig,
     node: NodeId,

@@ -138,8 +138,6 @@ impl Driver {
         result.and(self.process.finish()).and(self.group.finish())
     }
 
-    /// Runs turns until shutdown is complete. Each turn receives datagrams, lets the group handle
-    /// them, and then waits for more.
     fn run_turns(&mut self) -> Result<(), RunError> {
         while !self.advance_shutdown()? {
             let process = &mut self.process;
@@ -148,6 +146,7 @@ impl Driver {
             // Poll for peer exits before reading the sockets, but deliver them after the packets,
             // so that everything a peer sent is handled before its exit.
             let exited_peers = process.take_exited_peers();
+            // Read every socket if a peer has exited. Only a follower expects Appends.
             let unread = process.receive(!exited_peers.is_empty(), !group.is_leader())?;
             let received_at = process.received_at();
             group.deliver(

@@ -1,6 +1,4 @@
 //! Checks a build against the service versions in a node's data.
-//!
-//! See docs/internals/protocol/upgrades.md#rolling-upgrade.
 
 use std::sync::Arc;
 

@@ -1,8 +1,4 @@
 //! Passes local reads between the application's threads and the node's.
-//!
-//! A caller queues its call and wakes the network thread, the node core decides what to do with it,
-//! and the executing thread wakes the caller directly. See
-//! docs/internals/protocol/services.md#local-reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -139,9 +135,6 @@ impl LocalReplica {
     ///
     /// It times out even if the network thread hangs, so that a health check can still report the
     /// hang.
-    ///
-    /// # Errors
-    /// As for [`service_metrics`](Self::service_metrics).
     pub fn blocking_service_metrics(&self) -> Result<Metrics, LocalReadError> {
         let clock = Clock::new();
         let deadline = clock.now() + 2 * METRICS_TIMEOUT;
@@ -172,7 +165,6 @@ impl LocalReplica {
         poll_fn(|context| pending.poll(context)).await
     }
 
-    /// Registers a call and wakes the network thread to handle it.
     fn submit(&self, query: Query) -> Result<PendingCall<'_>, LocalReadError> {
         let mut state = self.lock();
         if state.network_waker.is_none() {
@@ -216,8 +208,7 @@ impl LocalReplica {
         }
     }
 
-    /// Completes the calls for all of the applier's local replies, and queues their ids so that the
-    /// core frees their slots.
+    /// Completes the answered calls, and queues their ids so that the core frees their slots.
     #[inline(never)]
     fn deliver_all(&self, applier: &mut Applier) {
         let mut state = self.lock();
@@ -243,7 +234,6 @@ impl LocalReplica {
         wake_all(wakers);
     }
 
-    /// Flags the inbox as non-empty, releases the lock, and only then wakes the network thread.
     fn wake_network(&self, state: MutexGuard<'_, State>) {
         self.0.has_events.store(true, Ordering::Release);
         let network = state.network_waker.clone();
@@ -339,7 +329,7 @@ impl Attachment {
         self.replica.0.has_events.load(Ordering::Acquire)
     }
 
-    /// Passes finished, cancelled and new reads to `node`. Returns whether a status was requested.
+    /// Returns whether a status report was requested.
     pub(super) fn forward_events(&self, now: Instant, node: &mut Node) -> bool {
         let mut state = self.replica.lock();
         self.replica.0.has_events.store(false, Ordering::Relaxed);
@@ -372,7 +362,6 @@ impl Attachment {
         inbox.is_status_requested
     }
 
-    /// Fails the read with `error`, unless it has already completed.
     pub(super) fn fail(&self, id: LocalReadId, error: LocalReadError) {
         let waker = self
             .replica
@@ -385,7 +374,6 @@ impl Attachment {
         }
     }
 
-    /// Completes every call that is waiting for a status report.
     pub(super) fn answer_status(&self, status: &StatusReport) {
         let mut state = self.replica.lock();
         let waiting = state.calls.values_mut().filter(|call| {

@@ -1,8 +1,5 @@
 //! Runs a node by connecting the protocol cores to sockets, threads and a clock.
 //!
-//! `hovercraft-control` opens an [`Endpoint`], determines the node's identity, and then runs a
-//! [`Driver`].
-//!
 //! # Parts
 //! A node consists of a *process*, which owns the keys, sockets and WAL, and a *group*, which owns
 //! the node core, service and snapshots. The network thread runs in *turns*, lending the process to

@@ -122,8 +122,6 @@ impl Publisher {
         }
     }
 
-    /// Publishes `role` and wakes the waiters. If a reader holds the lock, the next turn tries
-    /// again.
     #[cold]
     fn publish_role(&mut self, role: Role) {
         self.shared
@@ -138,7 +136,6 @@ impl Publisher {
         wake_all(state);
     }
 
-    /// Publishes the readiness deadline on the watch's clock, and wakes the tasks that await it.
     fn publish_readiness(&mut self, ready_until: Option<Instant>) {
         self.ready_until = ready_until;
         let offset = self.clock_offset.as_nanos() as u64;
@@ -319,7 +316,6 @@ impl Drop for Waiter {
 #[derive(Debug)]
 pub struct RoleChanges {
     waiter: Waiter,
-    /// The role change count when a role was last returned.
     seen_changes: u64,
 }
 

@@ -22,7 +22,7 @@ use crate::storage::{Safety, create_directory, data_in, sync_directory};
 /// Hidden, so that it doesn't count as node data.
 const MARKER_FILE: &str = ".old-copy";
 
-// Keywords in the marker's first line. See `parse_mark`.
+// Keywords in the marker's first line.
 const DAMAGED: &str = "damaged";
 
 const SUPERSEDED: &str = "superseded";
@@ -42,7 +42,6 @@ impl StaleStoreMark {
         }
     }
 
-    /// Writes or removes the marker if the core's verdict on the store has changed.
     pub(crate) fn sync_with(&mut self, node: &Node) {
         let stale_store = node.stale_store();
         let Some(directory) = &self.directory else {
@@ -66,7 +65,6 @@ impl StaleStoreMark {
     }
 }
 
-/// Marks the store in `directory` as stale, with a line for [`read`] and one for operators.
 fn mark_stale(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
     let (evidence, finding) = match proof {
         StaleStore::RolledBack { stored, .. } => {

@@ -18,7 +18,6 @@ const STAMP_FILE: &str = ".program";
 /// data, so that restarting it can skip the check.
 pub struct Stamp {
     path: PathBuf,
-    /// This build's service fingerprint and build id.
     text: String,
 }
 

@@ -1,6 +1,4 @@
 //! The real file system behind the `hovercraft-storage` crate.
-//!
-//! That crate decides what to write and when to sync. This module only makes the system calls.
 
 mod activity;
 mod engines;
@@ -43,7 +41,6 @@ pub fn data_in(path: &Path) -> Result<Vec<String>, StorageError> {
     directory::names_in(&files(), path)
 }
 
-/// Makes creations, renames and removals in a directory survive power loss.
 pub(crate) fn sync_directory(path: &Path) -> Result<(), StorageError> {
     files().sync_directory(path)
 }

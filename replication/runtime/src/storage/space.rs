@@ -71,7 +71,6 @@ pub(crate) fn describe_set_aside(directory: &Path, has_lost_state: bool) -> Stri
     text
 }
 
-/// Measures the disk of `directory`, or of its closest existing ancestor.
 fn measure(directory: &Path) -> Option<DiskSpace> {
     let existing = directory.ancestors().find(|path| path.exists());
     files().space(existing.unwrap_or(Path::new(".")))

@@ -10,12 +10,9 @@
 //! | executed | The request was executed. |
 //! | answered | The reply was handed to the kernel. |
 //!
-//! Each operation has one replier, so the nodes' histograms add up to the cluster's. Timestamps
-//! reuse the clock reads that happen anyway, once per network turn and once per execution, so a
-//! stage that starts and ends in the same turn takes zero time.
-//!
-//! The first three are taken on the network thread and travel with the work to the executing
-//! thread, which owns the histograms. Nothing is shared.
+//! Each operation has one replier, so the nodes' histograms add up to the cluster's. The clock is
+//! read only once per network turn and once per execution, so a stage within one turn takes zero
+//! time.
 
 mod recorder;
 mod stopwatch;

@@ -52,10 +52,8 @@ struct Sample {
 }
 
 impl Sample {
-    /// Whether an operation that finished executing at `now` can join this sample.
-    ///
-    /// Traced operations can't, because they need exact times. Nor can a slow one, which would be
-    /// averaged with its predecessors.
+    /// A traced operation can't join the sample, because it needs exact times. Nor can a slow one,
+    /// which would be averaged with its predecessors.
     #[inline]
     fn can_merge(&self, next: &StageTimes, now: Instant) -> bool {
         let current = &self.stage_times;
@@ -68,7 +66,6 @@ impl Sample {
             && now < self.first_executed + SLICE
     }
 
-    /// The end of execution attributed to every operation in the sample.
     fn executed_at(&self) -> Instant {
         let first = self.first_executed.as_nanos();
         let last = self.last_executed.as_nanos();
@@ -103,7 +100,6 @@ impl Recorder {
         }
     }
 
-    /// Records that an operation finished executing at `now`. No-op without `stage_times`.
     #[inline]
     pub(crate) fn record_executed(&mut self, now: Instant, stage_times: Option<StageTimes>) {
         let Some(stage_times) = stage_times else {
@@ -123,8 +119,6 @@ impl Recorder {
         }
     }
 
-    /// Records that the replies to all executed operations were sent at `now`, by updating the
-    /// histograms, emitting traces and logging slow operations.
     pub(crate) fn record_replies_sent(&mut self, now: Instant) {
         for sample in &self.unanswered {
             let stage_times = &sample.stage_times;

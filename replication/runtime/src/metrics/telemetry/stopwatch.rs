@@ -44,7 +44,6 @@ impl StageTimes {
 
 #[derive(Debug)]
 pub(crate) struct Stopwatch {
-    /// Appends whose entries haven't been executed yet.
     appends: VecDeque<Append>,
     trace_one_in: u64,
 }
@@ -63,8 +62,8 @@ impl Stopwatch {
         }
     }
 
-    /// Records that the log ends at `last`, so that entries can later be traced back to the time of
-    /// their append. Call it each time the core has handled its inputs.
+    /// Records when the log reached index `last`. Call it each time the core has handled its
+    /// inputs.
     pub(crate) fn record_log_end(&mut self, now: Instant, last: LogIndex) {
         // Drop the appends that a new leader has truncated, and make space if the queue is full.
         // The new append inherits the time of the oldest one dropped.

@@ -25,8 +25,7 @@ pub const TRACE_TARGET: &str = "hovercraft::trace";
 /// Id of the client's span, the parent of the nodes' spans.
 const CLIENT_SPAN: u64 = 1;
 
-/// Whether the operation at `index` is traced, which holds for about one in `one_in`, or for none
-/// if that is 0.
+/// Selects about one index in `one_in`, or none if that is 0.
 #[inline]
 pub(super) fn is_sampled(index: LogIndex, one_in: u64) -> bool {
     one_in != 0 && hash_index(index) <= u64::MAX / one_in
@@ -122,7 +121,6 @@ pub(crate) struct ClientTracer {
 }
 
 impl ClientTracer {
-    /// Returns `None` if `one_in` is 0, which disables tracing.
     pub(crate) fn new(one_in: u64, direct_reads: bool) -> Option<Self> {
         if one_in == 0 {
             return None;
@@ -141,7 +139,6 @@ impl ClientTracer {
         }
     }
 
-    /// Emits the client's span for a completed operation, if it is sampled.
     pub(crate) fn on_completed(&mut self, now: Instant, cluster: u64, completion: &Completion) {
         let is_direct = self
             .direct_reads

@@ -6,7 +6,6 @@ use r2p2::Address;
 
 use hovercraft_config::{ClusterConfig, FanOut};
 
-/// The group's multicast address or, with unicast, the other members and the aggregator.
 pub(super) struct Destinations {
     fan_out: FanOut,
     /// With unicast, the aggregator (if any) comes last.
@@ -33,7 +32,6 @@ impl Destinations {
         &self.addresses
     }
 
-    /// Updates the aggregator's address, including its entry at the end of a unicast list.
     pub(super) fn set_aggregator(&mut self, aggregator: Option<Address>) {
         if self.fan_out == FanOut::Unicast
             && let Some(last) = self.addresses.last_mut()

@@ -1,6 +1,4 @@
 //! The per-group parts of a node: the node core, the applier with its service, and snapshots.
-//!
-//! A [`Group`] owns no sockets, keys or WAL. It borrows the [`Process`] for those.
 
 mod destinations;
 mod execution;
@@ -68,7 +66,6 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// Creates the node core and the applier, and starts their threads.
     pub(super) fn start(
         config: &ClusterConfig,
         startup: Startup,
@@ -234,11 +231,8 @@ impl Group {
         self.node.consensus().is_leader()
     }
 
-    /// Passes the core the applier's progress, the received datagrams and the exits of peers, in
-    /// that order.
-    ///
-    /// Client datagrams go before peer datagrams, so that a body that has arrived isn't treated as
-    /// missing.
+    /// Delivers client datagrams before peer datagrams, so that a body that has arrived isn't
+    /// treated as missing.
     pub(super) fn deliver(
         &mut self,
         now: Instant,
@@ -277,10 +271,8 @@ impl Group {
         }
     }
 
-    /// Handles timeouts and events from other threads, drains the core's outputs and executes
-    /// committed entries. Returns the time afterwards.
-    ///
-    /// If only datagrams have arrived since the last call, everything unrelated to them is skipped.
+    /// Handles timeouts and other threads' events, drains the core's outputs and executes committed
+    /// entries. Returns the time afterwards.
     pub(super) fn advance(
         &mut self,
         mut now: Instant,
@@ -331,8 +323,6 @@ impl Group {
         }
     }
 
-    /// Feeds the core infrequent events: network changes, disk space, timeouts and snapshot
-    /// results.
     #[inline(never)]
     fn handle_slow_events(&mut self, now: Instant, process: &mut Process) {
         if process.is_network_check_due(now) {
@@ -358,7 +348,6 @@ impl Group {
         }
     }
 
-    /// Answers pending status requests once the applier has reported, or has timed out.
     #[inline(never)]
     fn answer_status_requests(
         &mut self,
@@ -445,7 +434,6 @@ impl Group {
         deadline
     }
 
-    /// Stops the snapshot and apply threads, discarding queued work.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.snapshot_store.finish().and(self.execution.finish())
     }
@@ -504,7 +492,6 @@ impl Group {
         }
     }
 
-    /// Passes changes of the packet size limit and of addresses to the core.
     fn apply_network_changes(&mut self, now: Instant, process: &mut Process) {
         let has_unreachable_member = self.node.has_unreachable_member(now);
         let changes = process.take_network_changes(
@@ -531,7 +518,7 @@ impl Group {
         }
     }
 
-    /// Passes the applier's progress to the core. Returns `false` if there was none.
+    /// Returns `false` if the applier made no progress.
     fn report_progress(&mut self, now: Instant) -> bool {
         let Some(progress) = self.execution.take_progress() else {
             return false;
@@ -566,7 +553,6 @@ impl Group {
         }
     }
 
-    /// Combines the core's status with the applier's latest report and the runtime's counters.
     fn status(&mut self, now: Instant, process: &mut Process) -> StatusReport {
         let mut status = self.node.status(now);
         let report = self.status_requests.report();

@@ -1,10 +1,8 @@
 //! The snapshot thread, which writes snapshots, reads them for peers and stores received ones.
 //!
-//! It runs one job at a time. The queue is bounded by the node core's limit on chunks in flight.
-//! See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
-//!
-//! Because a snapshot can take minutes, a durable node has two more threads: one for WAL reads,
-//! which execution and followers wait for, and one for checkpoints.
+//! It runs one job at a time, and the node core's limit on chunks in flight bounds its queue.
+//! Because a snapshot can take minutes, a durable node has separate threads for WAL reads and
+//! checkpoints.
 //!
 //! Only taking a snapshot runs at low priority. On a busy machine such a thread can starve for
 //! seconds, which would make a node that is receiving a snapshot fall behind again.
@@ -36,7 +34,6 @@ use crate::storage::Tables;
 
 const PROGRESS_INTERVAL_BYTES: u64 = 4 << 20;
 
-/// The network thread's interface to the snapshot, WAL reader and checkpoint threads.
 pub(super) struct SnapshotThread {
     handle: SnapshotStoreHandle,
     events: Receiver<SnapshotStoreEvent>,
@@ -105,7 +102,6 @@ impl Shared {
 }
 
 impl SnapshotThread {
-    /// Starts the snapshot thread and, for a durable node, the WAL reader and checkpoint threads.
     pub(super) fn spawn(
         snapshot_store: Box<dyn SnapshotStore>,
         durable: Option<DurableStorage>,
@@ -183,7 +179,6 @@ impl SnapshotThread {
         Ok(self.events.try_recv().ok())
     }
 
-    /// Cancels all jobs and joins the threads.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.handle.shared.stop.store(true, Ordering::Relaxed);
         self.handle.push(Job::Exit);
@@ -241,7 +236,6 @@ impl Drop for SnapshotThread {
 }
 
 impl SnapshotStoreHandle {
-    /// Queues `frozen` to be written as a checkpoint or a snapshot file.
     pub(super) fn save(&self, wanted: SnapshotRequest, frozen: Frozen) {
         if let Some(tables) = &self.tables
             && frozen.belongs_in(tables.store())
@@ -303,9 +297,8 @@ impl SnapshotStoreHandle {
         installed
     }
 
-    /// Loads a snapshot into `applier` and notifies the node core.
-    ///
-    /// Returns `false` if the node starts shutting down meanwhile, which leaves `applier` unusable.
+    /// Returns `false` if the node starts stopping during the restore, which leaves `applier`
+    /// unusable.
     pub(super) fn restore(
         &self,
         opened: Opened,
@@ -336,7 +329,6 @@ impl SnapshotStoreHandle {
         Ok(true)
     }
 
-    /// Whether the on-disk tables already hold this state, so that there is no file to read.
     fn is_in_tables(&self, info: &SnapshotInfo) -> bool {
         self.tables
             .as_ref()
@@ -379,7 +371,6 @@ impl SnapshotStoreHandle {
     }
 }
 
-/// Runs `jobs` one at a time and reports their results, until the node stops or the store fails.
 fn run_jobs(
     mut snapshot_store: Box<dyn SnapshotStore>,
     wal: &mut dyn Wal,
@@ -465,7 +456,6 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
         }
     });
 
-    // If no thread could be spawned, run the job here.
     outcome.unwrap_or_else(run)
 }
 

@@ -14,7 +14,6 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct StatusRequests {
     waiting: Vec<AdminRequest>,
-    /// `FAR_FUTURE` if no request is waiting.
     deadline: Instant,
     report: Report,
     counters: AdminCounters,

@@ -62,9 +62,8 @@ impl<T> JobQueue<T> {
         }
     }
 
-    /// Waits for a job, polling for as long as `may_poll` returns `true` and then sleeping.
-    ///
-    /// Returns `None` once the queue is closed.
+    /// Waits for a job, polling while `may_poll` returns `true` and then sleeping. Returns `None`
+    /// once the queue is closed.
     pub fn take(&self, mut may_poll: impl FnMut() -> bool) -> Option<T> {
         let mut should_poll = true;
         let mut waiting = self.waiting.lock().expect(UNPOISONED);
@@ -90,7 +89,6 @@ impl<T> JobQueue<T> {
         None
     }
 
-    /// Spins until a job appears, or returns `false` once `may_poll` does.
     fn poll_for_job(&self, mut may_poll: impl FnMut() -> bool) -> bool {
         while may_poll() {
             if self.len.load(Ordering::Relaxed) > 0 {

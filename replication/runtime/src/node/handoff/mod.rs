@@ -1,8 +1,5 @@
 //! Synchronization between threads, other than channels.
 //!
-//! The network and apply threads share a [`WakeFlag`] and a [`return_ring`] for buffers. Workers
-//! share only a [`JobQueue`].
-//!
 //! Only the queue blocks, and none of them uses `unsafe`. All are model-checked with `--cfg loom`,
 //! exhaustively except for the queue, which is limited to two preemptions.
 

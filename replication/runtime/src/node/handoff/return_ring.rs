@@ -6,13 +6,8 @@ use super::sync::Mutex;
 
 /// Creates a ring with `slots` slots, which must not be 0.
 ///
-/// The apply thread returns used buffers through it, so that the network thread can reuse them and
-/// they are freed where they were allocated. This is only an optimization, so a buffer is dropped
-/// if the ring is full or the slot is contended.
-///
-/// Each slot is a mutex that is only ever try-locked, and the two sides meet only when the ring is
-/// full or empty. Each side keeps its own position, so there is no shared index to order and no
-/// `unsafe`.
+/// Recycling buffers is only an optimization, so one is refused if the ring is full or its slot is
+/// locked. Neither side ever blocks.
 #[must_use]
 pub fn return_ring<T: Send>(slots: usize) -> (ReturnSender<T>, ReturnReceiver<T>) {
     assert!(slots > 0, "a ring needs at least one slot");

@@ -13,7 +13,6 @@ use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches the group addresses for client requests and for peer messages.
 #[derive(Debug, Default)]
 pub(super) struct SilenceDetector {
     next_check_at: Instant,
@@ -49,8 +48,7 @@ impl GroupAddress {
 }
 
 impl SilenceDetector {
-    /// Warns about persistently silent addresses, checking at most once per
-    /// [`MULTICAST_PROBE_INTERVAL`].
+    /// Warns about persistently silent addresses, checking at most once per [`CHECK_INTERVAL`].
     ///
     /// `bodies_fetched` counts the bodies that this node had to fetch from peers. It's `None`
     /// without a leader, because nodes then use only unicast.
@@ -80,8 +78,7 @@ impl SilenceDetector {
         let address = |socket| sockets.datapath().local_address(socket);
         let mut requests = received(GROUP_REQUESTS);
         if !sockets.has(PEER_GROUP) {
-            // Without multicast, remote clients send everything to `requests`. See
-            // docs/internals/protocol/networks.md#clients-behind-nat.
+            // Without multicast, remote clients send everything to `requests`.
             requests += received(REQUESTS);
         }
         let is_bound = address(GROUP_REQUESTS).port() != 0;

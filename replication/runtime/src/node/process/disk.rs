@@ -83,8 +83,7 @@ impl Disk {
         self.shared.queue.push(batch);
     }
 
-    /// Returns the last persisted batch number, if it changed. Fails if a write failed or the
-    /// thread panicked.
+    /// Returns the last persisted batch number, if it changed.
     pub(super) fn take_persisted(&mut self) -> Result<Option<u64>, StorageError> {
         self.shared.failure.check("disk")?;
 
@@ -112,7 +111,6 @@ impl Disk {
         with_prefix("disk", counters.iter().chain(gauges.iter())).collect()
     }
 
-    /// Writes all remaining batches and joins the thread.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.shared.queue.close();
         let Some(thread) = self.thread.take() else {
@@ -190,8 +188,6 @@ impl Queue {
     }
 }
 
-/// The disk thread's loop: commits all waiting batches with one sync, until the queue is closed and
-/// empty.
 fn write_batches(
     mut store: impl Storage,
     shared: &Shared,

@@ -44,8 +44,7 @@ use crate::metrics::{LoopCounters, with_prefix};
 use crate::storage::{Activity, DiskStorage};
 
 /// Datagrams read from a client socket per turn. Larger than [`PEER_BUDGET`], so that bodies are
-/// read before they would be reported missing. See
-/// docs/internals/protocol/normal-case.md#acknowledgement.
+/// read before they would be reported missing.
 const CLIENT_BUDGET: usize = 512;
 const PEER_BUDGET: usize = 256;
 
@@ -230,7 +229,6 @@ impl Process {
         self.clock.now()
     }
 
-    /// When the last [`Process::receive`] read its datagrams.
     pub(super) fn received_at(&self) -> Instant {
         self.from_clients
             .read_at()
@@ -244,7 +242,6 @@ impl Process {
         self.has_events
     }
 
-    /// Returns the members, with their boot ids, whose processes have exited since the last call.
     pub(super) fn take_exited_peers(&self) -> Vec<PeerProcess> {
         if self.has_events {
             self.watch.ended().collect()
@@ -326,7 +323,6 @@ impl Process {
         batch.push_many(PEERS, to, packet);
     }
 
-    /// Datagrams queued for clients, which leave through [`REQUESTS`].
     pub(super) fn client_batch(&mut self) -> &mut TransmitBatch {
         &mut self.to_clients
     }
@@ -436,7 +432,6 @@ impl Process {
         self.disk.as_ref().map(Disk::sync_durations)
     }
 
-    /// Waits until all batches are written to the WAL.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.disk.as_mut().map_or(Ok(()), Disk::finish)
     }

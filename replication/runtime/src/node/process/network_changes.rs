@@ -32,7 +32,6 @@ struct Shared {
     peers: Vec<Address>,
     /// Hosts of other processes that may receive our multicast.
     listeners: Vec<IpAddr>,
-    /// Host names from the configuration and the membership.
     names: Names,
     has_unreachable_member: bool,
     resolved: Option<Resolved>,
@@ -161,8 +160,6 @@ impl NetworkChanges {
         changes
     }
 
-    /// Turns the result of a name lookup into `changes`, and remembers the new addresses of this
-    /// node and of the network roles.
     fn apply_lookup(&mut self, found: Resolved, changes: &mut Vec<NetworkChange>) {
         for (id, mut candidates) in found.nodes {
             if id == self.entry.node() {
@@ -229,7 +226,6 @@ fn name_lookup_task(shared: Arc<Mutex<Shared>>) -> impl FnMut() {
     }
 }
 
-/// Returns the periodic task that scans interfaces and routes, and renews multicast attachments.
 fn interface_scan_task(
     shared: Arc<Mutex<Shared>>,
     advertised: IpAddr,
@@ -273,7 +269,6 @@ fn interface_scan_task(
     }
 }
 
-/// Returns the hosts of `members`, the other configured nodes and the aggregator.
 fn multicast_listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec<IpAddr> {
     let configured = config
         .nodes
@@ -290,13 +285,11 @@ fn multicast_listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Addres
 }
 
 impl InterfaceScan {
-    /// Whether `ip` may be local. Always `true` if the OS listed no addresses.
     fn may_be_local(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || ip.is_unspecified() || self.ips.is_empty() || self.ips.contains(&ip)
     }
 
-    /// Lists the local addresses and the routes to `peers`. Returns `None` if the process is out of
-    /// file descriptors.
+    /// Returns `None` if the process is out of file descriptors.
     fn run(peers: &[Address]) -> Option<Self> {
         let interfaces = match hovercraft_multicast::fan_out::interfaces() {
             Err(error) if is_out_of_descriptors(&error) => return None,

@@ -329,7 +329,6 @@ impl Sockets {
         }
     }
 
-    /// Tells the protector how many members receive the group's multicast.
     pub(super) fn set_members(&mut self, count: usize) {
         if self.has(PEER_GROUP)
             && let Some(protector) = self.queues.protector_mut()

@@ -15,8 +15,8 @@ use crate::metrics::{ProcessCounters, ProcessGauges, SpaceGauges, with_prefix};
 use crate::storage::{Activity, files};
 
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
-/// Used within `NEAR_FLOOR_BYTES` of the floor. Otherwise the WAL retained for peers could consume
-/// a small disk's whole reserve between measurements.
+/// Used when free space is near the floor. Otherwise the WAL retained for peers could consume a
+/// small disk's whole reserve between measurements.
 const INTERVAL_NEAR_FLOOR: Duration = Duration::from_millis(10);
 const NEAR_FLOOR_BYTES: u64 = 128 << 20;
 
@@ -25,7 +25,6 @@ const NEAR_FLOOR_BYTES: u64 = 128 << 20;
 pub(super) struct Vitals {
     /// Holds only the newest measurement.
     measurements: Receiver<Measurement>,
-    /// The last measurement, for the gauges.
     last_space: Option<DiskSpace>,
     /// Dropping this stops the thread.
     _stop: Sender<()>,
@@ -76,7 +75,6 @@ impl Vitals {
         })
     }
 
-    /// Returns the disk space for the core, if it was measured since the last call.
     pub(super) fn take_disk_space(&mut self) -> Option<DiskSpace> {
         let measurement = self.measurements.try_recv().ok()?;
         self.last_space = Some(measurement.raw);

@@ -23,7 +23,6 @@ pub struct WaitingSockets<'a> {
     configured: Membership,
     addresses: Addresses,
     batch: ReceiveBatch,
-    /// Up to [`PEER_BUDGET`] datagrams per socket from the last [`read`](Self::read).
     received: VecDeque<(Socket, Address, Bytes)>,
 }
 
@@ -73,7 +72,6 @@ impl<'a> WaitingSockets<'a> {
             }
         }
 
-        // Refresh which sockets are readable, without blocking.
         sockets.wait(Some(Instant::ZERO))?;
         for (id, socket) in [
             (REQUESTS, Some(Socket::Requests)),

@@ -87,7 +87,6 @@ impl Inline {
         }
     }
 
-    /// Takes back the applier if its restore has finished, without blocking.
     fn take_restored(&mut self) -> Result<(), RunError> {
         let ApplierSlot::Restoring(restored) = &self.applier else {
             return Ok(());
@@ -112,8 +111,6 @@ impl Execution for Inline {
         self.is_waiting = false;
     }
 
-    /// Executes queued jobs until the time slice runs out or none can proceed, then collects their
-    /// replies and progress.
     fn advance(&mut self, replies: &mut TransmitBatch, _: Mark) -> Result<bool, RunError> {
         self.take_restored()?;
         let ApplierSlot::Ready(applier) = &mut self.applier else {
@@ -126,7 +123,7 @@ impl Execution for Inline {
             return Ok(false);
         }
 
-        // Run for at least as long as the I/O since the last pause took. See `RUN_TIME_MAX`.
+        // Run for at least as long as the I/O since the last pause took.
         let started_at = self.clock.now();
         let io_time = self.paused_at.map_or(Duration::ZERO, |paused_at| {
             started_at.since(paused_at).min(RUN_TIME_MAX)
@@ -174,7 +171,6 @@ impl Execution for Inline {
                         halt: None,
                         ..Progress::take_from(applier, now)
                     });
-                    // Move the applier to the snapshot thread, which restores it.
                     let placeholder = ApplierSlot::Restoring(crossbeam_channel::never());
                     if let ApplierSlot::Ready(applier) =
                         std::mem::replace(&mut self.applier, placeholder)

@@ -35,7 +35,6 @@ pub(super) struct Job {
     pub(super) stage_times: Option<StageTimes>,
 }
 
-/// Replaces the first job, which must be a bundle, with one job per operation.
 fn split_first_bundle(jobs: &mut VecDeque<Job>) {
     let Some(Job {
         work: Work::Apply(bundle),
@@ -110,7 +109,6 @@ fn execute_first(
     }
 }
 
-/// Hands a frozen state to the snapshot store, unless the applier is halted and has no valid one.
 fn save_snapshot(
     applier: &Applier,
     wanted: &SnapshotRequest,
@@ -134,9 +132,7 @@ pub(super) struct ExecutionSetup {
     pub(super) recorder: Recorder,
 }
 
-/// Executes the work that the node core produces.
 pub(super) trait Execution: Send {
-    /// Queues a job. Jobs execute in order.
     fn push(&mut self, job: Job);
 
     /// Executes queued work, or hands it to the apply thread, which marks its replies with `load`.
@@ -145,10 +141,8 @@ pub(super) trait Execution: Send {
     /// [`Execution::on_replies_sent`].
     fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, RunError>;
 
-    /// Records that the replies from [`Execution::advance`] were sent.
     fn on_replies_sent(&mut self, now: Instant);
 
-    /// Takes the applier's progress since the last call, if any.
     fn take_progress(&mut self) -> Option<Progress>;
 
     /// Whether [`Execution::advance`] would make progress now.
@@ -164,7 +158,6 @@ pub(super) trait Execution: Send {
     /// Records that the network thread is awake again and needs no wakeups.
     fn resume(&self);
 
-    /// Asks the applier for a [`Report`], to be collected with [`Execution::take_report`].
     fn request_report(&mut self);
 
     fn take_report(&mut self) -> Option<Report>;
@@ -172,14 +165,13 @@ pub(super) trait Execution: Send {
     /// Returns the work queue's counters. The applier's own are in its [`Report`].
     fn counters(&self) -> Vec<(String, u64)>;
 
-    /// Stops execution, discarding queued work.
     fn finish(&mut self) -> Result<(), RunError>;
 }
 
 #[derive(Debug)]
 pub(super) struct Progress {
     /// Every entry up to here has been executed and answered, except that a read on a frozen state
-    /// may still be running. See docs/internals/protocol/invariants.md#bounded-queues.
+    /// may still be running.
     pub(super) applied: LogIndex,
     /// When the replies were sent.
     pub(super) at: Instant,
@@ -207,7 +199,6 @@ impl Progress {
         }
     }
 
-    /// Merges in an `earlier` report that the node hasn't seen.
     fn merge_earlier(&mut self, earlier: Self) {
         // The index moves backwards while the state from before a panic is being restored.
         self.applied = self.applied.max(earlier.applied);
@@ -219,7 +210,6 @@ impl Progress {
     }
 }
 
-/// The applier's part of a status report.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Report {
     pub(super) applied: LogIndex,
@@ -247,7 +237,6 @@ impl Report {
     }
 }
 
-/// What to do when the service panics on an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OnPanic {
     Stop,
@@ -256,7 +245,6 @@ pub(super) enum OnPanic {
 }
 
 impl OnPanic {
-    /// Logs a panic that the node can survive, and returns an error if it must stop.
     pub(super) fn handle(self, panic: ApplyPanic) -> Result<(), RunError> {
         if panic.is_failed_read() {
             // The next table check stops the node with the root cause.
@@ -298,12 +286,10 @@ impl Backlog {
         self.jobs.pop_front()
     }
 
-    /// Exposes the jobs, oldest first, for execution in place.
     pub(super) fn jobs_mut(&mut self) -> &mut VecDeque<Job> {
         &mut self.jobs
     }
 
-    /// Returns jobs to the front of the queue, in their original order.
     pub(super) fn put_back(&mut self, jobs: &mut Vec<Job>) {
         for job in jobs.drain(..).rev() {
             self.jobs.push_front(job);

@@ -1,6 +1,4 @@
 //! Worker threads for long requests, which the applier selects.
-//!
-//! See docs/internals/protocol/services.md#parallel-execution.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -51,11 +49,9 @@ pub(super) struct Workers {
     can_spawn: bool,
     threads: Vec<JoinHandle<()>>,
     queue: Arc<JobQueue<Box<Job>>>,
-    /// Wakes the thread that owns the applier.
     wake: Arc<dyn Fn() + Send + Sync>,
     /// Jobs dispatched but not yet collected.
     outstanding: usize,
-    /// How many outstanding jobs are reads on a view.
     outstanding_view_reads: usize,
     /// Reads on views that exceed the limit of `count_max`.
     parked_view_reads: VecDeque<Box<Job>>,
@@ -92,7 +88,6 @@ impl Workers {
         }
     }
 
-    /// Moves the first of `jobs` to the applier's scheduler.
     pub(super) fn schedule_first(
         &mut self,
         applier: &mut Applier,
@@ -107,7 +102,7 @@ impl Workers {
     }
 
     /// Steps the applier's scheduler, or collects finished jobs. Returns `false` if there was
-    /// nothing to do, in which case the caller may sleep until woken.
+    /// nothing to do.
     pub(super) fn advance(
         &mut self,
         applier: &mut Applier,
@@ -127,7 +122,7 @@ impl Workers {
         Ok(true)
     }
 
-    /// Returns finished jobs to the applier, and reports whether there were any.
+    /// Hands finished jobs to the applier, and returns whether there were any.
     pub(super) fn collect(
         &mut self,
         applier: &mut Applier,
@@ -173,7 +168,6 @@ impl Workers {
         }
         self.outstanding += 1;
 
-        // Keep one thread more than the reads on views occupy, for writes.
         let threads_max = self.count_max.max(self.outstanding_view_reads + 1);
         if self.can_spawn && self.threads.len() < self.outstanding.min(threads_max) {
             self.spawn_worker();

@@ -52,8 +52,7 @@ pub(in crate::node) struct PeerProcess {
     pub(in crate::node) boot_id: u64,
 }
 
-/// The source of `WatchCounters`. The thread can't log, because it may have its own descriptor
-/// table.
+/// Counted rather than logged, because the thread may have its own descriptor table.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub(super) connections: AtomicU64,
@@ -105,9 +104,7 @@ struct Connection {
 
 enum Status {
     Open,
-    /// The peer closed the connection cleanly.
     Closed,
-    /// Nothing listens at the address.
     Refused,
     Broken,
     /// The peer violated the protocol.
@@ -204,7 +201,6 @@ impl<'a> Connections<'a> {
         while matches!(self.wake_up.read(&mut [0; 64]), Ok(1..)) {}
     }
 
-    /// Replaces the members to watch, and drops the connections to former ones.
     fn set_members(&mut self, mut members: Vec<(MemberId, Address)>) {
         // The handshake authenticates the accepting side's address, so track where this node is.
         if let Some(index) = members.iter().position(|(id, _)| *id == self.hello.member) {
@@ -232,7 +228,6 @@ impl<'a> Connections<'a> {
         });
     }
 
-    /// Members with no connection, established or in progress.
     fn unconnected_members(&self) -> impl Iterator<Item = (MemberId, &Target)> {
         let is_connected = |id: MemberId| {
             self.connections.values().any(|connection| {
@@ -246,7 +241,6 @@ impl<'a> Connections<'a> {
             .map(|(id, target)| (*id, target))
     }
 
-    /// Returns when the next connection attempt or handshake timeout is due.
     fn next_deadline(&self) -> Option<Instant> {
         let retries = self
             .unconnected_members()
@@ -323,7 +317,6 @@ impl<'a> Connections<'a> {
         }
     }
 
-    /// Accepts pending connections from members' hosts, and refuses all others.
     fn accept(&mut self, report: &mut impl FnMut(PeerProcess)) {
         while let Some(Ok((stream, from))) = self.listener.as_ref().ok().map(TcpListener::accept) {
             self.evict_unidentified();
@@ -353,8 +346,7 @@ impl<'a> Connections<'a> {
         }
     }
 
-    /// Registers `stream` for polling and returns its token. `dialed` is `None` for an incoming
-    /// connection.
+    /// `dialed` is `None` for an incoming connection.
     fn register(
         &mut self,
         mut stream: TcpStream,
@@ -393,7 +385,6 @@ impl<'a> Connections<'a> {
         Some(self.last_token)
     }
 
-    /// Handles a poll event, calling `report` if it shows that the peer has exited.
     fn handle_event(&mut self, token: Token, report: &mut impl FnMut(PeerProcess)) {
         let Some(connection) = self.connections.get_mut(&token) else {
             return;
@@ -509,7 +500,6 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Drives the handshake, and detects the end of the connection.
     fn advance(&mut self, hello: &Hello, secrets: &[Secret]) -> Status {
         if !self.is_connected {
             match self.stream.take_error() {
@@ -540,7 +530,6 @@ impl Connection {
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(_) => return Status::Broken,
             };
-            // Nothing may follow the handshake.
             if self.peer.is_some() {
                 return Status::Invalid;
             }

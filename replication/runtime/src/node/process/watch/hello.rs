@@ -40,8 +40,7 @@ impl Handshake {
         &self.own_greeting
     }
 
-    /// Processes `bytes` from the peer, and returns the next step. `dialed` is the accepting side's
-    /// configured address.
+    /// `dialed` is the accepting side's configured address.
     pub(super) fn receive(
         &mut self,
         bytes: &[u8],
@@ -92,7 +91,6 @@ impl Handshake {
     }
 }
 
-/// Identifies a member's process to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::node::process) struct Hello {
     pub(in crate::node::process) group: GroupId,

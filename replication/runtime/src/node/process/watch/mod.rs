@@ -1,9 +1,8 @@
 //! Detects immediately when another member's process exits.
 //!
-//! Members keep idle TCP connections to each other, on the same addresses as UDP. When a process
-//! exits for any reason, its OS closes them and nothing listens there any more. A connection that
-//! merely breaks is reopened. If a whole machine or link fails, nothing is closed, and the core has
-//! to rely on missing heartbeats. See docs/internals/protocol/elections.md#leader-dies.
+//! Members keep idle TCP connections to each other, which the OS closes when a process exits. If a
+//! whole machine or link fails, nothing is closed, and the core has to rely on missing heartbeats.
+//! See docs/internals/protocol/elections.md#leader-dies.
 //!
 //! # A thread with its own file descriptors
 //! Linux frees a killed process's memory before closing its files, which takes 17 ms for 150 MiB.

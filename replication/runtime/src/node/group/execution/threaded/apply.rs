@@ -88,7 +88,6 @@ pub(super) struct ApplyThread {
     on_panic: OnPanic,
     recorder: Recorder,
     workers: Workers,
-    /// Signals that a worker has finished a job.
     worker_done: Receiver<()>,
     replies: TransmitBatch,
     last_flush: Instant,
@@ -141,7 +140,6 @@ impl ApplyThread {
         }
     }
 
-    /// Handles items from the network thread until the node stops or execution fails.
     pub(super) fn run(
         mut self,
         items: &Receiver<Item>,
@@ -193,7 +191,6 @@ impl ApplyThread {
                     if !self.execute_batch(&mut batch)? {
                         return Ok(());
                     }
-                    // If the ring is full, the buffer is simply dropped.
                     let _ = returner.give(batch.into());
                 }
                 Item::ReportRequest => {
@@ -269,7 +266,6 @@ impl ApplyThread {
         }
     }
 
-    /// Advances the scheduled requests by one step, and returns whether anything happened.
     fn advance_workers(&mut self) -> Result<bool, RunError> {
         if self.applier.is_idle() {
             return Ok(false);
@@ -375,8 +371,6 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Makes the applier's progress available to the network thread, and wakes that thread only if
-    /// the progress is urgent or awaited.
     fn publish_progress(&mut self, now: Instant) {
         let mut progress = Progress::take_from(&mut self.applier, now);
         let previous_report = std::mem::replace(&mut self.published_report, progress.apply_report);

@@ -33,8 +33,6 @@ impl Deferral {
         }
     }
 
-    /// Counts `work` towards the limits if another node replies to it, and otherwise ends the
-    /// deferral.
     pub(super) fn add(&mut self, work: &Work, me: NodeId) {
         match work {
             Work::Apply(committed)

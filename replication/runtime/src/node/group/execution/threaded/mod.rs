@@ -46,7 +46,6 @@ pub(in crate::node::group) struct Threaded {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReportRequest {
     None,
-    /// Requested, but not sent yet.
     Pending,
     Sent,
 }
@@ -91,7 +90,6 @@ impl Threaded {
         })
     }
 
-    /// Sends `item` to the apply thread without blocking, or hands it back if the channel is full.
     fn try_send(&mut self, item: Item) -> Result<(), Item> {
         // A disconnected channel means that the thread has exited, which `advance` reports.
         let Some(to_apply) = &self.to_apply else {
@@ -128,7 +126,6 @@ impl Execution for Threaded {
         self.backlog.push(job);
     }
 
-    /// Sends the backlog to the apply thread in batches, until the channel is full.
     fn advance(&mut self, _: &mut TransmitBatch, load: Mark) -> Result<bool, RunError> {
         if self.report_request == ReportRequest::Pending
             && self.try_send(Item::ReportRequest).is_ok()
