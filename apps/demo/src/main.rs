@@ -1,8 +1,7 @@
 //! `hovercraft demo` as a standalone binary, for the README's first command.
 //!
-//! It builds much faster than the full binary because it has only the basic commands and the
-//! key-value store, and avoids the `hovercraft` crate, which this workspace builds with all
-//! features.
+//! It builds much faster than the full binary, because it avoids the `hovercraft` crate, which this
+//! workspace builds with all features.
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,7 @@
 //! Tracks when keys expire.
 //!
-//! Requests treat an expired value as deleted, so it can be removed in the background. A timer does
-//! that in small batches, with pauses so that requests never wait long. If the timer can't keep up,
-//! writes that add deadlines remove extra batches.
+//! Requests treat an expired value as deleted, so a timer can remove it later, in small batches so
+//! that requests never wait long. If the timer can't keep up, writes remove extra batches.
 
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ pub(super) struct Expiries {
 }
 
 impl Expiries {
-    /// Schedules `key`, which must not already have a deadline, to expire at `expires_at`.
+    /// `key` must not already have a deadline.
     pub(super) fn insert(&mut self, key: &[u8], expires_at: Instant, context: &mut Context<'_>) {
         if self.queue.is_empty() || expires_at.as_nanos() < self.earliest {
             self.earliest = expires_at.as_nanos();
@@ -45,8 +44,7 @@ impl Expiries {
         self.queue.set(&[&deadline, key].concat(), &[]);
     }
 
-    /// Returns whether the write that just added a deadline should remove a batch. The length of
-    /// the queue serves as a counter of such writes.
+    /// The length of the queue serves as a counter of the writes that add a deadline.
     pub(super) fn should_remove_batch(&self, context: &QueryContext) -> bool {
         self.may_be_overdue(context) && self.queue.len().is_multiple_of(DEADLINES_PER_BATCH)
     }
@@ -72,7 +70,6 @@ impl Expiries {
         }
     }
 
-    /// Whether `key` has expired but hasn't been removed yet.
     #[inline]
     pub(super) fn is_overdue(&self, key: &[u8], context: &QueryContext) -> bool {
         if !self.may_be_overdue(context) {
@@ -89,7 +86,7 @@ impl Expiries {
         !self.deadlines.is_empty() && context.has_passed(Instant::from_nanos(self.earliest))
     }
 
-    /// Removes and returns a batch of expired keys, and rearms the timer.
+    /// Also rearms the timer.
     pub(super) fn take_batch(&mut self, context: &mut Context<'_>) -> Vec<Bytes> {
         let now = context.now();
         let mut due_entries = Vec::new();
@@ -138,7 +135,6 @@ impl Expiries {
         })
     }
 
-    /// Bytes counted against the quota.
     pub(super) fn usage(&self) -> u64 {
         self.deadlines.usage() + self.queue.usage()
     }

@@ -59,7 +59,7 @@ impl Default for Partition {
 }
 
 impl Partition {
-    /// Executes a write. A failed write changes nothing, and its error text becomes the reply.
+    /// A failed write changes nothing, and its error text becomes the reply.
     fn execute(
         &mut self,
         request: Request<&[u8]>,
@@ -112,7 +112,7 @@ impl Partition {
         })
     }
 
-    /// Adds `delta` to the number at `key` and returns the sum, leaving any expiry in place.
+    /// Leaves any expiry in place.
     fn incr(&mut self, key: &[u8], delta: i64, context: &mut Context<'_>) -> Result<i64, String> {
         let number = match self.pairs.get_pinned(key) {
             Some(value) => {
@@ -140,8 +140,7 @@ impl Partition {
         self.pairs.set(key, value);
     }
 
-    /// Deletes `key` and returns whether it existed. `make_event` builds the event for its
-    /// watchers.
+    /// Returns whether `key` existed.
     fn del(
         &mut self,
         key: &[u8],
@@ -184,7 +183,6 @@ impl Partition {
             .filter(move |(key, _)| !self.expiries.is_overdue(key, context))
     }
 
-    /// Bytes counted against the quota.
     fn usage(&self) -> u64 {
         self.pairs.usage() + self.expiries.usage()
     }
@@ -194,7 +192,6 @@ impl ParallelMachine for Partition {
     /// Every scan merges all partitions, so more of them would slow down short scans.
     const PARTITIONS: usize = 8;
 
-    /// Estimates CPU time, which depends on the size of a write or the number of rows in a scan.
     #[inline]
     fn cost(request: &[u8]) -> Duration {
         const BYTES_PER_NS: u64 = 4;
@@ -227,7 +224,7 @@ impl ParallelMachine for Partition {
         })
     }
 
-    /// Applies a `Watch` to every partition. All give the same reply, so only the last is kept.
+    /// All partitions give the same reply to a `Watch`, so only the last is kept.
     fn apply_across(
         parts: &mut Parts<Self>,
         request: &Bytes,
@@ -384,7 +381,7 @@ fn refuse_malformed(error: &CodecError, reply: &mut Reply) {
     ));
 }
 
-/// Parses a number in the canonical form that `incr` writes: no plus sign or leading zeros.
+/// Only accepts the canonical form that `incr` writes.
 fn parse_number(value: &[u8]) -> Option<i64> {
     let number: i64 = str::from_utf8(value).ok()?.parse().ok()?;
     if number.to_string().as_bytes() != value {

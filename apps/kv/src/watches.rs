@@ -1,5 +1,3 @@
-//! Tracks which clients watch which keys.
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -7,7 +5,7 @@ use hovercraft_core::ClientId;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-/// The watched prefixes, at most one per client.
+/// At most one prefix per client.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "Stored", into = "Stored")]
 pub(super) struct Watches {
@@ -20,7 +18,6 @@ pub(super) struct Watches {
 type Stored = Vec<(ClientId, Vec<u8>)>;
 
 impl Watches {
-    /// Adds a watch, replacing any that `client` already has.
     pub(super) fn insert(&mut self, client: ClientId, prefix: Bytes) {
         self.remove(client);
         self.hash = self.hash.wrapping_add(watch_hash(client, &prefix));
@@ -52,7 +49,6 @@ impl Watches {
         self.clients.is_empty()
     }
 
-    /// Returns the clients watching `key`, with one lookup per distinct prefix length.
     pub(super) fn watchers<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = ClientId> + 'a {
         self.prefixes
             .range(..=key.len())

@@ -1,5 +1,3 @@
-//! The client side of the lock protocol.
-
 use std::time::Duration;
 
 use hovercraft::Instant;
@@ -35,7 +33,6 @@ pub struct Claim {
     wait: bool,
     state: State,
     delayed_until: Instant,
-    /// When the in-flight request was sent.
     in_flight_since: Option<Instant>,
     next_request_at: Instant,
 }
@@ -193,7 +190,6 @@ impl Claim {
         self.next_request_at = now;
     }
 
-    /// Records a new lease that started at `since`, and schedules its renewal.
     fn start_lease(&mut self, token: u64, since: Instant) {
         let drift_margin = self.lease / CLOCK_DRIFT_DIVISOR;
         let until = since + (self.lease - drift_margin);

@@ -294,7 +294,6 @@ impl Locks {
             && self.delayed.iter().all(is_first_claim)
     }
 
-    /// Queues the calling client for the lock `name`, or renews the claim that it already has.
     fn claim(
         &mut self,
         name: String,
@@ -369,8 +368,7 @@ impl Locks {
         }
     }
 
-    /// Grants the lock to the first claim in its queue and notifies the client, unless the claim is
-    /// delayed.
+    /// Grants the lock and notifies the client, unless the claim is delayed.
     fn grant(&mut self, token: u64, context: &mut Context<'_, Event>) {
         self.update_delay(token, context);
         if let Reply::Held { token } = self.renew(token, context) {
@@ -394,7 +392,6 @@ impl Locks {
         Reply::Held { token }
     }
 
-    /// Removes a claim and, if it was first in its queue, passes the lock on.
     fn remove(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if !self.claims.contains_key(&token) {
             return;
@@ -438,7 +435,7 @@ impl Locks {
         Reply::Locks(locks)
     }
 
-    /// Describes a lock for [`Request::List`], or returns `None` if it has no holder yet.
+    /// Returns `None` if the lock has no holder yet.
     fn describe(&self, name: &str, queue: &BTreeSet<u64>) -> Option<Lock> {
         let token = *queue.first()?;
         if self.delayed.contains(&token) {
@@ -454,7 +451,6 @@ impl Locks {
     }
 }
 
-/// Returns how much longer a lease of this length from an earlier timeline could still be valid.
 fn remaining_delay(lease: Duration, context: &QueryContext) -> Option<Duration> {
     let free_at = context.timeline().earlier_leases_end(lease);
     let left = free_at.since(context.now());

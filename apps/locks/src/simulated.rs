@@ -75,14 +75,11 @@ struct Holder {
 #[derive(Debug)]
 struct Actor {
     claim: Claim,
-    /// The in-flight claim or renewal.
     pending: Option<Ticket>,
     pending_release: Option<Ticket>,
     /// By the client's own clock.
     release_at: Option<Instant>,
-    /// Times the client has held the lock.
     rounds: u64,
-    /// Times the client has lost the lock.
     lost: u64,
 }
 
@@ -124,7 +121,6 @@ impl Run {
         self.actors.iter().map(|actor| actor.rounds).collect()
     }
 
-    /// Kills, pauses and partitions nodes and clients, healing each fault before the next.
     fn endure_faults(&mut self) {
         let end = self.world.now() + PHASE;
         while self.world.now() < end {
@@ -175,7 +171,6 @@ impl Run {
         }
     }
 
-    /// Runs for `time`, or until `is_done`.
     fn advance(&mut self, time: Duration, is_done: impl Fn(&Self) -> bool) {
         let end = self.world.now() + time;
         loop {
@@ -186,7 +181,6 @@ impl Run {
         }
     }
 
-    /// Steps every client, and checks that at most one relies on the lock.
     fn act(&mut self) {
         let mut holders = Vec::new();
         for (number, actor) in self.actors.iter_mut().enumerate() {

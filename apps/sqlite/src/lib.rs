@@ -93,7 +93,7 @@ impl Service for Database {
 }
 
 impl Database {
-    /// Runs a request and returns its result and modified pages, without storing them.
+    /// Returns the modified pages without storing them.
     fn execute(
         &self,
         request: &Request,
@@ -138,7 +138,6 @@ pub fn name() -> String {
     format!("sqlite-{}-{:08x}", rusqlite::version(), hash.finalize())
 }
 
-/// Runs the request's statements in one transaction, and returns the rows of the last one.
 fn run_transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
     let (sql, parameters, flags) = match request {
         Request::Read(sql, parameters) => (sql, parameters, OpenFlags::SQLITE_OPEN_READ_ONLY),
@@ -168,7 +167,6 @@ fn run_transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
     Ok(result)
 }
 
-/// Opens a restricted connection and begins a transaction on it.
 fn begin_transaction(flags: OpenFlags) -> rusqlite::Result<Connection> {
     let connection = Connection::open_with_flags("main", flags)?;
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
@@ -186,7 +184,6 @@ fn begin_transaction(flags: OpenFlags) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-/// Runs one statement and collects its rows, up to [`RESULT_BYTES_MAX`].
 fn run_statement(
     statement: &mut Statement<'_>,
     parameters: &[Value],
@@ -220,8 +217,8 @@ fn run_statement(
     Ok(Rows { columns, rows })
 }
 
-/// Denies statements that would end the transaction, access other files, change settings or expose
-/// SQLite's memory.
+/// Denies ending the transaction, accessing other files, changing settings and exposing SQLite's
+/// memory.
 fn authorize(context: AuthContext<'_>) -> Authorization {
     const READ_ONLY_PRAGMAS: [&str; 7] = [
         "table_info",
@@ -260,7 +257,7 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
     }
 }
 
-/// Formats an error for the client. SQLite's own messages can quote values, so they're truncated.
+/// Truncates SQLite's own messages, which can quote values.
 fn format_error(error: &(dyn Error + 'static)) -> String {
     let code = error
         .downcast_ref()

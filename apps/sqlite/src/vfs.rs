@@ -35,7 +35,6 @@ pub struct File {
 /// Looks up a database page as it was before the request.
 pub type PageLookup<'a> = &'a dyn Fn(u64) -> Option<Bytes>;
 
-/// The per-request state shared by the VFS callbacks.
 struct System {
     stored: PageLookup<'static>,
     context: QueryContext,
@@ -96,8 +95,8 @@ pub fn run<T>(
     }
 }
 
-/// Runs the body of a VFS callback. A panic must not unwind through C, so it's saved for [`run`]
-/// and reported to SQLite as an I/O error.
+/// A panic must not unwind through C, so it's saved for [`run`] and reported to SQLite as an I/O
+/// error.
 fn with_system(body: impl FnOnce(&mut System) -> c_int) -> c_int {
     SYSTEM.with_borrow_mut(|system| {
         let system = match system {
@@ -112,7 +111,7 @@ fn with_system(body: impl FnOnce(&mut System) -> c_int) -> c_int {
 }
 
 impl System {
-    /// Returns a copy of a page, including this request's writes. Missing pages read as zeros.
+    /// Includes this request's writes. Missing pages read as zeros.
     fn page(&self, file: usize, number: u64) -> Vec<u8> {
         if let Some(page) = self.files[file].written.get(&number) {
             return page.clone();
@@ -125,7 +124,6 @@ impl System {
         vec![0; PAGE_SIZE]
     }
 
-    /// Fills `buffer` from `offset` up to the end of the file, and returns a SQLite result code.
     fn read(&self, file: usize, mut offset: u64, buffer: &mut [u8]) -> c_int {
         let available = self.files[file].length.saturating_sub(offset);
         let len = available.min(buffer.len() as u64) as usize;
@@ -149,7 +147,6 @@ impl System {
         }
     }
 
-    /// Buffers a write page by page, and returns a SQLite result code.
     fn write(&mut self, file: usize, mut offset: u64, mut data: &[u8]) -> c_int {
         while !data.is_empty() {
             let page_number = offset / PAGE_SIZE as u64;
@@ -186,8 +183,6 @@ struct Handle {
     file: usize,
 }
 
-/// Returns an open file's index in [`System::files`].
-///
 /// # Safety
 ///
 /// `handle` must have been initialized by [`open`].
@@ -327,7 +322,7 @@ unsafe extern "C" fn current_time(_: *mut sqlite3_vfs, now: *mut i64) -> c_int {
     })
 }
 
-/// Fills `buffer` by repeating the request's seed, so that `random()` is the same on every node.
+/// Repeats the request's seed, so that `random()` is the same on every node.
 unsafe extern "C" fn randomness(_: *mut sqlite3_vfs, count: c_int, buffer: *mut c_char) -> c_int {
     with_system(|system| {
         let seed = system.context.seed().to_le_bytes();
@@ -353,7 +348,7 @@ unsafe extern "C" fn full_path(
     unsafe { write_output(path.cast(), *b"main\0") }
 }
 
-/// Always reports that the file doesn't exist, because no journal outlives its request.
+/// No file exists, because no journal outlives its request.
 unsafe extern "C" fn access(
     _: *mut sqlite3_vfs,
     _: *const c_char,
@@ -369,8 +364,6 @@ unsafe extern "C" fn is_reserved(_: *mut sqlite3_file, is_reserved: *mut c_int) 
     unsafe { write_output(is_reserved, 0) }
 }
 
-/// Stores `value` in an output parameter and returns `SQLITE_OK`.
-///
 /// # Safety
 ///
 /// `out` must be valid for writes.

@@ -1,5 +1,3 @@
-//! Checks that every reply from the counter is the sum of all earlier additions.
-
 use hovercraft::simulator::{Model, Simulation, check};
 use rand::Rng;
 

@@ -1,8 +1,7 @@
 //! Simulates the key-value store with every kind of request.
 //!
-//! Plain values and counters must be linearizable according to [`KeyModel`]. The model covers a
-//! single key and has no clock, so expiries, scans and watches only get the simulator's generic
-//! checks.
+//! [`KeyModel`] covers a single key and has no clock, so expiries, scans and watches only get the
+//! simulator's generic checks.
 
 use std::time::Duration;
 
@@ -17,7 +16,6 @@ const COUNTERS: &str = "counter/";
 const EXPIRING: &str = "expiring/";
 const VALUES: &str = "value/";
 
-/// Kept small to provoke conflicts.
 const KEYS_PER_PREFIX: u32 = 3;
 /// Short enough that most values expire while faults are still being injected.
 const TTL_MAX_MS: u64 = 200;
@@ -78,12 +76,12 @@ fn random_key(prefix: &str, rng: &mut SmallRng) -> Bytes {
     format!("{prefix}{}", rng.random_range(0..KEYS_PER_PREFIX)).into()
 }
 
-/// Generates a practically unique value, so that a read identifies the write it observed.
+/// Practically unique, so that a read identifies the write it observed.
 fn random_value(rng: &mut SmallRng) -> Bytes {
     format!("{:08x}", rng.random::<u32>()).into()
 }
 
-/// Returns the value in the client's last reply, which gives a swap a chance to succeed.
+/// Gives a swap a chance to succeed.
 fn last_seen_value(client: &SimulatedClient) -> Option<Bytes> {
     match Response::decode(client.last_reply_bytes()?).ok()? {
         Response::Value(value) | Response::Mismatch(value) => value,

@@ -8,7 +8,6 @@ use hovercraft_locks::{LEASE_MIN, Locks, Reply, Request};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Kept small to provoke contention.
 const LOCK_COUNT: u32 = 2;
 
 pub(crate) fn simulation() -> Simulation {

@@ -28,7 +28,6 @@ pub(crate) struct KvLoad {
 
 #[derive(Clone, Copy)]
 enum KvMix {
-    /// Sets and gets in the ratio given by `--reads`.
     Plain(Popularity),
     /// Like `Plain` with uniform popularity, but values expire after [`TTL`].
     Expiring,
@@ -301,8 +300,8 @@ fn key(record: u64) -> Bytes {
     Bytes::copy_from_slice(&key)
 }
 
-/// Writes `record` in decimal at the end of a zero-padded key. `format!` would cost as much CPU
-/// time as the client's entire protocol code.
+/// `key` must be zero-padded. `format!` would cost as much CPU time as the client's entire protocol
+/// code.
 fn write_record_number(key: &mut [u8], mut record: u64) {
     for digit in key[KEY_PREFIX_LEN..].iter_mut().rev() {
         *digit = b'0' + (record % 10) as u8;

@@ -9,7 +9,6 @@ use hovercraft_measure::tcp::RequestProtocol;
 const RECORDS: u64 = 10_000;
 const RECORD_LEN: usize = 1000;
 const SCAN_RECORDS_MAX: u64 = 10;
-/// Fields per YCSB-E record.
 const FIELDS: usize = 10;
 
 /// Lua functions for the benchmark. `fill` creates the records for all workloads, and `scan` stands
@@ -156,8 +155,7 @@ impl RequestProtocol for Load {
         }
     }
 
-    /// Returns whether `bytes` is a complete RESP reply. Counting lines is enough, because no
-    /// record contains a line break.
+    /// Counting lines is enough, because no record contains a line break.
     fn is_complete_reply(&self, bytes: &[u8]) -> Result<bool, String> {
         let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
         let Some((first, _)) = text.split_once('\r') else {
@@ -179,7 +177,6 @@ impl RequestProtocol for Load {
     }
 }
 
-/// Appends a space-separated command to `out` as a RESP array.
 fn encode_command(command: &str, out: &mut Vec<u8>) {
     _ = write!(out, "*{}\r\n", command.split(' ').count());
     for word in command.split(' ') {

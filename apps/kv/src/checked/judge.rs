@@ -1,6 +1,3 @@
-//! Checks that each key's history is linearizable, and that every acknowledged increment executed
-//! exactly once.
-
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -141,7 +138,6 @@ impl Findings {
         }
     }
 
-    /// Compares a counter's final value with its increments, and describes any discrepancy.
     fn check_counter(
         &mut self,
         key: &Bytes,

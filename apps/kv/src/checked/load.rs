@@ -1,5 +1,3 @@
-//! Concurrent clients contending for a few keys.
-
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,7 +13,6 @@ use super::generate::{KeyKind, LastSeenValues, Shares};
 use super::judge::{KvHistory, judge};
 use super::wire;
 
-/// Kept small so that clients contend for the same keys.
 const REGISTERS_MIN: usize = 8;
 /// With much more concurrency per key, the checker would have too many orders to try.
 const IN_FLIGHT_PER_REGISTER: usize = 4;
@@ -112,7 +109,6 @@ impl CheckedLoad for Load {
     }
 
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_> {
-        // Only the current keys matter, so the cache can be small.
         let seen = LastSeenValues::new(4 * self.register_uses.len());
         Box::new(Client {
             load: self,

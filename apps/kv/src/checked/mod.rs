@@ -1,7 +1,4 @@
 //! A key-value workload whose history is checked by [`history::linearizability::kv`].
-//!
-//! It uses two kinds of keys: *counters*, which are incremented, and *registers*, which are
-//! overwritten.
 
 mod generate;
 mod judge;

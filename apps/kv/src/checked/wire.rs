@@ -1,5 +1,3 @@
-//! Converts between the checker's operations and the store's wire format.
-
 use bytes::Bytes;
 use history::linearizability::kv::{KeyOp, Op, Ret};
 use hovercraft_runtime::client::Class;
@@ -47,7 +45,7 @@ pub fn decode_operation(request: &Bytes) -> Result<Op, CodecError> {
     })
 }
 
-/// Like [`decode_reply`], but also handles `Exists`, which is sent as a `Get`.
+/// Also handles `Exists`, which is sent as a `Get`.
 pub(super) fn decode_reply_to(op: &Op, body: &Bytes) -> Result<Ret, ReplyError> {
     let is_exists = matches!(
         op,

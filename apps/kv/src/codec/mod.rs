@@ -198,7 +198,7 @@ impl Request {
         )
     }
 
-    /// Returns whether `bytes` is a well-formed read. Only scans are fully decoded.
+    /// Only scans are fully decoded.
     pub(super) fn is_valid_read(bytes: &[u8]) -> bool {
         match *bytes {
             [GET, len0, len1, len2, len3, ref key @ ..] => {
@@ -211,8 +211,7 @@ impl Request {
         }
     }
 
-    /// Peeks at a request's key, or returns `None` if it spans many keys. The result is arbitrary
-    /// for a malformed request.
+    /// Returns `None` if the request spans many keys. The result is arbitrary for a malformed one.
     #[inline]
     pub(super) fn peek_key(bytes: &[u8]) -> Option<&[u8]> {
         match *bytes {
@@ -225,7 +224,7 @@ impl Request {
         }
     }
 
-    /// Peeks at a scan's row limit. Returns 0 for other requests.
+    /// Returns 0 for other requests.
     #[inline]
     pub(super) fn peek_scan_limit(bytes: &[u8]) -> u64 {
         match bytes.last_chunk() {
@@ -273,7 +272,6 @@ impl<B> Request<B> {
         };
     }
 
-    /// Decodes a request whose keys and values are slices of `buf`.
     #[inline(always)]
     pub(super) fn read(mut buf: B) -> Result<Self, CodecError>
     where
@@ -444,7 +442,7 @@ impl Page {
     }
 }
 
-/// Collects the output of `write`, calling it twice in order to allocate exactly once.
+/// Calls `write` twice, in order to allocate exactly once.
 pub(super) fn collect_bytes(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
     let mut len = 0;
     write(&mut |piece| len += piece.len());

@@ -28,7 +28,6 @@ impl Bits {
         self.high[word - 1] |= mask;
     }
 
-    /// Clears `bit`, and returns whether it was set.
     pub(super) fn remove(&mut self, bit: u32) -> bool {
         let was_set = self.contains(bit);
         let (word, mask) = locate(bit);
@@ -51,7 +50,7 @@ impl Bits {
     }
 }
 
-/// Returns the number of the word that holds `bit`, where 0 is `low`, and its mask in that word.
+/// Returns the word, where 0 is `low`, and the mask.
 fn locate(bit: u32) -> (usize, u64) {
     (bit as usize / 64, 1 << (bit % 64))
 }

@@ -1,5 +1,3 @@
-//! Fills in the reads missing from an order of writes.
-
 use std::collections::BTreeSet;
 
 use r2p2::Instant;

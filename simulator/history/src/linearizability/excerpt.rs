@@ -1,5 +1,3 @@
-//! Formats the part of a history where the search failed.
-
 use std::fmt::Write;
 
 use super::Model;
@@ -11,7 +9,6 @@ const EARLIER_SHOWN_MAX: usize = 6;
 const CONCURRENT_SHOWN_MAX: usize = 16;
 const VALUE_BYTES_MAX: usize = 160;
 
-/// Lists the operation that no order explains, along with its neighbours in time.
 pub(super) fn format_failure<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     stuck: &Stuck<M::State>,

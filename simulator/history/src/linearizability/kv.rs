@@ -1,15 +1,9 @@
 //! A model of the key-value store, and a check that splits its history by key.
 //!
-//! Linearizability is local (Herlihy & Wing, 1990): a history is linearizable if and only if each
-//! object's subhistory is. Checking key by key makes long histories feasible. Scans span keys, so a
-//! history with scans is checked in three steps:
-//!
-//! 1. Each key is checked on its own, treating a scan as a read of every key in its range. This
-//!    finds nearly all violations, and identifies the key.
-//! 2. The per-key orders are merged so that each scan has a single position. If the merged order
-//!    replays correctly, the history is linearizable.
-//! 3. Otherwise, either the scans contradict each other or different per-key orders are needed. A
-//!    search over whole maps decides, but may run out of budget on a large history.
+//! A history is linearizable if and only if each object's subhistory is (Herlihy & Wing, 1990), so
+//! each key is checked on its own, with a scan as a read of every key in its range. The per-key
+//! orders are then merged so that each scan has a single position. If that fails, a search over
+//! whole maps decides, but may run out of budget.
 
 mod merging;
 
@@ -227,7 +221,6 @@ pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
     report
 }
 
-/// Reports the first scan whose reply is impossible whatever the store contains.
 fn find_impossible_page(operations: &[&Operation<Op, Ret>]) -> Option<Violation> {
     let at = operations
         .iter()
@@ -407,7 +400,6 @@ impl Model for MapModel {
     }
 }
 
-/// Returns whether `page` holds the first of `rows`, however few, and names the following key.
 fn is_first_page<'a>(page: &Page, mut rows: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> bool {
     for (key, value) in &page.pairs {
         if rows.next() != Some((key, value)) {
@@ -417,7 +409,6 @@ fn is_first_page<'a>(page: &Page, mut rows: impl Iterator<Item = (&'a Bytes, &'a
     rows.next().map(|(key, _)| key) == page.next.as_ref()
 }
 
-/// Returns a key's value after `op`, and the correct reply.
 fn execute(state: &Option<Bytes>, op: &KeyOp) -> (Option<Bytes>, Ret) {
     match op {
         KeyOp::Get => (state.clone(), Ret::Value(state.clone())),
@@ -434,7 +425,6 @@ fn execute(state: &Option<Bytes>, op: &KeyOp) -> (Option<Bytes>, Ret) {
     }
 }
 
-/// Parses a counter in canonical decimal form: no plus sign or leading zeros.
 fn parse_counter(state: &Option<Bytes>) -> Option<i64> {
     let Some(value) = state else { return Some(0) };
     let number: i64 = str::from_utf8(value).ok()?.parse().ok()?;
@@ -462,8 +452,7 @@ fn has_possible_page(operation: &Operation<Op, Ret>) -> bool {
     }
 }
 
-/// Checks that a page is sorted, within the scan's range and limit, and only empty if it's the
-/// last.
+/// A page must be sorted, within range and limit, and only empty if it's the last.
 fn has_possible_shape(scan: &Op, page: &Page) -> bool {
     let Op::Scan { start, end, limit } = scan else {
         return false;
@@ -569,8 +558,7 @@ impl Partition {
     }
 }
 
-/// Returns whether to report `a` rather than `b`. Violations come first, then undecided checks, and
-/// ties go to the smaller partition.
+/// Violations come first, then undecided checks, and ties go to the smaller partition.
 fn is_worse(a: &Verdict, b: &Verdict) -> bool {
     match (a, b) {
         (Verdict::Linearizable, _) => false,

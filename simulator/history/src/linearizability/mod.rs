@@ -1,16 +1,11 @@
 //! Checks whether a [`History`] is linearizable.
 //!
-//! A history is linearizable if each operation can be assigned an instant between its invocation
-//! and its reply, such that executing them in that order produces the recorded replies. See
+//! That is the case if each operation can be assigned an instant between its invocation and its
+//! reply, such that executing them in that order on a [`Model`] produces the recorded replies. See
 //! docs/internals/protocol/invariants.md#consistent-replies.
 //!
-//! A [`Model`], written independently of the system under test, defines what each operation does.
-//! [`check`] works with any model, while [`kv::check`] first splits a key-value history by key.
-//!
-//! Every pass is verified independently of the search, by replaying the order against the model and
-//! the recorded times (`certificate.rs`). A failure means that the search was exhaustive or found a
-//! direct contradiction, which property tests compare with brute force. Running out of budget is
-//! [`Verdict::Undecided`], never a pass.
+//! Every pass is verified independently of the search, by replaying the order. A failure means that
+//! the search was exhaustive or found a direct contradiction.
 
 mod bits;
 mod certificate;
@@ -50,7 +45,7 @@ pub trait Model {
     /// If `ret` is `None`, any reply is acceptable and this must return a state.
     fn step(state: &Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> Option<Self::State>;
 
-    /// Like [`Model::move_cursor`], but in place. Override this if cloning the state is expensive.
+    /// Like [`Model::step`], but in place. Override this if cloning the state is expensive.
     ///
     /// Returns `false` if the reply is impossible, which leaves `state` unspecified.
     fn step_in_place(state: &mut Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> bool {
@@ -271,7 +266,7 @@ struct PartitionReport {
     order: Vec<usize>,
 }
 
-/// Searches for a valid order of `operations` and verifies it. `key` only labels a failure.
+/// `key` only labels a failure.
 fn check_partition<M: Model>(
     key: Option<&Bytes>,
     operations: &[&Operation<M::Op, M::Ret>],

@@ -1,10 +1,9 @@
 //! Searches for an order of operations that explains a history.
 //!
 //! This is the algorithm of Wing & Gong ("Testing and verifying concurrent objects", 1993), with
-//! Lowe's memoization and just-in-time placement ("Testing for linearizability", 2017). It walks
-//! through time and *places* each operation (adds it to the order) only when it returns, preceded
-//! by any others it needs, and backtracks on failure. The stack is explicit, so that long histories
-//! can't overflow it.
+//! Lowe's memoization and just-in-time placement ("Testing for linearizability", 2017): each
+//! operation is *placed* (added to the order) only when it returns. The stack is explicit, so that
+//! long histories can't overflow it.
 //!
 //! A *configuration* is the model's state plus the in-flight operations already placed. Equal
 //! configurations at the same event have the same future, so each is tried only once. Five
@@ -45,7 +44,6 @@ pub(super) enum Outcome<S> {
     /// A valid order of operation indices, omitting unknown outcomes that aren't needed.
     Order(Vec<usize>),
     Stuck(Stuck<S>),
-    /// The budget ran out, and this is as far as the search got.
     OutOfBudget(Stuck<S>),
 }
 
@@ -57,7 +55,6 @@ pub(super) struct Stuck<S> {
     pub(super) states: Vec<S>,
 }
 
-/// Searches for a valid order, visiting about `budget` configurations at most.
 pub(super) fn search<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     budget: u64,
@@ -133,15 +130,14 @@ enum Position {
 struct Search<'t, 'a, M: Model> {
     sequence: &'t Sequence<'a, M>,
     cursor: Cursor,
-    /// Visited configurations, by event, `placed` and state.
+    /// Keyed by event, placed writes and state.
     visited: HashMap<(u32, Bits, M::State), Merits>,
-    /// The steps of all candidate orders, which share their prefixes.
     steps: Vec<Step>,
     explored: u64,
     /// The furthest event reached but not passed.
     deepest_event: u32,
     deepest_states: Vec<M::State>,
-    /// An operation that needs a state which the return at `deepest` would destroy.
+    /// An operation that needs a state which the return at `deepest_event` would destroy.
     deepest_starved: Option<u32>,
 }
 
@@ -153,7 +149,7 @@ struct Merits {
 }
 
 impl Merits {
-    /// Records `merit`, or returns `false` if a known one dominates it.
+    /// Returns `false` if a known merit dominates `merit`.
     fn insert(&mut self, merit: &Merit) -> bool {
         if self.first.dominates(merit) || self.more.iter().any(|known| known.dominates(merit)) {
             return false;
@@ -188,7 +184,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
-    /// Runs a depth-first search, with one frame for each return that requires a choice.
+    /// A depth-first search, with one frame for each return that requires a choice.
     fn run(&mut self, budget: u64) -> Outcome<M::State> {
         // The configuration produced by the last choice, and the event that it resumes from.
         let mut to_advance = Some((0, Node::root(M::init())));
@@ -400,8 +396,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
-    /// Inserts a blind write just before the last one in the order, where nothing can observe it.
-    /// Returns `None` if that isn't possible.
+    /// Inserts a blind write just before the last one in the order, if possible.
     fn hide(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
         let item = self.sequence.item(index);
         let can_hide = node.merit.freedom == Freedom::All
@@ -427,8 +422,6 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         Some(child)
     }
 
-    /// Returns whether [`Self::find_starved`] finds an operation, and saves it for the failure
-    /// report.
     fn check_starvation(&mut self, state_id: u32, state: &M::State, node: &Node<M::State>) -> bool {
         let starved = self.find_starved(state_id, state, node);
         if self.cursor.event == self.deepest_event && self.deepest_starved.is_none() {
@@ -437,8 +430,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         starved.is_some()
     }
 
-    /// Finds an operation that still needs `state`, which `node` has left. Returns `None` if
-    /// there's none, or if some unplaced operation can restore the state.
+    /// Finds an operation that still needs `state`, which `node` has left and no unplaced operation
+    /// can restore.
     fn find_starved(&self, state_id: u32, state: &M::State, node: &Node<M::State>) -> Option<u32> {
         let sequence = self.sequence;
         let event = self.cursor.event;
@@ -490,7 +483,6 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             && !node.merit.placed_reads.contains(item.bit)
     }
 
-    /// Returns whether a read can give its recorded reply in `state`.
     fn is_legal(&self, item: &Item<'_, M>, state: &M::State) -> bool {
         let after = M::step(state, item.op, item.ret);
         debug_assert!(
@@ -512,11 +504,10 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         node.last_step = step_id;
     }
 
-    /// Records `node` as visited at the cursor, or returns `false` if an equal or better
-    /// configuration already was.
+    /// Returns `false` if an equal or better configuration was already visited at the cursor.
     fn mark_visited(&mut self, node: &mut Node<M::State>) -> bool {
-        // Lower `hidden_before` to just after the last write that can still be hidden, so that more
-        // configurations compare equal.
+        // Lower `hideable_before` to just after the last write that can still be hidden, so that
+        // more configurations compare equal.
         let mut hidden_before = 0;
         for index in self.cursor.in_flight_operations() {
             let item = self.sequence.item(index);
@@ -547,7 +538,6 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         true
     }
 
-    /// Tracks the furthest event reached and a sample of its states, for the failure report.
     fn record_deepest(&mut self, event: u32, state: &M::State) {
         if event > self.deepest_event {
             self.deepest_event = event;

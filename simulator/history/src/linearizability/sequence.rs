@@ -1,6 +1,3 @@
-//! Turns a history into a sequence of events, noting which states each operation needs and
-//! produces.
-
 use std::collections::HashMap;
 
 use r2p2::Instant;
@@ -15,7 +12,7 @@ pub(super) struct Sequence<'a, M: Model> {
     pub(super) events: Vec<Event>,
     /// Operations with an unknown outcome, in invocation order.
     pub(super) unknown_operations: Vec<u32>,
-    /// For each of `unknown`, the position of the previous one with the same input, or `NONE`.
+    /// For each of `unknown_operations`, the previous one with the same input, or `NONE`.
     pub(super) previous_duplicate: Vec<u32>,
     /// Peak number of operations in flight, excluding unknown outcomes.
     pub(super) slot_count: usize,
@@ -99,8 +96,6 @@ pub(super) enum Event {
 }
 
 impl<'a, M: Model> Sequence<'a, M> {
-    /// Sorts the calls and returns by time, and assigns each operation its position in the bit
-    /// sets.
     pub(super) fn new(operations: &[&'a Operation<M::Op, M::Ret>]) -> Self {
         assert!(
             operations.len() < NONE as usize / 2,
@@ -168,7 +163,6 @@ impl<'a, M: Model> Sequence<'a, M> {
         sequence
     }
 
-    /// Assigns an id to each state that some operation needs, and records when it's last needed.
     fn index_needed_states(&mut self) {
         for item in &mut self.items {
             let Some(state) = item.ret.and_then(|ret| M::needs(item.op, ret)) else {

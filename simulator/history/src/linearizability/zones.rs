@@ -9,7 +9,7 @@
 use super::Model;
 use super::sequence::{NONE, Sequence};
 
-/// The events `from..to`, during which the system must have been in `state`.
+/// The events `from..to`, during which the system must have been in one state.
 struct Zone {
     from: u32,
     to: u32,
@@ -27,7 +27,6 @@ pub(super) struct Contradiction {
 }
 
 impl Zone {
-    /// Reports that `others` conflict with this zone's first and last operations.
     fn conflict_with(&self, others: impl IntoIterator<Item = u32>) -> Contradiction {
         let mut conflicts: Vec<_> = others.into_iter().chain([self.first_returned]).collect();
         conflicts.retain(|&index| index != NONE && index != self.last_invoked);
@@ -100,7 +99,6 @@ fn find_conflict_within_zone<M: Model>(
     None
 }
 
-/// Returns the non-empty zones, sorted by their start.
 fn find_zones<M: Model>(
     sequence: &Sequence<'_, M>,
     initial_state: Option<u32>,

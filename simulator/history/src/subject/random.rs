@@ -1,7 +1,5 @@
-//! Generates random values of any deserializable type, for tests without their own request
-//! generator.
-//!
-//! Numbers and strings come from a small pool, so that requests often refer to the same things.
+//! Generates random values of any deserializable type. Numbers and strings come from a small pool,
+//! so that requests often refer to the same things.
 
 use rand::Rng;
 use rand::rngs::SmallRng;

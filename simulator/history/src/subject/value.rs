@@ -1,5 +1,3 @@
-//! Converts any serializable value to a tree, for display and diffing.
-
 use std::fmt;
 
 use serde::de::value::Error;
@@ -51,7 +49,6 @@ impl Value {
         self.diff(other, "")
     }
 
-    /// Finds the first difference between two subtrees, which are both located at `path`.
     fn diff(&self, other: &Self, path: &str) -> Option<Difference> {
         match (self, other) {
             _ if self == other => None,
@@ -123,7 +120,6 @@ pub fn shorten(text: &str) -> String {
     }
 }
 
-/// Reports the first key that only one of two maps contains.
 fn diff_keys(left: &[Entry<'_>], right: &[Entry<'_>], path: &str) -> Option<Difference> {
     let nothing = "nothing".to_owned();
     let (key, found) = if let Some((key, value)) = first_missing(left, right) {
@@ -343,7 +339,7 @@ impl Serializer for TreeSerializer {
     }
 }
 
-/// The items of a tuple, or of a list if `name` is `None`.
+/// A list if `name` is `None`.
 struct ItemsBuilder {
     name: Option<&'static str>,
     items: Vec<Value>,

@@ -1,5 +1,3 @@
-//! Merges per-key orders into one order for the whole map.
-
 use std::collections::BTreeSet;
 
 use crate::Operation;
@@ -10,8 +8,7 @@ pub(super) struct Access {
     pub(super) is_read: bool,
 }
 
-/// Merges the per-key `orders`, or returns `None` if they contradict each other or the recorded
-/// times.
+/// Returns `None` if the orders contradict each other or the recorded times.
 pub(super) fn merge<Op, Ret>(
     operations: &[&Operation<Op, Ret>],
     orders: &[Vec<Access>],

@@ -19,7 +19,6 @@ impl Cursor {
             .filter(|&index| index != NONE)
     }
 
-    /// Moves forward or backward to just before `event`, replaying or undoing the events between.
     pub(super) fn move_to<M: Model>(&mut self, event: u32, sequence: &Sequence<'_, M>) {
         while self.event < event {
             match sequence.events[self.event as usize] {
@@ -89,7 +88,6 @@ impl<S> Node<S> {
 }
 
 impl Merit {
-    /// Returns whether `self` is at least as good as `other` in every respect.
     pub(super) fn dominates(&self, other: &Self) -> bool {
         self.hideable_before >= other.hideable_before
             && self.freedom >= other.freedom
