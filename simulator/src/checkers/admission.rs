@@ -9,10 +9,9 @@
 //! - reject requests only at its limit, and ignore only those that no node would serve;
 //! - release a credit when new FEEDBACK reports its request, and otherwise only at the deadline.
 //!
-//! The checker allows for header fields altered in transit, which a gateway can't detect because it
-//! can't open sealed requests. It also treats an operation as answered once any FEEDBACK mentions
-//! it, whatever that FEEDBACK's number, so it never counts more requests in flight than the gateway
-//! does.
+//! The checker allows for header fields altered in transit, which a gateway can't detect. It treats
+//! an operation as answered once any FEEDBACK mentions it, so it never counts more requests in
+//! flight than the gateway does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -64,8 +63,7 @@ impl Admission {
         }
     }
 
-    /// Checks that the packets a gateway `sent` in response to `packet` follow the [module's
-    /// rules](self).
+    /// Checks the packets that a gateway `sent` in response to `packet`.
     pub fn check(
         &mut self,
         now: Instant,
@@ -242,8 +240,6 @@ impl Admission {
             .count()
     }
 
-    /// Checks that a gateway had a credit for an operation that it forwarded, and records the
-    /// admission.
     fn check_admitted(
         &mut self,
         now: Instant,
@@ -299,7 +295,6 @@ impl Admission {
             .retain(|_, at| now < *at + COPY_AGE_MAX);
     }
 
-    /// Checks that a gateway didn't reject an admitted operation that it must still remember.
     fn check_rejected(&self, now: Instant, operation: Operation) -> Result {
         let Some(passed) = self.admitted.get(&operation) else {
             return Ok(());

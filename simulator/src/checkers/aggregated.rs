@@ -22,7 +22,7 @@ use crate::flight::message;
 /// Checks what aggregators send against what they have received.
 #[derive(Debug, Default)]
 pub struct Aggregated {
-    /// Arm requests, by term, leader and request number.
+    /// Keyed by term, leader and request number.
     requests: BTreeMap<(Term, MemberId, u64), Arm>,
     /// Keyed by aggregator number and arm id.
     armed: BTreeMap<(u16, u64), Arming>,
@@ -125,8 +125,6 @@ impl Aggregated {
         }
     }
 
-    /// Checks that a newly issued arm id is unique, and associates it with the request that it
-    /// answers.
     fn check_armed(&mut self, number: u16, term: Term, armed: &Armed) -> Result {
         let origin = (term, armed.request);
         let is_reused =
@@ -153,7 +151,6 @@ impl Aggregated {
         Ok(())
     }
 
-    /// Checks that an AggCommit claims no more than the members have acknowledged.
     fn check_commit(&self, number: u16, term: Term, report: &AggCommit) -> Result {
         let invents = |what| Err(Violation::AggregatorInvents { number, what });
         let Some(arming) = self.armed.get(&(number, report.arm)) else {
@@ -209,8 +206,7 @@ impl Aggregated {
             .is_some_and(|arming| arming.term == term)
     }
 
-    /// Records the progress that a message reports, unless its sender isn't a process named in the
-    /// arm request.
+    /// Ignores senders that the arm request doesn't name.
     fn record_progress(&mut self, number: u16, arm: u64, envelope: &Envelope, progress: Progress) {
         let Some(arming) = self.armed.get(&(number, arm)) else {
             return;

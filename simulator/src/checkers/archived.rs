@@ -40,8 +40,7 @@ struct State {
 }
 
 impl Archived {
-    /// Records the state after an entry that `applier` has just completed. The hash is left out if
-    /// an injected fault has corrupted the state (`is_damaged`).
+    /// `is_damaged` means that an injected fault has corrupted the state, so its hash is left out.
     pub(super) fn record_applied(
         &mut self,
         operation: &Committed,
@@ -132,8 +131,6 @@ impl Archived {
             .is_some_and(|state| state.hashes.contains_key(&version))
     }
 
-    /// Checks that a backup of `cluster`, loaded into `applier`, matches the state recorded at its
-    /// index.
     pub(super) fn check_loaded(
         &self,
         cluster: ClusterId,
@@ -173,7 +170,7 @@ fn up_to(cluster: ClusterId, index: LogIndex) -> RangeInclusive<ClusterIndex> {
     (cluster, 0)..=(cluster, index)
 }
 
-/// Returns the value in effect after entry `index`, or `None` if no entry of `cluster` has set one.
+/// The value in effect after entry `index`.
 fn value_at<T>(
     changes: &BTreeMap<ClusterIndex, T>,
     cluster: ClusterId,
@@ -185,7 +182,6 @@ fn value_at<T>(
         .map(|(_, value)| value)
 }
 
-/// Fails if a replayed value differs from the recorded one, if any.
 fn compare<T: PartialEq + Debug>(
     index: LogIndex,
     name: &str,

@@ -20,8 +20,7 @@ pub struct AtMostOnce {
 }
 
 impl AtMostOnce {
-    /// Checks that a write takes effect only once, and that an operation has the same effect on all
-    /// nodes.
+    /// Checks an executed operation's effect.
     pub fn check_applied(
         &mut self,
         node: NodeId,

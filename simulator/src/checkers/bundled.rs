@@ -1,8 +1,7 @@
 //! Bundled operations execute like individual ones (see docs/internals/protocol/bundles.md).
 //!
-//! Each operation is assigned a *number*, which the service sees as its index. This module derives
-//! the numbers from the log, so that [`check`](mod@crate::check) can match replies to service calls
-//! without asking a node.
+//! Each operation has a *number*, which the service sees as its index. Deriving it from the log
+//! lets [`check`](mod@crate::check) match replies to service calls without asking a node.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +33,6 @@ pub fn check_record(node: NodeId, operation: &Committed, record: &LogRecord) -> 
     })
 }
 
-/// Returns whether `operation` was unpacked correctly from the bundle in `record`. If the record
-/// isn't a bundle, only the position is checked.
 fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
     let entry = &operation.entry;
     let position = operation.part.position;
@@ -69,10 +66,9 @@ fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
         && entry.time == record.entry.time
 }
 
-/// Assigns each executed operation the number that the service sees as its index.
+/// Assigns a number to each executed operation.
 ///
-/// A bundle uses one number per operation, and any other entry uses one. Assumes that the cluster
-/// started with an empty log.
+/// Assumes that the cluster started with an empty log.
 #[derive(Debug, Default)]
 pub struct OperationNumbers {
     bundles: BTreeMap<LogIndex, Bundle>,

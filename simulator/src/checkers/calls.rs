@@ -1,8 +1,7 @@
 //! Checks that each entry causes the right service calls, in order and with the right context.
 //!
-//! Comparing replicas can't find such bugs, because all would make the same wrong calls. Instead,
-//! the checker models the time of day, tokens, timers and events, and compares the first execution
-//! of each entry with that model and [`super::session_model`].
+//! Comparing replicas can't find such bugs, because all would make the same wrong calls, so the
+//! first execution of each entry is compared with a model.
 //!
 //! See docs/internals/protocol/clusters.md#timelines and
 //! docs/internals/protocol/services.md#timers.
@@ -24,11 +23,10 @@ use super::session_model::SessionModel;
 use super::violation::{Result, Violation};
 use crate::probe::{Action, RecordedCall};
 
-/// The lease duration passed to `earlier_leases_end`. It lies between the values that simulated
-/// operators use for `timing.lease_wait_s`.
+/// Lies between the values that simulated operators use for `timing.lease_wait_s`.
 const LEASE: Duration = Duration::from_secs(30);
 
-/// The result of a check, whose error describes the violated rule.
+/// The error describes the violated rule.
 type RuleResult = std::result::Result<(), String>;
 
 /// The first execution of an entry, or of one operation of a bundle.
@@ -41,7 +39,7 @@ pub(crate) struct Execution<'a> {
     pub(crate) apply_report: ApplyReport,
 }
 
-/// Models the clock, tokens, timers and events as of the last entry that any node has executed.
+/// Models the clock, tokens, timers and events.
 #[derive(Debug, Default)]
 pub struct Calls {
     last_checked: Option<OperationIndex>,
@@ -177,7 +175,6 @@ impl Calls {
         Ok(())
     }
 
-    /// Applies a tick entry's clock correction and event acknowledgements to the model.
     fn apply_tick(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
         if let Some(zero) = tick_entry.clock {
             let is_monotonic = self.clock.zero != UnixTime::EPOCH && !tick_entry.may_go_back;
@@ -198,7 +195,6 @@ impl Calls {
         }
     }
 
-    /// Checks a call's context, and records the timers and events it produced.
     fn check_call(
         &mut self,
         recorded: &RecordedCall,
@@ -234,7 +230,6 @@ impl Calls {
         Ok(())
     }
 
-    /// Checks that a mutating call has a fresh token and a unique seed.
     fn check_token(&mut self, recorded: &RecordedCall, execution: &Execution<'_>) -> RuleResult {
         let context = &recorded.call.context;
         if self.timeline_start.is_some() {
@@ -263,7 +258,6 @@ impl Calls {
         Ok(())
     }
 
-    /// Checks the times, version, token and lease end that the service sees in `context`.
     fn check_context(
         &mut self,
         context: &QueryContext,
@@ -318,7 +312,6 @@ impl Calls {
         Ok(())
     }
 
-    /// Compares the model with the applier's retained events and its report to the leader.
     fn check_pending(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> RuleResult {
         let Execution {
             applier,

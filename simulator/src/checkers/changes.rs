@@ -11,8 +11,7 @@ use hovercraft_core::{Incarnation, LogIndex, MemberId, Membership, NodeId, Term}
 
 use super::violation::{Result, Violation};
 
-/// Checks that the entry at `since`, which holds a node's active membership, hasn't been truncated
-/// or overwritten.
+/// Checks that a node's active membership, stored at `since`, hasn't been truncated or overwritten.
 pub fn check_active(
     node: NodeId,
     since: LogIndex,
@@ -27,8 +26,7 @@ pub fn check_active(
     }
 }
 
-/// Checks that a leader's change from `before` to `after` is a valid step, proposed only after
-/// committing `before` and an entry of its own term.
+/// Checks that a membership change is a valid step and isn't proposed too early.
 pub fn check_proposal(
     leader: NodeId,
     term: Term,
@@ -81,7 +79,6 @@ struct LastIncarnation {
     is_member: bool,
 }
 
-/// Returns the latest incarnation of `node` in `membership`, whether current or removed.
 fn last_incarnation(membership: &Membership, node: NodeId) -> Option<LastIncarnation> {
     if let Some(id) = membership.members.keys().find(|id| id.node() == node) {
         return Some(LastIncarnation {

@@ -42,8 +42,7 @@ impl Clusters {
         self.committed.may_grow = true;
     }
 
-    /// Checks that a command accounts for a founding member's `cluster`, and returns whether the id
-    /// is new.
+    /// Checks a founding member's `cluster`, and returns whether the id is new.
     pub fn check_founder(
         &mut self,
         node: NodeId,
@@ -61,7 +60,7 @@ impl Clusters {
         }
     }
 
-    /// Checks that a command accounts for the cluster id in a node's committed settings.
+    /// Checks the cluster id in a node's committed settings.
     pub fn check_committed(&mut self, node: NodeId, cluster: ClusterId) -> Result {
         if cluster.is_complete() {
             self.committed.add(node, cluster)?;

@@ -15,8 +15,7 @@ pub struct CommitIndex {
 }
 
 impl CommitIndex {
-    /// Forgets the commit index of a restarted node, which resumes from its snapshot or its last
-    /// stored hash.
+    /// Forgets a restarted node's commit index.
     pub fn on_start(&mut self, node: NodeId) {
         self.by_node.remove(&node);
     }

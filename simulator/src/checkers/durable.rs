@@ -1,8 +1,6 @@
 //! A node's files contain everything that its store reported as durable.
 //!
-//! [`ExpectedStore`] models a store as the sequence of its write batches. A load must return all
-//! durable batches, and may also return a prefix of the pending ones. This is checked at every
-//! start, and occasionally on a copy of a running node's disk.
+//! A load must return all durable batches, and may also return a prefix of the pending ones.
 //!
 //! After a bit flip, a load may be missing log records, hashes and peer information. The node must
 //! store lost records again before relying on them. See docs/internals/protocol/restart.md.
@@ -102,7 +100,7 @@ impl ExpectedStore {
         }
     }
 
-    /// Checks what a new process has loaded, and makes that the expected state from now on.
+    /// Checks what a new process has loaded, and expects that from now on.
     ///
     /// `is_damaged` means that a bit has flipped in the files, which excuses some losses.
     pub fn check_loaded(
@@ -126,8 +124,6 @@ impl ExpectedStore {
         self.check(found, wal)
     }
 
-    /// Rebuilds the set of records that a damaged `wal` can't return, or returns with the wrong
-    /// term.
     fn find_lost(&mut self, wal: &mut dyn Wal) {
         self.lost.clear();
 
@@ -200,7 +196,6 @@ impl ExpectedStore {
         Ok(Ok(records.len() as u64))
     }
 
-    /// Updates the expected contents with a batch that has become durable.
     fn apply(&mut self, batch: Persist) {
         if let Some(on_disk) = &mut self.on_disk {
             on_disk.pending.push_back(batch.clone());
@@ -247,7 +242,6 @@ impl ExpectedStore {
     }
 }
 
-/// Formats a store's contents briefly, for error messages.
 fn summary(stored: &Stored) -> String {
     let Stored {
         number,

@@ -34,8 +34,7 @@ impl Elected {
         }
     }
 
-    /// Checks that the new leader of `term` has a majority of votes in at least one of
-    /// `memberships`.
+    /// Checks that a new leader has a majority in at least one of `memberships`.
     pub fn check_elected<'a>(
         &self,
         node: MemberId,

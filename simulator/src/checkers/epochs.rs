@@ -19,7 +19,7 @@ pub struct Epochs {
 }
 
 impl Epochs {
-    /// Creates a checker for a group with the initial membership `initial`.
+    /// Creates a checker for a new group.
     pub fn new(initial: &Membership) -> Self {
         Self {
             committed: [(initial.epoch, initial.clone())].into(),

@@ -25,7 +25,6 @@ pub struct Exchanges {
     len_max: u32,
     /// Length of the chain of datagrams that led to the current step.
     len: u32,
-    /// Each node's last [`progress`], indexed by id.
     progress: Vec<u64>,
     /// Exchange lengths of the requests queued in the router, oldest first.
     waiting: VecDeque<u32>,
@@ -94,10 +93,8 @@ impl Exchanges {
     }
 }
 
-/// Returns a number that changes whenever a node fetches, stores, commits or executes something,
-/// accepts a direct read, or abandons a fetch.
-///
-/// Abandoned fetches count because a leader may abandon a long series of forwarded requests.
+/// Returns a number that changes whenever a node makes progress. Abandoned fetches count because a
+/// leader may abandon a long series of forwarded requests.
 fn progress(node: &Node) -> u64 {
     let consensus = node.consensus();
     let counters = node.counters();

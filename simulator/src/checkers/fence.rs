@@ -12,7 +12,7 @@ use hovercraft_core::log::entry::Entry;
 use super::bundled::OperationIndex;
 use super::violation::{Result, Violation};
 
-/// The lowest seq that each session may still be waiting for, as of the last executed entry.
+/// The lowest seq that each session may still be waiting for.
 #[derive(Debug, Default)]
 pub struct Fence {
     last_checked: OperationIndex,
@@ -20,10 +20,7 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Checks that an operation that took effect hadn't been abandoned by its client.
-    ///
-    /// Only the first execution is checked, because [`super::at_most_once`] covers the other
-    /// replicas.
+    /// Checks an operation's first execution; [`super::at_most_once`] covers the other replicas.
     pub fn check_applied(
         &mut self,
         operation_id @ (index, _): OperationIndex,

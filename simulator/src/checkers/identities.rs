@@ -19,8 +19,7 @@ pub struct Identities {
 }
 
 impl Identities {
-    /// Checks that a process without a store uses a fresh identity, and that a stale store isn't
-    /// forgotten.
+    /// Checks the identity of a starting process.
     pub fn check_startup(&mut self, startup: &Startup) -> Result {
         let member = startup.identity.member;
         let is_reused = !self.used.insert(member);

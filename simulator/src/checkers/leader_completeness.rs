@@ -24,8 +24,8 @@ struct CommittedEntry {
 }
 
 impl LeaderCompleteness {
-    /// Records that a node in `current_term` executes the entry at `index`, and checks that no node
-    /// executed one with a different `term` there.
+    /// Records that a node in `current_term` executes an entry, and checks that no node executed a
+    /// different one at `index`.
     pub fn check_committed(
         &mut self,
         node: NodeId,

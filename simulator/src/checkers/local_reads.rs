@@ -81,8 +81,7 @@ impl LocalReads {
         Ok(())
     }
 
-    /// Records the result of a read that `applier` has just executed, and checks that it saw a
-    /// complete and sufficiently recent state.
+    /// Records and checks a read that `applier` has just executed.
     pub fn check_executed(&mut self, node: &Node, applier: &Applier, reply: LocalReply) -> Result {
         // The read may already have timed out.
         let Some(Pending { after, .. }) = self.pending.remove(&reply.id) else {

@@ -23,10 +23,8 @@ struct KnownEntry {
 }
 
 impl LogMatching {
-    /// Checks that an entry and its `prev_term` match those in every other log with this index and
-    /// term.
-    ///
-    /// By induction, comparing the preceding entry's term (if known) covers all earlier entries.
+    /// Compares an entry with those in other logs. By induction, comparing `prev_term` covers all
+    /// earlier entries.
     pub fn check_entry(
         &mut self,
         node: NodeId,

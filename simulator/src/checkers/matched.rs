@@ -29,8 +29,7 @@ impl Matched {
         trim_history(&mut self.0);
     }
 
-    /// Checks that the leader of `term` has the entry that a node acknowledges. `found` is the term
-    /// of the node's entry at `index`.
+    /// Checks an acknowledgement of `index`, where the node's entry has the term `found`.
     pub fn check_ack(
         &self,
         node: NodeId,

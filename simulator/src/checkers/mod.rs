@@ -1,11 +1,9 @@
 //! Protocol invariants, checked at every step of a run.
 //!
-//! [`crate::World`] reports what happens to [`Checkers`], which forwards each event to the checkers
-//! that need it. A checker never panics: it returns a [`Violation`] and leaves the reaction to its
-//! caller. The operations of a bundle are checked as if they were separate entries.
+//! [`crate::World`] reports what happens to [`Checkers`]. A checker never panics: it returns a
+//! [`Violation`]. The operations of a bundle are checked as if they were separate entries.
 //!
-//! Each module's summary states its invariant, and docs/internals/protocol/invariants.md specifies
-//! the main ones.
+//! docs/internals/protocol/invariants.md specifies the main invariants.
 //!
 //! - **Consensus:** [`one_leader`], [`votes`], [`pre_vote`], [`elected`], [`log_matching`],
 //!   [`leader_completeness`], [`bodies`], [`matched`], [`verified`], [`commit_index`], [`notices`],
@@ -203,7 +201,7 @@ impl Checkers {
         }
     }
 
-    /// Turns the checkers on or off. It's up to the world to skip them while they are off.
+    /// It's up to the world to skip the checkers while they are off.
     pub(crate) fn with_enabled(self, is_enabled: bool) -> Self {
         Self { is_enabled, ..self }
     }
@@ -306,8 +304,7 @@ impl Checkers {
         self.same_state.exempt.insert(node);
     }
 
-    /// Records that an operator resolved a hash mismatch by telling `node` to adopt its leader's
-    /// state.
+    /// An operator has resolved a hash mismatch in favour of the leader.
     pub(crate) fn on_adopt_leader_state(&mut self, node: NodeId) {
         self.same_state.adopting.insert(node);
     }
@@ -321,10 +318,8 @@ impl Checkers {
         self.same_state.check_distrust(node, changed.index())
     }
 
-    /// Checks the identity that a newly added node stores.
-    ///
-    /// The check can't wait until the node runs, because the process may die first, and its
-    /// successor would then load the identity without it counting as new.
+    /// Checks a newly added node's identity before the node runs. The process may die first, and
+    /// its successor's identity would no longer count as new.
     pub(crate) fn check_stored_identity(&mut self, identity: &Identity) -> Result {
         self.epochs
             .check_joined(identity.member.node(), &identity.membership)
@@ -348,10 +343,8 @@ impl Checkers {
         &mut self.identities
     }
 
-    /// Returns the newest membership that any node has seen committed, if the checkers are on.
-    ///
-    /// The running nodes may not know that it's committed, because a restart loses the commit
-    /// index.
+    /// The newest committed membership, if the checkers are on. The running nodes may not know that
+    /// it's committed, because a restart loses the commit index.
     pub(crate) fn newest_membership(&self) -> &Membership {
         self.epochs.newest()
     }
@@ -360,8 +353,8 @@ impl Checkers {
         self.stated.highest_executed()
     }
 
-    /// Switches to `new` checkers after `cluster` was restored from a backup at `index`, and
-    /// returns the old ones.
+    /// Switches to `new` checkers after a restore from a backup at `index`, and returns the old
+    /// ones.
     pub(crate) fn restore(&mut self, mut new: Self, cluster: ClusterId, index: LogIndex) -> Self {
         new.stated = self.stated.successor(cluster);
         new.archived = std::mem::take(&mut self.archived);
@@ -375,8 +368,7 @@ impl Checkers {
         self.epochs = epochs::Epochs::new(initial);
     }
 
-    /// Switches to `new` checkers after a recovery made `survivor` the sole member of a new
-    /// cluster, and returns the old ones.
+    /// Like `restore`, for a recovery that made `survivor` the sole member.
     pub(crate) fn recover(&mut self, new: Self, survivor: &Node, applier: &Applier) -> Self {
         let id = survivor.me().node();
         let consensus = survivor.consensus();
@@ -565,7 +557,6 @@ impl Checkers {
         Ok(())
     }
 
-    /// Checks that an executed operation is committed and matches the log.
     fn check_against_log(
         &mut self,
         node: &Node,
@@ -605,7 +596,6 @@ impl Checkers {
             .check_committed(id, index, term, consensus.term())
     }
 
-    /// Checks that `node` may regard `index` as committed.
     fn check_commit(&mut self, node: &Node, index: LogIndex) -> Result {
         let consensus = node.consensus();
         let log = consensus.log();
@@ -618,8 +608,6 @@ impl Checkers {
         )
     }
 
-    /// Checks an operation's `effect` against its read-only flag, the quota and its client key's
-    /// permissions.
     fn check_effect(
         &mut self,
         node: &Node,
@@ -656,8 +644,6 @@ impl Checkers {
         Ok(())
     }
 
-    /// Applies an operation to the session model and compares the result with the applier's
-    /// sessions.
     fn check_sessions(
         &mut self,
         node: &Node,
@@ -689,7 +675,6 @@ impl Checkers {
         self.session_model.compare(operation_id, entry, sessions)
     }
 
-    /// Records the state after the last operation of an entry, if the world has an archiver.
     pub(crate) fn record_state(
         &mut self,
         node: &Node,
@@ -717,8 +702,7 @@ impl Checkers {
             .check_loaded(cluster, meta, applier, is_damaged)
     }
 
-    /// Checks the service calls of an operation that [`check_applied`](Self::check_applied) has
-    /// already checked.
+    /// Call this after [`check_applied`](Self::check_applied).
     pub(crate) fn check_service_calls(
         &mut self,
         node: &Node,
@@ -745,8 +729,8 @@ impl Checkers {
         self.calls.check_applied(&execution, &self.session_model)
     }
 
-    /// Checks that an entry's read-only flag matches the service's classification of `body` under
-    /// the active `version`. A bundle is a read only if all of its operations are.
+    /// Checks an entry's read-only flag against the service's classification. A bundle is a read
+    /// only if all of its operations are.
     fn check_class(
         &self,
         id: NodeId,
@@ -787,7 +771,6 @@ impl Checkers {
         self.check_hash(id, index, applier)
     }
 
-    /// Checks an applier that has loaded the backup taken by `node` at `index`.
     pub(crate) fn check_loaded_backup(
         &mut self,
         node: NodeId,
@@ -798,8 +781,8 @@ impl Checkers {
         self.check_hash(node, index, applier)
     }
 
-    /// Compares a node's state hash at `index` with the other replicas', unless an injected fault
-    /// has corrupted its state.
+    /// Compares a state hash with the other replicas', unless an injected fault has corrupted the
+    /// state.
     fn check_hash(&mut self, id: NodeId, index: LogIndex, applier: &Applier) -> Result {
         if (self.probe.is_damaged)(applier) {
             self.same_state.mark_damaged(id);
@@ -860,7 +843,7 @@ struct ObservedState {
     summary: Option<Summary>,
 }
 
-/// The state that [`Checkers::check_step`] compares to detect whether a step changed anything.
+/// Detects whether a step changed anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Summary {
     role: Role,
@@ -959,8 +942,6 @@ impl Checkers {
         Ok(())
     }
 
-    /// Records a new leader's log, and checks that it won a majority and holds all committed
-    /// entries.
     fn check_new_leader(&mut self, node: &Node) -> Result {
         let me = node.me();
         let term = node.consensus().term();
@@ -986,8 +967,7 @@ impl Checkers {
         }
     }
 
-    /// Checks that each follower has really persisted the match index that the leader `node`
-    /// records for it.
+    /// Checks that followers have persisted the match indexes that their leader records.
     fn check_followers(&self, node: &Node) -> Result {
         let consensus = node.consensus();
         let members = consensus.membership().members.keys();
@@ -1052,7 +1032,6 @@ impl Checkers {
         Ok(())
     }
 
-    /// Runs all checks on an entry that has just appeared in a node's log.
     fn check_record(&mut self, node: &Node, index: LogIndex, record: &LogRecord) -> Result {
         let id = node.me().node();
         let log = node.consensus().log();
@@ -1132,7 +1111,6 @@ impl Checkers {
         Ok(())
     }
 
-    /// Checks that a leader's replier queues and window are within their limits.
     fn check_queues(&mut self, node: &Node) -> Result {
         let id = node.me().node();
         let consensus = node.consensus();
@@ -1187,7 +1165,6 @@ impl Checkers {
         )
     }
 
-    /// Checks the sizes of a node's log, unordered set and queues against its limits.
     fn check_memory(&mut self, node: &Node) -> Result {
         let id = node.me().node();
         let log = node.consensus().log();

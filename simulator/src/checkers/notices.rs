@@ -1,7 +1,7 @@
 //! A notice commits only up to verified(T), and never raises it.
 //!
-//! Breaking this rule rarely commits a wrong entry, because the follower's log must diverge at that
-//! moment. The checker therefore compares the follower's state before and after every notice. See
+//! Breaking this rule rarely commits a wrong entry, so the checker compares the follower's state
+//! before and after every notice. See
 //! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
 
 use hovercraft_core::consensus::{Consensus, Role};
@@ -37,7 +37,7 @@ impl FollowerState {
     }
 }
 
-/// Checks that a notice neither raised a follower's verified index nor committed beyond it.
+/// Checks a notice's effect on a follower.
 pub fn check(node: NodeId, before: FollowerState, after: FollowerState) -> Result {
     // The verified index starts at 0 in each term.
     let verified = if before.term == after.term {

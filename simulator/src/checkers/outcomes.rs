@@ -29,7 +29,7 @@ pub struct Outcomes {
     in_flight: BTreeMap<Ticket, (Header, Instant)>,
     /// The datagram being handled, and its source.
     current_datagram: Option<(Address, Bytes)>,
-    /// Operations that the client must complete because `arrived` answers them.
+    /// Operations that `current_datagram` answers.
     must_complete: Vec<Ticket>,
     /// The client's cluster id when it was last idle.
     cluster: u64,
@@ -52,8 +52,7 @@ impl Outcomes {
         self.in_flight.get(&ticket)
     }
 
-    /// Checks the first packet of each transmission of an operation. A retransmission needs a
-    /// session, and must keep the rid, seq and cluster.
+    /// Checks the first packet of each transmission of an operation.
     pub fn check_sent(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
         let (first, first_sent_at) = *self.in_flight.entry(ticket).or_insert((*header, now));
         if header.extensions.session.is_none() && first_sent_at < now {
@@ -67,10 +66,7 @@ impl Outcomes {
         Ok(())
     }
 
-    /// Records an incoming datagram, and notes the operations that it must complete.
-    ///
-    /// The client accepts replies of up to `reply_max` bytes. `ticket_of` maps a header to its
-    /// operation.
+    /// Records an incoming datagram, and the operations that it must complete.
     pub fn on_receive(
         &mut self,
         from: Address,
@@ -131,7 +127,7 @@ impl Outcomes {
         ))
     }
 
-    /// Checks that the packets sent and received justify the outcome of a completed operation.
+    /// Checks that a completed operation's outcome is justified.
     pub fn check_completion(&mut self, completion: &Completion) -> Result {
         let Completion {
             ticket, outcome, ..
@@ -167,8 +163,6 @@ impl Outcomes {
         ))
     }
 
-    /// Returns whether the current datagram is part of a reply to `request` that matches
-    /// `completion`.
     fn has_reply(
         &self,
         request: &Header,
@@ -200,8 +194,7 @@ impl Outcomes {
             .any(|(header, _)| header.kind == MessageType::Drop && refers_to(&header, request))
     }
 
-    /// Checks that an idle client has completed every operation that was answered, or that was sent
-    /// to a cluster other than `cluster`.
+    /// Checks an idle client, whose current cluster id is `cluster`.
     pub fn check_idle(&mut self, cluster: u64) -> Result {
         self.current_datagram = None;
         let ignored = self
@@ -229,7 +222,6 @@ impl Outcomes {
     }
 }
 
-/// Returns whether `reply` could contain the packet with this `header` and `body`.
 fn is_part_of(reply: &[u8], header: &Header, body: &[u8]) -> bool {
     if header.first && header.last {
         return reply == body;

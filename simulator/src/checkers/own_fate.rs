@@ -75,8 +75,7 @@ impl OwnFate {
         self.session_seqs.get(&ticket).copied()
     }
 
-    /// Checks that a packet carries only unfinished, unaltered operations of one class. `ticket_of`
-    /// maps a header to its operation.
+    /// Checks the operations in an outgoing packet.
     pub fn check_sent(
         &mut self,
         packet: &[u8],

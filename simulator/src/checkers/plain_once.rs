@@ -48,8 +48,7 @@ impl PlainOnce {
         }
     }
 
-    /// Checks that a sessionless write wasn't already executed recently enough for the nodes to
-    /// remember it.
+    /// Checks that a sessionless write wasn't executed recently.
     pub fn check_applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         if index <= self.last_checked {
             return Ok(());

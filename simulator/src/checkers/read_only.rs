@@ -27,14 +27,13 @@ pub fn check_flag(node: NodeId, index: LogIndex, entry: &Entry, class: Class) ->
 }
 
 impl ReadOnly {
-    /// Forgets a node's hash after something other than a write, such as a restart, snapshot or
-    /// timer, may have changed its state.
+    /// Forgets a node's hash after something other than a write may have changed its state.
     pub fn forget_hash(&mut self, node: NodeId) {
         self.hashes.remove(&node);
     }
 
-    /// Checks that a read runs only on its replier, and that only a write changes the state. `hash`
-    /// is the resulting state hash, if the service provides one.
+    /// Checks an operation's effect. `hash` is the resulting state hash, if the service provides
+    /// one.
     pub fn check_applied(
         &mut self,
         node: NodeId,

@@ -94,8 +94,7 @@ impl ReplierQueue {
         }
     }
 
-    /// Removes applied operations from a leader's replier queues, and checks that at most `limit`
-    /// remain in each.
+    /// Checks that each of a leader's queues holds at most `limit` unapplied operations.
     pub fn check(&mut self, leader: NodeId, limit: usize) -> Result {
         let Some(leading) = self.leaders.get_mut(&leader) else {
             return Ok(());

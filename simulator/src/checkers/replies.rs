@@ -21,7 +21,7 @@ use super::violation::{Result, Violation};
 use crate::bundles;
 use crate::probe::{Action, CallResult, RecordedCall};
 
-/// The result of a check, whose error describes the violated rule.
+/// The error describes the violated rule.
 type RuleResult = std::result::Result<(), String>;
 
 /// The replies that the applier of one process has yet to send.
@@ -59,8 +59,7 @@ impl Contents {
         }
     }
 
-    /// Returns the expected reply to a service call. Status and body are unknown if the call wasn't
-    /// observed.
+    /// Status and body are unknown if the call wasn't observed.
     fn from_call(index: LogIndex, recorded: Option<&RecordedCall>) -> Self {
         let (status, body) = match recorded.map(|recorded| &recorded.output.result) {
             Some(CallResult::Reply(body)) => (Some(None), Some(body)),
@@ -76,8 +75,7 @@ impl Contents {
         }
     }
 
-    /// Returns the reply that the session table gives to a retransmission, if any. A reply that was
-    /// evicted from the cache is reported at index `latest`.
+    /// The reply to a retransmission, if any. An evicted reply is reported at index `latest`.
     fn from_session_table(
         request: &RequestHead,
         latest: LogIndex,
@@ -107,7 +105,6 @@ impl Contents {
 }
 
 impl Owed {
-    /// Returns whether a packet is the start of this reply.
     fn matches(&self, to: Address, header: &Header, payload: &[u8]) -> bool {
         let extensions = &header.extensions;
         let name = extensions
@@ -174,8 +171,6 @@ impl Replies {
         )
     }
 
-    /// Checks an executed operation's service call and cached reply, and records the reply to
-    /// expect if this node is the replier.
     fn check_applied(
         &mut self,
         operation: &Committed,
@@ -248,7 +243,6 @@ impl Replies {
         Ok(())
     }
 
-    /// Records the replies to the session updates in a tick entry.
     fn expect_update_replies(&mut self, index: LogIndex, body: &Bytes, applier: &Applier) {
         for update in TickEntry::parse(body).unwrap_or_default().updates {
             let owner = applier.sessions().owner(update.client);
@@ -274,7 +268,6 @@ impl Replies {
         }
     }
 
-    /// Checks that a direct read was allowed to run, and records the reply to expect.
     fn check_direct_read(
         &mut self,
         read: &DirectRead,
@@ -331,7 +324,6 @@ impl Replies {
         Ok(())
     }
 
-    /// Records that a reply with these `contents`, if any, must be sent to `to`.
     fn expect_reply(&mut self, request: &RequestHead, to: Address, contents: Option<Contents>) {
         let Some(contents) = contents else {
             return;
@@ -397,9 +389,7 @@ impl Replies {
     }
 }
 
-/// Checks that the service was called exactly as `expected` for `request`, with the right context.
-///
-/// Returns that call, or `None` if there was none or the service isn't being observed.
+/// Checks the service call for `request`, and returns it if one was observed.
 fn check_request_call<'a>(
     request: &RequestHead,
     expected: Option<Action>,

@@ -75,8 +75,8 @@ impl Restored {
         self.compare(original, &snapshot)
     }
 
-    /// Executes `work` on the copy, and checks that it produces the original's `effect` and
-    /// `packets`. If the copy isn't following the original, this may schedule a restore instead.
+    /// Checks that `work` produces the original's `effect` and `packets` on the copy. While the
+    /// copy isn't following, this may schedule a restore instead.
     pub fn mirror_work(
         &mut self,
         work: &Work,
@@ -130,8 +130,8 @@ impl Restored {
         Ok(())
     }
 
-    /// Checks that flushing the copy sends the same `replies` as the original, and then performs
-    /// any scheduled restore.
+    /// Compares the copy's flushed replies with the original's, then performs any scheduled
+    /// restore.
     pub fn flush(&mut self, replies: &[(Address, Bytes)], original: &Applier) -> Result {
         let mut sent = Vec::new();
         self.copy.flush(&mut |to, packet| {
@@ -152,7 +152,6 @@ impl Restored {
         Ok(())
     }
 
-    /// Compares the copy with the original and its current `snapshot`.
     fn compare(&self, original: &Applier, snapshot: &[u8]) -> Result {
         let copy = &self.copy;
         let is_equal = copy.state_hash() == original.state_hash()

@@ -118,15 +118,13 @@ impl Routing {
         }
     }
 
-    /// Returns whether a newer process has replaced the one with `epoch` at this address.
     fn is_superseded(&self, address: Address, epoch: u64) -> bool {
         self.current_epoch(address)
             .is_some_and(|current| current != epoch)
             && self.superseded.contains(&(address, epoch))
     }
 
-    /// Registers a worker. If it's a new process, the requests sent to its predecessor are
-    /// forgotten.
+    /// If the worker is a new process, its predecessor's requests are forgotten.
     fn register(&mut self, now: Instant, address: Address, epoch: u64) {
         let predecessor = self.current_epoch(address);
         let worker = Worker {
@@ -145,8 +143,7 @@ impl Routing {
         self.forget_requests(address);
     }
 
-    /// Checks that the packets the router `sent` in its last step follow the [module's
-    /// rules](self).
+    /// Checks the packets that the router `sent` in its last step.
     pub fn check(&mut self, now: Instant, router: &Router, sent: &[(To, Bytes)]) -> Result {
         let deadline = self.config.credit_deadline;
         // An evicted worker's requests may be reassigned.
@@ -189,7 +186,6 @@ impl Routing {
         self.check_queue(router)
     }
 
-    /// Checks that the router doesn't queue requests while it could forward one.
     fn check_queue(&self, router: &Router) -> Result {
         let waiting = router.waiting();
         if waiting == 0 || router.in_flight() >= self.config.in_flight_max {
@@ -227,8 +223,7 @@ impl Routing {
         Ok(())
     }
 
-    /// Checks that a request went to a live worker with capacity, and to the same one as its
-    /// earlier packets. `is_duplicate` means that the router recognized the request.
+    /// `is_duplicate` means that the router recognized the request.
     fn check_forwarded(
         &mut self,
         now: Instant,

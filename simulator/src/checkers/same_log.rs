@@ -30,7 +30,7 @@ impl SameLog {
         self.next_expected.insert(node, (index + 1, 0));
     }
 
-    /// Checks that a node executes operations in log order, and the same ones as every other node.
+    /// Checks the order and contents of the operations that a node executes.
     pub fn check_applied(
         &mut self,
         node: NodeId,

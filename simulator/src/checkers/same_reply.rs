@@ -62,7 +62,7 @@ impl SameReply {
         }
     }
 
-    /// Checks that no reply in a packet to a client contradicts an earlier one.
+    /// Checks the replies in a packet to a client.
     pub fn check_packet(&mut self, node: NodeId, packet: &Bytes) -> Result {
         for (header, payload) in bundles::operations(packet) {
             self.check_reply(node, &header, payload)?;
@@ -70,7 +70,6 @@ impl SameReply {
         Ok(())
     }
 
-    /// Compares a reply with the first one to the same operation.
     fn check_reply(&mut self, node: NodeId, header: &Header, payload: &[u8]) -> Result {
         // Refusals are compared too, because a refused operation must not be executed later.
         let has_final_status = matches!(

@@ -18,7 +18,6 @@ pub struct SameState {
     /// Nodes whose service a scenario corrupts on purpose.
     pub(super) exempt: BTreeSet<NodeId>,
     damaged: BTreeSet<NodeId>,
-    /// Nodes that an operator told to adopt the leader's state after a hash mismatch.
     pub(super) adopting: BTreeSet<NodeId>,
     diverged_when_idle: BTreeSet<NodeId>,
 }

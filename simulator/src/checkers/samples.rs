@@ -20,17 +20,14 @@ const fn first(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
 }
 
-/// Returns a membership with the voters 1 to `voters`.
 pub(super) fn group(voters: u16) -> Membership {
     Membership::from_voters((1..=voters).map(|id| (first(id), addresses(id))))
 }
 
-/// Returns a membership with the voters 1 to `voters`, and one learner.
 pub(super) fn with_learner(voters: u16, learner: u16) -> Membership {
     with(voters, learner, MemberRole::Learner { promote: true })
 }
 
-/// Returns a joint membership in which `joining` is added to the voters 1 to `voters`.
 pub(super) fn with_joining(voters: u16, joining: u16) -> Membership {
     with(voters, joining, MemberRole::Joining)
 }
@@ -47,7 +44,6 @@ fn with(voters: u16, id: u16, role: MemberRole) -> Membership {
     membership
 }
 
-/// Returns a write of session 5.
 pub(super) fn write(seq: u64) -> Entry {
     let session = Some(Session {
         client: 5,

@@ -33,11 +33,8 @@ const STEPS_PER_SECRET: u32 = 3;
 const PLAINTEXT_LEN_MIN: usize = 8;
 /// Type code of the *forwarded* header extension.
 const FORWARDED: u8 = 6;
-/// Offset of the key's purpose in a seal.
 const PURPOSE_OFFSET: usize = 5;
-/// Offset of the flags in a seal.
 const FLAGS_OFFSET: usize = 7;
-/// Offset of the address token in a seal.
 const TOKEN_OFFSET: usize = 36;
 
 /// Identifies a packet protector (a process's encryption layer) within a run.
@@ -120,8 +117,8 @@ impl SealedPackets {
         self.protectors[protector.0].rotation_steps = steps;
     }
 
-    /// Checks that a protector wasn't required to have the key of a packet that it couldn't open,
-    /// as when a rotation drops a key too early. Assumes that packets are never misdelivered.
+    /// Checks that a protector wasn't required to have the key of a packet that it couldn't open.
+    /// Assumes that packets are never misdelivered.
     pub fn check_unknown_key(&self, id: ProtectorId, wire: &[u8]) -> Result {
         let ProtectorRecord {
             party,
@@ -154,8 +151,7 @@ impl SealedPackets {
         Ok(())
     }
 
-    /// Records a packet that a protector sealed at its local time `now`, and checks that it's
-    /// encrypted and doesn't reuse a number.
+    /// Checks and records a packet that a protector sealed at its local time `now`.
     ///
     /// `plain` is the packet before sealing, or `None` if the protector generated it. `receiver` is
     /// set if there is only one.
@@ -218,8 +214,7 @@ impl SealedPackets {
         }
     }
 
-    /// Checks that a protector was right to accept the packet `wire`, according to the [module's
-    /// rules](self).
+    /// Checks that a protector was right to accept `wire`.
     pub fn check_accepted(&mut self, id: ProtectorId, from: Address, wire: &[u8]) -> Result {
         let protector = &self.protectors[id.0];
         let broken = |what| {
@@ -294,7 +289,6 @@ impl SealedPackets {
     }
 }
 
-/// Returns the header length that a packet states in its second byte.
 fn header_len(packet: &[u8]) -> Option<usize> {
     packet.get(1).copied().map(usize::from)
 }
@@ -339,8 +333,7 @@ pub(crate) fn forwarded_range(wire: &[u8]) -> std::ops::Range<usize> {
     HEADER_LEN..HEADER_LEN + len
 }
 
-/// Returns the parts of a sealed packet that forwarding doesn't change: all but the header length
-/// and the *forwarded* extension.
+/// The parts of a sealed packet that forwarding doesn't change.
 fn immutable_parts(wire: &[u8]) -> [Option<&[u8]>; 3] {
     [
         wire.get(..1),

@@ -37,8 +37,7 @@ pub struct SessionModel {
     service: Arc<Descriptor>,
     /// Set while the table holds unknown sessions, inherited through a restore or recovery.
     is_inherited: bool,
-    /// The callbacks that the last entry must cause. The first `expired` of them precede its
-    /// timers.
+    /// The callbacks that the last entry must cause. The first `expired_count` precede its timers.
     callbacks: Vec<Action>,
     expired_count: usize,
     may_have_evicted: bool,
@@ -74,7 +73,6 @@ impl Session {
         Some(Action::SessionOpened(ClientId(id)))
     }
 
-    /// Returns the `SessionClosed` callback, if the session was announced.
     fn end(&self, id: u64, reason: SessionEnd) -> Option<Action> {
         if !self.is_announced {
             return None;
@@ -143,10 +141,8 @@ impl SessionModel {
         });
     }
 
-    /// Applies an operation to the model, and checks that its `effect` is the predicted one.
-    ///
-    /// Only the first execution is checked, because [`super::at_most_once`] covers the other
-    /// replicas.
+    /// Checks the `effect` of an operation's first execution against the model;
+    /// [`super::at_most_once`] covers the other replicas.
     pub fn check_applied(
         &mut self,
         limits: &SessionLimits,
@@ -206,7 +202,6 @@ impl SessionModel {
         }
     }
 
-    /// Advances log time and expires idle sessions.
     fn advance(&mut self, time: Instant, limits: &SessionLimits) {
         self.time = self.time.max(time);
         let now = self.time;
@@ -224,7 +219,6 @@ impl SessionModel {
         self.expired_count = self.callbacks.len();
     }
 
-    /// Opens the session with id `index`, evicting others if the table is full.
     fn open(&mut self, limits: &SessionLimits, index: LogIndex, entry: &Entry, body: &[u8]) {
         let owner = entry.request.key;
         while self.sessions.len() >= limits.sessions_max {
@@ -260,7 +254,6 @@ impl SessionModel {
         self.sessions.insert(index, session);
     }
 
-    /// Applies a request to its session and returns the expected effect.
     fn execute(
         &mut self,
         limits: &SessionLimits,
@@ -307,8 +300,6 @@ impl SessionModel {
         }
     }
 
-    /// Ends the sessions that a settings entry invalidates through lower limits, revoked keys, a
-    /// new timeline or a new version.
     fn apply_settings(&mut self, limits: &SessionLimits, index: LogIndex, body: &[u8]) {
         while self.sessions.len() > limits.sessions_max {
             let oldest = self.least_recently_used(|_| true);
@@ -327,7 +318,6 @@ impl SessionModel {
         self.change_version(settings.service);
     }
 
-    /// Applies the keep-alives and session closures in a tick entry.
     fn apply_tick(&mut self, index: LogIndex, body: &[u8]) {
         for update in TickEntry::parse(body).unwrap_or_default().updates {
             let session = match self.sessions.get_mut(&update.client) {
@@ -342,8 +332,7 @@ impl SessionModel {
         }
     }
 
-    /// Checks that a node's session table has the same sessions, windows and cached replies as the
-    /// model.
+    /// Compares a node's session table with the model.
     pub fn compare(
         &mut self,
         operation_id @ (index, _): OperationIndex,
@@ -417,9 +406,7 @@ impl SessionModel {
         Ok(())
     }
 
-    /// Evicts a session to admit a new one for the client key `owner`.
-    ///
-    /// The victim is the least recently used session among the keys with the most sessions. If
+    /// Evicts the least recently used session among the client keys with the most sessions. If
     /// `owner` is one of those keys, it loses one of its own.
     fn evict(&mut self, owner: u32) {
         let session_count = |key: u32| {
@@ -464,7 +451,6 @@ impl SessionModel {
         });
     }
 
-    /// Returns whether the model is valid and this is the last operation that it processed.
     pub(super) fn is_at(&self, operation_id: OperationIndex) -> bool {
         operation_id == self.last_applied && !self.is_inherited
     }
@@ -473,7 +459,7 @@ impl SessionModel {
         self.time
     }
 
-    /// Returns the last entry's callbacks, split into those before and after its timers.
+    /// The last entry's callbacks before and after its timers.
     pub(super) fn callbacks(&self) -> (&[Action], &[Action]) {
         self.callbacks.split_at(self.expired_count)
     }
@@ -488,7 +474,6 @@ impl SessionModel {
             .is_some_and(|session| session.is_announced)
     }
 
-    /// Returns the log time at which the next idle session expires.
     pub(super) fn next_expiry(&self) -> Option<Instant> {
         let expiry = self.expiry?;
         self.sessions

@@ -66,7 +66,7 @@ struct Session {
     has_expired: bool,
     /// Number of events that the application has consumed or missed in this session.
     events_consumed: u64,
-    /// Whether `taken` may include events from earlier sessions.
+    /// Whether `events_consumed` may include events from earlier sessions.
     has_older_events: bool,
     /// Number of the last event acknowledged by an update that got a reply.
     events_confirmed: u64,
@@ -153,8 +153,7 @@ impl SessionUse {
         self.require(has_advanced, id, "left a finished operation unacknowledged")
     }
 
-    /// Records a reply to a session request or update that the client `core` has just handled, and
-    /// checks that a session opens only with such a reply.
+    /// Checks a packet that the client `core` has just handled.
     pub fn check_received(&mut self, packet: &[u8], core: &Client) -> Result {
         let header = Packet::new_checked(packet)
             .and_then(|packet| Header::parse(&packet))
@@ -282,7 +281,6 @@ impl SessionUse {
         self.require(is_reported, 0, "did not report the end of its session")
     }
 
-    /// Checks the open session's lease, event acknowledgements and keep-alive timer.
     fn check_current(
         &self,
         now: Instant,
@@ -336,7 +334,6 @@ impl SessionUse {
     }
 }
 
-/// The reply to a session request or update.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Answer {
     session: u64,
@@ -344,7 +341,6 @@ struct Answer {
 }
 
 impl Answer {
-    /// Returns `None` unless `reply` answers `request`.
     fn parse(reply: &Header, request: &Header) -> Option<Self> {
         if reply.kind != MessageType::Response || reply.rid != request.rid {
             return None;

@@ -96,8 +96,7 @@ impl Snapshots {
         self.interleavings
     }
 
-    /// Records the entry that `applier` has just executed, and checks that the applier has adopted
-    /// its settings and agrees with the node's log.
+    /// Records the entry that `applier` has just executed, and compares the applier with the log.
     pub fn check_applied(
         &mut self,
         node: &Node,
@@ -145,8 +144,7 @@ impl Snapshots {
         self.check_log(id, node.consensus().log(), applier)
     }
 
-    /// Checks that a node's `log` and `applier` agree on the membership, settings and log time at
-    /// the applied index.
+    /// Checks that a node's `log` and `applier` agree at the applied index.
     pub fn check_log(&self, node: NodeId, log: &Log, applier: &Applier) -> Result {
         let index = applier.applied();
         if !(log.first() - 1..=log.last()).contains(&index) {
@@ -191,8 +189,6 @@ impl Snapshots {
         self.check_sessionless(site, &meta, log)
     }
 
-    /// Checks that a snapshot remembers only executed sessionless writes, including all the recent
-    /// ones.
     fn check_sessionless(&self, site: CheckSite, meta: &SnapshotMeta, log: &Log) -> Result {
         let index = site.index;
         let mut remembered: Vec<Digest> = meta
@@ -227,8 +223,6 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Compares the membership, settings and log time of a snapshot or log with the executed
-    /// entries.
     fn compare(
         &self,
         site: CheckSite,
@@ -266,7 +260,6 @@ fn is_sessionless_write(entry: &Entry) -> bool {
     entry.kind == EntryKind::Request && entry.request.session.is_none() && !entry.read_only
 }
 
-/// Context for a violation. `holder` is "applier", "log" or "snapshot".
 #[derive(Clone, Copy)]
 struct CheckSite {
     node: NodeId,

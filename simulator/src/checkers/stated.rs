@@ -31,7 +31,6 @@ pub struct Stated {
     replaced: Vec<u64>,
 }
 
-/// Summarizes all copies of one operation's request.
 #[derive(Clone, Debug)]
 struct SentRequest {
     from: Address,
@@ -66,7 +65,6 @@ impl Stated {
         }
     }
 
-    /// Adds one copy of a request to what is known about its operation.
     fn record(&mut self, from: Address, header: &Header) {
         let Some(session) = header.extensions.session else {
             return;
@@ -120,8 +118,8 @@ impl Stated {
         self.newest = self.newest.max((term, index));
     }
 
-    /// Checks that a direct read, executed after the entry with this `term` (if known) and `index`,
-    /// didn't miss an entry that existed when it was sent.
+    /// Checks that a direct read executed after entry `index` didn't miss one that existed when it
+    /// was sent.
     pub fn check_direct_read(
         &self,
         node: NodeId,

@@ -1,5 +1,3 @@
-//! The violations that checkers report.
-
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{Class, LogIndex, MemberId, Membership, NodeId, Term};

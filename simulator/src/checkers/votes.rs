@@ -13,7 +13,6 @@ use hovercraft_core::{MemberId, NodeId, Term};
 
 use super::violation::{Result, Violation};
 
-/// Number of terms to remember per node.
 const TERMS_MAX: usize = 4096;
 
 /// The current term and the past votes of every member.

@@ -102,8 +102,7 @@ impl DirectReads {
         }
     }
 
-    /// Records the queries and confirmation rounds that the node sends, and checks the read indexes
-    /// that it grants.
+    /// Records outgoing queries and rounds, and checks the read indexes granted.
     pub fn check_sent(
         &mut self,
         now: Instant,
@@ -143,8 +142,6 @@ impl DirectReads {
         }
     }
 
-    /// Checks that a granted read index is recent enough, and that a quorum confirmed the term
-    /// after the query arrived.
     fn check_reply(&self, node: &Node, reply: &ReadIndex) -> Result {
         let key = (self.leadership.term, reply.node, reply.process, reply.query);
         let query = self.received.get(&key);
@@ -165,8 +162,7 @@ impl DirectReads {
         require(is_confirmed, node, rule, describe)
     }
 
-    /// Records the confirmations and queries that a leader receives, and the read indexes that a
-    /// follower receives.
+    /// Records incoming confirmations, queries and read indexes.
     pub fn on_receive(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
         match message {
             Message::ReadAck(ack) if envelope.term == self.leadership.term => {
@@ -236,7 +232,7 @@ impl DirectReads {
         }
     }
 
-    /// Tracks the entries dispatched to the applier, and checks each direct read among the work.
+    /// Tracks dispatched entries, and checks each direct read.
     pub fn check_work(&mut self, node: &Node, work: &Work) -> Result {
         match work {
             Work::Apply(committed) => self.last_dispatched = committed.index,
@@ -248,7 +244,6 @@ impl DirectReads {
         Ok(())
     }
 
-    /// Checks that a read runs at or after a read index that was obtained after the read arrived.
     fn check_read(&self, node: &Node, read: &DirectRead) -> Result {
         let covers_read = |Grant { query, index }: &Grant| {
             query.at >= read.received

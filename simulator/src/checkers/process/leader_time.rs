@@ -23,7 +23,7 @@ pub struct LeaderTime {
     election_reading: Option<Reading>,
 }
 
-/// In `term`, the log time was `time` when the local clock read `at`.
+/// In `term`, the log time was `log_time` when the local clock read `local_time`.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     term: Term,
@@ -60,8 +60,8 @@ impl LeaderTime {
         }
     }
 
-    /// Computes the log time from which a newly elected leader must continue. `last_inherited` is
-    /// the index of the last entry from earlier terms.
+    /// Computes the log time from which a new leader must continue. `last_inherited` is the last
+    /// entry from earlier terms.
     pub fn on_elected(&mut self, now: Instant, node: &Node, last_inherited: LogIndex) {
         let log = node.consensus().log();
         let last_reading = self
@@ -120,7 +120,6 @@ impl LeaderTime {
         }
     }
 
-    /// Checks that `time` is the log time at the election plus the time elapsed since.
     fn check_time(&self, now: Instant, node: &Node, time: Instant) -> Result {
         let expected = self.election_reading.map_or(time, |elected| {
             elected.log_time + now.since(elected.local_time)

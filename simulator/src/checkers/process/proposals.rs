@@ -72,8 +72,7 @@ impl Proposals {
         }
     }
 
-    /// Checks that the leader had the acknowledgements that it needed to propose `entry` at
-    /// `index`.
+    /// Checks a proposal against the acknowledgements received.
     pub fn check_proposal(
         &self,
         now: Instant,
@@ -128,15 +127,12 @@ impl Proposals {
         }
     }
 
-    /// Returns a follower's last report if it's at most an election timeout old.
     fn recent_report(&self, now: Instant, id: MemberId) -> Option<&Follower> {
         self.followers
             .get(&id)
             .filter(|follower| now.since(follower.heard) <= self.election_timeout)
     }
 
-    /// Checks that the settings entry at `index` changes the version or format only upwards, and
-    /// only if enough members run the new build.
     fn check_upgrade(&self, now: Instant, node: &Node, index: LogIndex) -> Result {
         let log = node.consensus().log();
         let before = log.settings_at(index - 1);
@@ -178,7 +174,6 @@ impl Proposals {
         })
     }
 
-    /// Checks that the settings entry at `index` skips only an entry that no member has executed.
     fn check_skips(&self, node: &Node, index: LogIndex) -> Result {
         let log = node.consensus().log();
         let before = log.settings_at(index - 1);

@@ -71,7 +71,7 @@ impl Restart {
         self.introduced_at.get_or_insert(now);
     }
 
-    /// Records a message before the node handles it, to decide when the process may start voting.
+    /// Records a message before the node handles it.
     pub fn on_receive(
         &mut self,
         now: Instant,
@@ -105,7 +105,6 @@ impl Restart {
         let log = node.consensus().log();
         let counters = node.counters();
         if node.damaged_at().is_none() {
-            // Forget the loaded entry once a leader has overwritten it.
             self.last_loaded
                 .take_if(|(last, term)| log.term_at(*last) != Some(*term));
             // An operator may discard damaged entries or accept a diverged state.
@@ -132,8 +131,7 @@ impl Restart {
         })
     }
 
-    /// Checks that the node doesn't grant a vote, acknowledge to the aggregator, or report its
-    /// state too soon.
+    /// Checks that the node doesn't vote, acknowledge or report its state too soon.
     pub fn check_sent(&self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         let describe = || format!("describe {message:?}");
         let is_verified = self.unverified_until.is_none();
@@ -169,8 +167,8 @@ impl Restart {
         }
     }
 
-    /// Checks that work for the applier neither answers a request from before the restart nor uses
-    /// state that replay hasn't verified yet.
+    /// Checks that work neither answers a request from before the restart nor uses unverified
+    /// state.
     pub fn check_work(&mut self, node: &Node, work: &Work) -> Result {
         let uses_state = match work {
             Work::Apply(committed) if self.precedes_admission => {
@@ -216,8 +214,7 @@ impl Restart {
         )
     }
 
-    /// Checks that an idle node doesn't report being ready before replay has reproduced the stored
-    /// hashes.
+    /// Checks that a node with unverified state doesn't report being ready.
     pub fn check_idle(&self, node: &Node) -> Result {
         let holds = self.unverified_until.is_none() || node.ready_until().is_none();
         require(holds, node, UNVERIFIED_STATE_RULE, || {
@@ -225,7 +222,6 @@ impl Restart {
         })
     }
 
-    /// Returns whether the node's leader, if any, has accepted this process.
     fn is_accepted(&self, node: &Node) -> bool {
         node.consensus()
             .other_leader()

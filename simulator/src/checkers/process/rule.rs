@@ -1,10 +1,8 @@
-//! Violation reporting shared by the process checkers.
-
 use hovercraft_core::Node;
 
 use crate::checkers::violation::{Result, Violation};
 
-/// Reports a violation of `rule` unless `holds`. `what` describes what the node did.
+/// `what` describes what the node did.
 pub(super) fn require(
     holds: bool,
     node: &Node,

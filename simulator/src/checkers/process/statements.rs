@@ -23,9 +23,8 @@ const STORED_BATCH_RULE: &str = "a message must report the last durable batch co
 /// Number of vote requests to remember. A vote waits behind at most 256 others.
 const CANDIDATES_MAX: usize = 4096;
 
-/// Checks a process's messages against its state and its disk.
-///
-/// A write batch contains a *promise* if it has a vote or entries.
+/// Checks a process's messages against its state and its disk. A write batch contains a *promise*
+/// if it has a vote or entries.
 #[derive(Debug, Default)]
 pub struct Statements {
     terms_led: BTreeSet<Term>,
@@ -59,8 +58,7 @@ impl Statements {
         self.terms_led.insert(term);
     }
 
-    /// Records the candidate of an incoming vote request if its log is at least as up to date as
-    /// the node's.
+    /// Records the candidate of a vote request if its log is up to date.
     pub fn on_receive(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
         if let Message::Vote(vote) = message
             && !vote.pre
@@ -71,8 +69,7 @@ impl Statements {
         }
     }
 
-    /// Applies a submitted write batch to the model of the WAL, and checks that the WAL and the
-    /// node's log agree on the entry preceding the batch.
+    /// Checks that a write batch continues the WAL, and adds it to the model.
     pub fn check_batch(&mut self, node: &Node, batch: &Persist) -> Result {
         if let Some(compacted) = batch.compacted {
             self.wal.compact(compacted);
@@ -146,7 +143,7 @@ impl Statements {
         )
     }
 
-    /// Checks that an outgoing message is true, and that the node is entitled to send it.
+    /// Checks an outgoing message.
     pub fn check_sent(
         &self,
         node: &Node,
@@ -176,7 +173,6 @@ impl Statements {
         )
     }
 
-    /// Checks that the node's role and state permit it to send `message` in `term`.
     fn check_entitled(
         &self,
         node: &Node,
@@ -246,8 +242,7 @@ impl Statements {
         Ok(())
     }
 
-    /// Returns whether the indexes and terms in `message` agree with the sender's state. Claims
-    /// that a later term could undo are checked only while `term` is current.
+    /// Claims that a later term could undo are checked only while `term` is current.
     fn is_truthful(&self, node: &Node, term: Term, message: &Message) -> bool {
         let raft = node.consensus();
         let log = raft.log();
@@ -285,8 +280,7 @@ impl Statements {
         }
     }
 
-    /// Checks two messages against the sender's disk: a PeerHelloAck may accept only a stored
-    /// process, and a RepairReply must not report a stored entry as absent.
+    /// Checks a PeerHelloAck or RepairReply against the sender's disk.
     pub fn check_against_disk(
         &self,
         node: &Node,
@@ -335,7 +329,6 @@ fn is_passive(node: &Node) -> bool {
     node.damaged_at().is_some() || node.stale_store().is_some()
 }
 
-/// Returns whether an Append agrees with the in-memory part of its leader's log.
 fn is_from_log(node: &Node, append: &Append) -> bool {
     let raft = node.consensus();
     let log = raft.log();

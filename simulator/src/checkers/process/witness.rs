@@ -20,8 +20,7 @@ use crate::checkers::violation::Result;
 /// collect them, and one to wait for a write batch to piggyback on.
 const ROUNDS: usize = 2;
 
-/// Checks that a process remembers how much its peers have stored, and refuses those that have lost
-/// data.
+/// Checks what a process remembers about its peers' storage.
 #[derive(Debug)]
 pub struct Witness {
     boot_ids: BTreeMap<MemberId, u64>,
@@ -58,8 +57,8 @@ impl Witness {
         }
     }
 
-    /// Checks that the sender of an accepted message has kept its boot id and every batch that it
-    /// reported earlier, and records its new report.
+    /// Checks that a message's sender has kept its boot id and reported batches, and records its
+    /// new report.
     pub fn check_accepted(
         &mut self,
         node: &Node,
@@ -153,7 +152,7 @@ impl Witness {
         })
     }
 
-    /// Returns whether the node has written this report, or one that supersedes it, to its disk.
+    /// A superseding report also counts.
     fn is_written(&self, report: &PeerStorage) -> bool {
         if report.stored == 0 {
             return true;
