@@ -26,7 +26,6 @@ use crate::requests::RequestGenerator;
 use crate::runnable::{Runnable, from_text, to_json};
 use crate::versions::Candidate;
 
-/// How many random requests `up` samples to find a read that it can suggest.
 const SAMPLE_COUNT: usize = 200;
 
 /// A subcommand that serves the service's clients over TCP.
@@ -256,8 +255,7 @@ impl AnyApp {
         }
     }
 
-    /// Returns the formatter for writes executed under the service version `active`. It decodes
-    /// them only if this build is compatible with that version.
+    /// Decodes writes only if this build is compatible with the service version `active`.
     pub(crate) fn auditor(&self, active: &Descriptor) -> Auditor {
         // Across a migration, the same bytes may decode to a request that was never sent.
         let is_compatible =
@@ -291,7 +289,6 @@ impl AnyApp {
         self.factory = ServiceFactory::fallible(create);
     }
 
-    /// Adapts `config` for running this service without a node.
     pub(crate) fn offline_config(&self, config: &ClusterConfig) -> ClusterConfig {
         let mut config = config.clone();
         (self.configure)(&mut config);
@@ -306,10 +303,8 @@ impl AnyApp {
         Offline::new(self.offline_config(config), &self.name, &self.factory)
     }
 
-    /// Returns the first of `apps` that can load `node`'s stored state, with its descriptor.
-    ///
-    /// If an app's name matches the stored service, only that app is tried. On failure, returns the
-    /// first app's error.
+    /// Returns the first of `apps` that can load `node`'s stored state. If an app's name matches
+    /// the stored service, only that app is tried.
     pub(crate) fn find_app_that_loads<'a>(
         apps: impl IntoIterator<Item = &'a Self>,
         config: &ClusterConfig,

@@ -43,7 +43,6 @@ impl AuditForm {
     }
 }
 
-/// Formats requests and replies, falling back to `{"hex": …}` for undecodable bytes.
 #[derive(Debug)]
 pub(crate) struct Auditor {
     form: AuditForm,

@@ -1,5 +1,3 @@
-//! Opens, signs, checks and describes backups and archives.
-
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,7 +47,6 @@ impl TrustArgs {
         })
     }
 
-    /// Loads the keys from `--key`, or else the configured key, unless `--trust` is set.
     pub(crate) fn load(&self, config: &ClusterConfig) -> Result<Trust, Failure> {
         if self.trust {
             return Ok(Trust::Everything);
@@ -105,7 +102,7 @@ impl Trust {
         Ok(config)
     }
 
-    /// Returns the key that signed the backup at `path`, or `None` if everything is trusted.
+    /// Returns `None` if everything is trusted.
     fn find_signing_key(&self, path: &Path) -> Result<Option<&KeySource>, ArchiveError> {
         let Self::SignedWith(trusted) = self else {
             return Ok(None);
@@ -186,8 +183,7 @@ fn missing_key_failure(source: &KeySource) -> Failure {
         .todo("Pass the key file of the cluster that was backed up with --key, or use --trust.")
 }
 
-/// Verifies the signatures of the backups at `path`. Always passes for an insecure cluster, which
-/// has no key.
+/// Always passes for an insecure cluster, which has no key.
 pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
     match (source.peek().map_err(Failure::new)?, source.path()) {
         (Some(keys), _) => keys.verify_backup(path).map_err(Failure::new),
@@ -212,8 +208,6 @@ pub(crate) fn open(backup: &Backup, stop: &Arc<AtomicBool>) -> Result<Opened, Of
     Ok(Opened { state, ..opened })
 }
 
-/// Converts an error from loading `backup` into a message for the user. If `stop` is set, reports
-/// the interruption instead.
 pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineError) -> Failure {
     if stop.load(Ordering::Relaxed) {
         return Failure::new(ArchiveError::Interrupted);
@@ -230,7 +224,6 @@ pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineEr
 pub(crate) const TMPDIR_ADVICE: &str =
     "Set TMPDIR to a directory with enough disk space for a copy of the tables.";
 
-/// Prints a note if the archive in `directory` continues past `backup`.
 pub(crate) fn mention_later_entries(directory: &Path, backup: &Backup) {
     let archive = Archive::list(&files(), directory).ok();
     let last_archived = archive.and_then(|archive| Some(archive.history(backup.cluster)?.last()));
@@ -281,7 +274,7 @@ pub(crate) fn describe(backup: &Backup) -> String {
     )
 }
 
-/// Formats microseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
+/// `micros` counts from the Unix epoch.
 pub(crate) fn format_utc(micros: u64) -> String {
     (UnixTime::EPOCH + Duration::from_secs(micros / 1_000_000)).to_string()
 }

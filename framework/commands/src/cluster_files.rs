@@ -126,7 +126,7 @@ fn remove_orphans(prefix: &str) {
             pid.parse::<u32>().ok()
         });
         if owner_pid.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
-            // `take` removes the leftover files.
+            // `acquire` removes the leftover files.
             drop(ClusterFiles::acquire(&entry.path()));
             _ = fs::remove_dir(entry.path());
         }

@@ -56,17 +56,11 @@ pub struct Connection {
 
 impl ClusterArgs {
     /// Loads the file given by `--config`, or the configuration of the cluster started by `up`.
-    ///
-    /// # Errors
-    /// Fails if there is no cluster or its configuration is invalid.
     pub fn load(&self) -> Result<ClusterConfig, Failure> {
         load_config(&find_config(self.config.as_deref())?)
     }
 
     /// Like [`load`](Self::load), but spends at most `timeout` resolving host names.
-    ///
-    /// # Errors
-    /// See [`load`](Self::load).
     pub fn load_within(&self, timeout: Duration) -> Result<ClusterConfig, Failure> {
         limit_look_ups(timeout, || self.load())
     }
@@ -95,9 +89,6 @@ impl ClientArgs {
     }
 
     /// Connects to the cluster after letting `change` adjust the client options.
-    ///
-    /// # Errors
-    /// See [`connect`](Self::connect).
     pub fn connect_with(
         &self,
         change: impl FnOnce(&mut ClientOptions),
@@ -155,9 +146,6 @@ impl Connection {
     }
 
     /// Waits up to `timeout` for an event from the service, returning `None` if none arrives.
-    ///
-    /// # Errors
-    /// Fails on a socket error.
     pub fn next_event(&mut self, timeout: Duration) -> Result<Option<Event>, Failure> {
         self.client
             .next_event(timeout)
@@ -212,7 +200,6 @@ pub(crate) fn run_with_dns_timeout<T>(
     Ok((result, remaining))
 }
 
-/// Loads the configuration for an offline command, using the default if there is none to find.
 pub(crate) fn config_or_default(path: Option<&Path>) -> Result<ClusterConfig, Failure> {
     match find_config(path) {
         Ok(path) => load_config(&path),

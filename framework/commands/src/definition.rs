@@ -1,5 +1,3 @@
-//! The definition of a [`Command`].
-
 use std::process::ExitCode;
 
 use clap::ArgMatches;

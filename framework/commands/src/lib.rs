@@ -1,5 +1,4 @@
-//! The basic commands of every HovercRaft application: `demo`, `up`, `node`, the network roles,
-//! `call`, `status`, `doctor`, `cluster`, `key` and `record`.
+//! The basic commands of every HovercRaft application, which `command_line` lists.
 //!
 //! Service authors use the `hovercraft` crate instead, whose `App` and `Program` build a
 //! [`Catalog`] and [`run`] it. The commands only see a type-erased [`AnyApp`], so building an
@@ -10,9 +9,6 @@
 //!
 //! All messages refer to the binary as `hovercraft`, and [`naming`] substitutes its real name on
 //! output.
-//!
-//! Start reading at `command_line`, which lists the commands, or `basic`, which has a module for
-//! each. The remaining modules are shared helpers.
 
 // The commands.
 mod backups;

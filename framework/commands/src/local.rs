@@ -180,6 +180,7 @@ impl LocalCluster {
             }
 
             let all_answered = reports.len() == ids.len();
+            // Only a node that is waiting for a cluster reports a boot id.
             if may_be_new && all_answered && reports.iter().all(|report| report.boot_id.is_some()) {
                 may_be_new = false;
                 if let Err(error) = node::init(&self.config, START_TIMEOUT) {

@@ -58,7 +58,6 @@ pub(crate) fn short_name() -> &'static str {
     NAMES.get().map_or("hovercraft", |names| &names.short)
 }
 
-/// Replaces `hovercraft` with the binary's name in any commands that `text` quotes.
 pub(crate) fn with_binary_name(text: &str) -> Cow<'_, str> {
     rename(text, binary_name())
 }

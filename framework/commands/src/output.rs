@@ -204,7 +204,6 @@ impl fmt::Display for Failure {
     }
 }
 
-/// How long an exiting process waits for its last lines to be written.
 pub(crate) const LAST_LINES_TIMEOUT: Duration = Duration::from_millis(500);
 
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
@@ -427,10 +426,8 @@ pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Decodes hexadecimal, ignoring whitespace.
-///
-/// # Errors
-/// Fails on any other character, or an odd number of digits.
+/// Decodes hexadecimal, ignoring whitespace. Fails on any other character, or an odd number of
+/// digits.
 pub fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
     let invalid = |message: String| {
         Failure::usage(message)

@@ -217,7 +217,6 @@ impl Process {
 
         let tail = &bytes[bytes.len().saturating_sub(LOG_TAIL_BYTES)..];
         let text = String::from_utf8_lossy(tail).into_owned();
-        // If the log was truncated, drop the partial first line.
         let whole_lines = match text.split_once('\n') {
             Some((_, rest)) if bytes.len() > LOG_TAIL_BYTES && !rest.is_empty() => rest,
             _ => &text,
@@ -309,7 +308,7 @@ pub fn wrapped_command(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command
 pub enum NodeCommand {
     /// Run this binary with the named service.
     ThisBinary(&'static str),
-    /// Like `Own`, but record all writes for `demo`.
+    /// Like `ThisBinary`, but record all writes for `demo`.
     Recording(&'static str),
     /// Run another executable, given as its path and arguments.
     External(Vec<String>),

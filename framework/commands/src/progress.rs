@@ -1,5 +1,3 @@
-//! A terminal progress bar.
-
 use std::io::{self, IsTerminal};
 
 use crate::output::tell_progress;

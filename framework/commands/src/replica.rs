@@ -1,11 +1,8 @@
-//! Runs a service without a node, for `demo` and `record`.
-
 use bytes::Bytes;
 use hovercraft_core::service::{Descriptor, Effects, Machine, Reply, SessionEnd, Timers};
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use serde::{Deserialize, Serialize};
 
-/// A call from a node to its service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
     Write(Vec<u8>),
@@ -40,7 +37,6 @@ impl Replica {
         &self.effects
     }
 
-    /// Turns `request` into a read or write call, as a node would under the active `version`.
     pub(crate) fn classify(&self, version: u32, request: &[u8]) -> Call {
         match self.machine.classifier()(version, request) {
             Class::Read => Call::Read(request.to_vec()),

@@ -1,5 +1,3 @@
-//! Conversions between a service's messages and text.
-
 use bytes::Bytes;
 use history::subject::Subject;
 use hovercraft_core::Service;

@@ -1,5 +1,3 @@
-//! The privileged phase of starting a node or network role.
-
 use hovercraft_config::ClusterConfig;
 use hovercraft_platform::capabilities::{self, were_granted_for_bypass};
 use r2p2::Address;

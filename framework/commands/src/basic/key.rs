@@ -1,5 +1,3 @@
-//! `hovercraft key`: creates and replaces the keys of a cluster.
-
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -122,6 +120,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 .clone()
                 .unwrap_or_else(|| PathBuf::from(format!("{name}.key")));
             let permissions = if *read {
+                // Reading needs no permission bit.
                 0
             } else if *operate {
                 ClientKey::WRITE | ClientKey::OPERATE

@@ -1,5 +1,3 @@
-//! `hovercraft completions` and `hovercraft manual`: generate shell completions and man pages.
-
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::{fs, io};

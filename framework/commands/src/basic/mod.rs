@@ -1,5 +1,3 @@
-//! The commands that every application has, one per module. The shared modules never import these.
-
 mod bypass;
 pub(crate) mod call;
 pub(crate) mod cluster;

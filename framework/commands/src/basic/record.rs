@@ -1,5 +1,3 @@
-//! `hovercraft record`: records the current version of the service.
-
 use std::path::PathBuf;
 use std::process::ExitCode;
 

@@ -1,5 +1,3 @@
-//! `hovercraft aggregator`, `gateway` and `router`: run a network role in the foreground.
-
 use std::path::PathBuf;
 use std::process::ExitCode;
 

@@ -1,11 +1,5 @@
-//! Client threads that run a [`CheckedLoad`] against a cluster and record what they observe.
-//!
-//! Shared by `demo`, the system tests and the chaos tests. Each client keeps several operations in
-//! flight on one socket, retrying them across failovers. A run consists of one or more rounds:
-//!
-//! 1. [`begin`](Clients::begin) starts the load, and the caller injects its faults.
-//! 2. [`pause`](Clients::pause) ends the load, and [`finish`](Clients::finish) returns the history.
-//! 3. [`read`](Clients::read) sends the final reads, and the load judges both histories.
+//! Client threads that run a [`CheckedLoad`] against a cluster and record what they observe. Shared
+//! by `demo`, the system tests and the chaos tests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -375,8 +369,6 @@ impl<'a> Worker<'a> {
         std::mem::take(&mut self.record)
     }
 
-    /// Keeps operations in flight until the clients are paused, then waits for the last ones to
-    /// complete.
     fn run_load(&mut self, load: &mut dyn CheckedClient, started: Instant) -> io::Result<()> {
         let shared = self.shared;
         let plan = &self.shared.plan;
@@ -435,7 +427,6 @@ impl<'a> Worker<'a> {
             self.poll_completions(|_, _| {})?;
         }
 
-        // Switch back to the previous client for the next round.
         self.client = previous_client.or(self.client.take());
         Ok(())
     }
@@ -478,8 +469,6 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Waits briefly for completions and records them, passing each request and its reply to
-    /// `on_reply`.
     fn poll_completions(&mut self, mut on_reply: impl FnMut(&Bytes, &Bytes)) -> io::Result<()> {
         if self.shared.is_dropped.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());

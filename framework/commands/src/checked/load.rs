@@ -1,5 +1,3 @@
-//! The contract between `demo` and a service.
-
 use bytes::Bytes;
 use history::History;
 use hovercraft_runtime::client::Class;

@@ -1,6 +1,4 @@
 //! Workloads whose history is verified afterwards.
-//!
-//! A [`CheckedLoad`] generates requests and checks the replies, and [`Clients`] sends them.
 
 mod clients;
 mod load;

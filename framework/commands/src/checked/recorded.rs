@@ -1,5 +1,3 @@
-//! A service wrapper that records its calls so that they can be replayed.
-
 use bytes::{BufMut, Bytes, BytesMut};
 use hovercraft_core::service::{
     BoxError, Metrics, RecordedContext, Reply, SessionEnd, StateMachine, decode, encode,
@@ -17,7 +15,6 @@ pub(super) const HEADER_LEN: usize = 9;
 /// Reply bytes reserved for the call's context and the length of the service's own reply.
 const REPLY_OVERHEAD: usize = RecordedContext::LEN_MAX + 5;
 
-/// A recorded call that changed the service's state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Executed {
     pub(super) context: RecordedContext,

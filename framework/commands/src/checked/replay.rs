@@ -84,7 +84,6 @@ fn passing_judgement(entries: usize) -> Judgement {
     }
 }
 
-/// Reads the cluster's record of calls, one reply at a time, until a reply is empty.
 fn fetch_recorded_calls(
     read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
 ) -> Result<Vec<Executed>, String> {
@@ -153,8 +152,7 @@ impl Replay {
         }
     }
 
-    /// Checks the clients' `history` against the calls that the cluster `executed`, looking for
-    /// lost and duplicated writes, wrong replies and violations of real-time order.
+    /// Looks for lost and duplicated writes, wrong replies and violations of real-time order.
     fn replay(&self, history: &ClientHistory, executed: &[Executed]) -> Judgement {
         let writes = || {
             executed
@@ -209,8 +207,6 @@ impl Replay {
         judgement
     }
 
-    /// Replays `executed` on a fresh copy of the service, and describes the first reply that
-    /// differs from what the client saw.
     fn find_wrong_reply(
         &self,
         answered: &mut [AnsweredOperation],
@@ -264,8 +260,8 @@ impl Replay {
         None
     }
 
-    /// Describes the first violation of real-time order: an operation that took effect before
-    /// another, although it started after the other had completed.
+    /// Describes the first operation that took effect before another, although it started after the
+    /// other had completed.
     fn find_order_violation(&self, answered: &mut [AnsweredOperation]) -> Option<String> {
         let mut completions: Vec<(Instant, Position)> = answered
             .iter()

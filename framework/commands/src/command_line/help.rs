@@ -1,5 +1,3 @@
-//! Top-level help and usage errors.
-
 use std::io::{self, IsTerminal, Write as _};
 use std::process::ExitCode;
 
@@ -16,8 +14,7 @@ struct Row {
     about: String,
 }
 
-/// Groups the commands in the help by section. clap only supports one heading for subcommands, so
-/// this replaces its list with a template.
+/// clap only supports one heading for subcommands, so this replaces its list with a template.
 pub(super) fn with_sections(program: clap::Command, commands: &[Command]) -> clap::Command {
     let mut rows = Vec::new();
     for command in commands {
@@ -130,8 +127,6 @@ pub(super) fn wrap(help: &str) -> String {
     output::wrap_text(help, output::terminal_width().min(100))
 }
 
-/// Suggests the right command for likely guesses, such as `cluster members` or names from other
-/// systems.
 pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
         return error;

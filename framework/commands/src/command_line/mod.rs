@@ -1,5 +1,3 @@
-//! Lists all commands, parses the command line, and dispatches.
-
 mod help;
 pub mod nested;
 
@@ -86,13 +84,11 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
     all
 }
 
-/// Parses `arguments`, runs the command, and returns its exit code.
+/// Parses `arguments`, runs the command, and returns its exit code. Panics if called twice in a
+/// process.
 ///
 /// `name` is what messages call the binary. As in [`std::env::args_os`], the first argument is the
 /// path of the executable.
-///
-/// # Panics
-/// Panics if called more than once in a process.
 pub fn run(name: &str, catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
     naming::set_binary_name(name, name);
     if !std::env::args_os().eq(arguments.iter().cloned()) {
@@ -102,9 +98,6 @@ pub fn run(name: &str, catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
 }
 
 /// Like [`run`], for a command that a host's parser has recognized.
-///
-/// # Panics
-/// Panics if called more than once in a process.
 pub fn run_nested(name: &str, catalog: Catalog, invocation: &Invocation) -> ExitCode {
     naming::set_binary_name(name, invocation.path());
     processes::relaunch_through_host();
@@ -156,7 +149,6 @@ fn installed_definition() -> clap::Command {
     definition(COMMANDS.get().map_or(&[], Vec::as_slice))
 }
 
-/// Builds the clap definition of the whole command line, including its version and help.
 fn definition(commands: &[Command]) -> clap::Command {
     let catalog = catalog();
     let version = match &catalog.version {

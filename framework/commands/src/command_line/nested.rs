@@ -41,10 +41,8 @@ pub struct Invocation {
 }
 
 impl Invocation {
-    /// Extracts the invocation from the matches of the command that contains the stubs.
-    ///
-    /// # Errors
-    /// Fails if there is no subcommand, or it's one of the host's.
+    /// Extracts the invocation from the matches of the command that contains the stubs. Fails if
+    /// the subcommand isn't one of ours.
     pub fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let Some((name, stub)) = matches.subcommand() else {
             return Err(clap::Error::raw(
@@ -90,7 +88,6 @@ impl Invocation {
     }
 }
 
-/// Returns the commands to offer in a host, including the `optional` ones from enabled features.
 /// `completions` and `manual` are omitted because they can't see the host's command line.
 fn offered_commands(optional: Vec<Command>) -> impl Iterator<Item = Command> {
     all_commands(optional)
@@ -205,8 +202,7 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
     mirror(stub, real)
 }
 
-/// Finds the path to command `name` in the process's arguments. This is a fallback for hosts that
-/// call `build`, which expands the stubs before naming them.
+/// A fallback for hosts that call `build`, which expands the stubs before naming them.
 fn command_path_from_args(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String {
     let executable = arguments.next().unwrap_or_default();
     let executable = Path::new(&executable)
@@ -228,7 +224,6 @@ fn command_path_from_args(mut arguments: impl Iterator<Item = OsString>, name: &
     executable
 }
 
-/// Returns all spellings of an option, such as `--help` and `-h`.
 fn flags(arg: &Arg) -> impl Iterator<Item = String> {
     let longs = arg
         .get_all_aliases()

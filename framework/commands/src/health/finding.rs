@@ -1,5 +1,3 @@
-//! The result of a check.
-
 use std::fmt::Display;
 
 use serde::Serialize;

@@ -1,5 +1,3 @@
-//! A cluster's activity between two rounds of reports.
-
 use hovercraft_core::node::{Histogram, StatusReport};
 
 use crate::reports::counter;

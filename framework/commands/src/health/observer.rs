@@ -1,5 +1,3 @@
-//! Polls a cluster's processes for their reports.
-
 use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
@@ -203,6 +201,7 @@ impl Observer {
             }
             interval.nodes.push(activity);
             if reported_id != expected_id {
+                // Epoch 0 makes `refresh_members` fetch the membership again.
                 self.epoch = 0;
             }
         }

@@ -1,7 +1,5 @@
-//! Detects and explains an outage.
-//!
-//! Detection relies on a single symptom, [`StatusReport::is_serving`], so it also catches
-//! unforeseen failures. The rest of this module only lists what each node reports and what to do.
+//! Outage detection relies on a single symptom, [`StatusReport::is_serving`], so it also catches
+//! unforeseen failures.
 
 use std::time::Duration;
 
@@ -21,8 +19,6 @@ const ALL_SILENT_REMEDY: &str = "Read their logs, or `/readyz` at their `metrics
     the reason. Start those that are not running. If they report no fault, check their addresses, \
     the key file and the firewall.";
 
-/// Returns a finding if the cluster isn't serving, with a summary line and then details for each
-/// node.
 pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Finding> {
     if is_cluster_serving(reports) {
         return None;
@@ -75,10 +71,8 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
     })
 }
 
-/// Returns whether the cluster is serving, according to the leader of the highest term.
-///
-/// A stalled leader looks idle to its followers, so their reports count only if no leader answers.
-/// The leader may then be unreachable only from this machine.
+/// The leader of the highest term decides. A stalled leader looks idle to its followers, so their
+/// reports count only if no leader answers.
 fn is_cluster_serving(reports: &[&StatusReport]) -> bool {
     let term = reports.iter().map(|report| report.term).max();
     match reports
@@ -90,8 +84,7 @@ fn is_cluster_serving(reports: &[&StatusReport]) -> bool {
     }
 }
 
-/// Returns an earlier node that is waiting for the same reason as `report`, so that the output
-/// needn't repeat the reason for every node.
+/// Returns an earlier node that is waiting for the same reason as `report`.
 fn first_with_same_wait(reports: &[&StatusReport], report: &StatusReport) -> Option<u32> {
     if !report.is_waiting() {
         return None;

@@ -72,7 +72,6 @@ fn install(level: LevelFilter) {
     }
 }
 
-/// Buffers one log line and writes it on drop, substituting the binary's name.
 #[derive(Debug, Default)]
 struct LineWriter(Vec<u8>);
 

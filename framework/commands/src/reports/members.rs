@@ -1,5 +1,3 @@
-//! Formats a membership as text and JSON.
-
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::HostName;
 use hovercraft_core::{Incarnation, MemberId};

@@ -1,4 +1,4 @@
-//! Formats node reports as the text and JSON that several commands share.
+//! Text and JSON forms of node reports.
 
 pub(crate) mod members;
 mod node;

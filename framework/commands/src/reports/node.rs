@@ -1,5 +1,3 @@
-//! Formats the counters, waits, version and quota in a status report.
-
 use std::time::Duration;
 
 use hovercraft_core::node::{QuotaStatus, StatusReport};

@@ -1,5 +1,3 @@
-//! Generates a random history for the current version and records the results.
-
 use std::time::Duration;
 
 use hovercraft_core::{ClientId, SessionEnd};
@@ -147,7 +145,6 @@ impl HistoryGenerator<'_> {
         })
     }
 
-    /// Fires any timers that are due, then executes a random entry, appending each call to `steps`.
     fn generate_entry(&mut self, steps: &mut Vec<Step>) -> Result<(), Failure> {
         self.index += 1;
         self.now = self.next_time();
@@ -203,8 +200,7 @@ impl HistoryGenerator<'_> {
         self.now + Duration::from_millis(self.rng.random_range(0..=millis_max))
     }
 
-    /// Executes `call` at the current index and time, and returns it with its results. Fails if
-    /// anything other than a read panics.
+    /// Fails if anything other than a read panics.
     fn execute(
         &mut self,
         client: Option<ClientId>,

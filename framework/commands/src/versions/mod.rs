@@ -4,8 +4,6 @@
 //! current version and saves its types, replies and snapshots. [`check`] replays each history on
 //! the current code with the recorded version active, just as an upgraded node runs until its
 //! cluster switches versions.
-//!
-//! Only this module does I/O. Its submodules are deterministic if the service is.
 
 mod generate;
 mod recording;

@@ -48,7 +48,6 @@ const SESSION_ENDS: [(SessionEnd, &str); 3] = [
     (SessionEnd::Evicted, "evict"),
 ];
 
-/// One version of a service, with a history of calls and their results.
 #[derive(Clone, Debug)]
 pub(super) struct Recording {
     pub(super) descriptor: Descriptor,
@@ -64,7 +63,6 @@ pub(super) struct Part {
     pub(super) text: String,
 }
 
-/// One call and its results.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Step {
     /// Also determines the call's token and seed.
@@ -118,7 +116,6 @@ impl Step {
         format!("step {}, {call}", self.index)
     }
 
-    /// Parses a step's first line: index, time, kind, client or timer id, and any request.
     fn parse(words: &[&str], text: &str) -> Option<Self> {
         let [index, now, kind, number, request @ ..] = words else {
             return None;
@@ -198,7 +195,6 @@ impl Recording {
         }
     }
 
-    /// Counts the recorded calls by kind, and warns about request variants that never occur.
     pub(super) fn summary(&self) -> String {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for step in self.parts.iter().flat_map(|part| &part.steps) {
@@ -331,8 +327,7 @@ struct BodyParser {
 }
 
 impl BodyParser {
-    /// Parses one line into the current step or part. Returns `None` if the line is malformed or
-    /// out of place.
+    /// Returns `None` if the line is malformed or out of place.
     fn read_line(&mut self, line: &str) -> Option<()> {
         if self.has_ended {
             return None;
@@ -417,7 +412,6 @@ fn parse_bytes(word: &str) -> Option<Vec<u8>> {
     }
 }
 
-/// Formats a time as exact seconds, such as `1.5s`.
 pub(super) fn format_time(at: Instant) -> String {
     let text = format!(
         "{}.{:09}",

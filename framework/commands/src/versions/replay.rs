@@ -1,5 +1,3 @@
-//! Compares the current code with a recorded version.
-
 use hovercraft_core::service::Descriptor;
 
 use super::recording::{Fact, Recording, Step};
@@ -26,7 +24,6 @@ pub(super) struct Finding {
 /// How a simulated node restarts while replaying a history.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RestartMode {
-    /// Never restarts.
     Never,
     /// Starts from the recorded snapshot of the part with this index.
     AfterPart(usize),
@@ -35,7 +32,6 @@ pub(super) enum RestartMode {
 }
 
 impl RestartMode {
-    /// Returns every way to replay `recording`, starting with [`Never`](Self::Never).
     pub(super) fn all(recording: &Recording) -> Vec<Self> {
         let mut modes = vec![Self::Never];
         modes.extend((0..recording.parts.len()).map(Self::AfterPart));
@@ -44,7 +40,7 @@ impl RestartMode {
     }
 
     /// Calls `execute` for each step, and returns the final replica and the snapshot written after
-    /// each part. With `After`, the first snapshot is of the restored state.
+    /// each part. With `AfterPart`, the first snapshot is of the restored state.
     pub(super) fn run(
         self,
         trial: &Trial<'_>,
@@ -193,7 +189,6 @@ impl Comparison<'_> {
         Ok(replica)
     }
 
-    /// Executes a step, comparing its class and results with the recording.
     fn check_step(&self, replica: &mut Replica, step: &Step) -> Result<(), String> {
         if let Call::Read(request) | Call::Write(request) = &step.call {
             let current =

@@ -1,5 +1,3 @@
-//! Runs a service's current code under a given active version.
-
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -106,7 +104,6 @@ impl<'a> Trial<'a> {
         Ok(replica)
     }
 
-    /// Executes `step` and returns its reply, events and timer changes.
     pub(super) fn execute(&self, replica: &mut Replica, step: &Step) -> Vec<Fact> {
         // A step's token mustn't depend on where the replay started.
         replica.reset_tokens();
@@ -197,6 +194,7 @@ impl<'a> Trial<'a> {
     }
 }
 
+/// Compares the bytes regardless of their order.
 pub(super) fn has_same_bytes(one: &Snapshot, other: &Snapshot) -> bool {
     let sorted = |snapshot: &Snapshot| {
         let mut bytes = snapshot.state.clone();

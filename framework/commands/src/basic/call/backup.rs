@@ -1,5 +1,3 @@
-//! `hovercraft call --backup`: answers a read from a backup, without a cluster.
-
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -33,7 +31,6 @@ pub(super) struct VerifiedBackup {
 }
 
 impl VerifiedBackup {
-    /// Finds and verifies the backup. Returns `None` without `--backup`.
     pub(super) fn find(args: &BackupArgs, client: &ClientArgs) -> Result<Option<Self>, Failure> {
         let Some(path) = &args.backup else {
             if args.trust.is_used() {
@@ -63,7 +60,6 @@ impl VerifiedBackup {
         Some(&self.backup.label.as_ref()?.service)
     }
 
-    /// Loads the backup into `app` and returns its reply to `request`, which must be a read.
     pub(super) fn read(&self, app: &AnyApp, request: Bytes) -> Result<Bytes, Failure> {
         // Services report problems with their resources only through the log.
         crate::logging::subscribe(tracing::Level::WARN.into());
@@ -83,8 +79,6 @@ impl VerifiedBackup {
     }
 }
 
-/// Returns the latest backup at `path`. Fails if `path` holds none, or holds backups from several
-/// clusters or timelines.
 fn latest_backup(path: &Path) -> Result<Backup, Failure> {
     // A storage error's full message includes advice that only applies to nodes.
     let read_failure = |error: StorageError| {

@@ -1,5 +1,3 @@
-//! `hovercraft call`: sends one request to the service.
-
 mod backup;
 
 use std::process::ExitCode;

@@ -1,5 +1,3 @@
-//! `hovercraft cluster accept-state`: resolves a divergence between replicas.
-
 use std::process::ExitCode;
 use std::time::Duration;
 

@@ -1,5 +1,3 @@
-//! `hovercraft cluster accept-time`: confirms a jump of the nodes' clocks.
-
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -33,8 +31,6 @@ pub(super) struct Args {
     options: Options,
 }
 
-/// Tells every member to accept its clock, and repeats until the cluster's time follows a majority
-/// of the clocks.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = ClusterConnection::new(&args.options)?;
     let clock = Clock::new();
@@ -84,8 +80,6 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns whether no node distrusts its clock, and the cluster's time is close to the clocks of a
-/// majority of the voters.
 fn is_time_accepted(reports: &[StatusReport]) -> bool {
     let is_clock_close = |report: &&StatusReport| {
         report.unready().is_none()

@@ -1,5 +1,3 @@
-//! `hovercraft cluster add`: adds a node to the membership.
-
 use std::process::ExitCode;
 
 use hovercraft_config::look_up;

@@ -1,5 +1,3 @@
-//! Helpers for the commands that write or read an archive.
-
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -63,7 +61,7 @@ impl ArchiveArgs {
         Ok(archive)
     }
 
-    /// Returns the histories that the arguments select, at least one.
+    /// Never returns an empty slice.
     pub(super) fn select<'a>(&self, archive: &'a Archive) -> Result<&'a [History], Failure> {
         let directory = self.directory.display();
         let histories = archive.histories();
@@ -111,8 +109,7 @@ pub(super) struct ArchiveReader {
 }
 
 impl ArchiveReader {
-    /// Verifies the backup `base`, loads it into its service, and calls `work` with the service and
-    /// a replay that starts from that state.
+    /// Verifies the backup `base`, loads it into its service, and calls `work`.
     pub(super) fn with_base<T: Send>(
         &self,
         base: &Backup,
@@ -170,7 +167,6 @@ impl FromStr for Point {
     }
 }
 
-/// Explains why a replay stopped short of its target, and how far it can get.
 pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
     let failure = Failure::new(error);
     match error {

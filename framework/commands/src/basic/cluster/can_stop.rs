@@ -1,5 +1,3 @@
-//! `hovercraft cluster can-stop`: checks whether a majority remains without one node.
-
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;

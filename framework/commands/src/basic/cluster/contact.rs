@@ -1,5 +1,3 @@
-//! The options and connection shared by the `cluster` subcommands.
-
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -37,7 +35,6 @@ impl Options {
     }
 }
 
-/// A connection to a cluster.
 #[derive(Debug)]
 pub(super) struct ClusterConnection {
     pub(super) config: ClusterConfig,

@@ -1,5 +1,3 @@
-//! `hovercraft cluster backup --follow`: archives log entries continuously with an [`Archiver`].
-//!
 //! Base backups and checks of the archive are slow, so they run on a background thread, one at a
 //! time.
 
@@ -135,17 +133,15 @@ enum JobResult {
     Check(Result<(), ArchiveError>),
 }
 
-/// How thoroughly to check the files after the newest base.
 #[derive(Clone, Copy)]
 enum CheckDepth {
-    /// Check only that no file is missing.
     Names,
-    /// Also verify checksums and signatures. This is expensive, so it runs only once per start. A
-    /// key rotation restarts the archiver, so each of its steps is checked too.
+    /// Verifies checksums and signatures, not just that no file is missing. This is expensive, so
+    /// it runs only once per start. A key rotation restarts the archiver, so each of its steps is
+    /// checked too.
     Contents,
 }
 
-/// Takes and checks base backups, and deletes expired files.
 #[derive(Clone)]
 struct BaseBackups {
     config: ClusterConfig,
@@ -166,7 +162,6 @@ impl BaseBackups {
         spawned.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
     }
 
-    /// Checks that the newest entries of `cluster` can still be recovered from the archive.
     fn check_recoverable(&self, cluster: ClusterId, depth: CheckDepth) -> Result<(), ArchiveError> {
         let archive = Archive::list(&files(), &self.directory)?;
         let history = archive.history(cluster).ok_or(ArchiveError::NoBase)?;
@@ -194,7 +189,6 @@ impl BaseBackups {
         }
     }
 
-    /// Copies a snapshot from the leader and adds it to the archive as a signed base.
     fn take_backup(&self) -> Result<Backup, Failure> {
         let mut operator = Operator::connect(&self.config.client_options())?;
         let mut staging = Staging::open(&files(), &self.directory)

@@ -1,5 +1,3 @@
-//! `hovercraft cluster init`: initializes a cluster.
-
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;

@@ -1,5 +1,3 @@
-//! `hovercraft cluster`, with one module per subcommand and shared code in [`contact`].
-
 mod accept_state;
 mod accept_time;
 mod add;

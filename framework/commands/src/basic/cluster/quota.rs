@@ -1,5 +1,3 @@
-//! `hovercraft cluster quota`: shows and sets the limit on the size of the tables.
-
 use std::process::ExitCode;
 
 use hovercraft_config::ClusterConfig;
@@ -68,8 +66,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Warns if a node that has applied `quota` can't hold that much. The quota is already set, so a
-/// failure to check is ignored.
+/// The quota is already set, so a failure to check is ignored.
 fn warn_if_too_large(config: &ClusterConfig, quota: QuotaStatus) {
     let Ok(interval) = Observer::new(config).and_then(|mut observer| observer.observe()) else {
         return;
@@ -86,8 +83,8 @@ fn warn_if_too_large(config: &ClusterConfig, quota: QuotaStatus) {
     }
 }
 
-/// Parses a size or `default`. The unit is required, because a number meant as GiB but read as
-/// bytes would make the cluster read-only.
+/// The unit is required, because a number meant as GiB but read as bytes would make the cluster
+/// read-only.
 fn parse_quota(text: &str) -> Result<NewQuota, &'static str> {
     if text == "default" {
         return Ok(NewQuota::Default);

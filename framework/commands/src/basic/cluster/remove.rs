@@ -1,5 +1,3 @@
-//! `hovercraft cluster remove`: removes a node from the membership.
-
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;

@@ -1,5 +1,3 @@
-//! `hovercraft cluster replay`: turns an archive into a backup of any point in it.
-
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -114,7 +112,6 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Replays `history` up to `target`, and saves the resulting state as a backup in `out`.
 fn replay_and_save(
     mut replay: Replay,
     history: &History,
@@ -157,7 +154,6 @@ fn replay_and_save(
     })
 }
 
-/// Explains that the archive can't reach the requested point, and lists the ranges that it can.
 fn unreachable_target_failure(error: &ArchiveError, history: &History) -> Failure {
     let ranges = range_table(std::slice::from_ref(history));
     let failure = Failure::new(error).todo(format!(

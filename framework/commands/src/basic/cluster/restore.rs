@@ -1,5 +1,3 @@
-//! `hovercraft cluster restore`: creates the data of a new cluster from a backup.
-
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -146,7 +144,6 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Chooses the latest backup. Fails if there are several timelines, unless `any_timeline` is set.
 pub(super) fn choose_backup(
     all_backups: &[Backup],
     any_timeline: bool,

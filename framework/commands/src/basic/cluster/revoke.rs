@@ -1,5 +1,3 @@
-//! `hovercraft cluster revoke`: revokes a client's access.
-
 use std::process::ExitCode;
 
 use hovercraft_core::admin::AdminCommand;

@@ -1,5 +1,3 @@
-//! `hovercraft cluster set`: changes a cluster setting.
-
 use std::process::ExitCode;
 
 use hovercraft_core::admin::{AdminCommand, Setting};

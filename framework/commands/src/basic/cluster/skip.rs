@@ -1,5 +1,3 @@
-//! `hovercraft cluster skip`: skips a log entry that makes the service panic.
-
 use std::process::ExitCode;
 
 use serde_json::json;

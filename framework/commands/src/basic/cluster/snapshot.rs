@@ -1,5 +1,3 @@
-//! `hovercraft cluster snapshot`: makes nodes take a snapshot now.
-
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;

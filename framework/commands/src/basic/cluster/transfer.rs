@@ -1,5 +1,3 @@
-//! `hovercraft cluster transfer`: transfers leadership to another node.
-
 use std::process::ExitCode;
 
 use hovercraft_control::admin::TransferError;

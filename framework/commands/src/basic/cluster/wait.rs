@@ -1,5 +1,3 @@
-//! `hovercraft cluster wait`: waits until members are ready.
-
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;

@@ -1,5 +1,3 @@
-//! Throughput, latency and failover time of a demo run.
-
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
@@ -23,8 +21,7 @@ pub(crate) struct Measurements {
     pub(crate) replies_by_step: Vec<u32>,
 }
 
-/// Measures the operations submitted between `start` and `end`. The leader was signalled at
-/// `killed_at` and had exited by `dead_at`.
+/// The leader was signalled at `killed_at` and had exited by `dead_at`.
 pub(crate) fn measure(
     history: &ClientHistory,
     start: Instant,

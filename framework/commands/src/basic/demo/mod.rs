@@ -1,5 +1,3 @@
-//! `hovercraft demo`: kills the leader of a cluster under load, and checks what the clients saw.
-
 mod measures;
 mod report;
 
@@ -273,7 +271,6 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Kills the aggregator and then the leader, lets the load finish, and checks the history.
     fn finish(mut self, args: &Args, load: &dyn CheckedLoad) -> Result<Report, Failure> {
         self.sleep_until(self.started_at + self.duration / 5)?;
         self.kill_and_restart_aggregator()?;
@@ -364,7 +361,7 @@ impl<'a> Run<'a> {
         self.wait_until(deadline, || false)
     }
 
-    /// Waits until `deadline` or until `done` returns true. Fails on a stop signal.
+    /// Fails on a stop signal.
     fn wait_until(&self, deadline: Instant, mut done: impl FnMut() -> bool) -> Result<(), Failure> {
         while !done() && self.clock.now() < deadline {
             let timeout = POLL_INTERVAL.min(deadline.since(self.clock.now()));
@@ -375,7 +372,6 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Kills the aggregator, if any, and restarts it after a tenth of the planned duration.
     fn kill_and_restart_aggregator(&mut self) -> Result<(), Failure> {
         let Some(mut aggregator) = self.cluster.aggregator.take() else {
             return Ok(());
@@ -571,7 +567,6 @@ fn interrupted() -> Failure {
     Failure::new(INTERRUPTED).means("The cluster was stopped, so there is no result.")
 }
 
-/// Copies the processes' logs to `directory`, so that they outlive the cluster. Errors are ignored.
 fn copy_logs(cluster: &mut LocalCluster, directory: &std::path::Path) {
     _ = hovercraft_config::trusted::create_directory(directory);
     let logs = cluster.files.directory().to_owned();

@@ -1,5 +1,3 @@
-//! The demo's report, written as `report.json` and `report.html`.
-
 use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,19 +24,15 @@ pub(crate) struct Report {
     pub seconds: f64,
     /// Fraction of received datagrams that each node dropped.
     pub drop: f64,
-    /// Operations with a known outcome.
     pub operations: u64,
-    /// Operations with an unknown outcome.
     pub unknown: u64,
     /// Averaged over the whole run, including the failover.
     pub throughput_ops_s: u64,
     /// Whether the clients throttled themselves to keep the history checkable, in which case the
     /// throughput says nothing about the cluster's limit.
     pub limited_by_clients: bool,
-    /// Median latency, from submission to completion.
     pub p50_us: u64,
     pub p99_us: u64,
-    /// Usually an operation that waited for the failover.
     pub max_us: u64,
     pub killed: u16,
     pub leader_after: u16,

@@ -1,5 +1,3 @@
-//! Checks the disk that holds `data_dir`.
-
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,3 @@
-//! Checks the clock and the system's resource limits.
-
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_platform::machine;
 use hovercraft_platform::process::{self, Resource};

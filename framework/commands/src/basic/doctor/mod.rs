@@ -1,5 +1,3 @@
-//! `hovercraft doctor`: checks this machine and the running cluster, and suggests fixes.
-
 mod disk;
 mod machine;
 mod network;
@@ -284,7 +282,6 @@ fn wrap_finding(finding: &Finding, columns: usize) -> Vec<String> {
     let width = columns.saturating_sub(prefix.len()).max(MIN_WIDTH);
     let text = wrap_text(&format!("{}\n{}", finding.what, finding.todo), width);
 
-    // Only the first line shows the severity and the check.
     text.trim_end()
         .lines()
         .map(|line| std::mem::replace(&mut prefix, indent.clone()) + line)

@@ -1,5 +1,3 @@
-//! Checks the network, as far as that's possible from one machine.
-
 use std::net::UdpSocket;
 
 use hovercraft_config::{ClusterConfig, FanOut, NodeEntry};
@@ -68,7 +66,6 @@ fn check_bypass_datapath(config: &ClusterConfig) -> Finding {
     }
 }
 
-/// Checks that every node has a route, and that the smallest MTU among them is large enough.
 fn check_routes(config: &ClusterConfig) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut payload_sizes = Vec::new();

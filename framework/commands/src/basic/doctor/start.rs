@@ -1,5 +1,3 @@
-//! A node's startup checks, for `doctor --before-start`.
-
 use std::net::TcpListener;
 
 use hovercraft_config::ClusterConfig;
@@ -13,8 +11,7 @@ use crate::catalog::catalog;
 use crate::health::Finding;
 use crate::health::Severity::{self, Critical, Warning};
 
-/// Runs the startup checks for `nodes` without starting them. Any service will do if `app` is
-/// `None`.
+/// Any service will do if `app` is `None`.
 pub(super) fn check(config: &ClusterConfig, nodes: &[NodeId], app: Option<&str>) -> Vec<Finding> {
     if nodes.is_empty() {
         let finding = Critical.of(

@@ -1,5 +1,3 @@
-//! `hovercraft node`: runs one node in the foreground.
-
 mod watchdog;
 
 use std::path::PathBuf;
@@ -98,8 +96,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Converts a node's error into a failure whose exit code tells a process supervisor whether a
-/// restart can help.
+/// The exit code tells a process supervisor whether a restart can help.
 fn node_failure(config: &ClusterConfig, id: NodeId, error: &NodeError) -> Failure {
     let message = format!("{error:#}");
     match error.kind() {

@@ -1,5 +1,3 @@
-//! Readiness and watchdog notifications for systemd.
-
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
@@ -39,8 +37,7 @@ impl Watchdog {
     }
 }
 
-/// Reports the node's readiness and liveness to systemd until `stopped` closes. Starts over
-/// whenever the node restarts.
+/// Starts over whenever the node restarts, until `stopped` closes.
 fn notify_until_stopped(node: &Supervisor, stopped: &Receiver<()>) {
     const UNSET_ENV: bool = false;
     const PINGS_PER_TIMEOUT: u64 = 4;

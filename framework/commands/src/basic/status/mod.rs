@@ -1,5 +1,3 @@
-//! `hovercraft status`: the members of a cluster, and the state of every node.
-
 mod json;
 mod survey;
 mod text;

@@ -1,5 +1,3 @@
-//! Queries a cluster's nodes and matches their replies to the membership.
-
 use std::thread;
 
 use hovercraft_admin::operator::Overview;
@@ -15,7 +13,6 @@ use r2p2::Address;
 use crate::health::{self, Finding};
 use crate::local::leader_of;
 
-/// Replies from the configured nodes and any other members that they know about.
 pub(super) struct Survey {
     nodes: Vec<NodeReply>,
     /// `None` if no node knows a membership, as before `cluster init`.
@@ -42,7 +39,6 @@ pub(super) struct RoleReply {
     pub(super) status: Result<RoleStatus, StatusError>,
 }
 
-/// How a node relates to the membership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standing {
     Member(MemberId, MemberRole),
@@ -58,7 +54,6 @@ pub(super) enum Standing {
 }
 
 impl Survey {
-    /// Queries the nodes in `options`, then the remaining members. Works without a leader.
     pub(super) fn query(options: &ClientOptions) -> Self {
         Self::query_with(&options.nodes, |nodes| {
             query_nodes(&ClientOptions {
@@ -69,7 +64,7 @@ impl Survey {
     }
 
     /// Queries the `configured` nodes with `ask`, and then any further members that the replies
-    /// reveal, until there are no new addresses.
+    /// reveal.
     fn query_with(
         configured: &[(NodeId, Address)],
         ask: impl Fn(&[(NodeId, Address)]) -> Vec<NodeReply>,
@@ -117,8 +112,7 @@ impl Survey {
         self.overview = Some(Overview::new(members, reports));
     }
 
-    /// Returns the members that haven't replied. Behind NAT, a member may have replied at an
-    /// address other than its own.
+    /// Behind NAT, a member may have replied at an address other than its own.
     fn silent_members(&self) -> Vec<(NodeId, Address)> {
         let Some(report) = self.members() else {
             return Vec::new();
@@ -151,8 +145,7 @@ impl Survey {
             .filter_map(|node| node.status.as_ref().ok())
     }
 
-    /// Returns the reports from this cluster only. The terms and leaders of another cluster say
-    /// nothing about it.
+    /// The terms and leaders of another cluster say nothing about this one.
     pub(super) fn cluster_reports(&self) -> impl Iterator<Item = &StatusReport> {
         self.reports()
             .filter(move |report| !self.is_foreign(report))
@@ -192,7 +185,6 @@ impl Survey {
         leader_of(self.cluster_reports()).map(NodeId)
     }
 
-    /// Returns the report of the leader with the highest term. Unreplicated nodes have no leader.
     pub(super) fn leader_report(&self) -> Option<&StatusReport> {
         self.cluster_reports()
             .filter(|report| report.role == "leader")
@@ -298,7 +290,6 @@ impl Survey {
     }
 }
 
-/// Whether the leader has heard from this follower within the last second.
 pub(super) fn was_heard_recently(peer: &PeerStatus) -> bool {
     peer.heard_us_ago.is_some_and(|us| us < 1_000_000)
 }

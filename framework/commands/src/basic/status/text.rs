@@ -1,5 +1,3 @@
-//! The human-readable output of `status`.
-//!
 //! Scripts rely on the leader's line having `leader` as its second word, and on the positions of
 //! the first seven columns.
 
@@ -141,7 +139,6 @@ fn describe_standing(standing: Standing) -> String {
     }
 }
 
-/// Describes the service, mode and durability. If the nodes disagree on one, lists every value.
 fn describe_setup(survey: &Survey) -> Option<String> {
     let describe = |name: &str, value: fn(&StatusReport) -> &str| {
         let values: BTreeSet<&str> = survey

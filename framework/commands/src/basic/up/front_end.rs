@@ -1,5 +1,3 @@
-//! The [`FrontEnd`] that `up` starts alongside the nodes.
-
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 

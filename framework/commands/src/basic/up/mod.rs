@@ -1,5 +1,3 @@
-//! `hovercraft up`: runs a multi-process cluster on this machine, in the foreground.
-
 mod front_end;
 
 use std::path::PathBuf;
@@ -238,8 +236,7 @@ fn say_in_background(line: String) -> Result<Receiver<()>, Failure> {
     Ok(printed)
 }
 
-/// Formats the line that announces the cluster, with its addresses and process ids. `builtin_app`
-/// is `None` with `--exec`.
+/// `builtin_app` is `None` with `--exec`.
 fn ready_line(
     cluster: &LocalCluster,
     leader: u16,

@@ -1,5 +1,3 @@
-//! `hovercraft cluster upgrade check`: checks this binary against a running cluster or a backup.
-
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 

@@ -1,5 +1,3 @@
-//! `hovercraft cluster upgrade`: shows, holds and releases a service upgrade.
-
 mod check;
 
 use std::process::ExitCode;
@@ -111,7 +109,6 @@ fn node_statuses(overview: &Overview) -> impl Iterator<Item = (NodeId, Option<&S
     nodes.map(|node| (node, overview.status(node)))
 }
 
-/// Returns the leader's report, or failing that, the one with the highest commit index.
 fn newest_status(overview: &Overview) -> Option<&StatusReport> {
     overview.leader().ok().or_else(|| {
         node_statuses(overview)
