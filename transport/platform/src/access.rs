@@ -1,5 +1,3 @@
-//! File access modes, shared by the portable and macOS code.
-
 /// A kind of access to a file or directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {

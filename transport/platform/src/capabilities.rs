@@ -5,12 +5,11 @@ use std::io;
 /// Permanently drops the capabilities needed to attach a kernel-bypass datapath.
 ///
 /// These are `CAP_NET_RAW`, `CAP_NET_ADMIN`, `CAP_BPF`, `CAP_IPC_LOCK` and `CAP_SYS_ADMIN`. This
-/// also sets `no_new_privs` so that child processes can't regain them, which stops `sudo` from
-/// working in a child. It's a no-op if the thread has none of them, or outside Linux.
+/// also sets `no_new_privs`, which stops `sudo` from working in a child. It's a no-op if the thread
+/// has none of them, or outside Linux.
 ///
-/// Capabilities are per thread, so this only affects the calling thread and whatever it spawns
-/// later. Call it in `main`, before starting an async runtime.
-/// Fails if a sandbox forbids `capget`, `capset` or `prctl`.
+/// This only affects the calling thread and whatever it spawns later, so call it in `main`, before
+/// starting an async runtime. Fails if a sandbox forbids `capget`, `capset` or `prctl`.
 pub fn drop_capabilities() -> io::Result<()> {
     // Not `prefer_linux!`: privileges must be dropped even when fallbacks are forced.
     #[cfg(target_os = "linux")]

@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-/// Shell script that reads a pid from stdin and kills that process on EOF.
+/// Reads a pid from stdin, and kills that process on EOF, which means that we have exited.
 const GUARDIAN: &str = "read pid && { read nothing; kill -9 $pid; }";
 
 /// Ensures that a child process is killed when its parent exits.
@@ -13,7 +13,7 @@ const GUARDIAN: &str = "read pid && { read nothing; kill -9 $pid; }";
 /// Drop it as soon as the child has been reaped, because the pid may then be reused.
 #[derive(Debug)]
 pub struct Tether {
-    /// The shell running [`GUARDIAN`], or `None` if the kernel kills the child for us.
+    /// `None` if the kernel kills the child for us.
     guardian: Option<Child>,
 }
 
@@ -35,8 +35,6 @@ pub fn spawn(command: &mut Command) -> io::Result<(Child, Tether)> {
     spawn_with_guardian(command)
 }
 
-/// Spawns `command` along with a shell that kills it when we exit. The shell detects our exit as
-/// EOF on a pipe.
 fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
     let mut shell = Command::new("/bin/sh");
     // A separate process group lets the guardian survive the Ctrl-C that kills us.
@@ -81,8 +79,8 @@ fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
     Ok((command.spawn()?, tether))
 }
 
-/// Called in a child to restore the parent-death signal set by [`spawn`], which Linux clears for
-/// binaries with file capabilities (`setcap`).
+/// Called in a child to restore the parent-death signal of [`spawn`], which Linux clears for
+/// `setcap` binaries.
 ///
 /// Returns `false` if `parent` has already exited.
 pub fn stay_tethered(parent: u32) -> bool {

@@ -1,10 +1,8 @@
 //! Wrappers for Linux-specific system calls, so that only the datapaths need to make their own.
 //!
-//! Each function uses the Linux API where available, and otherwise a POSIX *fallback*. A fallback
-//! may be slower or report that it is unsupported, but never claims what it hasn't checked. See
+//! Each function uses the Linux API where available, and otherwise a POSIX *fallback*, which may be
+//! slower or report that it is unsupported, but never claims what it hasn't checked. See
 //! docs/reference/platforms.md.
-//!
-//! Setting [`FALLBACKS`] forces the fallbacks, so that they can be tested on Linux.
 
 /// Returns the result of a call into the `linux` module, unless fallbacks are in use.
 macro_rules! prefer_linux {
@@ -72,7 +70,7 @@ fn check(result: libc::c_int) -> io::Result<()> {
     }
 }
 
-/// Reads `clock`, which must exist on this platform.
+/// `clock` must exist on this platform.
 fn read_clock(clock: libc::clockid_t) -> std::time::Duration {
     std::time::Duration::from_nanos(read_nanos(clock) as u64)
 }

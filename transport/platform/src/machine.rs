@@ -6,8 +6,7 @@ use std::time::Duration;
 
 /// Returns the time since boot.
 ///
-/// Unlike [`std::time::Instant`], this includes time spent suspended, so the wall clock doesn't
-/// jump relative to it when a laptop wakes up.
+/// Unlike [`std::time::Instant`], this includes time spent suspended.
 pub fn uptime() -> Duration {
     prefer_linux!(machine::uptime());
     // On macOS this clock keeps running during suspend.

@@ -1,4 +1,4 @@
-//! macOS-specific TCP write timeouts and file access checks. Tests on Linux don't cover this.
+//! Tests on Linux don't cover this module.
 
 use std::ffi::CString;
 use std::io;

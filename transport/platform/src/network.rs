@@ -28,8 +28,8 @@ pub fn buffer_limits() -> Option<[usize; 2]> {
     None
 }
 
-/// Identifies an interface for joining or leaving an IPv4 group: by `index` on Linux, otherwise by
-/// `address`. macOS would ignore the index and use the default route's interface.
+/// Identifies a multicast interface by `index` on Linux, and otherwise by `address`, because macOS
+/// would ignore the index.
 pub fn multicast_interface(index: u32, address: Ipv4Addr) -> InterfaceIndexOrAddress {
     if crate::has_linux() {
         InterfaceIndexOrAddress::Index(index)
@@ -83,8 +83,7 @@ pub fn limit_unsent_bytes(socket: BorrowedFd<'_>, limit: u32) -> io::Result<()> 
     }
 }
 
-/// A `sendmsg` control message that sets a datagram's source address (RFC 3542 §6.1, and its IPv4
-/// counterpart). Works on Linux and macOS.
+/// A `sendmsg` control message that sets a datagram's source address. Works on Linux and macOS.
 ///
 /// The message is at offset 0 and aligned like a `cmsghdr`, so this can follow another control
 /// message in a `#[repr(C)]` struct.
@@ -171,7 +170,7 @@ impl InterfaceWatch {
     /// Returns whether anything may have changed since the last call; always `true` if the OS
     /// doesn't report changes.
     ///
-    /// Calls `on_removed` with the index of each on_removed interface, even if it has since
+    /// Calls `on_removed` with the index of each removed interface, even if it has since
     /// reappeared.
     pub fn has_changed(&mut self, on_removed: &mut dyn FnMut(u32)) -> bool {
         if let Some(socket) = &self.0 {

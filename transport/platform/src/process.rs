@@ -182,7 +182,7 @@ pub fn build_id() -> u64 {
     *ID
 }
 
-/// Returns the total length of `parts` in the upper half, and their CRC in the lower half.
+/// Returns the total length in the upper half, and the CRC in the lower half.
 pub(crate) fn checksum<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
     let mut crc = crc32fast::Hasher::new();
     let mut len = 0;

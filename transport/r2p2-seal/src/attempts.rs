@@ -26,11 +26,10 @@ pub(crate) struct Slot {
     /// Hash of the sender, receiver and arrival context that the slot currently tracks.
     stream: u64,
     highest_number: u32,
-    /// Bit i stands for packet number `highest - i`.
+    /// Bit i stands for packet number `highest_number - i`.
     seen: u64,
     bytes_since_challenge: usize,
     key: Option<(SaltId, TrafficKey)>,
-    /// Challenges for forwarded packets during `forwarded_second`.
     forwarded_count: u32,
     forwarded_second: u64,
 }
@@ -48,17 +47,14 @@ impl Attempts {
         (hash, &mut self.slots[hash as usize % self.slots.len()])
     }
 
-    /// Returns the cache entry for the key of a salt that hasn't passed the replay check yet. It
-    /// may hold another salt's key.
+    /// Caches the key of a salt that hasn't passed the replay check yet. The entry may hold another
+    /// salt's key.
     pub(crate) fn cached_key_mut(&mut self, salt: SaltId) -> &mut Option<(SaltId, TrafficKey)> {
         &mut self.slot(salt).1.key
     }
 
-    /// Records that a packet has arrived, and returns the slot that tracks its sender. Returns
-    /// `None` if the packet is a duplicate or too old.
-    ///
-    /// Packets with a different `context`, which describes how they arrived, are tracked
-    /// separately.
+    /// Returns the slot that tracks the packet's sender and arrival `context`, or `None` if the
+    /// packet is a duplicate or too old.
     pub(crate) fn record(
         &mut self,
         Sealed { seal, len, .. }: &Sealed,
@@ -88,8 +84,7 @@ impl Attempts {
         Some(slot)
     }
 
-    /// Counts a challenge to `host` for a forwarded packet, and returns whether it's within the
-    /// rate limit. The limit is needed because a compromised gateway could forge such packets.
+    /// Rate-limits challenges for forwarded packets, which a compromised gateway could forge.
     pub(crate) fn may_challenge(&mut self, now: WallTime, host: impl Hash) -> bool {
         let (_, slot) = self.slot(host);
         let second = now / SECOND;
@@ -104,8 +99,6 @@ impl Attempts {
 }
 
 impl Slot {
-    /// Returns whether at least `price` bytes have arrived since the last challenge, and if so
-    /// resets the count.
     pub(crate) const fn try_pay_for_challenge(&mut self, price: usize) -> bool {
         let is_due = self.bytes_since_challenge >= price;
         if is_due {

@@ -46,7 +46,6 @@ impl Secret {
         )))
     }
 
-    /// HKDF-Expand with SHA-256 over the concatenation of `info`.
     pub(crate) fn expand<const N: usize>(&self, info: &[&[u8]]) -> [u8; N] {
         const { assert!(N <= Self::LEN) };
         let mut output = [0; Self::LEN];
@@ -137,7 +136,6 @@ impl Purpose {
         })
     }
 
-    /// Whether such a key may protect the message type `kind`.
     pub(crate) fn covers(self, kind: u8) -> bool {
         use MessageType::{Ack, Drop, Event, Feedback, RaftMessage, Request, Response};
         let kinds: &[MessageType] = match self {
@@ -151,10 +149,8 @@ impl Purpose {
         kinds.iter().any(|covered| *covered as u8 == kind)
     }
 
-    /// Whether a message of type `kind` may be challenged, to rule out a replay.
-    ///
-    /// Replies, refusals and FEEDBACK are exempt because their sending thread may never receive,
-    /// and so couldn't answer. Their receivers detect replays by sequence number.
+    /// Replies, refusals and FEEDBACK are never challenged, because their sending thread may never
+    /// receive, and so couldn't answer. Their receivers detect replays by sequence number.
     pub(crate) const fn requires_proof(self, kind: u8) -> bool {
         match self {
             Self::Members | Self::Aggregation | Self::Request | Self::Announcement => true,
@@ -217,8 +213,6 @@ impl KeyName {
         bytes
     }
 
-    /// Decodes a name. Returns `None` if its purpose is unknown, or it has permissions but no
-    /// number.
     pub(crate) fn parse(bytes: &[u8; NAME_LEN]) -> Option<Self> {
         let [n0, n1, n2, n3, rights, purpose, epoch, _, expiry @ ..] = *bytes;
         let client = match u32::from_be_bytes([n0, n1, n2, n3]) {
@@ -327,7 +321,7 @@ impl Source {
         }
     }
 
-    /// Derives just the gate key, which is over ten times faster than [`key`](Self::key).
+    /// Over ten times faster than [`key`](Self::key).
     pub(crate) fn gate(&self, name: &[u8; NAME_LEN]) -> GateKey {
         self.gates.gate(name)
     }

@@ -15,10 +15,9 @@
 //!
 //! # Usage
 //!
-//! Create one protector per sending thread, each with a fresh random [`ProtectorConfig::seed`];
-//! [`ClusterSecrets`] has the configuration for each kind of process. After
-//! [`PacketProtector::open`], drain [`PacketProtector::poll_control`]. Use a new [`Batch`] for new
-//! packets.
+//! Create one protector per sending thread, each with a fresh random [`ProtectorConfig::seed`].
+//! After [`PacketProtector::open`], drain [`PacketProtector::poll_control`]. Use a new [`Batch`]
+//! for new packets.
 //!
 //! # Salts
 //!

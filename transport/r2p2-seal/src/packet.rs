@@ -1,5 +1,3 @@
-//! Layout of sealed packets.
-
 use std::ops::Range;
 
 use bytes::BytesMut;
@@ -11,7 +9,6 @@ use crate::key::{GateKey, KeyName, NAME_LEN, Secret};
 use crate::salt::Salt;
 
 const PREFIX_LEN: usize = 2;
-/// Type of the *forwarded* extension.
 const FORWARDED: u8 = 6;
 const FORWARDED_LEN: usize = r2p2::FORWARDED_LEN;
 
@@ -36,7 +33,6 @@ pub(crate) const PROOF: u8 = 0x04;
 /// another client could claim it first.
 pub(crate) type SaltId = (u128, u64);
 
-/// The value of a sealed packet's *key* extension.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Seal([u8; SEALED_KEY_LEN]);
 
@@ -56,7 +52,7 @@ pub(crate) struct Options {
 }
 
 impl Seal {
-    /// Creates a seal without its gate tag, which is filled in once the packet's length is known.
+    /// The gate tag is filled in once the packet's length is known.
     pub(crate) fn new(
         name: KeyName,
         salt: Salt,
@@ -115,8 +111,8 @@ impl Seal {
         Nonce::assume_unique_for_key(self.field(NUMBER))
     }
 
-    /// Computes the gate tag of a packet of `len` bytes. The tag covers the length, so that an
-    /// attacker can't provoke a challenge by copying the seal onto a shorter packet.
+    /// The tag covers `len`, so that an attacker can't provoke a challenge by copying the seal onto
+    /// a shorter packet.
     fn gate_tag(&self, gate: GateKey, len: usize) -> [u8; 4] {
         let mut value = self.0;
         value[GATE..].copy_from_slice(&(len as u32).to_be_bytes());
@@ -125,8 +121,7 @@ impl Seal {
         (gate.tag(&value[SALT - 1..]) as u32).to_be_bytes()
     }
 
-    /// Builds the AEAD associated data in `buf`. Every 16 bytes cost time, so fields already
-    /// covered by the key or nonce are omitted.
+    /// Every 16 bytes cost time, so fields already covered by the key or nonce are omitted.
     fn associated_data<'a>(
         &self,
         fixed_header: &[u8],
@@ -151,13 +146,11 @@ pub(crate) fn fingerprint(address: Address) -> u64 {
     GateKey([0; 16]).tag(&address.to_bytes())
 }
 
-/// Hashes an address for a seal's receiver field. The result is never 0, which stands for any
-/// receiver.
+/// Never returns 0, which stands for any receiver.
 pub(crate) fn receiver(address: Address) -> u32 {
     (fingerprint(address) as u32).max(1)
 }
 
-/// The AES-128-GCM key for one salt.
 #[derive(Debug)]
 pub(crate) struct TrafficKey(Box<LessSafeKey>);
 
@@ -169,7 +162,6 @@ impl TrafficKey {
     }
 }
 
-/// Returns the original client's address, if the first extension is *forwarded*.
 pub(crate) fn forwarded_client(header: &[u8]) -> Option<Address> {
     let [kind, len, client @ .., _hop] =
         *header.get(HEADER_LEN..)?.first_chunk::<FORWARDED_LEN>()?;
@@ -247,7 +239,6 @@ pub(crate) fn seal(
     Some(())
 }
 
-/// A sealed packet that hasn't been authenticated yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sealed {
     pub(crate) seal: Seal,
@@ -304,14 +295,13 @@ pub(crate) fn parse_seal(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
 }
 
 impl Sealed {
-    /// Checks the gate tag, which shows that a key holder wrote the seal but says nothing about the
-    /// rest.
+    /// A valid tag shows that a key holder wrote the seal, but says nothing about the rest.
     pub(crate) fn has_valid_gate_tag(&self, gate: GateKey) -> bool {
         self.seal.gate_tag(gate, self.len) == self.seal.field(GATE)
     }
 
-    /// Authenticates and decrypts `packet` in place, and returns the range of the plaintext packet.
-    /// The body stays put while the header shrinks toward it.
+    /// Decrypts `packet` in place, and returns the plaintext's range. The body stays put while the
+    /// header shrinks toward it.
     pub(crate) fn open(&self, traffic: &TrafficKey, packet: &mut [u8]) -> Option<Range<usize>> {
         let key_at = self.header_len - PREFIX_LEN - SEALED_KEY_LEN;
         let (header, rest) = packet.split_at_mut_checked(self.header_len)?;

@@ -9,7 +9,7 @@ use crate::key::{Key, KeyName, Purpose, Source};
 use crate::packet::{Options, Seal, TrafficKey, seal};
 use crate::salt::{RENEW_AFTER, Salt, WallTime};
 
-/// Packets are sliced from chunks of this many bytes, to amortize allocation.
+/// In bytes. Packets are sliced from chunks to amortize allocation.
 const CHUNK_LEN: usize = 64 << 10;
 const CACHED_CLIENTS_MAX: usize = 65_536;
 /// Packets per salt: the AES-GCM limit from RFC 9001 §6.6.
@@ -54,7 +54,6 @@ impl Sequence {
         }
     }
 
-    /// Starts a new salt if the current one is too old or exhausted, and returns whether it did.
     fn renew_salt_if_due(&mut self, Batch { now, random }: Batch) -> bool {
         // The clock may have been set back.
         if now.abs_diff(self.salt_created_at) <= RENEW_AFTER && self.next_number < self.packets_max
@@ -72,7 +71,6 @@ impl Sequence {
         true
     }
 
-    /// Seals `packet` under the current salt and the next packet number.
     fn seal(
         &mut self,
         batch: Batch,
@@ -128,7 +126,6 @@ impl Sealer {
         self.sequence.next_number = PACKETS_MAX;
     }
 
-    /// Stops timestamping salts if our clock is ahead of a receiver's.
     pub(crate) fn compare_clock(&mut self, receiver_time: WallTime) {
         if self.sequence.salt.is_from_the_future(receiver_time) {
             self.sequence.trusts_clock = false;
@@ -151,7 +148,6 @@ pub(crate) struct ClientSealer {
     purpose: Purpose,
     sources: Vec<(u8, Source)>,
     sequence: Sequence,
-    /// Keys for the current salt, by key number.
     clients: HashMap<u32, (Key, TrafficKey), RandomState>,
 }
 
@@ -171,8 +167,7 @@ impl ClientSealer {
         }
     }
 
-    /// Seals a packet for `client`, deriving its key on first use. Returns `None` if we have no
-    /// secret for the client's epoch.
+    /// Returns `None` if we have no secret for the client's epoch.
     pub(crate) fn seal(
         &mut self,
         batch: Batch,

@@ -1,9 +1,5 @@
-//! A cluster's secrets, and the keys that each kind of process derives from them.
-//!
-//! Only nodes and operators hold the [`ClusterSecrets`], which can't be recovered from derived
-//! keys.
-//!
-//! The `protector` methods add keys to a `blank` configuration from [`ProtectorConfig::new`].
+//! A cluster's secrets, and the keys derived from them. Only nodes and operators hold the
+//! [`ClusterSecrets`], which can't be recovered from derived keys.
 
 use r2p2::wire::ClientKey;
 use r2p2::{Address, DigestKey};
@@ -322,7 +318,6 @@ const FEEDBACK: &str = "feedback";
 const AGGREGATION: &str = "aggregation";
 const REFUSALS: &str = "refusals";
 
-/// Adds the keys for answering status requests from validated addresses.
 fn role_config(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     let addresses = Some(blank.seed.derive("addresses"));
     ProtectorConfig {

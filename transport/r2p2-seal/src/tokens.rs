@@ -59,7 +59,7 @@ impl Tokens {
         }
     }
 
-    /// Returns the token for key number `client` at `address`. Never 0.
+    /// `client` is a key number. Never returns 0.
     #[inline]
     pub(crate) fn issue(&mut self, now: WallTime, client: u32, address: Address) -> u64 {
         // Ignore the port, which a NAT may vary per node, except on loopback where nothing else

@@ -22,7 +22,6 @@ impl Window {
         }
     }
 
-    /// Marks all numbers up to and including `number` as seen.
     pub(crate) fn skip_to(&mut self, number: u64) {
         self.bits.fill(u64::MAX);
         self.next = number.saturating_add(1);
@@ -42,13 +41,11 @@ impl Window {
         is_in_window && self.bits[(bit / 64) as usize] & (1 << (bit % 64)) == 0
     }
 
-    /// Marks `number` as seen, sliding the window forward if necessary.
     #[inline]
     pub(crate) fn insert(&mut self, number: u64) {
         let len = self.len();
         let skipped = self.next..number;
         if number >= self.next {
-            // Clear the bits being reused for the skipped numbers.
             if number - self.next >= len {
                 self.bits.fill(0);
             } else {

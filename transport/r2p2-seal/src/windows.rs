@@ -50,7 +50,6 @@ struct Admission {
     quota: Quota,
 }
 
-/// All salts that a receiver has accepted.
 #[derive(Debug)]
 pub(crate) struct Windows {
     salts: HashMap<SaltId, SaltState, RandomState>,
@@ -98,8 +97,8 @@ impl Windows {
                 .is_some_and(|skew_seen_at| now.abs_diff(skew_seen_at) <= FORGET_AFTER)
     }
 
-    /// Creates a replay window for `sealed`'s salt and marks the packet as seen, along with all
-    /// earlier ones if `reject_earlier` is set. Returns `false` if the quota is exhausted.
+    /// Marks the packet as seen, along with all earlier ones if `reject_earlier` is set. Returns
+    /// `false` if the quota is exhausted.
     pub(crate) fn insert(
         &mut self,
         now: WallTime,
@@ -172,7 +171,6 @@ impl Windows {
         [self.by_age.len(), self.counts.values().sum()] == [self.salts.len(); 2]
     }
 
-    /// Drops salts that their senders must have replaced by now.
     #[inline]
     pub(crate) fn forget_expired(&mut self, now: WallTime) {
         while self

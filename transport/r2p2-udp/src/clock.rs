@@ -1,5 +1,3 @@
-//! The clock shared by all I/O threads.
-
 use hovercraft_platform::machine::monotonic_nanos;
 use r2p2::Instant;
 

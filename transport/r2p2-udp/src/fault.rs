@@ -119,7 +119,6 @@ impl<D> Faulty<D> {
         &mut self.inner
     }
 
-    /// Returns the state of `socket`, creating it with the default faults on first use.
     fn socket_mut(&mut self, socket: SocketId) -> &mut PerSocket {
         if self.sockets.len() <= socket.0 {
             self.sockets.resize(
@@ -215,7 +214,7 @@ enum Copies {
     Two,
 }
 
-/// Returns `true` with the given probability, without advancing `rng` if it is 0.
+/// Doesn't advance `rng` if `probability` is 0.
 fn chance(rng: &mut SmallRng, probability: f64) -> bool {
     probability > 0.0 && rng.random_bool(probability)
 }

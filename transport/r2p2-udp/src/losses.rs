@@ -1,5 +1,3 @@
-//! Logs persistent packet loss, which would otherwise only show up in counters.
-
 use std::time::Duration;
 
 use hovercraft_platform::network::BUFFER_LIMITS;
@@ -24,8 +22,7 @@ struct SocketLosses {
 }
 
 impl Losses {
-    /// Warns about recurring losses. This is cheap, because it only checks the counters once per
-    /// [`MULTICAST_PROBE_INTERVAL`].
+    /// This is cheap, because it only checks the counters once per [`CHECK_INTERVAL`].
     pub(super) fn report<'a>(
         &mut self,
         now: Instant,

@@ -1,5 +1,3 @@
-//! Authentication and encryption for any datapath.
-
 use std::io;
 
 use bytes::Bytes;

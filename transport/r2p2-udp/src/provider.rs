@@ -86,7 +86,6 @@ impl Provider {
     /// Returns a provider bound to `interface`, or a clone if this one doesn't [bypass the
     /// kernel](Self::bypassing).
     ///
-    /// # Errors
     /// Fails if a privilege is missing, or the interface is unsuitable or in use.
     pub fn attach(&self, interface: &str) -> Result<Self, SetupError> {
         match &self.attach {
@@ -116,9 +115,6 @@ impl Provider {
     }
 
     /// Looks up a built-in or registered provider.
-    ///
-    /// # Errors
-    /// Fails if there is none with this name.
     pub fn named(name: &str) -> Result<Self, UnknownDatapath> {
         if name == Self::AUTO {
             return Ok(Self::default());
@@ -149,7 +145,6 @@ impl Provider {
 
     /// Opens a datapath.
     ///
-    /// # Errors
     /// Fails if an option is invalid or a system call fails. Getting smaller buffers than requested
     /// isn't an error; see [`Datapath::advice`].
     pub fn open(&self, setup: Setup) -> Result<Box<dyn Datapath>, SetupError> {

@@ -1,7 +1,5 @@
-//! Randomness that differs between machines resumed from the same snapshot.
-
-/// Returns a random number, preferably from RDRAND to save a system call. The kernel's generator
-/// also works, because Linux reseeds it when the hypervisor reports a resume.
+/// Returns a random number that differs between machines resumed from the same snapshot. RDRAND
+/// saves a system call, but the kernel's generator also works, because Linux reseeds it on resume.
 pub(crate) fn random_u64() -> u64 {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("rdrand") {

@@ -1,7 +1,5 @@
-//! Raw datagrams with a spoofed source address.
-//!
-//! These let a server reply directly to the client of a forwarded request, even if it doesn't
-//! support R2P2's *forwarded* extension.
+//! Raw datagrams with a spoofed source, which let a server reply directly to the client of a
+//! forwarded request even without R2P2's *forwarded* extension.
 
 use std::net::SocketAddrV4;
 

@@ -1,5 +1,3 @@
-//! Socket state common to both built-in datapaths.
-
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, UdpSocket};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,7 +55,6 @@ impl BufferSizes {
     }
 }
 
-/// A non-blocking socket shared by a datapath and its senders.
 #[derive(Debug)]
 pub(crate) struct Socket {
     udp: UdpSocket,
@@ -209,7 +206,6 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// Extends the kernel's wrapping 32-bit drop count to 64 bits.
     #[cfg(any(target_os = "linux", test))]
     pub(crate) fn update_kernel_drops(&self, drops: u32) {
         let _ = self.datagrams_dropped_kernel.0.fetch_update(

@@ -35,7 +35,6 @@ pub(crate) struct Xdp {
 }
 
 impl Xdp {
-    /// Opens the `linux` datapath on the sockets, and claims rings for those that can use them.
     pub(crate) fn open(device: &Arc<Device>, setup: Setup) -> Result<Self, SetupError> {
         device
             .start_monitor()
@@ -139,8 +138,8 @@ impl Datapath for Xdp {
         self.sender.transmit(batch)
     }
 
-    /// Waits on the rings and sockets. Checking the rings needs no system call, so while spinning
-    /// the sockets are only polled at intervals.
+    /// Checking the rings needs no system call, so while spinning the sockets are only polled at
+    /// intervals.
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
         let mut last_peek = Peek::Poll;
         let mut last_peek_at = Instant::ZERO;
@@ -306,8 +305,6 @@ impl Input {
         self.rings.all().iter().any(Receiver::has_frames)
     }
 
-    /// Copies up to `budget` datagrams from the rings into `batch`, and returns how many frames
-    /// that consumed.
     fn receive(
         &mut self,
         clock: Clock,

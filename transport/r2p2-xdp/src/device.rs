@@ -1,5 +1,3 @@
-//! Per-interface state: the XDP program, the rings and the monitor thread.
-
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
 use std::os::fd::{AsFd, OwnedFd};
@@ -96,7 +94,6 @@ impl Slot {
 }
 
 impl Device {
-    /// Returns the device for `name` in this thread's namespace, attaching on first use.
     pub(crate) fn shared(name: &str) -> Result<Arc<Self>, AttachError> {
         let namespace =
             fs::metadata("/proc/thread-self/ns/net").map_or(0, |namespace| namespace.ino());
@@ -111,7 +108,6 @@ impl Device {
         Ok(device)
     }
 
-    /// Opens the interface's receive queues, and attaches the XDP program to it.
     pub(crate) fn attach(name: &str) -> Result<Self, AttachError> {
         let monitor = Monitor::open(name)?;
         check_capabilities()?;
@@ -220,7 +216,7 @@ impl Device {
     }
 }
 
-/// Opens and binds receive queue `number`. `queue_count` is only used in the error message.
+/// `queue_count` is only used in the error message.
 fn open_queue(
     clock: Clock,
     interface: u32,
@@ -271,7 +267,6 @@ fn retry_on_errno<T>(
 }
 
 impl Device {
-    /// Allocates rings and redirects datagrams for `address` to them.
     pub(crate) fn claim(self: &Arc<Self>, address: SocketAddrV4) -> io::Result<Rings> {
         let mut control = lock(&self.control);
         let mut slot = match control.free_slots.pop() {
@@ -306,8 +301,7 @@ impl Device {
         self.update_redirects(control);
     }
 
-    /// Updates the program's map to match the sockets and local addresses. Failures are retried on
-    /// the next refresh.
+    /// Failures are retried on the next refresh.
     fn update_redirects(&self, control: &mut Control) {
         let wanted = redirects(&control.sockets, control.monitor.addresses());
         // Keep tracking a redirect that couldn't be removed.
@@ -334,8 +328,7 @@ impl Device {
         lock(&self.output)
     }
 
-    /// Returns the cached next hop for `route`, or `None` if the caller should use the socket. Asks
-    /// the monitor thread to resolve the route if that is due.
+    /// Returns `None` if the caller should use the socket.
     #[inline]
     pub(crate) fn next_hop(
         &self,
@@ -353,8 +346,7 @@ impl Device {
         }
     }
 
-    /// Starts the monitor thread, unless it's running. It isn't started while attaching, because it
-    /// would inherit our capabilities.
+    /// The thread isn't started while attaching, because it would inherit our capabilities.
     pub(crate) fn start_monitor(self: &Arc<Self>) -> io::Result<()> {
         let _guard = lock(&self.control);
         if self.pending_routes.get().is_some() {
@@ -370,8 +362,6 @@ impl Device {
         Ok(())
     }
 
-    /// Runs the monitor thread, which resolves routes on request and periodically reloads the
-    /// interface's configuration.
     #[expect(
         clippy::disallowed_methods,
         reason = "the pause limits the rate of queries"

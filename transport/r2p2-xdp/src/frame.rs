@@ -23,7 +23,7 @@ pub(crate) struct Headers {
 }
 
 impl Headers {
-    /// Writes a frame to `buffer`, which must be large enough, and returns its length.
+    /// `buffer` must be large enough. Returns the frame's length.
     pub(crate) fn write(&self, payload: &[u8], buffer: &mut [u8]) -> usize {
         let frame = &mut buffer[..HEADERS_LEN + payload.len()];
 

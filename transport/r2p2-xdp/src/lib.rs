@@ -23,17 +23,6 @@
 //! # Security
 //! Ring traffic bypasses the firewall and IPsec. UDP checksums aren't verified, because virtual
 //! interfaces leave them incomplete, so payloads must be authenticated.
-//!
-//! # Structure
-//!
-//! | Module | Purpose |
-//! |---|---|
-//! | `datapath`, `sender` | Choose between ring and socket |
-//! | `device` | Per-interface program, maps and rings |
-//! | `monitor`, `netlink` | Track routes and addresses on a background thread |
-//! | `steering`, `next_hops` | Redirect rules and route cache, without I/O |
-//! | `program`, `frame` | The XDP program and frame headers |
-//! | `sys` | All unsafe code |
 
 #![cfg(target_os = "linux")]
 #![deny(unsafe_code)]

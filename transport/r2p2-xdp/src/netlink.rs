@@ -1,6 +1,4 @@
-//! rtnetlink queries for links, addresses, routes and neighbours.
-//!
-//! Some take the kernel's global RTNL lock, so they must stay off the hot path.
+//! Some rtnetlink queries take the kernel's global RTNL lock, so they must stay off the hot path.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -30,7 +28,6 @@ pub(crate) struct Link {
     pub(crate) mtu: usize,
 }
 
-/// How a non-local [`Route`] leaves this host.
 #[derive(Debug, Default)]
 pub(crate) struct Egress {
     pub(crate) interface: u32,
@@ -160,7 +157,6 @@ impl Netlink {
         Ok(Some(egress))
     }
 
-    /// Looks up `ip` in the kernel's neighbour table.
     pub(crate) fn neighbour(&mut self, interface: u32, ip: Ipv4Addr) -> Option<Mac> {
         use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
 
@@ -194,7 +190,6 @@ impl Netlink {
             })
     }
 
-    /// Sends `request` to the kernel, and collects its replies.
     fn call(
         &mut self,
         request: RouteNetlinkMessage,

@@ -1,7 +1,5 @@
-//! A cache of the kernel's routing decisions.
-//!
-//! Instead of mirroring the kernel's tables, the [monitor](crate::monitor) queries each route in
-//! use. Datagrams go through the socket until their route is resolved.
+//! A cache of the kernel's routing decisions. Datagrams go through the socket until the
+//! [monitor](crate::monitor) has resolved their route.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -73,8 +71,6 @@ impl NextHops {
         }
     }
 
-    /// Returns how to send on `route`, and requests a resolution if the route is new or due for a
-    /// refresh.
     #[inline]
     pub(crate) fn lookup(&mut self, now: Instant, route: Route) -> Lookup {
         let Some(cached) = self.routes.get_mut(&route) else {

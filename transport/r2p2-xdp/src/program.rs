@@ -1,8 +1,6 @@
-//! The XDP program and its maps.
-//!
-//! We assemble the program here so that the build needs no BPF compiler. It redirects unfragmented
-//! UDP over option-less IPv4 for the addresses in its map, and passes everything else to the
-//! kernel.
+//! The XDP program, assembled here so that the build needs no BPF compiler. It redirects
+//! unfragmented UDP over option-less IPv4 for the addresses in its map, and passes everything else
+//! to the kernel.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -69,8 +67,6 @@ fn map_key(address: SocketAddrV4) -> [u8; 8] {
     [a, b, c, d, high, low, 0, 0]
 }
 
-/// Builds the program, which looks up a frame's destination in `addresses` and redirects it to one
-/// of the `rings`.
 fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Vec<Instruction> {
     use Register::{R0, R1, R2, R3, R4, R6, R7, R8, R10};
 
@@ -286,7 +282,6 @@ impl Assembler {
         });
     }
 
-    /// Appends the `XDP_PASS` exit, and points all jumps at it.
     fn finish(mut self) -> Vec<Instruction> {
         let pass = self.code.len();
         for &jump in &self.jumps {

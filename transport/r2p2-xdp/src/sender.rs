@@ -1,5 +1,3 @@
-//! Choosing between the ring and the socket for outgoing datagrams.
-//!
 //! A *flow* is a batch's datagrams from one socket to one receiver, and takes a single path to stay
 //! in order. However, the ring skips the qdisc, so a frame can overtake an earlier batch that's
 //! backlogged there. To the receiver, that looks like network reordering.
@@ -134,8 +132,8 @@ impl XdpSender {
         }
     }
 
-    /// Flushes the ring until it's empty, or stalled past `deadline`. The kernel doesn't say which
-    /// frame failed, so errors are charged to the socket that queued the last one.
+    /// The kernel doesn't say which frame failed, so errors are charged to the socket that queued
+    /// the last one.
     fn flush(&self, output: &mut Output, deadline: Instant, counters: &mut SocketCounters) {
         let transmitter = output.transmitter();
         loop {

@@ -1,5 +1,3 @@
-//! Decides which addresses the program redirects.
-//!
 //! A redirect hides a frame from the rest of the host, so we only redirect addresses with exactly
 //! one receiving socket.
 
@@ -13,7 +11,6 @@ pub(crate) struct LocalAddresses {
     pub(crate) groups: BTreeMap<Ipv4Addr, usize>,
 }
 
-/// Maps each address to redirect to its slot, given each slot's bound address.
 pub(crate) fn redirects(
     sockets: &BTreeMap<u32, SocketAddrV4>,
     local: &LocalAddresses,

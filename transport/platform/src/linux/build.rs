@@ -1,5 +1,3 @@
-//! Identifying the running executable.
-
 use std::ffi::{c_int, c_void};
 use std::slice;
 
@@ -7,8 +5,7 @@ use crate::process::checksum;
 
 const NT_GNU_BUILD_ID: u32 = 3;
 
-/// Returns the start of the GNU build id or, if the linker didn't write one, a checksum of the
-/// read-only segments.
+/// Falls back to a checksum of the read-only segments if the linker wrote no build id.
 pub(crate) fn id() -> u64 {
     let segments = own_segments();
     let segments_of_kind = |kind| {
@@ -27,10 +24,9 @@ struct Segment {
     bytes: &'static [u8],
 }
 
-/// Returns the read-only segments of the executable or library containing this code.
+/// Returns the read-only segments of the object containing this code.
 fn own_segments() -> Vec<Segment> {
-    /// Collects the segments of the object `info` if it contains this code. Returns 1 in that case,
-    /// which stops the iteration, and otherwise 0.
+    /// Returns 1, which stops the iteration, if the object `info` contains this code.
     unsafe extern "C" fn visit(
         info: *mut libc::dl_phdr_info,
         _: usize,
@@ -83,7 +79,6 @@ fn own_segments() -> Vec<Segment> {
     found
 }
 
-/// Finds the first eight bytes of the GNU build id in a note segment.
 fn find_build_id(mut notes: &[u8]) -> Option<u64> {
     loop {
         // A note is a header of three 32-bit words, then a name and contents, each padded to a

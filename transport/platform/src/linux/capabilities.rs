@@ -1,5 +1,3 @@
-//! Thread capabilities on Linux.
-
 use std::io;
 
 use libc::{c_int, c_ulong};
@@ -32,7 +30,6 @@ struct Header {
     thread: c_int,
 }
 
-/// 32 bits of each capability set.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 struct Word {
@@ -41,7 +38,6 @@ struct Word {
     inheritable: u32,
 }
 
-/// Removes [`BYPASS_CAPABILITIES`] from the calling thread, so that it can't regain them.
 pub(crate) fn drop_for_bypass() -> io::Result<()> {
     let before = capget()?;
     let mut after = before;

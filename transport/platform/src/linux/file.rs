@@ -1,5 +1,3 @@
-//! Files on Linux.
-
 use std::ffi::CString;
 use std::fs::File;
 use std::io;

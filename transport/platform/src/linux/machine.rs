@@ -1,5 +1,3 @@
-//! Machine information on Linux.
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,7 +14,7 @@ pub(crate) fn is_clock_synchronised() -> Option<bool> {
     }
 }
 
-/// Returns the lowest limit on `controller` among our cgroup and its ancestors.
+/// Returns the lowest limit among our cgroup and its ancestors.
 pub(crate) fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     limit_files(&groups, controller, v1_file, v2_file)
@@ -25,8 +23,8 @@ pub(crate) fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) ->
         .min()
 }
 
-/// Lists the files that may hold a limit, given the contents of `/proc/self/cgroup`. This includes
-/// the root, which is where a container sees its own cgroup.
+/// `groups` is the contents of `/proc/self/cgroup`. Includes the root, where a container sees its
+/// own cgroup.
 fn limit_files(groups: &str, controller: &str, v1_file: &str, v2_file: &str) -> Vec<PathBuf> {
     let root = Path::new("/sys/fs/cgroup");
     let mut files = Vec::new();

@@ -1,5 +1,3 @@
-//! Sockets and namespaces on Linux.
-
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::UdpSocket;
@@ -37,7 +35,6 @@ pub(crate) fn path_mtu(socket: &UdpSocket) -> Option<usize> {
     Some(mtu as usize)
 }
 
-/// Opens a netlink socket that reports link, address and route changes.
 pub(crate) fn subscribe_to_changes() -> io::Result<Socket> {
     let socket = Socket::new(
         libc::AF_NETLINK.into(),
@@ -61,8 +58,7 @@ pub(crate) fn subscribe_to_changes() -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Drains the netlink socket, and calls `on_removed` with the index of each removed interface.
-/// Returns whether there were any messages.
+/// Drains the netlink socket, and returns whether there were any messages.
 pub(crate) fn read_changes(mut socket: &Socket, on_removed: &mut dyn FnMut(u32)) -> bool {
     // On a router, routes may change faster than we can read them.
     const READS_MAX: usize = 1024;

@@ -1,5 +1,3 @@
-//! Processes on Linux.
-
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
@@ -15,7 +13,6 @@ pub(crate) fn spawn_tethered(command: &mut Command) -> io::Result<Child> {
     unsafe { command.pre_exec(move || die_with(parent)) }.spawn()
 }
 
-/// Asks the kernel to kill this process when the thread that spawned it exits.
 pub(crate) fn die_with(parent: u32) -> io::Result<()> {
     // SAFETY: the call accesses no memory.
     check(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) })?;
@@ -39,7 +36,6 @@ pub(crate) fn adopt_orphans() -> io::Result<()> {
     check(unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) })
 }
 
-/// Maps each pid to its children.
 pub(crate) fn children() -> BTreeMap<u32, Vec<u32>> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {

@@ -1,5 +1,3 @@
-//! Threads on Linux.
-
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -23,7 +21,6 @@ pub(crate) fn set_priority(priority: Priority) {
     }
 }
 
-/// Sets the calling thread's scheduling policy and time slice, keeping its niceness.
 fn set_attributes(policy: i32, time_slice: u64) -> io::Result<()> {
     // SAFETY: the call accesses no memory. Niceness is per thread; 0 is the caller.
     let nice = unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
@@ -89,8 +86,6 @@ pub(crate) fn exact_timers() {
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1) };
 }
 
-/// Gives the thread a private descriptor table, and closes everything in it except `keep` and the
-/// standard streams.
 pub(crate) fn unshare_descriptors(keep: &[BorrowedFd<'_>]) {
     let mut kept: Vec<u32> = keep
         .iter()

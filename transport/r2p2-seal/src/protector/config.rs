@@ -18,7 +18,6 @@ pub enum Accepted {
 }
 
 impl Accepted {
-    /// Returns the gate key for `name`, if this rule accepts it.
     pub(super) fn gate(&self, name: KeyName) -> Option<GateKey> {
         let accepts = |purpose, epoch| purpose == name.purpose && epoch == name.epoch;
         match self {
@@ -33,8 +32,6 @@ impl Accepted {
         }
     }
 
-    /// Returns the secret from which `name`'s per-salt keys are derived, unless this rule doesn't
-    /// decrypt.
     pub(super) fn root(&self, name: KeyName) -> Option<Secret> {
         match self {
             Self::Of(.., source) => Some(source.key(name).root),

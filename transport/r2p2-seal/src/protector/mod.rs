@@ -28,8 +28,7 @@ pub use counters::ProtectorCounters;
 const SERVER_ATTEMPT_SLOTS: usize = 1024;
 const CLIENT_ATTEMPT_SLOTS: usize = 32;
 
-/// Seals one thread's outgoing packets and opens its incoming ones. See the [crate
-/// documentation](crate).
+/// Seals one thread's outgoing packets and opens its incoming ones.
 #[derive(Debug)]
 pub struct PacketProtector {
     config: ProtectorConfig,
@@ -38,7 +37,6 @@ pub struct PacketProtector {
     aggregation: Option<Sealer>,
     feedback: Option<Sealer>,
     announcements: Option<Sealer>,
-    /// Kept for resending after a challenge.
     last_announcement: Option<Announcement>,
     requests: Option<Sealer>,
     answers: Option<Sealer>,
@@ -49,13 +47,11 @@ pub struct PacketProtector {
     challenges: Challenges,
     /// A client's IPv4 and IPv6 address tokens per socket, or 0 if it has none yet.
     tokens: Vec<[u64; 2]>,
-    /// Requests to resend if they're challenged.
     recent_requests: VecDeque<RecentRequest>,
     /// When we were last challenged, or else sent our first request. More challenges are likely
     /// soon afterwards.
     last_challenged_at: Option<WallTime>,
-    /// A one-entry cache of the [`receiver`] hash, which suffices for a follower because it only
-    /// addresses its leader.
+    /// One entry suffices for a follower, which only addresses its leader.
     last_receiver: HashedAddress,
     control_queue: VecDeque<Control>,
     counters: ProtectorCounters,
@@ -113,7 +109,6 @@ impl Socket {
 impl PacketProtector {
     /// Creates a protector.
     pub fn new(config: ProtectorConfig) -> Self {
-        // Everything random in the protector is derived from the seed.
         let seed = &config.seed;
         let salt_seed =
             |label: &str| u64::from_be_bytes(seed.expand(&[b"salt ", label.as_bytes()]));
@@ -219,7 +214,6 @@ impl PacketProtector {
         self.windows.len()
     }
 
-    /// Returns the sealer for answering a peer whose packets have this `purpose`.
     const fn sealer_towards(&mut self, purpose: Purpose) -> Option<&mut Sealer> {
         match purpose {
             Purpose::Members => self.messages.as_mut(),
@@ -235,7 +229,6 @@ impl PacketProtector {
         self.last_announcement.as_ref()?.to
     }
 
-    /// Returns this client's address token for `socket` and `peer`'s address family.
     #[inline(always)]
     fn token_mut(&mut self, socket: usize, peer: Address) -> &mut u64 {
         if self.tokens.len() <= socket {
@@ -363,7 +356,6 @@ impl PacketProtector {
         sealer.seal(batch, &announced.packet, Options::default())
     }
 
-    /// Seals a packet for the client identified by the *key* extension at `key_at`.
     fn seal_reply(
         &mut self,
         batch: Batch,
@@ -386,8 +378,8 @@ impl PacketProtector {
             .seal(batch, key_number, packet, options)
     }
 
-    /// Seals a Raft message, with the aggregator's key if its rules say so. The token field carries
-    /// our source address, so that receivers can detect copies sent from elsewhere.
+    /// The token field carries our source address, so that receivers can detect copies sent from
+    /// elsewhere.
     fn seal_message(
         &mut self,
         batch: Batch,
@@ -415,7 +407,6 @@ impl PacketProtector {
         sealer.as_mut()?.seal(batch, packet, options)
     }
 
-    /// Seals a request, and keeps it for resending in case it's challenged.
     fn seal_request(
         &mut self,
         batch: Batch,
@@ -465,8 +456,7 @@ impl PacketProtector {
         Some(sealed)
     }
 
-    /// Returns options that bind a packet to the receiver `to`, unless it has several receivers or
-    /// may be forwarded.
+    /// Binds a packet to the receiver `to`, unless it has several receivers or may be forwarded.
     fn addressing_options(&mut self, to: Address, shared: bool) -> Options {
         if self.config.frontend == Some(to) {
             Options {
@@ -574,8 +564,7 @@ impl PacketProtector {
         Some(range)
     }
 
-    /// Runs the checks that need no key: the packet's origin, expiry, receiver and purpose. Returns
-    /// `None` if it must be ignored.
+    /// Returns `None` if the packet must be ignored.
     fn check_without_key(
         &mut self,
         arrival: Arrival,
@@ -623,7 +612,7 @@ impl PacketProtector {
         Some(())
     }
 
-    /// Whether the packet has a valid token for its reply address, or needs none.
+    /// Also true if the packet needs no address token.
     fn is_address_validated(
         &mut self,
         Arrival { now, from, .. }: Arrival,
@@ -648,8 +637,7 @@ impl PacketProtector {
         issuer.is_valid(now, sealed.name.number(), reply_to, sealed.seal.token())
     }
 
-    /// Rejects forgeries and replays, and decrypts `packet`. `may_answer` is false if the reply
-    /// could be used for amplification.
+    /// `may_answer` is false if the reply could be used for amplification.
     fn authenticate(
         &mut self,
         arrival: Arrival,
@@ -715,8 +703,8 @@ impl PacketProtector {
         Some(range)
     }
 
-    /// Slow path of [`Self::authenticate`], for unknown salts, unvalidated addresses, and forwarded
-    /// requests overtaken by their client's proof.
+    /// The slow path, for unknown salts, unvalidated addresses, and forwarded requests overtaken by
+    /// their client's proof.
     #[cold]
     fn authenticate_unproved(
         &mut self,
@@ -802,7 +790,6 @@ impl PacketProtector {
         Some(range)
     }
 
-    /// Refuses a packet, and challenges its sender if the rate limits allow.
     fn refuse_unproved(
         &mut self,
         arrival: Arrival,
@@ -842,8 +829,8 @@ impl PacketProtector {
     }
 }
 
-/// Whether the request may be answered without an address token. Opening a session and asking one
-/// node for the members qualify, because they barely amplify.
+/// Opening a session and asking one node for the members need no address token, because they barely
+/// amplify.
 fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
     let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else {
         return false;
@@ -911,7 +898,6 @@ enum Message {
     Announcement,
 }
 
-/// Generates and verifies challenge values statelessly.
 #[derive(Debug)]
 struct Challenges {
     key: GateKey,
@@ -942,7 +928,6 @@ impl Challenges {
         }
     }
 
-    /// Returns the value that the owner of `salt` must echo during the current period.
     fn value(&self, now: WallTime, salt: Salt) -> u64 {
         let mut bytes = [0; 16 + Salt::LEN];
         bytes[..8].copy_from_slice(&(now / CHALLENGE_PERIOD).to_be_bytes());
@@ -951,7 +936,6 @@ impl Challenges {
         self.key.tag(&bytes)
     }
 
-    /// Whether `seal` echoes the challenge value of this period or the previous one.
     fn is_valid_proof(&self, now: WallTime, seal: &Seal) -> bool {
         // A salt from the future would look fresh after a restart.
         !seal.salt().is_from_the_future(now)
@@ -998,7 +982,6 @@ impl PacketProtector {
         }
     }
 
-    /// Asks the sender to prove that it's live and reachable at its address.
     fn queue_challenge(&mut self, Arrival { socket, from, .. }: Arrival, sealed: &Sealed) {
         self.push_control(
             socket,
@@ -1007,7 +990,6 @@ impl PacketProtector {
         );
     }
 
-    /// Seals a challenge to the sender of the `refused` seal, whose key is `name`.
     fn seal_challenge(
         &mut self,
         batch: Batch,
@@ -1048,8 +1030,8 @@ impl PacketProtector {
         sealed
     }
 
-    /// Answers a challenge by queueing a proof, and resending the refused request or announcement.
-    /// Does nothing for a proof, whose `body` is empty.
+    /// Queues a proof, and resends the refused request or announcement. Does nothing for a proof,
+    /// whose `body` is empty.
     fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
         let Arrival { socket, from, .. } = arrival;
         let purpose = sealed.name.purpose;
@@ -1111,8 +1093,6 @@ impl PacketProtector {
         Some(())
     }
 
-    /// Queues a control packet on the socket that answers for `socket`, or drops it if the queue is
-    /// full.
     fn push_control(&mut self, socket: usize, to: Address, message: Message) {
         if self.control_queue.len() >= CONTROL_QUEUE_MAX {
             self.counters.control_dropped_full += 1;

@@ -1,5 +1,3 @@
-//! Receive and transmit batches.
-
 use std::fmt::Debug;
 use std::ops::Range;
 
@@ -38,8 +36,8 @@ pub struct Received<'a> {
 
 /// Received datagrams, stored in a reusable arena or in buffers lent by the datapath.
 ///
-/// The arena never shrinks. It grows to a few times the size of the largest batch, plus space for
-/// one more system call, but only pages that have held datagrams are resident.
+/// The arena never shrinks. It grows to a few times the size of the largest batch, but only pages
+/// that have held datagrams are resident.
 #[derive(Debug, Default)]
 pub struct ReceiveBatch {
     arena: Vec<u8>,
@@ -49,7 +47,6 @@ pub struct ReceiveBatch {
     read_at: Option<ReadTime>,
 }
 
-/// Simultaneous readings of the monotonic and wall clocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadTime {
     pub(crate) now: Instant,
@@ -61,7 +58,7 @@ struct Slot {
     socket: SocketId,
     from: Address,
     arrived: Option<Instant>,
-    /// Index into `ReceiveBatch::lent`, or `None` if the bytes are in the arena.
+    /// `None` if the bytes are in the arena.
     lent: Option<u32>,
     start: usize,
     len: usize,
@@ -186,7 +183,6 @@ impl ReceiveBatch {
         first: usize,
         mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>,
     ) {
-        // Move the kept datagrams to the front, in order.
         let mut kept = first;
         for position in first..self.datagrams.len() {
             let slot = self.datagrams[position];
@@ -216,7 +212,6 @@ impl ReceiveBatch {
         self.used
     }
 
-    /// Returns the arena's unused tail, grown to at least `bytes`.
     #[inline]
     pub(crate) fn spare_mut(&mut self, bytes: usize) -> &mut [u8] {
         let required_len = self.used + bytes;
@@ -231,8 +226,8 @@ impl ReceiveBatch {
 
     /// Claims `len` bytes received at arena offset `start`, and returns their final offset.
     ///
-    /// Receive buffers are large but most datagrams are small, so we compact small ones. That saves
-    /// space and lets the next system call reuse cached memory.
+    /// Small datagrams are compacted, which saves space and lets the next system call reuse cached
+    /// memory.
     pub(crate) fn keep(&mut self, start: usize, len: usize) -> usize {
         assert!(
             self.used <= start,
@@ -271,8 +266,7 @@ impl Drop for ReceiveBatch {
     }
 }
 
-/// The largest datagram that `keep` compacts. Larger ones fill their pages anyway, so moving them
-/// isn't worth the copy.
+/// Larger datagrams fill their pages anyway, so moving them isn't worth the copy.
 const COMPACT_MAX: usize = 4096;
 
 /// One datagram in a [`TransmitBatch`].

@@ -43,10 +43,8 @@ pub trait Datapath: Debug + Send {
     /// datagrams are always read together, which may exceed `budget`.
     ///
     /// Returns how many were read; fewer than `budget` means the socket is drained. Datagrams
-    /// larger than `datagram_max` count towards the result but are discarded.
-    ///
-    /// # Errors
-    /// Fails if the socket is no longer usable, which stops a node.
+    /// larger than `datagram_max` count towards the result but are discarded. An error means that
+    /// the socket is no longer usable, which stops a node.
     fn receive(
         &mut self,
         socket: SocketId,
@@ -57,18 +55,13 @@ pub trait Datapath: Debug + Send {
     /// Sends and drains `batch`, preserving order per receiver.
     ///
     /// Datagrams that can't be sent (full buffer, no route, closed port) are counted and skipped.
-    ///
-    /// # Errors
-    /// Fails if a socket is no longer usable. The batch is still drained.
+    /// Fails if a socket is no longer usable, but still drains the batch.
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()>;
 
     /// Blocks until a socket is readable, the waker is used, or `deadline` passes on the
     /// [clock](Setup::clock). A deadline in the past just polls.
     ///
     /// May return [`Wake::Woken`] spuriously, for example after a signal.
-    ///
-    /// # Errors
-    /// Fails if polling the sockets does.
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake>;
 
     /// Returns a handle that interrupts [`wait`](Self::wait) from other threads.
@@ -123,9 +116,6 @@ impl dyn Datapath {
 /// Transmits on a [`Datapath`]'s sockets from any thread. May outlive the datapath.
 pub trait Sender: Debug + Send + Sync {
     /// Like [`Datapath::transmit`].
-    ///
-    /// # Errors
-    /// Fails if a socket is no longer usable.
     fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()>;
 
     /// Sets the source address that a wildcard-bound socket uses for receivers in the same IP
@@ -134,11 +124,8 @@ pub trait Sender: Debug + Send + Sync {
     /// Nodes and client firewalls only accept datagrams from the advertised address.
     fn set_source(&self, socket: SocketId, source: Option<IpAddr>);
 
-    /// Sets a socket's DSCP (RFC 2474), from 0 (the default) to 63. Nodes use it for heartbeats and
-    /// votes.
-    ///
-    /// # Errors
-    /// Fails if unsupported, in which case datagrams are sent unmarked.
+    /// Sets a socket's DSCP (RFC 2474), from 0 (the default) to 63. Fails if unsupported, in which
+    /// case datagrams are sent unmarked.
     fn set_dscp(&self, _socket: SocketId, _dscp: u8) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }

@@ -1,5 +1,3 @@
-//! Datapath configuration.
-
 use std::io;
 use std::net::UdpSocket;
 use std::time::Duration;

@@ -1,5 +1,3 @@
-//! Cross-thread wake-ups.
-
 use std::fmt;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -76,13 +74,12 @@ impl WakeState {
         Self(AtomicU8::new(AWAKE))
     }
 
-    /// Records a wake-up. Returns `true` if the waiter is asleep, so the caller must signal its
-    /// kernel event.
+    /// Returns `true` if the waiter is asleep, so the caller must signal its kernel event.
     pub(crate) fn notify(&self) -> bool {
         self.0.swap(NOTIFIED, Ordering::AcqRel) == ASLEEP
     }
 
-    /// Marks the waiter as awake, and returns whether that consumed a wake-up.
+    /// Also marks the waiter as awake.
     pub(crate) fn take(&self) -> bool {
         // The relaxed load keeps a spinning waiter from taking the cache line exclusively.
         self.0.load(Ordering::Relaxed) != AWAKE && self.0.swap(AWAKE, Ordering::AcqRel) == NOTIFIED

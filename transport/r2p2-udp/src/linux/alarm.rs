@@ -1,5 +1,3 @@
-//! One kernel timer shared by many short waits.
-//!
 //! A wait with a timeout starts and cancels a kernel timer. For a near deadline both reprogram the
 //! hardware, which takes microseconds in a VM. A busy thread instead leaves one timer armed, the
 //! *alarm*, and waits without a timeout.
@@ -14,7 +12,6 @@ const BUSY_GAP: Duration = Duration::from_micros(300);
 /// cause a wake-up after every operation.
 const BUSY_WAITS: u32 = 8;
 
-/// Chooses between a timeout and the alarm for each wait.
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
     fires_at: Option<Instant>,
@@ -32,8 +29,7 @@ pub(super) enum DeadlinePlan {
 }
 
 impl Alarm {
-    /// Decides how to enforce the `deadline` of a wait that starts `now`. The deadline must be in
-    /// the future.
+    /// `deadline` must be in the future.
     pub(super) fn plan(&mut self, now: Instant, deadline: Instant) -> DeadlinePlan {
         let is_busy = now.since(self.last_wait_at) <= BUSY_GAP;
         self.last_wait_at = now;
@@ -60,7 +56,6 @@ impl Alarm {
         }
     }
 
-    /// Records that the alarm fired or couldn't be set.
     pub(super) fn clear(&mut self) {
         self.fires_at = None;
         self.busy_waits = 0;

@@ -146,7 +146,6 @@ impl Linux {
         Ok(wake)
     }
 
-    /// Spins until there is an event or the spin time is up, and then blocks until `deadline`.
     fn wait_until(
         &mut self,
         start: Instant,
@@ -205,8 +204,6 @@ impl Linux {
         }
     }
 
-    /// Marks the thread as awake after a poll found an event, and returns whether the waker or a
-    /// socket caused it.
     fn finish_wait(&self) -> Wake {
         let waker_index = self.sockets.all().len();
         let is_waker_readable = self.poller.readable(waker_index);

@@ -13,9 +13,7 @@ const TIMER_TOKEN: u64 = u64::MAX;
 /// The kernel's default timer slack.
 const LATENESS_MAX: Duration = Duration::from_micros(50);
 
-/// Tracks which descriptors are readable.
-///
-/// With five sockets, epoll is at least twice as fast as `ppoll`.
+/// Uses epoll, which with five sockets is at least twice as fast as `ppoll`.
 #[derive(Debug)]
 pub(super) struct Poller {
     epoll: OwnedFd,
@@ -54,7 +52,7 @@ impl Poller {
         Ok(poller)
     }
 
-    /// Adds a descriptor, which must stay open, and returns its index.
+    /// `fd` must stay open. Returns its index.
     pub(super) fn add(&mut self, fd: BorrowedFd<'_>) -> io::Result<usize> {
         let index = self.readable.len();
         sys::watch(self.epoll.as_fd(), fd, index as u64)?;
@@ -64,8 +62,8 @@ impl Poller {
         Ok(index)
     }
 
-    /// Sets whether waits ignore `fd`. A failure only affects when waits end, because the caller
-    /// reads every socket afterwards anyway.
+    /// A failure only affects when waits end, because the caller reads every socket afterwards
+    /// anyway.
     pub(super) fn set_ignored(&mut self, index: usize, fd: BorrowedFd<'_>, ignored: bool) {
         if self.ignored[index] == ignored {
             return;
@@ -89,7 +87,7 @@ impl Poller {
         Ok(self.wait_once(Some(Duration::ZERO))? == Event::Readable)
     }
 
-    /// Waits for a readable descriptor. Returns `false` if `deadline` passes first.
+    /// Returns `false` if `deadline` passes first.
     pub(super) fn wait(
         &mut self,
         clock: Clock,
@@ -112,8 +110,7 @@ impl Poller {
         }
     }
 
-    /// Sets the alarm if that's cheaper than a timeout, and returns whether it will fire by
-    /// `deadline`.
+    /// Returns whether the alarm will fire by `deadline`.
     fn try_use_alarm(&mut self, clock: Clock, now: Instant, deadline: Instant) -> bool {
         match self.alarm.plan(now, deadline) {
             DeadlinePlan::Timeout => false,
@@ -165,7 +162,6 @@ impl Poller {
         })
     }
 
-    /// Returns `false` only if the last wait found the descriptor not ready.
     pub(super) fn readable(&self, index: usize) -> bool {
         self.readable[index]
     }

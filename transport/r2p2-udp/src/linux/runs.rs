@@ -1,7 +1,5 @@
-//! Grouping datagrams for segmentation offload (GSO).
-//!
-//! A *run* is a series of datagrams for one receiver, passed to the kernel as one buffer. The
-//! kernel splits it as late as possible, or not at all for a local receiver that uses GRO.
+//! A *run* is a series of datagrams for one receiver, passed to the kernel as one buffer for
+//! segmentation offload (GSO).
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -67,7 +65,6 @@ impl<'a> Run<'a> {
     }
 }
 
-/// A window's datagrams grouped into runs, preserving order per receiver.
 pub(super) struct Runs<'a> {
     window: &'a [Outgoing],
     runs: [Mask; WINDOW],
@@ -84,8 +81,7 @@ impl<'a> Runs<'a> {
         }
     }
 
-    /// Regroups the datagrams in `mask`. Those in `alone` or larger than `segment_max` each get
-    /// their own run.
+    /// Datagrams in `alone` or larger than `segment_max` each get their own run.
     #[inline]
     pub(super) fn group(&mut self, mask: Mask, alone: Mask, segment_max: usize) {
         self.len = 0;
@@ -138,7 +134,6 @@ fn bucket(to: Address) -> usize {
     (mixed >> (u64::BITS - BUCKETS.ilog2())) as usize
 }
 
-/// Splits a received buffer into datagram ranges of `segment` bytes, or one range if `None`.
 pub(super) fn segments(
     len: usize,
     segment: Option<NonZeroUsize>,

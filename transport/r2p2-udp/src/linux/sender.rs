@@ -79,7 +79,6 @@ enum SendOutcome {
     },
 }
 
-/// Sends `batch` in windows of consecutive datagrams from one socket.
 fn transmit_all(batch: &TransmitBatch, backend: &mut impl Backend) -> io::Result<()> {
     let mut rest = batch.datagrams();
     while let Some(&Outgoing { socket, .. }) = rest.first() {
@@ -95,8 +94,7 @@ fn transmit_all(batch: &TransmitBatch, backend: &mut impl Backend) -> io::Result
     Ok(())
 }
 
-/// Sends up to [`WINDOW`] datagrams as runs, retrying until each is sent or dropped. Fails only if
-/// the socket is unusable.
+/// Retries until each datagram is sent or dropped. Fails only if the socket is unusable.
 fn transmit_window(
     socket: SocketId,
     window: &[Outgoing],
@@ -107,6 +105,7 @@ fn transmit_window(
     let mut alone = 0;
     // The new `segment_max`, if sending them individually works.
     let mut suspected_max = None;
+    // The last run that was retried because its error may have belonged to an earlier datagram.
     let mut retried_run = 0;
     let mut runs = Runs::new(window);
 
@@ -161,7 +160,6 @@ fn transmit_window(
     Ok(())
 }
 
-/// Counts the first `sent` runs, and returns the datagrams in them.
 #[inline]
 fn count_transmitted(
     socket: SocketId,

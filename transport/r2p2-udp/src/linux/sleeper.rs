@@ -57,8 +57,7 @@ impl Sleeper {
         self.shared.state.fall_asleep()
     }
 
-    /// Ends the sleep and returns whether the waker was used. `readable` is the eventfd's
-    /// readiness.
+    /// Returns whether the waker was used. `readable` is the eventfd's readiness.
     pub(super) fn end_sleep(&self, readable: bool) -> bool {
         let notified = self.shared.state.take();
         if readable {

@@ -6,7 +6,6 @@ use super::sys;
 use crate::datapath::{DATAGRAM_MAX, SetupError, SocketCounters, SocketOptions};
 use crate::socket::Socket;
 
-/// A socket with arrival timestamps and, if available, GSO (Linux 4.18) and GRO (5.0).
 #[derive(Debug)]
 pub(super) struct LinuxSocket {
     plain: Socket,

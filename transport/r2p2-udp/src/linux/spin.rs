@@ -28,7 +28,6 @@ impl Spin {
         }
     }
 
-    /// Returns how long this wait should spin.
     pub(super) fn begin(&mut self, now: Instant) -> Duration {
         if self.max == Duration::ZERO || self.max == Duration::MAX {
             return self.max;
@@ -49,8 +48,8 @@ impl Spin {
         self.max == Duration::ZERO || (self.max < Duration::MAX && self.contention.paused)
     }
 
-    /// Adapts the spin time to a finished wait: restores the maximum if that would have caught the
-    /// event, and otherwise halves it if the wait outlasted the spin.
+    /// Restores the maximum spin time if that would have caught the event, and otherwise halves it
+    /// if the wait outlasted the spin.
     pub(super) fn adapt(&mut self, waited: Duration, had_event: bool) {
         if had_event && waited <= self.max {
             self.current = self.max;
@@ -61,11 +60,10 @@ impl Spin {
 }
 
 const TRIAL_PERIOD: Duration = Duration::from_millis(10);
-/// Spinning pauses if over `1 / CONTENDED` of a trial was spent in the run queue.
+/// Spinning pauses if over `1 / CONTENTION_DIVISOR` of a trial was spent in the run queue.
 const CONTENTION_DIVISOR: u32 = 5;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Pauses spinning while threads compete for cores.
 #[derive(Debug)]
 struct Contention {
     paused: bool,
@@ -90,7 +88,6 @@ impl Default for Contention {
 }
 
 impl Contention {
-    /// Pauses spinning if the last trial showed contention, and otherwise starts a new trial.
     /// `waited` is the thread's total time in the run queue.
     fn check(&mut self, now: Instant, waited: Duration) {
         let waited_in_trial = waited.saturating_sub(self.waited_at_start);
@@ -121,7 +118,6 @@ impl SchedStat {
         Self(File::open("/proc/thread-self/schedstat").ok())
     }
 
-    /// Returns the total time in the run queue, or zero if unavailable.
     fn run_queue_time(&self) -> Duration {
         let mut text = [0; 80];
         let len = self

@@ -41,7 +41,7 @@ pub(super) struct Ring<T> {
 }
 
 impl<T: Entry> Ring<T> {
-    /// Maps a ring of `socket`, whose size must already be set to `capacity`.
+    /// The ring's size must already be set to `capacity`.
     pub(super) fn map(
         socket: BorrowedFd<'_>,
         position: u64,

@@ -51,8 +51,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Allocates a queue's UMEM and rings. Fails with `ENOBUFS` if the UMEM exceeds the locked
-    /// memory limit.
+    /// Fails with `ENOBUFS` if the UMEM exceeds the locked memory limit.
     pub(crate) fn new(interface: u32, number: u32) -> io::Result<(Arc<Self>, Transmitter)> {
         let socket = socket()?;
         let umem = MmapRaw::from(MmapMut::map_anon(UMEM_SIZE)?);
@@ -122,7 +121,7 @@ impl Queue {
         Ok((queue, transmitter))
     }
 
-    /// Binds the socket to its queue. Can be retried after `EBUSY`.
+    /// Can be retried after `EBUSY`.
     pub(crate) fn bind(&self) -> io::Result<()> {
         // Zero-copy mode is untested, because veth doesn't support it.
         let address = SocketAddrXdp::new(SocketAddrXdpFlags::XDP_COPY, self.interface, self.number);
@@ -180,7 +179,6 @@ impl Receiver {
         self.ring.len() > 0
     }
 
-    /// Passes up to `budget` frames to `handle`, and returns the count.
     #[inline]
     pub(crate) fn receive(&mut self, budget: usize, mut handle: impl FnMut(&[u8])) -> usize {
         if !self.has_frames() {

@@ -29,8 +29,7 @@ pub(crate) struct BufferMeta {
     pub arrived: Option<u64>,
 }
 
-/// Receives into up to `count` chunks of `buffer`, each [`BUFFER_LEN`] bytes, without blocking.
-/// Overwrites `metas` with their metadata.
+/// Receives into up to `count` chunks of `buffer` without blocking, and overwrites `metas`.
 pub(crate) fn receive(
     fd: BorrowedFd<'_>,
     buffer: &mut [u8],
@@ -104,8 +103,7 @@ pub(crate) fn receive(
     Ok(())
 }
 
-/// Sends runs without blocking, and returns how many the kernel accepted. Fails only if that's
-/// none. `source` applies to receivers in its IP family.
+/// Returns how many runs the kernel accepted, and fails only if that's none.
 pub(crate) fn send(
     fd: BorrowedFd<'_>,
     runs: &Runs<'_>,
@@ -215,7 +213,6 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
     })
 }
 
-/// Returns `"recvmmsg"` or `"sendmmsg"` if that call is forbidden or unsupported.
 pub(crate) fn forbidden_call() -> Option<&'static str> {
     // A permitted call fails with `EBADF` instead.
     let is_forbidden = |result| check(result).is_err_and(|error| is_unavailable(&error));
@@ -232,7 +229,6 @@ pub(crate) fn forbidden_call() -> Option<&'static str> {
     None
 }
 
-/// A `UDP_SEGMENT` control message.
 #[repr(C)]
 struct SegmentControl {
     header: cmsghdr,
@@ -261,7 +257,6 @@ impl SegmentControl {
     }
 }
 
-/// Space for a received buffer's timestamp and GRO control messages.
 #[repr(C, align(8))]
 struct ReceiveControl([u8; 64]);
 
@@ -272,7 +267,6 @@ impl Default for ReceiveControl {
 }
 
 impl ReceiveControl {
-    /// Parses the first `len` bytes into [`BufferMeta::segment`] and [`BufferMeta::arrived`].
     fn parse(&self, len: usize) -> (Option<NonZeroUsize>, Option<u64>) {
         // A header is a word-sized length, a level and a type.
         const WORD: usize = size_of::<usize>();
@@ -308,7 +302,6 @@ impl ReceiveControl {
     }
 }
 
-/// Back-to-back control messages for segment size and source address.
 #[repr(C)]
 struct SourcedControl {
     segment: SegmentControl,
@@ -340,8 +333,7 @@ fn message_header(
 const _: () = assert!(offset_of!(sockaddr_in, sin_addr) == offset_of!(sockaddr_in6, sin6_flowinfo));
 const _: () = assert!(offset_of!(sockaddr_in, sin_port) == offset_of!(sockaddr_in6, sin6_port));
 
-/// Converts an address of either family to a `sockaddr_in6`. This works because Linux accepts
-/// oversized address structs, as well as IPv4 addresses on dual-stack sockets.
+/// Linux accepts oversized address structs, as well as IPv4 addresses on dual-stack sockets.
 fn address_to_kernel(address: Address) -> sockaddr_in6 {
     let (family, sin6_flowinfo, s6_addr) = match address.ip() {
         IpAddr::V4(ip) => (libc::AF_INET, ip.to_bits().to_be(), [0; 16]),

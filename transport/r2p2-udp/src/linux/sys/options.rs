@@ -1,5 +1,3 @@
-//! Socket options missing from `socket2`.
-
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 

@@ -2,7 +2,6 @@ use std::io;
 
 use libc::c_int;
 
-/// Whether the call itself may be forbidden by a sandbox or missing from the kernel.
 pub(super) fn is_unavailable(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),

@@ -1,5 +1,3 @@
-//! epoll, timerfd and eventfd.
-
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -77,8 +75,6 @@ pub(crate) fn unwatch(epoll: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<(
     Ok(())
 }
 
-/// Waits on `epoll` with a timeout finer than a millisecond, and returns the number of `events`
-/// filled in.
 pub(crate) fn wait(
     epoll: BorrowedFd<'_>,
     events: &mut [epoll_event],
@@ -127,7 +123,6 @@ pub(crate) fn wait(
     check(unsafe { libc::epoll_wait(epoll.as_raw_fd(), events.as_mut_ptr(), max, 0) })
 }
 
-/// Creates an edge-triggered timer and adds it to `epoll`.
 pub(crate) fn create_timer(epoll: BorrowedFd<'_>, token: u64) -> io::Result<OwnedFd> {
     // SAFETY: the call only takes integers.
     let fd = check(unsafe { libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_CLOEXEC) })?;
@@ -142,7 +137,7 @@ pub(crate) fn create_timer(epoll: BorrowedFd<'_>, token: u64) -> io::Result<Owne
     Ok(timer)
 }
 
-/// Re-arms `timer` to fire once. `after` must not be zero.
+/// `after` must not be zero.
 pub(crate) fn set_timer(timer: BorrowedFd<'_>, after: Duration) -> io::Result<()> {
     let time = libc::itimerspec {
         it_interval: timespec(Duration::ZERO),
