@@ -1,8 +1,7 @@
 //! Choosing a backup to restore, and starting a new group from it.
 //!
-//! Log indexes are only comparable within a timeline
-//! (docs/internals/protocol/clusters.md#timelines), and the newer of two timelines may hold less
-//! data, as after an accidental `cluster init`. So [`latest`] never chooses between them.
+//! Log indexes are only comparable within a timeline, and the newer of two may hold less data, as
+//! after an accidental `cluster init`. So [`latest`] never chooses between them.
 
 use bytes::Bytes;
 use hovercraft_multicast::message::NUMBER_MAX;
@@ -26,9 +25,8 @@ pub struct BackupMetadata {
 }
 
 impl BackupMetadata {
-    /// Whether this backup is later in the same timeline as `old`. Write times must agree with the
-    /// indexes, because rolling back a VM keeps the cluster id, and can leave a stale backup with a
-    /// higher index.
+    /// Write times must agree with the indexes, because a rolled-back VM keeps its cluster id, and
+    /// can leave a stale backup with a higher index.
     fn supersedes(&self, old: &Self) -> bool {
         let was_written_earlier = self
             .written_us

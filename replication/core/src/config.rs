@@ -1,4 +1,4 @@
-//! Node configuration, timeouts and limits.
+//! Node configuration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl StaleStore {
     }
 }
 
-/// How requests are replicated. See docs/internals/protocol.md.
+/// How requests are replicated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
@@ -87,13 +87,11 @@ pub struct NodeConfig {
     pub group: GroupId,
     /// The node's identity.
     pub me: MemberId,
-    /// Random id of the node's store, or of the process if it has none. Tells apart processes that
-    /// claim the same member id (docs/internals/protocol/restart.md).
+    /// Random id of the node's store, or of the process if it has none.
     pub boot_id: u64,
     /// The initial membership, or the one received on joining. Overridden by the log.
     pub membership: Membership,
-    /// This node's addresses, if known. The group adopts them in place of those in the membership
-    /// (docs/internals/protocol/networks.md#members-that-move).
+    /// This node's addresses, if known. The group adopts them in place of those in the membership.
     pub addresses: Option<Addresses>,
     /// How requests are replicated.
     pub mode: Mode,
@@ -124,7 +122,7 @@ pub struct NodeConfig {
     /// The [`Node::stale_store`](crate::Node::stale_store) evidence from a previous run, if any.
     pub stale_store: Option<StaleStore>,
     /// Distinguishes binaries with the same service version, to tell whether divergence is due to
-    /// an upgrade (docs/internals/protocol/divergence.md#replicas-that-differ).
+    /// an upgrade.
     pub build: u64,
     /// Operator override for a [`ChangedReplies`](crate::node::ChangedReplies) error: tolerates a
     /// state hash mismatch during replay, at this index only.
@@ -143,8 +141,8 @@ pub struct NodeConfig {
     pub limits: Limits,
     /// How the leader assigns repliers.
     pub replier_choice: ReplierChoice,
-    /// Gateways and routers. These are trusted to forward packets on behalf of clients, and are
-    /// told which requests were answered or refused (docs/internals/protocol/flow-control.md).
+    /// Gateways and routers. They are trusted to forward clients' packets, and told which requests
+    /// were answered or refused.
     pub forwarders: Vec<Address>,
     /// Whether to register with the routers in `forwarders`. Requires [`Mode::Unreplicated`].
     pub registers: bool,
@@ -155,9 +153,7 @@ pub struct NodeConfig {
 /// Intervals and timeouts of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
-    /// Length of a Raft tick, the unit of [`Timing::HEARTBEAT_TICKS`] and
-    /// [`Timing::ELECTION_TICKS`]. A follower suspects its leader after 7 to 80 silent ticks
-    /// (docs/internals/protocol/elections.md#leader-dies).
+    /// Length of a Raft tick.
     pub tick: Duration,
     /// How long after its last acknowledgement a follower can still be a replier and be in step
     /// (parameter R).
@@ -168,8 +164,8 @@ pub struct Timing {
     pub append_retry_max: Duration,
     /// How long a follower waits for a request's entry before sending ForwardIds (parameter H).
     pub forward_ids_after: Duration,
-    /// Window over which the leader counts requests it learned of only through ForwardIds, to
-    /// detect that it is deaf and transfer leadership (parameter D).
+    /// Window over which a leader counts requests known only from ForwardIds, to detect that it is
+    /// deaf (parameter D).
     pub deaf_window: Duration,
     /// A leader transfers leadership if its disk stalls for this long, or its execution does while
     /// another node makes progress.
@@ -190,8 +186,8 @@ pub struct Timing {
     /// Minimum pause between scrubber passes. Also paces each pass, at 256 KiB per
     /// `scrub_pause / 50`.
     pub scrub_pause: Duration,
-    /// Limits how far a new leader advances log time for the leaderless period, so that sessions
-    /// don't expire while clients can't renew them (docs/internals/protocol/sessions.md).
+    /// Limits the log time that a new leader adds for the leaderless period, when clients can't
+    /// renew their sessions.
     pub leaderless_max: Duration,
 }
 
@@ -231,7 +227,7 @@ impl Default for Timing {
     }
 }
 
-/// Snapshot limits. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+/// Snapshot limits (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotLimits {
     /// Log bytes between snapshots on a durable node. The log occupies about twice this on disk, or
@@ -268,7 +264,6 @@ impl SnapshotLimits {
     const CHECKPOINT_BYTES_RATIO: usize = 32;
     const CHECKPOINT_ENTRIES_RATIO: u64 = 128;
 
-    /// Scales the thresholds down for checkpoints (docs/internals/protocol/snapshots.md#tables).
     pub(crate) fn for_checkpoints(self) -> Self {
         let after_bytes = self.after_bytes / Self::CHECKPOINT_BYTES_RATIO;
         let after_entries = self.after_entries / Self::CHECKPOINT_ENTRIES_RATIO;
@@ -399,7 +394,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Lowers the limits to fit a durable node in `memory` bytes (docs/guide/tables.md#memory).
+    /// Lowers the limits to fit a durable node in `memory` bytes.
     #[must_use]
     pub fn within_memory(mut self, memory: usize) -> Self {
         let queue_min = self.queue_bytes_min();
@@ -417,7 +412,7 @@ impl Limits {
         self
     }
 
-    /// Lowers the limits so that no load can fill `disk` (docs/guide/tables.md#disk).
+    /// Lowers the limits so that no load can fill `disk`.
     #[must_use]
     pub fn within_disk(mut self, disk: DiskSpace) -> Self {
         // These bound a leader's and a follower's WAL while execution waits for a checkpoint.
@@ -428,7 +423,6 @@ impl Limits {
         self
     }
 
-    /// Space for two maximum-size requests, which every queue keeps.
     fn queue_bytes_min(&self) -> usize {
         2 * (self.request_max + (64 << 10))
     }
@@ -439,7 +433,6 @@ fn at_most(limit: usize, max: u64) -> usize {
 }
 
 impl NodeConfig {
-    /// How long a follower keeps a body, at least, after the leader orders it.
     pub(crate) fn body_retention(&self) -> Duration {
         self.limits
             .unordered

@@ -1,7 +1,5 @@
-//! What storage needs from the OS: files, a small database and background threads.
-//!
-//! The traits live here so that `hovercraft-storage` can be unit-tested against
-//! `hovercraft-simulated-disk`.
+//! What storage needs from the OS. The traits live here so that `hovercraft-storage` can be
+//! unit-tested against `hovercraft-simulated-disk`.
 //!
 //! # Contract
 //! Changes are visible immediately and survive a process crash, but survive power loss only once

@@ -1,38 +1,34 @@
-//! Congestion control and timeouts for bulk transfers between nodes: catch-up, body fetches
-//! (docs/internals/protocol/loss.md#missing-body) and snapshots.
+//! Congestion control and timeouts for catch-up, body fetches and snapshot transfers.
 
 use std::time::Duration;
 
 use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
 use r2p2::{Instant, RttEstimator};
 
-/// Maximum bytes in flight per transfer; enough for 1 Gbit/s at a 67 ms round trip.
+/// Enough for 1 Gbit/s at a 67 ms round trip.
 pub(crate) const FLOW_BYTES_MAX: usize = 8 << 20;
 
-/// Initial window in bytes: half an election timeout at 10 Mbit/s.
+/// In bytes: half an election timeout at 10 Mbit/s.
 pub(crate) const INITIAL_WINDOW: usize = 64 << 10;
 
-/// Window growth per round trip, in bytes. Sustains at least 0.5 MB in flight at 1% random loss.
+/// Bytes per round trip. Sustains at least 0.5 MB in flight at 1% random loss.
 const WINDOW_GROWTH: usize = 32 << 10;
 
-/// Minimum window in bytes, so that client traffic can't starve a transfer.
+/// Keeps client traffic from starving a transfer.
 const WINDOW_MIN: usize = 8 << 10;
 
 /// Maximum bytes charged for a lost message. Losing one datagram loses the whole message, so random
 /// loss would otherwise limit us to one large message per round trip.
 const LOSS_COST_MAX: usize = 8 << 10;
 
-/// Caps the retransmission timeout regardless of the round trip.
 const TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
-/// The queueing indicated by a round-trip sample.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) enum Queueing {
-    /// No sign of a queue; the window may grow.
     #[default]
     None,
-    /// Delay is rising, but may be just a burst. The window stops growing, so that it doesn't
-    /// overshoot while we find out.
+    /// Delay is rising, perhaps just in a burst. The window holds still, so that it doesn't
+    /// overshoot.
     Building,
     /// A standing queue, with the delay above target; the window shrinks.
     Standing(Duration),
@@ -56,7 +52,6 @@ impl Queueing {
     }
 }
 
-/// Congestion state of one transfer, in bytes.
 #[derive(Debug)]
 pub(crate) struct Flow {
     window: Window,
@@ -92,7 +87,6 @@ impl Flow {
         self.window.admits(now, self.in_flight, len);
     }
 
-    /// Records the delivery of a message, and adapts the window to the queueing it met.
     pub(crate) fn on_delivered(
         &mut self,
         now: Instant,
@@ -119,19 +113,16 @@ impl Flow {
         self.window.lost(now, message);
     }
 
-    /// Releases in-flight bytes without adjusting the window.
     pub(crate) fn release(&mut self, len: usize) {
         self.in_flight -= len;
     }
 }
 
-/// An adaptive reply timeout for one peer.
 #[derive(Debug)]
 pub(crate) struct RoundTrip {
     estimator: RttEstimator,
     /// Caps the backoff, unless two round trips take longer.
     base_timeout_max: Duration,
-    /// Likely upper bound on the round trip.
     rtt_bound: Duration,
 }
 
@@ -153,8 +144,6 @@ impl RoundTrip {
         self.estimator.smoothed()
     }
 
-    /// Records a reply that arrived `elapsed` after the first transmission.
-    ///
     /// After a retransmission, `elapsed` may overstate the round trip, so the bound grows by at
     /// most a quarter. We can't ignore such replies, because a distant peer would never yield a
     /// sample.
@@ -168,7 +157,6 @@ impl RoundTrip {
         }
     }
 
-    /// Backs off, and returns the next timeout.
     pub(crate) fn on_timeout(&mut self, waited: Duration) -> Duration {
         self.estimator.timed_out(waited);
         self.estimator.doubled(waited).min(self.timeout_max())

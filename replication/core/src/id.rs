@@ -1,5 +1,4 @@
-//! Identifier types, mostly shared with the aggregator and gateway via
-//! [`hovercraft_multicast::id`].
+//! Identifier types.
 
 use std::fmt;
 

@@ -1,22 +1,18 @@
 //! The replication protocol as deterministic state machines.
 //!
-//! This crate performs no I/O. It doesn't open sockets or files, read clocks or spawn threads, and
-//! all randomness comes from the seeds in its configuration.
+//! This crate performs no I/O, reads no clocks and spawns no threads. All randomness comes from the
+//! seeds in its configuration.
 //!
 //! [`Node`] is a member of a group, [`applier::Applier`] executes the log, and [`client::Endpoint`]
-//! is a client. Each is fed datagrams, events and the current time, and returns actions for its
-//! driver, which is either the `hovercraft-runtime` crate or the simulator. Operator commands and
-//! node startup live in `hovercraft-admin`. To write a service, use the `hovercraft` crate instead.
-//!
-//! The modules are layered; `.ci/layers` lists and enforces the order.
+//! is a client. Each turns datagrams, events and the time into actions for its driver:
+//! `hovercraft-runtime` or the simulator. To write a service, use the `hovercraft` crate instead.
 
 #![forbid(unsafe_code)]
 
 #[macro_use(guard, invariant, verify)]
 extern crate r2p2;
 
-/// Whether one of the given mutants is active. Without the `mutations` feature this expands to
-/// `false`, so the bugs are compiled out.
+/// Whether one of the given mutants is active.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {
     ($($mutation:ident)|+) => {
@@ -30,7 +26,6 @@ macro_rules! mutated {
     };
 }
 
-/// Implements the required `Service` items as no-ops, for tests of state or callbacks.
 #[cfg(test)]
 macro_rules! unit_requests {
     () => {

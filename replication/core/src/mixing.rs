@@ -1,5 +1,5 @@
-//! A fast hash that is stable across platforms and versions, for comparing replicas and deriving
-//! seeds. It is unkeyed, so not safe against chosen inputs.
+//! A fast hash that is stable across platforms and versions. It is unkeyed, so not safe against
+//! chosen inputs.
 
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Independent lanes let the CPU overlap the multiplications.
@@ -65,7 +65,6 @@ fn mix_block(lanes: &mut [u64; LANE_SEEDS.len()], block: &[u8; BLOCK_LEN]) {
     }
 }
 
-/// Folded multiply: every output bit depends on all bits of both inputs.
 const fn folded_multiply(a: u64, b: u64) -> u64 {
     let product = a as u128 * b as u128;
     product as u64 ^ (product >> 64) as u64

@@ -1,8 +1,7 @@
 //! Mutants: injected bugs that prove that the simulator's checkers can fail.
 //!
-//! Each flips one condition in the real code through `mutated!(Name)`. They are only compiled with
-//! the `mutations` feature, and are thread-local so that simulations can run in parallel.
-//! `cargo lab-mutations sim mutants` runs the swarm against each one.
+//! Each flips one condition through `mutated!(Name)`. They are thread-local so that simulations can
+//! run in parallel. `cargo lab-mutations sim mutants` runs them.
 
 use std::cell::Cell;
 use std::fmt;
@@ -25,7 +24,6 @@ macro_rules! mutations {
                 match self { $(Self::$variant => $name),* }
             }
 
-            /// How lower-level crates such as `r2p2` identify the mutant.
             const fn variant(self) -> &'static str {
                 match self { $(Self::$variant => stringify!($variant)),* }
             }
@@ -44,17 +42,14 @@ macro_rules! mutations {
 }
 
 mutations! {
-    // Elections.
     PreVoteIgnored "pre-vote-ignored" "docs/internals/protocol/elections.md#partition-pause-asymmetric-loss"
         "A node starts an election without a pre-vote";
 
-    // Congestion control.
     SentNotExecuted "sent-not-executed" "docs/internals/protocol/flow-control.md"
         "An operation that times out after being sent is reported as not executed";
     RepliesMixed "replies-mixed" "docs/internals/protocol/wire.md#multi-packet-messages"
         "Multi-packet replies have no digest, so packets from two replies can be combined";
 
-    // Membership.
     TwoChangesAtOnce "two-changes-at-once" "docs/internals/protocol/membership.md#membership"
         "The leader proposes a membership before the previous one is committed";
     ChangeBeforeOwnEntry "change-before-own-entry" "docs/internals/protocol/membership.md#membership"
@@ -82,7 +77,6 @@ mutations! {
     OtherClusterHeard "other-cluster-heard" "docs/internals/protocol/clusters.md#cluster-id"
         "A node accepts messages from another cluster";
 
-    // Startup.
     AnyIdentityTaken "any-identity-taken" "docs/internals/protocol/restart.md"
         "A node without data claims an identity reserved for another process";
     BackupsOrderedByIndex "backups-ordered-by-index" "docs/internals/protocol/clusters.md#timelines"
@@ -94,7 +88,6 @@ mutations! {
     RestoreOverwrites "restore-overwrites" "docs/internals/protocol/clusters.md#timelines"
         "A restore writes into a directory that already holds a node's data";
 
-    // Durability.
     VoteNotPersisted "vote-not-persisted" "docs/internals/protocol/invariants.md#rafts-guarantees"
         "A node forgets its vote when it restarts";
     PromiseBeforeDisk "promise-before-disk" "docs/internals/protocol/invariants.md#rafts-guarantees"
@@ -102,7 +95,6 @@ mutations! {
     LeaderCountsBeforeDisk "leader-counts-before-disk" "docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body"
         "The leader counts its own copy of an entry before it is synced";
 
-    // On-disk files, in `hovercraft-storage`.
     SegmentNameUnsynced "segment-name-unsynced" "docs/internals/protocol/restart.md"
         "A node does not sync the directory after creating a segment";
     SegmentWithoutVote "segment-without-vote" "docs/internals/protocol/restart.md"
@@ -120,35 +112,29 @@ mutations! {
     ChunkUnchecked "chunk-unchecked" "docs/internals/protocol/restart.md"
         "A node does not verify the checksums of chunks in a snapshot file";
 
-    // Replication.
     TruncationSkipped "truncation-skipped" "docs/internals/protocol/invariants.md#rafts-guarantees"
         "A follower keeps entries that a new leader overwrites";
     EarlyCommitAnySize "early-commit-any-size" "docs/internals/protocol/normal-case.md#commit"
         "A follower commits entries that it and the leader hold, regardless of group size";
 
-    // The aggregator.
     ArmedDuringChange "armed-during-change" "docs/internals/protocol/invariants.md#the-aggregator-only-repeats"
         "The leader arms the aggregator during a membership change";
 
-    // The gateway.
     GatewayForgetsAdmitted "gateway-forgets-admitted" "docs/internals/protocol/flow-control.md"
         "The gateway treats a retransmission of an admitted request as a new request";
     GatewayTearsMessages "gateway-tears-messages" "docs/internals/protocol/flow-control.md"
         "The gateway admits or rejects each packet of a message separately";
 
-    // The router.
     RouterIgnoresBound "router-ignores-bound" "docs/internals/protocol/flow-control.md"
         "The router sends a worker more requests than its bound allows";
     RouterTearsRequests "router-tears-requests" "docs/internals/protocol/flow-control.md"
         "The router picks a worker for each packet of a request separately";
 
-    // Messages from unknown addresses.
     AggregatorCountsNonMembers "aggregator-counts-non-members" "docs/internals/protocol/aggregator.md"
         "The aggregator accepts acknowledgements from any address";
     GatewayTrustsNonMembers "gateway-trusts-non-members" "docs/internals/protocol/flow-control.md"
         "The gateway accepts feedback from any address";
 
-    // Snapshots.
     SnapshotRemembersLater "snapshot-remembers-later" "docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins"
         "A snapshot includes sessionless writes from later entries";
     RestoredSettingsIgnored "restored-settings-ignored" "docs/internals/protocol/upgrades.md#settings"
@@ -162,7 +148,6 @@ mutations! {
     RepairNotStored "repair-not-stored" "docs/internals/protocol/restart.md"
         "A node does not persist repaired entries";
 
-    // Ordering and repliers.
     QueueUnbounded "queue-unbounded" "docs/internals/protocol/invariants.md#bounded-queues"
         "The leader assigns a replier more than B unanswered entries";
     WindowUnbounded "window-unbounded" "docs/internals/protocol/invariants.md#bounded-queues"
@@ -174,7 +159,6 @@ mutations! {
     FetchedBodyUnchecked "fetched-body-unchecked" "docs/internals/protocol/loss.md#missing-body"
         "A node does not check a fetched body against the requested identity";
 
-    // Direct reads.
     CommitIndexAsReadIndex "commit-index-as-read-index" "docs/internals/protocol/normal-case.md#direct-reads"
         "The leader's commit index is used as the read index";
     RoundBeforeRead "round-before-read" "docs/internals/protocol/normal-case.md#direct-reads"
@@ -188,7 +172,6 @@ mutations! {
     ReadOvertakesTimer "read-overtakes-timer" "docs/internals/protocol/normal-case.md#direct-reads"
         "A direct read overtakes a timer that is already due";
 
-    // Timers, the time of day, and events.
     LocalReadBeforePosition "local-read-before-position" "docs/internals/protocol/services.md#local-reads"
         "A local read runs before the replica has reached its position";
     CopiesBegun "copies-begun" "docs/internals/protocol/normal-case.md#apply-and-reply"
@@ -220,7 +203,6 @@ mutations! {
     SessionsOutliveTimeline "sessions-outlive-timeline" "docs/internals/protocol/clusters.md#timelines"
         "Sessions from an earlier timeline stay open";
 
-    // Internal messages that must be refused.
     AnyGroupAccepted "any-group-accepted" "docs/internals/protocol/messages.md"
         "A node accepts messages from other groups";
     AnyAddressAccepted "any-address-accepted" "docs/internals/protocol/messages.md"
@@ -236,13 +218,11 @@ mutations! {
     AggregatorCountsAnyProcess "aggregator-counts-any-process" "docs/internals/protocol/aggregator.md"
         "The aggregator counts acknowledgements from a process unknown to the leader";
 
-    // Requests and sessions.
     PolicyBelieved "policy-believed" "docs/internals/protocol/invariants.md#the-service-classifies-requests"
         "A node executes a write as a direct read because the client claims it is a read";
     FeedbackForgotten "feedback-forgotten" "docs/internals/protocol/flow-control.md"
         "Nodes do not report answered requests to gateways";
 
-    // Terms, leaders and repliers.
     SilentReplierChosen "silent-replier-chosen" "docs/internals/protocol/normal-case.md#order-and-replier"
         "The leader chooses repliers that it has not heard from recently";
     VerifiedOutlivesTerm "verified-outlives-term" "docs/internals/protocol/invariants.md#notices-commit-only-verified-entries"
@@ -250,19 +230,16 @@ mutations! {
     InstalledBelieved "installed-believed" "docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins"
         "The leader counts an installed snapshot without checking its last entry";
 
-    // Bundles.
     BundleSharesIndex "bundle-shares-index" "docs/internals/protocol/bundles.md"
         "All operations in a bundle share one index and token";
     BundledReadsWritten "bundled-reads-written" "docs/internals/protocol/bundles.md"
         "A read bundled with a write is executed as a write";
 
-    // Execution.
     ReadChangesState "read-changes-state" "docs/internals/protocol/sessions.md"
         "A read's replier caches the reply in its session table";
     ClientHelloIgnored "client-hello-ignored" "docs/internals/protocol/sessions.md"
         "A node executes requests from a client of a different service";
 
-    // Seals.
     NumbersBeforeProofAccepted "numbers-before-proof-accepted" "docs/internals/protocol/keys.md"
         "A packet protector accepts packets sealed before their sender's proof";
     ReceiverUnnamed "receiver-unnamed" "docs/internals/protocol/keys.md"
@@ -270,11 +247,9 @@ mutations! {
     AddressUnproved "address-unproved" "docs/internals/protocol/keys.md"
         "A node accepts requests without an address token";
 
-    // Key rotation.
     SessionOutlivesKey "session-outlives-key" "docs/internals/protocol/keys.md"
         "A client keeps using its old key's session with a new key";
 
-    // Client keys.
     SessionsOfOthersUsed "sessions-of-others-used" "docs/internals/protocol/keys.md"
         "A client can use another client's session";
     ReadersWrite "readers-write" "docs/internals/protocol/keys.md"
@@ -284,13 +259,11 @@ mutations! {
     AnyClientOperates "any-client-operates" "docs/internals/protocol/keys.md"
         "Any client can send operator commands";
 
-    // Divergence detection.
     HashesIgnored "hashes-ignored" "docs/internals/protocol/divergence.md#replicas-that-differ"
         "Replicas do not compare their hashes";
     MinorityConvicts "minority-convicts" "docs/internals/protocol/divergence.md#replicas-that-differ"
         "A single differing hash is enough to quarantine a replica";
 
-    // Settings and service versions.
     SettingsOfConfig "settings-of-config" "docs/internals/protocol/upgrades.md#settings"
         "A node executes entries with the session limits from its local configuration";
     NoSnapshotAtChange "no-snapshot-at-change" "docs/internals/protocol/upgrades.md#rolling-upgrade"

@@ -35,7 +35,6 @@ pub struct Position {
 }
 
 impl Position {
-    /// The position just after entry `index`.
     #[doc(hidden)]
     pub const fn new(cluster: ClusterId, index: LogIndex) -> Self {
         Self { cluster, index }

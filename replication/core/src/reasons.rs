@@ -1,8 +1,7 @@
-//! Why calls fail, and the texts that identify each [`CallErrorKind`] on the wire.
+//! The texts that identify each [`CallErrorKind`] on the wire.
 //!
 //! A response's status says whether the request was executed: REFUSED means no, and SERVICE ERROR
-//! yes (docs/internals/protocol/sessions.md). The start of its body gives the reason, and only this
-//! module interprets it.
+//! yes. The start of its body gives the reason.
 //!
 //! Replicas cache and hash these texts like replies, so changing one makes builds diverge.
 

@@ -1,5 +1,3 @@
-//! Snapshot restore errors, and read helpers that produce them.
-
 use std::io::{self, Read};
 
 use thiserror::Error;
@@ -72,7 +70,7 @@ impl RestoreError {
     }
 }
 
-/// Reads `len` bytes. The initial allocation is capped, because `len` may be corrupt.
+/// Caps the initial allocation, because `len` may be corrupt.
 pub(crate) fn read_exactly(from: &mut dyn Read, len: u64) -> Result<Vec<u8>, RestoreError> {
     let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);
     from.take(len)

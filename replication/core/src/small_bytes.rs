@@ -6,8 +6,7 @@ use bytes::{Bytes, BytesMut};
 /// The most that fits inline without making the enum larger than a tagged [`Bytes`].
 const SHORT_MAX: usize = 38;
 
-/// A cached reply or table value. Most are short and stored inline; long ones are
-/// reference-counted, because snapshots and views clone them.
+/// Long values are reference-counted, because snapshots and views clone them.
 #[derive(Clone)]
 pub(crate) enum SmallBytes {
     Short { len: u8, bytes: [u8; SHORT_MAX] },
@@ -29,7 +28,6 @@ impl SmallBytes {
         }
     }
 
-    /// Reuses the existing storage where possible.
     #[inline(always)]
     pub(crate) fn overwrite(&mut self, from: &[u8]) {
         match self {

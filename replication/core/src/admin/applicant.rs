@@ -2,7 +2,7 @@ use super::command::{InvalidCommand, parse_host_address, parse_node_id};
 use crate::id::{Incarnation, NodeId};
 use crate::membership::{Addresses, HostName, UNCLAIMED};
 
-/// A node to be added to the group. See docs/internals/protocol/restart.md.
+/// A node to be added to the group (docs/internals/protocol/restart.md).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Applicant {
     /// The node's id.
@@ -13,9 +13,8 @@ pub struct Applicant {
     pub name: Option<HostName>,
     /// Boot id of the joining process, or [`UNCLAIMED`] if an operator adds the node in advance.
     pub boot_id: u64,
-    /// The node's last incarnation known to the joining process, or 0. The leader removes it if it
-    /// is still a member. A delayed duplicate is harmless: the leader never removes a later
-    /// incarnation, and rejects the applicant if a later one has been removed.
+    /// The joining process's last known incarnation, or 0. The leader removes it if it is still a
+    /// member, but never a later one, so a delayed duplicate is harmless.
     pub last_incarnation: Incarnation,
     /// Whether the node stays a learner instead of being promoted once it has caught up.
     pub learner: bool,
@@ -39,7 +38,7 @@ impl Applicant {
     }
 }
 
-/// The unvalidated wire form of an [`Applicant`].
+/// An unvalidated [`Applicant`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Application {
     #[prost(uint32, tag = "1")]

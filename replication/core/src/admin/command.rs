@@ -23,7 +23,8 @@ pub enum AdminMessage {
     Command(AdminCommand, Precondition),
 }
 
-/// A request for a report, encoded as a plain word so that every version understands it.
+/// A request for a report, encoded as a plain word so that every version understands it. An empty
+/// body means `Status`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Query {
     /// Requests a [`StatusReport`](crate::node::StatusReport).
@@ -84,9 +85,8 @@ pub enum AdminCommand {
     /// cluster's time of day jump to match.
     #[prost(message, tag = "16")]
     AcceptTime(()),
-    /// Lets the receiver replace its state with that of the given node, which must be the leader.
-    /// Applies when no majority agrees on a state, or the receiver has diverged and awaits an
-    /// operator's decision. See docs/internals/protocol/divergence.md#replicas-that-differ.
+    /// Lets the receiver adopt the state of the given node, which must be the leader, when no
+    /// majority agrees on a state or the receiver has diverged.
     #[prost(uint32, tag = "17")]
     AcceptState(u32),
     /// Pins the active version, even if all members run a newer build.
@@ -304,8 +304,7 @@ pub enum InvalidCommand {
 }
 
 impl InvalidCommand {
-    /// Returns the reason to refuse the command with. One that may come from a newer build is
-    /// unsupported rather than invalid.
+    /// A command that may come from a newer build is unsupported rather than invalid.
     pub(crate) fn refusal_reason(&self) -> RefusalReason {
         match self {
             Self::Newer { .. } | Self::Unknown => RefusalReason::Unsupported,

@@ -1,5 +1,5 @@
-//! Lets an archiver copy executed log entries. See
-//! docs/internals/protocol/archive.md#archive-and-replay.
+//! Lets an archiver copy executed log entries
+//! (docs/internals/protocol/archive.md#archive-and-replay).
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,7 @@ use crate::storage::hashes::StateHash;
 const REPORT_PREFIX: u8 = 0xfe;
 
 /// Requests a piece of the concatenated [records](crate::storage::StoredRecord) of a log range.
-///
-/// Pieces are addressed by byte offset, so a client can pipeline queries without knowing the entry
-/// sizes.
+/// Byte offsets let a client pipeline queries without knowing the entry sizes.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Entries {
     /// Index of the first entry.
@@ -139,7 +137,7 @@ impl EntriesReport {
         buf.into()
     }
 
-    /// Decodes a report, or returns `None` if it is malformed.
+    /// Decodes a report.
     pub fn parse(bytes: &Bytes) -> Option<Self> {
         if bytes.first() != Some(&REPORT_PREFIX) {
             return None;

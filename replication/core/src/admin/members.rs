@@ -7,8 +7,8 @@ use super::Precondition;
 use crate::id::{ClusterId, GroupId, LogIndex, MemberId, NodeId, Term};
 use crate::membership::{Member, Membership};
 
-/// Reports larger than this many bytes omit host names. The client's address may be spoofed, so a
-/// reply must not be more than three times the size of the padded request.
+/// Longer reports omit host names. The client's address may be spoofed, so a reply may be at most
+/// three times the padded request.
 const LEN_WITH_NAMES_MAX: usize = 700;
 
 /// The latest committed membership known to the responding node.
@@ -31,8 +31,7 @@ pub struct MembersReport {
 }
 
 impl MembersReport {
-    /// Encodes the report as protobuf, which other versions can read. Host names are omitted if the
-    /// result would exceed 700 bytes.
+    /// Encodes the report as protobuf, without host names if it would be too long.
     pub fn encode(&self) -> Bytes {
         let mut message = ReportMessage {
             membership: self.membership.emit(),
@@ -54,7 +53,7 @@ impl MembersReport {
         message.encode_to_vec().into()
     }
 
-    /// Decodes a report, or returns `None` if it is malformed or contains a non-host address.
+    /// Decodes and validates a report.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let message = ReportMessage::decode(bytes).ok()?;
         let membership = Membership::parse(&message.membership)?;
@@ -102,7 +101,6 @@ impl MembersReport {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct ReportMessage {
-    /// Encoded by [`Membership::emit`].
     #[prost(bytes = "vec", tag = "1")]
     membership: Vec<u8>,
     #[prost(uint32, tag = "2")]

@@ -3,8 +3,7 @@ use crate::id::{ClusterId, LogIndex, Term};
 /// The state that a command expects its node to be in.
 ///
 /// The sender copies it from a [`MembersReport`](super::MembersReport), so a delayed datagram can't
-/// change a cluster that has moved on. The default value never matches a node in a cluster. See
-/// docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
+/// change a cluster that has moved on. The default never matches a node in a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Precondition {
     #[prost(fixed64, tag = "1")]

@@ -133,7 +133,7 @@ impl AdminReply {
         }
     }
 
-    /// Decodes a reply, or returns `None` if it is malformed.
+    /// Decodes a reply.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let reply = ReplyMessage::decode(bytes).ok()?;
         if reply.version == 0 {
@@ -179,7 +179,6 @@ struct ReplyMessage {
 struct AcceptedMessage {
     #[prost(uint64, tag = "1")]
     epoch: u64,
-    /// Raft id of the added member, or 0.
     #[prost(uint64, tag = "2")]
     member: u64,
 }

@@ -25,7 +25,7 @@ impl ServiceReport {
             .collect()
     }
 
-    /// Decodes a report, or returns `None` if it is malformed.
+    /// Decodes a report.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let active = match bytes.strip_prefix(&[REPORT_PREFIX])? {
             [] => None,

@@ -1,10 +1,10 @@
-//! Snapshot reports, used for backups. Their layouts are fixed and big-endian.
+//! Snapshot reports for backups, in fixed big-endian layouts.
 
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
 
-/// Maximum snapshots per report; more than a node retains.
+/// More than a node retains.
 const SNAPSHOTS_MAX: usize = 16;
 
 /// A node's snapshots, encoded in 32 bytes each by [`SnapshotInfo::emit`].
@@ -37,7 +37,7 @@ impl SnapshotsReport {
             .collect()
     }
 
-    /// Decodes a report, or returns `None` if it is malformed.
+    /// Decodes a report.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (infos, rest) = bytes.as_chunks();
         if !rest.is_empty() || infos.len() > SNAPSHOTS_MAX {
@@ -67,8 +67,7 @@ impl ChunkReport {
         buf.into()
     }
 
-    /// Decodes a report, or returns `None` if it is malformed. Verifying the checksum is left to
-    /// the snapshot store.
+    /// Decodes a report, without verifying the checksum.
     pub fn decode(mut buf: Bytes) -> Option<Self> {
         if buf.try_get_u8().ok()? != CHUNK_PREFIX {
             return None;

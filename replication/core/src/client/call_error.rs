@@ -114,8 +114,7 @@ impl CallError {
         self.0.diagnosis
     }
 
-    /// Converts an operation's outcome to its reply, or to an error. `timeout` and `diagnosis`
-    /// explain why no reply arrived.
+    /// `timeout` and `diagnosis` explain why no reply arrived.
     #[cold]
     pub(super) fn check_outcome(
         outcome: Outcome,
@@ -163,13 +162,11 @@ impl CallError {
         })
     }
 
-    /// Converts the body of a REFUSED response.
     #[doc(hidden)]
     pub fn from_refusal(reason: String) -> Self {
         Self::new(CallErrorKind::from_refusal(&reason), Executed::No, reason)
     }
 
-    /// Converts the body of a SERVICE ERROR response.
     #[doc(hidden)]
     pub fn from_failure(text: &[u8]) -> Self {
         let text = String::from_utf8_lossy(text);
@@ -177,8 +174,7 @@ impl CallError {
         Self::new(kind, executed, reason.to_owned())
     }
 
-    /// Attaches a diagnosis. If the nodes reject the key, that is the root cause, and replaces the
-    /// error.
+    /// If the nodes reject the key, that is the root cause, and replaces the error.
     fn with_diagnosis(mut self, diagnosis: LastError) -> Self {
         if let LastError::Key(refusal) = diagnosis {
             return Self::new(

@@ -5,7 +5,7 @@ use r2p2::Address;
 use crate::id::NodeId;
 use crate::membership::{Addresses, Membership};
 
-/// Limit on remembered node addresses, not counting seeds.
+/// Doesn't count seeds.
 const DISCOVERED_MAX: usize = 64;
 
 /// Where to send a datagram meant for all nodes.
@@ -30,7 +30,6 @@ impl Receivers {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Directory {
     epoch: u64,
-    /// The voters and their unicast request addresses.
     nodes: Vec<(NodeId, Address)>,
     group: Receivers,
     has_frontend: bool,
@@ -38,7 +37,6 @@ pub(super) struct Directory {
     seeds: Vec<Address>,
     /// Discovered addresses other than `seeds`, oldest first.
     discovered: VecDeque<Address>,
-    /// `name:port` of each named member.
     names: Vec<String>,
 }
 
@@ -61,7 +59,7 @@ impl Directory {
         }
     }
 
-    /// Adopts `membership` if it is newer than the current one, and returns whether it was.
+    /// Returns whether `membership` was adopted.
     pub(super) fn update_if_newer(&mut self, membership: &Membership) -> bool {
         if membership.epoch <= self.epoch {
             return false;
@@ -107,7 +105,8 @@ impl Directory {
         self.discovered.drain(..excess);
         true
     }
-    /// Replaces the seed addresses, unless `seeds` is empty. Returns whether they changed.
+
+    /// Ignores an empty list. Returns whether the seeds changed.
     pub(super) fn set_seeds(&mut self, seeds: Vec<Address>) -> bool {
         if seeds.is_empty() || seeds == self.seeds {
             return false;
@@ -138,7 +137,7 @@ impl Directory {
         }
     }
 
-    /// Accepts the next membership regardless of its epoch, for use when switching clusters.
+    /// Accepts the next membership regardless of its epoch, when switching clusters.
     pub(super) fn reset_epoch(&mut self) {
         self.epoch = 0;
     }
@@ -159,8 +158,7 @@ impl Directory {
         &self.group
     }
 
-    /// Returns the known address at `cursor`, wrapping around. The most recently discovered come
-    /// first.
+    /// Wraps around, starting with the most recently discovered.
     pub(super) fn known_address(&self, cursor: usize) -> Option<Address> {
         let index = cursor.checked_rem(self.known_len())?;
         self.discovered

@@ -1,9 +1,8 @@
 //! Adds membership discovery to [`r2p2::client::Client`].
 //!
-//! Replies carry the membership epoch (docs/internals/protocol/sessions.md). When that is newer
-//! than the [`Directory`], the [`Search`] queries the members, starting with the node that replied.
-//! If replies stop, it tries every node it knows of. A client therefore survives the replacement of
-//! all nodes, even while idle, as long as one node it knows is still up.
+//! Replies carry the membership epoch. When that is newer than the [`Directory`], or replies stop,
+//! the [`Search`] queries the members. A client therefore survives the replacement of all nodes, as
+//! long as one that it knows is up.
 
 use bytes::Bytes;
 use r2p2::client::{
@@ -27,8 +26,8 @@ pub struct Endpoint {
     directory: Directory,
     search: Search,
     observations: Observations,
-    /// Enables the fast path of `poll_output`: the last output was a completion, and no membership
-    /// query is in flight.
+    /// The last output was a completion and no query is in flight, so `poll_output` can skip
+    /// discovery.
     is_completing: bool,
 }
 
@@ -123,7 +122,7 @@ impl Endpoint {
         }
     }
 
-    /// Submits an operation. See [`Client::submit`].
+    /// See [`Client::submit`].
     pub fn submit(
         &mut self,
         now: Instant,
@@ -133,7 +132,7 @@ impl Endpoint {
         self.core.submit(now, class, body)
     }
 
-    /// Submits an operation whose timeout started at `since`. See [`Client::submit_since`].
+    /// See [`Client::submit_since`].
     pub fn submit_since(
         &mut self,
         now: Instant,
@@ -144,7 +143,7 @@ impl Endpoint {
         self.core.submit_since(now, since, class, body)
     }
 
-    /// Sends an admin request to one node. See [`Client::submit_admin`].
+    /// See [`Client::submit_admin`].
     pub fn submit_admin(
         &mut self,
         now: Instant,
@@ -159,7 +158,7 @@ impl Endpoint {
         self.core.set_admin_wait(wait);
     }
 
-    /// Replaces the seed addresses, which are queried when no node replies, after a DNS lookup.
+    /// Replaces the seed addresses after a DNS lookup.
     pub fn set_seeds(&mut self, seeds: Vec<Address>) {
         if self.directory.set_seeds(seeds) {
             self.search.reset_backoff();
@@ -284,7 +283,7 @@ impl Endpoint {
         self.core.handle_timeout(now);
     }
 
-    /// Returns the driver's next action. See [`Client::poll_output`].
+    /// See [`Client::poll_output`].
     #[inline]
     pub fn poll_output(&mut self, now: Instant) -> EndpointOutput {
         if self.is_completing
@@ -295,8 +294,7 @@ impl Endpoint {
         self.poll_with_discovery(now)
     }
 
-    /// The slow path of [`Self::poll_output`]. Runs membership discovery, and hides the completions
-    /// of its queries from the driver.
+    /// Runs membership discovery, and hides the completions of its queries from the driver.
     fn poll_with_discovery(&mut self, now: Instant) -> EndpointOutput {
         self.is_completing = false;
         loop {
@@ -360,7 +358,7 @@ impl Endpoint {
         self.core.outstanding() - self.search.outstanding()
     }
 
-    /// Returns the first violated invariant, if any. For tests and simulations.
+    /// Returns the first violated invariant, if any.
     pub fn check(&self) -> Result<(), String> {
         let nodes = &self.core.config().nodes;
         invariant!(
@@ -379,8 +377,8 @@ impl Endpoint {
         self.core.check()
     }
 
-    /// Returns whether an operation or membership query has hit a retransmission timeout since the
-    /// last call, which suggests that the nodes' addresses or the network have changed.
+    /// Whether a request has timed out since the last call, which suggests that addresses or the
+    /// network have changed.
     pub fn take_timed_out(&mut self) -> bool {
         self.core.take_timed_out()
     }

@@ -1,7 +1,5 @@
-//! Switching a running client to a new key.
-//!
-//! A session is tied to a key (docs/internals/protocol/keys.md), so unless the new key owns the
-//! same session, in-flight operations are first drained under the old one.
+//! A session is tied to its key, so a client drains its operations before switching keys, unless
+//! the new key owns the same session.
 
 use std::time::Duration;
 
@@ -24,7 +22,7 @@ impl KeyChange {
         self.deadline.is_some()
     }
 
-    /// When to poll [`poll_drained`](Self::poll_drained) again; the far future if not draining.
+    /// When to poll again; the far future if not draining.
     pub fn next_deadline(&self) -> Instant {
         self.deadline.unwrap_or(Instant::FAR_FUTURE)
     }

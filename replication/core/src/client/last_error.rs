@@ -5,7 +5,7 @@ use r2p2::client::KeyRefusal;
 
 use crate::id::GroupId;
 
-/// How long an observation stays relevant. A client without replies queries about once a second.
+/// A client without replies queries about once a second.
 const OBSERVATION_TTL: Duration = Duration::from_secs(3);
 
 /// Why a client gets no replies. The message describes what it observed, and what to do.
@@ -46,7 +46,6 @@ pub enum LastError {
     NoReply,
 }
 
-/// When each kind of response was last seen.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
     last_packet_at: Option<Instant>,
@@ -77,7 +76,6 @@ impl Observations {
         self.other_group = Some((now, group));
     }
 
-    /// Infers the most likely cause of missing replies from recent responses.
     pub(super) fn last_error(&self, now: Instant) -> LastError {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < OBSERVATION_TTL);
         let has_recent_report = is_recent(self.leader_report_at.max(self.leaderless_report_at));
@@ -92,8 +90,8 @@ impl Observations {
             return LastError::NoNode;
         }
 
-        // Right after losing its majority, a node may still report the former leader, so allow a
-        // grace period after the last such report.
+        // A node may still report the former leader just after losing its majority, so allow a
+        // grace period.
         let grace_end = self.leader_report_at.map(|at| at + OBSERVATION_TTL / 6);
         let is_leaderless = self.leaderless_report_at > grace_end;
         if is_recent(self.leaderless_report_at) && is_leaderless {

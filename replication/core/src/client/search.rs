@@ -1,8 +1,7 @@
 //! Membership discovery: when to query, and which node.
 //!
-//! Reports also identify the cluster (docs/internals/protocol/clusters.md#cluster-id). A client
-//! adopts the first cluster with a leader before it sends any operation, and switches to another
-//! only after its own has stopped serving requests.
+//! A client adopts the first cluster with a leader before it sends any operation, and switches only
+//! after that one has stopped serving requests (docs/internals/protocol/clusters.md#cluster-id).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,19 +14,16 @@ use super::last_error::Observations;
 use crate::admin::{AdminReply, MembersReport, Query};
 use crate::id::GroupId;
 
-/// How long to wait for a report before trying another node.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(100);
-/// Time without replies before querying all known nodes. Longer than most leader changes.
+/// Longer than most leader changes.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Stretches [`UNVERIFIED_STATE_RULE`] to at least this many retransmission timeouts.
 const SILENCE_RETRANSMITS_MIN: u32 = 4;
-/// Initial backoff between queries, doubled after each round.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Backoff limit while operations are waiting for the cluster id and some node is responding.
+/// Applies while operations wait for the cluster id and some node responds.
 const BACKOFF_MAX_WITHOUT_CLUSTER: Duration = Duration::from_millis(50);
-/// How many `silence` periods a cluster may answer queries without serving requests before we
-/// assume that it's leaderless and an operator has replaced it.
+/// Silence timeouts for which a cluster may answer queries without serving requests, before we
+/// assume that it was replaced.
 const SILENCES_WITHOUT_LEADER: u32 = 12;
 const IN_FLIGHT_MAX: usize = 8;
 
@@ -62,7 +58,6 @@ pub(super) struct Search {
     group: GroupId,
     enabled: bool,
     silence_timeout: Duration,
-    /// Queries in flight, with their deadlines.
     in_flight: BTreeMap<Ticket, Instant>,
     last_query_at: Option<Instant>,
     last_reply_at: Instant,
@@ -95,7 +90,6 @@ impl Search {
         }
     }
 
-    /// Sends any queries that are due, and returns the deadline for the next call.
     #[inline]
     pub(super) fn advance(
         &mut self,
@@ -132,8 +126,6 @@ impl Search {
         Some(self.query_if_due(now, newer_epoch, is_silent, core, directory))
     }
 
-    /// Cancels the queries that have timed out, and returns the next deadline among those in
-    /// flight.
     #[cold]
     fn cancel_overdue(&mut self, now: Instant, core: &mut Client) -> Option<Instant> {
         for (ticket, deadline) in &mut self.in_flight {
@@ -146,7 +138,7 @@ impl Search {
         self.next_deadline()
     }
 
-    /// Sends a round of queries unless backing off. Returns when they time out or the backoff ends.
+    /// Returns when the queries time out or the backoff ends.
     #[cold]
     fn query_if_due(
         &mut self,
@@ -210,8 +202,6 @@ impl Search {
         !self.in_flight.is_empty() && self.in_flight.contains_key(&ticket)
     }
 
-    /// Handles the outcome of a `members` query, and adopts the reported membership if it is newer
-    /// and belongs to our cluster.
     #[cold]
     pub(super) fn handle_completion(
         &mut self,
@@ -238,7 +228,6 @@ impl Search {
             return;
         }
 
-        // A node that is still waiting to join a cluster has no report.
         let report = match MembersReport::decode(reply) {
             Some(report) => Some(report),
             None if AdminReply::decode_waiting(reply).is_some() => None,
@@ -297,8 +286,8 @@ impl Search {
         core.set_nodes(now, &directory.addresses());
     }
 
-    /// Returns whether `report` belongs to the client's cluster. Adopts the report's cluster first
-    /// if the client has none yet, or its own appears to have been replaced.
+    /// Returns whether `report` is from the client's cluster, after adopting its cluster if the
+    /// client has none or its own seems replaced.
     fn check_or_adopt_cluster(
         &mut self,
         now: Instant,
@@ -319,6 +308,7 @@ impl Search {
             return false;
         }
 
+        // 0 means that no cluster has been adopted yet.
         if ours != 0 {
             let Some(silent_since) = core.silent_since() else {
                 return false;
@@ -348,14 +338,13 @@ impl Search {
         true
     }
 
-    /// Resets the backoff, because there are new addresses to try.
     pub(super) fn reset_backoff(&mut self) {
         self.next_query_at = Instant::ZERO;
         self.backoff = BACKOFF_MIN;
         self.cap_deadlines(self.last_query_at.unwrap_or(Instant::ZERO));
     }
 
-    /// Caps the deadlines of queries that haven't been cancelled at `from + TIMEOUT`.
+    /// Cancelled queries keep their `FAR_FUTURE` deadline.
     fn cap_deadlines(&mut self, from: Instant) {
         for deadline in self.in_flight.values_mut() {
             if *deadline != Instant::FAR_FUTURE {
@@ -385,7 +374,6 @@ impl Search {
         }
     }
 
-    /// Sends a `members` query to `node`. Returns `false` if the client's queue is full.
     fn query_node(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
         let Ok(ticket) = core.submit_admin(now, node, Query::Members.encode()) else {
             return false;

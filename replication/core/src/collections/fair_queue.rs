@@ -1,24 +1,22 @@
-//! Round-robin queueing across client keys, so that a greedy client only delays itself. See
-//! docs/internals/protocol/flow-control.md.
+//! Round-robin queueing across client keys, so that a greedy client only delays itself.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use r2p2::congestion::Turns;
 use r2p2::wire::PAYLOAD_MAX;
 
-/// Serves client keys round-robin, one turn per operation. A key's items stay in order, except that
-/// single-packet items may overtake larger ones.
+/// Each operation takes one turn. A key's items stay in order, except that single-packet items may
+/// overtake larger ones.
 #[derive(Debug)]
 pub(crate) struct FairQueue<T> {
-    /// The next items to be dequeued, in their final order. On the fast path (one key,
-    /// single-packet items) this is the entire queue.
+    /// The next items, in their final order. On the fast path (one key, single-packet items) this
+    /// is the entire queue.
     front: VecDeque<Queued<T>>,
     /// The key that all items share while the queue is on the fast path.
     sole_key: Option<u32>,
-    /// Items not yet scheduled into `front`, by key. Never contains empty lanes.
+    /// Never contains empty lanes.
     backlog: BTreeMap<u32, Lanes<T>>,
     backlog_len: usize,
-    /// The keys of `backlog` in round-robin order.
     key_order: VecDeque<u32>,
 }
 
@@ -64,7 +62,6 @@ impl<T> Lanes<T> {
         self.single_packet.is_empty() && self.multi_packet.is_empty()
     }
 
-    /// Takes the next item, letting a limited number of single-packet items overtake a larger one.
     fn pop(&mut self) -> Option<Queued<T>> {
         let Some(large) = self.multi_packet.front() else {
             return self.single_packet.pop_front();
@@ -100,12 +97,11 @@ impl<T> FairQueue<T> {
         self.len() == 0
     }
 
-    /// Whether no item returned by [`get`](Self::get) can have overtaken an older one.
+    /// If so, no item can have overtaken an older one.
     pub(crate) fn is_in_order(&self) -> bool {
         self.backlog_len == 0
     }
 
-    /// Enqueues a single-packet item with one operation.
     #[inline]
     pub(crate) fn push(&mut self, key: u32, item: T) {
         let size = Size {
@@ -156,8 +152,7 @@ impl<T> FairQueue<T> {
         self.backlog_len += 1;
     }
 
-    /// Returns the item at `position` in dequeue order, scheduling items from the backlog as
-    /// needed. That order holds until the next push.
+    /// Schedules items from the backlog up to `position`. That order holds until the next push.
     #[inline]
     pub(crate) fn get(&mut self, position: usize) -> Option<&T> {
         while self.front.len() <= position {

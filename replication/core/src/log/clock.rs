@@ -1,4 +1,4 @@
-//! Tracks the time of day along the log without executing its entries.
+//! Tracks the time of day without executing the log.
 
 use r2p2::Instant;
 

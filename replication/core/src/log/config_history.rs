@@ -5,11 +5,9 @@ use crate::id::LogIndex;
 /// A value that log entries set, with the history needed to roll it back on truncation.
 #[derive(Debug)]
 pub(crate) struct ConfigHistory<T> {
-    /// The value as of the last compacted entry.
     base: T,
     /// Index of the entry that set `base`, or the log's initial base if that entry predates it.
     base_index: LogIndex,
-    /// Changes made by entries still in the log, oldest first.
     changes: VecDeque<Change<T>>,
 }
 
@@ -39,12 +37,10 @@ impl<T> ConfigHistory<T> {
             .map_or(&self.base, |change| &change.value)
     }
 
-    /// Index of the latest change, unless it has been compacted.
     pub(crate) fn last_change_index(&self) -> Option<LogIndex> {
         self.changes.back().map(|change| change.index)
     }
 
-    /// The value in effect at `index`, or the base value if `index` has been compacted.
     pub(crate) fn at(&self, index: LogIndex) -> &T {
         self.changes
             .iter()
@@ -53,8 +49,8 @@ impl<T> ConfigHistory<T> {
             .map_or(&self.base, |change| &change.value)
     }
 
-    /// Iterates over the value in effect at `index` and all later ones, each with the index that
-    /// set it. The base value is reported at `compacted`.
+    /// Yields the value at `index` and all later ones, each with the index that set it, or
+    /// `compacted` for the base.
     pub(crate) fn iter_from(
         &self,
         index: LogIndex,
@@ -79,14 +75,12 @@ impl<T> ConfigHistory<T> {
         self.changes.push_back(Change { index, value });
     }
 
-    /// Undoes the latest change if the entry at `index` made it.
     pub(crate) fn roll_back(&mut self, index: LogIndex) {
         if self.last_change_index() == Some(index) {
             self.changes.pop_back();
         }
     }
 
-    /// Folds the changes up to `index` into the base value.
     pub(crate) fn compact(&mut self, index: LogIndex) {
         while self
             .changes

@@ -1,4 +1,4 @@
-//! Log entries and their 80-byte encoding, which excludes the request body.
+//! Log entries and their encoding.
 
 use bytes::Bytes;
 use r2p2::wire::{BUNDLE_MAX, ClientKey, Extensions, Items, Mark, Session};
@@ -18,15 +18,13 @@ pub enum EntryKind {
     TermStart = 0,
     /// A client's request. The body travels separately.
     Request = 1,
-    /// Opens a session, whose id is this entry's index. The body is the client's handshake
-    /// (ClientHello), if any, and travels separately.
+    /// Opens a session, whose id is this entry's index. The body, if any, is the ClientHello.
     SessionOpen = 2,
-    /// Changes the membership. The body is a [`crate::Membership`] and travels with the entry.
+    /// Changes the [`crate::Membership`].
     Membership = 3,
-    /// Changes the settings. The body is a [`crate::Settings`] and travels with the entry.
+    /// Changes the [`crate::Settings`].
     Settings = 4,
-    /// Advances time, which fires timers, and maintains sessions and the time of day. The body is a
-    /// [`crate::log::tick_entry::TickEntry`] and travels with the entry.
+    /// Advances time and maintains sessions. The body is a [`TickEntry`].
     Tick = 5,
 }
 
@@ -35,14 +33,13 @@ pub enum EntryKind {
 pub struct Entry {
     /// Purpose of the entry.
     pub kind: EntryKind,
-    /// Whether the leader [classified](crate::StateMachine::classify) all the request's operations
-    /// as reads. See docs/internals/protocol/invariants.md#the-service-classifies-requests.
+    /// Whether the leader classified all the request's operations as reads.
     pub read_only: bool,
     /// The standing queue delay that the request met at the leader. The replier relays it to the
     /// client; it never affects replicated state.
     pub mark: Mark,
-    /// The node that answers the client. See
-    /// docs/internals/protocol/invariants.md#the-replier-never-changes.
+    /// The node that answers the client
+    /// (docs/internals/protocol/invariants.md#the-replier-never-changes).
     pub replier: NodeId,
     /// The request without its body.
     pub request: RequestHead,
@@ -72,8 +69,8 @@ pub struct RequestHead {
     pub key_is_read_only: bool,
     /// Whether the client key has operator permission, which services may check.
     pub key_is_operator: bool,
-    /// Whether all replicas refuse this operation, for the quota or because `classify` panicked
-    /// (docs/internals/protocol/divergence.md#panics). Only set in log entries; bundles use a mask.
+    /// Whether all replicas refuse this operation, for the quota or because `classify` panicked.
+    /// Only set in log entries; bundles use a mask.
     pub is_refused: bool,
     /// Whether the refusals in this entry are due to the quota.
     pub is_over_quota: bool,
@@ -81,7 +78,7 @@ pub struct RequestHead {
     pub bundling: Bundling,
 }
 
-/// How a request relates to a bundle. See docs/internals/protocol/bundles.md.
+/// How a request relates to a bundle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bundling {
     /// A single, unbundled operation.
@@ -238,10 +235,9 @@ impl RequestHead {
 
 /// Computes the 128-bit keyed hash that identifies a request.
 ///
-/// Within a session it covers the client id, sequence number and body, so retransmissions share an
-/// identity. Otherwise it covers the client's address, [`RequestHead::nonce_or_rid`] and the body.
-/// The client key `owner` is always included, so that a client can't get another session's next
-/// operation dropped as a duplicate by forging it.
+/// Within a session it covers the client id, sequence number and body; otherwise the address,
+/// [`RequestHead::nonce_or_rid`] and body. The client key `owner` is always included, so that a
+/// forgery can't get another client's operation dropped as a duplicate.
 pub fn identity(
     key: &DigestKey,
     client: Address,
@@ -282,7 +278,7 @@ impl Entry {
         }
     }
 
-    /// Creates a membership entry whose body is `body_len` bytes long.
+    /// Creates a membership entry.
     pub fn membership(body_len: usize, time: Instant) -> Self {
         let request = RequestHead {
             body_len: body_len as u32,
@@ -296,7 +292,7 @@ impl Entry {
         }
     }
 
-    /// Creates a settings entry whose body is `body_len` bytes long.
+    /// Creates a settings entry.
     pub fn settings(body_len: usize, time: Instant) -> Self {
         Self {
             kind: EntryKind::Settings,
@@ -304,8 +300,7 @@ impl Entry {
         }
     }
 
-    /// Creates a tick entry whose body is `body_len` bytes long. `replier` answers its session
-    /// updates.
+    /// Creates a tick entry. `replier` answers its session updates.
     pub fn tick(replier: NodeId, body_len: usize, time: Instant) -> Self {
         Self {
             kind: EntryKind::Tick,
@@ -350,8 +345,8 @@ impl Entry {
         matches!(self.kind, EntryKind::Request | EntryKind::SessionOpen)
     }
 
-    /// Whether a node must have the body before acknowledging this entry. See
-    /// docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body.
+    /// Whether a node must have the body before acknowledging
+    /// (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body).
     pub fn needs_body(&self) -> bool {
         self.is_request() && self.request.body_len > 0
     }
@@ -391,7 +386,7 @@ impl Entry {
         bytes
     }
 
-    /// Decodes exactly [`ENTRY_LEN`] bytes, or returns `None` if they are invalid.
+    /// Decodes and validates exactly [`ENTRY_LEN`] bytes.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; ENTRY_LEN] = bytes.try_into().ok()?;
         let kind = match bytes[0] {
@@ -423,7 +418,6 @@ impl Entry {
 
 const FLAG_READ_ONLY: u8 = 0x01;
 const FLAG_SESSION: u8 = 0x02;
-/// The congestion mark occupies the upper six bits of the flags byte.
 const MARK_SHIFT: u8 = 2;
 
 // Flags stored in the high bits of the encoded body length, which no body is large enough to use.
@@ -449,12 +443,11 @@ const _: () = assert!(
         .is_some()
 );
 
-/// Encoded size of a [`RequestHead`]. The caller stores the has-session flag separately.
+/// The caller stores the has-session flag separately.
 pub(crate) const HEAD_LEN: usize = 68;
 
 const _: () = assert!(1 + 1 + 2 + HEAD_LEN + 8 == ENTRY_LEN);
 
-/// Encodes a request head. See [`BUNDLE_BIT`] and [`REFUSED_BIT`] for how bundles are packed.
 pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
     // A sessionless request stores its nonce in place of the sequence number.
     let session = head.session.unwrap_or(Session {
@@ -512,7 +505,6 @@ pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes
 }
 
-/// The inverse of [`encode_head`].
 pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHead {
     let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let u32_at =
@@ -531,7 +523,6 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         let mut refused = 0;
         let mut distance = u64::from(u32_at(48));
         if len_and_flags & REFUSED_BIT != 0 {
-            // Peel off one base-3 digit per operation, which leaves the distance.
             reads = 0;
             distance = u64_at(44);
             for bit in 0..BUNDLE_MAX {

@@ -1,7 +1,4 @@
-//! The Raft log.
-//!
-//! Recent entries are held in memory. For older entries that are still in the WAL, only the terms
-//! are in memory (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! The Raft log. Of older entries that are still in the WAL, only the terms are in memory.
 //!
 //! | Entries | Location | Access |
 //! |---|---|---|
@@ -38,8 +35,8 @@ use crate::membership::Membership;
 use crate::service::Descriptor;
 use crate::storage::{self, HardState, StoredRecord, Terms};
 
-/// Limits the entries returned to the `raft` crate per call, to shorten its scan for membership
-/// changes before an election. The scan never finds any, because we hide the entries' contents.
+/// Shortens the `raft` crate's scan for membership changes before an election, which never finds
+/// any because we hide the entries' contents.
 const RAFT_ENTRIES_MAX: u64 = 1024;
 
 /// Limits on the in-memory log. Exceeding either maximum evicts the oldest applied entries.
@@ -90,7 +87,7 @@ impl From<&LogRecord> for StoredRecord {
     }
 }
 
-/// The Raft log. See the [module documentation](self).
+/// The Raft log.
 #[derive(Debug)]
 pub struct Log {
     records: VecDeque<LogRecord>,
@@ -109,7 +106,6 @@ pub struct Log {
     request_index: RequestIndex,
     memberships: ConfigHistory<Membership>,
     settings: ConfigHistory<Settings>,
-    /// What `Storage::initial_state` reports to the `raft` crate.
     initial_hard_state: HardState,
     initial_commit: LogIndex,
 }
@@ -162,9 +158,8 @@ impl Log {
         }
     }
 
-    /// Extends an empty log backwards with older entries from the WAL, if `wal` contains the entry
-    /// just before the log's start. They can only be sent to peers, because their membership and
-    /// settings are unknown.
+    /// Extends an empty log backwards with the entries in `wal`, if it adjoins the log. They can
+    /// only be sent to peers, because their membership and settings are unknown.
     pub fn with_earlier_entries(self, wal: &Terms) -> Self {
         if wal.term_at(self.last()) != Some(self.last_term()) {
             return self;
@@ -205,7 +200,7 @@ impl Log {
         self.settings.latest()
     }
 
-    /// The settings at `index`, or at the start of the log if `index` has been compacted.
+    /// The settings at `index`, or the oldest known.
     pub fn settings_at(&self, index: LogIndex) -> &Settings {
         self.settings.at(index)
     }
@@ -241,7 +236,7 @@ impl Log {
         self.memberships.latest()
     }
 
-    /// The membership at `index`, or at the start of the log if `index` has been compacted.
+    /// The membership at `index`, or the oldest known.
     pub fn membership_at(&self, index: LogIndex) -> &Membership {
         self.memberships.at(index)
     }
@@ -311,7 +306,6 @@ impl Log {
         self.read_cache.get(index)
     }
 
-    /// Like [`read`](Self::read), but never queues a WAL read.
     pub(crate) fn get_cached(&self, index: LogIndex) -> Option<&LogRecord> {
         if self.is_only_in_wal(index) {
             self.read_cache.peek(index)
@@ -336,8 +330,7 @@ impl Log {
 
     /// Index of the latest entry for this request, if it is [recent](Retention::requests_min).
     ///
-    /// Ignores entries from an earlier cluster, whose session ids may have been reused after a
-    /// recovery (docs/internals/protocol/clusters.md#timelines).
+    /// Ignores entries from an earlier cluster, whose session ids may have been reused.
     pub fn find(&self, identity: &Digest) -> Option<LogIndex> {
         let (index, _) = self.find_record(identity)?;
         let cluster = self.settings_at(index).cluster;
@@ -346,8 +339,8 @@ impl Log {
         if is_same_cluster { Some(index) } else { None }
     }
 
-    /// Body of a recent request. Unlike [`Self::find`], this includes earlier clusters' entries, so
-    /// bodies stay available when a new cluster starts.
+    /// Body of a recent request, even from an earlier cluster, so that it stays available when a
+    /// new one starts.
     pub fn body_of(&self, identity: &Digest) -> Option<&Bytes> {
         self.find_record(identity).map(|(_, record)| &record.body)
     }
@@ -449,8 +442,8 @@ impl Log {
         self.first() > 1 || !self.precedes_version(applied)
     }
 
-    /// Evicts the oldest entries, up to `applied`, until the log is within `retention`, and returns
-    /// how many. Results of [`Self::find`] stay valid until the next call.
+    /// Evicts applied entries until the log is within `retention`, and returns how many. Results of
+    /// [`Self::find`] stay valid until the next call.
     pub fn compact(&mut self, applied: LogIndex, retention: &Retention) -> usize {
         self.request_index.rotate(retention.requests_min);
 
@@ -530,7 +523,6 @@ impl Log {
 }
 
 impl Log {
-    /// Records that the WAL no longer holds the entries up to `index`.
     pub(crate) fn forget_wal_up_to(&mut self, index: LogIndex) {
         self.wal_base = self.wal_base.max(index);
         let index = index.min(self.first() - 1);
@@ -539,7 +531,6 @@ impl Log {
         }
     }
 
-    /// Dequeues the oldest WAL read that [`Self::read`] has requested.
     pub(crate) fn pop_pending_read(&mut self) -> Option<LogIndex> {
         let readable = self.oldest()..self.first();
         self.read_cache
@@ -550,13 +541,12 @@ impl Log {
         self.read_cache.has_pending()
     }
 
-    /// Whether the read queue is full, so that [`Self::read`] may have missed without queueing.
+    /// If so, [`Self::read`] may have missed without queueing.
     pub(crate) fn is_read_queue_full(&self) -> bool {
         self.read_cache.is_full()
     }
 
-    /// Caches `records` read from the WAL, starting at `first`. Fails if they differ from what was
-    /// written.
+    /// Fails if `records` differ from what was written.
     pub(crate) fn put_in_read_cache(
         &mut self,
         now: Instant,
@@ -585,12 +575,11 @@ impl Log {
         Ok(())
     }
 
-    /// Frees the read cache if it has been idle since the last call, which set `last_use_count`.
+    /// `last_use_count` carries the cache's use count between calls.
     pub(crate) fn drop_read_cache_if_idle(&mut self, last_use_count: &mut u64) {
         self.read_cache.drop_if_idle(last_use_count);
     }
 
-    /// Number of contiguous runs of entries in the read cache.
     pub(crate) fn read_cache_runs(&self) -> usize {
         self.read_cache.len()
     }

@@ -1,4 +1,4 @@
-//! The limit on the size of the tables. See docs/internals/protocol/upgrades.md#quota.
+//! The limit on the size of the tables (docs/internals/protocol/upgrades.md#quota).
 
 use crate::storage::DiskSpace;
 
@@ -23,8 +23,8 @@ impl Quota {
             .unwrap_or(Self::WITHOUT_DISKS)
     }
 
-    /// Computes the largest default quota that a majority of the voters' disks can hold. Returns
-    /// `None` if the current default should stay.
+    /// The largest default quota that a majority of the voters' disks can hold, or `None` to keep
+    /// the current one.
     pub(crate) fn derive_default(
         self,
         disk_sizes: impl Iterator<Item = Option<u64>>,

@@ -1,7 +1,6 @@
 //! Cache of log entries read back from the WAL.
 //!
-//! A miss queues a read of a *run* of consecutive entries, and the caller retries later. Lookups
-//! use interior mutability because callers only have a shared reference to the log.
+//! A miss queues a read of a *run* of consecutive entries, and the caller retries later.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -44,7 +43,6 @@ impl Run {
     }
 }
 
-/// Number of bytes to read from the WAL at a time.
 pub(crate) fn run_bytes(retention: &Retention) -> usize {
     let retained_bytes = retention
         .bytes_max
@@ -53,8 +51,8 @@ pub(crate) fn run_bytes(retention: &Retention) -> usize {
 }
 
 impl ReadCache {
-    /// Looks up `index`, queueing a read on a miss. A hit in the middle of a run prefetches the
-    /// next run, so sequential readers don't stall on the disk.
+    /// Queues a read on a miss. A hit in the middle of a run prefetches the next, so sequential
+    /// readers don't stall.
     pub(super) fn get(&self, index: LogIndex) -> Option<&LogRecord> {
         let Some(run) = self.run_containing(index) else {
             self.request_read(index);
@@ -82,8 +80,6 @@ impl ReadCache {
         !self.pending.borrow().is_empty()
     }
 
-    /// Dequeues the oldest pending read, skipping entries that are now cached or no longer
-    /// readable.
     pub(super) fn pop_pending(
         &mut self,
         is_readable: impl Fn(LogIndex) -> bool,
@@ -96,7 +92,6 @@ impl ReadCache {
         None
     }
 
-    /// Caches a run starting at `first`, evicting the least recently used runs if necessary.
     pub(super) fn insert(&mut self, first: LogIndex, records: Vec<LogRecord>) {
         let run = Run {
             first,

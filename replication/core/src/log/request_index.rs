@@ -1,7 +1,5 @@
-//! Maps the identities of recent requests to their log indexes.
-//!
-//! The index has two generations and drops the older one wholesale, so that eviction needs no
-//! lookups, which would miss the CPU caches.
+//! Drops the older of two generations wholesale, so that eviction needs no lookups, which would
+//! miss the CPU caches.
 
 use r2p2::Digest;
 
@@ -35,7 +33,6 @@ impl RequestIndex {
             .copied()
     }
 
-    /// Rotates the generations once the young one holds `generation_len` requests.
     pub(crate) fn rotate(&mut self, generation_len: usize) {
         if self.young.len() < generation_len {
             return;

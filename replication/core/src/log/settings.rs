@@ -1,4 +1,4 @@
-//! Replicated cluster settings. See docs/internals/protocol/upgrades.md#settings.
+//! Replicated cluster settings (docs/internals/protocol/upgrades.md#settings).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +19,7 @@ pub const SKIPPED_MAX: usize = 1024;
 /// Maximum number of revoked client keys.
 pub const REVOKED_MAX: usize = 512;
 
-/// Maximum size of the encoded settings in bytes: the service descriptor, plus 32 KiB for skipped
-/// entries, revoked keys and everything else.
+/// Maximum size of the encoded settings in bytes.
 pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 
 /// Upper bound on `timing.lease_wait_s` (30 days).
@@ -29,8 +28,7 @@ pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
 /// Memory overhead of a cached reply, in bytes.
 pub const REPLY_OVERHEAD: usize = 128;
 
-/// Limits of a [`SessionTable`](crate::session::SessionTable). They affect replicated state, so
-/// they are part of [`Settings`].
+/// Limits of a [`SessionTable`](crate::session::SessionTable).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionLimits {
     /// Maximum number of sessions (at least 1), beyond which the least recently used is evicted.
@@ -56,10 +54,8 @@ impl Default for SessionLimits {
     }
 }
 
-/// Everything besides requests that determines the replicated state.
-///
-/// Settings are set by a log entry and apply to all later entries. The initial values come from the
-/// first leader's configuration; other nodes' configurations have no effect.
+/// Everything besides requests that determines the replicated state. A settings entry applies to
+/// all later entries, and only the first leader's configuration supplies initial values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
     /// Identity of the cluster.
@@ -88,10 +84,8 @@ pub struct Settings {
     pub quota: Quota,
 }
 
-/// The set of an entry's parts that an operator has excluded from execution.
-///
-/// A part is either one operation or the entry's callbacks. See
-/// docs/internals/protocol/divergence.md#panics.
+/// The parts of an entry that an operator has excluded from execution: single operations, or the
+/// entry's callbacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Skip(u64);
 
@@ -106,7 +100,7 @@ impl Skip {
         self.0
     }
 
-    /// The inverse of [`to_bits`](Self::to_bits).
+    /// Creates a set from [bits](Self::to_bits).
     pub const fn from_bits(bits: u64) -> Self {
         Self(bits)
     }
@@ -242,7 +236,7 @@ impl Settings {
         bytes.into()
     }
 
-    /// Decodes untrusted bytes. Returns `None` if they are malformed or a value is out of range.
+    /// Decodes untrusted bytes.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let message = SettingsMessage::decode(bytes).ok()?;
         if message.skipped.len().max(message.spared.len()) > SKIPPED_MAX {
@@ -430,7 +424,6 @@ pub enum SettingError {
     },
 }
 
-/// A setting that an operator can change.
 #[derive(Clone, Copy)]
 struct Key {
     name: &'static str,
@@ -503,7 +496,6 @@ pub(super) const SEQ_WINDOW_MAX: u64 = 1 << 13;
 struct SettingsMessage {
     #[prost(fixed64, tag = "1")]
     cluster: u64,
-    /// Encoded by [`Descriptor::emit`].
     #[prost(bytes = "bytes", tag = "2")]
     service: Bytes,
     #[prost(uint64, tag = "3")]

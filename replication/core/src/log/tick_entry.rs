@@ -1,4 +1,4 @@
-//! The body of a tick entry. See docs/internals/protocol/services.md#timers.
+//! Tick entries (docs/internals/protocol/services.md#timers).
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_multicast::message::NUMBER_MAX;
@@ -44,7 +44,6 @@ pub struct SessionUpdate {
 pub(crate) const END_CODES: [Option<SessionEnd>; 3] =
     [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
 
-/// Stores [`TickEntry::may_go_back`] in the top bit of the encoded clock.
 const GOES_BACK_BIT: u64 = 1 << 63;
 
 const HEAD_LEN: usize = 8;
@@ -79,8 +78,7 @@ impl TickEntry {
         buf.into()
     }
 
-    /// Decodes untrusted bytes. Returns `None` if a value is out of range or the updates are
-    /// unsorted.
+    /// Decodes and validates untrusted bytes.
     pub fn parse(mut bytes: &[u8]) -> Option<Self> {
         let clock_word = bytes.try_get_u64().ok()?;
         let clock = match clock_word & !GOES_BACK_BIT {

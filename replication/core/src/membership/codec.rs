@@ -1,4 +1,4 @@
-//! Membership encoding. It uses protobuf so that other versions can read it.
+//! Memberships are protobuf, so that other versions can read them.
 
 use std::net::Ipv4Addr;
 
@@ -93,7 +93,7 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Decodes untrusted bytes. Each node may appear only once, as a member or as removed.
+/// Each node may appear only once, as a member or as removed.
 pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
     let proto = MembershipProto::decode(bytes).ok()?;
     if proto.members.len() > MEMBERS_MAX || proto.removed.len() > REMOVED_MAX {
@@ -169,7 +169,6 @@ fn encode_address(address: Address) -> u64 {
     }
 }
 
-/// The inverse of [`encode_address`]. Takes an IPv6 address's octets from `ipv6`.
 fn decode_address<'a>(word: u64, ipv6: &mut impl Iterator<Item = &'a [u8; 16]>) -> Option<Address> {
     let port = word as u16;
     match u32::try_from(word >> 16) {

@@ -5,7 +5,7 @@ pub struct HostName(Box<str>);
 impl HostName {
     const LEN_MAX: usize = 254;
 
-    /// Parses a host name, or returns `None` if it is invalid.
+    /// Parses and validates a host name.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b".-_".contains(byte);
         if !(1..=Self::LEN_MAX).contains(&bytes.len()) || !bytes.iter().all(is_allowed) {

@@ -1,14 +1,10 @@
-//! Group membership and its transitions. See docs/internals/protocol/membership.md#membership.
+//! Group membership and its transitions (docs/internals/protocol/membership.md#membership).
 //!
-//! A [`Membership`](crate::log::entry::EntryKind::Membership) entry contains the *complete*
-//! membership. As in §4.1 of the Raft dissertation, a node uses the latest one in its log,
-//! committed or not, so it never votes under a membership older than one it acknowledged, and can
-//! restart from the log alone. The `raft` crate instead switches on apply, which is only safe with
-//! a durable commit index.
+//! Each entry contains the *complete* membership. As in §4.1 of the Raft dissertation, a node uses
+//! the latest one in its log, committed or not. The `raft` crate instead switches on apply, which
+//! is only safe with a durable commit index.
 //!
-//! Changes happen one at a time. New members start as learners, and voters are added and removed by
-//! joint consensus. This module only computes transitions; [`crate::Node`] decides when to propose
-//! them.
+//! New members start as learners, and voters change by joint consensus, one change at a time.
 
 mod codec;
 mod error;
@@ -249,8 +245,8 @@ impl Membership {
         }
     }
 
-    /// Returns a copy for `node` that fits in a datagram. It omits host names, boot ids, and other
-    /// nodes' entries in `removed` and `awaited`.
+    /// Returns a copy that fits in a datagram, without host names, boot ids, or other removed and
+    /// awaited nodes.
     #[must_use]
     pub fn trimmed_for(&self, node: NodeId) -> Self {
         let removed = self
@@ -277,7 +273,7 @@ impl Membership {
         bytes
     }
 
-    /// Decodes a membership, or returns `None` if it is invalid.
+    /// Decodes and validates a membership.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         codec::parse(bytes)
     }
@@ -293,19 +289,17 @@ impl Membership {
 #[cfg(test)]
 mod tests;
 
-/// Maximum group size, including learners. Bounds the size of an encoded membership.
+/// Maximum group size, including learners.
 pub const MEMBERS_MAX: usize = 16;
 
-/// How far the epoch jumps on recovery or restore.
 const RECOVERY_EPOCH_JUMP: u64 = 1 << 32;
 
-/// How far incarnations jump on restore, to skip any the old group used after the snapshot.
+/// Skips any incarnations that the old group used after the snapshot.
 const RESTORE_INCARNATION_JUMP: u32 = 1 << 16;
 
-/// Transitions, each returning a complete membership with the next epoch.
 impl Membership {
     /// Adds `node` as a learner, with an incarnation later than both `after` and its last one in
-    /// this group. Returns its member id and the next membership.
+    /// this group.
     pub fn with_learner(
         &self,
         node: NodeId,
@@ -465,8 +459,7 @@ impl Membership {
         Some(next)
     }
 
-    /// Makes `id` the only member, after an operator has declared all others lost. Returns `None`
-    /// if it isn't a member.
+    /// Makes the member `id` the only one, after an operator has declared all others lost.
     ///
     /// This node may have missed changes, so the epoch jumps far ahead, and the senders in
     /// `heard_from` are retired too, so that their ids are never reused.

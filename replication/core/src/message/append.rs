@@ -5,8 +5,7 @@ use super::MessageError;
 use crate::id::{LogIndex, Term};
 use crate::log::entry::{ENTRY_LEN, Entry};
 
-/// Entries to append after `prev`, all from one term. See
-/// docs/internals/protocol/normal-case.md#append.
+/// Entries to append after `prev`, all from one term.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Append {
     /// Index preceding the first entry.
@@ -39,7 +38,6 @@ pub struct AppendEntry {
     pub body: Option<Bytes>,
 }
 
-/// An entry and the flag that says whether a body follows.
 const ITEM_HEAD_LEN: usize = ENTRY_LEN + 1;
 
 impl Append {

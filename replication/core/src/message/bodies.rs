@@ -1,4 +1,4 @@
-//! Recovering request bodies lost in multicast. See docs/internals/protocol/loss.md#missing-body.
+//! Recovering bodies lost in multicast (docs/internals/protocol/loss.md#missing-body).
 
 use std::ops::Range;
 

@@ -1,7 +1,5 @@
-//! The wire format of messages between nodes. See docs/internals/protocol/messages.md.
-//!
-//! Each is the body of an R2P2 RAFT_MSG: an [`Envelope`], then a fixed big-endian layout for its
-//! kind. Layouts shared with the aggregator and gateway are in [`hovercraft_multicast::message`].
+//! Messages between nodes (docs/internals/protocol/messages.md): an [`Envelope`], then a fixed
+//! big-endian layout.
 //!
 //! Parsing never panics or allocates more than the message's length.
 
@@ -39,7 +37,6 @@ use crate::membership::Membership;
 pub use crate::storage::hashes::StateHash;
 use crate::storage::starts::{STARTS_MAX, Start, Starts};
 
-/// Enough capacity for most messages, excluding the envelope.
 const TYPICAL_LEN: usize = 80;
 
 /// A message between nodes.
@@ -73,18 +70,16 @@ pub enum Message {
     MembersQuery(MembersQuery),
     /// The sender's latest committed membership.
     Members(Membership),
-    /// Accepts a new process as a member: as far as the sender knows, it hasn't forgotten any vote
-    /// or acknowledgement (docs/internals/protocol/restart.md).
+    /// Accepts a new process: as far as the sender knows, it has forgotten no vote or
+    /// acknowledgement.
     PeerHelloAck(PeerHelloAck),
     /// The receiver's member id, boot id or stored data isn't what the sender expects.
     Refused(Refused),
-    /// A nonce that a member at an unknown address must echo
-    /// (docs/internals/protocol/networks.md#members-that-move).
+    /// A nonce that a member at an unknown address must echo.
     Locate(u64),
     /// Reply to a Locate.
     Located(Located),
-    /// Tests the path MTU with this many padding bytes
-    /// (docs/internals/protocol/networks.md#length-of-datagrams).
+    /// Tests the path MTU with this many padding bytes.
     Probe(u16),
     /// Reply to a Probe, echoing its padding length.
     Probed(u16),
@@ -174,7 +169,7 @@ pub struct VoteReply {
     pub process: u32,
 }
 
-/// A request for the current membership, also known as PeerHello.
+/// A request for the membership, also known as PeerHello.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MembersQuery {
     /// The sender's recent starts as stored on disk, ending with the current one.
@@ -267,7 +262,6 @@ impl Message {
         self.emit_with_headroom(0, envelope)
     }
 
-    /// Encodes the message after `headroom` bytes reserved for the packet header.
     pub(crate) fn emit_with_headroom(&self, headroom: usize, envelope: &Envelope) -> Vec<u8> {
         // An exactly full `Vec` converts to a packet without another allocation.
         let len = match self {
@@ -339,7 +333,7 @@ impl Message {
         })
     }
 
-    /// Like [`Self::parse`], but copies `bytes` if the message contains bodies.
+    /// Copies `bytes` if the message contains bodies.
     #[inline]
     pub(crate) fn parse_borrowed(bytes: &[u8]) -> Result<(Envelope, Self), MessageError> {
         Self::parse_from(&Source {
@@ -622,7 +616,6 @@ fn parse_state_hash(from: &mut Reader<'_>) -> Result<StateHash, MessageError> {
     })
 }
 
-/// The buffer being parsed.
 struct Source<'a> {
     bytes: &'a [u8],
     /// An owned copy of `bytes`, made only when the message needs to keep a slice.
@@ -630,7 +623,6 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Like [`Bytes::slice_ref`].
     fn slice_ref(&self, part: &[u8]) -> Bytes {
         let start = part.as_ptr().addr() - self.bytes.as_ptr().addr();
         self.shared

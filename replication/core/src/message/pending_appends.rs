@@ -1,4 +1,4 @@
-//! A follower's reorder buffer. See docs/internals/protocol/loss.md#lost-or-reordered-append.
+//! A follower's reorder buffer (docs/internals/protocol/loss.md#lost-or-reordered-append).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -153,7 +153,6 @@ impl PendingAppends {
         self.appends.len() > count_max || self.entries > entries_max || self.bytes > bytes_max
     }
 
-    /// The last Append that starts before `prev`.
     fn last_before(&self, prev: LogIndex) -> Option<&Append> {
         let (_, held) = self.appends.range(..prev).next_back()?;
         Some(&held.append)
@@ -188,8 +187,7 @@ impl PendingAppends {
             .collect()
     }
 
-    /// Returns a rejection for each overdue gap in `term`, in log order, given the log's last
-    /// entry.
+    /// Returns a rejection for each overdue gap in `term`, in log order.
     pub fn gaps(
         &self,
         now: Instant,
@@ -220,7 +218,6 @@ impl PendingAppends {
             )
     }
 
-    /// Returns a rejection for the Append after `prev`, if entries before it are still missing.
     fn gap_before(&self, prev: LogIndex, log_end: (LogIndex, Term)) -> Option<Reject> {
         let (hint, hint_term) = match self.last_before(prev) {
             Some(earlier) => log_end.max((earlier.last(), earlier.entries_term)),
@@ -242,8 +239,7 @@ impl PendingAppends {
         Some(gap.detected_at + self.limits.timeout)
     }
 
-    /// Pops the first Append if it connects to log index `last`. Clears the buffer if the term has
-    /// changed.
+    /// Pops the first Append if it connects to `last`. A new term clears the buffer.
     pub fn take_ready(&mut self, term: Term, last: LogIndex) -> Option<Append> {
         if self.term != term {
             self.clear();
@@ -257,8 +253,7 @@ impl PendingAppends {
         self.remove(prev)
     }
 
-    /// Pops the first Append if the gap after log index `last` is overdue. Clears the buffer if the
-    /// term has changed.
+    /// Pops the first Append if the gap after `last` is overdue. A new term clears the buffer.
     pub fn take_overdue(&mut self, now: Instant, term: Term, last: LogIndex) -> Option<Append> {
         if self.term != term {
             self.clear();
@@ -292,7 +287,7 @@ impl PendingAppends {
         self.bytes
     }
 
-    /// When the gap between log index `last` and the first Append becomes overdue, if there is one.
+    /// When the gap after `last`, if any, becomes overdue.
     pub fn next_overdue(&self, last: LogIndex) -> Option<Instant> {
         let (&prev, first) = self.appends.first_key_value()?;
         if prev <= last {

@@ -1,4 +1,4 @@
-//! Read index messages. See docs/internals/protocol/normal-case.md#direct-reads.
+//! Direct reads (docs/internals/protocol/normal-case.md#direct-reads).
 
 use hovercraft_multicast::message::{Reader, Writer};
 use r2p2::Instant;

@@ -1,4 +1,4 @@
-//! Snapshot transfer. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//! Snapshot transfer.
 
 use hovercraft_multicast::message::{Reader, Writer};
 
@@ -9,8 +9,7 @@ use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
 /// Maximum chunks per request.
 pub const CHUNKS_MAX: u32 = 256;
 
-/// Requests consecutive snapshot chunks. An overloaded receiver may ignore some or all of them, so
-/// the sender retries.
+/// Requests consecutive snapshot chunks, which an overloaded receiver may ignore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotFetch {
     /// The snapshot's id, or 0 for any that covers `min`.

@@ -31,7 +31,6 @@ impl<'a> BlockWriter<'a> {
         if !self.block.is_empty() {
             self.write_block()?;
         }
-        // An empty block marks the end.
         self.write_block()
     }
 }
@@ -55,10 +54,9 @@ impl Write for BlockWriter<'_> {
 
 pub(crate) struct BlockReader<'a> {
     inner: &'a mut dyn Read,
-    /// Bytes left in the current block.
     remaining: usize,
     ended: bool,
-    /// The first error from `inner`, kept because the service may convert or swallow it.
+    /// Kept because the service may convert or swallow it.
     pub(crate) error: Option<io::Error>,
 }
 

@@ -36,10 +36,7 @@ impl MemorySnapshotStore {
         Self::default()
     }
 
-    /// Flips a bit in a chunk, to simulate disk corruption in tests.
-    ///
-    /// # Panics
-    /// If there is no such byte.
+    /// Flips a bit in an existing chunk, to simulate disk corruption.
     pub fn damage(&mut self, id: u64, number: u64, offset: usize) {
         let snapshot = self.find(id).expect("no such snapshot");
         let info = snapshot.info;

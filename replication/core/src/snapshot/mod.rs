@@ -1,21 +1,19 @@
-//! Snapshot format, storage and transfer. See docs/internals/protocol/snapshots.md.
+//! Snapshot format, storage and transfer (docs/internals/protocol/snapshots.md).
 //!
 //! # Format
-//! A snapshot is a byte stream: a big-endian `u32` length, that much metadata (defined by the node
-//! core), and the state ([`crate::applier::Frozen`]). It's split into chunks of [`CHUNK_LEN`]
-//! bytes, the last possibly shorter, which are identical on the wire, on disk and in backups. Each
-//! has a checksum that also covers its number and detects corruption, not tampering.
+//! A snapshot is a big-endian `u32` length, that much metadata, and the state
+//! ([`crate::applier::Frozen`]). Its chunks are identical on the wire, on disk and in backups.
+//! Their checksums detect corruption, not tampering.
 //!
-//! The `id` in [`SnapshotInfo`] hashes the index, term, length and all checksums. Equal snapshots
-//! therefore have equal ids on all nodes, and a transfer can resume from a different peer.
+//! The `id` hashes the index, term, length and all checksums, so a transfer can resume from any
+//! peer with an equal snapshot.
 //!
 //! # Contract of a [`SnapshotStore`]
-//! - Listed snapshots are complete. [`SnapshotStore::put`] and [`SnapshotStore::seal`] are atomic
-//!   across crashes, and return once the snapshot is as durable as the node's policy requires.
-//! - One snapshot is received at a time. Chunks may be reordered or duplicated, though a
-//!   [`DurableSnapshotStore`](crate::table::DurableSnapshotStore) refuses those 1,024 or more past
-//!   the first gap. Bad chunks are refused immediately. Until it's sealed, the snapshot is unlisted
-//!   and a restart discards it.
+//! - Listed snapshots are complete. `put` and `seal` are atomic across crashes, and return once the
+//!   snapshot is as durable as the node's policy requires.
+//! - One snapshot is received at a time, and a restart discards it until it's sealed. Chunks may be
+//!   reordered or duplicated, though a durable store refuses those 1,024 or more past the first
+//!   gap. Bad chunks are refused immediately.
 //! - Reads verify each chunk and finally the id, and report corruption as an error.
 //! - A snapshot served from a checkpoint is only listed until the process exits. After a restart,
 //!   that includes received snapshots with tables.
@@ -64,13 +62,9 @@ pub trait SnapshotView: Send {
     ///
     /// Equal states must produce identical bytes, so that an interrupted transfer can resume from
     /// another node.
-    ///
-    /// # Errors
-    /// Returns any error from writing to `to`.
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()>;
 }
 
-/// Writes an already serialized state unchanged.
 impl SnapshotView for Vec<u8> {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&self)
@@ -131,12 +125,11 @@ pub enum Sealed {
     NotReceiving,
 }
 
-/// Stores snapshots. See the [module documentation](self) for the contract.
+/// Stores snapshots under the [module's contract](self).
 ///
 /// # Errors
 /// An error discards the snapshot being written or received, but leaves listed ones intact. It's
-/// fatal to the node unless it is [`StorageError::Full`] or [`StorageError::State`], or comes from
-/// [`SnapshotStore::read`] or [`SnapshotStore::scrub`].
+/// fatal unless it is `Full` or `State`, or comes from `read` or `scrub`.
 pub trait SnapshotStore: Send {
     /// Writes a snapshot, blocking until it's durable. An existing copy is replaced, since it may
     /// be corrupt. Errors from `state` are passed on.

@@ -1,4 +1,4 @@
-//! Tracks which chunks of a snapshot have arrived.
+//! Chunk reception.
 
 use super::{Chunk, Received, Refusal, SnapshotInfo, chunk_checksum};
 

@@ -1,4 +1,4 @@
-//! Splits a snapshot's stream into chunks and reassembles it.
+//! A snapshot's stream of chunks.
 
 use std::hash::Hasher;
 use std::io::{self, Read, Write};
@@ -85,12 +85,11 @@ struct ChunkWriter<'a> {
     number: u64,
     hasher: SnapshotHasher,
     sink: &'a mut dyn FnMut(Chunk) -> Result<(), StorageError>,
-    /// The first error from `sink`, kept because the service may wrap or swallow it.
+    /// Kept because the service may wrap or swallow it.
     error: Option<StorageError>,
 }
 
 impl ChunkWriter<'_> {
-    /// Writes the metadata and state, and returns the length of the stream.
     fn write_snapshot(&mut self, meta: &[u8], state: Box<dyn SnapshotView>) -> io::Result<u64> {
         self.write_all(&(meta.len() as u32).to_be_bytes())?;
         self.write_all(meta)?;
@@ -176,7 +175,6 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> ChunkReader<F> {
         Ok(meta.into())
     }
 
-    /// Loads and verifies the next chunk. After the last one, also verifies the snapshot's id.
     fn load_next_chunk(&mut self) -> io::Result<()> {
         let Chunk {
             number,

@@ -7,12 +7,10 @@ use r2p2::congestion::PathDelay;
 use super::CHUNK_LEN;
 use crate::flow::{Flow, Queueing};
 
-/// Reordering tolerance, on top of a quarter of the round trip, before an overtaken chunk counts as
-/// lost.
+/// Added to a quarter of the round trip before an overtaken chunk counts as lost.
 const REORDER_TOLERANCE: Duration = Duration::from_millis(1);
 
-/// Chunks are requested in batches of at least this many, or a quarter of the window if that's
-/// less.
+/// Small windows use a quarter of their size instead.
 const BATCH_MIN: usize = 16;
 
 /// Windows below this many chunks tolerate rare losses, which would otherwise end slow start far
@@ -28,7 +26,6 @@ const ARRIVALS_PER_RARE_LOSS: usize = 8;
 pub struct ChunkWindow {
     flow: Flow,
     path: PathDelay,
-    /// Outstanding requests by chunk number.
     requests: BTreeMap<u64, ChunkRequest>,
     /// Outstanding chunk numbers by request `seq`.
     chunks_by_seq: BTreeMap<u64, u64>,
@@ -36,7 +33,6 @@ pub struct ChunkWindow {
     /// Requests for chunks below this number count as retransmissions.
     first_unrequested: u64,
     highest_answered_seq: u64,
-    /// The latest unambiguous sample.
     round_trip: Duration,
     /// Earned by arrivals, and spent on a loss instead of shrinking a small window.
     loss_tokens: usize,
@@ -176,8 +172,8 @@ impl ChunkWindow {
         }
     }
 
-    /// Declares chunks lost if a later request has been answered and the reordering tolerance has
-    /// passed. Returns their numbers.
+    /// Declares chunks lost, and returns them, if a later request was answered and the reordering
+    /// tolerance has passed.
     pub fn take_overtaken(&mut self, now: Instant) -> Vec<u64> {
         let answered_seq = self.highest_answered_seq;
         let tolerance = self.round_trip * 5 / 4 + REORDER_TOLERANCE;
@@ -197,7 +193,6 @@ impl ChunkWindow {
         previous.requests.into_keys().collect()
     }
 
-    /// Removes requests, oldest first, while `is_lost` holds, and returns their chunk numbers.
     fn take_lost(&mut self, now: Instant, is_lost: impl Fn(&ChunkRequest) -> bool) -> Vec<u64> {
         let mut lost = Vec::new();
         while let Some(oldest) = self.chunks_by_seq.first_entry()

@@ -1,7 +1,5 @@
-//! Commands from the core to the snapshot store and WAL reader, and their results.
-//!
-//! The driver executes them in order and reports every [`SnapshotStoreEvent`]. They may block
-//! indefinitely, so they must stay off the network thread.
+//! Work for the snapshot store and WAL reader. The driver executes it in order and reports every
+//! event. It may block indefinitely, so it must stay off the network thread.
 
 use bytes::Bytes;
 use r2p2::Address;
@@ -39,8 +37,7 @@ pub enum ChunkRequester {
 /// Taking and installing snapshots are [`crate::applier::Work`], to order them with execution.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotStoreWork {
-    /// Read a chunk. Results in [`SnapshotStoreEvent::Read`], [`SnapshotStoreEvent::NotFound`] or
-    /// [`SnapshotStoreEvent::Unreadable`].
+    /// Read a chunk. Results in `Read`, `NotFound` or `Unreadable`.
     Read {
         /// The requester.
         to: ChunkRequester,
@@ -49,11 +46,11 @@ pub enum SnapshotStoreWork {
         /// Number of the chunk.
         number: u64,
     },
-    /// Call [`SnapshotStore::start_next_job`]. No result.
+    /// Call [`SnapshotStore::begin`]. No result.
     Begin(SnapshotInfo),
-    /// Store a received chunk. Results in [`SnapshotStoreEvent::Received`].
+    /// Store a received chunk. Results in `Received`.
     Receive(Chunk),
-    /// Verify and store the received snapshot. Results in [`SnapshotStoreEvent::Sealed`].
+    /// Verify and store the received snapshot. Results in `Sealed`.
     Seal,
     /// Discard the snapshot being received. No result.
     Abandon,
@@ -61,29 +58,28 @@ pub enum SnapshotStoreWork {
     RemoveBefore(LogIndex),
     /// Remove the snapshot with this id. No result.
     Remove(u64),
-    /// Check [`SCRUB_STEP_CHUNKS`] chunks of a snapshot. Results in
-    /// [`SnapshotStoreEvent::Scrubbed`].
+    /// Check [`SCRUB_STEP_CHUNKS`] chunks. Results in `Scrubbed`.
     Scrub {
         /// Id of the snapshot.
         id: u64,
         /// The first chunk to check.
         first: u64,
     },
-    /// Do one step of exporting the newest checkpoint as a snapshot. Results in
-    /// [`SnapshotStoreEvent::Exporting`], or finally [`SnapshotStoreEvent::Exported`].
+    /// Do one step of exporting the newest checkpoint as a snapshot. Results in `Exporting`, or
+    /// finally `Exported`.
     Export,
     /// Cancel the running export. No result.
     CancelExport,
-    /// Check the next part of the tables. Results in [`SnapshotStoreEvent::TablesScrubbed`].
+    /// Check the next part of the tables. Results in `TablesScrubbed`.
     ScrubTables,
-    /// Call [`Wal::read`](crate::storage::Wal::read). Results in [`SnapshotStoreEvent::WalRead`].
+    /// Read the WAL. Results in `WalRead`.
     ReadWal {
         /// Index of the first record.
         first: LogIndex,
         /// Stop once this many bytes have been read.
         bytes_max: usize,
     },
-    /// Check the next part of the WAL. Results in [`SnapshotStoreEvent::WalScrubbed`].
+    /// Check the next part of the WAL. Results in `WalScrubbed`.
     ScrubWal,
 }
 
@@ -163,7 +159,6 @@ pub enum SnapshotStoreEvent {
 }
 
 impl SnapshotStoreEvent {
-    /// Turns a retryable error into an event, and passes fatal ones through.
     pub(crate) fn from_save_error(error: StorageError) -> Result<Self, StorageError> {
         match error {
             // A service fails the same way on every replica, so stopping would destroy a diskless
@@ -185,7 +180,7 @@ pub struct SnapshotRequest {
     pub meta: Bytes,
 }
 
-/// Saves `state`, the state at [`SnapshotRequest::index`], as a snapshot. Any error is fatal.
+/// Saves `state` as the `wanted` snapshot. Any error is fatal.
 pub fn save_snapshot(
     snapshot_store: &mut dyn SnapshotStore,
     wanted: &SnapshotRequest,

@@ -1,10 +1,9 @@
-//! Limits derived from the size of a disk. See docs/internals/protocol/snapshots.md#disk-space.
+//! Limits derived from a disk's size (docs/internals/protocol/snapshots.md#disk-space).
 
 const MIB: u64 = 1 << 20;
 
 /// Caps the floor so that a node can run on a large, nearly full disk.
 const FLOOR_MAX: u64 = 256 * MIB;
-/// Caps the space that the quota sets aside for the WAL and the reserve.
 const OVERHEAD_MAX: u64 = 1024 * MIB;
 /// Starting a segment costs several syncs, so segments can't be tiny.
 const SEGMENT_MIN: u64 = MIB / 4;

@@ -180,7 +180,6 @@ pub fn is_out_of_descriptors(error: &io::Error) -> bool {
         .is_some_and(|code| OPEN_FILES_ERRNOS.contains(&code))
 }
 
-/// Extracts a [`StorageError::OpenFiles`] that a snapshot reader wrapped in `error`.
 pub(crate) fn wrapped_open_files(error: &io::Error) -> Option<&StorageError> {
     error
         .get_ref()?

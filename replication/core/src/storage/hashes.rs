@@ -1,5 +1,4 @@
-//! Stored state hashes, against which a restarted node checks its log replay. See
-//! docs/internals/protocol/divergence.md#replicas-that-differ.
+//! Stored state hashes, against which a restarted node checks its replay.
 
 use crate::id::{BuildInfo, LogIndex};
 
@@ -14,11 +13,10 @@ pub const HASHES_MAX: usize = 256;
 pub struct StateHash {
     /// Index of the entry.
     pub index: LogIndex,
-    /// Hash of all write replies and events so far, and of the sessions, timers and settings. See
-    /// [`StateDigest::replies`](crate::applier::StateDigest::replies).
+    /// See [`StateDigest::replies`](crate::applier::StateDigest::replies).
     pub replies: u64,
     /// Hash of the service's state, if available. Covers only the tables while the active version
-    /// differs from `program`'s.
+    /// differs from `build_info`'s.
     pub state: Option<u64>,
     /// Whether `state` is the library's hash of the tables rather than the service's own.
     pub is_table_hash: bool,
@@ -27,7 +25,6 @@ pub struct StateHash {
 }
 
 impl StateHash {
-    /// Whether two hashes for the same index prove that the replicas have diverged.
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
         if self.replies != other.replies {
             return true;
@@ -50,8 +47,7 @@ impl StateHash {
 
 /// State hashes confirmed by a quorum, or [held](Outcome::Held) against it, in log order.
 ///
-/// The hashes are cumulative, so the newest detects divergence and older ones only locate it. At
-/// [`HASHES_MAX`], every other hash is dropped.
+/// The hashes are cumulative, so the newest detects divergence and older ones only locate it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfirmedHashes(Vec<(StateHash, Outcome)>);
 
@@ -70,7 +66,7 @@ impl ConfirmedHashes {
     pub fn push(&mut self, hash: StateHash, outcome: Outcome) {
         self.remove_from(hash.index);
         if self.0.len() == HASHES_MAX {
-            // Thin out the history by dropping every other hash.
+            // Drop every other hash.
             self.0 = self.0.iter().copied().skip(1).step_by(2).collect();
         }
         self.0.push((hash, outcome));

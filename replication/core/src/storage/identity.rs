@@ -1,4 +1,4 @@
-//! Ownership of a data directory. See docs/internals/protocol/restart.md.
+//! Ownership of a data directory.
 
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId};
 use crate::membership::Membership;

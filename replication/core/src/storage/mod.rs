@@ -1,26 +1,19 @@
-//! A node's durable state and the [`Storage`] trait. See docs/internals/protocol/restart.md.
+//! A node's durable state (docs/internals/protocol/restart.md).
 //!
 //! # Contract
-//! A durable core emits [`crate::Output::Persist`] batches, numbered consecutively from 1, which
-//! the driver writes to a [`Storage`] in order. Once a batch is as durable as the policy requires,
-//! the driver calls [`crate::Node::handle_persisted`]. That covers all earlier batches too, so one
-//! [`Storage::sync`] can serve many (group commit).
+//! The driver writes [`Persist`] batches to a [`Storage`] in order. Once one is as durable as the
+//! policy requires, it calls [`crate::Node::handle_persisted`], which covers all earlier batches
+//! too.
 //!
-//! Numbering continues across restarts, which lets peers detect a node whose data was replaced by a
-//! stale copy.
+//! Batches are numbered from 1 and across restarts, which lets peers detect a stale store.
 //!
-//! Until a batch is persisted, the core doesn't let peers rely on it:
-//!
-//! - Votes and vote requests wait for the term and vote.
-//! - Acknowledgements, the leader's own match index and execution cover only persisted entries.
-//!
-//! Nothing else waits for the disk.
+//! Votes and vote requests wait until the term and vote are persisted. Acknowledgements, the
+//! leader's own match index and execution cover only persisted entries. Nothing else waits for the
+//! disk.
 //!
 //! After a crash, [`Storage::load`] returns everything synced, plus any *prefix* of the later
 //! batches. Batches are atomic, except that a compaction which replaces the whole log may be stored
 //! first, along with the hard state and boot ids.
-//!
-//! Loading returns only the records' terms; the records are read from a [`Wal`].
 //!
 //! # Damage
 //! If a persisted batch is corrupted, loading either fails or returns the correct hard state and
@@ -106,8 +99,8 @@ pub struct Persist {
     /// Set when the WAL is damaged, to keep this and later batches apart from earlier ones. Once
     /// the earlier records are compacted, a restart never reads those batches. Not stored.
     pub isolates_damage: bool,
-    /// Hints that a checkpoint was taken since the previous batch, so a restart needs few of the
-    /// earlier records. The storage may index them to avoid reading them at startup. Not stored.
+    /// Hints that a checkpoint was just taken, so the storage may index the earlier records to
+    /// avoid reading them at startup. Not stored.
     pub follows_checkpoint: bool,
     /// Whether the batch rewrites lost records, without changing any term or removing any record. A
     /// repair without records instead truncates the log at `first`.
@@ -142,8 +135,7 @@ pub struct Stored {
     pub hashes: ConfirmedHashes,
     /// Terms of the entries after the base.
     pub log: Terms,
-    /// The newest intact snapshot and its metadata. Filled in by [`crate::table::load_newest`], not
-    /// by the storage.
+    /// The newest intact snapshot and its metadata, filled in by [`crate::table::load_newest`].
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
     /// Newer snapshots that are unreadable.
     pub damaged_snapshots: Vec<SnapshotInfo>,
@@ -161,7 +153,7 @@ impl Stored {
     }
 }
 
-/// Persists a node's durable state. See the [module documentation](self) for the contract.
+/// Persists a node's durable state under the [module's contract](self).
 pub trait Storage {
     /// Writes a batch, which may stay buffered in this process until the next sync. Any error is
     /// fatal, and leaves the state after the last sync unspecified.

@@ -1,5 +1,3 @@
-//! The encoding of log records on disk and in repair messages.
-
 use bytes::{Buf, Bytes};
 
 use crate::id::Term;

@@ -1,5 +1,3 @@
-//! Identifies a [snapshot](crate::snapshot) on disk and in messages.
-
 use crate::id::{LogIndex, Term};
 
 /// Length of every chunk but the last, in bytes.

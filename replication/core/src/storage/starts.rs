@@ -1,4 +1,4 @@
-//! Tracks which process wrote each batch. See docs/internals/protocol/restart.md.
+//! Tracks which process wrote each batch.
 //!
 //! A batch number alone doesn't identify the contents, because a process started from a stale copy
 //! of the store reuses numbers. Every process therefore writes one batch at startup to record
@@ -50,8 +50,6 @@ impl Starts {
 
     /// Whether the data loaded at the latest start contains batch `number` as written by `process`.
     ///
-    /// For example, if process 7 started after batch 10 and process 8 after batch 13, the data
-    /// contains process 7's batches 11 to 13, but not its batch 14 or anyone else's batch 12.
     /// Batches from before the oldest recorded start are assumed to match.
     pub fn has_batch(&self, process: u32, number: u64) -> bool {
         let last_loaded = self.0.back().map_or(0, |newest| newest.last_loaded_batch);

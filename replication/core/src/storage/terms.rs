@@ -110,7 +110,6 @@ impl Terms {
             return;
         }
 
-        // Only clone when verification is enabled.
         let before = if r2p2::verify::is_on() {
             Some(self.clone())
         } else {
@@ -151,7 +150,6 @@ impl Terms {
         );
     }
 
-    /// Whether the runs are sorted and cover exactly the entries after the base.
     fn is_ordered(&self) -> bool {
         let starts = || self.runs.iter().map(|(first, _)| *first);
         let begins_at_base = match starts().next() {

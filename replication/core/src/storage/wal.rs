@@ -1,8 +1,6 @@
 //! Read access to the records in a [`Storage`](super::Storage).
 //!
 //! # Contract
-//! Only the tail of the log is in memory. A node reads older entries from its [`Wal`] to replay
-//! them after a restart or send them to a follower.
 //!
 //! - A record is readable from when its batch is persisted until a batch that compacts it is
 //!   written. The node only relies on committed records, which are never replaced.
@@ -19,7 +17,7 @@ use crate::id::{LogIndex, Term};
 /// Approximate number of bytes that one scrub step reads.
 pub const SCRUB_STEP_BYTES: usize = 256 << 10;
 
-/// Reads stored entries and bodies. See the [module documentation](self) for the contract.
+/// Reads stored entries and bodies under the [module's contract](self).
 pub trait Wal: Send {
     /// Reads records from `first` until they reach `bytes_max` bytes, or possibly fewer. The result
     /// is empty only if there is no record at `first`. Fails if that record is unreadable; later
@@ -44,7 +42,6 @@ pub trait Wal: Send {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryWal {
     terms: Terms,
-    /// The records after the base of `terms`.
     records: VecDeque<StoredRecord>,
 }
 
@@ -54,10 +51,8 @@ impl MemoryWal {
         &self.terms
     }
 
-    /// Stores a record at `index`, replacing everything from there on.
-    ///
-    /// # Panics
-    /// If that would leave a gap, or `index` has been compacted.
+    /// Stores a record at `index`, replacing everything from there on. Panics on a gap or a
+    /// compacted index.
     pub fn put_record(&mut self, index: LogIndex, record: StoredRecord) {
         let (base, _) = self.terms.base();
         let last = self.terms.last();
