@@ -7,7 +7,6 @@ use std::ffi::{CStr, c_char, c_int};
 use crate::api::Handle;
 
 const HIDDEN: &CStr = c"hidden";
-/// The `printf` argument type for pointers.
 const PA_POINTER: c_int = 5;
 
 unsafe extern "C" {
@@ -35,7 +34,6 @@ unsafe extern "C" fn print_hidden(stream: Handle, _: Handle, _: Handle) -> c_int
     }
 }
 
-/// Declares that `%p` consumes one pointer argument.
 extern "C" fn describe_arguments(
     _: Handle,
     capacity: usize,

@@ -282,7 +282,6 @@ pub(crate) fn is_in_script() -> bool {
     unsafe { (api().GetContextFlags)(Context(null_mut())) & LUA != 0 }
 }
 
-/// Returns `notify-keyspace-events` as a bit set.
 pub(crate) fn enabled_notifications() -> c_int {
     // SAFETY: the function has no preconditions.
     unsafe { (api().GetNotifyKeyspaceEvents)() }

@@ -31,7 +31,6 @@ struct Script {
     started_at: Time,
     work: u64,
     is_overdue: bool,
-    /// Whether Lua was running at the last clock reading.
     is_running: bool,
 }
 
@@ -57,7 +56,6 @@ pub(crate) fn end_script() {
     SCRIPT.set(None);
 }
 
-/// A cheap check to make before [`api::is_in_script`].
 pub(crate) fn may_be_in_script() -> bool {
     SCRIPT.get().is_some()
 }
@@ -128,8 +126,7 @@ extern "C" fn clock_gettime(clock: c_int, time: &mut Time) -> c_int {
     0
 }
 
-/// Charges a clock reading to `script`, and returns the frozen time. Kills the script once it has
-/// spent its budget.
+/// Charges a clock reading to `script`, and returns the frozen time.
 fn count_reading(mut script: Script) -> Time {
     // Command filters don't run inside `EXEC`, but every script reads the clock before it starts,
     // so this is where the budget is renewed.

@@ -12,7 +12,7 @@ use crate::api::{self, Context, Handle, ServerEvent, Value};
 use crate::event::{CHANNEL, Event, PATTERN, PUBLISHED_MAX, SHARD};
 use crate::{clock, counts, random, write};
 
-/// One batch in 16, whose seed has these bits clear, reports the digest of a changed value.
+/// Selects the one batch in 16 that reports the digest of a changed value.
 const SAMPLE_MASK: u64 = 15;
 /// Bounds the cost of a digest, in elements.
 const SAMPLE_LEN_MAX: i64 = 256;
@@ -61,7 +61,6 @@ pub(crate) fn is_writing() -> bool {
     IS_WRITING.get()
 }
 
-/// Resets the per-batch state for `hc.enter`.
 pub(crate) fn enter(is_writing: bool, seed: u64) {
     IS_SAMPLED.set(seed & SAMPLE_MASK == 0);
     IS_WRITING.set(is_writing);
@@ -80,7 +79,6 @@ pub(crate) fn record_script_write() {
     }
 }
 
-/// Ends the batch for `hc.leave`, and returns its encoded events.
 pub(crate) fn leave(context: Context) -> Vec<u8> {
     let mut events = EVENTS.take();
     // Lua can keep state outside the log, so script writes are the most likely to diverge.
@@ -100,7 +98,6 @@ pub(crate) fn leave(context: Context) -> Vec<u8> {
     events
 }
 
-/// Picks a random event, and returns the digest of the value that it changed, unless that's large.
 fn sample_digest(context: Context, events: &[u8]) -> Option<Value> {
     let chosen = random::below(Event::parse_all(events).count().max(1));
     let Event::Changed { db, key } = Event::parse_all(events).nth(chosen)? else {
@@ -177,7 +174,6 @@ pub(crate) fn notify_expired(context: Context, key: &[u8]) {
     notify(context, EXPIRED, b"expired", key);
 }
 
-/// Publishes the keyspace notifications that `notify-keyspace-events` enables for this event.
 fn notify(context: Context, class: c_int, name: &[u8], key: &[u8]) {
     let enabled = api::enabled_notifications();
     for (flag, prefix, subject, message) in [
@@ -198,7 +194,6 @@ pub(crate) fn set_listeners(topic: u8, name: &[u8], count: i64) {
     });
 }
 
-/// Publishes a message and returns the number of receivers.
 pub(crate) fn publish(topic: u8, channel: &[u8], payload: &[u8]) -> i64 {
     LISTENERS.with_borrow(|listeners| {
         let mut receivers = 0;
@@ -243,7 +238,6 @@ fn record_message(topic: u8, name: &[u8], strings: &[&[u8]]) {
     }
 }
 
-/// Executes a `PUBSUB` subcommand.
 pub(crate) fn pubsub(name: &str, arguments: &[&[u8]]) -> Option<Value> {
     LISTENERS.with_borrow(|listeners| {
         if name.ends_with("numpat") {

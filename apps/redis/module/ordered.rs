@@ -113,9 +113,8 @@ impl<'a> ScanOptions<'a> {
 
 /// Executes `SCAN`, `SSCAN`, `HSCAN` or `ZSCAN`.
 ///
-/// Elements are ordered by *position*, their bit-reversed hash. We return about `COUNT` of them, or
-/// all of a small collection. The cursor encodes the next position, so it doesn't depend on the
-/// table's size.
+/// Elements are ordered by *position*, their bit-reversed hash. The cursor encodes the next
+/// position, so it doesn't depend on the table's size.
 fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     // Let the server validate the arguments.
     context.call(command)?;
@@ -195,7 +194,6 @@ struct Page {
     next: u64,
 }
 
-/// Returns about `count` elements starting at position `from`, in order.
 fn scan_page(context: Context, name_and_key: &[&[u8]], from: u64, count: usize) -> Reply<Page> {
     const ALL: usize = 1 << 40;
     // Without the server's hash function, we can only order the elements by fetching them all.
@@ -243,14 +241,12 @@ fn scan_page(context: Context, name_and_key: &[&[u8]], from: u64, count: usize) 
     })
 }
 
-/// Executes `SRANDMEMBER`, `HRANDFIELD` or `ZRANDMEMBER` with the batch's random numbers.
 fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     let count = command.get(2).and_then(|count| parse(count));
     if count.is_some_and(|count| count < -crate::table::DRAWS_MAX) {
         return Err(format!("ERR {}", crate::table::TOO_MANY_DRAWS).into());
     }
 
-    // Let the server validate the arguments.
     context.call(command)?;
 
     let candidates = match name {
@@ -275,6 +271,7 @@ fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
         if name == "zrandmember" {
             row[1] = Value::Score(row[1].bytes().to_vec());
         }
+        // Keep the second column only for `WITHVALUES` or `WITHSCORES`.
         row.truncate(command.len() - 2);
         if row.len() == 2 && context.is_resp3() {
             vec![Value::Array(row)]
@@ -290,7 +287,6 @@ fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     ))
 }
 
-/// Executes `SPOP` by choosing members deterministically and removing them with `SREM`.
 fn pop_members(context: Context, command: &[&[u8]]) -> Reply {
     let count = match command[2..] {
         [] => 1,
@@ -314,7 +310,7 @@ fn pop_members(context: Context, command: &[&[u8]]) -> Reply {
     })
 }
 
-/// Like [`choose`], for the members of the set at `key`, but avoids reading a large set in full.
+/// Like [`choose`], but avoids reading a large set in full.
 fn choose_from_set(context: Context, key: &[u8], count: i64) -> Reply<Vec<Value>> {
     if HASH.is_some()
         && count >= 0
@@ -342,8 +338,7 @@ fn members_from_random_position(context: Context, key: &[u8], count: usize) -> R
     Ok(members)
 }
 
-/// Executes `SORT` or `SORT_RO`. With `BY`, Redis leaves ties in hash table order, so we sort a
-/// temporary list that holds the members in a fixed order.
+/// With `BY`, Redis leaves ties in hash table order, so we sort a temporary list instead.
 fn sort(context: Context, command: &[&[u8]]) -> Reply {
     let key = command[1];
     let by_options: Vec<_> = command[2..]

@@ -41,8 +41,6 @@ pub(crate) fn exit_with_node(context: Context) -> Result<(), &'static str> {
     context.subscribe_to_event(EVENT_LOOP, on_idle)
 }
 
-/// Runs in the server's event loop. Tells the node that the server is ready, and reaps finished
-/// snapshot writers.
 extern "C" fn on_idle(_: Context, _: ServerEvent, _: u64, _: Handle) {
     static READY: Once = Once::new();
 

@@ -136,6 +136,7 @@ pub(crate) fn restrict_syscalls() -> &'static UnixStream {
 
 pub(crate) fn send_to_self(commands: &[u8]) -> io::Result<()> {
     let mut connection = restrict_syscalls();
+    // Discard the replies to earlier commands.
     while connection.read(&mut [0; 1024]).is_ok_and(|len| len > 0) {}
     connection.write_all(commands)
 }

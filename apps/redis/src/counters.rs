@@ -27,7 +27,6 @@ pub(crate) const ERRORS: &str = "errors:";
 pub(crate) struct Counts(BTreeMap<String, u64>);
 
 impl Counts {
-    /// Adds to a counter. A new one is dropped if its name is invalid or there are too many.
     pub(crate) fn add(&mut self, name: &str, count: u64) {
         if let Some(total) = self.0.get_mut(name) {
             *total = total.saturating_add(count);
@@ -80,8 +79,7 @@ impl Report {
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(crate) struct Totals {
     counts: Counts,
-    /// For each server, how far the totals were ahead of its first readings. Ordered by the time of
-    /// the last report.
+    /// For each server, how far the totals were ahead of its first readings. Oldest report first.
     leads: VecDeque<(u64, Counts)>,
     /// Log index of the last `CONFIG RESETSTAT`.
     reset_at: u64,

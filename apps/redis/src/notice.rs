@@ -58,7 +58,6 @@ pub(crate) enum Notice {
 /// The part of the replicated state that front ends need.
 #[derive(Serialize, Deserialize, Clone, Copy, Default, Debug)]
 pub(crate) struct Status {
-    /// The log index that this describes.
     pub(crate) index: u64,
     /// `maxmemory` in bytes, or 0 for no limit.
     pub(crate) memory_max: u64,
@@ -73,7 +72,6 @@ pub(crate) struct Status {
 impl Notice {
     pub(crate) fn emit(&self, payload: &[u8], mut write: impl FnMut(&[u8])) {
         let head = (self, payload.len());
-        // Most heads fit on the stack.
         match postcard::to_slice(&head, &mut [0; 32]) {
             Ok(encoded) => write(encoded),
             Err(_) => write(&hovercraft::service::encode(&head)),

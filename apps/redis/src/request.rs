@@ -1,8 +1,8 @@
 //! What a front end sends to the service.
 //!
 //! A request combines [`Part`]s from several connections, so they share the cost of a log entry.
-//! Each part gets exactly one `StorageCompletion::Done`. It comes in the reply, or in a message if
-//! it's delayed, too large, or must stay ordered with other messages.
+//! Each part gets exactly one `Notice::Done`: in the reply, or in a message if it's delayed, too
+//! large, or must stay ordered with other messages.
 //!
 //! The transport sends and retransmits a request or reply as a single burst, which may never get
 //! through if it overflows a busy receiver's socket buffer. Large writes are therefore sent in
@@ -71,7 +71,6 @@ pub(crate) struct Part {
     pub(crate) output_len: usize,
 }
 
-/// The connection state that affects replies.
 #[derive(Serialize, Deserialize, Clone, Copy, Default, Debug)]
 pub(crate) struct Mode {
     pub(crate) db: u8,
@@ -84,7 +83,7 @@ pub(crate) struct Mode {
 /// How to deliver a read's output if it exceeds [`BURST_MAX`].
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Route {
-    /// Send `StorageCompletion::ReplyTooLarge` instead, so that the front end picks a route.
+    /// Send `Notice::Long` instead, so that the front end picks a route.
     #[default]
     Undecided,
     /// Push it as messages. Only writes can do that, so the read runs as one.
@@ -105,13 +104,12 @@ pub(crate) enum Job {
     },
     /// Cancels the connection's subscriptions and blocked command.
     Leave,
-    /// Answers `StorageCompletion::WakeUp`, which proves that the front end is alive and retries
-    /// its blocked commands.
+    /// Answers `Notice::WakeUp`, which proves that the front end is alive and retries its blocked
+    /// commands.
     Collect,
     Report(Box<Report>, Box<Listing>),
 }
 
-/// A watched key, and its state as of the `WATCH`.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(crate) struct Watched {
     pub(crate) db: u8,
@@ -135,8 +133,8 @@ impl Part {
 }
 
 impl Job {
-    /// Decodes a job from `rest`, a suffix of `request`. Commands are decoded by hand to share its
-    /// memory, because Serde would copy them.
+    /// `rest` is a suffix of `request`. Commands are decoded by hand, because Serde would copy
+    /// them.
     fn decode(rest: &mut &[u8], request: &Bytes) -> Option<Self> {
         let Some(commands) = rest.strip_prefix(&[COMMANDS]) else {
             return decode_next(rest);

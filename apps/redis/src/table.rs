@@ -10,7 +10,6 @@ pub(crate) const DRAWS_MAX: i64 = 3_000_000;
 pub(crate) const TOO_MANY_DRAWS: &str =
     "value is out of range: the reply would be too long; request less at a time";
 
-/// How a command is executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// A read whose reply is the same on all replicas.
@@ -23,7 +22,6 @@ pub(crate) enum Kind {
     Write,
     /// A write that may add data, and is rejected at the memory limit.
     Grow,
-    /// A write that runs Lua code.
     Script,
     /// A write that may block, such as `BLPOP`.
     Blocking,
@@ -82,7 +80,6 @@ pub(crate) fn is_keyword(argument: &[u8], keyword: &str) -> bool {
     }
 }
 
-/// Looks up the concatenation of `pieces`, ignoring case.
 fn lookup(pieces: &[&[u8]]) -> Option<&'static Spec> {
     let mut name = [0; 32];
     let mut len = 0;

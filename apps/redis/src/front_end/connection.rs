@@ -63,12 +63,10 @@ pub(super) enum ServeOutcome {
     Waiting,
     /// There's more to do, but other connections get a turn first.
     Yielded,
-    /// The output buffer is full.
     Stalled,
     /// Send this part over the given user's link.
     Send(usize, Part),
-    /// The caller must [`answer`](Connection::unsent_response) this `CLIENT INFO`, `LIST` or
-    /// `KILL`.
+    /// The caller must [`answer`](Connection::answer) this `CLIENT INFO`, `LIST` or `KILL`.
     ClientCommand(Command),
     /// Answer `SYNC` with an RDB file, exported as the given user.
     Export(usize),
@@ -93,7 +91,6 @@ type DispatchResult = Result<Action, String>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Idle,
-    /// Waiting for the cluster.
     InFlight,
     /// The first command is blocked in the service, like `BLPOP`.
     Blocked,
@@ -118,7 +115,6 @@ enum ReplyMode {
 #[derive(Clone, Debug)]
 enum Input {
     Command(Command),
-    /// An unknown command or wrong argument count.
     Invalid(String),
     /// A protocol error, which closes the connection.
     Fatal(String),
@@ -148,7 +144,6 @@ pub(super) struct Connection {
     /// Size of the last part's replies, as an estimate for the next.
     output_len: usize,
     phase: Phase,
-    /// Whether to close once the output is flushed.
     is_closing: bool,
     /// Set by `REPLCONF rdb-only 1`: no replication stream follows the RDB file.
     wants_only_rdb: bool,
@@ -173,7 +168,6 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection, which requires `AUTH` if `user` is `None`.
     pub(super) fn new(
         id: u64,
         stream: Stream,
@@ -321,8 +315,6 @@ impl Connection {
         self.stream.flush();
     }
 
-    /// Executes commands until the connection has to wait. For fairness, each call answers a
-    /// limited number of commands and reads the socket only once.
     pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> ServeOutcome {
         let yield_if = |has_more| {
             if has_more {
@@ -457,8 +449,6 @@ impl Connection {
         }
     }
 
-    /// Decides whether to answer `command` locally, queue it in a transaction or send it to the
-    /// cluster. The error is a reply for the client.
     fn dispatch(&mut self, command: &Command, context: &mut Context<'_>) -> DispatchResult {
         self.last_command = command.name;
         self.last_command_at = context.now;
@@ -500,7 +490,7 @@ impl Connection {
             "ping" if self.is_in_subscriber_mode() => {
                 Ok(Action::Reply(write::array(&[b"pong", command.argument(1)])))
             }
-            // A client polling for `BUSY_DEPTH` mustn't queue behind the script.
+            // A client polling for `BUSY` mustn't queue behind the script.
             "ping" if command.len() == 1 && context.scripts.may_become_busy() => {
                 Ok(Action::Reply(b"+PONG\r\n".into()))
             }
@@ -546,8 +536,8 @@ impl Connection {
         }
     }
 
-    /// Handles the `REPLCONF` and `SYNC` that `redis-cli --rdb` sends. Returns `None` for any other
-    /// command, including those of a real replica.
+    /// Handles the `REPLCONF` and `SYNC` that `redis-cli --rdb` sends, but not those of a real
+    /// replica.
     fn negotiate_export(&mut self, command: &Command) -> Option<Action> {
         let user = self.user?;
         if self.transaction.is_open() || self.is_subscribed() {
@@ -575,7 +565,6 @@ impl Connection {
         is_open
     }
 
-    /// Marks `job` as in flight, and wraps it in a part for the user's link.
     fn send(&mut self, job: Job, context: &mut Context<'_>) -> ServeOutcome {
         context.scripts.begin(self.id, &job, context.now);
         self.phase = Phase::InFlight;
@@ -638,7 +627,6 @@ impl Connection {
         self.user.is_some() || self.is_sentinel_client || users.is_sentinel_open()
     }
 
-    /// Returns an error reply if `command` needs the cluster while it's unreachable.
     fn unreachable_error<'a>(&self, command: &Command, context: &Context<'a>) -> Option<&'a str> {
         let refusal = context.probe.unreachable_error()?;
         let is_local =
@@ -649,7 +637,6 @@ impl Connection {
         Some(refusal)
     }
 
-    /// Checks that `command` is allowed in the current state, or returns the error reply.
     fn check_allowed(&self, command: &Command, context: &Context<'_>) -> Result<(), String> {
         let &Command { name, kind, .. } = command;
         if self.user.is_none()
@@ -729,7 +716,6 @@ impl Connection {
         Pipeline::Many(commands)
     }
 
-    /// Executes a command that doesn't touch data, such as `AUTH` or `SELECT`.
     fn execute_locally(&mut self, command: &Command, context: &mut Context<'_>) -> DispatchResult {
         let name_words = if command.name.contains('|') { 2 } else { 1 };
         let arguments: Vec<_> = command.arguments().skip(name_words).collect();
@@ -781,7 +767,6 @@ impl Connection {
         Ok(Action::ok())
     }
 
-    /// Executes the connection commands whose reply is more than `OK`.
     fn execute_with_reply(
         &mut self,
         name: &str,
@@ -857,7 +842,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Executes `HELLO [version [AUTH user password] [SETNAME name]]`.
     fn execute_hello(
         &mut self,
         arguments: &[&[u8]],
@@ -917,11 +901,9 @@ impl Connection {
         Ok(write::map(&fields, resp3))
     }
 
-    /// Dequeues `count` commands, records their outcomes for the statistics, and writes `output` as
-    /// their replies.
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
-        // We only need to parse the replies if a line starts with `-`. Searching for that byte
-        // alone is faster, so we try it first.
+        // Parse the replies only if a line starts with `-`. Searching for that byte alone is
+        // faster.
         let may_have_error = || {
             output.starts_with(b"-")
                 || output.contains(&b'-') && output.windows(2).any(|pair| pair == b"\n-")
@@ -946,7 +928,6 @@ impl Connection {
 
             let is_last = index + 1 == count;
             if !is_last && !unparsed.is_empty() {
-                // Skip to the next reply.
                 _ = read::reply(&mut unparsed, &mut Vec::new(), 0);
             }
         }
@@ -959,7 +940,6 @@ impl Connection {
         }
     }
 
-    /// Answers the oldest command with an error, and counts it as rejected.
     fn reject(&mut self, error: &str) {
         self.answer(1, &write::error(error));
         if let Some(last) = self.unrecorded_commands.last_mut() {
@@ -1047,14 +1027,12 @@ impl Connection {
         is_mixed && !std::mem::replace(&mut self.separates_writes, true)
     }
 
-    /// Sizes the next part so that its replies come to about [`WINDOW_BYTES`].
     fn adapt_window(&mut self, answered: usize, output_len: usize) {
         let ideal = answered * WINDOW_BYTES / output_len.max(1);
         let limit = (2 * answered).clamp(WINDOW_START, WINDOW_MAX);
         self.window = ideal.clamp(1, limit);
     }
 
-    /// Records the log index of a `WATCH`, and which of its keys exist.
     pub(super) fn record_watch(&mut self, index: u64, key_exists: Vec<bool>) {
         let Some(Input::Command(command)) = self.queue.front() else {
             return;
@@ -1069,8 +1047,7 @@ impl Connection {
         }
     }
 
-    /// Has the oldest command's retry deliver its reply in messages, because it's too large for a
-    /// burst.
+    /// Makes the retry deliver its reply in messages, because it's too large for a burst.
     pub(super) fn expect_long_reply(&mut self) {
         self.mode.route = Route::Messages;
     }
@@ -1083,7 +1060,7 @@ impl Connection {
         self.subscriptions = counts;
     }
 
-    /// Delivers a RESP-encoded message. If the output is full, closes instead and returns false.
+    /// If the output is full, closes the connection instead and returns false.
     pub(super) fn publish(&mut self, message: &[u8]) -> bool {
         if self.stream.output().len() >= OUTPUT_MAX {
             self.stream.discard_output();
@@ -1109,7 +1086,6 @@ impl Connection {
         }
     }
 
-    /// Formats this connection's `CLIENT LIST` line.
     pub(super) fn describe(&self, local: SocketAddr, context: &Context<'_>) -> String {
         let Self {
             id,
@@ -1168,7 +1144,6 @@ impl Connection {
     }
 }
 
-/// Returns the first word of an error reply, such as `WRONGTYPE`, or `None` for any other reply.
 fn error_kind(reply: &[u8]) -> Option<String> {
     const KIND_LEN_MAX: usize = 32;
 

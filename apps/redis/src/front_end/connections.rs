@@ -38,7 +38,6 @@ pub(super) struct Outgoing {
 struct Entry {
     connection: Connection,
     is_ready: bool,
-    /// This connection's share of `Connections::memory`, in bytes.
     memory: usize,
 }
 
@@ -93,8 +92,6 @@ impl Connections {
         self.by_id.values().map(|entry| &entry.connection)
     }
 
-    /// Adds an accepted socket, or sends it an error if `refusal` is set or we're full. At the
-    /// connection limit, we first try to evict an unauthenticated connection.
     pub(super) fn admit(
         &mut self,
         mut socket: TcpStream,
@@ -104,6 +101,7 @@ impl Connections {
         registry: &Registry,
         now: Instant,
     ) {
+        // At the limit, make room by evicting an unauthenticated connection.
         if self.by_id.len() >= self.count_max {
             let unauthenticated = self.iter().find(|connection| connection.user().is_none());
             if let Some(id) = unauthenticated.map(Connection::id) {
@@ -149,8 +147,7 @@ impl Connections {
         self.update(id, |entry, _| (change(&mut entry.connection), true))
     }
 
-    /// Calls `update` with a connection and the read buffer, then enforces the memory limit.
-    /// `update` also returns whether the connection has more work.
+    /// `update` also returns whether the connection has more work. Enforces the memory limit.
     fn update<T>(
         &mut self,
         id: u64,
@@ -179,7 +176,6 @@ impl Connections {
         Some(result)
     }
 
-    /// Picks the connection to evict when memory is short.
     fn eviction_victim(&self) -> Option<u64> {
         let entries = self.by_id.values();
         let entry =
@@ -266,7 +262,6 @@ impl Connections {
         }
     }
 
-    /// Serves the next ready connection, and returns the part it wants to send, if any.
     pub(super) fn serve_next(&mut self, context: &mut Context<'_>) -> Option<Outgoing> {
         let id = self.ready.pop_front()?;
         let (served, is_unlisted) = self.update(id, |entry, scratch| {
@@ -300,7 +295,6 @@ impl Connections {
         self.exports.pop()
     }
 
-    /// Delivers a message to a subscriber, or evicts it if it has fallen too far behind.
     pub(super) fn publish(&mut self, id: u64, message: &[u8]) {
         if self.modify(id, |connection| connection.publish(message)) == Some(false) {
             self.tally.add("evicted_clients", 1);
@@ -338,7 +332,6 @@ impl Connections {
         self.closed.pop_front()
     }
 
-    /// Answers `CLIENT INFO`, `LIST` or `KILL`.
     fn execute_client_command(&mut self, id: u64, command: &Command, context: &Context<'_>) {
         let Some(caller) = self.by_id.get(&id).map(|entry| &entry.connection) else {
             return;
@@ -410,7 +403,6 @@ impl Connections {
             .collect())
     }
 
-    /// Returns the connections that match the filters of `CLIENT KILL`.
     fn find_kill_targets(
         &self,
         caller: &Connection,

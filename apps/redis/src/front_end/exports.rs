@@ -1,8 +1,7 @@
 //! Serves RDB files to `redis-cli --rdb`.
 //!
-//! A thread runs each [`Export`] with the user's key, and writes the reply to `SYNC` into a pipe
-//! that the event loop drains into the connection. A slow client therefore only blocks that thread,
-//! and the file is never held in memory.
+//! A thread runs each [`Export`] and writes it into a pipe that the event loop drains. A slow
+//! client only blocks that thread, and the file is never held in memory.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::OwnedFd;
@@ -137,7 +136,6 @@ fn forward_pipe(
     Ok(true)
 }
 
-/// Exports the data through `directory`, and writes it to `pipe` as the reply to `SYNC`.
 fn export_to_pipe(options: &ClientOptions, directory: &Path, mut pipe: io::PipeWriter) {
     let export = Export::take(options, directory, &mut |_, _| {});
     // Unlink the open file now, so that it isn't left behind if we're killed.

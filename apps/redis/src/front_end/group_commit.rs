@@ -87,7 +87,7 @@ pub(super) struct GroupCommit {
     last_sent: Option<Instant>,
     /// Connections that were just answered, and should send again soon.
     expected_parts: usize,
-    /// `None` until the replies to the `expected` connections have been written.
+    /// `None` until the replies to the answered connections have been written.
     deadline: Option<Deadline>,
     has_queued: bool,
     last_input: Instant,
@@ -137,8 +137,7 @@ impl GroupCommit {
         self.deadline = None;
     }
 
-    /// Decides whether to hold the waiting parts back, so that more can share their request.
-    /// Returns `None` to send them now. Call this at the end of every loop iteration.
+    /// Returns `None` to send the waiting parts now. Call this at the end of every loop iteration.
     pub(super) fn poll_hold(&mut self, now: Instant) -> Option<Hold> {
         let Self {
             waiting,
@@ -167,13 +166,11 @@ impl GroupCommit {
             >= (in_flight.commands + expected).max(ENOUGH_COMMANDS)
             || waiting.bytes >= ENOUGH_BYTES;
         let hold = if in_flight.parts == 0 {
-            // Wait for the clients.
             Hold {
                 until: expected_until,
                 pause: Some(wait_for(missing, PAUSE_PER_PART).clamp(PAUSE_MIN, PAUSE_MAX)),
             }
         } else {
-            // Wait for the cluster.
             Hold {
                 until: self.last_sent? + wait_for(active, INTERVAL_PER_PART),
                 pause: None,
@@ -186,8 +183,6 @@ impl GroupCommit {
         Some(hold)
     }
 
-    /// Returns when to stop waiting for the expected parts, extending that while they keep
-    /// arriving.
     fn update_deadline(&mut self, now: Instant) -> Instant {
         let deadline = self.deadline.get_or_insert_with(|| Deadline {
             at: now + wait_for(self.expected_parts, TURNAROUND),
@@ -199,7 +194,6 @@ impl GroupCommit {
         deadline.at
     }
 
-    /// Samples how fast clients send, and picks one group or two once the sample is complete.
     fn update_grouping(&mut self, now: Instant, active: usize) {
         self.sample.turnaround += now.since(self.last_input).min(INTERVAL_MAX);
         self.last_input = now;

@@ -136,7 +136,6 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Opens a session with the key in `key_file`, falling back to the one in `options`.
     pub(super) fn open(
         user: &str,
         key_file: Option<&Path>,
@@ -174,7 +173,6 @@ impl Link {
         registry.register(&mut SourceFd(&socket), token, Interest::READABLE)
     }
 
-    /// Ends the session, waiting briefly for confirmation.
     pub(super) fn close(&mut self) -> io::Result<()> {
         self.client.close(Duration::from_secs(1))
     }
@@ -200,8 +198,8 @@ impl Link {
         self.hold.map(|hold| hold.until)
     }
 
-    /// Sleeps for up to `timeout` while more commands arrive for the next request, waking early
-    /// only for a packet from the cluster. Returns whether it slept.
+    /// Sleeps while more commands arrive, waking early only for a packet from the cluster. Returns
+    /// whether it slept.
     pub(super) fn pause(&self, timeout: Duration) -> bool {
         let Some(pause) = self.hold.and_then(|hold| hold.pause) else {
             return false;
@@ -230,9 +228,8 @@ impl Link {
         self.client.last_error() != LastError::NoReply
     }
 
-    /// Abandons pending commands once we've been cut off for [`POLL_TIMEOUT`]. Returns the refusal
-    /// for the unsent ones; [`receive`](Self::receive) reports on those in flight. If we aren't cut
-    /// off, the server is merely busy, and commands wait for [`CALL_TIMEOUT`].
+    /// Abandons pending commands once we've been cut off for [`CUT_OFF_TIMEOUT`]. Returns the
+    /// refusal for the unsent ones; [`receive`](Self::receive) reports on those in flight.
     pub(super) fn abandon_if_cut_off(&mut self, now: Instant) -> Option<LinkEvent> {
         let has_client = |part: &Part| !part.job.is_housekeeping();
         if self.in_flight.is_empty() && !self.waiting.iter().any(has_client) {
@@ -275,8 +272,7 @@ impl Link {
         self.waiting.push_back(part);
     }
 
-    /// Queues a [`Job::Leave`] for a closed connection ahead of all waiting parts or, for
-    /// [`COLLECT`], a [`Job::Collect`] behind them.
+    /// Queues a [`Job::Leave`] first in line or, for [`COLLECT`], a [`Job::Collect`] last.
     pub(super) fn queue_leave(&mut self, connection: u64) {
         let job = if connection == COLLECT {
             Job::Collect
@@ -330,8 +326,8 @@ impl Link {
             .collect()
     }
 
-    /// Packs waiting parts into requests, oldest first, until the client applies backpressure. The
-    /// rest wait here rather than in the client, so they can still be batched or withdrawn.
+    /// Packs waiting parts into requests until the client applies backpressure. The rest wait here,
+    /// where they can still be batched or withdrawn.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
         self.hold = self.group_commit.poll_hold(now);
         let must_wait =
@@ -381,7 +377,6 @@ impl Link {
         self.client.flush()
     }
 
-    /// Returns how many parts to put in each read request, so that every node gets an equal share.
     fn read_parts_max(&self) -> usize {
         let nodes = self.node_count().max(1);
         let reads = self
@@ -470,7 +465,6 @@ impl Link {
         Ok(())
     }
 
-    /// Reads the socket, and returns any replies followed by any messages.
     pub(super) fn receive(&mut self, now: Instant) -> io::Result<Vec<LinkEvent>> {
         let mut events = Vec::new();
         for completion in self.client.poll()? {
@@ -489,7 +483,6 @@ impl Link {
         Ok(events)
     }
 
-    /// Handles a message from the service, or an event that may mean that messages were lost.
     fn on_session_event(&mut self, event: Event) -> Option<LinkEvent> {
         let error = match (event, self.client.last_error()) {
             (Event::Message { body, .. }, _) => {
@@ -518,7 +511,6 @@ impl Link {
         Some(LinkEvent::MessagesLost { error })
     }
 
-    /// Maps a request's result to what its connections should see.
     fn event_for_result(&self, sent: SentRequest, result: Result<Bytes, CallError>) -> LinkEvent {
         let SentRequest {
             is_write, parts, ..
@@ -572,8 +564,7 @@ impl Link {
         LinkEvent::Refused { parts, reply }
     }
 
-    /// Retires a request and returns it. If it's an upload with more to send, sends the next piece
-    /// and returns `None`.
+    /// Retires and returns a request, unless it's an upload with another piece to send.
     fn complete(
         &mut self,
         ticket: Ticket,
@@ -593,7 +584,6 @@ impl Link {
         Ok(Some(sent))
     }
 
-    /// Returns the log entry's notices once all its messages have arrived.
     fn reassemble(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (flags, piece) = message.split_first()?;
         if flags & FIRST != 0 {

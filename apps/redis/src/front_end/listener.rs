@@ -138,7 +138,6 @@ impl Listener {
         }
     }
 
-    /// Returns the error reply if a private listener must turn this client away.
     pub(super) fn check_peer(
         &mut self,
         socket: &TcpStream,
@@ -153,8 +152,7 @@ impl Listener {
         }
 
         self.refused += 1;
-        // A client that has already closed never sees the error, so we log it too, at a rate that
-        // can't flood the log.
+        // A client that has already closed never sees the error, so we log it too.
         if self.refused.is_power_of_two() {
             tracing::warn!(
                 client = %peer,

@@ -1,11 +1,8 @@
 //! The front end: a stateless Redis server that proxies commands to the cluster.
 //!
-//! One thread serves all [`Connections`]. It answers commands that only affect the connection
-//! itself, and sends the rest to the cluster over the [`Link`] of the connection's user. A
-//! connection isn't read while it waits for the cluster, so overload turns into TCP backpressure.
-//!
-//! [`FrontEnd`] is just the event loop. Alongside the clients' traffic, the [`Probe`] polls the
-//! service's status, and [`Sentinel`] tells Sentinel clients about the other front ends.
+//! One thread serves all [`Connections`], and sends their commands to the cluster over each user's
+//! [`Link`]. A connection isn't read while it waits for the cluster, so overload turns into TCP
+//! backpressure.
 
 mod connection;
 mod connections;
@@ -258,7 +255,6 @@ impl FrontEnd {
         }
     }
 
-    /// Returns how long the event loop may block before something is due.
     fn poll_timeout(&self, link_timeout: Duration) -> Duration {
         if self.connections.ready_count() > 0 || self.should_accept() {
             return Duration::ZERO;
@@ -274,7 +270,6 @@ impl FrontEnd {
         link_timeout.min(deadline.since(self.clock.now()))
     }
 
-    /// Delivers the cluster's replies, accepts and serves connections, and sends their commands.
     fn run_once(&mut self, links_ready: bool) -> io::Result<()> {
         self.users.reload_files(self.now);
         for link in 0..self.links.len() {
@@ -357,7 +352,6 @@ impl FrontEnd {
         self.release_closed();
     }
 
-    /// Serves the next ready connection, and queues any commands that it has for the cluster.
     fn serve_next(&mut self) {
         let mut context = Context {
             now: self.now,
@@ -426,6 +420,7 @@ impl FrontEnd {
                 }
             }
             LinkEvent::Retry(parts) => {
+                // Answering no commands makes the connection send them again.
                 for part in parts {
                     self.deliver_replies(part.connection, 0, b"");
                 }
@@ -460,7 +455,6 @@ impl FrontEnd {
         self.links[link].queue_leave(COLLECT);
     }
 
-    /// Applies a notice from the service to the connection or component that it concerns.
     fn on_notice(&mut self, link: usize, notice: Notice, payload: &[u8]) {
         match notice {
             Notice::Done {
@@ -519,7 +513,6 @@ impl FrontEnd {
         }
     }
 
-    /// Delivers the replies to the first `answered` commands in flight.
     fn deliver_replies(&mut self, id: u64, answered: usize, output: &[u8]) {
         if id == PROBE_CONNECTION {
             self.on_probe_reply(output);
@@ -562,7 +555,6 @@ impl FrontEnd {
         self.release_closed();
     }
 
-    /// Closes a connection with `error`, because the outcome of its commands is unknown.
     fn abandon(&mut self, id: u64, error: &str) {
         if id == PROBE_CONNECTION {
             self.on_probe_reply(error.as_bytes());

@@ -109,7 +109,6 @@ impl Probe {
         std::mem::take(&mut self.held_infos.released)
     }
 
-    /// Returns the next `INFO` or report, if it's due. Only one is in flight at a time.
     pub(super) fn poll_request(
         &mut self,
         now: Instant,
@@ -237,7 +236,6 @@ impl Probe {
         self.next_round_at = now + interval;
     }
 
-    /// Stores `status`, unless it's older than the one we have.
     pub(super) fn set_status(&mut self, status: Status, is_from_probe: bool) {
         // The replies to a client's `CONFIG SET` and to our poll can overtake each other. But a
         // restarted cluster also has lower indices, so after an outdated poll we accept any next
@@ -256,7 +254,6 @@ impl Probe {
     pub(super) fn set_totals(&mut self, totals: Counts, now: Instant) {
         let commands = info::total_calls(&totals);
         if now >= self.command_rate.at + REPORT_INTERVAL {
-            // The first sample has nothing to compare with.
             let per_second = if self.command_rate.commands > 0 {
                 let executed = commands.saturating_sub(self.command_rate.commands);
                 (executed as f64 / now.since(self.command_rate.at).as_secs_f64()) as u64

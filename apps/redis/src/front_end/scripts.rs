@@ -1,4 +1,4 @@
-//! Tracks scripts in flight, for `BUSY_DEPTH` and `SCRIPT KILL`.
+//! Tracks scripts in flight, for `BUSY` and `SCRIPT KILL`.
 //!
 //! Clients can't stop a script, because replicas would stop at different points. Replicas kill it
 //! after a fixed amount of work instead, and `SCRIPT KILL` just waits to report the outcome.
@@ -17,7 +17,7 @@ const KILLED: &[u8] = b"Script killed by user";
 
 #[derive(Debug, Default)]
 pub(super) struct Scripts {
-    /// How long a script runs before other commands get `BUSY_DEPTH`. By default they just wait.
+    /// How long a script runs before other commands get `BUSY`. By default they just wait.
     busy_threshold: Option<Duration>,
     by_connection: BTreeMap<u64, Script>,
 }
@@ -36,7 +36,6 @@ pub(super) struct Killers {
 }
 
 impl Scripts {
-    /// 0 disables `BUSY_DEPTH`.
     pub(super) fn set_threshold(&mut self, millis: u64) {
         self.busy_threshold = match millis {
             0 => None,
@@ -60,7 +59,7 @@ impl Scripts {
         }
     }
 
-    /// Returns `BUSY_DEPTH` if the command would wait behind a script that's over the threshold.
+    /// Returns `BUSY` if the command would wait behind a script that's over the threshold.
     pub(super) fn check_busy(&self, name: &str, kind: Kind, now: Instant) -> Result<(), String> {
         let Some(threshold) = self.busy_threshold else {
             return Ok(());
@@ -90,7 +89,6 @@ impl Scripts {
         self.busy_threshold.is_some() && !self.by_connection.is_empty()
     }
 
-    /// Makes connection `killer` wait for the oldest script to end.
     pub(super) fn add_killer(&mut self, killer: u64) -> Result<(), &'static str> {
         let oldest = self
             .by_connection
@@ -101,8 +99,6 @@ impl Scripts {
         Ok(())
     }
 
-    /// Stops tracking a connection's script, and returns the connections that were waiting to kill
-    /// it.
     pub(super) fn end(&mut self, connection: u64, output: &[u8]) -> Option<Killers> {
         let connections = self.by_connection.remove(&connection)?.killers;
         if connections.is_empty() {

@@ -37,7 +37,6 @@ pub(super) struct Sentinel {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Client {
-    /// The local address that the client connected to.
     pub(super) connected_to: SocketAddr,
     pub(super) host: Host,
     pub(super) resp3: bool,
@@ -93,8 +92,7 @@ impl Sentinel {
         }
     }
 
-    /// Identifies a client's host by a hash of its address. Loopback addresses are the same
-    /// everywhere, so for those we hash our machine id.
+    /// Hashes a client's address or, since loopback is the same everywhere, our machine id.
     pub(super) fn host_of(&self, ip: IpAddr) -> Host {
         let name = if ip.to_canonical().is_loopback() {
             self.listing.machine.to_string()
@@ -174,8 +172,8 @@ impl Sentinel {
         changes
     }
 
-    /// Returns the (channel, message) events that `changes` cause for a subscriber. `by_pattern`
-    /// says whether it subscribed to [`SWITCH_MASTER`] with a pattern.
+    /// Returns a subscriber's (channel, message) events. `by_pattern` says whether it subscribed to
+    /// [`SWITCH_MASTER`] with a pattern.
     ///
     /// Libraries use separate connections for events and data, so we match them up by host.
     pub(super) fn events_for(
@@ -446,7 +444,6 @@ fn run_id(address: &Address) -> String {
     format!("{id:040x}")
 }
 
-/// Encodes a master or sentinel as an entry of a `SENTINEL` reply.
 fn encode_entry(
     name: &str,
     address: &Address,

@@ -161,7 +161,6 @@ impl Stream {
         self.input.capacity() + self.output.capacity()
     }
 
-    /// Shrinks the input buffer after large commands have been consumed.
     pub(super) fn shrink_input(&mut self) {
         let was_large = std::mem::replace(
             &mut self.is_input_large,
@@ -172,7 +171,6 @@ impl Stream {
         }
     }
 
-    /// Writes as much as the socket accepts.
     pub(super) fn flush(&mut self) {
         self.is_output_large |= self.output.len() > BUFFER_REUSE_MAX;
         while !self.output.is_empty() {

@@ -8,9 +8,7 @@ use crate::counters::{CALLS, Counts, ERRORS, FAILED, REJECTED};
 pub(super) struct CommandOutcome {
     /// Empty for an unknown command or a wrong argument count.
     pub(super) name: &'static str,
-    /// The first word of an error reply.
     pub(super) error: Option<String>,
-    /// Whether the front end rejected the command without executing it.
     pub(super) is_rejected: bool,
 }
 

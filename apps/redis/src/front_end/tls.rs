@@ -36,8 +36,7 @@ mod implementation {
     pub(in crate::front_end) struct Session(Box<ServerConnection>);
 
     impl Session {
-        /// Decrypts `bytes` into `input`, and appends any TLS messages to `output`. Returns whether
-        /// the session is still open.
+        /// Decrypts `bytes` into `input`, and returns whether the session is still open.
         pub(in crate::front_end) fn open(
             &mut self,
             mut bytes: &[u8],
@@ -52,7 +51,6 @@ mod implementation {
             is_open
         }
 
-        /// Decrypts the next chunk of `bytes`, and returns whether the session is still open.
         fn decrypt_chunk(&mut self, bytes: &mut &[u8], input: &mut BytesMut) -> io::Result<bool> {
             self.0.read_tls(bytes)?;
             let state = self.0.process_new_packets().map_err(io::Error::other)?;

@@ -10,7 +10,6 @@ const COMMAND_OVERHEAD: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
-    /// `None` outside `MULTI`.
     commands: Option<Vec<Command>>,
     /// Whether a queued command was rejected, so `EXEC` must abort.
     has_failed: bool,
@@ -20,8 +19,7 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD_PREFIX`. Returns the job to send, or `None` to
-    /// reply `OK` right away.
+    /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD`. Returns `None` to reply `OK` right away.
     pub(super) fn execute_control(
         &mut self,
         command: &Command,
@@ -55,7 +53,6 @@ impl Transaction {
         Ok(None)
     }
 
-    /// Queues a command. An error also aborts the transaction.
     pub(super) fn enqueue(&mut self, command: &Command, len_max: usize) -> Result<(), String> {
         let reserved = if command.is_transactional() {
             self.reserve(command.bytes.len() + COMMAND_OVERHEAD, len_max)
@@ -91,7 +88,6 @@ impl Transaction {
         Ok(())
     }
 
-    /// Makes the next `EXEC` abort, if we're inside `MULTI`.
     pub(super) fn fail(&mut self) {
         self.has_failed = self.is_open();
     }

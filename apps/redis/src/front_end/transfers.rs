@@ -55,7 +55,6 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    /// Returns `None` if Linux AIO is unavailable.
     pub(super) fn new() -> Option<Self> {
         let mut context: libc::c_ulong = 0;
         // SAFETY: the call writes only `context`.
@@ -128,7 +127,6 @@ impl Transfers {
         }
     }
 
-    /// Returns the successful transfers, by connection id.
     pub(super) fn results(&self) -> impl Iterator<Item = (u64, Transferred<'_>)> {
         self.completions
             .iter()

@@ -13,9 +13,6 @@ use r2p2_seal::{Secret, is_equal};
 const RELOAD_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Derives the `AUTH` password for a key file. The password reveals nothing about the key.
-///
-/// # Errors
-/// Fails if the file can't be read.
 pub fn password(key_file: &Path) -> io::Result<String> {
     let explain = |error| {
         io::Error::other(format!(
@@ -128,8 +125,7 @@ pub(super) struct Users {
 }
 
 impl Users {
-    /// Loads a user for each key file, or just `default` if there are none. A user without an entry
-    /// in `passwords` gets a password derived from its key.
+    /// A user without an entry in `passwords` gets a password derived from its key.
     pub(super) fn load(
         keys: &[(String, PathBuf)],
         passwords: &[(String, PathBuf)],
@@ -180,7 +176,6 @@ impl Users {
             .map(|user| (user.name.as_str(), user.key_file.as_deref()))
     }
 
-    /// Returns the user that new connections start as, or `None` if they need `AUTH`.
     pub(super) fn initial_user(&self) -> Option<usize> {
         match self.users[0].password {
             Some(_) => None,

@@ -30,9 +30,6 @@ pub struct Export {
 impl Export {
     /// Downloads the leader's snapshot into `directory`, which must be empty and can be removed
     /// afterwards. Calls `progress` with the bytes copied so far and the total.
-    ///
-    /// # Errors
-    /// Fails if the snapshot can't be fetched or stored.
     pub fn take(
         options: &ClientOptions,
         directory: &Path,

@@ -58,8 +58,6 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Follows the source until interrupted and then catches up with it, reconnecting after
-    /// failures.
     pub(super) fn run(mut self) -> Result<(), Error> {
         loop {
             let result = self
@@ -80,8 +78,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Handles an interrupt from the user. Once there's a copy, the first one finishes the import,
-    /// and any other aborts it.
+    /// Once there's a copy, the first interrupt finishes the import. Any other aborts it.
     fn check_interrupt(&mut self) -> Result<(), Error> {
         if !self.observer.take_interrupt() {
             return Ok(());
@@ -139,8 +136,7 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Performs the `PSYNC` handshake, importing an RDB file if needed. Returns the replication
-    /// connection and the cluster's position in its stream.
+    /// Performs the `PSYNC` handshake, importing an RDB file if needed.
     fn synchronize(&mut self) -> Result<(Connection, Position), Error> {
         let mut link = Connection::open(self.source, &mut || self.on_idle())?;
         let initial = self.sample(&mut link)?;

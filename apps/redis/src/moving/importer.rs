@@ -24,9 +24,6 @@ pub struct Importer {
 
 impl Importer {
     /// Opens a socket, without sending anything yet.
-    ///
-    /// # Errors
-    /// Fails if the socket can't be opened.
     pub fn connect(options: &ClientOptions) -> Result<Self, Error> {
         Session::connect(options).map(|session| Self { session })
     }
@@ -59,7 +56,6 @@ impl Importer {
         }
     }
 
-    /// Reads the next piece, keeping the session alive in case `file` is a slow pipe.
     fn read_piece(
         &mut self,
         mut file: &File,

@@ -73,7 +73,6 @@ impl Session {
         Ok(())
     }
 
-    /// Uploads `piece` at offset `sent`, and advances `sent`.
     pub(super) fn upload(
         &mut self,
         sent: &mut u64,

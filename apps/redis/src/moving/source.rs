@@ -74,7 +74,6 @@ impl Connection {
             .map_err(|error| self.lost_error(error))
     }
 
-    /// Sends a command and returns the first line of its reply.
     pub(super) fn call(&mut self, command: &[&[u8]], idle: Idle<'_>) -> Result<String, Error> {
         self.send(&write::array(command))?;
         self.reset_silence();
@@ -187,7 +186,6 @@ impl Connection {
         Ok(&self.input)
     }
 
-    /// Waits at most [`READ_TIMEOUT`] if no bytes are buffered.
     pub(super) fn next_bytes(&mut self, len: usize) -> Result<Vec<u8>, Error> {
         if self.input.is_empty() {
             self.fill()?;
@@ -204,7 +202,6 @@ impl Connection {
         self.last_heard_at = self.clock.now();
     }
 
-    /// Returns whether any data arrived.
     fn fill(&mut self) -> Result<bool, Error> {
         let before = self.input.len();
         self.input.resize(before + PIECE_LEN, 0);

@@ -82,7 +82,6 @@ impl Command {
         Ok(command)
     }
 
-    /// Like [`new`](Self::new), for bytes that no [`Parser`] has validated.
     pub(crate) fn parse(bytes: Bytes) -> Option<Self> {
         if Parser::default().array_len(&bytes, usize::MAX) != Ok(Some(bytes.len())) {
             return None;

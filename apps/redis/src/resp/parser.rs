@@ -95,7 +95,6 @@ impl Parser {
     }
 }
 
-/// Returns the length of the first line, if it's complete.
 #[inline]
 fn line_len(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     match input {
@@ -116,7 +115,6 @@ fn line_len_slow(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     }
 }
 
-/// Returns the offset of the first `delimiter`, or fails if it isn't within the limit on lines.
 fn find_delimiter(
     input: &[u8],
     delimiter: u8,

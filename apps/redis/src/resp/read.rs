@@ -14,7 +14,6 @@ pub(crate) fn number(text: &[u8]) -> Option<i64> {
 /// Returns the count or length in a value's first line, and the bytes after that line.
 #[inline]
 pub(crate) fn header(value: &[u8]) -> Option<(i64, &[u8])> {
-    // Fast path for one or two digits.
     match *value {
         [b'$' | b'*', ones @ b'0'..=b'9', b'\r', _, ref rest @ ..] => {
             Some(((ones - b'0').into(), rest))
@@ -87,6 +86,7 @@ pub(crate) fn reply(
         };
         values_left -= 1;
 
+        // Only aggregates and bulk strings start with a count or length.
         let count = if b"+-:_#,(".contains(tag) {
             None
         } else {

@@ -68,7 +68,6 @@ impl Batch {
         }
     }
 
-    /// Adds a command and returns its position.
     pub(crate) fn push(&mut self, arguments: &[&[u8]]) -> usize {
         self.push_encoded(&write::array(arguments))
     }
@@ -128,7 +127,6 @@ impl Batch {
         self.limit_memory(mode.is_out_of_memory);
     }
 
-    /// Adds one client's commands, and returns their positions.
     pub(crate) fn push_commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
         self.set_mode(mode);
 
@@ -180,8 +178,7 @@ impl Batch {
         all.filter(|command| command != OUTER.command()).collect()
     }
 
-    /// Rebuilds the batch from its [`split`](Self::split) commands, replacing those from `start` on
-    /// with `refusal`.
+    /// Rebuilds the batch, replacing the commands from `start` on with `refusal`.
     fn reject_from(&mut self, start: usize, mut commands: Vec<Bytes>, refusal: &[u8]) {
         // The batch still has to end in RESP2, without a memory limit, and with `hc.leave`.
         let resets = [
@@ -218,9 +215,9 @@ impl Batch {
         true
     }
 
-    /// Looks for a write or transaction whose reply was dropped. If there is one, replaces it with
-    /// an error and returns true, and the caller must undo the batch and run it again. Later
-    /// commands are replaced too, to avoid a second undo.
+    /// Replaces a write or transaction whose reply was dropped with an error, along with later
+    /// commands to avoid a second undo. If this returns true, the caller must undo the batch and
+    /// rerun it.
     pub(super) fn reject_oversized_write(&mut self, replies: &Replies) -> bool {
         if !self.is_write || replies.dropped.is_empty() {
             return false;
@@ -314,7 +311,6 @@ pub(crate) struct Replies {
 }
 
 impl Replies {
-    /// Reads one segment's replies. If they're malformed, replaces all of them with errors.
     fn read_segment(&mut self, reader: &mut Reader<impl Read>, segment: Segment) -> io::Result<()> {
         let first_position = self.starts.len();
         let bytes_before = self.bytes.len();
@@ -380,7 +376,6 @@ impl Replies {
         self.deferred_from != usize::MAX
     }
 
-    /// Returns `positions` without the deferred commands.
     pub(crate) fn answered(&self, positions: Range<usize>) -> Range<usize> {
         positions.start..self.deferred_from.clamp(positions.start, positions.end)
     }

@@ -43,7 +43,6 @@ const CONFIGURATION: &str = "
 /// The only environment variables passed to the server, as others may hold secrets.
 const INHERITED_VARIABLES: [&str; 5] = ["PATH", "LD_LIBRARY_PATH", "HOME", "TMPDIR", "TZ"];
 
-/// Assumed RDB loading speed in bytes, which extends the startup timeout.
 const LOAD_BYTES_PER_SECOND: u64 = 1 << 20;
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -309,7 +308,6 @@ impl Child {
         self.process.id()
     }
 
-    /// Works out why the server stopped, after an I/O `error` on its connection.
     #[expect(
         clippy::disallowed_methods,
         reason = "std cannot wait for a child with a timeout"
@@ -343,7 +341,7 @@ impl Drop for Child {
     }
 }
 
-/// How a server stopped serving. Displays as the rest of a sentence starting with "the server".
+/// Displays as the rest of a sentence starting with "the server".
 #[derive(Debug)]
 pub(super) enum StopReason {
     Exited(ExitStatus),

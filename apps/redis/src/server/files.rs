@@ -23,9 +23,6 @@ pub struct Directory {
 
 impl Directory {
     /// Creates an empty directory in `TMPDIR`.
-    ///
-    /// # Errors
-    /// Fails if the directory can't be created.
     pub fn temporary() -> io::Result<Self> {
         Self::new(&std::env::temp_dir())
     }
@@ -76,7 +73,6 @@ impl Drop for Directory {
     }
 }
 
-/// Removes `entry` if it's one of this user's node directories, and no node has it locked.
 fn remove_if_abandoned(entry: &fs::DirEntry) -> io::Result<()> {
     let is_node_directory = entry
         .file_name()
@@ -120,7 +116,6 @@ pub(super) fn private_directory(parent: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Creates an append-only file and unlinks it, so that a crash won't leave it behind.
 pub(super) fn create_unlinked(directory: &Path) -> io::Result<File> {
     let path = directory.join(new_id());
     let file = File::options()
@@ -137,7 +132,6 @@ pub(super) fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// Opens a path for reading, unless its last component is a symlink.
 pub(super) fn open(path: &Path, flags: libc::c_int) -> io::Result<File> {
     File::options()
         .read(true)

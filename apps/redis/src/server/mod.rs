@@ -49,9 +49,7 @@ const BACKOFF_MS: [u64; 5] = [0, 50, 250, 1000, 2000];
 
 #[derive(Debug)]
 enum Failure {
-    /// A new process couldn't be restored to the state before the batch.
     Recovery(io::Error),
-    /// The process failed during the batch.
     Batch(StopReason),
 }
 
@@ -206,7 +204,6 @@ impl Server {
         Ok(true)
     }
 
-    /// Sends the oldest `count` batches if needed, and receives the first one's replies.
     fn exchange(&mut self, count: usize, budget: usize) -> Result<Replies, Failure> {
         let sent = std::mem::take(&mut self.sent_count);
         let mut process = match self.process.take() {
@@ -223,7 +220,6 @@ impl Server {
         Ok(replies)
     }
 
-    /// Starts a new process from the checkpoint, and replays the journal.
     fn recover(&self) -> io::Result<Process> {
         self.journal.check_complete()?;
 
@@ -254,7 +250,6 @@ impl Server {
     }
 
     /// Trims the journal once a checkpoint completes, and starts the next one when it's due.
-    /// `setup` builds its [`Checkpoint::setup`].
     pub(crate) fn checkpoint_if_due(&mut self, setup: impl FnOnce() -> Batch) {
         let warn = |error| {
             tracing::warn!(%error, "cannot checkpoint the Redis server; its journal keeps growing");
@@ -326,7 +321,6 @@ impl Server {
     }
 }
 
-/// Logs a failure and sleeps before the next attempt. Returns false if none are left.
 #[expect(
     clippy::disallowed_methods,
     reason = "there's no event for memory or disk space becoming free"

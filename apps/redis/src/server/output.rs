@@ -38,7 +38,6 @@ const IGNORED_WARNINGS: [&str; 6] = [
 const OVERCOMMIT: &str = "vm.overcommit_memory";
 static HAS_LOGGED_OVERCOMMIT: AtomicBool = AtomicBool::new(false);
 
-/// Lines of output to quote in an error.
 const LAST_LINES: usize = 3;
 
 /// How long to wait for the pipe to close, which a snapshot writer may keep open.
@@ -117,7 +116,6 @@ fn forward_lines(
     }
 }
 
-/// Reads a line, truncating it and escaping unprintable bytes. Returns `None` at EOF.
 fn next_line(reader: &mut impl BufRead) -> Option<String> {
     let mut line = Vec::new();
     reader

@@ -22,7 +22,6 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Starts a server with `data`, and checks that its clock follows the batches.
     pub(super) fn start(installation: &Installation, data: Option<&Dump>) -> io::Result<Self> {
         let (child, socket) = Child::start(installation, data)?;
         let writer = BufWriter::with_capacity(64 << 10, socket.try_clone()?);
@@ -48,7 +47,6 @@ impl Process {
         let replies = replies
             .map_err(|error| unfit(&format!("{} at its start", process.diagnose(&error))))?;
 
-        // `TIME` returns seconds and microseconds.
         if replies.get(time) != write::array(&[b"1", b"7"]) {
             return Err(unfit("ignores the agreed time"));
         }

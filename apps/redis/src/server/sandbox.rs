@@ -58,7 +58,6 @@ const PERMITTED: &[c_long] = {
     ]
 };
 
-/// Legacy x86-64 variants of the [`PERMITTED`] calls.
 #[cfg(target_arch = "x86_64")]
 const LEGACY: &[c_long] = {
     use libc::*;
@@ -171,7 +170,6 @@ pub(super) fn ruleset(writable: [&Path; 2], removable: &Path) -> io::Result<Opti
     })
 }
 
-/// Returns the contents of the seccomp [filter file](super::handover::FILTER_FILE).
 pub(super) fn filter() -> io::Result<Vec<u8>> {
     if check_seccomp().is_err() {
         return Ok(Vec::new());
@@ -209,7 +207,6 @@ fn one_of(argument: u8, values: &[c_int]) -> Result<Vec<SeccompRule>, BackendErr
     allow_masked(argument, &choices)
 }
 
-/// Compiles the seccomp filter: the [`PERMITTED`] calls, plus a few with restricted arguments.
 fn compile_filter() -> Result<BpfProgram, BackendError> {
     let mut rules = BTreeMap::new();
     for call in PERMITTED.iter().chain(LEGACY) {

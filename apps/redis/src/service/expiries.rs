@@ -11,7 +11,6 @@ use crate::resp::Blob;
 
 pub(super) const TIMER: u64 = 0;
 
-/// A database and a key in it.
 pub(super) type Key = (u8, Blob);
 
 /// The first moment at which each key no longer exists, in microseconds since 1970.

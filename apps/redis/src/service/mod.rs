@@ -66,7 +66,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Starts `redis-server` or `valkey-server` from `PATH_ARG`.
+    /// Starts `redis-server` or `valkey-server` from `PATH`.
     ///
     /// # Errors
     /// Fails if the key can't be loaded or no suitable server starts. The message says what to do.
@@ -107,7 +107,6 @@ impl Redis {
         plan
     }
 
-    /// Buffers a piece of a large write, and applies the write once it's complete.
     fn apply_piece(&mut self, piece: &[u8], context: &mut Context<'_>, reply: &mut Reply) {
         match self.state.uploads.add(context.client(), piece) {
             Ok(None) => {}

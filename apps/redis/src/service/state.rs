@@ -69,7 +69,6 @@ impl From<StateV2> for State {
 }
 
 impl State {
-    /// Returns the commands that restore what an RDB file doesn't cover.
     pub(super) fn setup_batch(&self) -> Batch {
         let mut batch = Batch::new(self.micros, 0, true);
         self.settings.restore(&mut batch);

@@ -22,7 +22,6 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Executes a subscription command and returns its replies. Adds the new counts to `batch`.
     pub(super) fn execute(
         &mut self,
         owner: Owner,
@@ -125,7 +124,6 @@ impl Subscriptions {
             .map_or([0; 3], |names| names.each_ref().map(BTreeSet::len))
     }
 
-    /// Counts the names that have subscribers, by topic.
     pub(super) fn name_counts(&self) -> [usize; 3] {
         self.by_name.each_ref().map(BTreeMap::len)
     }

@@ -1,5 +1,4 @@
-//! Executes one write or callback, a [`Turn`]: makes its round trips to the server, and collects
-//! the notices.
+//! Executes one write or callback, a [`Turn`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{ControlFlow, RangeInclusive};
@@ -30,7 +29,6 @@ use crate::table::Kind;
 /// Fits in the smallest `reply_max`.
 const MESSAGE_LEN_MAX: usize = 60 << 10;
 
-/// Returns the replicas' agreed wall-clock time, in microseconds since 1970.
 pub(super) fn wall_clock_micros(context: &QueryContext) -> u64 {
     context.wall_clock().as_nanos() / 1000
 }
@@ -123,7 +121,6 @@ impl<'a> Turn<'a> {
         self.response
     }
 
-    /// Looks up the expiry times that may have changed, and sets the timer for the next one.
     fn track_expiries(&mut self) {
         let keys = std::mem::take(&mut self.stale_expiries);
         let times = self.call_each(b"pexpiretime", keys.iter().map(|(db, key)| (*db, &**key)));
@@ -166,7 +163,6 @@ impl<'a> Turn<'a> {
         self.server.send(batch);
     }
 
-    /// Receives the replies to the oldest batch, and handles its events.
     fn receive(&mut self) -> Replies {
         let replies = self.server.receive(self.output_budget);
         let replies = replies.unwrap_or_else(|error| {
@@ -183,7 +179,6 @@ impl<'a> Turn<'a> {
         replies
     }
 
-    /// Executes the batch that `fill` builds, and returns `fill`'s result along with the replies.
     fn run<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
         let mut batch = self.new_batch();
         let positions = fill(&mut batch);
@@ -199,7 +194,6 @@ impl<'a> Turn<'a> {
         replies.get(position).to_vec()
     }
 
-    /// Runs the command `name` on each (database, key), and returns the integer replies.
     fn call_each<'k>(
         &mut self,
         name: &[u8],
@@ -222,7 +216,6 @@ impl<'a> Turn<'a> {
             .collect()
     }
 
-    /// Updates the state for something that the module saw a write do.
     fn on_event(&mut self, event: Event<'_>) {
         let state = &mut *self.state;
         let index = self.context.index();
@@ -282,8 +275,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Sends a Pub/Sub message to `owners`, which all belong to one front end, or tells them that
-    /// they've missed it.
+    /// Sends a message to `owners`, all of one front end, or tells them that they've missed it.
     fn publish(&mut self, owners: &[Owner], message: &[u8]) {
         let client = owners[0].client;
         let published = self.published_bytes.entry(client).or_default();
@@ -306,7 +298,6 @@ impl<'a> Turn<'a> {
         self.output_budget = self.output_budget.saturating_sub(output.len());
     }
 
-    /// Sends a connection's output in the reply if it fits, and as a message otherwise.
     fn send_output(&mut self, connection: u64, answered: usize, output: &[u8]) {
         let Some(left) = self.reply_budget.checked_sub(output.len()) else {
             let owner = Owner {
@@ -369,6 +360,7 @@ impl Turn<'_> {
 
         while let Some(first) = parts.first() {
             if self.is_full() && !first.job.commands().is_empty() {
+                // Answering no commands makes the front end resend them.
                 self.send_output(first.connection, 0, b"");
                 parts = &parts[1..];
                 continue;
@@ -463,8 +455,6 @@ impl Turn<'_> {
         self.send_output(connection, 1, &output);
     }
 
-    /// Executes a connection's commands until the output budget is spent, batching consecutive
-    /// plain ones.
     fn execute_commands(&mut self, connection: u64, mode: Mode, all: &[Command], batch_max: usize) {
         let mut commands = all;
         let mut output = Vec::new();
@@ -505,7 +495,6 @@ impl Turn<'_> {
         self.send_output(connection, all.len() - commands.len(), &output);
     }
 
-    /// Returns an error reply if `command` would remove data that doesn't fit in its reply.
     fn refuse_long_reply(&mut self, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let probes = reply_size::probes(command);
         if probes.is_empty() {
@@ -528,7 +517,6 @@ impl Turn<'_> {
         )))
     }
 
-    /// Executes a transaction unless a watched key has changed, and returns the reply to `EXEC`.
     fn execute_transaction(
         &mut self,
         mode: Mode,
@@ -610,7 +598,6 @@ impl Turn<'_> {
         self.call(0, &command.arguments().collect::<Vec<_>>())
     }
 
-    /// Executes a command that changes a replicated setting, and returns its reply.
     fn configure(&mut self, command: &Command) -> Vec<u8> {
         if command.name == "config|resetstat" {
             self.state.totals.reset(self.context.index());
@@ -675,7 +662,6 @@ impl Turn<'_> {
         self.add_to_reply(&done, write::OK);
     }
 
-    /// Records which front end sent this request, and ends the sessions of its predecessors.
     fn register_origin(&mut self, origin: Origin) {
         let Some(client) = self.context.client() else {
             return;
@@ -706,8 +692,7 @@ impl Turn<'_> {
         self.retry_waiters(keys);
     }
 
-    /// Executes a subscription command. The confirmation is sent as a message, to keep it in order
-    /// with published ones.
+    /// The confirmation is sent as a message, to keep it in order with published ones.
     fn subscribe(&mut self, owner: Owner, mode: Mode, command: &Command) {
         let mut batch = self.new_batch();
         let output = self
@@ -750,8 +735,7 @@ const WAKE_UP_TIMER: u64 = u64::MAX - 1;
 /// and retry when one of their keys changes. See [`wake_ups`](super::wake_ups) for those that
 /// belong to other front ends.
 impl Turn<'_> {
-    /// Executes a blocking command. Returns its reply, or queues it and returns `None` if it has to
-    /// wait.
+    /// Returns the reply, or queues the command and returns `None` if it has to wait.
     fn execute_blocking(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let reply = self.try_without_blocking(mode, command);
         if !read::is_null(&reply) {
@@ -788,7 +772,6 @@ impl Turn<'_> {
         reply.strip_prefix(b"*1\r\n").unwrap_or(reply).to_vec()
     }
 
-    /// Resolves each `$` in an `XREAD` to its stream's current last id.
     fn resolve_last_ids(&mut self, waiter: &Waiter) -> Command {
         let mut arguments: Vec<_> = waiter.command.arguments().map(<[u8]>::to_vec).collect();
         for (key, id) in waiter
@@ -878,8 +861,6 @@ impl Turn<'_> {
             .has_priority(front_end, self.context.now())
     }
 
-    /// Retries the commands blocked on `keys`, after their wake-up was answered, expired or lost
-    /// its session.
     fn retry_waiters(&mut self, keys: BTreeSet<Key>) {
         self.ready_keys.extend(keys);
         self.is_retrying = true;
@@ -929,7 +910,6 @@ impl Turn<'_> {
         write::integer(ids.len())
     }
 
-    /// Unblocks command `id` with `reply`, or with a timeout's null reply.
     fn release_waiter(&mut self, id: u64, reply: Option<Vec<u8>>) {
         self.context.cancel_timer(id);
         if let Some(waiter) = self.state.waiters.remove(id) {
@@ -981,7 +961,6 @@ impl Turn<'_> {
         }
     }
 
-    /// Validates an importer's step against the state of the import, and executes it.
     fn execute_step(&mut self, token: u64, step: Step) -> Result<(), StepError> {
         let client = self.context.client();
         let import = &mut self.state.import;
@@ -1070,7 +1049,6 @@ impl Turn<'_> {
                 .any(|position| !read::is_null(replies.get(position)))
     }
 
-    /// Replaces the server's data with the uploaded file.
     fn load_upload(&mut self, position: Option<Position>) {
         let file = self.state.import.load(position);
         self.advance_clock(0);
@@ -1127,7 +1105,6 @@ impl Turn<'_> {
         self.output_budget = budget;
     }
 
-    /// Executes writes from the replication stream. The error names the first that failed.
     fn replicate(&mut self, commands: &[Replicated]) -> Result<(), String> {
         // The source has already executed these, so lift the budget: we can't undo one because of
         // its reply's size.
@@ -1190,9 +1167,8 @@ impl Turn<'_> {
         self.state.import.end();
     }
 
-    /// Keeps the cluster read-only during an import. Rejects transactions that write and parts that
-    /// start with a write. Other parts are cut before their first write, and the front end resends
-    /// the rest.
+    /// Keeps the cluster read-only during an import. A part is cut before its first write, or
+    /// rejected if it starts with one or is a transaction.
     pub(super) fn refuse_during_import(&mut self, parts: &mut Vec<Part>) {
         parts.retain_mut(|part| {
             let commands = part.job.commands();

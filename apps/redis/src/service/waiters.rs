@@ -69,7 +69,6 @@ impl Waiter {
             .skip(self.keys.start)
     }
 
-    /// Returns the `TYPE` reply for a key that could serve this command.
     pub(super) fn wanted_type(&self) -> &'static [u8] {
         match self.command.name.as_bytes() {
             [b'x', ..] => b"+stream\r\n",
@@ -78,7 +77,6 @@ impl Waiter {
         }
     }
 
-    /// Returns the command with `key` as its only key.
     pub(super) fn for_key(&self, key: &[u8]) -> Command {
         let all: Vec<_> = self.command.arguments().collect();
         let mut rest = &all[self.keys.end..];
@@ -101,7 +99,6 @@ impl Waiter {
     }
 }
 
-/// Returns the key positions and the `BLOCK` milliseconds of an `XREAD` or `XREADGROUP`.
 fn parse_stream_read(arguments: &[&[u8]]) -> Option<(Range<usize>, i64)> {
     let mut index = 1;
     let mut millis = None;

@@ -4,7 +4,7 @@
 //! clients are given elements. Any other gets a *wake-up*, and collects them with a request of its
 //! own.
 //!
-//! To keep blocked clients in order, a woken front end has priority for [`POLL_TIMEOUT`]. After
+//! To keep blocked clients in order, a woken front end has priority for [`PRIORITY_TIMEOUT`]. After
 //! that, later clients overtake it until it answers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,7 +47,6 @@ impl WakeUps {
         self.0.remove(&client).unwrap_or_default().keys
     }
 
-    /// Returns the keys of the front ends whose priority has expired.
     pub(super) fn overdue(&self, now: Instant) -> impl Iterator<Item = &Key> {
         self.0
             .values()

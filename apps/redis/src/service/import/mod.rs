@@ -1,4 +1,4 @@
-//! The replicated state of an import. A `EntryContext` executes its steps.
+//! The replicated state of an import. A `Turn` executes its steps.
 //!
 //! The RDB file goes through the log into a [`Staged`] file on every node, and a single entry then
 //! makes every server load it. Clients can't write until the import ends.
@@ -75,8 +75,7 @@ impl Import {
         self.copy.as_ref().map(|copy| &copy.position)
     }
 
-    /// Returns the time that the server should see: the cluster's, or a copy's if that's earlier.
-    /// All are in microseconds since 1970.
+    /// Returns the cluster's time, or a copy's if that's earlier, in microseconds since 1970.
     pub(super) fn server_time(&self, cluster_micros: u64) -> u64 {
         match self.position() {
             Some(position) => position.micros.max(EARLIEST_MICROS).min(cluster_micros),
@@ -104,7 +103,7 @@ impl Import {
         self.last_token = Some(token);
     }
 
-    /// Whether `token` began the latest import, and that hasn't finished, been aborted or failed.
+    /// Whether `token` began the latest import, and that hasn't ended.
     pub(super) fn has_begun_with(&self, token: u64) -> bool {
         self.last_token == Some(token)
     }
@@ -181,7 +180,6 @@ impl Import {
         }
     }
 
-    /// Answers a [`CHECK`] by test-loading the uploaded file on this node.
     pub(super) fn answer_check(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) {
         if !context.is_operator() {
             reply.refuse(NOT_OPERATOR);

@@ -62,7 +62,6 @@ impl Staged {
         Ok(())
     }
 
-    /// Returns a reader for the file, which fails if this node couldn't store it.
     pub(in crate::service) fn reader(&self) -> impl Read + '_ {
         Reader {
             staged: self,
@@ -71,7 +70,6 @@ impl Staged {
         .take(self.len)
     }
 
-    /// Loads the file into a separate server, and returns its number of keys.
     pub(super) fn test_load(&self) -> &Result<u64, String> {
         let load = || {
             let mut server = Server::start(0)?;

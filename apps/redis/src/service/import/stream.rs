@@ -69,8 +69,7 @@ pub(in crate::service) struct Stream {
 }
 
 impl Stream {
-    /// Adds input and returns the completed commands, never splitting a transaction. Relative
-    /// expiry times are resolved against `now_micros`.
+    /// Returns the commands that `bytes` complete, never splitting a transaction.
     pub(super) fn feed(
         &mut self,
         bytes: &[u8],
@@ -213,7 +212,6 @@ fn rewrite(name: &str, arguments: &[&[u8]], now_millis: u64) -> Vec<u8> {
     }
 }
 
-/// Finds `LIMIT` among the options of `XADD` or `XTRIM`.
 fn limit_option(arguments: &[&[u8]]) -> Option<usize> {
     // Options end at `XADD`'s id, the first non-alphabetic word that isn't a threshold.
     let mut index = 2;
