@@ -123,8 +123,7 @@ impl History {
         ranges
     }
 
-    /// Returns the newest base from which a replay reaches `target`. Fails if the archive doesn't
-    /// cover the target, or the target is ambiguous.
+    /// Returns the newest base from which a replay reaches `target`.
     pub fn base_for(&self, target: Target) -> Result<&Backup, ArchiveError> {
         let candidates = match target {
             Target::Entry(index) if index > self.last() => return Err(self.after_end_error()),
@@ -169,8 +168,7 @@ impl History {
         Ok(())
     }
 
-    /// Returns a possibly empty range that includes every entry within `times`. Fails if a segment
-    /// bounding the range is corrupt or not authentic.
+    /// Returns a possibly empty range that includes every entry within `times`.
     pub fn entries_during(
         &self,
         times: &RangeInclusive<UnixTime>,
@@ -212,7 +210,6 @@ impl History {
 
     /// Builds the error for the gap between `index` and the next file.
     pub fn gap_error(&self, index: LogIndex) -> ArchiveError {
-        // The gap ends just before the next segment, or at the next base.
         let before_segments = self.segments.iter().map(|segment| segment.first - 1);
         let at_bases = self.bases.iter().map(|base| base.info.index);
         let gap_end = before_segments
@@ -302,7 +299,6 @@ impl History {
         Ok(())
     }
 
-    /// Deletes the files needed only for points before `index`.
     pub(crate) fn remove_before(&self, index: LogIndex) -> Result<(), StorageError> {
         // Bases go first, so that a crash can't leave one without its entries.
         for base in self.bases.iter().filter(|base| base.info.index < index) {
@@ -315,7 +311,6 @@ impl History {
         Ok(())
     }
 
-    /// Returns a range of indexes that contains the last entry at or before `time`.
     fn locate_time(&self, time: UnixTime) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
         let mut headers = self.headers().map(|(_, header)| header);
         let Some(found) = headers.find(|header| header.last_time() > time) else {

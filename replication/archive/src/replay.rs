@@ -21,9 +21,7 @@ use hovercraft_core::{Instant, LogIndex, Membership, Settings, Skip, UnixTime};
 use crate::segment::Segment;
 use crate::{ArchiveError, History, Target, Verifier};
 
-/// Entries shown to the service in advance, for pipelining and prefetching.
 const LOOK_AHEAD: usize = 64;
-/// Table growth that triggers a checkpoint to disk.
 const CHECKPOINT_BYTES: u64 = 32 << 20;
 
 /// Opens a replay's table files. They start out empty, and every call must return the same ones.
@@ -193,7 +191,6 @@ impl Replay {
 
             self.execute_segment(&segment, target, observer)?;
             if self.index() < file.last {
-                // The target is inside this segment.
                 break;
             }
         }
@@ -219,7 +216,6 @@ impl Replay {
         saved
     }
 
-    /// Executes the remaining entries of `segment`, stopping early at `target`.
     fn execute_segment(
         &mut self,
         segment: &Segment,
@@ -255,7 +251,6 @@ impl Replay {
         Ok(())
     }
 
-    /// Executes `records`, and compares the state with each hash that `segment` holds for them.
     fn execute_records(
         &mut self,
         segment: &Segment,
@@ -323,7 +318,7 @@ impl Replay {
         }
     }
 
-    /// Executes the next operations of an entry, and returns whether the entry is complete.
+    /// Returns whether the entry is complete.
     fn apply(
         &mut self,
         committed: &mut Committed,

@@ -78,8 +78,6 @@ impl Header {
         self.clock.now()
     }
 
-    /// Returns whether all entries are before (`Less`) or after (`Greater`) `times`, or else
-    /// `Equal`.
     pub(crate) fn compare_with(&self, times: &RangeInclusive<UnixTime>) -> Ordering {
         if self.last_time() < *times.start() {
             Ordering::Less
@@ -176,7 +174,6 @@ impl SegmentFile {
         let read = || {
             let file = files.open(&self.path, Access::Read)?;
             // An oversized file gets cut off and fails its checksum.
-
             let mut bytes = vec![0; file.size()?.min(FILE_LEN_MAX as u64) as usize];
             file.read_exact_at(&mut bytes, 0)?;
             io::Result::Ok(Bytes::from(bytes))
@@ -185,7 +182,6 @@ impl SegmentFile {
         self.parse(&bytes, cluster, verifier)
     }
 
-    /// Parses a segment file, verifying its checksum, signature, cluster and entry range.
     pub(crate) fn parse(
         &self,
         bytes: &Bytes,
@@ -277,14 +273,13 @@ impl Segment {
         &self.header
     }
 
-    /// Returns the records from `index` on, which must not precede the segment.
+    /// `index` must not precede the segment.
     pub(crate) fn records_from(&self, index: LogIndex) -> &[LogRecord] {
         self.records
             .get((index - self.header.first) as usize..)
             .unwrap_or_default()
     }
 
-    /// Returns the term at `index`, which may also be the entry just before the segment.
     pub(crate) fn term_at(&self, index: LogIndex) -> Term {
         if index < self.header.first {
             self.header.previous_term
@@ -293,7 +288,6 @@ impl Segment {
         }
     }
 
-    /// Checks that the entries shared with a `later` segment match.
     pub(crate) fn check_overlap(&self, later: &Self) -> Result<(), ArchiveError> {
         let first = later.header.first;
         let mut shared = self.records_from(first).iter().zip(&later.records);

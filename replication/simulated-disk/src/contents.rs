@@ -81,7 +81,6 @@ impl Contents {
         }
     }
 
-    /// Discards the cache. With [`Loss::Random`], some of the dirty sectors are persisted first.
     pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
         let dirty = std::mem::take(&mut self.dirty_pages);
         if loss == Loss::Random && !dirty.is_empty() {

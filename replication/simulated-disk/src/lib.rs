@@ -116,7 +116,7 @@ impl SimulatedDisk {
             .sum()
     }
 
-    /// Sizes of the files whose names match `wanted`.
+    /// Sizes of the files whose names match.
     pub fn sizes(&self, name_matches: impl Fn(&str) -> bool) -> Vec<u64> {
         self.0
             .lock()

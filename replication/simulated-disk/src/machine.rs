@@ -24,7 +24,6 @@ impl Shared {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the machine, sometimes running a background job first.
     pub(super) fn lock_for_change(&self) -> MutexGuard<'_, Machine> {
         let mut machine = self.lock();
         if machine.jobs.is_empty() || machine.is_in_job || !machine.rng.random_ratio(1, 6) {
@@ -44,7 +43,7 @@ impl Shared {
         })
     }
 
-    /// Returns `false` if there was none.
+    /// Returns `false` if no job was queued.
     pub(super) fn run_next_job(&self) -> bool {
         let Some(job) = self.lock().jobs.pop_front() else {
             return false;
@@ -225,7 +224,6 @@ impl Machine {
         }
     }
 
-    /// Counts a change towards the pending copy and trap, and fails if a trap or fault hits it.
     pub(super) fn inject_faults(&mut self, process: u64, change: Change) -> io::Result<()> {
         self.check_alive(process)?;
 
@@ -260,7 +258,7 @@ impl Machine {
         }
     }
 
-    /// Writes `bytes` to a file. A failed write is torn at a random page boundary.
+    /// A failed write is torn at a random page boundary.
     pub(super) fn write(
         &mut self,
         process: u64,

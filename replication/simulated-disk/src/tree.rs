@@ -31,7 +31,7 @@ struct Change {
 }
 
 impl Change {
-    /// Applies the change to `names`, unless an earlier change that it depends on was lost.
+    /// No-op if an earlier change that this one depends on was lost.
     fn apply(&self, names: &mut BTreeMap<Name, Inode>) {
         if let Some(from) = &self.from {
             if names.get(from) != Some(&self.inode) {
@@ -160,7 +160,7 @@ impl Tree {
     pub(super) fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
         let directory = self.find_directory(path)?;
 
-        // Walk backwards, so that each persisted change pulls in earlier ones to the same names.
+        // Walk backwards, so that each change pulls in earlier ones to the same names.
         let mut needed_names = BTreeSet::new();
         let (mut persisted, pending): (Vec<Change>, Vec<Change>) =
             self.unsynced.drain(..).rev().partition(|change| {
@@ -212,7 +212,6 @@ impl Tree {
         }
     }
 
-    /// Drops the items that are closed, unlinked, and can't reappear after a power loss.
     pub(super) fn drop_unreachable(&mut self, open: &BTreeMap<Inode, usize>) {
         let changed = self.unsynced.iter().map(|change| &change.inode);
         let used: BTreeSet<&Inode> = self

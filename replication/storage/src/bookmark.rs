@@ -1,7 +1,7 @@
 //! The `bookmark` file, which caches the result of replaying the WAL up to some batch.
 //!
-//! It is written after each checkpoint, so that startup reads only later batches. It is never
-//! synced, because startup can fall back to reading the whole WAL.
+//! It is written after each checkpoint, and never synced, because startup can fall back to reading
+//! the whole WAL.
 //!
 //! All integers are 8 bytes, big-endian.
 //!
@@ -26,7 +26,7 @@ use crate::record::{SegmentHeader, VERSION};
 /// Enough for a WAL of about 160 GiB.
 const LEN_MAX: u64 = 64 << 20;
 
-/// Covers the batches before `next`, all of which are persisted.
+/// Covers the batches before `next_batch`, all of which are persisted.
 pub(crate) struct Bookmark {
     pub(crate) next_batch: u64,
     pub(crate) last_batch_offset: u64,

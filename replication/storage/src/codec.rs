@@ -167,8 +167,7 @@ fn put_terms(log: &Terms, to: &mut Vec<u8>) {
     }
 }
 
-/// Parses one batch without copying its bodies, and returns the remaining bytes. `number` is only
-/// for error messages.
+/// Returns one batch and the remaining bytes. `number` is only for error messages.
 pub(super) fn parse(
     number: u64,
     mut from: Bytes,
@@ -301,7 +300,6 @@ fn parse_terms(from: &mut Bytes) -> Option<Terms> {
     for _ in 0..from.try_get_u32().ok()? {
         let first = read_number(from).filter(|first| *first > log.last())?;
         let term = read_number(from)?;
-        // The previous term's run ends just before this one.
         log.extend_to(first - 1, log.last_term());
         log.extend_to(first, term);
     }

@@ -29,7 +29,6 @@ impl Contents {
         }
     }
 
-    /// Wraps the next batch with the current position.
     pub(super) fn payload<'a>(&self, batch: &'a Persist) -> Payload<'a> {
         Payload {
             before: self.position(),
@@ -175,7 +174,6 @@ impl Contents {
         )
     }
 
-    /// Applies the parts of a batch that don't depend on earlier ones.
     pub(super) fn apply_without_log(&mut self, batch: &Persist) {
         let stored = &mut self.stored;
         stored.number = stored.number.max(batch.number);
@@ -190,7 +188,7 @@ impl Contents {
         }
     }
 
-    /// Replaces the state with `payload` if that is a summary, and returns whether it was.
+    /// Returns whether `payload` was a summary.
     pub(super) fn adopt_summary(&mut self, payload: &Payload<'_>) -> bool {
         let Some(log) = &payload.log else {
             return false;

@@ -33,7 +33,6 @@ struct Unreadable {
 }
 
 impl Cursor {
-    /// Opens a segment for reading `offsets`, clamped to the file size.
     pub(super) fn open(
         files: &Files,
         path: &Path,
@@ -83,20 +82,18 @@ impl Cursor {
         Ok(header)
     }
 
-    /// Returns the end offset in the next record's unverified header, or the current offset if
-    /// there is no header with `salt`.
+    /// Returns the end stated in the next record's unverified header, or the current offset if
+    /// there is none.
     pub(super) fn record_end(&mut self, salt: u64) -> Result<u64, StorageError> {
         let stated_len = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
         Ok(self.offset() + stated_len.unwrap_or(0) as u64)
     }
 
-    /// Whether the next record header is all zeros or past the end of the file.
     pub(super) fn is_header_blank(&mut self) -> Result<bool, StorageError> {
         let header = self.peek(RECORD_HEADER_LEN)?;
         Ok(header.iter().take(RECORD_HEADER_LEN).all(|byte| *byte == 0))
     }
 
-    /// Reads the next record if it is valid and `is_wanted` accepts its number.
     pub(super) fn read_record_if(
         &mut self,
         salt: u64,
@@ -115,7 +112,7 @@ impl Cursor {
         }
     }
 
-    /// Skips ahead to the next valid record, recognized by the `salt` it starts with, and reads it.
+    /// Skips ahead to the next valid record, which starts with `salt`.
     pub(super) fn find_next_record(
         &mut self,
         salt: u64,
@@ -146,7 +143,6 @@ impl Cursor {
         self.last_header
     }
 
-    /// Fails if an unreadable page ends after `offset`.
     pub(super) fn check_readable_from(&self, offset: u64) -> Result<(), StorageError> {
         match &self.unreadable {
             Some(last) if guard!("wal-unreadable-end", last.end > offset) => {
@@ -156,7 +152,6 @@ impl Cursor {
         }
     }
 
-    /// Buffers the next record and returns its stated length, if it has `salt` and fits the range.
     fn load_record(&mut self, salt: u64) -> Result<Option<usize>, StorageError> {
         let Some(len) = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt) else {
             return Ok(None);
@@ -187,7 +182,6 @@ impl Cursor {
         self.unread.end.saturating_sub(self.unread.start)
     }
 
-    /// Buffers and returns at least the next `len` bytes, or all that are left.
     fn peek(&mut self, len: usize) -> Result<&[u8], StorageError> {
         let remaining = usize::try_from(self.remaining_len()).unwrap_or(usize::MAX);
         let consumed = (self.unread.start - self.buffer_offset) as usize;
@@ -214,7 +208,6 @@ impl Cursor {
         Ok(&self.buffer)
     }
 
-    /// Fills the rest of the buffer page by page, zeroing unreadable ones.
     fn read_pages(&mut self, mut from: usize) -> Result<(), StorageError> {
         while from < self.buffer.len() {
             let offset = self.buffer_offset + from as u64;

@@ -83,8 +83,7 @@ pub fn names_in(files: &Files, path: &Path) -> Result<Vec<String>, StorageError>
 
 /// Creates a directory and any missing parents.
 ///
-/// With [`Safety::Synced`], each is synced into its parent, or a power loss could erase the whole
-/// store.
+/// With [`Safety::Synced`], each is synced into its parent.
 pub fn create_directory(files: &Files, path: &Path, safety: Safety) -> Result<(), StorageError> {
     let parent = parent(path);
     let existed = files.kind(path) == Some(Kind::Directory);

@@ -23,7 +23,6 @@ fn mark_offset(len: u64) -> Option<u64> {
     (len / PAGE).checked_sub(1).map(|page| page * PAGE)
 }
 
-/// Reads the mark of a segment, or returns `None` if its checksum doesn't match `salt`.
 pub(super) fn read(file: &dyn File, salt: u64) -> Option<u64> {
     let mut words = [[0; 8]; 2];
     let offset = mark_offset(file.size().ok()?)?;

@@ -48,7 +48,7 @@ pub(super) struct Point {
     pub(super) offset: u64,
 }
 
-/// Consecutive entries stored in order in one segment, starting at offset `at`.
+/// Consecutive entries stored in order in one segment, starting at `offset`.
 #[derive(Debug)]
 pub(super) struct Span {
     pub(super) entries: RangeInclusive<LogIndex>,
@@ -57,7 +57,6 @@ pub(super) struct Span {
 }
 
 impl Index {
-    /// Returns up to `count` consecutive spans, starting at entry `first`.
     pub(super) fn spans(&self, first: LogIndex, count: usize) -> Vec<Span> {
         let mut spans = Vec::with_capacity(count);
         let contents = self.lock();
@@ -161,14 +160,13 @@ impl IndexWriter {
         self.index.lock().points = points.into();
     }
 
-    /// Switches to a new segment, which is persisted up to `end`.
     pub(super) fn add_segment(&mut self, header: SegmentHeader, end: u64) {
         self.segment = header.number;
         self.last_point = None;
         self.index.lock().segments.push_back(Extent { header, end });
     }
 
-    /// Adds a batch at `offsets` in the current segment. Readers see it after [`Self::publish`].
+    /// Readers see the batch only after [`Self::publish`].
     pub(super) fn add_batch(&mut self, batch: &Persist, offsets: Range<u64>) {
         if batch.records.is_empty() {
             return;
@@ -203,12 +201,11 @@ impl IndexWriter {
         self.next_index = end;
     }
 
-    /// Forces a point for the next batch, which readers can't reach sequentially.
     pub(super) fn force_next_point(&mut self) {
         self.last_point = None;
     }
 
-    /// Exposes the added batches once they are persisted up to `end`. `log` is the resulting log.
+    /// Exposes the added batches, which are persisted up to `end`.
     pub(super) fn publish(&mut self, end: u64, log: &Terms) {
         let mut contents = self.index.lock();
         let Contents {
@@ -224,7 +221,6 @@ impl IndexWriter {
                 continue;
             }
 
-            // Drop the points of the entries that this batch replaces.
             while points
                 .back()
                 .is_some_and(|replaced| replaced.first >= point.first)
@@ -238,7 +234,6 @@ impl IndexWriter {
         *base = log.base().0;
         *last = log.last();
 
-        // Drop the points that cover only compacted entries.
         while points
             .get(1)
             .is_some_and(|second| second.first <= *base + 1)

@@ -1,8 +1,7 @@
 //! A durable node's files: its write-ahead log (WAL), snapshots and backups.
 //!
-//! This crate decides what is written, in which order, and when it is synced. It is deterministic:
-//! all I/O and threads go through the caller's
-//! [`FileSystem`](hovercraft_core::file_system::FileSystem), which may be real or simulated, and
+//! This crate decides what is written and when it is synced. It is deterministic: all I/O and
+//! threads go through the caller's [`FileSystem`](hovercraft_core::file_system::FileSystem), and
 //! all randomness comes from a seed.
 
 #![forbid(unsafe_code)]
@@ -10,7 +9,6 @@
 #[macro_use(guard, verify)]
 extern crate r2p2;
 
-/// Whether this mutant is active. Always `false` without the `mutations` feature.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {
     ($mutation:ident) => {

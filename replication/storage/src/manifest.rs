@@ -74,7 +74,7 @@ impl Manifest {
             .transpose()
     }
 
-    /// Writes a new store's whole manifest atomically, which brings the store into existence.
+    /// The store exists once this atomic write completes.
     pub(super) fn initialize(
         &self,
         identity: &Identity,
@@ -103,7 +103,6 @@ impl Manifest {
         Ok(SafePoint { next, summary })
     }
 
-    /// Reads and verifies a value, and returns its number and the bytes after it.
     fn get(&self, key: &str) -> Result<(u64, Bytes), StorageError> {
         let Some(bytes) = self.db.get(key)? else {
             return Err(StorageError::Damaged(format!(

@@ -57,7 +57,7 @@ impl ReadProgress {
         self.bytes_left > 0 && span.entries.contains(&self.next_index)
     }
 
-    /// Collects the records of `batch` within `span`. Returns whether the byte limit left some out.
+    /// Returns whether the byte limit left out some of the batch's records.
     fn add(&mut self, batch: &Persist, span: &Span) -> bool {
         let Some(already_read) = self.next_index.checked_sub(batch.first) else {
             return false;
@@ -89,7 +89,7 @@ impl DiskWal {
         }
     }
 
-    /// Locates the batch containing entry `index`, so that tests can corrupt it.
+    /// For tests: locates the batch containing entry `index`.
     pub fn locate(&self, index: LogIndex) -> Option<(PathBuf, Range<u64>)> {
         let Span {
             segment: Extent { header, end },
@@ -111,8 +111,8 @@ impl DiskWal {
         }
     }
 
-    /// Locates the readable batches with this term and vote, oldest first, followed by the safety
-    /// marker's position, so that tests can corrupt them.
+    /// For tests: locates the readable batches with this term and vote, oldest first, and then the
+    /// safety marker.
     pub fn locate_vote(&self, hard_state: HardState) -> Vec<(PathBuf, Range<u64>)> {
         let Some((first, last)) = self.index.first_and_last_segments() else {
             return Vec::new();
@@ -156,7 +156,7 @@ impl DiskWal {
         locations
     }
 
-    /// Adds the entries of `span` to `gathered`, skipping corrupt batches that aren't needed.
+    /// Skips corrupt batches whose entries aren't needed.
     fn read_span(&mut self, span: &Span, gathered: &mut ReadProgress) -> Result<(), StorageError> {
         let Extent { header, end } = span.segment;
         // A cached batch is large, so it is the only one in its span.
@@ -212,8 +212,8 @@ impl DiskWal {
         Ok(())
     }
 
-    /// Verifies up to one scrub step of a segment, and returns the offset reached. Data before
-    /// `bypass_limit` is read from the disk, not the page cache.
+    /// Returns the offset reached. Data before `bypass_limit` is read from the disk, not the page
+    /// cache.
     fn scrub_segment(
         &self,
         Extent { header, end }: Extent,
@@ -314,7 +314,6 @@ impl Wal for DiskWal {
             match self.scrub_segment(segment, pass.offset, bypass_limit) {
                 Ok(offset) if offset < segment.end => pass.offset = offset,
                 Err(error) if self.index.segment(pass.segment).is_some() => return Err(error),
-                // The segment is finished, or was removed during the read.
                 Ok(_) | Err(_) => {
                     pass.segment += 1;
                     pass.offset = 0;

@@ -39,15 +39,13 @@ impl Replay {
         self.next_batch
     }
 
-    /// Applies batch `number`, treating any skipped ones as lost.
     pub(super) fn apply(&mut self, number: u64, payload: &Payload<'_>) -> Result<(), StorageError> {
         self.apply_before(number, payload)?;
         self.next_batch = number + 1;
         Ok(())
     }
 
-    /// Applies a record, treating the batches skipped before `number` as lost. Unlike `apply`, this
-    /// leaves `number` as the next batch, as a safety marker requires.
+    /// Like `apply`, but leaves `number` as the next batch, as a safety marker requires.
     pub(super) fn apply_before(
         &mut self,
         number: u64,

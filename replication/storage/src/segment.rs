@@ -1,11 +1,8 @@
 //! Writes one WAL segment, a file of [`record`]s.
 //!
-//! Batches are buffered and written as whole pages, so that the OS never has to read a page first.
-//!
-//! A sync is cheap only if it changes neither the file's length nor its block mapping. Otherwise
-//! the file system commits its own journal and waits for other files' dirty data. When syncing, we
-//! therefore zero-fill segments ahead of time or recycle old ones. The first segment grows one
-//! [`stride`] at a time.
+//! A sync is cheap only if it changes neither the file's length nor its block mapping, so segments
+//! are zero-filled ahead of time or recycled. Writes cover whole pages, so that the OS never has to
+//! read one first.
 //!
 //! # The end of a segment
 //! After the last record come zeros, or stale records with another salt. A power loss may also
@@ -42,7 +39,6 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// Starts a segment in a file from [`prepare`], without writing anything yet.
     pub(super) fn begin(
         file: Box<dyn File>,
         header: &SegmentHeader,
@@ -77,7 +73,6 @@ impl Segment {
         resume().map_err(io_error)
     }
 
-    /// Creates a writer that appends at `end`. Everything before it must be persisted.
     fn open_at(file: Box<dyn File>, salt: u64, end: u64, config: &StoreConfig) -> io::Result<Self> {
         let allocated_len = file.size()?;
         let mut high_water = HighWater::new(salt, allocated_len, end, config.segment_bytes() / 8);
@@ -136,8 +131,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes a safety marker, stating that all batches are persisted. `safe` is the next batch
-    /// number.
+    /// `safe` is the next batch number.
     pub(super) fn write_safety_marker(
         &mut self,
         safe: u64,
@@ -177,7 +171,6 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes the buffer, padded to a page boundary, extending the file with zeros if needed.
     pub(super) fn flush(&mut self) -> Result<(), StorageError> {
         let end = self.len();
         if end == self.buffer_offset {
@@ -219,8 +212,7 @@ pub(super) fn file_len(config: &StoreConfig) -> u64 {
     config.segment_bytes().saturating_add(stride(config))
 }
 
-/// Creates a future segment's file, recycling `spare` if it exists. When syncing, zero-fills it to
-/// `len`.
+/// Recycles `spare` if it exists. When syncing, zero-fills the file to `len`.
 pub(super) fn prepare(
     path: &Path,
     spare: &Path,

@@ -1,8 +1,8 @@
 //! Disk space checks, and freeing space at startup. See
 //! docs/internals/protocol/snapshots.md#disk-space.
 //!
-//! Freeing space takes a few writes, so, like CockroachDB, we keep a *ballast* file to delete when
-//! starting on a full disk.
+//! Freeing space takes a few writes, so we keep a *ballast* file to delete when starting on a full
+//! disk.
 
 use std::path::Path;
 
@@ -19,10 +19,8 @@ const BALLAST: &str = "ballast";
 /// Enough to open the manifest and start a WAL segment.
 const BALLAST_BYTES_MAX: u64 = 4 << 20;
 
-/// If the disk is below its reserve, frees the WAL and snapshots covered by `stored.snapshot`, and
-/// table garbage.
-///
-/// Updates `stored`, and returns the batch that compacted the WAL, if any.
+/// If the disk is below its reserve, frees table garbage and whatever `stored.snapshot` covers.
+/// Returns the batch that compacted the WAL, if any.
 pub fn free_at_start(
     wal: &mut DiskStorage,
     snapshots: &mut dyn SnapshotStore,
@@ -35,7 +33,6 @@ pub fn free_at_start(
     {
         return Ok(None);
     }
-    // A node that has lost its state keeps all its files.
     if guard!("store-freeing-after-lost-state", stored.has_lost_state()) {
         return Ok(None);
     }

@@ -21,7 +21,7 @@ use self::tail::Tail;
 use crate::segment::RECORDS_LEN_MAX;
 use crate::{Archive, ArchiveError, History, Signer};
 
-/// Timeout for one leader search, during which buffered entries can't be flushed.
+/// Buffered entries can't be flushed during a leader search.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the final catch-up. Supervisors typically send SIGKILL after 30 s.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,7 +88,6 @@ pub enum ArchiverError {
 }
 
 impl ArchiverError {
-    /// Whether an election, a restart or a key rotation can cause this error.
     fn is_transient(&self) -> bool {
         match self {
             Self::Operator(OperatorError::Refused(refusal)) => {
@@ -157,7 +156,6 @@ struct Following {
     /// The leader position we are catching up to. It stays fixed until reached, because with a
     /// steady lag we would never reach the latest one.
     catch_up_target: Option<LeaderPosition>,
-    /// Everything the leader had executed by this time has been fetched.
     caught_up_at: Option<Instant>,
     has_logged_up_to_date: bool,
 }
@@ -217,11 +215,8 @@ impl Archiver {
         }
     }
 
-    /// Fetches a batch, flushes a segment if one is due, and sleeps if idle. Takes a few seconds at
-    /// most.
-    ///
-    /// Transient errors are retried on later calls. Any other error is returned after flushing the
-    /// buffered entries.
+    /// Fetches a batch, flushes a segment if one is due, and sleeps if idle, within a few seconds.
+    /// Transient errors are retried on later calls; others are returned after a flush.
     pub fn step<'a>(
         &'a mut self,
         operator: &'a mut Operator<dyn Transport>,
@@ -343,7 +338,7 @@ impl Archiver {
         }
     }
 
-    /// Fetches everything executed before this call. Returns `false` on timeout.
+    /// Returns `false` on timeout.
     async fn catch_up(
         &mut self,
         operator: &mut Operator<dyn Transport>,
@@ -361,7 +356,7 @@ impl Archiver {
         Ok(false)
     }
 
-    /// Fetches one batch, and returns how long to pause.
+    /// Returns how long to pause before the next batch.
     async fn fetch_batch(
         &mut self,
         operator: &mut Operator<dyn Transport>,
@@ -431,6 +426,7 @@ impl Archiver {
     ) -> Result<(), ArchiverError> {
         let Batch {
             cluster, status, ..
+        // No entry has this index, so the leader returns only its status.
         } = fetch_from_leader(operator, leader, LogIndex::MAX).await?;
         let term = status
             .previous_term
@@ -502,7 +498,6 @@ impl Archiver {
         Ok(())
     }
 
-    /// Buffers the entries of `batch`, after checking that they continue the archived log.
     fn append(&mut self, now: Instant, batch: &Batch) -> Result<(), ArchiverError> {
         let tail = &self.following().tail;
         if let Some(term) = batch.status.previous_term
@@ -526,7 +521,7 @@ impl Archiver {
         Ok(())
     }
 
-    /// Records how far the archiver has caught up with the leader, and returns how long to pause.
+    /// Returns how long to pause before the next batch.
     fn track_progress(&mut self, latest: LeaderPosition, batch: &Batch) -> Duration {
         let following = self.following();
         let fetched = following.tail.last_fetched();
@@ -549,7 +544,6 @@ impl Archiver {
         }
     }
 
-    /// Writes the buffered entries as a segment, and updates the status.
     fn flush(&mut self) -> Result<(), ArchiveError> {
         let Some(following) = &mut self.following else {
             return Ok(());
@@ -611,7 +605,7 @@ async fn find_members(operator: &mut Operator<dyn Transport>) -> Result<Members,
     })
 }
 
-/// Fetches entries from `leader`, the only node that knows whether the archive is up to date.
+/// Only the leader knows whether the archive is up to date.
 async fn fetch_from_leader(
     operator: &mut Operator<dyn Transport>,
     leader: Address,
@@ -625,8 +619,7 @@ async fn fetch_from_leader(
     }
 }
 
-/// Fetches entries from a member that still holds `first`, and moves that member to the front of
-/// `others` so that it is asked first next time.
+/// Asks the members in turn, and moves the one that still holds `first` to the front of `others`.
 async fn fetch_from_others(
     operator: &mut Operator<dyn Transport>,
     others: &mut [Address],

@@ -58,7 +58,6 @@ impl Schedule {
         self.base.is_some()
     }
 
-    /// Forgets the base, and accepts only a replacement at index `start` or later.
     pub(super) fn discard_base(&mut self, start: LogIndex) {
         self.base = None;
         self.start = start;

@@ -4,14 +4,11 @@
 //! the space of the live data. Each entry is thus written about five times, and the files stay
 //! under twice the data size.
 //!
-//! Tombstones slow down scans long before they take up much space. As in LevelDB's seek compaction,
-//! the newest runs are therefore also merged once scans have [wasted](Run::wasted) more work than
-//! the merge costs. Every merge drops tombstones that shadow nothing, so this needn't involve the
-//! older runs.
+//! Tombstones slow down scans long before they take up much space, so the newest runs are also
+//! merged once scans have [wasted](Run::wasted) more work than the merge costs.
 //!
-//! Merges advance in *steps*, as in ScyllaDB's incremental compaction. Each step writes one file
-//! and removes the inputs it has passed, so a merge needs little space and long merges don't delay
-//! short ones.
+//! Merges advance in *steps*. Each writes one file and removes the inputs it has passed, so a merge
+//! needs little space and long merges don't delay short ones.
 
 use std::ops::{Bound, Range};
 use std::sync::Arc;
@@ -131,7 +128,6 @@ pub(super) fn choose_window(runs: &Runs, busy: &[u64], space: DiskSpace) -> Opti
     choose_tombstone_window(runs, busy)
 }
 
-/// Picks the newest runs if scans have wasted more on their tombstones than a merge costs.
 fn choose_tombstone_window(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     let mut cost = NEGLIGIBLE_GARBAGE_BYTES;
     let mut wasted = 0;
@@ -165,8 +161,7 @@ pub(super) fn working_space(runs: &Runs, window: Range<usize>, file_bytes: u64) 
     (file_bytes + largest_files.sum::<u64>()).min(runs.live_weight())
 }
 
-/// Trims the heavier end of `window` until it fits `budget` or is down to two runs. Each such merge
-/// reduces the run count, so the whole window fits eventually.
+/// Trims the heavier end of `window` until it fits `budget` or is down to two runs.
 pub(super) fn narrow_window(
     runs: &Runs,
     mut window: Range<usize>,
@@ -233,8 +228,7 @@ impl Merge {
         self.inputs.iter().copied().chain([self.output])
     }
 
-    /// Merges the next keys into at most one file, and returns whether the merge is complete. After
-    /// an error, the merge must be dropped.
+    /// Returns whether the merge is complete. After an error, the merge must be dropped.
     pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         let live = tree.newest().live.clone();
         let file_bytes = tree.file_bytes();
@@ -294,7 +288,6 @@ impl Merge {
         Ok(is_complete)
     }
 
-    /// Removes the input files that end at or before `last_key`, or all of them if `is_complete`.
     fn trim_inputs(&self, runs: &mut Vec<Run>, last_key: Option<&[u8]>, is_complete: bool) {
         for run in runs.iter_mut().filter(|run| self.inputs.contains(&run.id)) {
             if let Some(last_key) = last_key
@@ -308,7 +301,6 @@ impl Merge {
         runs.retain(|run| !run.files.is_empty());
     }
 
-    /// Appends `file` to the output run, creating that run if needed.
     fn add_output(&self, runs: &mut Vec<Run>, file: Option<&Arc<SortedFile>>) {
         if let Some(output) = runs.iter_mut().find(|run| run.id == self.output) {
             output.files.extend(file.cloned());

@@ -11,7 +11,6 @@ use super::compaction::{self, Merge};
 use super::runs::{Run, Runs};
 use super::tree::Tree;
 
-/// Bounds the wait for reads of a replaced version. A version that lives longer counts as a view.
 const READ_POLLS_MAX: u32 = 200;
 const READ_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -42,12 +41,11 @@ struct Compactor {
 }
 
 impl Compactor {
-    /// Whether there may be more work once a view releases its files.
     fn is_paused(&self) -> bool {
         !self.merges.is_empty() || !self.views.is_empty()
     }
 
-    /// Starts a merge if needed and advances the next one. Returns `false` if none can run.
+    /// Advances one merge by a step, or returns `false` if none can run.
     fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         self.update_views(tree);
         let runs = tree.newest();
@@ -95,8 +93,8 @@ impl Compactor {
         self.merges.iter().map(Merge::working_space).sum()
     }
 
-    /// Records the replaced versions that are still in use. If space is tight, first waits briefly
-    /// for ordinary reads to release them.
+    /// If space is tight, waits briefly for ordinary reads to release the replaced versions, so
+    /// that they don't count as views.
     fn update_views(&mut self, tree: &Tree) {
         let replaced = tree.take_replaced();
         let is_used = |version: &Weak<Runs>| version.strong_count() > 0;
@@ -138,7 +136,7 @@ impl Compactor {
     }
 }
 
-/// Whether `bytes` more stay clear of the reserve, below which the node drops its views.
+/// Below the reserve, the node drops its views.
 fn has_space_for(space: DiskSpace, bytes: u64) -> bool {
     space.available >= space.reserve() + space.floor() + bytes
 }

@@ -178,7 +178,6 @@ impl Directory {
         Ok(())
     }
 
-    /// Counts `bytes` as working space before they are written.
     pub(super) fn claim_working_space(&self, bytes: u64) {
         self.change_working_space(|used| used + bytes);
     }
@@ -201,7 +200,7 @@ impl Directory {
         self.activity.replace_working_space(before, *used);
     }
 
-    /// Runs a write operation and converts its error. Tests inject faults here.
+    /// Tests inject faults here.
     pub(super) fn try_write<T>(
         &self,
         write: impl FnOnce() -> lsm_tree::Result<T>,
@@ -237,13 +236,12 @@ impl Directory {
     }
 
     pub(super) fn sync(&self) -> Result<(), StorageError> {
-        // Lets tests inject a fault.
+        // An empty write lets tests inject a fault.
         self.try_write(|| Ok(()))?;
         files().sync_directory(&self.path)
     }
 }
 
-/// Maps `lsm-tree` errors to [`StorageError`], including its panics on unparsable files.
 pub(super) fn catch_read_errors<T>(
     read: impl FnOnce() -> lsm_tree::Result<T>,
 ) -> Result<T, StorageError> {

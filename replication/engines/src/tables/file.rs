@@ -49,7 +49,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Approximate stored size in bytes, which compaction plans with.
+    /// Approximate stored size in bytes.
     pub(super) fn weight(&self) -> u64 {
         let value_len = self.value.as_ref().map_or(0, |value| value.len());
         (self.key.len() + value_len) as u64 + ENTRY_OVERHEAD
@@ -82,7 +82,6 @@ pub(super) struct FileInfo {
     seqnos: Range<SeqNo>,
 }
 
-/// An immutable sorted file, opened on first read.
 pub(super) struct SortedFile {
     info: FileInfo,
     directory: Arc<Directory>,
@@ -115,7 +114,7 @@ impl SortedFile {
         self.is_obsolete.store(is_obsolete, Ordering::Relaxed);
     }
 
-    /// Looks up `key`, which must be within the file's key range. `hash` is its [`bloom_hash`].
+    /// `key` must be within the file's key range.
     pub(super) fn get(
         self: &Arc<Self>,
         key: &[u8],
@@ -143,7 +142,7 @@ impl SortedFile {
         Ok(None)
     }
 
-    /// Iterates from `start`, possibly yielding some entries before it.
+    /// May also yield some entries before `start`.
     pub(super) fn entries_from(
         self: &Arc<Self>,
         start: Bound<Slice>,
@@ -191,7 +190,6 @@ impl SortedFile {
         })
     }
 
-    /// Scans the whole file, bypassing the block cache.
     pub(super) fn all_entries(self: &Arc<Self>) -> Result<Entries, StorageError> {
         let scanner = self.try_read(|| self.table()?.scan())?;
         Ok(self.decode_consecutive(
@@ -201,7 +199,6 @@ impl SortedFile {
         ))
     }
 
-    /// Decodes `items` and skips the padding, checking that the sequence numbers are consecutive.
     fn decode_consecutive(
         self: &Arc<Self>,
         mut items: Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>,
@@ -253,7 +250,6 @@ impl SortedFile {
             });
         }
 
-        // See `encode` for the layout of a long key's value.
         let decode_long = || {
             let (suffix_len, rest) = item.value.split_first_chunk()?;
             let (suffix, rest) = rest.split_at_checked(u32::from_be_bytes(*suffix_len) as usize)?;
@@ -265,7 +261,6 @@ impl SortedFile {
         decode_long().ok_or_else(|| self.misplaced_block_error())
     }
 
-    /// Opens and validates the file on first use.
     fn table(&self) -> lsm_tree::Result<&Table> {
         if let Some(table) = self.table.get() {
             return Ok(table);
@@ -345,8 +340,6 @@ pub(super) fn bloom_hash(key: &[u8]) -> u64 {
     standard_bloom::Builder::get_hash(key)
 }
 
-/// Converts an entry to its stored form.
-///
 /// A long key is truncated, with the sequence number appended to preserve the order. The stored
 /// value then holds the suffix length, the suffix and, unless deleted, a marker byte and the value.
 fn encode(Entry { key, value }: Entry, seqno: SeqNo) -> InternalValue {
@@ -372,7 +365,6 @@ fn encode(Entry { key, value }: Entry, seqno: SeqNo) -> InternalValue {
 /// it.
 pub(super) struct FileWriter {
     writer: Writer,
-    /// For syncing, which `writer` can't do.
     handle: fs::File,
     /// Dropped after the descriptors, so that an unfinished file's space is freed immediately.
     file: SortedFile,
@@ -418,7 +410,6 @@ impl FileWriter {
         self.file.info.weight
     }
 
-    /// Appends `entry`, periodically checking for space and syncing.
     pub(super) fn push(&mut self, entry: Entry) -> Result<(), StorageError> {
         let SortedFile {
             info, directory, ..

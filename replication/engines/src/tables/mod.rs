@@ -1,8 +1,7 @@
 //! The table [`Engine`]: a log-structured merge tree built on `lsm-tree`'s file format.
 //!
 //! The node's WAL and in-memory changes serve as log and memtable, so a commit just writes a new
-//! sorted run and replaces the manifest. A background thread merges runs. See
-//! docs/internals/architecture/tables.md.
+//! sorted run and replaces the manifest. See docs/internals/architecture/tables.md.
 //!
 //! # Invariants
 //! 1. The manifest lists only synced files, and a file is deleted only once a synced manifest omits
@@ -12,10 +11,9 @@
 //! 3. Once a write, sync or compaction fails, other than for lack of space, all writing stops.
 //!
 //! # Working space
-//! A checkpoint and its merges may temporarily write below the disk's
-//! [floor](hovercraft_core::storage::DiskSpace::floor). They report those bytes to [`Activity`]
-//! until compaction is idle, so that the node doesn't exit for lack of space. While free space is
-//! below the reserve, a checkpoint first waits for compaction to become idle.
+//! Checkpoints and merges may write below the disk's floor. They report those bytes to [`Activity`]
+//! until compaction is idle, so that the node doesn't exit for lack of space. Below the reserve, a
+//! checkpoint first waits for compaction to become idle.
 
 mod compaction;
 mod compactor;
@@ -48,7 +46,6 @@ use self::tree::Tree;
 
 pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
 
-/// An SSD serves at least this many reads in parallel.
 const PREFETCH_THREADS: usize = 8;
 const PREFETCH_QUEUE_CAPACITY: usize = 1024;
 
@@ -57,7 +54,6 @@ struct Prefetch {
     lookup: Arc<Lookup>,
 }
 
-/// An open LSM tree with its compaction and prefetch threads.
 pub(super) struct Lsm {
     tree: Arc<Tree>,
     compactor: Option<JoinHandle<()>>,
@@ -66,8 +62,6 @@ pub(super) struct Lsm {
 }
 
 impl Lsm {
-    /// Opens the tree at `path`. Unless read-only, also removes leftover files and starts
-    /// compaction.
     pub(super) fn open(
         path: &Path,
         activity: &Arc<Activity>,

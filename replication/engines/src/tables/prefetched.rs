@@ -60,7 +60,6 @@ fn lock_slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
 }
 
 impl Lookup {
-    /// Calls `find` at most once across threads, and returns the shared result.
     pub(super) fn get_or_find<E>(
         &self,
         find: impl FnOnce(&[u8], u64) -> Result<Option<Bytes>, E>,

@@ -33,7 +33,6 @@ pub(super) struct Run {
     /// A merge has moved the keys up to this one to another run.
     pub(super) merged_through: Vec<u8>,
     pub(super) files: Vec<Arc<SortedFile>>,
-    /// See [`Run::wasted`]. Shared across versions.
     wasted: Arc<AtomicU64>,
 }
 
@@ -64,7 +63,6 @@ impl Run {
         open: impl Fn(&Arc<SortedFile>) -> Result<Entries, StorageError> + 'static,
     ) -> Entries {
         let (lower, upper) = keys;
-        // Skip the keys that a merge has already moved to another run.
         let lower = match &lower {
             Bound::Included(key) | Bound::Excluded(key) if key[..] > self.merged_through[..] => {
                 lower
@@ -143,7 +141,7 @@ struct ManifestRun {
 }
 
 impl Runs {
-    /// Reads the manifest, if any, and checks that its files exist.
+    /// Also checks that the listed files exist.
     pub(super) fn load(directory: &Arc<Directory>) -> Result<Option<Self>, StorageError> {
         let path = directory.manifest_path();
         let damaged = |what: &str| StorageError::Damaged(format!("{} {what}", path.display()));
@@ -251,7 +249,7 @@ impl Runs {
         Ok(self.find(key, bloom_hash(key))?.is_some())
     }
 
-    /// Registers a prefetch of `key`, unless no file's range covers it.
+    /// Returns `None` if no file's range covers `key`.
     pub(super) fn register_prefetch(&self, table: TableId, key: &[u8]) -> Option<Arc<Lookup>> {
         let key = prefixed(table, key);
         self.candidates(&key).next()?;
@@ -259,7 +257,6 @@ impl Runs {
         Some(self.prefetched.insert(key, hash))
     }
 
-    /// Runs or awaits a prefetch. Returns `None` if it failed or the value is too large to cache.
     pub(super) fn resolve_prefetch(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
         lookup.get_or_find(|key, hash| self.timed_find(key, hash))
     }
@@ -268,7 +265,6 @@ impl Runs {
         self.directory.activity().time_read(|| self.find(key, hash))
     }
 
-    /// Returns the files whose range covers `key`, newest first.
     fn candidates(&self, key: &[u8]) -> impl Iterator<Item = &Arc<SortedFile>> {
         self.runs
             .iter()
@@ -363,7 +359,6 @@ impl Version for Runs {
     }
 }
 
-/// A k-way merge that yields the newest entry for each key.
 pub(super) struct MergeIterator {
     /// Newest run first.
     sources: Vec<Entries>,
@@ -401,7 +396,6 @@ impl MergeIterator {
         self.advance(source)?;
         self.oldest_source = source;
 
-        // Skip the shadowed entries in older runs.
         while let Some(head) = self.heads.peek()
             && head.entry.key == entry.key
         {

@@ -34,7 +34,6 @@ pub(super) struct Tree {
     file_bytes: RangeInclusive<u64>,
     newest: RwLock<Arc<Runs>>,
     update_lock: Mutex<()>,
-    /// Versions replaced since the compactor last checked.
     replaced: Mutex<Vec<Weak<Runs>>>,
     progress: Mutex<Progress>,
     progress_changed: Condvar,
@@ -99,7 +98,6 @@ impl Tree {
         self.is_closing.load(Ordering::Relaxed)
     }
 
-    /// Returns the target weight of a new file, which grows with the live data.
     pub(super) fn file_bytes(&self) -> u64 {
         let floor = self.directory.space().floor();
         let smallest = (floor / SMALL_FILES_PER_FLOOR).min(*self.file_bytes.start());
@@ -137,7 +135,7 @@ impl Tree {
         result.map(drop)
     }
 
-    /// Writes the batch that `write` produces as the newest run, and returns its size in bytes.
+    /// Returns the size of the new run in bytes.
     fn add_run(
         &self,
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
@@ -192,7 +190,6 @@ impl Tree {
         }
     }
 
-    /// Publishes a new version with `change` applied, once its manifest is durable.
     pub(super) fn update(&self, change: impl FnOnce(&mut Runs)) -> Result<(), StorageError> {
         let _updating = self
             .update_lock
@@ -310,7 +307,6 @@ impl Tree {
         self.update_progress(|_| self.is_closing.store(true, Ordering::Relaxed));
     }
 
-    /// Throttles compaction while reads are waiting on the disk, unless the merge is urgent.
     pub(super) fn await_credit(&self, is_urgent: impl Fn() -> bool) {
         let mut progress = self.progress();
         while progress.credit < 0
@@ -357,8 +353,6 @@ struct NewRun<'a> {
 }
 
 impl NewRun<'_> {
-    /// Tells a checkpoint from an import; see
-    /// [`Engine::commit`](hovercraft_core::table::Engine::commit).
     fn purpose(&self) -> Purpose {
         let runs = self.tree.newest();
         let is_first_checkpoint = self.live.is_some() && runs.runs.is_empty();

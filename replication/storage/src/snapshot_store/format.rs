@@ -63,7 +63,7 @@ pub(super) fn encode_trailer(info: &SnapshotInfo) -> [u8; TRAILER_LEN] {
     bytes
 }
 
-/// Reads a snapshot's info, verifying the file's header, trailer and length but not its chunks.
+/// Verifies the file's header, trailer and length, but not its chunks.
 pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, StorageError> {
     let damaged =
         |what: &str| StorageError::Damaged(format!("the snapshot {} {what}", path.display()));
@@ -114,7 +114,6 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
     Ok(info)
 }
 
-/// Reads a chunk without verifying its checksum.
 pub(super) fn read_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> io::Result<Chunk> {
     let len = info.chunk_len(number);
     let mut bytes = vec![0; len + CHECKSUM_LEN];

@@ -1,7 +1,4 @@
 //! A directory with one file per snapshot.
-//!
-//! Files are written as `*.part`, synced, and then renamed. Opening the store removes unfinished
-//! ones.
 
 pub(crate) mod format;
 #[cfg(test)]
@@ -76,7 +73,6 @@ impl FileSnapshotStore {
         Self::open_removing(&[TAKING_FILE, RECEIVING], files, path, safety)
     }
 
-    /// Opens the store after deleting the temporary files named in `unfinished`.
     fn open_removing(
         unfinished: &[&str],
         files: &Files,
@@ -114,7 +110,7 @@ impl FileSnapshotStore {
     }
 
     /// Creates and locks a backup directory, because two concurrent downloads would mix their
-    /// chunks. Fails with [`StorageError::InUse`] if it is already locked.
+    /// chunks.
     pub fn lock_backups(files: &Files, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
         create_directory(files, path, Safety::Synced)?;
         lock(files, path)
@@ -222,7 +218,7 @@ impl FileSnapshotStore {
         Ok(info)
     }
 
-    /// Renames a complete file into place, replacing any earlier, possibly damaged, copy.
+    /// Replaces any earlier, possibly damaged, copy.
     fn install_file(
         &mut self,
         path: &Path,
@@ -339,7 +335,6 @@ impl FileSnapshotStore {
         Ok(())
     }
 
-    /// Verifies a completely received snapshot, and adds it to the store if it is valid.
     fn seal_file(&mut self, receiving: &Receiving) -> Result<Sealed, StorageError> {
         if !Self::matches_id(receiving)? {
             guard!("snapshot-file-not-as-announced");

@@ -1,20 +1,12 @@
 //! A durable node's write-ahead log. See docs/internals/protocol/restart.md.
 //!
 //! All batches, including hard states and compactions, go into one log, so none can get ahead of
-//! another. Loading replays it, and keeps only the entry terms and a sparse index for [`DiskWal`].
-//!
-//! | File | Contents |
-//! |---|---|
-//! | `segment-0000000001`, ... | The WAL (`segment.rs`) |
-//! | `registers` | Identity and segment range (`manifest.rs`) |
-//! | `spare` | A removed segment, recycled within one process |
-//! | `bookmark` | A cached partial replay (`bookmark.rs`) |
-//! | `ballast` | Space for starting on a full disk (`space.rs`) |
+//! another.
 //!
 //! # Segments
-//! Each segment starts with a *summary* of everything but the records (`contents.rs`), so the
-//! oldest can be deleted once a persisted batch has compacted all its entries. A batch marked
-//! `starts_afresh` opens a new segment, so that a corrupt one can be deleted.
+//! Each segment starts with a *summary* of everything but the records, so the oldest can be deleted
+//! once a persisted batch has compacted all its entries. A batch marked `isolates_damage` opens a
+//! new segment, so that a corrupt one can be deleted.
 //!
 //! A segment is synced before the manifest lists it, and unlisted before it is deleted. A listed
 //! segment without a file, or a gap between batches, therefore means corruption.
@@ -80,7 +72,7 @@ pub struct DiskStorage {
     identity: Identity,
     manifest: Manifest,
     salt_secret: u64,
-    /// The revision and `safe` last written to the manifest.
+    /// The revision and `persisted_before` last written to the manifest.
     manifest_revision: u32,
     manifest_persisted_before: u64,
     /// `None` until loaded.
@@ -96,7 +88,7 @@ pub struct DiskStorage {
     /// Next batch number. Differs from the core's numbering, because we write batches of our own.
     next_batch: u64,
     persisted_before: u64,
-    /// The value of `safe` that is recorded on disk, which may lag.
+    /// The value of `persisted_before` that the WAL records, which may lag.
     wal_persisted_before: u64,
     has_failed: bool,
     contents: Contents,
@@ -203,8 +195,6 @@ impl DiskStorage {
         )))
     }
 
-    /// Opens the store, or returns `None` if the directory is unused or its creation was
-    /// interrupted.
     fn open_with(
         path: &Path,
         group: GroupId,
@@ -295,7 +285,6 @@ impl DiskStorage {
         create_directory(files, path, Safety::Synced)?;
         let lock = lock(files, path)?;
 
-        // The store doesn't exist until the manifest holds its identity.
         let manifest = Manifest::open(files, &manifest_path(path), safety)?;
         // A segment without the manifest's directory would count as corruption.
         files.sync_directory(path)?;
@@ -351,6 +340,7 @@ impl DiskStorage {
             .ok_or_else(missing)?;
         let mut end = self.replay_records(&header, &mut cursor, 0, &mut replay)?;
         let remainder = scan_remainder(&mut cursor, header.salt, end)?;
+        // A header that had to be reconstructed has `first_batch` 0.
         if end <= SEGMENT_HEADER_LEN as u64 && remainder.batches_end == 0 && header.first_batch == 0
         {
             guard!("wal-last-segment-blank");
@@ -415,7 +405,6 @@ impl DiskStorage {
         })
     }
 
-    /// Replays a sealed segment, treating a missing file as lost batches.
     fn replay_sealed_segment(
         &mut self,
         number: u64,
@@ -447,7 +436,7 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Adopts the bookmark if it matches `segments`, and returns where to resume the replay.
+    /// Returns where to resume the replay, if the bookmark matches `segments`.
     fn resume_from_bookmark(
         &mut self,
         segments: RangeInclusive<u64>,
@@ -495,8 +484,8 @@ impl DiskStorage {
         Some(last.extent)
     }
 
-    /// Adds a segment to the index, and returns its header and a cursor at the first record to
-    /// replay, or `None` if the file is missing.
+    /// Returns the header and a cursor at the first record to replay, or `None` if the file is
+    /// missing.
     fn open_segment(
         &mut self,
         number: u64,
@@ -530,7 +519,6 @@ impl DiskStorage {
         Ok(Some((header, cursor)))
     }
 
-    /// Reads a segment's header, reconstructing it if it is corrupt.
     fn read_header(&self, number: u64, cursor: &mut Cursor) -> Result<SegmentHeader, StorageError> {
         let bytes = cursor.read_segment_header()?;
         let boot_id = self.identity.boot_id;
@@ -538,6 +526,7 @@ impl DiskStorage {
             return SegmentHeader::parse(&bytes, number, boot_id);
         }
 
+        // Reconstruct the corrupt header. Its first batch is unknown, which 0 stands for.
         guard!("wal-header-damaged");
         Ok(SegmentHeader {
             number,
@@ -636,7 +625,6 @@ impl DiskStorage {
         );
         self.note_manifest_is_current();
 
-        // Batches at the end may have been lost.
         self.index.force_next_point();
         if is_torn {
             tracing::warn!(
@@ -677,7 +665,6 @@ impl DiskStorage {
         Ok(self.contents.stored().clone())
     }
 
-    /// Whether the last segment holds a batch that we haven't loaded, at or after `at`.
     fn has_batch_from(&self, at: u64, salt: u64) -> Result<bool, StorageError> {
         let mut cursor = Cursor::open(
             self.files(),
@@ -693,8 +680,7 @@ impl DiskStorage {
         Ok(false)
     }
 
-    /// Returns the segment files outside `first..=last`, which were being removed or prepared.
-    /// Fails if a later one holds data.
+    /// Returns the segments that were being removed or prepared. Fails if a later one holds data.
     fn find_unlisted_segments(&self, first: u64, last: u64) -> Result<Vec<u64>, StorageError> {
         let mut numbers = list_segments(self.files(), &self.path)?;
         numbers.retain(|number| !(first..=last).contains(number));
@@ -820,7 +806,6 @@ impl DiskStorage {
         self.summary_due.is_some_and(|due| len >= due)
     }
 
-    /// Buffers a batch that repeats the state, so that a recent revision is stored twice.
     fn append_summary(&mut self) -> Result<(), StorageError> {
         let payload = self.marker_payload();
         let number = self.next_batch;
@@ -840,7 +825,6 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Writes a safety marker if all batches are persisted and no record says so yet.
     fn write_marker(&mut self) -> Result<(), StorageError> {
         if self.wal_persisted_before == self.persisted_before
             || self.persisted_before != self.next_batch
@@ -875,7 +859,6 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Creates and persists a segment that starts with a summary.
     fn new_segment(&mut self, number: u64) -> Result<(SegmentHeader, Segment), StorageError> {
         let file = match self.preallocation_task.take().map(Task::join) {
             // Preallocation is only an optimization, and the disk may have space again.
@@ -944,7 +927,7 @@ impl DiskStorage {
         space::release_spare(self.files(), &self.path, self.config.segment_bytes())
     }
 
-    /// Writes the bookmark in the background if it is due. All batches must be published.
+    /// All batches must be published.
     fn write_bookmark(&mut self) -> Result<(), StorageError> {
         let Some(last_at) = self.bookmark_due.take() else {
             return Ok(());
@@ -987,7 +970,7 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Removes fully compacted segments in the background. All batches must be persisted.
+    /// All batches must be persisted.
     fn remove_compacted(&mut self) -> Result<(), StorageError> {
         if self.removal_task.as_ref().is_some_and(Task::is_finished) {
             await_removal(self.removal_task.take())?;
@@ -1038,8 +1021,7 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Compacts up to `entry` before the core starts, and waits for the space to be freed. Returns
-    /// the equivalent batch.
+    /// Compacts up to `entry` before the core starts, and waits for the space to be freed.
     pub(crate) fn compact_now(&mut self, entry: (LogIndex, Term)) -> Result<Persist, StorageError> {
         // Repeat the last batch number, since a higher one could make a stale store look current.
         let number = self.contents.stored().number;
@@ -1103,7 +1085,6 @@ impl DiskStorage {
             .expect("the store is loaded before it is written")
     }
 
-    /// Buffers `batch`, first starting a new segment or repeating the summary if necessary.
     fn write_batch(&mut self, batch: &Persist) -> Result<(), StorageError> {
         if batch.isolates_damage || self.current_mut().len() >= self.config.segment_bytes() {
             self.roll_segment()?;
@@ -1127,7 +1108,6 @@ impl DiskStorage {
         self.preallocate_next_segment()
     }
 
-    /// Updates the in-memory state for a batch just written at `offset`.
     fn apply(&mut self, batch: &Persist, offset: u64) {
         let end = self.current_mut().len();
         let revision = self.contents.position().revision;
@@ -1234,7 +1214,6 @@ struct Remainder {
     batches_end: u64,
 }
 
-/// Scans the records after `replay_end`, up to the high-water mark.
 fn scan_remainder(
     cursor: &mut Cursor,
     salt: u64,
@@ -1260,7 +1239,6 @@ fn scan_remainder(
     })
 }
 
-/// Removes the oldest segments, keeping the last as the spare if there is space.
 fn remove_segments(
     path: &Path,
     manifest: &Manifest,
