@@ -280,6 +280,7 @@ impl Segment {
             .unwrap_or_default()
     }
 
+    /// `index` may also be the entry just before the segment.
     pub(crate) fn term_at(&self, index: LogIndex) -> Term {
         if index < self.header.first {
             self.header.previous_term

@@ -73,6 +73,7 @@ impl Segment {
         resume().map_err(io_error)
     }
 
+    /// Everything before `end` must be persisted.
     fn open_at(file: Box<dyn File>, salt: u64, end: u64, config: &StoreConfig) -> io::Result<Self> {
         let allocated_len = file.size()?;
         let mut high_water = HighWater::new(salt, allocated_len, end, config.segment_bytes() / 8);

@@ -213,7 +213,7 @@ impl<T: Transport + 'static> DerefMut for Operator<T> {
 }
 
 impl Operator<dyn Transport + '_> {
-    /// Makes the next command choose its cluster again.
+    /// Makes the next command choose its cluster again, instead of reusing the first choice.
     pub fn forget_cluster(&mut self) {
         self.target.choose(ClusterId::UNKNOWN);
     }

@@ -257,6 +257,7 @@ impl Runs {
         Some(self.prefetched.insert(key, hash))
     }
 
+    /// Returns `None` if the prefetch failed or the value is too large to cache.
     pub(super) fn resolve_prefetch(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
         lookup.get_or_find(|key, hash| self.timed_find(key, hash))
     }

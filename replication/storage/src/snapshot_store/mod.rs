@@ -1,4 +1,4 @@
-//! A directory with one file per snapshot.
+//! A directory with one file per snapshot, each written as `*.part` and then renamed.
 
 pub(crate) mod format;
 #[cfg(test)]
