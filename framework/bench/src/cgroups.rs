@@ -66,8 +66,7 @@ impl Controller {
         Ok(controller)
     }
 
-    /// Finds the controller in the text of `/proc/self/mounts`. Prefers v1, because a controller
-    /// bound to v1 is unavailable in v2.
+    /// Prefers v1, because a controller bound to v1 is unavailable in v2.
     fn find_in_mounts(mounts: &str, resource: Resource) -> Option<Self> {
         let find_version = |version| {
             mounts.lines().find_map(|line| {
@@ -121,7 +120,6 @@ impl Controller {
         Ok(cgroup)
     }
 
-    /// Creates a cgroup, writes `settings` to its control files, and moves `pid` into it.
     fn create_cgroup(
         &self,
         pid: u32,
@@ -176,7 +174,6 @@ impl Resource {
         }
     }
 
-    /// Builds the error for a resource that can't be limited.
     fn limit_error(self, why: impl std::fmt::Display) -> Failure {
         let name = self.name();
         let (resource, alternative) = match self {

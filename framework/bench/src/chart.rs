@@ -40,7 +40,6 @@ pub enum ChartError {
 type DrawResult = Result<(), DrawingAreaErrorKind<io::Error>>;
 
 const SIZE: (u32, u32) = (860, 520);
-/// The share of a group's slot that its bars take up.
 const GROUP_FILL: f64 = 0.8;
 const GROUP_MARGIN: f64 = 0.1;
 const BAR_FILL: f64 = 0.92;
@@ -230,8 +229,7 @@ pub fn bars(
     })
 }
 
-/// Draws multiples of a baseline, such as the gain by cluster size. A horizontal line marks the
-/// baseline.
+/// Draws multiples of a baseline, which a horizontal line marks.
 pub fn ratio_lines(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
     let points = || lines.iter().flat_map(|line| line.points.iter().copied());
     let y_max = points().map(|(_, y)| y).fold(0.0, f64::max);
@@ -242,7 +240,6 @@ pub fn ratio_lines(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartEr
     let right = points().map(|(x, _)| x + 0.25).fold(f64::MIN, f64::max);
 
     render(labels, SIZE, |frame| {
-        // Leave space at the top for the legend.
         let mut chart = frame.build_cartesian_2d(left..right, 0.0..y_max.max(1.0) * 1.25)?;
         let x_label = |x: &f64| {
             if points().any(|(point_x, _)| (point_x - x).abs() < 1e-6) {
@@ -292,7 +289,6 @@ pub fn horizontal_bars(
     let top = groups.len() as f64;
 
     render(labels, size, |frame| {
-        // Leave space on the right for the legend.
         let mut chart = frame
             .y_label_area_size(ROW_NAME_WIDTH)
             .build_cartesian_2d(0.0..x_max * 1.35, 0.0..top)?;
@@ -353,7 +349,6 @@ fn longest_bar(
     }
 }
 
-/// Renders an SVG. `draw` adds the axes and data to a frame with the title and margins set.
 fn render(
     labels: Labels<'_>,
     size: (u32, u32),

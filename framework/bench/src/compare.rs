@@ -229,7 +229,6 @@ impl Args {
         self.load.pace(self.rate, self.window)
     }
 
-    /// Returns the options for the single-core pass: one client, with every process on one core.
     fn single_core_options(&self) -> (LoadArgs, PlacementArgs) {
         let load = LoadArgs {
             clients: 1,

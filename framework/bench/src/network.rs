@@ -1,7 +1,6 @@
 //! A virtual network with a namespace per host, plus one for the bridge between them.
 //!
-//! The nodes, the aggregator and the load generator each get a host with one veth interface,
-//! because a kernel-bypass datapath needs an interface to itself.
+//! Each host has one veth interface, because a kernel-bypass datapath needs an interface to itself.
 //!
 //! The namespaces are anonymous and kept alive only by descriptors and processes, so the kernel
 //! cleans them up when we exit, even after `kill -9`.
@@ -29,7 +28,6 @@ const BYPASS_LOAD_HOST: u16 = 101;
 const AGGREGATOR_HOST: u16 = 102;
 
 const BRIDGE: &str = "switch";
-/// Interface group for the current cluster's bridge ports.
 const CLUSTER_PORT_GROUP: u32 = 1;
 
 /// Minimum burst size of a shaped link, in bytes.
@@ -57,8 +55,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Creates the hosts and connects them to the switch. `link_mbit` limits the nodes' links in
-    /// each direction, and `clients` is the load generator's datapath.
+    /// `link_mbit` limits the nodes' links in each direction.
     pub(crate) fn new(
         hosts: Hosts,
         link_mbit: Option<u32>,
@@ -100,8 +97,8 @@ impl Network {
             .map(|(id, namespace)| (*id, namespace.path()))
     }
 
-    /// Runs `start` on the aggregator's host, if any, so that an aggregator that it spawns inherits
-    /// that namespace.
+    /// Runs `start` on the aggregator's host, if any, so that what it spawns inherits that
+    /// namespace.
     pub(crate) fn on_aggregator_host<T>(
         &self,
         start: impl FnOnce() -> Result<T, Failure>,
@@ -125,7 +122,6 @@ impl Network {
             .collect()
     }
 
-    /// Datagrams received so far by UDP sockets on the load generator's host.
     pub(crate) fn received_by_load_sockets(&self) -> Option<u64> {
         parse_udp_received(&fs::read_to_string("/proc/thread-self/net/snmp").ok()?)
     }
@@ -155,7 +151,6 @@ struct Switch {
 }
 
 impl Switch {
-    /// Returns the process-wide switch, creating it on first use.
     fn shared() -> Result<&'static Self, Failure> {
         static SWITCH: OnceLock<Switch> = OnceLock::new();
         if let Some(switch) = SWITCH.get() {
@@ -205,7 +200,7 @@ impl Switch {
     }
 }
 
-/// Creates a host and connects it to the bridge, leaving this thread in the `switch` namespace.
+/// Creates a host on the bridge, leaving this thread in the `switch` namespace.
 fn add_host(switch: &Namespace, number: u16, link_mbit: Option<u32>) -> Result<Namespace, Failure> {
     let host = Namespace::create_and_enter()?;
     let port = bridge_port_name(number);
@@ -249,7 +244,7 @@ fn limit_send_rate(interface: &str, mbit: Option<u32>) -> Result<(), Failure> {
     ))
 }
 
-/// The `tc` arguments for a link. Bursts cover at least 1 ms to compensate for late timers.
+/// Bursts cover at least 1 ms to compensate for late timers.
 fn token_bucket_args(mbit: u32) -> String {
     let bytes_per_ms = mbit * 1000 / 8;
     let burst = bytes_per_ms.max(BURST_MIN);
@@ -259,7 +254,6 @@ fn token_bucket_args(mbit: u32) -> String {
     )
 }
 
-/// Parses an interface's received and sent bytes from `/proc/net/dev`.
 fn parse_link_bytes(devices: &str, interface: &str) -> Option<[u64; 2]> {
     const RECEIVED_BYTES_COLUMN: usize = 0;
     const SENT_BYTES_COLUMN: usize = 8;
@@ -280,7 +274,6 @@ fn parse_udp_received(snmp: &str) -> Option<u64> {
     values.split(' ').next()?.parse().ok()
 }
 
-/// Runs a space-separated command line in the current namespace.
 fn run_command(line: &str) -> Result<(), Failure> {
     let mut words = line.split(' ');
     // A separate process group shields the command from Ctrl-C.
@@ -300,7 +293,6 @@ fn run_command(line: &str) -> Result<(), Failure> {
     .todo("Check that the kernel has the bridge, veth and sch_tbf modules."))
 }
 
-/// Returns the thread to its original namespace on drop.
 #[derive(Debug)]
 struct NamespaceGuard {
     namespace: Namespace,
@@ -341,7 +333,6 @@ impl Namespace {
         enter_namespace(Some(&self.0)).map_err(|error| namespace_error("enter", &error))
     }
 
-    /// A path through which other processes can open this namespace.
     fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }

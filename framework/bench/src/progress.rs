@@ -76,7 +76,6 @@ impl ProgressBar {
         }
     }
 
-    /// Applies `modify` to the state and redraws the bar.
     fn update(&self, modify: impl FnOnce(&mut State)) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         modify(&mut state);

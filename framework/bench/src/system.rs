@@ -28,7 +28,6 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 const KERNEL_DROPS_PREFIX: &str = "socket.datagrams_dropped_kernel.";
 
-/// The same snapshot interval as outside benchmarks.
 const DEFAULT_SNAPSHOT_MIB: u16 = 512;
 
 /// Options for the cluster that a benchmark starts.
@@ -161,7 +160,6 @@ impl System {
         }
     }
 
-    /// Wraps a cluster that we started, which must run the workload's service.
     pub(crate) fn from_local_cluster(
         cluster: LocalCluster,
         placement: &PlacementArgs,
@@ -190,7 +188,6 @@ impl System {
         self
     }
 
-    /// Targets the running cluster that the configuration at `path` describes.
     pub(crate) fn from_config_file(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
         let config = hovercraft_commands::command::load_config(path)?;
         let name = format!(
@@ -235,7 +232,6 @@ impl System {
         }
     }
 
-    /// Reads the nodes' resource usage, paired with the operations `answered` so far.
     pub(crate) fn read_usage(&self, answered: u64) -> Usage {
         let Some(options) = self.target.cluster() else {
             return Usage {
@@ -298,7 +294,6 @@ impl System {
     }
 }
 
-/// Starts a local cluster and waits until it's ready. Returns `None` if interrupted.
 pub(super) fn start_cluster(
     group: GroupArgs,
     node: NodeCommand,
@@ -344,10 +339,8 @@ pub(crate) struct Usage {
     answered: u64,
     leader: Option<u16>,
     node_ids: Vec<u16>,
-    /// Only for the processes that we started.
     cpu_times: BTreeMap<u16, Duration>,
     aggregator_cpu_time: Option<Duration>,
-    /// Only from the nodes that answered in time.
     reports: Vec<StatusReport>,
 }
 
@@ -412,7 +405,6 @@ impl Traffic {
 }
 
 impl Usage {
-    /// Computes the costs per operation, or `None` if none was answered since `before`.
     pub(crate) fn costs_since(&self, before: &Self) -> Option<Costs> {
         let operations = self
             .answered
@@ -465,7 +457,6 @@ impl Usage {
         })
     }
 
-    /// Pairs the node's two status reports, or returns `None` if either is missing.
     fn activity(&self, before: &Self, node: u16) -> Option<Activity> {
         let report = |usage: &Self| {
             usage

@@ -23,7 +23,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// The duration for a load that isn't limited by time.
 pub const UNLIMITED_DURATION: Duration = Duration::from_secs(86_400);
 
-/// The footnote for uncertain values.
 pub(crate) const UNCERTAIN_FOOTNOTE: &str = "~ uncertain: measured in a run that failed a check";
 
 /// Parameters shared by all runs on a system.
@@ -177,7 +176,6 @@ impl Bench<'_> {
         Ok(self.summarize(system, pace, report, costs))
     }
 
-    /// Judges the generator's `report` and summarizes it as a trial.
     fn summarize(
         &self,
         system: &System,
@@ -262,8 +260,7 @@ pub(super) struct ReportedTrials<'a> {
     pub(super) is_uncertain: bool,
 }
 
-/// Selects the trials whose latencies to report: the usable ones or, failing that, all that
-/// measured an operation.
+/// Selects the usable trials or, failing that, all that measured an operation.
 pub(super) fn select_reported(trials: &[Trial]) -> ReportedTrials<'_> {
     let is_uncertain = !trials.iter().any(|trial| trial.usable);
     let trials = trials
@@ -276,8 +273,7 @@ pub(super) fn select_reported(trials: &[Trial]) -> ReportedTrials<'_> {
     }
 }
 
-/// Tabulates each class's median percentiles over the [`select_reported`] trials of each group.
-/// `None` if the workload has no classes.
+/// Tabulates each class's median percentiles. `None` if the workload has no classes.
 pub(super) fn class_table<'a>(
     title: &str,
     groups: impl Iterator<Item = (String, &'a [Trial])>,

@@ -27,10 +27,7 @@ pub trait Workload: Send + Sync {
         &[]
     }
 
-    /// Validates the options. Called first, on the main thread.
-    ///
-    /// # Errors
-    /// Returns an error if the options are invalid for this workload.
+    /// Rejects options that are invalid for this workload. Called first, on the main thread.
     fn prepare(&self, _: &WorkloadOptions) -> Result<(), BoxError> {
         Ok(())
     }
@@ -236,7 +233,6 @@ impl Workload for RandomWorkload {
     }
 }
 
-/// Like `parse_share`, but also accepts 100%.
 fn parse_share_inclusive(text: &str) -> Result<f64, String> {
     if matches!(text.trim(), "1" | "100%") {
         Ok(1.0)

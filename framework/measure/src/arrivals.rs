@@ -29,8 +29,6 @@ pub struct Arrivals {
 impl Arrivals {
     /// Creates schedule number `part` of `parts`, which together run at `rate` operations per
     /// second. Panics unless `rate` is positive and finite, and `part < parts`.
-    ///
-    /// Poisson schedules add up to a Poisson process, and fixed schedules are staggered.
     pub fn new(
         process: Process,
         rate: f64,

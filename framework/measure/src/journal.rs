@@ -1,7 +1,4 @@
 //! Records reply times and counter increments for `bench failover`.
-//!
-//! The times give the outage. Comparing the increments with the counter's final value reveals lost
-//! and duplicated writes.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -77,7 +74,6 @@ impl Requests for RecordingRequests {
         }
     }
 
-    /// Records the reply time, and whether the increment was or may have been executed.
     fn ended(&mut self, ended: &Ended<'_>) {
         let increment = match ended.result {
             Ok(body) => {
@@ -115,7 +111,7 @@ impl Requests for RecordingRequests {
     }
 }
 
-/// Whether an injected fault can explain `error`. Any other error points to a mistake in the setup.
+/// Any error that an injected fault can't explain points to a mistake in the setup.
 fn is_caused_by_faults(error: &CallError) -> bool {
     let is_transient = matches!(
         error.kind(),

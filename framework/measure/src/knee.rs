@@ -11,13 +11,11 @@ pub enum Finding {
     Unusable,
 }
 
-/// A safety limit that typical searches never reach.
 const TRIES_MAX: usize = 40;
 /// The limit while no rate has met the SLO.
 const BACK_OFF_TRIES_MAX: usize = TRIES_MAX / 4;
 
-/// A search in progress. Measure at [`Search::next_rate`] and pass the result to
-/// [`Search::visited`].
+/// A search in progress. Measure at [`Search::next_rate`], then call [`Search::record`].
 #[derive(Debug)]
 pub struct Search {
     next_rate: Option<f64>,

@@ -32,7 +32,6 @@ pub struct Summary {
 impl Default for Latencies {
     fn default() -> Self {
         let mut histogram = Histogram::new(3).expect("a precision of three digits is valid");
-        // Resize automatically, so that no value is clamped or rejected.
         histogram.auto(true);
         Self(histogram)
     }
@@ -100,7 +99,6 @@ pub(super) struct LatencyBatch {
 }
 
 impl LatencyBatch {
-    /// Counts a duration, first flushing the pending ones to `latencies` if they differ.
     #[inline]
     pub(super) fn record(&mut self, begin: Instant, end: Instant, latencies: &mut Latencies) {
         let nanos = end.as_nanos().saturating_sub(begin.as_nanos());

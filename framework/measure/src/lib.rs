@@ -1,11 +1,9 @@
 //! Load generation, latency measurement, and statistical validation of the results.
 //!
-//! This crate holds the per-request code of `hovercraft bench`, and leaves reporting to the caller.
-//! Only [`generator`], [`tcp`] and [`machine`] do I/O. The other modules take time, seeds and
-//! samples as arguments.
+//! This crate holds the per-request code of `hovercraft bench`. Only [`generator`], [`tcp`] and
+//! [`machine`] do I/O.
 //!
-//! A run starts in [`generator`], whose threads each follow the schedule of a [`load`]. [`verdict`]
-//! then decides whether the results are valid.
+//! A run starts in [`generator`], and [`verdict`] decides whether its results are valid.
 
 #![deny(unsafe_code)]
 

@@ -1,9 +1,7 @@
 //! One thread's load, sans-IO: schedules operations and records their results.
 //!
-//! Submit each operation from [`Load::poll_due`], report it with [`Load::on_submitted`] or
-//! [`Load::on_queue_full`], and call [`Load::on_completed`] when it completes. Poll again no later
-//! than [`Load::next_deadline`]. Once [`Load::is_finished`], collect the results with
-//! [`Load::into_results`].
+//! Submit each operation from [`Load::poll_due`], and report what becomes of it. Poll again no
+//! later than [`Load::next_deadline`], until [`Load::is_finished`].
 //!
 //! In an open loop, latency is measured from the due time, so a slow generator or system can't hide
 //! the wait that a real client would have seen. In a closed loop, each client keeps a window of
@@ -159,13 +157,12 @@ pub struct ThreadResults {
     pub gaps: Vec<f64>,
 }
 
-/// One thread's load. See the [module documentation](self).
+/// One thread's load.
 #[derive(Debug)]
 pub struct Load {
     plan: Plan,
     arrivals: Option<Arrivals>,
     rng: SmallRng,
-    /// Open loop only.
     last_sent: Vec<Option<Instant>>,
     /// A client index for each free window slot. Closed loop only.
     free_slots: Vec<usize>,
@@ -175,7 +172,7 @@ pub struct Load {
     measured_until: Instant,
     results: ThreadResults,
 
-    /// Pending updates to the histograms in `part`.
+    /// Pending updates to the histograms in `results`.
     from_due: LatencyBatch,
     from_sent: LatencyBatch,
     lag: LatencyBatch,

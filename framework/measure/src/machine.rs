@@ -70,7 +70,7 @@ pub fn disk_usage(directory: &Path) -> u64 {
         .sum()
 }
 
-/// Whether `program` is on the `PATH_ARG`.
+/// Whether `program` is on the `PATH`.
 pub fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())

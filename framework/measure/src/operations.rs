@@ -170,7 +170,6 @@ impl Operations {
         self.to_global_record(local_number)
     }
 
-    /// Maps a record number local to this stream to the global one.
     fn to_global_record(&self, local_number: u64) -> u64 {
         let initial_records = self.keys.records() - self.inserted;
         if local_number < initial_records {

@@ -121,7 +121,6 @@ impl Zipf {
             (1.0 - (2.0 / self.ranks as f64).powf(1.0 - self.theta)) / (1.0 - zeta_two / self.zeta);
     }
 
-    /// Samples a rank, where 0 is the most popular.
     fn sample(&self, rng: &mut SmallRng) -> u64 {
         let uniform = rng.random::<f64>();
         let scaled = uniform * self.zeta;
@@ -135,7 +134,7 @@ impl Zipf {
     }
 }
 
-/// Spreads popular records across the key space with FNV-1a.
+/// FNV-1a.
 fn scatter(rank: u64) -> u64 {
     const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const FNV_PRIME: u64 = 0x0100_0000_01b3;

@@ -51,7 +51,6 @@ impl Samples {
         }
 
         if self.kept.len() == self.max {
-            // Drop every other sample.
             let mut position = 0_usize;
             self.kept.retain(|_| {
                 position += 1;

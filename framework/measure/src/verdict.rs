@@ -26,7 +26,6 @@ use crate::statistics::{anderson_darling, dickey_fuller, interval, median, spear
 /// How many gaps the arrival check tests. With many more, the clock's granularity would fail it.
 const GAPS_TESTED: usize = 500;
 const STRETCHES: usize = 200;
-/// Maximum ratio between the median latencies of a run's quarters.
 const DRIFT_MAX: f64 = 1.5;
 /// Allowed relative difference between replies and offered operations, on top of chance.
 const RATE_TOLERANCE: f64 = 0.02;
@@ -261,7 +260,6 @@ fn interval_check(interval: Option<Interval>, samples: usize, demands: &Requirem
     }
 }
 
-/// Checks that replies kept up with the offered `rate`, allowing for random variation.
 fn rate_check(run: &Measured, process: Process, rate: f64) -> Check {
     let random_variation = match process {
         Process::Poisson => 3.0 / (rate * run.seconds).sqrt(),
@@ -329,7 +327,6 @@ fn arrivals_check(gaps: &[f64], process: Process) -> Check {
     }
 }
 
-/// Checks that the generator itself kept to its schedule.
 fn lag_check(total: &ThreadResults) -> Check {
     let lag = total.lag.quantile(0.99);
     let latency = total.from_due.quantile(0.99);
@@ -346,7 +343,6 @@ fn lag_check(total: &ThreadResults) -> Check {
     }
 }
 
-/// Checks that latency was in a steady state instead of drifting.
 fn stationarity_check(samples: &[Sample]) -> Check {
     if samples.len() < STRETCHES {
         return insufficient_data("stationarity", "samples", samples.len(), STRETCHES);
@@ -387,7 +383,6 @@ fn insufficient_data(name: &'static str, what: &str, found: usize, needed: usize
     }
 }
 
-/// The independent samples needed for a confidence interval of `quantile`.
 fn samples_min(quantile: f64) -> usize {
     let tail = (1.0 - interval::CONFIDENCE) / 2.0;
     let outer_quantile = quantile.max(1.0 - quantile);

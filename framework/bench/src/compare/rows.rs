@@ -17,7 +17,6 @@ pub struct Row {
     /// Rounds that passed all checks.
     pub(super) usable: usize,
     pub(super) rounds: usize,
-    /// Whether no round is usable, which makes the percentiles uncertain.
     pub(super) uncertain: bool,
     /// Each percentile is the median over the usable rounds, or over all rounds if none is usable.
     pub(super) p50_us: Option<f64>,
@@ -42,7 +41,6 @@ pub struct Row {
     pub(super) single_core_trials: Vec<Trial>,
 }
 
-/// Builds every table that applies to `rows`. `baselines` comes from [`Extras`](super::Extras).
 pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Table> {
     let mut tables = vec![client_table(rows)];
     tables.extend(class_table(
@@ -114,7 +112,6 @@ fn client_table(rows: &[Row]) -> Table {
     table
 }
 
-/// Tabulates CPU time per operation, also as a multiple of each baseline.
 fn cpu_table(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
     let baseline_headers: Vec<String> = baselines
         .iter()
@@ -295,7 +292,6 @@ fn median_traffic(trials: &[Trial], nodes: Nodes) -> Option<[f64; 4]> {
 }
 
 impl Row {
-    /// Summarizes a system's trials, one per round.
     pub(super) fn new(trials: Vec<Trial>, single_core_trials: Vec<Trial>) -> Self {
         let spread_over = |trials: &[Trial], value: fn(&Trial) -> Option<f64>| {
             Spread::of(&trials.iter().filter_map(value).collect::<Vec<_>>())

@@ -11,7 +11,6 @@ use crate::chart::Line;
 pub(super) struct Distribution {
     #[serde(flatten)]
     summary: Summary,
-    /// The upper bound in µs and the count of each non-empty bucket.
     buckets: Vec<(f64, u64)>,
 }
 
@@ -49,7 +48,6 @@ impl Distribution {
         })
     }
 
-    /// Plots the time in ms against the cumulative percentage of repetitions.
     pub(super) fn cumulative_line(&self, name: String) -> Line {
         let mut cumulative = 0;
         let mut points = Vec::new();

@@ -34,7 +34,6 @@ pub(super) const INTERRUPTED: &str = "interrupted";
 pub(super) struct Group<'a> {
     // Must be dropped before `hosts`, so that the processes exit before their network is removed.
     pub(super) cluster: LocalCluster,
-    /// `None` if the cluster runs on loopback.
     hosts: Option<Hosts<'a>>,
     pub(super) options: ClientOptions,
     placement: &'a PlacementArgs,
@@ -51,7 +50,6 @@ struct Hosts<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// Starts a cluster that runs `service`. With `datapaths`, each process gets its own host.
     pub(super) fn start(
         group: GroupArgs,
         datapaths: Option<&'a Datapaths>,
@@ -115,8 +113,8 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Returns the share of the nodes' datagrams that used rings, and fails if most used sockets.
-    /// `None` if the datapath has no rings or no node answers.
+    /// Fails if most datagrams used sockets. `None` if the datapath has no rings or no node
+    /// answers.
     pub(super) fn verify_rings(&self) -> Result<Option<RingShare>, Failure> {
         let Some(hosts) = &self.hosts else {
             return Ok(None);
@@ -176,7 +174,6 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Returns the leader if every node votes and has caught up, and any aggregator is armed.
     fn healthy_leader(&mut self) -> Option<u16> {
         let node_count = self.cluster.config.nodes.len();
         let members = self.operator.members_by_leader(STATUS_TIMEOUT).ok()?;
@@ -220,8 +217,7 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Injects a fault and returns when it took effect. The caller should extend the result's
-    /// `until` to the end of the load.
+    /// The caller should extend the result's `until` to the end of the load.
     pub(super) fn inject(
         &mut self,
         kind: FaultKind,
@@ -260,7 +256,6 @@ impl<'a> Group<'a> {
         })
     }
 
-    /// Returns how many elections the reachable nodes have won since the last call.
     pub(super) fn take_new_elections(&mut self) -> u64 {
         let mut elections = 0;
         for report in self.cluster.reports() {
@@ -273,8 +268,7 @@ impl<'a> Group<'a> {
         elections
     }
 
-    /// Asks the new leader for the phases of the failover. `None` if the leader was elected before
-    /// the fault `began`.
+    /// Returns `None` if the leader was elected before the fault `began`.
     pub(super) fn query_phases(
         &mut self,
         began: Instant,

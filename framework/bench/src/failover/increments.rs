@@ -1,5 +1,5 @@
-//! The failover load. If the service has a counter, every operation increments it, so that lost and
-//! duplicated writes can be detected.
+//! The failover load, which increments a counter, if there is one, to detect lost and duplicated
+//! writes.
 
 use history::linearizability::increments::Totals;
 use hovercraft_commands::any_app::{AnyApp, CounterRequests};
@@ -42,7 +42,6 @@ impl Load {
         matches!(self, Self::Increments(..))
     }
 
-    /// Returns the requests for one repetition, which gets its own counter or seed.
     pub(super) fn request_source(self, repetition: u64) -> Source {
         match self {
             Self::Increments(_, counter) => {
@@ -63,8 +62,7 @@ impl Load {
         }
     }
 
-    /// Reads the repetition's counter and compares it with the recorded increments. Without a
-    /// counter, the totals are zero.
+    /// Compares the counter with the recorded increments. Without a counter, the totals are zero.
     pub(super) fn check_counter(
         self,
         repetition: u64,

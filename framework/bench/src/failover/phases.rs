@@ -7,11 +7,9 @@ use hovercraft_measure::outage::{Outage, serialize_us};
 use r2p2::Instant;
 use serde::Serialize;
 
-/// A breakdown of the time from the fault to the first reply. Each phase starts where the last one
-/// ends.
+/// Consecutive phases from the fault to the first reply.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(super) struct FailoverPhases {
-    /// Why the new leader suspected the old one.
     pub(super) because: String,
     /// Until the new leader suspected the old one.
     #[serde(rename = "detection_us", serialize_with = "serialize_us")]
@@ -28,8 +26,7 @@ pub(super) struct FailoverPhases {
 }
 
 impl FailoverPhases {
-    /// Computes the phases from the leader's `status`, taken at `now`. Returns `None` if the
-    /// election predates the fault.
+    /// `status` was taken at `now`. Returns `None` if the election predates the fault.
     pub(super) fn new(
         status: &ElectionStatus,
         now: Instant,

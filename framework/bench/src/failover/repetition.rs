@@ -45,7 +45,6 @@ pub(super) struct Repetition {
     pub(super) outage: Option<Outage>,
     /// `None` unless another node was elected.
     pub(super) phases: Option<FailoverPhases>,
-    /// Elections beyond those that the fault should cause.
     pub(super) false_alarms: u64,
     pub(super) acknowledged: u64,
     /// Increments with an unknown outcome.

@@ -19,7 +19,6 @@ pub(super) struct Row {
     pub(super) repetitions: usize,
     /// Repetitions after which the cluster never answered again.
     pub(super) never_answered: usize,
-    /// From the fault to the first reply to an operation sent after it.
     pub(super) until_answered: Distribution,
     pub(super) silence: Distribution,
     pub(super) silence_before: Distribution,
@@ -30,7 +29,6 @@ pub(super) struct Row {
     pub(super) election: Distribution,
     pub(super) first_commit: Distribution,
     pub(super) answer: Distribution,
-    /// Why new leaders suspected the old one, and how often.
     pub(super) because: BTreeMap<String, usize>,
     pub(super) false_alarms: u64,
 }
@@ -110,7 +108,6 @@ pub(super) fn table(rows: &[Row]) -> Table {
     table
 }
 
-/// Tabulates the failover phases, or returns `None` if no fault led to an election.
 pub(super) fn phase_table(rows: &[Row]) -> Option<Table> {
     let mut table = Table::new(&[
         "of which, ms",

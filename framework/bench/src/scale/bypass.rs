@@ -25,14 +25,12 @@ pub(super) struct RingShares {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Counters {
     pub(super) nodes: DatagramCounts,
-    /// Both aggregator fields are zero if there is no aggregator.
     pub(super) aggregator: DatagramCounts,
     aggregator_cpu_time: Duration,
 }
 
 impl Counters {
-    /// Queries the nodes and the aggregator. The cluster must be idle, because a saturated node may
-    /// not answer.
+    /// The cluster must be idle, because a saturated node may not answer.
     pub(super) fn read(cluster: &LocalCluster) -> Result<Self, Failure> {
         let to_failure =
             |error| Failure::new(format!("cannot read the cluster's counters: {error}"));

@@ -26,7 +26,6 @@ struct Metric {
 }
 
 impl Metric {
-    /// Summarizes one `figure` of the samples, and its ratio to `reference` round by round.
     fn new(samples: &[Sample], reference: &[Sample], figure: fn(&Sample) -> Option<f64>) -> Self {
         let ratio = |(sample, reference)| {
             let value = figure(sample)?;
@@ -66,8 +65,7 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    /// Compares `samples` with the first datapath's `reference` samples, which may be empty. Both
-    /// are in round order.
+    /// `reference` holds the first datapath's samples, if any. Both are in round order.
     pub(super) fn new(samples: &[Sample], reference: &[Sample]) -> Self {
         Self {
             rate: Metric::new(samples, reference, |run| Some(run.rate)),
@@ -81,7 +79,6 @@ impl Comparison {
     }
 }
 
-/// Tabulates each system's costs, with ratios relative to the `baseline` datapath.
 pub(super) fn table(baseline: &str, rows: &[(&str, Comparison)]) -> Table {
     let ratio_header = format!("x {baseline}");
     let rate_ratio_header = format!("replies/s x {baseline}");

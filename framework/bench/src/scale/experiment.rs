@@ -85,7 +85,6 @@ impl Experiment {
         Ok(())
     }
 
-    /// Lists the unreplicated server first, then each cluster on each datapath.
     fn systems_under_test(&self) -> Vec<SystemUnderTest<'_>> {
         let subject = |group, datapaths| SystemUnderTest {
             group,

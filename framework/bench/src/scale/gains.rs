@@ -35,9 +35,7 @@ pub struct Rounds {
     datapaths: Datapaths,
     /// Replies per second in each round.
     rates: Vec<f64>,
-    /// Median over the rounds.
     utilization: Utilization,
-    /// Median over the rounds.
     cost: Option<Cost>,
     /// Operations that timed out, were refused or failed, over all rounds.
     unanswered: u64,
@@ -63,7 +61,7 @@ pub struct Row {
 }
 
 impl Rounds {
-    /// Summarizes a system's `trials`, which must be in round order.
+    /// `trials` must be in round order.
     pub(super) fn new(group: GroupArgs, datapaths: Datapaths, trials: Vec<Measurement>) -> Self {
         let utilizations: Vec<_> = trials.iter().map(|run| run.utilization).collect();
         let costs: Vec<_> = trials.iter().filter_map(|run| run.cost).collect();
@@ -90,7 +88,6 @@ impl Rounds {
         self.trials.iter().map(|run| run.sample).collect()
     }
 
-    /// Whether `other` is the same cluster on other datapaths.
     fn is_variant_of(&self, other: &Self) -> bool {
         self.mode == other.mode && self.nodes == other.nodes && self.datapaths != other.datapaths
     }
@@ -222,7 +219,6 @@ impl Gains {
         table
     }
 
-    /// Compares the datapaths, or returns `None` if all clusters use the default.
     pub(super) fn datapath_table(&self) -> Option<Table> {
         if self.clusters().all(|row| row.rounds.datapaths.is_default()) {
             return None;
@@ -253,7 +249,6 @@ impl Gains {
         self.0.iter().enumerate().filter_map(warning).collect()
     }
 
-    /// Plots gain against cluster size, with a bar per mode and datapath.
     pub(super) fn chart(&self, title: &str) -> Result<String, ChartError> {
         let (_, clusters) = self.0.split_first().ok_or(ChartError::Empty)?;
         let mut sizes: Vec<usize> = clusters.iter().map(|row| row.rounds.nodes).collect();

@@ -35,7 +35,6 @@ struct Capacity {
 #[derive(Debug)]
 pub(super) struct Reading {
     taken_at: Instant,
-    /// CPU time per node.
     nodes: Vec<Duration>,
     /// CPU time per node thread, by thread id.
     threads: BTreeMap<u32, Duration>,
@@ -47,7 +46,6 @@ pub(super) struct Reading {
     cores: [Ticks; 2],
 }
 
-/// Time on a set of cores, in `/proc/stat` ticks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Ticks {
     /// Includes time stolen by a hypervisor.
@@ -105,8 +103,7 @@ impl<'a> Meter<'a> {
         }
     }
 
-    /// Computes the utilization between two readings, in which the generator's `threads` kept
-    /// `generator_cores` cores busy.
+    /// `generator_cores` is how many cores the generator's `threads` kept busy.
     pub(super) fn utilization_between(
         &self,
         before: &Reading,
@@ -120,8 +117,7 @@ impl<'a> Meter<'a> {
 }
 
 impl Reading {
-    /// Computes the cost per operation at `rate` operations per second. `None` if nothing was
-    /// answered or the kernel doesn't report thread times.
+    /// Returns `None` if nothing was answered or the kernel doesn't report thread times.
     pub(super) fn cost_since(&self, before: &Self, rate: f64) -> Option<Cost> {
         let operations = rate * self.taken_at.since(before.taken_at).as_secs_f64();
         let thread_time = |(id, now): (&u32, &Duration)| {
@@ -144,7 +140,6 @@ impl Reading {
         }
     }
 
-    /// The share of the load generator's `received` datagrams that bypassed its sockets.
     pub(super) fn load_ring_share_since(&self, before: &Self, received: u64) -> Option<f64> {
         if received == 0 {
             return None;
@@ -165,7 +160,6 @@ impl Reading {
     }
 }
 
-/// Reads the CPU time of each thread of `pid`, by thread id.
 fn thread_times(pid: u32) -> impl Iterator<Item = (u32, Duration)> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
@@ -180,7 +174,6 @@ fn thread_times(pid: u32) -> impl Iterator<Item = (u32, Duration)> {
 }
 
 impl Capacity {
-    /// Relates the usage between two readings to this capacity.
     fn utilization(
         self,
         before: &Reading,

@@ -1,9 +1,7 @@
 //! `hovercraft bench scale`: measures the gain of a cluster over one unreplicated server.
 //!
-//! An [`Experiment`] runs each system on a `testbed` built from network namespaces and
-//! [`cgroups`](crate::cgroups). The `meter` measures how busy each resource was, [`limit`]
-//! identifies the bottleneck, and [`gains`] summarizes the rounds. With several datapaths, `bypass`
-//! verifies that the rings were used and `comparison` compares their costs.
+//! An [`Experiment`] runs each system under [`cgroups`](crate::cgroups), [`limit`] identifies the
+//! bottleneck, and [`gains`] summarizes the rounds.
 
 mod bypass;
 mod comparison;
@@ -194,7 +192,6 @@ impl Args {
     }
 }
 
-/// Every combination of replicated mode and size, smallest first within a mode.
 fn cluster_combinations(modes: &[ModeArg], sizes: &[u16]) -> Vec<GroupArgs> {
     let mut sizes = sizes.to_vec();
     sizes.sort_unstable();

@@ -52,8 +52,7 @@ fn parse_link(text: &str) -> Result<Allowance, String> {
         .ok_or_else(|| "expected 1mbit to 10gbit, such as 100mbit, or none".to_owned())
 }
 
-/// Parses an integer with one of `units` (suffix and multiplier), or `none` for no limit. The outer
-/// `None` means invalid.
+/// `units` holds suffixes and multipliers. The outer `None` means invalid.
 fn parse_limit(
     text: &str,
     units: &[(&str, u32)],

@@ -45,8 +45,7 @@ impl Testbed {
         hosted::check_tools(resources.link_mbit)
     }
 
-    /// Starts a cluster and preloads its records. The CPU limit is applied last, so that it slows
-    /// down neither step.
+    /// The CPU limit is applied last, so that it doesn't slow down startup or preloading.
     pub(super) fn start(
         group: GroupArgs,
         datapaths: &Datapaths,
@@ -84,7 +83,6 @@ impl Testbed {
         Ok(testbed)
     }
 
-    /// Runs the load once and measures its resource usage.
     pub(super) fn measure(
         mut self,
         bench: &Bench<'_>,

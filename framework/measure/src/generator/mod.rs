@@ -1,8 +1,7 @@
 //! The multi-threaded load generator.
 //!
 //! Each thread drives a [`Load`](crate::load::Load) over several logical clients. Each client has
-//! its own socket and session, so servers can't tell that they share a thread. The calling thread
-//! reports progress to an [`Observer`] until the load threads finish.
+//! its own socket and session, so servers can't tell that they share a thread.
 
 mod worker;
 
@@ -52,7 +51,6 @@ impl Target {
         }
     }
 
-    /// Creates one logical client and its socket.
     fn create_client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
         match *self {
             Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
@@ -295,7 +293,6 @@ pub fn run(
             scope.spawn(move || {
                 let result = Worker::new(shared, part)
                     .and_then(|worker| worker.run(requests(part).as_mut()));
-                // Fails only if the receiver has stopped waiting.
                 _ = sender.send(result);
             });
         }
@@ -328,7 +325,6 @@ pub fn run(
     })
 }
 
-/// Reports progress and collects `results` until all threads have finished.
 fn supervise<T>(
     shared: &Shared<'_>,
     observer: &mut dyn Observer,
@@ -349,7 +345,6 @@ fn supervise<T>(
         };
         match receiver.recv_timeout(phase_end.since(now).min(PROGRESS_INTERVAL)) {
             Ok(result) => {
-                // A failed thread stops all others.
                 shared.stop.fetch_or(result.is_err(), Ordering::Relaxed);
                 results.push(result);
             }

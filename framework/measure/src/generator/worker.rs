@@ -17,7 +17,6 @@ use crate::load::{InFlight, Load, OperationOutcome, Plan, ThreadResults};
 use hovercraft_platform::thread;
 
 const RECEIVE_BUDGET: usize = 256;
-/// Operations to submit before reading the sockets again.
 const SUBMIT_BUDGET: usize = 256;
 /// Scatters the seeds of different runs.
 const SEED_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -102,7 +101,7 @@ struct InFlightTable {
 }
 
 impl InFlightTable {
-    /// Adds an operation. `ticket` must be the newest so far.
+    /// `ticket` must be the newest so far.
     #[inline]
     fn insert(&mut self, ticket: Ticket, waiting: PendingOperation) {
         if self.slots.is_empty() {
@@ -115,7 +114,6 @@ impl InFlightTable {
         self.slots.push_back(Some(waiting));
     }
 
-    /// Removes an operation, and frees the empty slots at the front.
     #[inline]
     fn remove(&mut self, ticket: Ticket) -> Option<PendingOperation> {
         let index = ticket.0.checked_sub(self.first_ticket)? as usize;
@@ -129,7 +127,6 @@ impl InFlightTable {
 }
 
 impl<'a> Worker<'a> {
-    /// Pins the calling thread and creates the clients for thread number `part`.
     pub(super) fn new(shared: &'a Shared<'a>, part: usize) -> Result<Self, GeneratorError> {
         let options = shared.options;
         thread::pin(&options.cores)?;
@@ -198,7 +195,6 @@ impl<'a> Worker<'a> {
         })
     }
 
-    /// Runs the event loop until the load finishes or is stopped.
     pub(super) fn run(
         mut self,
         requests: &mut dyn Requests,
@@ -249,7 +245,6 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Passes the datagrams from each readable socket to its client.
     fn receive(&mut self) -> Result<(), GeneratorError> {
         for (index, client) in self.clients.iter_mut().enumerate() {
             let socket = SocketId(index);
@@ -277,8 +272,7 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Submits due operations and handles the clients' output, repeating while completions make
-    /// more operations due. Returns whether the budget ran out.
+    /// Repeats while completions make more operations due. Returns whether the budget ran out.
     fn submit_and_drain(
         &mut self,
         now: Instant,
@@ -326,7 +320,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Handles a client's output. Returns whether an operation completed.
+    /// Returns whether an operation completed.
     fn drain_client(&mut self, now: Instant, index: usize, requests: &mut dyn Requests) -> bool {
         let mut any_completed = false;
         loop {
@@ -434,8 +428,7 @@ impl<'a> Worker<'a> {
         self.load.on_completed(operation, now, end);
     }
 
-    /// Maps an error to an [`OperationOutcome`], and remembers the first one that overload can't
-    /// explain.
+    /// Also remembers the first error that overload can't explain.
     fn classify_error(&mut self, error: &CallError) -> OperationOutcome {
         use CallErrorKind as Kind;
 

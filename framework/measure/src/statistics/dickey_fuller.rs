@@ -69,8 +69,7 @@ pub fn statistic(series: &[f64]) -> Option<f64> {
     Some(coefficients[0] / variance.sqrt())
 }
 
-/// Solves `matrix * x = rhs` by Gaussian elimination with pivoting. `None` if the matrix is
-/// singular.
+/// Gaussian elimination with pivoting. `None` if the matrix is singular.
 fn solve(mut matrix: Vec<Vec<f64>>, mut rhs: Vec<f64>) -> Option<Vec<f64>> {
     let width = rhs.len();
     for column in 0..width {

@@ -23,7 +23,6 @@ pub fn enclosing_ranks(count: usize, share: f64) -> Option<(usize, usize)> {
     let mut cumulative = 0.0;
     let mut lower = None;
 
-    // Each bound leaves at most `tail` of the probability outside the interval.
     for k in 0..count {
         if k > 0 {
             ln_binomial += ((count - k + 1) as f64).ln() - (k as f64).ln();
