@@ -15,7 +15,6 @@ fn main() {
     println!("cargo::rustc-env=HOVERCRAFT_COMMIT={commit:.12}");
 }
 
-/// The commit recorded by `cargo package`.
 fn packaged_commit() -> Option<String> {
     let vcs_info = fs::read_to_string(".cargo_vcs_info.json").ok()?;
     let (_, rest) = vcs_info.split_once("\"sha1\"")?;

@@ -161,11 +161,13 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
 
     // Report invalid arguments before contacting the cluster.
     let mut request = command.into_request(hex)?;
+    // The quota is set separately, so the request below only reads it.
     if let Request::Quota { bytes } = &mut request
         && let Some(bytes) = bytes.take()
     {
         set_quota(&client, bytes)?;
     }
+    // Decoding checks the length limits.
     Request::decode(&request.encode()).map_err(too_long)?;
 
     let format = OutputFormat { hex, json };
@@ -235,6 +237,7 @@ impl KvCommand {
                 absent,
             } => {
                 let (expect, new) = match (expected, new) {
+                    // With `--absent`, clap puts the new value in the `expected` position.
                     (Some(new), None) if absent => (None, new),
                     _ if absent => {
                         return Err(Failure::usage(
@@ -305,7 +308,6 @@ struct OutputFormat {
 }
 
 impl OutputFormat {
-    /// Formats `bytes` for the terminal, escaping them unless they're printable.
     fn to_text(self, bytes: &[u8]) -> String {
         if self.hex {
             return to_hex(bytes);
@@ -317,7 +319,6 @@ impl OutputFormat {
         }
     }
 
-    /// Formats `bytes` as a JSON string, or as `{"hex": "00ff"}` if they aren't UTF-8.
     fn to_json(self, bytes: &[u8]) -> Value {
         if self.hex {
             return to_hex(bytes).into();

@@ -1,6 +1,5 @@
-//! A custom datapath with network cards and a switch, all in the memory of one process. Like a
-//! kernel-bypass driver, each card lends frames from its own pool, and no datagram goes through a
-//! socket.
+//! A custom datapath that models network cards and a switch in memory. Like a kernel-bypass driver,
+//! each card lends frames from its own pool.
 //!
 //! `cargo run -p hovercraft --features conformance --example memory_datapath` runs the conformance
 //! suite against it, and then a three-node cluster.
@@ -19,7 +18,6 @@ use hovercraft::datapath::*;
 use hovercraft::{Class, Client, ClusterConfig, Context, Instant, NodeId, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
-/// How many free frames a card keeps.
 const POOL_MAX: usize = 1024;
 /// Per-frame overhead charged to the receive buffer, so that empty datagrams also fill it.
 const FRAME_OVERHEAD: usize = 64;

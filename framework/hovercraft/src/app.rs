@@ -20,10 +20,8 @@ use simulator::Simulation;
 use crate::contents::Contents;
 use crate::subcommand::Command;
 
-/// A service, along with the settings that command-line tools need to run, test and benchmark it.
-///
-/// Call [`run`](Self::run) to use it as your binary's command line, or add it to a
-/// [`Program`](crate::Program) with other services.
+/// A service with its settings for the command-line tools. [Run](Self::run) it alone, or add it to
+/// a [`Program`](crate::Program) with other services.
 ///
 /// ```no_run
 /// # use hovercraft::App;
@@ -114,9 +112,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Makes `up` also start a front end, which is a proxy that clients connect to over TCP.
     ///
-    /// `up` runs the [custom command](crate::Program::command) named `command` with
-    /// `--config FILE --listen ADDRESS`. It then passes the proxy's port to `client`, which returns
-    /// a client command line to suggest to the user.
+    /// `up` runs the [custom command](crate::Program::command) `command` with
+    /// `--config FILE --listen ADDRESS`. Given the proxy's port, `client` returns a command line to
+    /// suggest to the user.
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
         self.app.front_end = Some(FrontEnd { command, client });
         self
@@ -160,8 +158,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self.run_from(std::env::args_os())
     }
 
-    /// Like [`run`](Self::run), but with explicit arguments. See
-    /// [`Program::run_from`](crate::Program::run_from).
+    /// Like [`Program::run_from`](crate::Program::run_from), for this service alone.
     ///
     /// # Panics
     /// Panics if an `App` or `Program` has already run in this process.
@@ -171,8 +168,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             .run_from(&name, arguments.into_iter().map(Into::into).collect())
     }
 
-    /// Runs a [`Command`] that your own parser produced, and returns its exit code. See
-    /// [`Program::run_command`](crate::Program::run_command).
+    /// Like [`Program::run_command`](crate::Program::run_command), for this service alone.
     ///
     /// # Panics
     /// Panics if an `App` or `Program` has already run in this process.

@@ -4,9 +4,8 @@
 //! - [`PipelinedClient`] keeps many calls in flight.
 //! - `AsyncClient`, with the `tokio` feature, can be shared between async tasks.
 //!
-//! Clients are generic over the service. A `Client<Counter>` uses the request and reply types of
-//! `Counter`'s [`Service`](crate::Service) implementation, while a `Client<Bytes>` exchanges raw
-//! bytes.
+//! A `Client<Counter>` uses the request and reply types of the service `Counter`, while a
+//! `Client<Bytes>` exchanges raw bytes.
 //!
 //! # Handling errors
 //!

@@ -1,8 +1,6 @@
-//! Cluster configuration.
+//! Cluster configuration, loaded from a TOML file or built in code.
 //!
-//! A [`ClusterConfig`] can be loaded from a TOML file or built in code.
-//!
-//! Future releases may add fields, so start from an existing value and override only what you need:
+//! Future releases may add fields, so override only what you need in an existing value:
 //!
 //! ```
 //! use hovercraft::config::{ClusterConfig, ConfigErrorKind, Durability, FanOut, LocalPorts, Mode};

@@ -8,7 +8,6 @@ use hovercraft_commands::{Catalog, Command};
 #[cfg(feature = "sim")]
 use hovercraft_sim::Simulations;
 
-/// A binary's type-erased services and commands, with one field per command crate.
 #[derive(Default)]
 pub(crate) struct Contents {
     pub(crate) catalog: Catalog,

@@ -1,8 +1,7 @@
 //! Fault-tolerant services through Raft-based state machine replication.
 //!
 //! You write a deterministic [`Service`] as if it ran on a single server, and HovercRaft replicates
-//! it across a cluster. Clients get linearizable reads and writes, and the service stays available
-//! as long as a majority of its nodes are up.
+//! it. Clients get linearizable reads and writes as long as a majority of the nodes are up.
 //!
 //! # Writing a service
 //!
@@ -47,15 +46,15 @@
 //! }
 //! ```
 //!
-//! Every node applies the same writes in the same order to its own copy of the state. To keep the
-//! copies identical, `apply` must depend only on that state and its arguments, never on the system
-//! clock or a random number generator. If it needs the time, it can get it from the [`Context`].
+//! Every node applies the same writes in the same order. To keep their states identical, `apply`
+//! must depend only on the state and its arguments, never on the system clock or a random number
+//! generator. It can get the time from the [`Context`].
 //!
 //! # Running a cluster
 //!
-//! In production, each [`Node`] runs on its own machine, and nodes and clients all
-//! [load](ClusterConfig::load) the same [configuration](config). To try things out, you can run
-//! three nodes and a [`Client`] in one process:
+//! Nodes and clients all [load](ClusterConfig::load) the same [configuration](config). In
+//! production each [`Node`] has its own machine, but you can try three nodes and a [`Client`] in
+//! one process:
 //!
 //! ```no_run
 //! # use hovercraft::{Class, Client, ClusterConfig, Context, Node, NodeId, QueryContext, Service};
@@ -90,14 +89,12 @@
 //!
 //! # Testing
 //!
-//! You don't need a cluster to test a service. A [`Harness`](testing::Harness) runs it inside a
-//! unit test, with a clock that you control. With the `simulator` feature, you can also run it in
-//! simulated clusters that lose packets and crash nodes.
+//! A [`Harness`](testing::Harness) runs a service inside a unit test, with a clock that you
+//! control. The `simulator` feature adds simulated clusters that lose packets and crash nodes.
 //!
 //! # Guide
 //!
-//! These pages are the API reference. For how the pieces fit together, see the guide in the source
-//! repository:
+//! The guide is in the source repository:
 //!
 //! | Topic | Page | API |
 //! |---|---|---|
@@ -111,15 +108,13 @@
 //! | Testing | `docs/guide/test-your-service.md` | [`testing`] |
 //! | Custom network I/O | `docs/guide/datapaths.md` | [`datapath`] |
 //!
-//! Some items cite the protocol specification, as in docs/internals/protocol/clusters.md#timelines.
-//! That is background, which you don't need in order to use them. To build all of these pages as a
-//! searchable book, run `deploy/release/book` in a checkout.
+//! Citations of the protocol specification, such as docs/internals/protocol/clusters.md#timelines,
+//! are optional background. Run `deploy/release/book` in a checkout to build these pages as a book.
 //!
 //! # Stability
 //!
 //! Everything documented here follows semantic versioning. Hidden items and the crates that this
-//! one depends on are internal. See `docs/reference/compatibility.md` in the [repository](#guide)
-//! for the full policy.
+//! one depends on are internal (`docs/reference/compatibility.md`).
 //!
 //! # Features
 //!

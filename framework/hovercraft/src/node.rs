@@ -40,12 +40,11 @@ use crate::config::Address;
 /// A handle to a node that replicates the service `S` on background threads.
 ///
 /// Handles are cheap to clone, and all clones refer to the same node. The async methods work on any
-/// runtime and are cancel safe. Each has a `blocking_` counterpart for synchronous code.
+/// runtime and are cancel safe. Each has a `blocking_` counterpart, which async code must not call.
 ///
 /// # Restarts
-/// The node is supervised. When it fails, it logs the reason and restarts with a new instance of
-/// the service. Handles, [`role_changes`](Self::role_changes) and the metrics endpoint remain valid
-/// across restarts.
+/// When the node fails, it logs the reason and restarts with a new instance of the service.
+/// Handles, [`role_changes`](Self::role_changes) and the metrics endpoint remain valid.
 ///
 /// | Failure | Response |
 /// |---|---|
@@ -118,10 +117,9 @@ impl<S> Node<S> {
 
     /// Returns the node's and the service's metrics in the Prometheus text format.
     ///
-    /// Use this to serve them from your own endpoint; no `metrics` address needs to be configured.
-    /// If the service's metrics are unavailable, `hovercraft_service_metrics_up` is 0 and a comment
-    /// says why. A node that isn't running reports only gauges, with `hovercraft_node_is_ready`
-    /// at 0.
+    /// This needs no `metrics` address. If the service's metrics are unavailable,
+    /// `hovercraft_service_metrics_up` is 0 and a comment says why. A node that isn't running
+    /// reports only gauges, with `hovercraft_node_is_ready` at 0.
     pub async fn metrics(&self) -> String {
         self.supervisor.metrics().await
     }
@@ -144,10 +142,9 @@ impl<S> Node<S> {
 
     /// Returns `true` if this node believes that it's the leader.
     ///
-    /// This is useful for picking a node to do periodic work, but it isn't a lock. A partitioned
-    /// leader takes a while to learn that it has been replaced, so two nodes may return `true` at
-    /// the same time. If work must not happen twice, send it to the service as a write and let the
-    /// state decide.
+    /// This isn't a lock: a partitioned leader takes a while to learn that it has been replaced, so
+    /// two nodes may return `true` at once. If work must not happen twice, send it to the service
+    /// as a write.
     pub fn is_leader(&self) -> bool {
         self.supervisor.is_leader()
     }
@@ -224,26 +221,17 @@ impl<S> Node<S> {
         self.stopped().await
     }
 
-    /// Blocks until the node is ready. Don't call this from async code.
-    ///
-    /// # Errors
-    /// See [`ready`](Self::ready).
+    /// Like [`ready`](Self::ready), but blocks the thread.
     pub fn blocking_ready(&self) -> Result<(), NodeError> {
         block_on(self.ready())
     }
 
-    /// Blocks until the node has stopped permanently. Don't call this from async code.
-    ///
-    /// # Errors
-    /// See [`stopped`](Self::stopped).
+    /// Like [`stopped`](Self::stopped), but blocks the thread.
     pub fn blocking_stopped(&self) -> Result<(), NodeError> {
         block_on(self.stopped())
     }
 
-    /// Stops the node and blocks until it has stopped. Don't call this from async code.
-    ///
-    /// # Errors
-    /// See [`shutdown`](Self::shutdown).
+    /// Like [`shutdown`](Self::shutdown), but blocks the thread.
     pub fn blocking_shutdown(&self) -> Result<(), NodeError> {
         block_on(self.shutdown())
     }
@@ -303,17 +291,11 @@ impl<S: Interface> Node<S> {
     }
 
     /// Like [`read_stale`](Self::read_stale), but blocks the thread.
-    ///
-    /// # Errors
-    /// See [`read_stale`](Self::read_stale).
     pub fn blocking_read_stale(&self, request: &S::Request) -> Result<S::Reply, CallError> {
         self.blocking_read_stale_after(Position::default(), request)
     }
 
     /// Like [`read_stale_after`](Self::read_stale_after), but blocks the thread.
-    ///
-    /// # Errors
-    /// See [`read_stale_after`](Self::read_stale_after).
     pub fn blocking_read_stale_after(
         &self,
         position: Position,
@@ -350,11 +332,8 @@ impl<S> fmt::Debug for Node<S> {
 /// The nodes in `config` may run in any process. Each must confirm within `timeout` that it has no
 /// data, although nodes with `join` set don't have to answer.
 ///
-/// Call this once, on an operator's request or in a test. If you called it on every start, you
-/// would get an empty cluster whenever all of the data volumes failed to mount.
-///
-/// # Errors
-/// Fails if no cluster was initialized, or if the outcome is unknown.
+/// Call this once, not on every start, or you would get an empty cluster whenever all data volumes
+/// failed to mount. After an error, the outcome may be unknown.
 pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
     hovercraft_control::node::init(config, timeout)
 }

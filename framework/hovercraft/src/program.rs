@@ -30,8 +30,7 @@ pub fn main<K: 'static, S: Runnable<K> + 'static>(
 
 /// A command-line application for one or more services.
 ///
-/// It offers the commands enabled by this crate's features. If you have a single service, [`main`]
-/// is simpler; use `Program` to host several, or to add your own commands:
+/// For a single service without custom commands, [`main`] is simpler.
 ///
 /// ```no_run
 /// # use hovercraft::{App, Program};

@@ -47,7 +47,6 @@ impl RunningCommand {
         descendants().into_iter().next().is_some()
     }
 
-    /// Signals the whole process tree.
     pub(super) fn signal(&self, signal: c_int) {
         for pid in descendants() {
             // SAFETY: `kill` takes no pointers. The kernel doesn't reuse a pid this quickly.

@@ -380,6 +380,7 @@ impl Holder {
                 has_exited = true;
             }
 
+            // A lost lock counts as long expired, so the command is killed at once.
             let expiry = match self.claim.state() {
                 State::Held { until, .. } => until,
                 _ => Instant::ZERO,

@@ -247,6 +247,7 @@ impl System {
 
     /// Runs each workload and prints a table row for it. Returns the results of YCSB-E.
     fn measure(&mut self, name: &str, args: &Args) -> Result<ScanResults> {
+        // Only plain Redis with replicas has several children; a cluster is one `up` process.
         let waits_for_replica = self.children.len() > 1;
         let port = self.port.to_string();
         self.spawn(
@@ -270,7 +271,8 @@ impl System {
             };
             let duration = Duration::from_secs(args.duration);
             let mut load = Load::new(workload, waits_for_replica);
-            // Replicas take up to a second to receive the records.
+            // The first warm-up is longer, because replicas take up to a second to receive the
+            // records.
             let warm_up = if index == 0 {
                 Duration::from_secs(2)
             } else {

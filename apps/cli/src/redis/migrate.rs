@@ -135,8 +135,7 @@ fn follow_source(importer: &mut Importer, source: &Source) -> Result<(), Failure
     Ok(())
 }
 
-/// Exports to a temporary file, and renames it once it's complete. An error or a stop signal
-/// removes the temporary file.
+/// Exports to a temporary file, which is renamed once it's complete and removed otherwise.
 pub(super) fn export(
     ExportArgs { file }: &ExportArgs,
     cluster: &ClusterArgs,
@@ -210,7 +209,6 @@ fn format_progress(bytes: u64, total: Option<u64>) -> String {
     }
 }
 
-/// Progress on stderr, updated in place on a terminal and line by line otherwise.
 struct ProgressLine {
     clock: Clock,
     is_terminal: bool,
@@ -249,7 +247,6 @@ impl ProgressLine {
         }
     }
 
-    /// Moves to a new line, leaving the current text on the terminal.
     fn end(&mut self) {
         if self.is_terminal && !std::mem::take(&mut self.text).is_empty() {
             tell("");
@@ -263,7 +260,6 @@ impl Drop for ProgressLine {
     }
 }
 
-/// Shows an import's progress and turns stop signals into interrupts.
 struct ImportObserver {
     signals: StopSignals,
     line: ProgressLine,

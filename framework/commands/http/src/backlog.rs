@@ -19,11 +19,8 @@ const RESUME_BYTES: usize = 1 << 20;
 const LAG_BYTES_MAX: usize = RESUME_BYTES + 2 * r2p2::wire::INBOX_BYTES;
 const MESSAGE_OVERHEAD: usize = 256;
 
-/// The event buffers of all sessions.
-///
-/// An event counts against the budget until both its backlog and the connection writing it have
-/// dropped it. When the budget runs out, we evict from the largest backlog of the key that uses the
-/// most memory, so only lagging readers miss events.
+/// The event buffers of all sessions. An event counts against the budget until both its backlog and
+/// the connection writing it have dropped it.
 #[derive(Debug)]
 pub(crate) struct Backlogs {
     memory: Arc<Slots>,

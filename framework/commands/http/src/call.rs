@@ -39,7 +39,6 @@ impl<'a> Budget<'a> {
         Self { state, key }
     }
 
-    /// Returns `None` for a small body, which needs no reservation.
     fn reserve(self, len: usize) -> Result<Option<Slot>, Problem> {
         if len <= SMALL_BODY_MAX {
             return Ok(None);

@@ -1,5 +1,3 @@
-//! Caller identity.
-
 use std::path::Path;
 use std::sync::Arc;
 

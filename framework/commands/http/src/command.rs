@@ -1,5 +1,3 @@
-//! The `http` command.
-
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitCode;

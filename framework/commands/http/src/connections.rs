@@ -39,7 +39,6 @@ enum Owner {
     Key(KeyFile),
 }
 
-/// An open connection's share of the limit, released on drop.
 #[derive(Debug)]
 pub(crate) struct Connection {
     connections: Arc<Connections>,
@@ -145,7 +144,6 @@ impl Idle {
 }
 
 impl Connection {
-    /// Completes when this connection must close to make way for a new one.
     pub(crate) async fn displaced(&self) {
         self.displaced.notified().await;
     }
@@ -156,7 +154,6 @@ impl Connection {
         self.set_idle(Some(Owner::Key(key.clone())));
     }
 
-    /// Marks the connection as busy while a fully received request is handled.
     pub(crate) fn mark_busy(&self, key: &KeyFile) -> BusyGuard<'_> {
         self.set_idle(None);
         BusyGuard {

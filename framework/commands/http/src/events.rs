@@ -59,7 +59,6 @@ struct Source {
 
 struct Step {
     event: Bytes,
-    /// `None` after the last event.
     rest: Option<Source>,
 }
 

@@ -1,9 +1,8 @@
 //! `GET /livez` and `GET /readyz`, for Kubernetes probes and load balancers.
 //!
-//! Probes are unauthenticated, so they only read the result of a background check and use none of
-//! the server's budgets. The check renews the session that carries the calls, because a renewal
-//! exercises the write path, works with any service, and is admitted even under overload or over
-//! quota.
+//! Probes are unauthenticated, so they only read the result of a background check. The check renews
+//! a session, which exercises the write path, works with any service, and is admitted even under
+//! overload or over quota.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,7 +19,6 @@ use crate::problem::Problem;
 use crate::response::{Body, response};
 use crate::state::State;
 
-/// Measured from the start of one check to the start of the next.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a successful check stays valid. This covers one failed check, so that an election

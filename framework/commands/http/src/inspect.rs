@@ -41,7 +41,6 @@ pub(crate) fn validate_request(
         })
 }
 
-/// Checks one JSON value against the expected shape.
 #[derive(Clone, Copy)]
 struct ValueChecker<'a> {
     schema: &'a Schema,
@@ -96,7 +95,6 @@ impl<'de> DeserializeSeed<'de> for ValueChecker<'_> {
     }
 }
 
-/// Implements the `Visitor` methods for scalars, which need no checks.
 macro_rules! scalars {
     ($($method:ident($($kind:ty)?))*) => {
         $(fn $method<E: Error>(self $(, _: $kind)?) -> Result<(), E> {

@@ -1,5 +1,5 @@
-//! Resource limits. Connections, streams and sessions each get a separate share of the file
-//! descriptors, so that none can starve the others. Bodies and events each get a memory budget.
+//! Resource limits. Connections, streams and sessions get separate shares of the file descriptors,
+//! so that none can starve the others.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -21,9 +21,7 @@ const FILES_PER_CLIENT: usize = 6;
 /// Caps each of streams, sessions, calls and keys regardless of `ulimit -n`, to bound the memory
 /// that the byte budgets don't cover.
 const PER_RESOURCE_MAX: usize = 1024;
-/// For all request and response bodies together.
 pub(crate) const BODY_BYTES_MAX: usize = 64 << 20;
-/// For the buffered events of all sessions together.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Limits that together keep the process within its file descriptor limit.
@@ -44,8 +42,8 @@ pub(crate) struct Limits {
 pub(crate) struct TooFewFiles(usize);
 
 impl Limits {
-    /// Divides a limit of `files` open file descriptors: a quarter for connections, up to an eighth
-    /// for the keys' clients, and the rest for streams and sessions.
+    /// Divides a limit of `files` open file descriptors between connections, the keys' clients,
+    /// streams and sessions.
     pub(crate) fn from_file_limit(files: usize, has_tokens: bool) -> Result<Self, TooFewFiles> {
         if files < FILES_MIN {
             return Err(TooFewFiles(files));
@@ -59,7 +57,8 @@ impl Limits {
             1
         };
 
-        // Both need a client, and a stream also needs a connection.
+        // Streams and sessions split the rest. Each needs a client, and a stream also needs a
+        // connection.
         let half = (files - connections - keys * FILES_PER_CLIENT) / 2;
         let streams = (half / (FILES_PER_CLIENT + 1)).min(PER_RESOURCE_MAX);
         let sessions = (half / FILES_PER_CLIENT).min(PER_RESOURCE_MAX);
@@ -90,7 +89,6 @@ struct Usage {
     refused: u64,
 }
 
-/// A reservation from [`Slots`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Slot {
     slots: Arc<Slots>,

@@ -171,7 +171,6 @@ fn health_path(id: &str, summary: &str) -> Value {
     } })
 }
 
-/// Pairs a successful response with the error response that all operations share.
 fn responses(status: &str, success: Value) -> Value {
     let problem = json!({
         "description": "There is no reply. `executed` says whether the service executed the \

@@ -1,5 +1,3 @@
-//! Error responses.
-
 use hovercraft_runtime::client::{
     CallError, CallErrorKind, Class, ConnectError, ConnectErrorKind, Executed, LastError,
 };

@@ -1,5 +1,3 @@
-//! Constructors for non-streaming responses.
-
 use std::convert::Infallible;
 
 use bytes::Bytes;

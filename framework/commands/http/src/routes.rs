@@ -29,7 +29,6 @@ use crate::sessions::Sessions;
 use crate::sse::{COMMENT, encode_event};
 use crate::state::State;
 
-/// Session expiry if the caller doesn't choose one, and for the sessions behind `/events`.
 const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
 /// The expiry times that a caller may choose, in seconds. Every cluster allows the maximum.
 const EXPIRY_RANGE: std::ops::RangeInclusive<f64> = 1.0..=SessionTerms::EXPIRY_MAX.as_secs_f64();
@@ -188,7 +187,8 @@ impl AuthenticatedRequest<'_> {
             (&Method::POST, ["sessions", secret, "call"]) => {
                 self.call(body, Some(find_session(secret)?)).await
             }
-            // These two need no slot, so that a flood of calls can't make sessions expire.
+            // Keep-alives and closes bypass the call limit, so that a flood of calls can't make
+            // sessions expire.
             (&Method::POST, ["sessions", secret, "keep-alive"]) => {
                 find_session(secret)?.keep_alive().await?;
                 Ok(no_content())

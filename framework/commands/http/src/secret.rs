@@ -1,5 +1,3 @@
-//! Bearer tokens and session secrets.
-
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 
@@ -15,7 +13,6 @@ impl Fingerprint {
     }
 }
 
-/// Generates a 128-bit secret, in hex.
 pub(crate) fn random() -> String {
     let random = generate(&SystemRandom::new()).expect("the system RNG is available");
     format!("{:032x}", u128::from_be_bytes(random.expose()))

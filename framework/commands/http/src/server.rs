@@ -31,7 +31,6 @@ use crate::sites::Sites;
 use crate::state::State;
 use crate::tokens::{TokenFileError, Tokens};
 
-/// How long a connection may take to send its next request header.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limits a request's header and a connection's buffers, in bytes.
 const HEADER_MAX: usize = 16 << 10;
@@ -43,7 +42,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// stalled or vanished readers.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Backoff after `accept` fails, for example with `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Default)]
@@ -88,7 +86,6 @@ pub(crate) struct Server {
     runtime: Runtime,
 }
 
-/// A connection with or without TLS.
 trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
@@ -132,7 +129,6 @@ impl Server {
         })
     }
 
-    /// Returns a function that stops [`run`](Self::run) from any thread.
     pub(crate) fn stopper(&self) -> impl Fn() + Send + use<> {
         let stop = Arc::clone(&self.stop);
         move || stop.notify_one()

@@ -39,7 +39,6 @@ pub(crate) enum Lifetime {
     Connection,
 }
 
-/// Why a session or stream ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum EndReason {
     Closed,
@@ -80,7 +79,6 @@ impl EndReason {
         }
     }
 
-    /// Encodes the stream's final `end` event.
     pub(crate) fn to_event(self) -> Bytes {
         let data = json!({ "reason": self.reason(), "detail": self.detail() });
         encode_event("end", None, data.to_string().as_bytes()).into()
@@ -95,7 +93,6 @@ impl EndReason {
     }
 }
 
-/// The mutable state of a session, which its streams and calls watch.
 #[derive(Debug)]
 struct SessionState {
     backlog: Backlog,
@@ -295,7 +292,6 @@ impl Session {
         len
     }
 
-    /// Postpones the session's expiry.
     pub(crate) fn touch(&self) {
         *lock(&self.last_active) = Instant::now();
     }
@@ -394,7 +390,6 @@ impl Session {
         end
     }
 
-    /// Waits until `get` returns a value for the session's state.
     async fn wait_for<T>(&self, get: fn(&SessionState) -> Option<T>) -> T {
         let mut changes = self.state.subscribe();
         let progress = changes.wait_for(|progress| get(progress).is_some()).await;

@@ -1,5 +1,3 @@
-//! The table of open sessions.
-
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -11,7 +9,6 @@ use crate::secret::{self, Fingerprint};
 use crate::session::{Session, SessionGuard};
 use crate::sync::lock;
 
-/// The sessions opened with `POST /sessions`, keyed by the hash of their secret.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions(Arc<Mutex<BTreeMap<Fingerprint, SessionGuard>>>);
 

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-/// A comment line, which clients ignore.
 pub(crate) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
 /// Encodes a server-sent event. Each line of `data` becomes one `data:` field.

@@ -1,5 +1,3 @@
-//! State shared by all connections, sessions and health checks.
-
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -41,7 +39,6 @@ pub(crate) struct State {
     shared_clients: Mutex<BTreeMap<KeyFile, AsyncClient<Bytes>>>,
     quotas: Quotas,
     openapi_json: OnceLock<Bytes>,
-    /// The shutdown signal. Every running connection and session holds a receiver.
     subscribe_to_shutdown: watch::Sender<bool>,
 }
 
@@ -85,7 +82,6 @@ impl State {
         &self.quotas
     }
 
-    /// Returns one caller for each key in use, in a stable order.
     pub(crate) fn one_caller_per_key(&self) -> Vec<Caller> {
         match &self.tokens {
             Some(tokens) => lock(tokens).one_caller_per_key(),

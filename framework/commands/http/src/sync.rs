@@ -1,5 +1,3 @@
-//! Locks that ignore poisoning.
-
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Locks `mutex` even if it's poisoned, so that a panic in one request doesn't fail all the others.

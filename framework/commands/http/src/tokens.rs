@@ -1,5 +1,3 @@
-//! Bearer tokens, which map to client keys.
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +14,6 @@ use crate::secret::Fingerprint;
 /// Guesses aren't rate-limited, so tokens have to be long.
 const TOKEN_LEN_MIN: usize = 16;
 
-/// The key file for each token.
 type Table = BTreeMap<Fingerprint, Arc<Path>>;
 
 /// The token file, reloaded when it changes.

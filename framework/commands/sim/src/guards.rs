@@ -11,7 +11,6 @@ pub(crate) struct GuardCounts {
 }
 
 impl GuardCounts {
-    /// Adds the run that just finished on this thread.
     pub(crate) fn add_run(&mut self) {
         for guard in guard::take_decided() {
             *self.by_name.entry(guard.name()).or_default() += 1;

@@ -1,8 +1,5 @@
 //! The `sim` command, which simulates whole clusters in virtual time. A run is determined by its
 //! seed, and checked against every invariant.
-//!
-//! Single runs are in `single`, swarms in `swarm`, and `sim mutants`, which needs the `mutations`
-//! feature, in `mutants`.
 
 #![forbid(unsafe_code)]
 

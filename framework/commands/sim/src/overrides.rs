@@ -1,5 +1,3 @@
-//! Selecting a run.
-
 use hovercraft_commands::args::ModeArg;
 use hovercraft_commands::output::Failure;
 use simulator::Simulation;

@@ -35,7 +35,6 @@ fn parse_count(text: &str) -> Result<usize, String> {
 }
 
 impl RecordingArgs {
-    /// How many datagrams to record, or `None` if no file was requested.
     pub(crate) fn datagrams(&self) -> Option<usize> {
         if self.html.is_none() && self.pcap.is_none() {
             return None;

@@ -1,5 +1,3 @@
-//! Output for one run: text, JSON and exit code.
-
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 

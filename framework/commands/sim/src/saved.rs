@@ -14,7 +14,6 @@ use crate::target::Target;
 /// Failed runs beyond this many are only counted.
 const FAILED_MAX: usize = 1_000;
 
-/// A swarm's progress and failures.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SavedSwarm {
     #[serde(skip)]
@@ -32,8 +31,8 @@ pub(crate) struct SavedSwarm {
 }
 
 impl SavedSwarm {
-    /// Loads the swarm from `path`, which must match `seed` and `options`. If the file doesn't
-    /// exist, starts a new swarm with `seed`, or else `default_seed`.
+    /// Loads the swarm from `path`, which must match `seed` and `options`, or starts a new one if
+    /// the file doesn't exist.
     pub(crate) fn open(
         path: &Path,
         seed: Option<u64>,
@@ -123,7 +122,6 @@ impl SavedSwarm {
         self.save()
     }
 
-    /// Replaces the file atomically.
     pub(crate) fn save(&self) -> Result<(), Failure> {
         let json = json!(self);
         let temporary = self.path.with_extension("part");

@@ -1,5 +1,3 @@
-//! Shrinking a failed run.
-
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 

@@ -1,5 +1,3 @@
-//! `sim run` and `sim replay`.
-
 use std::process::ExitCode;
 
 use hovercraft_commands::output::{Failure, say};

@@ -1,5 +1,3 @@
-//! Totals over the runs of a swarm.
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -66,7 +64,6 @@ impl Count {
     }
 }
 
-/// What can happen to a message, in column order.
 const FATES: [&str; 5] = ["delivered", "reordered", "lost", "duplicated", "corrupted"];
 
 impl Summary {

@@ -232,18 +232,16 @@ impl Swarm {
 
 struct Outcome {
     summary: Summary,
-    /// The run that stopped the swarm.
     failed: Option<Report>,
 }
 
-/// State shared by the worker threads. Setting `failed` or `save_error` stops them.
+/// State shared by the worker threads. Setting `first_failure` or `save_error` stops them.
 struct Shared<'a> {
     args: &'a Swarm,
     target: Target<'a>,
     overrides: &'a Overrides,
     saved: Option<&'a Mutex<SavedSwarm>>,
     clock: Clock,
-    /// Exclusive upper bound on run numbers.
     run_number_end: u64,
     seeds: SeedDispenser,
     summary: Mutex<Summary>,
@@ -394,7 +392,6 @@ fn print_totals(summary: &Summary) {
     ));
 }
 
-/// Hands out seeds to the worker threads.
 struct SeedDispenser {
     state: Mutex<SeedState>,
     run_finished: Condvar,
@@ -416,9 +413,8 @@ impl SeedDispenser {
         }
     }
 
-    /// Returns the next run's number and seed, or `None` once `end` is reached. Blocks while the
-    /// explorer needs earlier results, so every caller must [report its
-    /// result](Self::run_number_end).
+    /// Returns the next run's number and seed, or `None` at `end`. Blocks while the explorer needs
+    /// earlier results, so callers must call [`Self::finish_run`].
     fn start_run(&self, end: u64) -> Option<(u64, u64)> {
         let mut state = self.state.lock().expect(UNPOISONED);
         while state.next_run < end {

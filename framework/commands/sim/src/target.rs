@@ -1,5 +1,3 @@
-//! Selects the service to simulate.
-
 use std::sync::OnceLock;
 
 use hovercraft_commands::AnyApp;
@@ -58,7 +56,6 @@ fn simulated_apps() -> impl Iterator<Item = &'static AnyApp> {
         .filter(|app| simulation_of(Some(&app.name)).is_some())
 }
 
-/// Computes the help for `--app`, whose default depends on the binary.
 fn app_help() -> String {
     let has_own_default = SIMULATIONS
         .get()
@@ -81,7 +78,6 @@ pub(crate) struct TargetArgs {
     app: Option<String>,
 }
 
-/// A simulation, and the `--app` value that selected it.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
     pub(crate) simulation: &'a Simulation,

@@ -1,7 +1,6 @@
 //! `hovercraft top`: a live view of a cluster in the terminal.
 //!
-//! Separate threads poll the nodes and read keys and signals, and send messages to the main thread,
-//! which updates the `model` and draws the `view`. An unresponsive node therefore never delays
+//! Other threads poll the nodes and read keys and signals, so an unresponsive node never delays
 //! input.
 
 #![forbid(unsafe_code)]
@@ -71,7 +70,6 @@ struct Args {
 enum Message {
     Observed(Interval),
     Key(Key),
-    /// The result of a leader transfer.
     Transferred(String),
     Resized,
     Exit(Result<ExitCode, Failure>),

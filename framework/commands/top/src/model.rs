@@ -24,7 +24,6 @@ pub(crate) struct Model {
     pub(crate) node_ids: Vec<u32>,
     /// Replies per second, newest first.
     pub(crate) throughputs: VecDeque<u64>,
-    /// Leader and availability changes, newest first.
     pub(crate) events: VecDeque<String>,
     pub(crate) selected: u32,
     /// The scroll offset of the node view, or `None` in the overview.
@@ -99,7 +98,6 @@ impl Model {
                 self.notice = Some(format!("transferring leadership to n{to}"));
                 return Some(Action::Transfer(to));
             }
-            // Any other key cancels the transfer.
             (_, Some(_)) => {}
             (Key::Char('t'), _) if !self.node_ids.is_empty() => {
                 self.pending_transfer = Some(self.selected)
@@ -115,7 +113,6 @@ impl Model {
         None
     }
 
-    /// Returns the selected node's nonzero counters.
     pub(crate) fn counters(&self) -> impl Iterator<Item = (&Activity, &CounterValue)> {
         let node = self.interval.node(self.selected).into_iter();
         node.flat_map(|node| {

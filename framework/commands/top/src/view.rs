@@ -15,7 +15,6 @@ use ratatui::widgets::{Block, BorderType, Paragraph, RenderDirection, Row, Spark
 use crate::model::Model;
 
 const FINDINGS_MAX: usize = 3;
-/// The border and header around a table's rows.
 const TABLE_FRAME_HEIGHT: u16 = 3;
 const LATENCY_PANEL_HEIGHT: u16 = 9;
 const LATENCY_PANEL_WIDTH: u16 = 38;
@@ -375,7 +374,6 @@ fn table(
         .block(panel(title))
 }
 
-/// Builds a row with a left-aligned name followed by right-aligned numbers.
 fn row(cells: impl IntoIterator<Item = String>) -> Row<'static> {
     let lines = cells.into_iter().map(Line::from).enumerate();
     Row::new(lines.map(|(column, line)| {

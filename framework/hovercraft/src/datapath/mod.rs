@@ -7,15 +7,10 @@
 //! 3. [Register](Provider::register) a [`Provider`] before the configuration is loaded.
 //! 4. Select it by name with the `datapath` configuration key.
 //!
-//! The [guide](crate#guide) covers these steps, and `examples/memory_datapath.rs` is a complete
-//! example.
-//!
 //! The `xdp` feature provides a kernel-bypass datapath. See `docs/operations/kernel-bypass.md` for
 //! how to use it, and when to call [`drop_capabilities`].
 //!
 //! # Examples
-//!
-//! Testing a datapath, and then driving it as a node would:
 //!
 //! ```no_run
 //! use std::net::UdpSocket;

@@ -13,7 +13,6 @@ use super::cursor::Cursor;
 use super::page::Page;
 use super::pager::{Action, Batch, FeedError, Pager, Start};
 
-/// A delay, followed by the call that reads a page.
 type PendingRead<Reply> = Pin<Box<dyn Future<Output = Result<Reply, CallError>> + Send>>;
 
 /// An async stream of the events in a feed of the service `S`.
@@ -58,8 +57,7 @@ pub struct AsyncConsumer<S: Interface<Request: Sized>, T> {
 }
 
 impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
-    /// Creates a consumer. Nothing is sent until it's polled. See
-    /// [`Consumer::new`](super::Consumer::new).
+    /// Creates a consumer, like [`Consumer::new`](super::Consumer::new).
     pub fn new(
         client: AsyncClient<S>,
         start: Start,
@@ -79,8 +77,7 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
         self
     }
 
-    /// Makes the stream yield `None` whenever it has caught up. It can still be polled afterwards;
-    /// see [`Consumer::stop_at_head`](super::Consumer::stop_at_head).
+    /// Like [`Consumer::stop_at_head`](super::Consumer::stop_at_head).
     pub fn stop_at_head(mut self) -> Self {
         self.pager.stop_at_head();
         self
@@ -91,8 +88,7 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
         self.pager.cursor()
     }
 
-    /// Cancels any read in flight, and resumes after `after`. See
-    /// [`Consumer::seek`](super::Consumer::seek).
+    /// Cancels any read in flight, and resumes after `after`.
     pub fn seek(&mut self, after: Cursor) {
         self.read = None;
         self.pager.seek(after);
@@ -102,8 +98,8 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
     /// [`stop_at_head`](Self::stop_at_head).
     ///
     /// # Cancel safety
-    /// This method is cancel safe. No events are lost if the future is dropped, and the next call
-    /// resumes the same delay or read.
+    /// No events are lost if the future is dropped, and the next call resumes the same delay or
+    /// read.
     ///
     /// # Panics
     /// Panics if called outside a Tokio runtime with timers enabled.

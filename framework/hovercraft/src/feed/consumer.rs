@@ -13,8 +13,6 @@ use super::pager::{Action, Batch, FeedError, Pager, Start};
 /// Each item is a [`Batch`], so that one transaction or acknowledgement can cover many events.
 /// `next` blocks until there are events or a read fails. The iterator never ends, even after [an
 /// error](FeedError), unless you ask it to [stop at the head](Self::stop_at_head).
-///
-/// See the [module documentation](super) for an example.
 #[must_use = "a consumer reads nothing unless it is iterated"]
 pub struct Consumer<S: Interface<Request: Sized>, T> {
     client: Client<S>,
@@ -48,8 +46,7 @@ impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
     /// Makes `next` return `None` whenever the consumer has caught up, instead of waiting for
     /// events.
     ///
-    /// Calling `next` again resumes after the [poll interval](Self::poll_interval). This lets a job
-    /// drain the feed and exit, or a worker check for shutdown while the feed is idle.
+    /// Calling `next` again resumes after the [poll interval](Self::poll_interval).
     pub fn stop_at_head(mut self) -> Self {
         self.pager.stop_at_head();
         self

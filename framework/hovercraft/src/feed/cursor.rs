@@ -9,9 +9,9 @@ const HASH_BITS: u32 = 53;
 
 /// A position in a [`Feed`](super::Feed), just after an event. The default precedes all events.
 ///
-/// A cursor consists of the event's number and a hash of all events up to it, including which
-/// writes pushed them. Numbers are reused after a restore, so the hash is how a feed recognizes
-/// cursors from the lost history. It doesn't protect against forgery.
+/// A cursor holds the event's number and a hash of all events up to it and the writes that pushed
+/// them. Numbers are reused after a restore, so the hash exposes cursors from the lost history. It
+/// doesn't protect against forgery.
 ///
 /// As text, for a database column or an idempotency key, a cursor is `NUMBER-HASH` in decimal. As
 /// JSON, it's `{"number": 17, "hash": 4711}`.

@@ -87,7 +87,6 @@ pub enum FeedError {
     UnexpectedReply,
 }
 
-/// Decides what to read next and when, and turns the replies into items.
 pub(super) struct Pager<S: Interface<Request: Sized>, T> {
     build_request: Box<dyn Fn(Cursor) -> S::Request + Send + Sync>,
     extract_page: Box<dyn Fn(S::Reply) -> Option<Page<T>> + Send + Sync>,
@@ -100,7 +99,6 @@ pub(super) struct Pager<S: Interface<Request: Sized>, T> {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    /// More events may be waiting.
     Behind,
     /// At the head, but `None` hasn't been yielded yet.
     JustReachedHead,

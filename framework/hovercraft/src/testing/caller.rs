@@ -81,7 +81,6 @@ impl Caller {
         self.is_anonymous
     }
 
-    /// Returns the request fields that a node would derive from the client's key.
     pub(super) fn request_head(self) -> RequestHead {
         RequestHead {
             key: self.key,

@@ -47,8 +47,7 @@ impl<M: StateMachine> Testable<Bytewise> for M {
 /// service that [waits for earlier leases](crate::service::Timeline::earlier_leases_end) does so
 /// here too.
 ///
-/// `Kind` is normally inferred. To spell out the type for a [`StateMachine`], write
-/// `Harness<M, Bytewise>`. See the [module documentation](super) for an example.
+/// `Kind` is normally inferred; for a [`StateMachine`], the full type is `Harness<M, Bytewise>`.
 ///
 /// # Panics
 /// Panics in the service propagate, so the test fails with the original message and location. This
@@ -231,9 +230,6 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// All later writes are lost, and a new [`Timeline`](crate::service::Timeline) starts. Every
     /// session ends, and those in the backup end with [`SessionEnd::Evicted`]. [`now`](Self::now)
     /// resumes from the backup, but neither the wall clock nor tokens go back.
-    ///
-    /// # Panics
-    /// See [`restart`](Self::restart).
     pub fn restore(&mut self, backup: &Backup) {
         self.replica.restore(backup);
     }

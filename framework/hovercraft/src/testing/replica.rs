@@ -70,7 +70,6 @@ impl fmt::Debug for Backup {
     }
 }
 
-/// A reply or an event.
 struct Received {
     header: Header,
     body: Bytes,
@@ -85,7 +84,7 @@ pub(super) struct Replica {
     /// Deadline of a timer that was already due when the last entry set it. The applier defers it
     /// by a nanosecond, so the next entry must be late enough to fire it.
     overdue_timer: Option<Instant>,
-    /// Events that the test hasn't drained. `None` marks one that was too large.
+    /// Undrained events. `None` marks one that was too large.
     inboxes: BTreeMap<(ClusterId, ClientId), Vec<Option<Bytes>>>,
 }
 
@@ -138,6 +137,7 @@ impl Replica {
             is_anonymous: caller.is_anonymous(),
         };
         let opening = wire::Session {
+            // The client has no id until its session is open.
             client: 0,
             seq: id.0,
             first_unacked: terms.to_word(),
@@ -385,6 +385,7 @@ impl Replica {
             let client = ClientId(session.client);
             let event = match header.extensions.status {
                 None => Some(body),
+                // An event with a status was too large to send.
                 Some(_) => None,
             };
             self.inboxes
@@ -482,6 +483,7 @@ impl Received {
             header,
         }
     }
+
     /// Converts a reply to the result that a client would see. Resumes a panic in `query`.
     fn into_result(self) -> Result<Bytes, CallError> {
         let error = match self.header.extensions.status {
@@ -510,7 +512,6 @@ fn new_applier(service: Box<dyn Machine>) -> Applier {
     Applier::new(service, config)
 }
 
-/// Returns the body of a tick entry that carries only `update`.
 fn encode_update(update: SessionUpdate) -> Bytes {
     let tick = TickEntry {
         updates: vec![update],

@@ -1,5 +1,4 @@
-//! Describes a service's types as OpenAPI components. The schemas are derived from `Deserialize`,
-//! so users don't need another derive macro.
+//! Describes a service's types as OpenAPI components, using schemas derived from `Deserialize`.
 //!
 //! Client generators create a class for each object and enum, and the names they invent for
 //! anonymous ones collide. We therefore name every struct, map, enum and variant.
@@ -71,17 +70,14 @@ pub(crate) fn reference(name: &str) -> Value {
 
 struct Writer<'a> {
     components: &'a mut Map<String, Value>,
-    /// Normalized with [`normalize_name`].
     taken_names: BTreeSet<String>,
     named_types: Vec<NamedType<'a>>,
     is_request: bool,
 }
 
 impl<'a> Writer<'a> {
-    /// Returns the JSON schema of a nested type, or a reference to its component.
-    ///
-    /// An anonymous type is named after `context_name`. `enclosing` lists the types up to the
-    /// nearest component, to detect recursion.
+    /// Returns the JSON schema of a nested type, or a reference to its component. `context_name`
+    /// names an anonymous type, and `enclosing` detects recursion.
     fn describe_nested(
         &mut self,
         ty: Type<'a>,

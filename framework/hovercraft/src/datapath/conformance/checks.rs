@@ -117,6 +117,7 @@ fn counters_count_datagrams_and_bytes(bench: &Fixture) {
             sender.transmitted_bytes,
             sender.received_datagrams
         ),
+        // The packets hold 0 + 1 + … + 9 = 45 bytes.
         (10, 45, 0),
         "sender"
     );
@@ -388,7 +389,6 @@ const FLOOD_DATAGRAMS: u16 = 20_000;
 struct Flood {
     sender: Box<dyn Datapath>,
     receiver: Box<dyn Datapath>,
-    /// The numbers of the datagrams that got through.
     numbers: Vec<u16>,
 }
 
@@ -591,6 +591,7 @@ fn a_wake_up_before_a_wait_ends_that_wait(bench: &Fixture) {
             );
         }
         drop(datapath);
+        // Waking a dropped datapath must not crash.
         waker.wake();
     }
 }

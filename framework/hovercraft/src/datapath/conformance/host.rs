@@ -13,7 +13,6 @@ pub(super) type Enter = Arc<dyn Fn() + Send + Sync>;
 pub(super) struct Host {
     provider: Provider,
     ip: Ipv4Addr,
-    /// `None` for the host of the thread that runs the suite.
     enter: Option<Enter>,
 }
 

@@ -106,9 +106,6 @@ impl Suite {
     }
 
     /// Runs the checks in sequence, each on a thread named after it, and returns their names.
-    ///
-    /// # Errors
-    /// Returns the checks that failed, with the reason for each.
     pub fn run(&self) -> Result<Vec<&'static str>, Failures> {
         let mut passed = Vec::new();
         let mut failed = Vec::new();

@@ -38,7 +38,6 @@ const DELETES_MAX: u64 = PAGE_EVENTS_MAX as u64;
 /// More than 1, so that trimmed rows are deleted faster than new ones arrive.
 const DELETES_PER_PUSH: u64 = 4;
 
-/// The only key in `Feed::ends`.
 const ENDS_KEY: u8 = 0;
 
 /// An ordered log of events in a service's state, which consumers read by [`Cursor`].
@@ -50,8 +49,6 @@ const ENDS_KEY: u8 = 0;
 /// Cursors hash the encoded events, so their encoding must be stable. Make `T` an enum, since later
 /// versions of the service can append variants but can't add fields. For the same reason, `T` must
 /// not contain a `HashMap` or `HashSet`.
-///
-/// See the [module documentation](super) for an example.
 ///
 /// # Panics
 /// Like a [`Table`], a feed panics if a value of `T` fails to serialize.
@@ -78,7 +75,6 @@ struct Ends {
     head: Mark,
 }
 
-/// The position after an event.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct Mark {
     cursor: Cursor,
@@ -100,9 +96,7 @@ impl<T: Message> Feed<T> {
     ///
     /// # Errors
     /// Fails, leaving the feed unchanged, if the event couldn't be delivered in a reply, since it
-    /// would then block every consumer. Events made of numbers and other small values are never
-    /// rejected, so `expect` is fine for those. If clients control the size, fail the write
-    /// instead.
+    /// would then block every consumer. Numbers and other small values are never rejected.
     pub fn push(&mut self, event: T, context: &QueryContext) -> Result<Cursor, PushError> {
         // Encode the event as deeply nested as it will be in a reply. Each leading `1` is the
         // encoding of a `Some` around it.
@@ -204,9 +198,9 @@ impl<T: Message> Feed<T> {
 
     /// Frees the space of up to 256 trimmed events, and returns `true` if more remain.
     ///
-    /// Most services never need this, because [`trim`](Self::trim) and [`keep`](Self::keep) do it
-    /// for you and each push frees a few more. To get the space back quickly after trimming a large
-    /// backlog, call it from a timer until it returns `false`.
+    /// [`trim`](Self::trim), [`keep`](Self::keep) and each push already free some. To get the space
+    /// back quickly after trimming a large backlog, call this from a timer until it returns
+    /// `false`.
     pub fn reclaim(&mut self) -> bool {
         self.delete_trimmed(self.ends(), DELETES_MAX);
         self.rows.len() > self.len()
