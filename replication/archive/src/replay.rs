@@ -36,7 +36,7 @@ pub struct Executed<'a> {
     pub time: Option<UnixTime>,
     /// Its effect, which is the only way to tell a write from its retransmission.
     pub effect: Effect,
-    /// Only meaningful if the effect is `Wrote`, `AckRejection` or `Skipped`.
+    /// Only meaningful if the effect is `Wrote`, `Refused` or `Skipped`.
     pub reply: &'a Reply,
 }
 

@@ -1,6 +1,6 @@
 //! Opens the page for a recorded run in a headless browser.
 //!
-//! The browser is `$HOVERCRAFT_CHROMIUM`, or a Chromium on the `PATH_ARG`. Without one, these tests
+//! The browser is `$HOVERCRAFT_CHROMIUM`, or a Chromium on the `PATH`. Without one, these tests
 //! print a message and are skipped.
 
 use std::fs;

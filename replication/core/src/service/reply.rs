@@ -92,7 +92,7 @@ impl Reply {
 
     /// Refuses to execute the request, replacing the reply with `reason`, truncated to the limit.
     ///
-    /// The client gets a `CallError` of kind `AckRejection` and may retry, so the state must be
+    /// The client gets a `CallError` of kind `Refused` and may retry, so the state must be
     /// unchanged. Every node must refuse with the same reason.
     pub fn refuse(&mut self, reason: &str) {
         self.replace(Kind::Refusal, reason);
