@@ -71,6 +71,8 @@ pub(crate) fn first_membership(nodes: u16) -> Membership {
     Membership::from_voters((1..=nodes).map(|id| (first_incarnation(id), addresses(id))))
 }
 
+/// Finds the party that uses `address`.
+///
 /// Nodes are at `10.0.<moves>.<id>`, and clients at `10.1.<subnet>.<host>`.
 pub(crate) fn party_at(address: Address, hosts: u16, clients: usize) -> Party {
     match octets(address) {

@@ -372,6 +372,8 @@ struct LoggedOperation {
     ticket: history::Ticket,
 }
 
+/// Partitions the history with `split`, and checks that each part is linearizable under `M`.
+///
 /// `indices` holds each operation's log index, if known. The checker tries the log's order first.
 fn check_parts<M: Model, Part: Ord + fmt::Debug>(
     operations: &[Operation],

@@ -125,6 +125,7 @@ impl Contents {
 }
 
 impl SimulatedEngine {
+    /// Reads the change log at `path`, verifies its checksum and replays it into memory.
     fn open(files: &Files, path: &Path, fault: &ReadFault) -> Result<Self, StorageError> {
         let read = || {
             let file = files.open(path, Access::Write)?;

@@ -126,6 +126,7 @@ pub fn message(datagram: &Bytes) -> Option<(Envelope, Message)> {
     Message::parse(&body).ok()
 }
 
+/// Builds the [`Flight`] for a plaintext packet, naming its kind from the header.
 pub(crate) fn describe<'a>(
     at: Instant,
     from: Party,

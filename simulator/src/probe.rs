@@ -49,6 +49,7 @@ pub(crate) enum Action {
 }
 
 impl Action {
+    /// Calls the service.
     pub(crate) fn execute(
         &self,
         machine: &mut dyn Machine,

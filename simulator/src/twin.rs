@@ -171,6 +171,8 @@ impl Twin {
             .expect("a frozen state can be restored");
     }
 
+    /// Works through the backlog, finishing running jobs at random.
+    ///
     /// Whenever the applier has to wait, a job finishes with `finish_probability` and otherwise
     /// this returns, so 1.0 completes all work.
     fn advance(&mut self, finish_probability: f64) {

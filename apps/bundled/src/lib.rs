@@ -83,6 +83,7 @@ fn add_synthetic(program: Program) -> Program {
     program.app(app)
 }
 
+/// Adds the Redis service or, on unsupported systems, a stub that explains why it can't run.
 fn add_redis(program: Program) -> Program {
     #[cfg(target_os = "linux")]
     if hovercraft_platform::has_linux() {
@@ -118,6 +119,7 @@ fn redis_sandbox() -> Vec<hovercraft_commands::health::Finding> {
     hovercraft_redis::sandbox().map(to_finding).into()
 }
 
+/// Builds the requests that use the key `name` as a counter.
 fn counter_in_kv(name: &str) -> CounterRequests {
     let key = Bytes::copy_from_slice(name.as_bytes());
     let decode_value = |reply: &Bytes| match Response::decode(reply).ok()? {

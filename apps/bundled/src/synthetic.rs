@@ -83,6 +83,7 @@ pub struct Partition {
 }
 
 impl Partition {
+    /// Consumes the CPU time that the request asks for, and writes a reply of the requested size.
     fn execute(request: &[u8], reply: &mut Reply) {
         let Some(request) = Request::decode(request) else {
             reply.write(b"a synthetic request has at least 9 bytes");

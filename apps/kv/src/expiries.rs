@@ -44,6 +44,8 @@ impl Expiries {
         self.queue.set(&[&deadline, key].concat(), &[]);
     }
 
+    /// Returns whether the write that just added a deadline should remove a batch.
+    ///
     /// The length of the queue serves as a counter of the writes that add a deadline.
     pub(super) fn should_remove_batch(&self, context: &QueryContext) -> bool {
         self.may_be_overdue(context) && self.queue.len().is_multiple_of(DEADLINES_PER_BATCH)

@@ -59,6 +59,8 @@ impl Default for Partition {
 }
 
 impl Partition {
+    /// Executes a write.
+    ///
     /// A failed write changes nothing, and its error text becomes the reply.
     fn execute(
         &mut self,
@@ -224,6 +226,8 @@ impl ParallelMachine for Partition {
         })
     }
 
+    /// Applies a `Watch` to every partition.
+    ///
     /// All partitions give the same reply to a `Watch`, so only the last is kept.
     fn apply_across(
         parts: &mut Parts<Self>,

@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use super::codec::{PAGE_MAX, Page, Response};
 
+/// Returns the first page of the merged `ranges`, limited to `limit` rows and `bytes_max` bytes.
 pub(super) fn scan(
     ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
     limit: u64,
@@ -45,6 +46,7 @@ pub(super) fn scan(
     Response::Page(page)
 }
 
+/// Merges sorted ranges lazily, advancing a range only when the next row is requested.
 pub(super) fn merge_sorted(
     ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
 ) -> impl Iterator<Item = (Bytes, Bytes)> {

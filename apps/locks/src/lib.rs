@@ -294,6 +294,7 @@ impl Locks {
             && self.delayed.iter().all(is_first_claim)
     }
 
+    /// Queues the calling client for the lock `name`, or renews the claim that it already has.
     fn claim(
         &mut self,
         name: String,
@@ -392,6 +393,7 @@ impl Locks {
         Reply::Held { token }
     }
 
+    /// Removes a claim and, if it was first in its queue, passes the lock on.
     fn remove(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if !self.claims.contains_key(&token) {
             return;

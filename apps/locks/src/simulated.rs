@@ -121,6 +121,7 @@ impl Run {
         self.actors.iter().map(|actor| actor.rounds).collect()
     }
 
+    /// Kills, pauses and partitions nodes and clients, healing each fault before the next.
     fn endure_faults(&mut self) {
         let end = self.world.now() + PHASE;
         while self.world.now() < end {
@@ -181,6 +182,7 @@ impl Run {
         }
     }
 
+    /// Steps every client, and checks that at most one relies on the lock.
     fn act(&mut self) {
         let mut holders = Vec::new();
         for (number, actor) in self.actors.iter_mut().enumerate() {

@@ -79,6 +79,7 @@ pub(crate) fn record_script_write() {
     }
 }
 
+/// Ends the batch for `hc.leave`, and returns its encoded events.
 pub(crate) fn leave(context: Context) -> Vec<u8> {
     let mut events = EVENTS.take();
     // Lua can keep state outside the log, so script writes are the most likely to diverge.
@@ -98,6 +99,7 @@ pub(crate) fn leave(context: Context) -> Vec<u8> {
     events
 }
 
+/// Picks a random event, and returns the digest of the value that it changed, unless that's large.
 fn sample_digest(context: Context, events: &[u8]) -> Option<Value> {
     let chosen = random::below(Event::parse_all(events).count().max(1));
     let Event::Changed { db, key } = Event::parse_all(events).nth(chosen)? else {
@@ -194,6 +196,7 @@ pub(crate) fn set_listeners(topic: u8, name: &[u8], count: i64) {
     });
 }
 
+/// Publishes a message and returns the number of receivers.
 pub(crate) fn publish(topic: u8, channel: &[u8], payload: &[u8]) -> i64 {
     LISTENERS.with_borrow(|listeners| {
         let mut receivers = 0;
@@ -238,6 +241,7 @@ fn record_message(topic: u8, name: &[u8], strings: &[&[u8]]) {
     }
 }
 
+/// Executes a `PUBSUB` subcommand.
 pub(crate) fn pubsub(name: &str, arguments: &[&[u8]]) -> Option<Value> {
     LISTENERS.with_borrow(|listeners| {
         if name.ends_with("numpat") {

@@ -193,6 +193,7 @@ extern "C" fn on_command(context: Context, arguments: *const Handle, count: c_in
     0
 }
 
+/// Executes one of the module's `hc.*` commands.
 fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
     match *arguments {
         [b"hc.enter", _, seed, writes] => {
@@ -225,6 +226,7 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
     Some(Value::Null)
 }
 
+/// Executes a command that [`on_filter`] redirected.
 fn execute_redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
     let spec = Spec::find(command.first()?, command.get(1).copied());
     let Some(spec) =

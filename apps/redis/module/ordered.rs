@@ -194,6 +194,7 @@ struct Page {
     next: u64,
 }
 
+/// Returns about `count` elements starting at position `from`, in order.
 fn scan_page(context: Context, name_and_key: &[&[u8]], from: u64, count: usize) -> Reply<Page> {
     const ALL: usize = 1 << 40;
     // Without the server's hash function, we can only order the elements by fetching them all.
@@ -241,6 +242,7 @@ fn scan_page(context: Context, name_and_key: &[&[u8]], from: u64, count: usize) 
     })
 }
 
+/// Executes `SRANDMEMBER`, `HRANDFIELD` or `ZRANDMEMBER` with the batch's random numbers.
 fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     let count = command.get(2).and_then(|count| parse(count));
     if count.is_some_and(|count| count < -crate::table::DRAWS_MAX) {
@@ -287,6 +289,7 @@ fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     ))
 }
 
+/// Executes `SPOP` by choosing members deterministically and removing them with `SREM`.
 fn pop_members(context: Context, command: &[&[u8]]) -> Reply {
     let count = match command[2..] {
         [] => 1,
@@ -338,6 +341,8 @@ fn members_from_random_position(context: Context, key: &[u8], count: usize) -> R
     Ok(members)
 }
 
+/// Executes `SORT` or `SORT_RO`.
+///
 /// With `BY`, Redis leaves ties in hash table order, so we sort a temporary list instead.
 fn sort(context: Context, command: &[&[u8]]) -> Reply {
     let key = command[1];

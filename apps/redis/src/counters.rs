@@ -27,6 +27,7 @@ pub(crate) const ERRORS: &str = "errors:";
 pub(crate) struct Counts(BTreeMap<String, u64>);
 
 impl Counts {
+    /// Adds to a counter.
     pub(crate) fn add(&mut self, name: &str, count: u64) {
         if let Some(total) = self.0.get_mut(name) {
             *total = total.saturating_add(count);

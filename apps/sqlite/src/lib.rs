@@ -138,6 +138,7 @@ pub fn name() -> String {
     format!("sqlite-{}-{:08x}", rusqlite::version(), hash.finalize())
 }
 
+/// Runs the request's statements in one transaction, and returns the rows of the last one.
 fn run_transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
     let (sql, parameters, flags) = match request {
         Request::Read(sql, parameters) => (sql, parameters, OpenFlags::SQLITE_OPEN_READ_ONLY),
@@ -167,6 +168,7 @@ fn run_transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
     Ok(result)
 }
 
+/// Opens a restricted connection and begins a transaction on it.
 fn begin_transaction(flags: OpenFlags) -> rusqlite::Result<Connection> {
     let connection = Connection::open_with_flags("main", flags)?;
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
@@ -184,6 +186,7 @@ fn begin_transaction(flags: OpenFlags) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
+/// Runs one statement and collects its rows, up to [`RESULT_BYTES_MAX`].
 fn run_statement(
     statement: &mut Statement<'_>,
     parameters: &[Value],

@@ -95,6 +95,8 @@ pub fn run<T>(
     }
 }
 
+/// Runs the body of a VFS callback.
+///
 /// A panic must not unwind through C, so it's saved for [`run`] and reported to SQLite as an I/O
 /// error.
 fn with_system(body: impl FnOnce(&mut System) -> c_int) -> c_int {
@@ -124,6 +126,7 @@ impl System {
         vec![0; PAGE_SIZE]
     }
 
+    /// Fills `buffer` from `offset` up to the end of the file, and returns a SQLite result code.
     fn read(&self, file: usize, mut offset: u64, buffer: &mut [u8]) -> c_int {
         let available = self.files[file].length.saturating_sub(offset);
         let len = available.min(buffer.len() as u64) as usize;
@@ -147,6 +150,7 @@ impl System {
         }
     }
 
+    /// Buffers a write page by page, and returns a SQLite result code.
     fn write(&mut self, file: usize, mut offset: u64, mut data: &[u8]) -> c_int {
         while !data.is_empty() {
             let page_number = offset / PAGE_SIZE as u64;
@@ -183,6 +187,8 @@ struct Handle {
     file: usize,
 }
 
+/// Returns an open file's index in [`System::files`].
+///
 /// # Safety
 ///
 /// `handle` must have been initialized by [`open`].
@@ -364,6 +370,8 @@ unsafe extern "C" fn is_reserved(_: *mut sqlite3_file, is_reserved: *mut c_int) 
     unsafe { write_output(is_reserved, 0) }
 }
 
+/// Stores `value` in an output parameter and returns `SQLITE_OK`.
+///
 /// # Safety
 ///
 /// `out` must be valid for writes.

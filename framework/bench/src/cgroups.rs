@@ -66,6 +66,8 @@ impl Controller {
         Ok(controller)
     }
 
+    /// Finds the controller in the text of `/proc/self/mounts`.
+    ///
     /// Prefers v1, because a controller bound to v1 is unavailable in v2.
     fn find_in_mounts(mounts: &str, resource: Resource) -> Option<Self> {
         let find_version = |version| {
@@ -120,6 +122,7 @@ impl Controller {
         Ok(cgroup)
     }
 
+    /// Creates a cgroup, writes `settings` to its control files, and moves `pid` into it.
     fn create_cgroup(
         &self,
         pid: u32,
@@ -174,6 +177,7 @@ impl Resource {
         }
     }
 
+    /// Builds the error for a resource that can't be limited.
     fn limit_error(self, why: impl std::fmt::Display) -> Failure {
         let name = self.name();
         let (resource, alternative) = match self {

@@ -349,6 +349,7 @@ fn longest_bar(
     }
 }
 
+/// Renders an SVG.
 fn render(
     labels: Labels<'_>,
     size: (u32, u32),

@@ -214,6 +214,8 @@ impl Args {
         });
     }
 
+    /// Returns the latency at the objective's percentile.
+    ///
     /// An unusual percentile is estimated from its confidence interval.
     fn latency_us(&self, trial: &Trial) -> f64 {
         match self.percentile {
@@ -309,6 +311,7 @@ impl Args {
         table
     }
 
+    /// Plots latency percentiles against throughput for the usable points.
     fn chart(&self, name: &str, points: &[Point]) -> Result<String, chart::ChartError> {
         let line = |name: &str, value: &dyn Fn(&Trial) -> f64| Line {
             name: name.to_owned(),

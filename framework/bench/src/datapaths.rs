@@ -154,6 +154,7 @@ pub(crate) struct RingShare {
 }
 
 impl DatagramCounts {
+    /// Sums the `socket.*` datagram counters over all sockets.
     pub(crate) fn from_counters<'a>(counters: impl IntoIterator<Item = &'a CounterValue>) -> Self {
         let mut sum = Self::default();
         for CounterValue { name, value } in counters {

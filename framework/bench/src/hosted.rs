@@ -44,6 +44,7 @@ pub(crate) fn create_network(
     Network::new(hosts, link_mbit, datapaths.clients())
 }
 
+/// Starts a cluster without waiting for it to be ready.
 pub(crate) fn start(
     network: &Network,
     group: GroupArgs,
@@ -92,6 +93,8 @@ fn cluster_config(
     Ok(config)
 }
 
+/// Builds the command that runs a node in its namespace.
+///
 /// All nodes share a command in which only `{id}` varies, so each namespace gets a symlink named
 /// after its node.
 fn node_command(

@@ -55,6 +55,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
+    /// Creates the hosts and connects them to the switch.
+    ///
     /// `link_mbit` limits the nodes' links in each direction.
     pub(crate) fn new(
         hosts: Hosts,
@@ -244,6 +246,8 @@ fn limit_send_rate(interface: &str, mbit: Option<u32>) -> Result<(), Failure> {
     ))
 }
 
+/// The `tc` arguments for a link.
+///
 /// Bursts cover at least 1 ms to compensate for late timers.
 fn token_bucket_args(mbit: u32) -> String {
     let bytes_per_ms = mbit * 1000 / 8;
@@ -274,6 +278,7 @@ fn parse_udp_received(snmp: &str) -> Option<u64> {
     values.split(' ').next()?.parse().ok()
 }
 
+/// Runs a space-separated command line in the current namespace.
 fn run_command(line: &str) -> Result<(), Failure> {
     let mut words = line.split(' ');
     // A separate process group shields the command from Ctrl-C.

@@ -134,6 +134,7 @@ impl PlacementArgs {
     }
 }
 
+/// Parses a list of cores and ranges, such as `0,2-3`.
 fn parse_cores(text: &str) -> Result<Cores, String> {
     let invalid = || format!("{text:?} is not a list of cores; expected one such as 0, 0-1 or 0,2");
     let mut cores = Vec::new();

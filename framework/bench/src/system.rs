@@ -160,6 +160,7 @@ impl System {
         }
     }
 
+    /// Wraps a cluster that we started, which must run the workload's service.
     pub(crate) fn from_local_cluster(
         cluster: LocalCluster,
         placement: &PlacementArgs,
@@ -188,6 +189,7 @@ impl System {
         self
     }
 
+    /// Targets the running cluster that the configuration at `path` describes.
     pub(crate) fn from_config_file(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
         let config = hovercraft_commands::command::load_config(path)?;
         let name = format!(
@@ -232,6 +234,7 @@ impl System {
         }
     }
 
+    /// Reads the nodes' resource usage, paired with the operations `answered` so far.
     pub(crate) fn read_usage(&self, answered: u64) -> Usage {
         let Some(options) = self.target.cluster() else {
             return Usage {
@@ -294,6 +297,7 @@ impl System {
     }
 }
 
+/// Starts a local cluster and waits until it's ready.
 pub(super) fn start_cluster(
     group: GroupArgs,
     node: NodeCommand,
@@ -405,6 +409,7 @@ impl Traffic {
 }
 
 impl Usage {
+    /// Computes the costs per operation, or `None` if none was answered since `before`.
     pub(crate) fn costs_since(&self, before: &Self) -> Option<Costs> {
         let operations = self
             .answered
@@ -457,6 +462,7 @@ impl Usage {
         })
     }
 
+    /// Pairs the node's two status reports, or returns `None` if either is missing.
     fn activity(&self, before: &Self, node: u16) -> Option<Activity> {
         let report = |usage: &Self| {
             usage

@@ -176,6 +176,7 @@ impl Bench<'_> {
         Ok(self.summarize(system, pace, report, costs))
     }
 
+    /// Judges the generator's `report` and summarizes it as a trial.
     fn summarize(
         &self,
         system: &System,

@@ -47,6 +47,7 @@ impl TrustArgs {
         })
     }
 
+    /// Loads the keys from `--key`, or else the configured key, unless `--trust` is set.
     pub(crate) fn load(&self, config: &ClusterConfig) -> Result<Trust, Failure> {
         if self.trust {
             return Ok(Trust::Everything);
@@ -183,6 +184,8 @@ fn missing_key_failure(source: &KeySource) -> Failure {
         .todo("Pass the key file of the cluster that was backed up with --key, or use --trust.")
 }
 
+/// Verifies the signatures of the backups at `path`.
+///
 /// Always passes for an insecure cluster, which has no key.
 pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
     match (source.peek().map_err(Failure::new)?, source.path()) {

@@ -74,6 +74,7 @@ impl Requests for RecordingRequests {
         }
     }
 
+    /// Records the reply time, and whether the increment was or may have been executed.
     fn ended(&mut self, ended: &Ended<'_>) {
         let increment = match ended.result {
             Ok(body) => {

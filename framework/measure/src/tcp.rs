@@ -149,6 +149,7 @@ impl Connection {
         self.stream.write_all(request)
     }
 
+    /// Reads the available bytes, and returns whether the reply is now complete.
     fn read_reply(&mut self, protocol: &dyn RequestProtocol) -> io::Result<bool> {
         let mut bytes = [0; 4096];
         match self.stream.read(&mut bytes) {

@@ -260,6 +260,7 @@ fn interval_check(interval: Option<Interval>, samples: usize, demands: &Requirem
     }
 }
 
+/// Checks that replies kept up with the offered `rate`, allowing for random variation.
 fn rate_check(run: &Measured, process: Process, rate: f64) -> Check {
     let random_variation = match process {
         Process::Poisson => 3.0 / (rate * run.seconds).sqrt(),
@@ -327,6 +328,7 @@ fn arrivals_check(gaps: &[f64], process: Process) -> Check {
     }
 }
 
+/// Checks that the generator itself kept to its schedule.
 fn lag_check(total: &ThreadResults) -> Check {
     let lag = total.lag.quantile(0.99);
     let latency = total.from_due.quantile(0.99);
@@ -343,6 +345,7 @@ fn lag_check(total: &ThreadResults) -> Check {
     }
 }
 
+/// Checks that latency was in a steady state instead of drifting.
 fn stationarity_check(samples: &[Sample]) -> Check {
     if samples.len() < STRETCHES {
         return insufficient_data("stationarity", "samples", samples.len(), STRETCHES);

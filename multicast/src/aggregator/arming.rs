@@ -147,6 +147,7 @@ impl Arming {
         self.update_commit();
     }
 
+    /// Counts a member's acknowledgement towards the commit index, or returns why it doesn't count.
     pub(super) fn handle_ack(
         &mut self,
         now: Instant,
@@ -270,6 +271,7 @@ impl Arming {
         }
     }
 
+    /// Checks that no member is ahead of the leader's log, and recomputes the commit index naively.
     pub(super) fn check(&self) -> Result<(), String> {
         let ahead = self
             .members
@@ -302,6 +304,7 @@ impl Arming {
         Ok(())
     }
 
+    /// Counts the early acknowledgements that the leader's log now covers.
     fn apply_early_acks(&mut self, now: Instant, config: &AggregatorConfig) {
         let last = self.leader_last_index;
         let is_ready = |EarlyAck {
@@ -323,6 +326,7 @@ impl Arming {
         }
     }
 
+    /// Advances the commit index to the highest entry of this term that a majority of voters has.
     fn update_commit(&mut self) {
         let mut matched = [0; MEMBERS_MAX];
         let mut voter_count = 0;

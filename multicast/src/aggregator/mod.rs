@@ -199,6 +199,7 @@ impl Aggregator {
         }
     }
 
+    /// Records an Append from the leader, and relays it to the followers if there is no multicast.
     fn handle_append(
         &mut self,
         now: Instant,
@@ -263,6 +264,7 @@ impl Aggregator {
         }
     }
 
+    /// Starts a new arming for the group at `index`, unless the request is unauthorized or stale.
     fn handle_arm(
         &mut self,
         now: Instant,

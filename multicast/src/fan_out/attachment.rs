@@ -96,6 +96,8 @@ impl Attachment {
         }
     }
 
+    /// Moves the socket's membership to the `current` interface.
+    ///
     /// The old membership is dropped first, because it counts towards the socket's limit of 20 even
     /// if its interface is gone.
     fn rejoin(&self, group: IpAddr, current: &LocalInterface) -> io::Result<()> {

@@ -29,6 +29,7 @@ impl Interface {
         self.find(interfaces().map_err(InterfaceError::List)?)
     }
 
+    /// Picks the entry of `interfaces` that this configuration refers to, if it's usable.
     fn find(&self, mut interfaces: Vec<LocalInterface>) -> Result<LocalInterface, InterfaceError> {
         if let Self::Toward(host) = self {
             if let Ok(route) = Route::to(*host)
@@ -230,6 +231,7 @@ struct AddressEntry {
     address: Option<IpAddr>,
 }
 
+/// Copies the entries that `getifaddrs` returns, omitting link-local IPv6 addresses.
 fn read_address_entries() -> io::Result<Vec<AddressEntry>> {
     let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
     // SAFETY: `list` is valid for writes.

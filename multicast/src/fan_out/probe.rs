@@ -45,6 +45,7 @@ pub fn probe(group: &Group, timeout: Duration) -> Result<(), ProbeError> {
     Ok(())
 }
 
+/// Sends a probe datagram up to [`ATTEMPTS`] times, and returns whether one arrived in time.
 fn send_and_await_probe(
     sender: &UdpSocket,
     receiver: &UdpSocket,

@@ -95,6 +95,7 @@ impl Directory {
             && nodes.nodes.iter().any(|node| node.requests == from)
     }
 
+    /// Starts or stops unicast copies to `node`, depending on whether it's receiving our multicast.
     pub(super) fn update_reachability(&mut self, node: Address, received: u64, sent: u64) {
         let is_member = |member: &NodeAddresses| member.requests == node;
         if self.multicast.is_none() || !self.members.iter().any(is_member) {
@@ -122,6 +123,7 @@ impl Directory {
             .map(|(address, _)| *address)
     }
 
+    /// Checks that every member can send us FEEDBACK and is sent requests.
     pub(super) fn check(&self) -> Result<(), String> {
         for member in &self.members {
             let requests = member.requests;
@@ -160,6 +162,7 @@ impl Directory {
         };
     }
 
+    /// Applies a membership report from a trusted sender.
     pub(super) fn update(&mut self, now: Instant, nodes: &Nodes) -> Update {
         let is_other_cluster = nodes.cluster != 0 && !self.accepts_cluster(nodes.cluster);
         let is_stale = nodes.epoch < self.epoch;

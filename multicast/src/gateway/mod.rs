@@ -140,6 +140,8 @@ struct UpdateBudget {
 }
 
 impl UpdateBudget {
+    /// Charges a session update or SACK of `len` bytes to `key`, or returns `false` if it's over
+    /// budget.
     fn try_charge(&mut self, now: Instant, key: u32, len: usize) -> bool {
         if now.since(self.window_start) >= UPDATES_WINDOW {
             *self = Self {
@@ -325,6 +327,7 @@ impl Role for Gateway {
 }
 
 impl Gateway {
+    /// Forwards a request packet to the nodes if it's valid and passes admission.
     fn handle_request(
         &mut self,
         now: Instant,
@@ -430,6 +433,8 @@ impl Gateway {
         true
     }
 
+    /// Charges a credit to a new operation and remembers it, or returns `false` if none is
+    /// available.
     fn admit_operation(&mut self, now: Instant, rpc: RpcId, id: OperationId) -> bool {
         // If the RPC id already holds a credit, the client has abandoned that operation and we can
         // take the credit over.
@@ -457,6 +462,7 @@ impl Gateway {
         true
     }
 
+    /// Answers a request with DROP, and remembers to ignore its remaining packets.
     fn refuse(&mut self, now: Instant, client: Address, header: &Header, id: OperationId) {
         self.counters.requests_refused += 1;
 
@@ -494,6 +500,7 @@ impl Gateway {
         while self.admitted.pop_expired(now).is_some() {}
     }
 
+    /// Handles FEEDBACK from a node, which reports either answered requests or the membership.
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let report = Nodes::of(packet);
         let is_moved_node = match &report {

@@ -56,6 +56,7 @@ impl AdaptiveLimit {
         self.reply_count += 1;
     }
 
+    /// Starts a new window if the current one has ended, and updates the limit from its reply rate.
     fn advance_window(&mut self, now: Instant) {
         let window_start = *self.window_start.get_or_insert(now);
         let elapsed = now.since(window_start);

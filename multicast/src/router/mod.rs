@@ -182,6 +182,8 @@ impl Role for Router {
         }
     }
 
+    /// Reclaims overdue credits, evicts silent workers and refuses requests that have waited too
+    /// long.
     fn handle_timeout(&mut self, now: Instant) {
         while let Some((_, Credit { owner, .. })) = self.credits.pop_expired(now) {
             self.workers.finish_request(owner);
@@ -253,6 +255,7 @@ impl Role for Router {
 }
 
 impl Router {
+    /// Forwards a request packet to the worker that is handling its request, or finds it a worker.
     fn handle_request(
         &mut self,
         now: Instant,
@@ -303,6 +306,7 @@ impl Router {
         self.dispatch_or_queue(now, rpc, header, bytes);
     }
 
+    /// Sends a new request straight to a free worker if nothing is queued ahead of it.
     fn dispatch_or_queue(&mut self, now: Instant, rpc: RpcId, header: &Header, packet: Bytes) {
         let is_new = !self.waiting.contains(&rpc);
         if is_new {
@@ -395,6 +399,8 @@ impl Router {
 }
 
 impl Router {
+    /// Handles a worker's FEEDBACK, which may register it, report answered requests or deregister
+    /// it.
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let answered = match Answered::of(packet) {
             Ok(answered) => answered,

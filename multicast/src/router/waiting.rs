@@ -108,6 +108,7 @@ impl WaitQueue {
         }
     }
 
+    /// Removes the oldest request if it has expired, and returns what's needed to refuse it.
     pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(RpcId, Extensions)> {
         if self.requests.next_expiry()? > now {
             return None;
@@ -126,6 +127,7 @@ impl WaitQueue {
         Some((rpc, extensions))
     }
 
+    /// Checks the byte count, and that nothing expires before the router's next `timeout`.
     pub(super) fn check(&self, timeout: Instant) -> Result<(), String> {
         let bytes: usize = self
             .requests

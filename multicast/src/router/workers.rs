@@ -88,6 +88,8 @@ impl Workers {
             .map(|known| known.id.address)
     }
 
+    /// Adds the worker process identified by `address` and `epoch`, replacing an earlier process at
+    /// the same address.
     pub(super) fn register(&mut self, now: Instant, address: Address, epoch: u64) -> Registration {
         let existing = self
             .registered
@@ -208,6 +210,8 @@ impl Workers {
             .map(|(index, _)| index)
     }
 
+    /// Checks that addresses are unique, loads match the credits, and no eviction falls before the
+    /// router's next `timeout`.
     pub(super) fn check(
         &self,
         timeout: Instant,

@@ -383,6 +383,7 @@ impl<R: Role> Shell<R> {
         Ok(())
     }
 
+    /// Applies pending address and key changes.
     fn reconfigure(&mut self) {
         if let Ok(Location { addresses, source }) = self.location_rx.try_recv() {
             self.datapath
@@ -421,6 +422,7 @@ impl<R: Role> Shell<R> {
         Ok(has_more)
     }
 
+    /// Passes the received packets to the core, except for admin requests.
     fn handle_received(&mut self, now: Instant) {
         // Our own socket is read first but handled last, because its packets refer to those sent to
         // the group.
@@ -510,6 +512,7 @@ impl<R: Role> Shell<R> {
         self.datapath.transmit(&mut self.outgoing)
     }
 
+    /// Collects all counters and gauges, prefixing each name with the component it belongs to.
     fn status(&self) -> RoleStatus {
         let runtime = self
             .counters

@@ -311,6 +311,7 @@ impl History {
         Ok(())
     }
 
+    /// Returns a range of indexes that contains the last entry at or before `time`.
     fn locate_time(&self, time: UnixTime) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
         let mut headers = self.headers().map(|(_, header)| header);
         let Some(found) = headers.find(|header| header.last_time() > time) else {

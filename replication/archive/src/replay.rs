@@ -216,6 +216,7 @@ impl Replay {
         saved
     }
 
+    /// Executes the remaining entries of `segment`, stopping early at `target`.
     fn execute_segment(
         &mut self,
         segment: &Segment,
@@ -251,6 +252,7 @@ impl Replay {
         Ok(())
     }
 
+    /// Executes `records`, and compares the state with each hash that `segment` holds for them.
     fn execute_records(
         &mut self,
         segment: &Segment,

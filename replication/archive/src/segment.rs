@@ -182,6 +182,7 @@ impl SegmentFile {
         self.parse(&bytes, cluster, verifier)
     }
 
+    /// Parses a segment file, verifying its checksum, signature, cluster and entry range.
     pub(crate) fn parse(
         &self,
         bytes: &Bytes,

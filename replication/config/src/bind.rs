@@ -46,6 +46,8 @@ pub enum BindError {
     },
 }
 
+/// Describes the keys that can set `field`.
+///
 /// Most files only use the `advertise` shorthand, so errors mention it too.
 fn describe_config_keys(field: &str) -> String {
     match field {

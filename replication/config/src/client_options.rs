@@ -127,6 +127,7 @@ impl ClientOptions {
         }
     }
 
+    /// Attaches the client's datapath.
     #[doc(hidden)]
     pub fn attach_datapath(&self) -> Result<Provider, SetupError> {
         let provider = Provider::named(&self.datapath)?;

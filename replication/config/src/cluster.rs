@@ -296,6 +296,7 @@ impl ClusterConfig {
         }
     }
 
+    /// Checks that `node`'s host name resolved to an address that it can start with.
     #[doc(hidden)]
     pub fn check_node_host_name(&self, node: NodeId) -> Result<(), ConfigError> {
         if self.names.discovery.is_some() && self.names.nodes.is_empty() {
@@ -360,6 +361,8 @@ impl ClusterConfig {
         File::parse(text)?.try_into()
     }
 
+    /// Builds a validated configuration from `file`, resolving its host names and discovering its
+    /// nodes.
     fn from_file(file: &File) -> Result<Self, ConfigError> {
         let schema = Self::schema();
         file.check_keys(&schema)?;
@@ -429,6 +432,7 @@ impl ClusterConfig {
         text
     }
 
+    /// Describes this configuration's tables, in file order.
     fn sections(&self) -> Vec<Section> {
         let tables = [
             ("", Some(self.fields())),
@@ -538,6 +542,7 @@ impl ClusterConfig {
         warnings
     }
 
+    /// Like [`memory_advice`](Self::memory_advice), but only for clusters that span machines.
     #[doc(hidden)]
     pub fn memory_warning(&self) -> Option<String> {
         let mut hosts = self
@@ -657,6 +662,7 @@ impl ClusterConfig {
         Ok(())
     }
 
+    /// Checks that each address is usable for its purpose, and that none is used twice.
     fn validate_addresses(&self) -> Result<(), Problem> {
         let mut used: BTreeMap<Address, String> = BTreeMap::new();
         let mut claim = |address: Address, field: &str| {
@@ -730,6 +736,7 @@ impl ClusterConfig {
         Ok(())
     }
 
+    /// Checks that each node's sockets have the right IP family for every address they send to.
     fn validate_families(&self) -> Result<(), Problem> {
         for (index, entry) in self.nodes.iter().enumerate() {
             let can_reach = |advertised: Address, target: Address| {
@@ -763,6 +770,8 @@ impl ClusterConfig {
         Ok(())
     }
 
+    /// Checks that a cluster reachable from other machines has a key file or is explicitly
+    /// `insecure`.
     fn validate_exposure(&self) -> Result<(), Problem> {
         if self.insecure {
             return match self.key_file {
@@ -944,6 +953,7 @@ impl ClusterConfig {
         self.limits.packet_max.unwrap_or(default)
     }
 
+    /// Whether internal messages travel over a network that other machines can reach.
     #[doc(hidden)]
     pub fn uses_external_network(&self) -> bool {
         let has_remote_node = self.nodes.iter().any(|entry| {
@@ -1265,6 +1275,7 @@ fn check_servers(servers: &[Address]) -> Result<(), Problem> {
     Ok(())
 }
 
+/// Checks that `address` identifies a single host and port.
 fn check_host(field: &str, address: Address) -> Result<(), Problem> {
     let ip = address.ip();
     let why = if address.port() == 0 {

@@ -15,6 +15,7 @@ pub(crate) fn without_bypass(name: &str) -> &str {
     }
 }
 
+/// Attaches `provider` to the interface if it bypasses the kernel.
 pub(crate) fn attach(
     provider: Provider,
     interface: impl FnOnce() -> Interface,

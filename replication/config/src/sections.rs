@@ -85,6 +85,7 @@ section! {
 }
 
 impl LimitsSection {
+    /// Converts to the core's limits, with defaults for those that have no key.
     pub(super) fn core_limits(&self, packet_max: usize, is_durable: bool) -> Limits {
         let default = Limits::default();
         let limits = Limits {

@@ -38,6 +38,7 @@ const REMOVED_KEYS: &[&str] = &[
     "router.worker_timeout_ms",
 ];
 
+/// Reports all removed fields in `file`, or else the first unknown one.
 pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
     let contains_path = |path: &str| match path.split_once('.') {
         None => file.contains_key(path),

@@ -170,6 +170,7 @@ impl<W: Write + AsRawFd> Output<W> {
         self.write_bytes(line)
     }
 
+    /// Writes all of `bytes`, or returns `false` on failure.
     fn write_bytes(&mut self, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
             match self.writer.write(bytes) {

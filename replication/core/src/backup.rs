@@ -25,6 +25,8 @@ pub struct BackupMetadata {
 }
 
 impl BackupMetadata {
+    /// Whether this backup is later in the same timeline as `old`.
+    ///
     /// Write times must agree with the indexes, because a rolled-back VM keeps its cluster id, and
     /// can leave a stale backup with a higher index.
     fn supersedes(&self, old: &Self) -> bool {

@@ -87,6 +87,7 @@ impl Flow {
         self.window.admits(now, self.in_flight, len);
     }
 
+    /// Records the delivery of a message, and adapts the window to the queueing it met.
     pub(crate) fn on_delivered(
         &mut self,
         now: Instant,
@@ -144,6 +145,8 @@ impl RoundTrip {
         self.estimator.smoothed()
     }
 
+    /// Records a reply that arrived `elapsed` after the first transmission.
+    ///
     /// After a retransmission, `elapsed` may overstate the round trip, so the bound grows by at
     /// most a quarter. We can't ignore such replies, because a distant peer would never yield a
     /// sample.

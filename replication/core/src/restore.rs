@@ -70,6 +70,8 @@ impl RestoreError {
     }
 }
 
+/// Reads `len` bytes.
+///
 /// Caps the initial allocation, because `len` may be corrupt.
 pub(crate) fn read_exactly(from: &mut dyn Read, len: u64) -> Result<Vec<u8>, RestoreError> {
     let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);

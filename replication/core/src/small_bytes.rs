@@ -6,6 +6,8 @@ use bytes::{Bytes, BytesMut};
 /// The most that fits inline without making the enum larger than a tagged [`Bytes`].
 const SHORT_MAX: usize = 38;
 
+/// A cached reply or table value.
+///
 /// Long values are reference-counted, because snapshots and views clone them.
 #[derive(Clone)]
 pub(crate) enum SmallBytes {

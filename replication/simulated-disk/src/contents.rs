@@ -81,6 +81,7 @@ impl Contents {
         }
     }
 
+    /// Discards the cache.
     pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
         let dirty = std::mem::take(&mut self.dirty_pages);
         if loss == Loss::Random && !dirty.is_empty() {

@@ -224,6 +224,7 @@ impl Machine {
         }
     }
 
+    /// Counts a change towards the pending copy and trap, and fails if a trap or fault hits it.
     pub(super) fn inject_faults(&mut self, process: u64, change: Change) -> io::Result<()> {
         self.check_alive(process)?;
 
@@ -258,6 +259,8 @@ impl Machine {
         }
     }
 
+    /// Writes `bytes` to a file.
+    ///
     /// A failed write is torn at a random page boundary.
     pub(super) fn write(
         &mut self,

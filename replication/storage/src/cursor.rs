@@ -33,6 +33,7 @@ struct Unreadable {
 }
 
 impl Cursor {
+    /// Opens a segment for reading `offsets`, clamped to the file size.
     pub(super) fn open(
         files: &Files,
         path: &Path,
@@ -94,6 +95,7 @@ impl Cursor {
         Ok(header.iter().take(RECORD_HEADER_LEN).all(|byte| *byte == 0))
     }
 
+    /// Reads the next record if it is valid and `is_wanted` accepts its number.
     pub(super) fn read_record_if(
         &mut self,
         salt: u64,
@@ -182,6 +184,7 @@ impl Cursor {
         self.unread.end.saturating_sub(self.unread.start)
     }
 
+    /// Buffers and returns at least the next `len` bytes, or all that are left.
     fn peek(&mut self, len: usize) -> Result<&[u8], StorageError> {
         let remaining = usize::try_from(self.remaining_len()).unwrap_or(usize::MAX);
         let consumed = (self.unread.start - self.buffer_offset) as usize;
@@ -208,6 +211,7 @@ impl Cursor {
         Ok(&self.buffer)
     }
 
+    /// Fills the rest of the buffer page by page, zeroing unreadable ones.
     fn read_pages(&mut self, mut from: usize) -> Result<(), StorageError> {
         while from < self.buffer.len() {
             let offset = self.buffer_offset + from as u64;

@@ -57,6 +57,7 @@ pub(super) struct Span {
 }
 
 impl Index {
+    /// Returns up to `count` consecutive spans, starting at entry `first`.
     pub(super) fn spans(&self, first: LogIndex, count: usize) -> Vec<Span> {
         let mut spans = Vec::with_capacity(count);
         let contents = self.lock();
@@ -166,6 +167,8 @@ impl IndexWriter {
         self.index.lock().segments.push_back(Extent { header, end });
     }
 
+    /// Adds a batch at `offsets` in the current segment.
+    ///
     /// Readers see the batch only after [`Self::publish`].
     pub(super) fn add_batch(&mut self, batch: &Persist, offsets: Range<u64>) {
         if batch.records.is_empty() {

@@ -103,6 +103,7 @@ impl Manifest {
         Ok(SafePoint { next, summary })
     }
 
+    /// Reads and verifies a value, and returns its number and the bytes after it.
     fn get(&self, key: &str) -> Result<(u64, Bytes), StorageError> {
         let Some(bytes) = self.db.get(key)? else {
             return Err(StorageError::Damaged(format!(

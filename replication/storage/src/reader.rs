@@ -57,6 +57,8 @@ impl ReadProgress {
         self.bytes_left > 0 && span.entries.contains(&self.next_index)
     }
 
+    /// Collects the records of `batch` within `span`.
+    ///
     /// Returns whether the byte limit left out some of the batch's records.
     fn add(&mut self, batch: &Persist, span: &Span) -> bool {
         let Some(already_read) = self.next_index.checked_sub(batch.first) else {

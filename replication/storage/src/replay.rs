@@ -45,6 +45,8 @@ impl Replay {
         Ok(())
     }
 
+    /// Applies a record, treating the batches skipped before `number` as lost.
+    ///
     /// Like `apply`, but leaves `number` as the next batch, as a safety marker requires.
     pub(super) fn apply_before(
         &mut self,

@@ -73,6 +73,8 @@ impl Segment {
         resume().map_err(io_error)
     }
 
+    /// Creates a writer that appends at `end`.
+    ///
     /// Everything before `end` must be persisted.
     fn open_at(file: Box<dyn File>, salt: u64, end: u64, config: &StoreConfig) -> io::Result<Self> {
         let allocated_len = file.size()?;
@@ -132,6 +134,8 @@ impl Segment {
         Ok(())
     }
 
+    /// Writes a safety marker, stating that all batches are persisted.
+    ///
     /// `safe` is the next batch number.
     pub(super) fn write_safety_marker(
         &mut self,
@@ -172,6 +176,7 @@ impl Segment {
         Ok(())
     }
 
+    /// Writes the buffer, padded to a page boundary, extending the file with zeros if needed.
     pub(super) fn flush(&mut self) -> Result<(), StorageError> {
         let end = self.len();
         if end == self.buffer_offset {

@@ -204,6 +204,7 @@ impl<S: Interface> AsyncClient<S> {
         }
     }
 
+    /// Starts ending the session with `begin`, and waits until the driver task sees it finish.
     fn end_session(&self, begin: fn(&mut Connection)) -> impl Future<Output = ()> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
         async move {
@@ -422,6 +423,7 @@ struct Renewal {
 }
 
 impl Driver {
+    /// Registers the connection's socket with tokio and spawns the driver task.
     fn start(connection: Connection) -> Result<Self, ConnectError> {
         let socket = connection
             .socket()
@@ -451,6 +453,7 @@ impl Driver {
         Ok(Self { shared, task })
     }
 
+    /// Waits for a slot, submits the operation and awaits its result.
     async fn run(&self, class: Class, request: Bytes) -> CallResult {
         let (_permit, waited) = self.shared.acquire_permit().await;
         let mut operation = Operation::submit(&self.shared, class, request, waited)?;
@@ -497,6 +500,7 @@ impl Shared {
     }
 }
 
+/// The driver task, which runs a turn whenever a caller, the socket or a timer needs one.
 async fn drive(shared: ShutdownGuard, socket: AsyncFd<OwnedFd>) {
     loop {
         let timeout = shared.0.state().turn();
@@ -531,6 +535,8 @@ impl Drop for ShutdownGuard {
 }
 
 impl State {
+    /// Does I/O and dispatches completions and events.
+    ///
     /// Returns the maximum delay until the next turn.
     fn turn(&mut self) -> Duration {
         match self.connection.poll() {
@@ -627,6 +633,7 @@ struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
+    /// Queues an operation.
     fn submit(
         shared: &'a Shared,
         class: Class,

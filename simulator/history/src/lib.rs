@@ -110,6 +110,7 @@ impl<I, O> History<I, O> {
         self.slots.iter().flatten()
     }
 
+    /// Maps tickets to indices into [`History::operations`], skipping those that weren't executed.
     pub(crate) fn operation_indices(&self, tickets: &[Ticket]) -> Vec<usize> {
         let mut index_by_ticket = vec![None; self.slots.len()];
         let mut next_index = 0;

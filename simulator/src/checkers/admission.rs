@@ -240,6 +240,8 @@ impl Admission {
             .count()
     }
 
+    /// Checks that a gateway had a credit for an operation that it forwarded, and records the
+    /// admission.
     fn check_admitted(
         &mut self,
         now: Instant,
@@ -295,6 +297,7 @@ impl Admission {
             .retain(|_, at| now < *at + COPY_AGE_MAX);
     }
 
+    /// Checks that a gateway didn't reject an admitted operation that it must still remember.
     fn check_rejected(&self, now: Instant, operation: Operation) -> Result {
         let Some(passed) = self.admitted.get(&operation) else {
             return Ok(());

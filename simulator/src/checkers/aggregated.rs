@@ -125,6 +125,8 @@ impl Aggregated {
         }
     }
 
+    /// Checks that a newly issued arm id is unique, and associates it with the request that it
+    /// answers.
     fn check_armed(&mut self, number: u16, term: Term, armed: &Armed) -> Result {
         let origin = (term, armed.request);
         let is_reused =
@@ -151,6 +153,7 @@ impl Aggregated {
         Ok(())
     }
 
+    /// Checks that an AggCommit claims no more than the members have acknowledged.
     fn check_commit(&self, number: u16, term: Term, report: &AggCommit) -> Result {
         let invents = |what| Err(Violation::AggregatorInvents { number, what });
         let Some(arming) = self.armed.get(&(number, report.arm)) else {

@@ -131,6 +131,8 @@ impl Archived {
             .is_some_and(|state| state.hashes.contains_key(&version))
     }
 
+    /// Checks that a backup of `cluster`, loaded into `applier`, matches the state recorded at its
+    /// index.
     pub(super) fn check_loaded(
         &self,
         cluster: ClusterId,
@@ -182,6 +184,7 @@ fn value_at<T>(
         .map(|(_, value)| value)
 }
 
+/// Fails if a replayed value differs from the recorded one, if any.
 fn compare<T: PartialEq + Debug>(
     index: LogIndex,
     name: &str,

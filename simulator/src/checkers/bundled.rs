@@ -33,6 +33,7 @@ pub fn check_record(node: NodeId, operation: &Committed, record: &LogRecord) -> 
     })
 }
 
+/// Returns whether `operation` was unpacked correctly from the bundle in `record`.
 fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
     let entry = &operation.entry;
     let position = operation.part.position;

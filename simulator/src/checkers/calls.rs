@@ -175,6 +175,7 @@ impl Calls {
         Ok(())
     }
 
+    /// Applies a tick entry's clock correction and event acknowledgements to the model.
     fn apply_tick(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
         if let Some(zero) = tick_entry.clock {
             let is_monotonic = self.clock.zero != UnixTime::EPOCH && !tick_entry.may_go_back;
@@ -195,6 +196,7 @@ impl Calls {
         }
     }
 
+    /// Checks a call's context, and records the timers and events it produced.
     fn check_call(
         &mut self,
         recorded: &RecordedCall,
@@ -230,6 +232,7 @@ impl Calls {
         Ok(())
     }
 
+    /// Checks that a mutating call has a fresh token and a unique seed.
     fn check_token(&mut self, recorded: &RecordedCall, execution: &Execution<'_>) -> RuleResult {
         let context = &recorded.call.context;
         if self.timeline_start.is_some() {
@@ -258,6 +261,7 @@ impl Calls {
         Ok(())
     }
 
+    /// Checks the times, version, token and lease end that the service sees in `context`.
     fn check_context(
         &mut self,
         context: &QueryContext,
@@ -312,6 +316,7 @@ impl Calls {
         Ok(())
     }
 
+    /// Compares the model with the applier's retained events and its report to the leader.
     fn check_pending(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> RuleResult {
         let Execution {
             applier,

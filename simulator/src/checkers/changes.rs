@@ -79,6 +79,7 @@ struct LastIncarnation {
     is_member: bool,
 }
 
+/// Returns the latest incarnation of `node` in `membership`, whether current or removed.
 fn last_incarnation(membership: &Membership, node: NodeId) -> Option<LastIncarnation> {
     if let Some(id) = membership.members.keys().find(|id| id.node() == node) {
         return Some(LastIncarnation {

@@ -124,6 +124,8 @@ impl ExpectedStore {
         self.check(found, wal)
     }
 
+    /// Rebuilds the set of records that a damaged `wal` can't return, or returns with the wrong
+    /// term.
     fn find_lost(&mut self, wal: &mut dyn Wal) {
         self.lost.clear();
 
@@ -196,6 +198,7 @@ impl ExpectedStore {
         Ok(Ok(records.len() as u64))
     }
 
+    /// Updates the expected contents with a batch that has become durable.
     fn apply(&mut self, batch: Persist) {
         if let Some(on_disk) = &mut self.on_disk {
             on_disk.pending.push_back(batch.clone());
@@ -242,6 +245,7 @@ impl ExpectedStore {
     }
 }
 
+/// Formats a store's contents briefly, for error messages.
 fn summary(stored: &Stored) -> String {
     let Stored {
         number,

@@ -557,6 +557,7 @@ impl Checkers {
         Ok(())
     }
 
+    /// Checks that an executed operation is committed and matches the log.
     fn check_against_log(
         &mut self,
         node: &Node,
@@ -608,6 +609,8 @@ impl Checkers {
         )
     }
 
+    /// Checks an operation's `effect` against its read-only flag, the quota and its client key's
+    /// permissions.
     fn check_effect(
         &mut self,
         node: &Node,
@@ -644,6 +647,8 @@ impl Checkers {
         Ok(())
     }
 
+    /// Applies an operation to the session model and compares the result with the applier's
+    /// sessions.
     fn check_sessions(
         &mut self,
         node: &Node,
@@ -1032,6 +1037,7 @@ impl Checkers {
         Ok(())
     }
 
+    /// Runs all checks on an entry that has just appeared in a node's log.
     fn check_record(&mut self, node: &Node, index: LogIndex, record: &LogRecord) -> Result {
         let id = node.me().node();
         let log = node.consensus().log();
@@ -1111,6 +1117,7 @@ impl Checkers {
         Ok(())
     }
 
+    /// Checks that a leader's replier queues and window are within their limits.
     fn check_queues(&mut self, node: &Node) -> Result {
         let id = node.me().node();
         let consensus = node.consensus();
@@ -1165,6 +1172,7 @@ impl Checkers {
         )
     }
 
+    /// Checks the sizes of a node's log, unordered set and queues against its limits.
     fn check_memory(&mut self, node: &Node) -> Result {
         let id = node.me().node();
         let log = node.consensus().log();

@@ -163,6 +163,8 @@ impl Outcomes {
         ))
     }
 
+    /// Returns whether the current datagram is part of a reply to `request` that matches
+    /// `completion`.
     fn has_reply(
         &self,
         request: &Header,

@@ -59,6 +59,8 @@ impl Contents {
         }
     }
 
+    /// Returns the expected reply to a service call.
+    ///
     /// Status and body are unknown if the call wasn't observed.
     fn from_call(index: LogIndex, recorded: Option<&RecordedCall>) -> Self {
         let (status, body) = match recorded.map(|recorded| &recorded.output.result) {
@@ -105,6 +107,7 @@ impl Contents {
 }
 
 impl Owed {
+    /// Returns whether a packet is the start of this reply.
     fn matches(&self, to: Address, header: &Header, payload: &[u8]) -> bool {
         let extensions = &header.extensions;
         let name = extensions
@@ -171,6 +174,8 @@ impl Replies {
         )
     }
 
+    /// Checks an executed operation's service call and cached reply, and records the reply to
+    /// expect if this node is the replier.
     fn check_applied(
         &mut self,
         operation: &Committed,
@@ -243,6 +248,7 @@ impl Replies {
         Ok(())
     }
 
+    /// Records the replies to the session updates in a tick entry.
     fn expect_update_replies(&mut self, index: LogIndex, body: &Bytes, applier: &Applier) {
         for update in TickEntry::parse(body).unwrap_or_default().updates {
             let owner = applier.sessions().owner(update.client);
@@ -268,6 +274,7 @@ impl Replies {
         }
     }
 
+    /// Checks that a direct read was allowed to run, and records the reply to expect.
     fn check_direct_read(
         &mut self,
         read: &DirectRead,
@@ -324,6 +331,7 @@ impl Replies {
         Ok(())
     }
 
+    /// Records that a reply with these `contents`, if any, must be sent to `to`.
     fn expect_reply(&mut self, request: &RequestHead, to: Address, contents: Option<Contents>) {
         let Some(contents) = contents else {
             return;

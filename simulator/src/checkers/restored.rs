@@ -152,6 +152,7 @@ impl Restored {
         Ok(())
     }
 
+    /// Compares the copy with the original and its current `snapshot`.
     fn compare(&self, original: &Applier, snapshot: &[u8]) -> Result {
         let copy = &self.copy;
         let is_equal = copy.state_hash() == original.state_hash()

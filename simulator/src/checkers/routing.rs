@@ -186,6 +186,7 @@ impl Routing {
         self.check_queue(router)
     }
 
+    /// Checks that the router doesn't queue requests while it could forward one.
     fn check_queue(&self, router: &Router) -> Result {
         let waiting = router.waiting();
         if waiting == 0 || router.in_flight() >= self.config.in_flight_max {
@@ -223,6 +224,9 @@ impl Routing {
         Ok(())
     }
 
+    /// Checks that a request went to a live worker with capacity, and to the same one as its
+    /// earlier packets.
+    ///
     /// `is_duplicate` means that the router recognized the request.
     fn check_forwarded(
         &mut self,

@@ -70,6 +70,7 @@ impl SameReply {
         Ok(())
     }
 
+    /// Compares a reply with the first one to the same operation.
     fn check_reply(&mut self, node: NodeId, header: &Header, payload: &[u8]) -> Result {
         // Refusals are compared too, because a refused operation must not be executed later.
         let has_final_status = matches!(

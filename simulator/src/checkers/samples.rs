@@ -44,6 +44,7 @@ fn with(voters: u16, id: u16, role: MemberRole) -> Membership {
     membership
 }
 
+/// Returns a write of session 5.
 pub(super) fn write(seq: u64) -> Entry {
     let session = Some(Session {
         client: 5,

@@ -202,6 +202,7 @@ impl SessionModel {
         }
     }
 
+    /// Advances log time and expires idle sessions.
     fn advance(&mut self, time: Instant, limits: &SessionLimits) {
         self.time = self.time.max(time);
         let now = self.time;
@@ -219,6 +220,7 @@ impl SessionModel {
         self.expired_count = self.callbacks.len();
     }
 
+    /// Opens the session with id `index`, evicting others if the table is full.
     fn open(&mut self, limits: &SessionLimits, index: LogIndex, entry: &Entry, body: &[u8]) {
         let owner = entry.request.key;
         while self.sessions.len() >= limits.sessions_max {
@@ -254,6 +256,7 @@ impl SessionModel {
         self.sessions.insert(index, session);
     }
 
+    /// Applies a request to its session and returns the expected effect.
     fn execute(
         &mut self,
         limits: &SessionLimits,
@@ -300,6 +303,8 @@ impl SessionModel {
         }
     }
 
+    /// Ends the sessions that a settings entry invalidates through lower limits, revoked keys, a
+    /// new timeline or a new version.
     fn apply_settings(&mut self, limits: &SessionLimits, index: LogIndex, body: &[u8]) {
         while self.sessions.len() > limits.sessions_max {
             let oldest = self.least_recently_used(|_| true);
@@ -406,6 +411,8 @@ impl SessionModel {
         Ok(())
     }
 
+    /// Evicts a session to admit a new one for the client key `owner`.
+    ///
     /// Evicts the least recently used session among the client keys with the most sessions. If
     /// `owner` is one of those keys, it loses one of its own.
     fn evict(&mut self, owner: u32) {

@@ -281,6 +281,7 @@ impl SessionUse {
         self.require(is_reported, 0, "did not report the end of its session")
     }
 
+    /// Checks the open session's lease, event acknowledgements and keep-alive timer.
     fn check_current(
         &self,
         now: Instant,
@@ -341,6 +342,7 @@ struct Answer {
 }
 
 impl Answer {
+    /// Returns `None` unless `reply` answers `request`.
     fn parse(reply: &Header, request: &Header) -> Option<Self> {
         if reply.kind != MessageType::Response || reply.rid != request.rid {
             return None;

@@ -189,6 +189,8 @@ impl Snapshots {
         self.check_sessionless(site, &meta, log)
     }
 
+    /// Checks that a snapshot remembers only executed sessionless writes, including all the recent
+    /// ones.
     fn check_sessionless(&self, site: CheckSite, meta: &SnapshotMeta, log: &Log) -> Result {
         let index = site.index;
         let mut remembered: Vec<Digest> = meta
@@ -223,6 +225,8 @@ impl Snapshots {
         Ok(())
     }
 
+    /// Compares the membership, settings and log time of a snapshot or log with the executed
+    /// entries.
     fn compare(
         &self,
         site: CheckSite,

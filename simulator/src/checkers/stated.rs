@@ -65,6 +65,7 @@ impl Stated {
         }
     }
 
+    /// Adds one copy of a request to what is known about its operation.
     fn record(&mut self, from: Address, header: &Header) {
         let Some(session) = header.extensions.session else {
             return;

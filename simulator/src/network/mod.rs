@@ -151,6 +151,8 @@ impl Network {
         self.downlinks[to].enqueue(now, len, bandwidth, self.config.queue_max)
     }
 
+    /// Samples a datagram's arrival time, keeping it behind earlier ones on its route if so
+    /// configured.
     fn sample_arrival(
         &mut self,
         departed: Instant,

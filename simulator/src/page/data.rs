@@ -25,6 +25,7 @@ const FATES: [&str; 6] = [
     "in flight",
 ];
 
+/// Builds the JSON document that the page's script renders.
 pub(super) fn to_json(recording: &Recording, about: &About) -> Value {
     let parties = parties(recording);
     let columns: BTreeMap<Party, usize> = parties

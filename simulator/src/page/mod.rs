@@ -39,6 +39,7 @@ pub fn page(recording: &Recording, about: &About) -> String {
     )
 }
 
+/// Substitutes each `{{name}}` in `template`, without expanding the inserted values.
 fn fill_template(template: &str, values: &[(&str, &str)]) -> String {
     let values_len: usize = values.iter().map(|(_, value)| value.len()).sum();
     let mut page = String::with_capacity(template.len() + values_len);

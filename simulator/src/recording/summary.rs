@@ -93,6 +93,7 @@ fn response_summary(header: &Header, body: &[u8], describe: fn(&[u8]) -> String)
     }
 }
 
+/// Formats the session, rid, entry index and fragment position, where present.
 fn header_fields(header: &Header) -> String {
     let mut text = String::new();
     if let Some(session) = header.extensions.session {

@@ -47,6 +47,7 @@ pub(crate) fn assert_clean(simulation: &Simulation, swarm_seed: u64, count: u64)
     }
 }
 
+/// Executes `count` runs derived from the seed `swarm_seed`, and shrinks the first failure.
 pub(crate) fn find(simulation: &Simulation, swarm_seed: u64, count: u64) -> Option<Failure> {
     let exercised = Mutex::default();
     let Some((number, report)) = first_failure(simulation, swarm_seed, count, &exercised) else {

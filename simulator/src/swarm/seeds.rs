@@ -19,6 +19,8 @@ pub fn seed_of(swarm: u64, number: u64) -> u64 {
     scramble(swarm.wrapping_add(number.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
 }
 
+/// Returns the seed of variation `number` of `parent`.
+///
 /// `number` must be below [`VARIATIONS`].
 pub(super) fn variation(parent: u64, number: u64) -> u64 {
     VARIATION_MARKER | number << 40 | parent

@@ -214,6 +214,8 @@ impl WorldConfig {
             + self.node.limits.reply_max.div_ceil(payload_max)
     }
 
+    /// The index of the replication group that a node belongs to.
+    ///
     /// Behind a router, each node is its own group. Otherwise the current cluster is 0, and a
     /// replaced one is 1.
     pub(super) fn group_of(&self, id: u16) -> usize {
@@ -226,6 +228,8 @@ impl WorldConfig {
         }
     }
 
+    /// Fills in the derived settings.
+    ///
     /// Afterwards, `clients` includes the operators' hosts.
     pub(super) fn with_derived_settings(mut self) -> Self {
         self.clients += self.operators;

@@ -18,6 +18,8 @@ use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
 use crate::flight::Party;
 
+/// State shared by everything in a world.
+///
 /// Shared state, with exposed fields so that callers can borrow several at once.
 pub(crate) struct Context {
     pub(super) config: WorldConfig,

@@ -139,6 +139,8 @@ impl World {
         world
     }
 
+    /// Starts the initial processes, first storing the nodes' identities unless they wait for
+    /// `cluster init`.
     fn boot(&mut self) {
         let WorldConfig {
             nodes,
@@ -305,6 +307,8 @@ impl World {
         }
     }
 
+    /// Handles a timer wake-up, running the party's timeout handler only if its deadline has
+    /// passed.
     fn wake_if_due(&mut self, party: Party, wake_up_number: u64) {
         if !self.clocks_mut().handle_wake_up(party, wake_up_number) {
             return;

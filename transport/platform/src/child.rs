@@ -35,6 +35,7 @@ pub fn spawn(command: &mut Command) -> io::Result<(Child, Tether)> {
     spawn_with_guardian(command)
 }
 
+/// Spawns `command` along with a shell that kills it when we exit.
 fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
     let mut shell = Command::new("/bin/sh");
     // A separate process group lets the guardian survive the Ctrl-C that kills us.

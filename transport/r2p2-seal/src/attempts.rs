@@ -53,6 +53,8 @@ impl Attempts {
         &mut self.slot(salt).1.key
     }
 
+    /// Records that a packet has arrived, and returns the slot that tracks its sender.
+    ///
     /// Returns the slot that tracks the packet's sender and arrival `context`, or `None` if the
     /// packet is a duplicate or too old.
     pub(crate) fn record(

@@ -149,6 +149,8 @@ impl Purpose {
         kinds.iter().any(|covered| *covered as u8 == kind)
     }
 
+    /// Whether a message of type `kind` may be challenged, to rule out a replay.
+    ///
     /// Replies, refusals and FEEDBACK are never challenged, because their sending thread may never
     /// receive, and so couldn't answer. Their receivers detect replays by sequence number.
     pub(crate) const fn requires_proof(self, kind: u8) -> bool {
@@ -213,6 +215,7 @@ impl KeyName {
         bytes
     }
 
+    /// Decodes a name.
     pub(crate) fn parse(bytes: &[u8; NAME_LEN]) -> Option<Self> {
         let [n0, n1, n2, n3, rights, purpose, epoch, _, expiry @ ..] = *bytes;
         let client = match u32::from_be_bytes([n0, n1, n2, n3]) {

@@ -111,6 +111,8 @@ impl Seal {
         Nonce::assume_unique_for_key(self.field(NUMBER))
     }
 
+    /// Computes the gate tag of a packet of `len` bytes.
+    ///
     /// The tag covers `len`, so that an attacker can't provoke a challenge by copying the seal onto
     /// a shorter packet.
     fn gate_tag(&self, gate: GateKey, len: usize) -> [u8; 4] {
@@ -121,6 +123,8 @@ impl Seal {
         (gate.tag(&value[SALT - 1..]) as u32).to_be_bytes()
     }
 
+    /// Builds the AEAD associated data in `buf`.
+    ///
     /// Every 16 bytes cost time, so fields already covered by the key or nonce are omitted.
     fn associated_data<'a>(
         &self,
@@ -146,6 +150,8 @@ pub(crate) fn fingerprint(address: Address) -> u64 {
     GateKey([0; 16]).tag(&address.to_bytes())
 }
 
+/// Hashes an address for a seal's receiver field.
+///
 /// Never returns 0, which stands for any receiver.
 pub(crate) fn receiver(address: Address) -> u32 {
     (fingerprint(address) as u32).max(1)

@@ -54,6 +54,7 @@ impl Sequence {
         }
     }
 
+    /// Starts a new salt if the current one is too old or exhausted, and returns whether it did.
     fn renew_salt_if_due(&mut self, Batch { now, random }: Batch) -> bool {
         // The clock may have been set back.
         if now.abs_diff(self.salt_created_at) <= RENEW_AFTER && self.next_number < self.packets_max
@@ -71,6 +72,7 @@ impl Sequence {
         true
     }
 
+    /// Seals `packet` under the current salt and the next packet number.
     fn seal(
         &mut self,
         batch: Batch,
@@ -167,6 +169,8 @@ impl ClientSealer {
         }
     }
 
+    /// Seals a packet for `client`, deriving its key on first use.
+    ///
     /// Returns `None` if we have no secret for the client's epoch.
     pub(crate) fn seal(
         &mut self,

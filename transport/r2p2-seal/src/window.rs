@@ -41,6 +41,7 @@ impl Window {
         is_in_window && self.bits[(bit / 64) as usize] & (1 << (bit % 64)) == 0
     }
 
+    /// Marks `number` as seen, sliding the window forward if necessary.
     #[inline]
     pub(crate) fn insert(&mut self, number: u64) {
         let len = self.len();

@@ -22,6 +22,8 @@ struct SocketLosses {
 }
 
 impl Losses {
+    /// Warns about recurring losses.
+    ///
     /// This is cheap, because it only checks the counters once per [`CHECK_INTERVAL`].
     pub(super) fn report<'a>(
         &mut self,

@@ -96,6 +96,7 @@ impl Portable {
         })
     }
 
+    /// Polls once, and returns `None` if there was neither a wake-up nor a readable socket.
     fn wait_once(&mut self, timeout: Option<Duration>) -> io::Result<Option<Wake>> {
         // The poller won't report undrained sockets again, so check them ourselves.
         for (undrained, socket) in self.undrained.iter_mut().zip(&self.sockets.all) {
@@ -291,6 +292,8 @@ impl Sender for Sockets {
     }
 }
 
+/// Sends one datagram, from the socket's configured source address if that is in the receiver's IP
+/// family.
 fn send(socket: &Socket, to: Address, packet: &[u8]) -> io::Result<usize> {
     // Only Linux accepts an unmapped IPv4 address on a dual-stack socket.
     let target = if socket.is_ipv6() {

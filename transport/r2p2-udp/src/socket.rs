@@ -206,6 +206,7 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
+    /// Extends the kernel's wrapping 32-bit drop count to 64 bits.
     #[cfg(any(target_os = "linux", test))]
     pub(crate) fn update_kernel_drops(&self, drops: u32) {
         let _ = self.datagrams_dropped_kernel.0.fetch_update(

@@ -35,6 +35,7 @@ pub(crate) struct Xdp {
 }
 
 impl Xdp {
+    /// Opens the `linux` datapath on the sockets, and claims rings for those that can use them.
     pub(crate) fn open(device: &Arc<Device>, setup: Setup) -> Result<Self, SetupError> {
         device
             .start_monitor()
@@ -138,6 +139,8 @@ impl Datapath for Xdp {
         self.sender.transmit(batch)
     }
 
+    /// Waits on the rings and sockets.
+    ///
     /// Checking the rings needs no system call, so while spinning the sockets are only polled at
     /// intervals.
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
@@ -305,6 +308,8 @@ impl Input {
         self.rings.all().iter().any(Receiver::has_frames)
     }
 
+    /// Copies up to `budget` datagrams from the rings into `batch`, and returns how many frames
+    /// that consumed.
     fn receive(
         &mut self,
         clock: Clock,

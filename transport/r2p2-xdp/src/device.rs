@@ -108,6 +108,7 @@ impl Device {
         Ok(device)
     }
 
+    /// Opens the interface's receive queues, and attaches the XDP program to it.
     pub(crate) fn attach(name: &str) -> Result<Self, AttachError> {
         let monitor = Monitor::open(name)?;
         check_capabilities()?;
@@ -216,6 +217,8 @@ impl Device {
     }
 }
 
+/// Opens and binds receive queue `number`.
+///
 /// `queue_count` is only used in the error message.
 fn open_queue(
     clock: Clock,
@@ -267,6 +270,7 @@ fn retry_on_errno<T>(
 }
 
 impl Device {
+    /// Allocates rings and redirects datagrams for `address` to them.
     pub(crate) fn claim(self: &Arc<Self>, address: SocketAddrV4) -> io::Result<Rings> {
         let mut control = lock(&self.control);
         let mut slot = match control.free_slots.pop() {
@@ -301,6 +305,8 @@ impl Device {
         self.update_redirects(control);
     }
 
+    /// Updates the program's map to match the sockets and local addresses.
+    ///
     /// Failures are retried on the next refresh.
     fn update_redirects(&self, control: &mut Control) {
         let wanted = redirects(&control.sockets, control.monitor.addresses());
@@ -346,6 +352,8 @@ impl Device {
         }
     }
 
+    /// Starts the monitor thread, unless it's running.
+    ///
     /// The thread isn't started while attaching, because it would inherit our capabilities.
     pub(crate) fn start_monitor(self: &Arc<Self>) -> io::Result<()> {
         let _guard = lock(&self.control);

@@ -108,6 +108,7 @@ impl Monitor {
         io::read_to_string(&self.igmp)
     }
 
+    /// Asks the kernel how it would send a datagram.
     pub(crate) fn resolve(&mut self, route: Route) -> Resolution {
         let Some(link) = self.link else {
             return Resolution::Socket;

@@ -157,6 +157,7 @@ impl Netlink {
         Ok(Some(egress))
     }
 
+    /// Looks up `ip` in the kernel's neighbour table.
     pub(crate) fn neighbour(&mut self, interface: u32, ip: Ipv4Addr) -> Option<Mac> {
         use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
 
@@ -190,6 +191,7 @@ impl Netlink {
             })
     }
 
+    /// Sends `request` to the kernel, and collects its replies.
     fn call(
         &mut self,
         request: RouteNetlinkMessage,

@@ -71,6 +71,8 @@ impl NextHops {
         }
     }
 
+    /// Returns how to send on `route`, and requests a resolution if the route is new or due for a
+    /// refresh.
     #[inline]
     pub(crate) fn lookup(&mut self, now: Instant, route: Route) -> Lookup {
         let Some(cached) = self.routes.get_mut(&route) else {

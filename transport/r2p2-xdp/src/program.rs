@@ -67,6 +67,8 @@ fn map_key(address: SocketAddrV4) -> [u8; 8] {
     [a, b, c, d, high, low, 0, 0]
 }
 
+/// Builds the program, which looks up a frame's destination in `addresses` and redirects it to one
+/// of the `rings`.
 fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Vec<Instruction> {
     use Register::{R0, R1, R2, R3, R4, R6, R7, R8, R10};
 

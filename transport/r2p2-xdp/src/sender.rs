@@ -132,6 +132,8 @@ impl XdpSender {
         }
     }
 
+    /// Flushes the ring until it's empty, or stalled past `deadline`.
+    ///
     /// The kernel doesn't say which frame failed, so errors are charged to the socket that queued
     /// the last one.
     fn flush(&self, output: &mut Output, deadline: Instant, counters: &mut SocketCounters) {

@@ -11,6 +11,7 @@ pub(crate) struct LocalAddresses {
     pub(crate) groups: BTreeMap<Ipv4Addr, usize>,
 }
 
+/// Maps each address to redirect to its slot, given each slot's bound address.
 pub(crate) fn redirects(
     sockets: &BTreeMap<u32, SocketAddrV4>,
     local: &LocalAddresses,

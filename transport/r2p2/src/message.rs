@@ -54,6 +54,8 @@ impl MessageHead {
         Ok(packets)
     }
 
+    /// Encodes the message if it fits in one packet.
+    ///
     /// The whole call chain is inlined so that a freshly built head is written straight into the
     /// packet, without copying [`Extensions`].
     #[inline(always)]
@@ -213,6 +215,7 @@ struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
+    /// Computes how to split `body` into packets of at most `packet_max` bytes.
     #[inline(always)]
     fn new(head: &'a MessageHead, body: &'a [u8], packet_max: usize) -> Result<Self, TooLong> {
         let len = body.len();

@@ -83,6 +83,7 @@ impl<T> OrderedSlab<T> {
         Handle(index)
     }
 
+    /// Takes a slot from the free list, growing the slab if necessary.
     #[inline]
     fn allocate(&mut self) -> u32 {
         if self.free_list_head == NONE {

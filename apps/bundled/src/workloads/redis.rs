@@ -155,6 +155,8 @@ impl RequestProtocol for Load {
         }
     }
 
+    /// Returns whether `bytes` is a complete RESP reply.
+    ///
     /// Counting lines is enough, because no record contains a line break.
     fn is_complete_reply(&self, bytes: &[u8]) -> Result<bool, String> {
         let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;

@@ -41,6 +41,7 @@ impl LastSeenValues {
         }
     }
 
+    /// Records the value that `op` left in its key, if the reply reveals it.
     pub(super) fn remember(&mut self, op: &Op, ret: &Ret) {
         let Op::Key { key, op } = op else { return };
         let value = match (op, ret) {

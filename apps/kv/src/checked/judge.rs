@@ -138,6 +138,7 @@ impl Findings {
         }
     }
 
+    /// Compares a counter's final value with its increments, and describes any discrepancy.
     fn check_counter(
         &mut self,
         key: &Bytes,

@@ -198,6 +198,8 @@ impl Request {
         )
     }
 
+    /// Returns whether `bytes` is a well-formed read.
+    ///
     /// Only scans are fully decoded.
     pub(super) fn is_valid_read(bytes: &[u8]) -> bool {
         match *bytes {
@@ -224,6 +226,8 @@ impl Request {
         }
     }
 
+    /// Peeks at a scan's row limit.
+    ///
     /// Returns 0 for other requests.
     #[inline]
     pub(super) fn peek_scan_limit(bytes: &[u8]) -> u64 {
@@ -272,6 +276,7 @@ impl<B> Request<B> {
         };
     }
 
+    /// Decodes a request whose keys and values are slices of `buf`.
     #[inline(always)]
     pub(super) fn read(mut buf: B) -> Result<Self, CodecError>
     where

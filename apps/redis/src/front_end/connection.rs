@@ -168,6 +168,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// Creates a connection, which requires `AUTH` if `user` is `None`.
     pub(super) fn new(
         id: u64,
         stream: Stream,
@@ -315,6 +316,7 @@ impl Connection {
         self.stream.flush();
     }
 
+    /// Executes commands until the connection has to wait.
     pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> ServeOutcome {
         let yield_if = |has_more| {
             if has_more {
@@ -449,6 +451,8 @@ impl Connection {
         }
     }
 
+    /// Decides whether to answer `command` locally, queue it in a transaction or send it to the
+    /// cluster.
     fn dispatch(&mut self, command: &Command, context: &mut Context<'_>) -> DispatchResult {
         self.last_command = command.name;
         self.last_command_at = context.now;
@@ -565,6 +569,7 @@ impl Connection {
         is_open
     }
 
+    /// Marks `job` as in flight, and wraps it in a part for the user's link.
     fn send(&mut self, job: Job, context: &mut Context<'_>) -> ServeOutcome {
         context.scripts.begin(self.id, &job, context.now);
         self.phase = Phase::InFlight;
@@ -637,6 +642,7 @@ impl Connection {
         Some(refusal)
     }
 
+    /// Checks that `command` is allowed in the current state, or returns the error reply.
     fn check_allowed(&self, command: &Command, context: &Context<'_>) -> Result<(), String> {
         let &Command { name, kind, .. } = command;
         if self.user.is_none()
@@ -716,6 +722,7 @@ impl Connection {
         Pipeline::Many(commands)
     }
 
+    /// Executes a command that doesn't touch data, such as `AUTH` or `SELECT`.
     fn execute_locally(&mut self, command: &Command, context: &mut Context<'_>) -> DispatchResult {
         let name_words = if command.name.contains('|') { 2 } else { 1 };
         let arguments: Vec<_> = command.arguments().skip(name_words).collect();
@@ -767,6 +774,7 @@ impl Connection {
         Ok(Action::ok())
     }
 
+    /// Executes the connection commands whose reply is more than `OK`.
     fn execute_with_reply(
         &mut self,
         name: &str,
@@ -842,6 +850,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Executes `HELLO [version [AUTH user password] [SETNAME name]]`.
     fn execute_hello(
         &mut self,
         arguments: &[&[u8]],
@@ -901,6 +910,8 @@ impl Connection {
         Ok(write::map(&fields, resp3))
     }
 
+    /// Dequeues `count` commands, records their outcomes for the statistics, and writes `output` as
+    /// their replies.
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
         // Parse the replies only if a line starts with `-`. Searching for that byte alone is
         // faster.
@@ -1060,6 +1071,8 @@ impl Connection {
         self.subscriptions = counts;
     }
 
+    /// Delivers a RESP-encoded message.
+    ///
     /// If the output is full, closes the connection instead and returns false.
     pub(super) fn publish(&mut self, message: &[u8]) -> bool {
         if self.stream.output().len() >= OUTPUT_MAX {
@@ -1086,6 +1099,7 @@ impl Connection {
         }
     }
 
+    /// Formats this connection's `CLIENT LIST` line.
     pub(super) fn describe(&self, local: SocketAddr, context: &Context<'_>) -> String {
         let Self {
             id,

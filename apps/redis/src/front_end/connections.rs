@@ -92,6 +92,7 @@ impl Connections {
         self.by_id.values().map(|entry| &entry.connection)
     }
 
+    /// Adds an accepted socket, or sends it an error if `refusal` is set or we're full.
     pub(super) fn admit(
         &mut self,
         mut socket: TcpStream,
@@ -147,6 +148,8 @@ impl Connections {
         self.update(id, |entry, _| (change(&mut entry.connection), true))
     }
 
+    /// Calls `update` with a connection and the read buffer, then enforces the memory limit.
+    ///
     /// `update` also returns whether the connection has more work. Enforces the memory limit.
     fn update<T>(
         &mut self,
@@ -176,6 +179,7 @@ impl Connections {
         Some(result)
     }
 
+    /// Picks the connection to evict when memory is short.
     fn eviction_victim(&self) -> Option<u64> {
         let entries = self.by_id.values();
         let entry =
@@ -262,6 +266,7 @@ impl Connections {
         }
     }
 
+    /// Serves the next ready connection, and returns the part it wants to send, if any.
     pub(super) fn serve_next(&mut self, context: &mut Context<'_>) -> Option<Outgoing> {
         let id = self.ready.pop_front()?;
         let (served, is_unlisted) = self.update(id, |entry, scratch| {
@@ -332,6 +337,7 @@ impl Connections {
         self.closed.pop_front()
     }
 
+    /// Answers `CLIENT INFO`, `LIST` or `KILL`.
     fn execute_client_command(&mut self, id: u64, command: &Command, context: &Context<'_>) {
         let Some(caller) = self.by_id.get(&id).map(|entry| &entry.connection) else {
             return;
@@ -403,6 +409,7 @@ impl Connections {
             .collect())
     }
 
+    /// Returns the connections that match the filters of `CLIENT KILL`.
     fn find_kill_targets(
         &self,
         caller: &Connection,

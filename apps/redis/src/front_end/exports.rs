@@ -136,6 +136,7 @@ fn forward_pipe(
     Ok(true)
 }
 
+/// Exports the data through `directory`, and writes it to `pipe` as the reply to `SYNC`.
 fn export_to_pipe(options: &ClientOptions, directory: &Path, mut pipe: io::PipeWriter) {
     let export = Export::take(options, directory, &mut |_, _| {});
     // Unlink the open file now, so that it isn't left behind if we're killed.

@@ -194,6 +194,7 @@ impl GroupCommit {
         deadline.at
     }
 
+    /// Samples how fast clients send, and picks one group or two once the sample is complete.
     fn update_grouping(&mut self, now: Instant, active: usize) {
         self.sample.turnaround += now.since(self.last_input).min(INTERVAL_MAX);
         self.last_input = now;

@@ -105,6 +105,7 @@ pub(super) fn patch_fields(
     amended
 }
 
+/// Empty unless `section` is `Commandstats` or `Errorstats`.
 fn format_stats_section(section: &str, totals: &Counts) -> String {
     let command = |name| {
         let [calls, rejected, failed] =

@@ -136,6 +136,7 @@ pub(super) struct Link {
 }
 
 impl Link {
+    /// Opens a session with the key in `key_file`, falling back to the one in `options`.
     pub(super) fn open(
         user: &str,
         key_file: Option<&Path>,
@@ -465,6 +466,7 @@ impl Link {
         Ok(())
     }
 
+    /// Reads the socket, and returns any replies followed by any messages.
     pub(super) fn receive(&mut self, now: Instant) -> io::Result<Vec<LinkEvent>> {
         let mut events = Vec::new();
         for completion in self.client.poll()? {
@@ -483,6 +485,7 @@ impl Link {
         Ok(events)
     }
 
+    /// Handles a message from the service, or an event that may mean that messages were lost.
     fn on_session_event(&mut self, event: Event) -> Option<LinkEvent> {
         let error = match (event, self.client.last_error()) {
             (Event::Message { body, .. }, _) => {
@@ -511,6 +514,7 @@ impl Link {
         Some(LinkEvent::MessagesLost { error })
     }
 
+    /// Maps a request's result to what its connections should see.
     fn event_for_result(&self, sent: SentRequest, result: Result<Bytes, CallError>) -> LinkEvent {
         let SentRequest {
             is_write, parts, ..

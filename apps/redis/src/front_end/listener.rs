@@ -138,6 +138,7 @@ impl Listener {
         }
     }
 
+    /// Returns the error reply if a private listener must turn this client away.
     pub(super) fn check_peer(
         &mut self,
         socket: &TcpStream,

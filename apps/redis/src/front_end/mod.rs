@@ -255,6 +255,7 @@ impl FrontEnd {
         }
     }
 
+    /// Returns how long the event loop may block before something is due.
     fn poll_timeout(&self, link_timeout: Duration) -> Duration {
         if self.connections.ready_count() > 0 || self.should_accept() {
             return Duration::ZERO;
@@ -270,6 +271,7 @@ impl FrontEnd {
         link_timeout.min(deadline.since(self.clock.now()))
     }
 
+    /// Delivers the cluster's replies, accepts and serves connections, and sends their commands.
     fn run_once(&mut self, links_ready: bool) -> io::Result<()> {
         self.users.reload_files(self.now);
         for link in 0..self.links.len() {
@@ -352,6 +354,7 @@ impl FrontEnd {
         self.release_closed();
     }
 
+    /// Serves the next ready connection, and queues any commands that it has for the cluster.
     fn serve_next(&mut self) {
         let mut context = Context {
             now: self.now,
@@ -455,6 +458,7 @@ impl FrontEnd {
         self.links[link].queue_leave(COLLECT);
     }
 
+    /// Applies a notice from the service to the connection or component that it concerns.
     fn on_notice(&mut self, link: usize, notice: Notice, payload: &[u8]) {
         match notice {
             Notice::Done {
@@ -513,6 +517,7 @@ impl FrontEnd {
         }
     }
 
+    /// Delivers the replies to the first `answered` commands in flight.
     fn deliver_replies(&mut self, id: u64, answered: usize, output: &[u8]) {
         if id == PROBE_CONNECTION {
             self.on_probe_reply(output);

@@ -109,6 +109,7 @@ impl Probe {
         std::mem::take(&mut self.held_infos.released)
     }
 
+    /// Returns the next `INFO` or report, if it's due.
     pub(super) fn poll_request(
         &mut self,
         now: Instant,

@@ -99,6 +99,8 @@ impl Scripts {
         Ok(())
     }
 
+    /// Stops tracking a connection's script, and returns the connections that were waiting to kill
+    /// it.
     pub(super) fn end(&mut self, connection: u64, output: &[u8]) -> Option<Killers> {
         let connections = self.by_connection.remove(&connection)?.killers;
         if connections.is_empty() {

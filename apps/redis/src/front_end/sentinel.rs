@@ -444,6 +444,7 @@ fn run_id(address: &Address) -> String {
     format!("{id:040x}")
 }
 
+/// Encodes a master or sentinel as an entry of a `SENTINEL` reply.
 fn encode_entry(
     name: &str,
     address: &Address,

@@ -171,6 +171,7 @@ impl Stream {
         }
     }
 
+    /// Writes as much as the socket accepts.
     pub(super) fn flush(&mut self) {
         self.is_output_large |= self.output.len() > BUFFER_REUSE_MAX;
         while !self.output.is_empty() {

@@ -53,6 +53,7 @@ impl Transaction {
         Ok(None)
     }
 
+    /// Queues a command.
     pub(super) fn enqueue(&mut self, command: &Command, len_max: usize) -> Result<(), String> {
         let reserved = if command.is_transactional() {
             self.reserve(command.bytes.len() + COMMAND_OVERHEAD, len_max)

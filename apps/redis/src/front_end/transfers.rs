@@ -55,6 +55,7 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
+    /// Returns `None` if Linux AIO is unavailable.
     pub(super) fn new() -> Option<Self> {
         let mut context: libc::c_ulong = 0;
         // SAFETY: the call writes only `context`.
@@ -127,6 +128,7 @@ impl Transfers {
         }
     }
 
+    /// Returns the successful transfers, by connection id.
     pub(super) fn results(&self) -> impl Iterator<Item = (u64, Transferred<'_>)> {
         self.completions
             .iter()

@@ -125,6 +125,8 @@ pub(super) struct Users {
 }
 
 impl Users {
+    /// Loads a user for each key file, or just `default` if there are none.
+    ///
     /// A user without an entry in `passwords` gets a password derived from its key.
     pub(super) fn load(
         keys: &[(String, PathBuf)],

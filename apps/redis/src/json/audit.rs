@@ -53,6 +53,7 @@ pub(super) fn format_reply(reply: &[u8]) -> Option<Value> {
     Some(answers.into())
 }
 
+/// Formats one connection's share of a request.
 fn format_part(part: &Part) -> Value {
     let commands: Value = part.job.commands().iter().map(format_command).collect();
     let mut object = match &part.job {

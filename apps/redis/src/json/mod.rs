@@ -98,6 +98,7 @@ impl JsonForm for Json {
     }
 }
 
+/// Parses a line or an array of words into a command that can run without a connection.
 fn parse_command(command: &Value) -> Result<Command, String> {
     let words = match command {
         Value::String(line) => inline::split(line.as_bytes()).ok_or("its quotes are unbalanced")?,

@@ -58,6 +58,8 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Follows the source until interrupted and then catches up with it, reconnecting after
+    /// failures.
     pub(super) fn run(mut self) -> Result<(), Error> {
         loop {
             let result = self
@@ -78,6 +80,8 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Handles an interrupt from the user.
+    ///
     /// Once there's a copy, the first interrupt finishes the import. Any other aborts it.
     fn check_interrupt(&mut self) -> Result<(), Error> {
         if !self.observer.take_interrupt() {

@@ -56,6 +56,7 @@ impl Importer {
         }
     }
 
+    /// Reads the next piece, keeping the session alive in case `file` is a slow pipe.
     fn read_piece(
         &mut self,
         mut file: &File,

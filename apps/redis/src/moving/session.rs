@@ -73,6 +73,7 @@ impl Session {
         Ok(())
     }
 
+    /// Uploads `piece` at offset `sent`, and advances `sent`.
     pub(super) fn upload(
         &mut self,
         sent: &mut u64,

@@ -74,6 +74,7 @@ impl Connection {
             .map_err(|error| self.lost_error(error))
     }
 
+    /// Sends a command and returns the first line of its reply.
     pub(super) fn call(&mut self, command: &[&[u8]], idle: Idle<'_>) -> Result<String, Error> {
         self.send(&write::array(command))?;
         self.reset_silence();
@@ -202,6 +203,7 @@ impl Connection {
         self.last_heard_at = self.clock.now();
     }
 
+    /// Returns whether any data arrived.
     fn fill(&mut self) -> Result<bool, Error> {
         let before = self.input.len();
         self.input.resize(before + PIECE_LEN, 0);

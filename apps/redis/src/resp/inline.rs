@@ -15,6 +15,7 @@ pub(super) fn is_from_browser(line: &[u8]) -> bool {
     is_http || is_binary
 }
 
+/// Splits a line into words, or returns `None` if its quotes are unbalanced.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii();
@@ -33,6 +34,7 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(words)
 }
 
+/// Unescapes up to the closing quote into `word`, and returns what follows it.
 fn unescape_quoted<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex_digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
     loop {

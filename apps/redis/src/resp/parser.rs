@@ -115,6 +115,7 @@ fn line_len_slow(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     }
 }
 
+/// Returns the offset of the first `delimiter`, or fails if it isn't within the limit on lines.
 fn find_delimiter(
     input: &[u8],
     delimiter: u8,

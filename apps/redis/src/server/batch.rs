@@ -127,6 +127,7 @@ impl Batch {
         self.limit_memory(mode.is_out_of_memory);
     }
 
+    /// Adds one client's commands, and returns their positions.
     pub(crate) fn push_commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
         self.set_mode(mode);
 
@@ -311,6 +312,7 @@ pub(crate) struct Replies {
 }
 
 impl Replies {
+    /// Reads one segment's replies.
     fn read_segment(&mut self, reader: &mut Reader<impl Read>, segment: Segment) -> io::Result<()> {
         let first_position = self.starts.len();
         let bytes_before = self.bytes.len();

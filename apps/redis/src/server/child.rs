@@ -341,6 +341,8 @@ impl Drop for Child {
     }
 }
 
+/// How a server stopped serving.
+///
 /// Displays as the rest of a sentence starting with "the server".
 #[derive(Debug)]
 pub(super) enum StopReason {

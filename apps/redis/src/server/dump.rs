@@ -62,6 +62,7 @@ impl Dump {
         Ok(())
     }
 
+    /// Waits for the writer to exit, then opens the file and unlinks it.
     fn wait(&self) -> io::Result<&(File, u64)> {
         let open = || {
             let directory = self.lock(0)?;

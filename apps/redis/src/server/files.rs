@@ -73,6 +73,7 @@ impl Drop for Directory {
     }
 }
 
+/// Removes `entry` if it's one of this user's node directories, and no node has it locked.
 fn remove_if_abandoned(entry: &fs::DirEntry) -> io::Result<()> {
     let is_node_directory = entry
         .file_name()

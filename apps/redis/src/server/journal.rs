@@ -38,6 +38,7 @@ impl Journal {
         }
     }
 
+    /// Writes the buffer and then `extra`, starting a new file if needed.
     fn flush_with(&mut self, extra: &[u8]) {
         let is_new_file = !self.is_open;
         if is_new_file {

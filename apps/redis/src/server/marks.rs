@@ -154,6 +154,7 @@ impl<R: Read> Reader<R> {
         Ok(len <= len_max)
     }
 
+    /// Advances `searched` to the next mark, reading more if necessary.
     #[inline(never)]
     fn find_mark(&mut self) -> io::Result<()> {
         // The last few bytes could be the start of a mark.

@@ -204,6 +204,7 @@ impl Server {
         Ok(true)
     }
 
+    /// Sends the oldest `count` batches if needed, and receives the first one's replies.
     fn exchange(&mut self, count: usize, budget: usize) -> Result<Replies, Failure> {
         let sent = std::mem::take(&mut self.sent_count);
         let mut process = match self.process.take() {
@@ -220,6 +221,7 @@ impl Server {
         Ok(replies)
     }
 
+    /// Starts a new process from the checkpoint, and replays the journal.
     fn recover(&self) -> io::Result<Process> {
         self.journal.check_complete()?;
 

@@ -116,6 +116,7 @@ fn forward_lines(
     }
 }
 
+/// Reads a line, truncating it and escaping unprintable bytes.
 fn next_line(reader: &mut impl BufRead) -> Option<String> {
     let mut line = Vec::new();
     reader

@@ -22,6 +22,7 @@ pub(super) struct Process {
 }
 
 impl Process {
+    /// Starts a server with `data`, and checks that its clock follows the batches.
     pub(super) fn start(installation: &Installation, data: Option<&Dump>) -> io::Result<Self> {
         let (child, socket) = Child::start(installation, data)?;
         let writer = BufWriter::with_capacity(64 << 10, socket.try_clone()?);

@@ -170,6 +170,7 @@ pub(super) fn ruleset(writable: [&Path; 2], removable: &Path) -> io::Result<Opti
     })
 }
 
+/// Returns the contents of the seccomp [filter file](super::handover::FILTER_FILE).
 pub(super) fn filter() -> io::Result<Vec<u8>> {
     if check_seccomp().is_err() {
         return Ok(Vec::new());
@@ -207,6 +208,7 @@ fn one_of(argument: u8, values: &[c_int]) -> Result<Vec<SeccompRule>, BackendErr
     allow_masked(argument, &choices)
 }
 
+/// Compiles the seccomp filter: the [`PERMITTED`] calls, plus a few with restricted arguments.
 fn compile_filter() -> Result<BpfProgram, BackendError> {
     let mut rules = BTreeMap::new();
     for call in PERMITTED.iter().chain(LEGACY) {

@@ -31,6 +31,8 @@ pub(super) struct FrontEnds {
 }
 
 impl FrontEnds {
+    /// Records that session `client` belongs to `origin`.
+    ///
     /// If the session is new, returns the sessions of the processes that it replaces: earlier ones
     /// listed at the same address with the same key.
     pub(super) fn register(

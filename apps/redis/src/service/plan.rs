@@ -27,6 +27,7 @@ pub(super) struct Span {
 }
 
 impl Plan {
+    /// Adds `parts`, which must all be plain, to `batch`.
     pub(super) fn new(parts: &[Part], scripts: &Scripts, batch: &mut Batch) -> Self {
         let add_part = |part: &Part| {
             let commands = &scripts.hide_evicted(part.job.commands());
@@ -60,6 +61,7 @@ impl Plan {
         Self(parts.iter().map(add_part).collect())
     }
 
+    /// Writes as many replies as fit in `budget` bytes.
     pub(super) fn answer_reads(
         self,
         status: Status,

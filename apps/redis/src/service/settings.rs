@@ -122,6 +122,7 @@ impl Settings {
     }
 }
 
+/// Parses a number with an optional unit, such as `2gb`.
 fn parse_amount(text: &[u8]) -> Option<u64> {
     let text = str::from_utf8(text).ok()?.to_ascii_lowercase();
     let unit_start = text.find(|char: char| !char.is_ascii_digit());

@@ -22,6 +22,7 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
+    /// Executes a subscription command and returns its replies.
     pub(super) fn execute(
         &mut self,
         owner: Owner,

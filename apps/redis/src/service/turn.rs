@@ -121,6 +121,7 @@ impl<'a> Turn<'a> {
         self.response
     }
 
+    /// Looks up the expiry times that may have changed, and sets the timer for the next one.
     fn track_expiries(&mut self) {
         let keys = std::mem::take(&mut self.stale_expiries);
         let times = self.call_each(b"pexpiretime", keys.iter().map(|(db, key)| (*db, &**key)));
@@ -163,6 +164,7 @@ impl<'a> Turn<'a> {
         self.server.send(batch);
     }
 
+    /// Receives the replies to the oldest batch, and handles its events.
     fn receive(&mut self) -> Replies {
         let replies = self.server.receive(self.output_budget);
         let replies = replies.unwrap_or_else(|error| {
@@ -194,6 +196,7 @@ impl<'a> Turn<'a> {
         replies.get(position).to_vec()
     }
 
+    /// Runs the command `name` on each (database, key), and returns the integer replies.
     fn call_each<'k>(
         &mut self,
         name: &[u8],
@@ -216,6 +219,7 @@ impl<'a> Turn<'a> {
             .collect()
     }
 
+    /// Updates the state for something that the module saw a write do.
     fn on_event(&mut self, event: Event<'_>) {
         let state = &mut *self.state;
         let index = self.context.index();
@@ -298,6 +302,7 @@ impl<'a> Turn<'a> {
         self.output_budget = self.output_budget.saturating_sub(output.len());
     }
 
+    /// Sends a connection's output in the reply if it fits, and as a message otherwise.
     fn send_output(&mut self, connection: u64, answered: usize, output: &[u8]) {
         let Some(left) = self.reply_budget.checked_sub(output.len()) else {
             let owner = Owner {
@@ -455,6 +460,8 @@ impl Turn<'_> {
         self.send_output(connection, 1, &output);
     }
 
+    /// Executes a connection's commands until the output budget is spent, batching consecutive
+    /// plain ones.
     fn execute_commands(&mut self, connection: u64, mode: Mode, all: &[Command], batch_max: usize) {
         let mut commands = all;
         let mut output = Vec::new();
@@ -495,6 +502,7 @@ impl Turn<'_> {
         self.send_output(connection, all.len() - commands.len(), &output);
     }
 
+    /// Returns an error reply if `command` would remove data that doesn't fit in its reply.
     fn refuse_long_reply(&mut self, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let probes = reply_size::probes(command);
         if probes.is_empty() {
@@ -517,6 +525,7 @@ impl Turn<'_> {
         )))
     }
 
+    /// Executes a transaction unless a watched key has changed, and returns the reply to `EXEC`.
     fn execute_transaction(
         &mut self,
         mode: Mode,
@@ -598,6 +607,7 @@ impl Turn<'_> {
         self.call(0, &command.arguments().collect::<Vec<_>>())
     }
 
+    /// Executes a command that changes a replicated setting, and returns its reply.
     fn configure(&mut self, command: &Command) -> Vec<u8> {
         if command.name == "config|resetstat" {
             self.state.totals.reset(self.context.index());
@@ -692,6 +702,8 @@ impl Turn<'_> {
         self.retry_waiters(keys);
     }
 
+    /// Executes a subscription command.
+    ///
     /// The confirmation is sent as a message, to keep it in order with published ones.
     fn subscribe(&mut self, owner: Owner, mode: Mode, command: &Command) {
         let mut batch = self.new_batch();
@@ -735,6 +747,8 @@ const WAKE_UP_TIMER: u64 = u64::MAX - 1;
 /// and retry when one of their keys changes. See [`wake_ups`](super::wake_ups) for those that
 /// belong to other front ends.
 impl Turn<'_> {
+    /// Executes a blocking command.
+    ///
     /// Returns the reply, or queues the command and returns `None` if it has to wait.
     fn execute_blocking(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let reply = self.try_without_blocking(mode, command);
@@ -772,6 +786,7 @@ impl Turn<'_> {
         reply.strip_prefix(b"*1\r\n").unwrap_or(reply).to_vec()
     }
 
+    /// Resolves each `$` in an `XREAD` to its stream's current last id.
     fn resolve_last_ids(&mut self, waiter: &Waiter) -> Command {
         let mut arguments: Vec<_> = waiter.command.arguments().map(<[u8]>::to_vec).collect();
         for (key, id) in waiter
@@ -961,6 +976,7 @@ impl Turn<'_> {
         }
     }
 
+    /// Validates an importer's step against the state of the import, and executes it.
     fn execute_step(&mut self, token: u64, step: Step) -> Result<(), StepError> {
         let client = self.context.client();
         let import = &mut self.state.import;
@@ -1049,6 +1065,7 @@ impl Turn<'_> {
                 .any(|position| !read::is_null(replies.get(position)))
     }
 
+    /// Replaces the server's data with the uploaded file.
     fn load_upload(&mut self, position: Option<Position>) {
         let file = self.state.import.load(position);
         self.advance_clock(0);

@@ -18,6 +18,7 @@ const BYTES_MAX: usize = 16 * LEN_MAX;
 pub(super) struct Uploads(BTreeMap<Owner, Blob>);
 
 impl Uploads {
+    /// Adds an encoded piece, and returns the whole request once it's complete.
     pub(super) fn add(
         &mut self,
         client: Option<ClientId>,

@@ -77,6 +77,7 @@ impl Waiter {
         }
     }
 
+    /// Returns the command with `key` as its only key.
     pub(super) fn for_key(&self, key: &[u8]) -> Command {
         let all: Vec<_> = self.command.arguments().collect();
         let mut rest = &all[self.keys.end..];
@@ -99,6 +100,7 @@ impl Waiter {
     }
 }
 
+/// Returns the key positions and the `BLOCK` milliseconds of an `XREAD` or `XREADGROUP`.
 fn parse_stream_read(arguments: &[&[u8]]) -> Option<(Range<usize>, i64)> {
     let mut index = 1;
     let mut millis = None;

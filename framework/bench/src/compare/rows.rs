@@ -41,6 +41,7 @@ pub struct Row {
     pub(super) single_core_trials: Vec<Trial>,
 }
 
+/// Builds every table that applies to `rows`.
 pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Table> {
     let mut tables = vec![client_table(rows)];
     tables.extend(class_table(
@@ -112,6 +113,7 @@ fn client_table(rows: &[Row]) -> Table {
     table
 }
 
+/// Tabulates CPU time per operation, also as a multiple of each baseline.
 fn cpu_table(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
     let baseline_headers: Vec<String> = baselines
         .iter()
@@ -292,6 +294,7 @@ fn median_traffic(trials: &[Trial], nodes: Nodes) -> Option<[f64; 4]> {
 }
 
 impl Row {
+    /// Summarizes a system's trials, one per round.
     pub(super) fn new(trials: Vec<Trial>, single_core_trials: Vec<Trial>) -> Self {
         let spread_over = |trials: &[Trial], value: fn(&Trial) -> Option<f64>| {
             Spread::of(&trials.iter().filter_map(value).collect::<Vec<_>>())

@@ -50,6 +50,7 @@ struct Hosts<'a> {
 }
 
 impl<'a> Group<'a> {
+    /// Starts a cluster that runs `service`.
     pub(super) fn start(
         group: GroupArgs,
         datapaths: Option<&'a Datapaths>,
@@ -174,6 +175,7 @@ impl<'a> Group<'a> {
         }
     }
 
+    /// Returns the leader if every node votes and has caught up, and any aggregator is armed.
     fn healthy_leader(&mut self) -> Option<u16> {
         let node_count = self.cluster.config.nodes.len();
         let members = self.operator.members_by_leader(STATUS_TIMEOUT).ok()?;
@@ -217,6 +219,8 @@ impl<'a> Group<'a> {
         }
     }
 
+    /// Injects a fault and returns when it took effect.
+    ///
     /// The caller should extend the result's `until` to the end of the load.
     pub(super) fn inject(
         &mut self,
@@ -268,6 +272,8 @@ impl<'a> Group<'a> {
         elections
     }
 
+    /// Asks the new leader for the phases of the failover.
+    ///
     /// Returns `None` if the leader was elected before the fault `began`.
     pub(super) fn query_phases(
         &mut self,

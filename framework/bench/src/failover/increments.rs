@@ -42,6 +42,7 @@ impl Load {
         matches!(self, Self::Increments(..))
     }
 
+    /// Returns the requests for one repetition, which gets its own counter or seed.
     pub(super) fn request_source(self, repetition: u64) -> Source {
         match self {
             Self::Increments(_, counter) => {

@@ -175,6 +175,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
 }
 
 impl Args {
+    /// The faults to inject, checked against the cluster's size and mode.
     fn kinds(&self) -> Result<Vec<FaultKind>, Failure> {
         let mode = self.group.mode;
         if self.group.nodes() < 3 {
@@ -206,6 +207,7 @@ struct Results {
 }
 
 impl Results {
+    /// Prints and saves the results.
     fn report(&self, args: &Args, machine: &Machine) -> Result<ExitCode, Failure> {
         let passed = self.repetitions.iter().all(|repetition| {
             repetition.outage.is_some() && repetition.lost == 0 && repetition.doubled == 0

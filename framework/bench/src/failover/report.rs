@@ -108,6 +108,7 @@ pub(super) fn table(rows: &[Row]) -> Table {
     table
 }
 
+/// Tabulates the failover phases, or returns `None` if no fault led to an election.
 pub(super) fn phase_table(rows: &[Row]) -> Option<Table> {
     let mut table = Table::new(&[
         "of which, ms",

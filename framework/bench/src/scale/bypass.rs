@@ -30,6 +30,8 @@ pub(super) struct Counters {
 }
 
 impl Counters {
+    /// Queries the nodes and the aggregator.
+    ///
     /// The cluster must be idle, because a saturated node may not answer.
     pub(super) fn read(cluster: &LocalCluster) -> Result<Self, Failure> {
         let to_failure =

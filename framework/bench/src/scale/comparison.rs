@@ -79,6 +79,7 @@ impl Comparison {
     }
 }
 
+/// Tabulates each system's costs, with ratios relative to the `baseline` datapath.
 pub(super) fn table(baseline: &str, rows: &[(&str, Comparison)]) -> Table {
     let ratio_header = format!("x {baseline}");
     let rate_ratio_header = format!("replies/s x {baseline}");

@@ -85,6 +85,7 @@ impl Experiment {
         Ok(())
     }
 
+    /// Lists the unreplicated server first, then each cluster on each datapath.
     fn systems_under_test(&self) -> Vec<SystemUnderTest<'_>> {
         let subject = |group, datapaths| SystemUnderTest {
             group,

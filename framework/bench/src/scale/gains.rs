@@ -249,6 +249,7 @@ impl Gains {
         self.0.iter().enumerate().filter_map(warning).collect()
     }
 
+    /// Plots gain against cluster size, with a bar per mode and datapath.
     pub(super) fn chart(&self, title: &str) -> Result<String, ChartError> {
         let (_, clusters) = self.0.split_first().ok_or(ChartError::Empty)?;
         let mut sizes: Vec<usize> = clusters.iter().map(|row| row.rounds.nodes).collect();

@@ -58,6 +58,8 @@ impl Utilization {
         }
     }
 
+    /// Identifies the bottleneck.
+    ///
     /// A saturated generator or machine takes precedence, because an underloaded node works in
     /// smaller batches and so can look saturated too.
     pub(super) fn bottleneck(&self) -> Bottleneck {
@@ -89,6 +91,8 @@ impl Bottleneck {
         }
     }
 
+    /// Explains why the result is unreliable, or returns `None` if a node was the bottleneck, as
+    /// intended.
     pub(super) const fn warning(self) -> Option<Warning> {
         match self {
             Self::Processor | Self::Link => None,

@@ -117,6 +117,8 @@ impl<'a> Meter<'a> {
 }
 
 impl Reading {
+    /// Computes the cost per operation at `rate` operations per second.
+    ///
     /// Returns `None` if nothing was answered or the kernel doesn't report thread times.
     pub(super) fn cost_since(&self, before: &Self, rate: f64) -> Option<Cost> {
         let operations = rate * self.taken_at.since(before.taken_at).as_secs_f64();
@@ -174,6 +176,7 @@ fn thread_times(pid: u32) -> impl Iterator<Item = (u32, Duration)> {
 }
 
 impl Capacity {
+    /// Relates the usage between two readings to this capacity.
     fn utilization(
         self,
         before: &Reading,

@@ -192,6 +192,7 @@ impl Args {
     }
 }
 
+/// Every combination of replicated mode and size, smallest first within a mode.
 fn cluster_combinations(modes: &[ModeArg], sizes: &[u16]) -> Vec<GroupArgs> {
     let mut sizes = sizes.to_vec();
     sizes.sort_unstable();

@@ -45,6 +45,8 @@ impl Testbed {
         hosted::check_tools(resources.link_mbit)
     }
 
+    /// Starts a cluster and preloads its records.
+    ///
     /// The CPU limit is applied last, so that it doesn't slow down startup or preloading.
     pub(super) fn start(
         group: GroupArgs,
@@ -83,6 +85,7 @@ impl Testbed {
         Ok(testbed)
     }
 
+    /// Runs the load once and measures its resource usage.
     pub(super) fn measure(
         mut self,
         bench: &Bench<'_>,

@@ -369,6 +369,8 @@ impl<'a> Worker<'a> {
         std::mem::take(&mut self.record)
     }
 
+    /// Keeps operations in flight until the clients are paused, then waits for the last ones to
+    /// complete.
     fn run_load(&mut self, load: &mut dyn CheckedClient, started: Instant) -> io::Result<()> {
         let shared = self.shared;
         let plan = &self.shared.plan;
@@ -469,6 +471,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
+    /// Waits briefly for completions and records them, passing each request and its reply to
+    /// `on_reply`.
     fn poll_completions(&mut self, mut on_reply: impl FnMut(&Bytes, &Bytes)) -> io::Result<()> {
         if self.shared.is_dropped.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());

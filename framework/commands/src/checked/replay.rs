@@ -84,6 +84,7 @@ fn passing_judgement(entries: usize) -> Judgement {
     }
 }
 
+/// Reads the cluster's record of calls, one reply at a time, until a reply is empty.
 fn fetch_recorded_calls(
     read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
 ) -> Result<Vec<Executed>, String> {
@@ -207,6 +208,8 @@ impl Replay {
         judgement
     }
 
+    /// Replays `executed` on a fresh copy of the service, and describes the first reply that
+    /// differs from what the client saw.
     fn find_wrong_reply(
         &self,
         answered: &mut [AnsweredOperation],

@@ -14,6 +14,8 @@ struct Row {
     about: String,
 }
 
+/// Groups the commands in the help by section.
+///
 /// clap only supports one heading for subcommands, so this replaces its list with a template.
 pub(super) fn with_sections(program: clap::Command, commands: &[Command]) -> clap::Command {
     let mut rows = Vec::new();
@@ -127,6 +129,8 @@ pub(super) fn wrap(help: &str) -> String {
     output::wrap_text(help, output::terminal_width().min(100))
 }
 
+/// Suggests the right command for likely guesses, such as `cluster members` or names from other
+/// systems.
 pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
         return error;

@@ -149,6 +149,7 @@ fn installed_definition() -> clap::Command {
     definition(COMMANDS.get().map_or(&[], Vec::as_slice))
 }
 
+/// Builds the clap definition of the whole command line, including its version and help.
 fn definition(commands: &[Command]) -> clap::Command {
     let catalog = catalog();
     let version = match &catalog.version {

@@ -88,6 +88,8 @@ impl Invocation {
     }
 }
 
+/// Returns the commands to offer in a host, including the `optional` ones from enabled features.
+///
 /// `completions` and `manual` are omitted because they can't see the host's command line.
 fn offered_commands(optional: Vec<Command>) -> impl Iterator<Item = Command> {
     all_commands(optional)
@@ -202,6 +204,8 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
     mirror(stub, real)
 }
 
+/// Finds the path to command `name` in the process's arguments.
+///
 /// A fallback for hosts that call `build`, which expands the stubs before naming them.
 fn command_path_from_args(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String {
     let executable = arguments.next().unwrap_or_default();
@@ -224,6 +228,7 @@ fn command_path_from_args(mut arguments: impl Iterator<Item = OsString>, name: &
     executable
 }
 
+/// Returns all spellings of an option, such as `--help` and `-h`.
 fn flags(arg: &Arg) -> impl Iterator<Item = String> {
     let longs = arg
         .get_all_aliases()

@@ -133,6 +133,8 @@ pub(crate) fn check_group<'a>(
     Some(Critical.of("configuration", what).todo(todo))
 }
 
+/// Reports nodes that belong to different clusters.
+///
 /// Unreplicated nodes are exempt, since each is its own cluster by design.
 pub(crate) fn check_single_cluster<'a>(
     reports: impl IntoIterator<Item = &'a StatusReport>,
@@ -165,6 +167,8 @@ pub(crate) fn check_single_cluster<'a>(
     Some(Critical.of("TwoClusters", what).todo(todo))
 }
 
+/// Reports a node that is waiting for a cluster.
+///
 /// The node's reason has the form "cause. remedy".
 fn waiting_finding(node: &Activity) -> Finding {
     let reason = node.now.unready().unwrap_or_default();
@@ -175,6 +179,7 @@ fn waiting_finding(node: &Activity) -> Finding {
     Warning.of("NodeWaiting", what).todo(format!("{todo}."))
 }
 
+/// Reports a replica whose state differs from the others', or has differed since it started.
 fn check_divergence(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let (severity, what) = if let Some(index) = node.now.diverged_at {
@@ -225,6 +230,8 @@ fn check_halt(node: &Activity) -> Option<Finding> {
     Some(Critical.of("ServiceHalted", what).todo(todo))
 }
 
+/// Reports a node whose binary is too old for the active format.
+///
 /// The node can't detect this itself, because it may no longer understand the leader.
 fn check_outdated_binary(leader: &StatusReport, node: &Activity) -> Option<Finding> {
     let supported = node.now.build_format;
@@ -242,6 +249,7 @@ fn check_outdated_binary(leader: &StatusReport, node: &Activity) -> Option<Findi
     Some(Warning.of("NodeBehind", what).todo(todo))
 }
 
+/// Reports a running aggregator that answered none of the leader's attempts to arm it.
 fn check_unused_aggregator(interval: &Interval) -> Option<Finding> {
     let is_running = interval
         .roles
@@ -485,6 +493,8 @@ fn check_refused_keys(node: &Activity) -> Option<Finding> {
     Some(Warning.of("WrongKey", what).todo(todo))
 }
 
+/// Reports a node that misses the clients' requests: `NodeDeaf` if it misses nearly all of them,
+/// and `PacketLoss` if it misses some.
 fn check_missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
     const DEAF_SHARE_MIN: f64 = 0.9;
     const HARMLESS_SHARE_MAX: f64 = 0.02;
@@ -587,6 +597,8 @@ pub(crate) fn check_node_overload<'a>(
     Some(Advice.of(OVERLOADED, lines.join("\n")).todo(todo))
 }
 
+/// Reports an overloaded node, or a network role that refuses requests.
+///
 /// An overload is only advice, because the cluster is still serving as fast as it can.
 fn check_overload(interval: &Interval) -> Option<Finding> {
     interval.leader()?;
@@ -604,6 +616,7 @@ fn check_overload(interval: &Interval) -> Option<Finding> {
     Some(Advice.of(OVERLOADED, what).todo(todo))
 }
 
+/// Reports when more than 1% of the operations were slow, naming the stage that took the most time.
 fn check_slow_operations(interval: &Interval) -> Option<Finding> {
     let slow = interval.increase("operation.slow");
     let total = interval.histogram(TOTAL_HISTOGRAM_NAME).count();

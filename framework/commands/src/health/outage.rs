@@ -19,6 +19,8 @@ const ALL_SILENT_REMEDY: &str = "Read their logs, or `/readyz` at their `metrics
     the reason. Start those that are not running. If they report no fault, check their addresses, \
     the key file and the firewall.";
 
+/// Returns a finding if the cluster isn't serving, with a summary line and then details for each
+/// node.
 pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Finding> {
     if is_cluster_serving(reports) {
         return None;

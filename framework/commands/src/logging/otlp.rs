@@ -43,6 +43,7 @@ enum Item {
 pub(super) struct Exporter(&'static SyncSender<Item>);
 
 impl Exporter {
+    /// Starts exporting if `OTEL_EXPORTER_OTLP_ENDPOINT` is set.
     pub(super) fn start() -> Result<Option<Self>, Box<dyn Error>> {
         let endpoint = env::var("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or_default();
         if endpoint.is_empty() {
@@ -112,6 +113,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Exporter {
     }
 }
 
+/// Sends the queued spans to the collector in batches, and warns if any are lost.
 fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
     hovercraft_platform::capabilities::drop_in_helper_thread();
     let service = env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| short_name().to_owned());

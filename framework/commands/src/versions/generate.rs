@@ -145,6 +145,7 @@ impl HistoryGenerator<'_> {
         })
     }
 
+    /// Fires any timers that are due, then executes a random entry, appending each call to `steps`.
     fn generate_entry(&mut self, steps: &mut Vec<Step>) -> Result<(), Failure> {
         self.index += 1;
         self.now = self.next_time();
@@ -200,6 +201,8 @@ impl HistoryGenerator<'_> {
         self.now + Duration::from_millis(self.rng.random_range(0..=millis_max))
     }
 
+    /// Executes `call` at the current index and time, and returns it with its results.
+    ///
     /// Fails if anything other than a read panics.
     fn execute(
         &mut self,

@@ -116,6 +116,7 @@ impl Step {
         format!("step {}, {call}", self.index)
     }
 
+    /// Parses a step's first line: index, time, kind, client or timer id, and any request.
     fn parse(words: &[&str], text: &str) -> Option<Self> {
         let [index, now, kind, number, request @ ..] = words else {
             return None;
@@ -195,6 +196,7 @@ impl Recording {
         }
     }
 
+    /// Counts the recorded calls by kind, and warns about request variants that never occur.
     pub(super) fn summary(&self) -> String {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for step in self.parts.iter().flat_map(|part| &part.steps) {
@@ -327,6 +329,8 @@ struct BodyParser {
 }
 
 impl BodyParser {
+    /// Parses one line into the current step or part.
+    ///
     /// Returns `None` if the line is malformed or out of place.
     fn read_line(&mut self, line: &str) -> Option<()> {
         if self.has_ended {

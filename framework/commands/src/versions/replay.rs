@@ -189,6 +189,7 @@ impl Comparison<'_> {
         Ok(replica)
     }
 
+    /// Executes a step, comparing its class and results with the recording.
     fn check_step(&self, replica: &mut Replica, step: &Step) -> Result<(), String> {
         if let Call::Read(request) | Call::Write(request) = &step.call {
             let current =

@@ -104,6 +104,7 @@ impl<'a> Trial<'a> {
         Ok(replica)
     }
 
+    /// Executes `step` and returns its reply, events and timer changes.
     pub(super) fn execute(&self, replica: &mut Replica, step: &Step) -> Vec<Fact> {
         // A step's token mustn't depend on where the replay started.
         replica.reset_tokens();

@@ -21,7 +21,7 @@ const HASH_BITS: u32 = 53;
 ///
 /// let cursor: Cursor = "17-4711".parse()?;
 /// assert_eq!(cursor.number(), 17);
-/// assert_eq!(Cursor::recorded_default().to_string(), "0-0");
+/// assert_eq!(Cursor::default().to_string(), "0-0");
 /// # Ok::<(), hovercraft::feed::ParseCursorError>(())
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]

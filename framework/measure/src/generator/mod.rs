@@ -51,6 +51,7 @@ impl Target {
         }
     }
 
+    /// Creates one logical client and its socket.
     fn create_client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
         match *self {
             Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
@@ -325,6 +326,7 @@ pub fn run(
     })
 }
 
+/// Reports progress and collects `results` until all threads have finished.
 fn supervise<T>(
     shared: &Shared<'_>,
     observer: &mut dyn Observer,

@@ -101,6 +101,8 @@ struct InFlightTable {
 }
 
 impl InFlightTable {
+    /// Adds an operation.
+    ///
     /// `ticket` must be the newest so far.
     #[inline]
     fn insert(&mut self, ticket: Ticket, waiting: PendingOperation) {
@@ -127,6 +129,7 @@ impl InFlightTable {
 }
 
 impl<'a> Worker<'a> {
+    /// Pins the calling thread and creates the clients for thread number `part`.
     pub(super) fn new(shared: &'a Shared<'a>, part: usize) -> Result<Self, GeneratorError> {
         let options = shared.options;
         thread::pin(&options.cores)?;
@@ -195,6 +198,7 @@ impl<'a> Worker<'a> {
         })
     }
 
+    /// Runs the event loop until the load finishes or is stopped.
     pub(super) fn run(
         mut self,
         requests: &mut dyn Requests,
@@ -245,6 +249,7 @@ impl<'a> Worker<'a> {
         }
     }
 
+    /// Passes the datagrams from each readable socket to its client.
     fn receive(&mut self) -> Result<(), GeneratorError> {
         for (index, client) in self.clients.iter_mut().enumerate() {
             let socket = SocketId(index);
@@ -320,6 +325,8 @@ impl<'a> Worker<'a> {
         }
     }
 
+    /// Handles a client's output.
+    ///
     /// Returns whether an operation completed.
     fn drain_client(&mut self, now: Instant, index: usize, requests: &mut dyn Requests) -> bool {
         let mut any_completed = false;

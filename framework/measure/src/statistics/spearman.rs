@@ -37,6 +37,8 @@ pub fn critical_value(count: usize) -> f64 {
     DEVIATIONS / (count.max(1) as f64).sqrt()
 }
 
+/// Returns each value's rank.
+///
 /// Ranks start at 1, and ties share their mean rank.
 fn ranks(series: &[f64]) -> Vec<f64> {
     let mut order: Vec<usize> = (0..series.len()).collect();

@@ -57,6 +57,7 @@ impl RecordAssembler {
         }
     }
 
+    /// Stores a piece, then parses the records in all pieces that are now contiguous.
     fn add_piece(&mut self, number: u64, piece: Bytes) {
         self.out_of_order.insert(number, piece);
         while !self.is_complete

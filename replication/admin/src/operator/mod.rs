@@ -522,6 +522,7 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
+    /// Fetches the membership for the next attempt.
     async fn members_for_attempt(
         &mut self,
         attempts: &mut Attempts,
@@ -654,6 +655,7 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
+    /// Sends `command` to one node and decodes the reply, turning a refusal into an error.
     async fn send_command(
         &mut self,
         address: Address,
@@ -974,6 +976,7 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
+    /// Resends a command to the current leader until `goal` is reached or `timeout` expires.
     fn retry_until<'a>(
         &'a mut self,
         command: &'a AdminCommand,
@@ -1038,6 +1041,7 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
+    /// Evaluates `goal` against `report`, or against the status of the leader that it names.
     async fn is_goal_reached(
         &mut self,
         goal: &mut Goal<'_>,
@@ -1086,6 +1090,7 @@ impl Operator<dyn Transport + '_> {
         self.transport.now()
     }
 
+    /// Sends a request to one node.
     fn ask_one(
         &mut self,
         address: Address,
@@ -1238,6 +1243,7 @@ fn request_addresses(report: &MembersReport) -> Vec<Address> {
     members.map(|member| member.addresses.requests).collect()
 }
 
+/// Picks the error that best explains why none of `asked` reported a membership.
 fn explain_missing_report(mut refusals: Vec<OperatorError>, asked: Vec<Address>) -> OperatorError {
     // A few nodes from another group or cluster don't explain why the rest are silent.
     let is_foreign = |refusal: &OperatorError| !refusal.is_silence();
@@ -1262,6 +1268,7 @@ fn recency(report: &MembersReport) -> (u64, Term, bool) {
     )
 }
 
+/// Whether a quorum of voters has reported the newest membership and its leader.
 fn has_quorum_agreed(reports: &[(Address, MembersReport)]) -> bool {
     let Some(newest) = reports
         .iter()
@@ -1690,6 +1697,8 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
+    /// Copies a snapshot from `source`, resuming a partial copy if the node still has that
+    /// snapshot.
     async fn attempt_backup(
         &mut self,
         source: BackupSource,
@@ -1882,6 +1891,7 @@ struct BackupSource {
 }
 
 impl BackupSource {
+    /// Selects `from`, or else the leader, as the node that a backup copies from.
     fn choose(overview: &Overview, from: Option<NodeId>) -> Result<Self, BackupError> {
         let node = match from {
             Some(node) => node,

@@ -194,6 +194,7 @@ impl Overview {
         StopVerdict { remaining, reasons }
     }
 
+    /// Describes the problem and the options, if the member's state needs an operator's decision.
     fn state_alarm(&self, id: MemberId) -> Option<String> {
         let node = id.node();
         let status = self.status(node)?;
@@ -244,6 +245,7 @@ impl Overview {
             .any(|other| other.build != status.build)
     }
 
+    /// Returns why the member isn't ready, or `None` if it is.
     fn unready_reason(&self, id: MemberId) -> Option<String> {
         if let Some(alarm) = self.state_alarm(id) {
             return Some(alarm);

@@ -77,6 +77,7 @@ impl Target {
         report.group == self.group && report.cluster.agrees_with(self.cluster)
     }
 
+    /// Fails if `report`, received from `address`, is from another group or cluster.
     pub(super) fn check(
         self,
         address: Address,

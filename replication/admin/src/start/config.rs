@@ -40,6 +40,8 @@ pub struct StartConfig {
 }
 
 impl StartConfig {
+    /// Builds the startup state for `identity`.
+    ///
     /// Until the first membership change, addresses come from the configuration, so that editing it
     /// can move the cluster. After that, they come from the log.
     pub(super) fn startup(&self, mut identity: Identity, is_stored: bool) -> Startup {

@@ -93,6 +93,7 @@ impl<'a> Listener<'a> {
         std::mem::take(&mut self.member_addresses)
     }
 
+    /// Records why the last join attempt failed, and logs the reason if it changed.
     pub(super) fn set_wait_reason(&mut self, wait: &WaitReason) {
         let is_silent = matches!(wait, WaitReason::NoNode);
         let may_be_new = !self.has_heard_data && self.unusable_data.is_none() && !self.config.join;
@@ -130,6 +131,7 @@ impl<'a> Listener<'a> {
             .unwrap_or_else(|| format!("{}, and looks for its cluster", self.data_state()))
     }
 
+    /// Answers admin requests and ignores all others.
     fn handle_request(&mut self, from: Address, packet: &[u8]) {
         let now = self.host.now();
         self.server.handle_timeout(now);
@@ -154,6 +156,7 @@ impl<'a> Listener<'a> {
         while self.server.poll_transmit().is_some() {}
     }
 
+    /// Answers a status query or `cluster init`, and refuses any other message.
     fn reply_to(&mut self, message: AdminMessage) -> Bytes {
         match message {
             AdminMessage::Query(Query::Status) => self.status().encode_to_vec().into(),
@@ -336,6 +339,8 @@ impl Transport for Listener<'_> {
         self.host.lend_endpoint(call);
     }
 
+    /// Waits for completions and then serves the node's sockets.
+    ///
     /// Fails with `Interrupted` once `cluster init` has assigned an identity or the node must stop.
     fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
         Box::pin(async move {

@@ -235,6 +235,7 @@ impl<'a> Start<'a> {
         }
     }
 
+    /// Finds the members and asks their leader, once, to add this node.
     async fn try_join(&mut self, last: Option<Incarnation>) -> Result<Identity, JoinError> {
         let config = self.config;
         let identity_in =
@@ -303,6 +304,7 @@ impl<'a> Start<'a> {
         }
     }
 
+    /// Builds the request to join, superseding both `last` and any incarnation in `membership`.
     fn build_applicant(&mut self, last: Option<Incarnation>, membership: &Membership) -> Applicant {
         let StartConfig {
             node,

@@ -338,6 +338,8 @@ impl Archiver {
         }
     }
 
+    /// Fetches everything executed before this call.
+    ///
     /// Returns `false` on timeout.
     async fn catch_up(
         &mut self,
@@ -498,6 +500,7 @@ impl Archiver {
         Ok(())
     }
 
+    /// Buffers the entries of `batch`, after checking that they continue the archived log.
     fn append(&mut self, now: Instant, batch: &Batch) -> Result<(), ArchiverError> {
         let tail = &self.following().tail;
         if let Some(term) = batch.status.previous_term
@@ -544,6 +547,7 @@ impl Archiver {
         }
     }
 
+    /// Writes the buffered entries as a segment, and updates the status.
     fn flush(&mut self) -> Result<(), ArchiveError> {
         let Some(following) = &mut self.following else {
             return Ok(());

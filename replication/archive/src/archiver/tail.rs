@@ -50,6 +50,7 @@ impl Tail {
         Ok(Some(tail))
     }
 
+    /// Continues after `base`.
     pub(super) fn after_base(history: &History, base: &Backup, status: &LogStatus) -> Self {
         if base.info.index == status.executed {
             return Self::new(history, base.info.index, base.info.term, status.clock);
@@ -68,6 +69,7 @@ impl Tail {
         tail
     }
 
+    /// Creates an empty tail that continues after the entry at `index`.
     pub(super) fn new(history: &History, index: LogIndex, term: Term, clock: LogClock) -> Self {
         let header = Header {
             cluster: history.cluster().0,
@@ -165,6 +167,7 @@ impl Tail {
         Ok(())
     }
 
+    /// Returns the cluster's clock after `record`, which must be the next entry.
     fn clock_after(&self, record: &StoredRecord) -> LogClock {
         // Entries from a newer release may not parse, but are archived anyway.
         let clock = self.header.clock;

@@ -69,6 +69,7 @@ fn sign_file(secret: &Secret, directory: &Path, path: &Path) -> Result<(), Backu
     write().map_err(|source| BackupSignatureError::Io { path, source })
 }
 
+/// Checks that every backup at `path` is signed with one of `secrets`.
 pub(super) fn verify(secrets: &[Secret], path: &Path) -> Result<(), BackupSignatureError> {
     check_directory(path)?;
     let snapshots = if path.is_file() {

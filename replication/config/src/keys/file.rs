@@ -220,6 +220,7 @@ impl KeyFile {
         }
     }
 
+    /// Reads a file that only this user or root could have written.
     pub(super) fn read(path: &Path) -> Result<Self, KeyError> {
         let unreadable = |source| KeyError::unreadable(path, source);
         let file = trusted::open_secret(path).map_err(unreadable)?;

@@ -54,6 +54,7 @@ pub struct Keys {
 }
 
 impl Keys {
+    /// Reads a key file, and checks that it has all the secrets that its kind of owner needs.
     fn read(path: &Path) -> Result<Self, KeyError> {
         let file = KeyFile::read(path)?;
         let invalid = |why: &str| KeyError::Invalid {

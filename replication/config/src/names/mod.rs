@@ -198,6 +198,8 @@ impl NodeNames {
         })
     }
 
+    /// Reads one `[[nodes]]` table.
+    ///
     /// Returns `None` if the `[[nodes]]` table is incomplete or has only IP addresses.
     fn from_entry(entry: &Value) -> Option<Self> {
         let text = |key| entry.get(key).and_then(Value::as_str).map(str::to_owned);
@@ -224,6 +226,7 @@ impl NodeNames {
         })
     }
 
+    /// Returns a full set of addresses for each IP address that `peers` resolves to.
     pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, String> {
         let (peers_host, _) = host::split_host_port(&self.peers)?;
         let addresses_for = |peers: Address| {

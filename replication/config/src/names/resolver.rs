@@ -118,6 +118,8 @@ impl LookUps {
         self.answers.insert(name.to_owned(), answer);
     }
 
+    /// Waits for the answer for `name` until the shared time limit, caching other answers that
+    /// arrive meanwhile.
     fn wait_for_answer(&mut self, name: &str) -> Answer {
         self.start(name);
         loop {

@@ -30,6 +30,7 @@ pub(crate) fn is_srv_name(name: &str) -> bool {
     name.starts_with('_')
 }
 
+/// Returns the SRV targets of `name`, without a time limit.
 pub(super) fn query(name: &str) -> Result<Vec<String>, String> {
     let failed = || "no records found".to_owned();
     let text = CString::new(name).map_err(|_| failed())?;
@@ -52,6 +53,8 @@ pub(super) fn query(name: &str) -> Result<Vec<String>, String> {
         .ok_or_else(failed)
 }
 
+/// Extracts each SRV target from a DNS response as `host:port`.
+///
 /// Returns `None` if the DNS response is malformed.
 fn parse_targets(message: &[u8]) -> Option<Vec<String>> {
     let mut counts = message.get(4..8)?;

@@ -221,6 +221,8 @@ impl Section {
         table.get(field.name)
     }
 
+    /// Renders this table of `file` as TOML, or as nothing if it's empty.
+    ///
     /// Common fields always appear with their help, commented out if unset or false. Others appear
     /// only if they differ from `defaults`. In an array, only the first table gets comments.
     pub(super) fn to_toml(&self, file: &Value, defaults: &Value) -> String {

@@ -206,6 +206,8 @@ pub fn check_tree(directory: &Path) -> io::Result<()> {
     }
 }
 
+/// Recursively checks `path`.
+///
 /// Ownership always matters, but permission bits only if the path `is_reachable` by other users,
 /// since our own files just follow the umask.
 fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {

@@ -24,6 +24,7 @@ pub(super) fn is_open_to_others(path: &Path, metadata: &Metadata) -> bool {
     (is_world_writable || is_group_writable()) && !is_container_volume(path, metadata)
 }
 
+/// Whether only trusted users belong to the group that owns `path`.
 fn is_trusted_group(path: &Path, metadata: &Metadata) -> bool {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let groups = fs::read_to_string("/etc/group").unwrap_or_default();

@@ -55,6 +55,7 @@ pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStat
     }
 }
 
+/// Sends a status request to `address`, and blocks until it completes or times out.
 fn query(
     mut connection: Connection,
     options: &ClientOptions,

@@ -69,6 +69,7 @@ impl Connections {
         })
     }
 
+    /// Serves requests until the [`STOP`] waker fires.
     pub(super) fn serve(mut self, mut handler: impl FnMut(Request) -> Response) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX);
         loop {
@@ -105,6 +106,7 @@ impl Connections {
         }
     }
 
+    /// Accepts all pending connections, first reloading the bearer token if the key file changed.
     fn accept(&mut self, handler: &mut impl FnMut(Request) -> Response) {
         self.resume_accept_at = None;
         // Keep the old token if the new file has none, rather than opening the metrics to everyone.
@@ -194,6 +196,8 @@ fn unguessable_token() -> String {
 }
 
 impl Connection {
+    /// Reads and writes until it would block.
+    ///
     /// Returns whether the whole response has been sent.
     fn advance(
         &mut self,
@@ -223,6 +227,7 @@ impl Connection {
         Ok(true)
     }
 
+    /// Reads until it would block, and returns the request once it's complete.
     fn receive(&mut self, bearer: Option<&str>) -> io::Result<Option<Request>> {
         let mut buffer = [0; REQUEST_MAX];
         loop {

@@ -121,6 +121,8 @@ impl MetricsListener {
         self.spawn(&keys, move |request| reporter.respond(request))
     }
 
+    /// Spawns the server thread.
+    ///
     /// `answer` only sees valid, authorized requests.
     fn spawn(
         self,
@@ -233,6 +235,7 @@ impl Reporter {
         Response::new("200 OK", "ok\n")
     }
 
+    /// Returns the subject's status, querying it unless a recent result is cached.
     fn report(&mut self) -> Result<Report, String> {
         let now = self.clock.now();
         if let Some(last) = &self.cached

@@ -181,6 +181,7 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     exported
 });
 
+/// Every declared metric, exported or not.
 fn declared_metrics() -> Reference {
     let mut all = Reference::default();
 
@@ -356,6 +357,7 @@ impl Reference {
 }
 
 impl Metric {
+    /// The counter's documentation, or that of all its reasons combined.
     pub(super) fn help(&self) -> String {
         if let Some(only) = self.reasons.get("") {
             return only.clone();

@@ -69,6 +69,7 @@ fn node_gauges(report: &StatusReport) -> NodeGauges {
     }
 }
 
+/// Renders the service's own metrics with the node's labels, or a comment explaining their absence.
 pub(super) fn render_service(
     report: &StatusReport,
     metrics: &Result<Metrics, LocalReadError>,

@@ -73,6 +73,7 @@ fn check_ports(
     Ok(())
 }
 
+/// Checks that the node's data directory is usable, and reads what it contains.
 fn check_data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartError> {
     if config.durability() == Durability::Memory {
         return Ok(StoredState::default());

@@ -101,6 +101,7 @@ impl NodeError {
         }
     }
 
+    /// The full message, including the OS error.
     fn message(&self) -> String {
         let node = self.node.0;
         let Some(cause) = self.cause.as_deref() else {

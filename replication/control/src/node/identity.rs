@@ -56,6 +56,8 @@ struct Directory {
 }
 
 impl UnidentifiedNode {
+    /// Gathers what the node knows at startup: its configuration and, if it's durable, the contents
+    /// of its data directory.
     pub(super) fn read(
         config: &ClusterConfig,
         entry: &NodeEntry,
@@ -165,6 +167,8 @@ impl UnidentifiedNode {
             .or_else(|refusal| self.files.refusal_to_result(refusal))
     }
 
+    /// Waits for an identity, polling `should_keep_waiting` every few milliseconds.
+    ///
     /// Returns `None` if `should_keep_waiting` cancels the wait.
     pub(super) fn wait_for_identity(
         &mut self,
@@ -228,6 +232,7 @@ impl Files {
                 .is_some_and(|directory| directory.path.join(MANIFEST).exists())
     }
 
+    /// Applies a change to the data directory on behalf of the start procedure.
     fn write(&mut self, node: NodeId, write: Write) -> Result<(), StartError> {
         let Some(Directory { path, safety }) = &self.directory else {
             return Ok(());

@@ -80,6 +80,8 @@ impl Launcher {
         self.metrics = None;
     }
 
+    /// Starts a run with a fresh service instance.
+    ///
     /// The run's sockets are open when this returns.
     pub(super) fn start(&mut self) -> Result<Run, StartError> {
         // Any fallible step added here must also be added to `dry_run`.
@@ -194,6 +196,7 @@ struct StartingNode {
 }
 
 impl StartingNode {
+    /// Waits for an identity and builds the event loop.
     fn wait_for_identity(mut self) -> Result<Option<Driver>, StartError> {
         let DriverParts {
             config,

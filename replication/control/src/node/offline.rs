@@ -118,6 +118,8 @@ impl Offline {
             .map_err(OfflineError::Service)
     }
 
+    /// Checks that `request` is a read, and that this build is compatible with the backup's version
+    /// of the service.
     fn check_request(
         &self,
         service: &dyn Machine,
@@ -146,6 +148,7 @@ impl Offline {
         }
     }
 
+    /// Loads `backup` into `service`, keeping its tables in `directory` if there is one.
     fn load(
         &self,
         service: Box<dyn Machine>,

@@ -63,6 +63,7 @@ pub(super) fn check_data(
     }
 }
 
+/// Checks that this user can create the data directory, or write to it and its contents.
 pub(super) fn check_writable(path: &Path) -> Result<(), StorageError> {
     let failed =
         |path: &Path, error| io_error_in(format_args!("cannot write to {}", path.display()), error);

@@ -60,6 +60,7 @@ impl RestartPolicy {
         }
     }
 
+    /// Decides what to do after a run has failed with `error`.
     pub(super) fn decide(&mut self, now: Instant, error: &RunError) -> RestartDecision {
         self.recent_repairs
             .retain(|at| now.since(*at) < REPAIR_WINDOW);

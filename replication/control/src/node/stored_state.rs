@@ -204,6 +204,8 @@ enum Source {
 }
 
 impl Source {
+    /// Prepares `applier` for [`Self::restore`].
+    ///
     /// A snapshot's table rows are discarded, because they may not fit in memory.
     fn prepare_applier(&self, applier: Applier) -> Applier {
         match self {

@@ -202,6 +202,8 @@ impl Supervision {
         self.lifecycle.set_stopped(outcome);
     }
 
+    /// Waits for each run to end and restarts the node, until it stops cleanly or the policy gives
+    /// up.
     fn keep_running(&mut self, first_run: Run) -> Result<(), NodeError> {
         let node = self.lifecycle.id();
         let mut outcome = self.join(first_run);

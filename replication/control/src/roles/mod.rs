@@ -237,6 +237,7 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     .keep_attached(attachments)
 }
 
+/// Checks that `configs` can share an aggregator, and returns their groups.
 fn aggregated_groups(
     first: &ClusterConfig,
     configs: &[ClusterConfig],
@@ -294,6 +295,8 @@ fn load_keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyErro
     Ok(keys)
 }
 
+/// Returns the options common to all roles.
+///
 /// `datagram_max` can raise the default size limit, but not lower it, so 0 keeps the default.
 fn role_options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     let default = SocketOptions::default();
@@ -310,6 +313,8 @@ fn role_options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     }
 }
 
+/// Starts a role with `run`, along with its helper threads.
+///
 /// `make_protector` is called again whenever the key file is replaced.
 fn start_role(
     config: &ClusterConfig,
@@ -371,6 +376,7 @@ pub struct StartedRole {
 }
 
 impl StartedRole {
+    /// Spawns a thread that reattaches the multicast `attachments` when their interface changes.
     fn keep_attached(
         mut self,
         attachments: Vec<std::io::Result<Option<Attachment>>>,

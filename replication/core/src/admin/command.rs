@@ -304,6 +304,8 @@ pub enum InvalidCommand {
 }
 
 impl InvalidCommand {
+    /// Returns the reason to refuse the command with.
+    ///
     /// A command that may come from a newer build is unsupported rather than invalid.
     pub(crate) fn refusal_reason(&self) -> RefusalReason {
         match self {

@@ -63,6 +63,8 @@ pub(crate) enum Verdict {
 pub(crate) struct StateDigests(BTreeMap<MemberId, VecDeque<StateHash>>);
 
 impl StateDigests {
+    /// Records a member's hash.
+    ///
     /// Discards any hash at the same or a later index, because a restarted member replays entries.
     pub(crate) fn add(&mut self, member: MemberId, hash: StateHash) {
         let history = self.0.entry(member).or_default();

@@ -120,6 +120,7 @@ impl Frozen {
         }
     }
 
+    /// Writes everything but the tables, and returns the tables.
     fn write_without_tables(self, to: &mut dyn Write) -> io::Result<Vec<Image>> {
         self.head.write(to)?;
 
@@ -205,6 +206,8 @@ impl Head {
         to.write_all(&SECTION_END.to_be_bytes())
     }
 
+    /// Decodes the head that follows the format `version`.
+    ///
     /// Safe to call on arbitrary bytes.
     pub(super) fn read(
         (version, from): (u16, &mut dyn Read),
@@ -372,6 +375,8 @@ fn damaged(reason: &'static str) -> RestoreError {
     SnapshotError::Damaged(reason).into()
 }
 
+/// Writes a section.
+///
 /// Calls `write` twice, first to measure the length, because buffering would double the memory use.
 fn write_section(
     to: &mut dyn Write,

@@ -121,6 +121,7 @@ impl LocalReply {
         }
     }
 
+    /// Collects the service's metrics, turning a panic or an invalid metric into an error.
     pub(super) fn collect_metrics(
         id: LocalReadId,
         service: &dyn Machine,

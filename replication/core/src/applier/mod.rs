@@ -558,6 +558,8 @@ impl Applier {
         }
     }
 
+    /// Finishes an operation or a non-request entry.
+    ///
     /// Every node queues the events that an operation produced, but only the replier sends them.
     #[inline(always)]
     fn finish_operation(
@@ -648,6 +650,7 @@ impl Applier {
         Ok(Effect::Settings)
     }
 
+    /// Handles a request that won't reach the service, and replies if appropriate.
     #[cold]
     fn decline(
         &mut self,
@@ -706,6 +709,8 @@ impl Applier {
         }
     }
 
+    /// Refuses an admitted request.
+    ///
     /// The refusal is cached, so a retransmission is refused too, even if `reason` no longer
     /// applies.
     fn refuse(
@@ -730,6 +735,8 @@ impl Applier {
         Effect::Refused
     }
 
+    /// Refuses a write that exceeds the quota.
+    ///
     /// If the write's idempotency key shows that it already ran, repeats the original reply
     /// instead.
     fn refuse_over_quota(
@@ -831,6 +838,8 @@ impl Applier {
         Ok(effect)
     }
 
+    /// Opens a session, sends its id to the client and notifies the service.
+    ///
     /// Incompatible clients get a session too, because that is where refusals are cached.
     fn open_session(
         &mut self,
@@ -880,6 +889,7 @@ impl Applier {
         Ok(Effect::SessionOpened)
     }
 
+    /// Applies a tick entry's clock correction and session updates, such as keep-alives.
     fn update_clock_and_sessions(
         &mut self,
         entry_context: EntryContext,
@@ -1151,6 +1161,7 @@ impl Applier {
         self.scheduler.complete(partitions, job);
     }
 
+    /// Pops the oldest scheduled work and executes whatever a worker hasn't already done.
     fn retire(&mut self, send: &mut Transmit<'_>) -> Result<Step, ApplyPanic> {
         let Retired {
             ticket,
@@ -1305,6 +1316,7 @@ impl Applier {
         Ok(self.replicated.into_service())
     }
 
+    /// Returns to the initial state, so that the log can be replayed after a service panic.
     fn reset(&mut self) -> Effect {
         if let Err(error) = self.replicated.reset() {
             tracing::error!(

@@ -113,6 +113,7 @@ impl Numbering {
         numbers
     }
 
+    /// The inverse of [`to_numbers`](Self::to_numbers).
     pub(super) fn from_numbers(
         numbers: &[u64],
         log_timeline: Timeline,

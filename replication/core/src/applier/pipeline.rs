@@ -54,6 +54,8 @@ impl Pipeline {
         Ok(())
     }
 
+    /// Lets the service begin as many `upcoming` requests as possible.
+    ///
     /// A begun request can't be undone, so this stops at the first one that its session might
     /// refuse, or that a timer or callback might precede.
     pub(super) fn fill(

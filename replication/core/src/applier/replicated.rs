@@ -214,6 +214,7 @@ impl Replicated {
         earliest.unwrap_or(Instant::FAR_FUTURE)
     }
 
+    /// Builds the context that the service sees for operation `number`.
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // In `unreplicated` mode, the build's own version is active.
         let version = if self.has_logged_settings() {
@@ -326,6 +327,7 @@ impl Replicated {
         Ok(())
     }
 
+    /// Notifies the service of closed sessions and drops their unacknowledged events.
     pub(super) fn close_sessions(
         &mut self,
         entry_context: EntryContext,
@@ -341,6 +343,7 @@ impl Replicated {
         Ok(())
     }
 
+    /// Opens a session, possibly evicting another, and returns its id.
     pub(super) fn open_session(
         &mut self,
         index: LogIndex,
@@ -395,6 +398,7 @@ impl Replicated {
         Ok(())
     }
 
+    /// Runs a timer or session callback, unless the entry's callbacks are skipped.
     fn run_callback(
         &mut self,
         entry_context: EntryContext,
@@ -416,6 +420,8 @@ impl Replicated {
             .map_err(|message| Panic { cause, message })
     }
 
+    /// Applies a keep-alive, acknowledgement or close.
+    ///
     /// Returns whether the session was open.
     pub(super) fn update_session(&mut self, index: LogIndex, update: &SessionUpdate) -> bool {
         let is_open = self
@@ -473,6 +479,8 @@ impl Replicated {
         self.settings.timeline = next;
     }
 
+    /// Applies a settings entry.
+    ///
     /// Closes sessions that exceed the new limits or use a revoked key, or all of them if a new
     /// timeline starts.
     pub(super) fn change_settings(
@@ -527,6 +535,7 @@ impl Replicated {
         Ok(versions.with_format(self.newest_format).check(active)?)
     }
 
+    /// Activates version `to`, migrating the service's state if necessary.
     pub(super) fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
         assert!(
             to.version() <= self.build_version,
@@ -644,6 +653,7 @@ impl Replicated {
         self.effects.messages.append(&mut effects.messages);
     }
 
+    /// Caches a write's reply for retransmissions and adds it to the reply hash.
     #[inline(always)]
     pub(super) fn record_reply(
         &mut self,
@@ -733,6 +743,8 @@ impl Replicated {
             });
     }
 
+    /// Resends the events that a SACK reports missing, provided that `key` owns the session.
+    ///
     /// Missing events go to the address recorded in the log, not to the SACK's source.
     pub(super) fn retransmit(
         &mut self,
@@ -761,6 +773,8 @@ impl Replicated {
             .map(|service| mix(&[service, self.hash_without_service()]))
     }
 
+    /// The service's own hash.
+    ///
     /// A panic is ignored, or it would stop every replica on every restart.
     fn service_hash(&self) -> Option<u64> {
         catch(|| self.service.state_hash()).ok()?
@@ -783,6 +797,7 @@ impl Replicated {
         self.table_summary()?.premature
     }
 
+    /// Returns the hashes that replicas compare, and any [premature row](Self::premature_row).
     pub(super) fn digest(&self) -> (StateDigest, Option<String>) {
         let tables = self.table_summary();
         let digest = StateDigest {
@@ -839,6 +854,8 @@ impl Replicated {
         Frozen::new(head, &*self.service, origin)
     }
 
+    /// Restores from a snapshot's `head` and its remainder.
+    ///
     /// On error, the state is unspecified.
     pub(super) fn restore(
         &mut self,

@@ -118,6 +118,8 @@ impl<'a> Response<'a> {
         }
     }
 
+    /// Responds to a duplicate write from the session's cache.
+    ///
     /// If the cached reply was evicted, its index is lost. `latest` is sent as an upper bound,
     /// because the client's position must cover every write that it knows was executed.
     pub(super) fn for_duplicate(
@@ -310,6 +312,7 @@ impl ReplyWriter {
         self.responses.can_reuse_header = false;
     }
 
+    /// Sends the requested packets of the large reply for entry `index`.
     pub(super) fn send_pulled(
         &mut self,
         (request, index, pull): (&RequestHead, LogIndex, Pull),
@@ -334,6 +337,8 @@ impl ReplyWriter {
         }
     }
 
+    /// Sends an event or probe.
+    ///
     /// An event without a body is sent as REPLY GONE.
     pub(super) fn send_message(
         &self,

@@ -65,6 +65,7 @@ struct Budget {
 }
 
 impl Budget {
+    /// Credits the elapsed time and any new events, up to a cap proportional to the backlog.
     fn refill(
         &mut self,
         now: Instant,
@@ -213,6 +214,7 @@ impl Retransmitter {
         Some((label, Round::Messages(numbers)))
     }
 
+    /// Returns `false` if the SACK is stale, a duplicate, or over the rate limit.
     fn accept_sack(&mut self, now: Instant, number: u32) -> bool {
         // A reordered SACK would ask for events that have since arrived.
         let distance = number.wrapping_sub(self.last_sack_number.unwrap_or(number))
@@ -244,6 +246,7 @@ impl Retransmitter {
         self.round as u16 | !LABEL_MASK
     }
 
+    /// Removes the flights that `sack` shows were received or lost, and updates the window.
     fn settle_flights(&mut self, now: Instant, sack: &Sack) {
         // If the SACK echoes the label of a newer round, take a round-trip sample.
         let rounds_ago = u64::from((self.round as u16).wrapping_sub(sack.label) & LABEL_MASK);

@@ -172,6 +172,8 @@ impl Message {
 }
 
 impl Unacknowledged {
+    /// Queues an event from entry `index`.
+    ///
     /// Returns how many events were dropped to stay within `bytes_max`.
     pub(super) fn push(
         &mut self,
@@ -288,6 +290,7 @@ impl Unacknowledged {
         !self.probes.unscheduled.is_empty() || !self.probes.due.is_empty()
     }
 
+    /// Responds to a numbered SACK, resending as many missing events as the window allows.
     pub(super) fn retransmit(
         &mut self,
         now: Instant,
@@ -325,6 +328,7 @@ impl Unacknowledged {
         queue.retransmitter = Some(retransmitter);
     }
 
+    /// Sends up to `budget` due probes.
     pub(super) fn probe(
         &mut self,
         now: Instant,
@@ -357,6 +361,8 @@ impl Unacknowledged {
         }
     }
 
+    /// Schedules the first probe of each session that has none, and with `probe_all` moves every
+    /// probe up to `now`.
     fn schedule_probes(&mut self, now: Instant, probe_all: bool) {
         let delay = if probe_all {
             Duration::ZERO
@@ -501,6 +507,8 @@ impl Unacknowledged {
         Ok(())
     }
 
+    /// The inverse of [`Self::write`].
+    ///
     /// Safe to call on arbitrary bytes.
     pub(super) fn read(from: &mut FieldReader<'_>) -> Result<Self, SnapshotError> {
         let damaged = SnapshotError::Damaged("a message to a client is out of order");

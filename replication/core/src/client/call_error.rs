@@ -114,6 +114,8 @@ impl CallError {
         self.0.diagnosis
     }
 
+    /// Converts an operation's outcome to its reply, or to an error.
+    ///
     /// `timeout` and `diagnosis` explain why no reply arrived.
     #[cold]
     pub(super) fn check_outcome(
@@ -174,6 +176,8 @@ impl CallError {
         Self::new(kind, executed, reason.to_owned())
     }
 
+    /// Attaches a diagnosis.
+    ///
     /// If the nodes reject the key, that is the root cause, and replaces the error.
     fn with_diagnosis(mut self, diagnosis: LastError) -> Self {
         if let LastError::Key(refusal) = diagnosis {

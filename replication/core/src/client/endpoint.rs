@@ -122,6 +122,8 @@ impl Endpoint {
         }
     }
 
+    /// Submits an operation.
+    ///
     /// See [`Client::submit`].
     pub fn submit(
         &mut self,
@@ -132,6 +134,8 @@ impl Endpoint {
         self.core.submit(now, class, body)
     }
 
+    /// Submits an operation whose timeout started at `since`.
+    ///
     /// See [`Client::submit_since`].
     pub fn submit_since(
         &mut self,
@@ -143,6 +147,8 @@ impl Endpoint {
         self.core.submit_since(now, since, class, body)
     }
 
+    /// Sends an admin request to one node.
+    ///
     /// See [`Client::submit_admin`].
     pub fn submit_admin(
         &mut self,
@@ -283,6 +289,8 @@ impl Endpoint {
         self.core.handle_timeout(now);
     }
 
+    /// Returns the driver's next action.
+    ///
     /// See [`Client::poll_output`].
     #[inline]
     pub fn poll_output(&mut self, now: Instant) -> EndpointOutput {
@@ -294,6 +302,8 @@ impl Endpoint {
         self.poll_with_discovery(now)
     }
 
+    /// The slow path of [`Self::poll_output`].
+    ///
     /// Runs membership discovery, and hides the completions of its queries from the driver.
     fn poll_with_discovery(&mut self, now: Instant) -> EndpointOutput {
         self.is_completing = false;

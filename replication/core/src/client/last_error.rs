@@ -76,6 +76,7 @@ impl Observations {
         self.other_group = Some((now, group));
     }
 
+    /// Infers the most likely cause of missing replies from recent responses.
     pub(super) fn last_error(&self, now: Instant) -> LastError {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < OBSERVATION_TTL);
         let has_recent_report = is_recent(self.leader_report_at.max(self.leaderless_report_at));

@@ -90,6 +90,7 @@ impl Search {
         }
     }
 
+    /// Sends any queries that are due, and returns the deadline for the next call.
     #[inline]
     pub(super) fn advance(
         &mut self,
@@ -138,6 +139,8 @@ impl Search {
         self.next_deadline()
     }
 
+    /// Sends a round of queries unless backing off.
+    ///
     /// Returns when the queries time out or the backoff ends.
     #[cold]
     fn query_if_due(
@@ -202,6 +205,8 @@ impl Search {
         !self.in_flight.is_empty() && self.in_flight.contains_key(&ticket)
     }
 
+    /// Handles the outcome of a `members` query, and adopts the reported membership if it is newer
+    /// and belongs to our cluster.
     #[cold]
     pub(super) fn handle_completion(
         &mut self,
@@ -374,6 +379,7 @@ impl Search {
         }
     }
 
+    /// Sends a `members` query to `node`.
     fn query_node(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
         let Ok(ticket) = core.submit_admin(now, node, Query::Members.encode()) else {
             return false;

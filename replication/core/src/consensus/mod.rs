@@ -342,6 +342,7 @@ impl Consensus {
         }
     }
 
+    /// Updates the election timeout after `raft` may have changed its term, role or leader.
     fn after_step(&mut self) {
         let term = self.raft.term;
         let role = self.raft.state;
@@ -927,6 +928,7 @@ fn new_raft(config: &raft::Config, log: Log) -> Raft<Log> {
         .expect("the configuration is valid, and reading the log in memory cannot fail")
 }
 
+/// Translates the difference between two consecutive memberships into a `raft` change.
 fn conf_change(before: &Membership, after: &Membership) -> ConfChangeV2 {
     let is_learner =
         |membership: &Membership, id| membership.learners().any(|learner| learner == id);

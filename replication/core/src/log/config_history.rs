@@ -81,6 +81,7 @@ impl<T> ConfigHistory<T> {
         }
     }
 
+    /// Folds the changes up to `index` into the base value.
     pub(crate) fn compact(&mut self, index: LogIndex) {
         while self
             .changes

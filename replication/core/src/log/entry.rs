@@ -448,6 +448,7 @@ pub(crate) const HEAD_LEN: usize = 68;
 
 const _: () = assert!(1 + 1 + 2 + HEAD_LEN + 8 == ENTRY_LEN);
 
+/// Encodes a request head.
 pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
     // A sessionless request stores its nonce in place of the sequence number.
     let session = head.session.unwrap_or(Session {
@@ -505,6 +506,7 @@ pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes
 }
 
+/// The inverse of [`encode_head`].
 pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHead {
     let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let u32_at =

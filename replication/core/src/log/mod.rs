@@ -546,6 +546,8 @@ impl Log {
         self.read_cache.is_full()
     }
 
+    /// Caches `records` read from the WAL, starting at `first`.
+    ///
     /// Fails if `records` differ from what was written.
     pub(crate) fn put_in_read_cache(
         &mut self,

@@ -92,6 +92,7 @@ impl ReadCache {
         None
     }
 
+    /// Caches a run starting at `first`, evicting the least recently used runs if necessary.
     pub(super) fn insert(&mut self, first: LogIndex, records: Vec<LogRecord>) {
         let run = Run {
             first,

@@ -93,6 +93,8 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
     .encode_to_vec()
 }
 
+/// Decodes untrusted bytes.
+///
 /// Each node may appear only once, as a member or as removed.
 pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
     let proto = MembershipProto::decode(bytes).ok()?;

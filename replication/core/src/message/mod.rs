@@ -262,6 +262,7 @@ impl Message {
         self.emit_with_headroom(0, envelope)
     }
 
+    /// Encodes the message after `headroom` bytes reserved for the packet header.
     pub(crate) fn emit_with_headroom(&self, headroom: usize, envelope: &Envelope) -> Vec<u8> {
         // An exactly full `Vec` converts to a packet without another allocation.
         let len = match self {

@@ -218,6 +218,7 @@ impl PendingAppends {
             )
     }
 
+    /// Returns a rejection for the Append after `prev`, if entries before it are still missing.
     fn gap_before(&self, prev: LogIndex, log_end: (LogIndex, Term)) -> Option<Reject> {
         let (hint, hint_term) = match self.last_before(prev) {
             Some(earlier) => log_end.max((earlier.last(), earlier.entries_term)),

@@ -259,12 +259,16 @@ impl Node {
         self.parts.leave_fast_path();
     }
 
+    /// Prepares for a slow-path input.
+    ///
     /// Returns `false` if the node has stopped.
     fn begin_slow_path_input(&mut self, now: Instant) -> bool {
         self.parts.leave_fast_path();
         self.begin_input(now)
     }
 
+    /// Prepares for an input that may stay on the fast path.
+    ///
     /// Returns `false` if the node has stopped. On a steady node, the handler must flag any work
     /// that the input causes.
     fn begin_input(&mut self, now: Instant) -> bool {

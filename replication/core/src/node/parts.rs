@@ -151,6 +151,7 @@ impl Parts {
         self.load_stored_state(stored, wal);
     }
 
+    /// Loads the stored snapshot, state hashes, settings and membership into the parts.
     fn load_stored_state(&mut self, stored: Stored, wal: WalTracker) {
         if let Some((info, _)) = &stored.snapshot
             && stored.log.is_replaced_by((info.index, info.term))
@@ -215,6 +216,7 @@ impl Parts {
         is_accepted
     }
 
+    /// Processes Raft's output: new entries, messages, and changes of settings, role or membership.
     pub(super) fn process_raft_output(&mut self) {
         let mut messages = self.replica.store(
             self.now,
@@ -235,6 +237,7 @@ impl Parts {
         }
     }
 
+    /// Passes a message that Raft wants to send to the role that builds it.
     #[inline]
     fn handle_duty(&mut self, duty: Duty) {
         match (duty, &mut self.leader) {
@@ -258,6 +261,7 @@ impl Parts {
         }
     }
 
+    /// Tells the other parts about changes of settings, role or membership.
     fn propagate_changes(&mut self) {
         if self.steady_deadline.is_some() {
             self.leave_fast_path();
@@ -274,6 +278,7 @@ impl Parts {
         }
     }
 
+    /// Resets per-term state, and drops or creates the [`Leader`].
     fn handle_role_change(&mut self, previous: (Term, Role)) {
         let (previous_term, _) = previous;
         let now = self.now;

@@ -355,6 +355,9 @@ impl Fetcher {
         Fetched::Whole(body)
     }
 
+    /// Retires the request for `piece`, and feeds its round trip into the congestion window and the
+    /// peer's timeout.
+    ///
     /// Returns `false` if `piece` wasn't in flight.
     fn complete_request(&mut self, now: Instant, from: MemberId, piece: PieceId) -> bool {
         let Some(request) = self.in_flight.remove(&piece) else {
@@ -412,6 +415,7 @@ impl Fetcher {
         }
     }
 
+    /// Cuts short the backoff that a body's pieces built up during an outage.
     fn reset_backoff(&mut self, identity: Digest, peer_timeout: Duration) {
         let timeout_factor = self
             .pending
@@ -685,6 +689,8 @@ impl Fetcher {
         self.in_flight.len() < self.limits.in_flight_max && self.flow.available() > 0
     }
 
+    /// Returns the next piece to request.
+    ///
     /// Retries come before new pieces.
     fn pop_due(&mut self, now: Instant) -> Option<PieceId> {
         if let Some(retry) = self.retries.first_entry()

@@ -195,6 +195,7 @@ impl SessionlessDedup {
             .is_some_and(|host| host.requests - number < self.limits.newer_max)
     }
 
+    /// Forgets the oldest writes until the count and age limits are met.
     fn evict(&mut self, now: Instant) {
         while let Some(&write) = self.oldest_first.front() {
             let is_within_limits = self.oldest_first.len() <= self.limits.count_max

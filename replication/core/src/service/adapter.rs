@@ -125,6 +125,7 @@ impl<S: Service> Typed<S> {
         partitions.restrict(Some(Filter::new(is_known, tables)));
     }
 
+    /// Runs the service's migration, which replaces our state with one converted from `previous`.
     fn migrate(
         &mut self,
         mut previous: Box<dyn Machine>,
@@ -345,6 +346,8 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
+    /// Summarizes the tables by serializing the service, which visits each table of the active
+    /// version.
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let has_tables = || Schemas::of::<S>().is_ok_and(|schemas| schemas.state().has_tables());
         match &self.2 {

@@ -218,6 +218,8 @@ impl QueryContext {
         Self { timeline, ..self }
     }
 
+    /// Sets the [`token`](Self::token).
+    ///
     /// Call this after [`with_timeline`](Self::with_timeline).
     #[must_use]
     #[doc(hidden)]

@@ -70,6 +70,8 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
     [request, &encode(&key)].concat().into()
 }
 
+/// Caches the replies to writes by idempotency key.
+///
 /// Only `executed` is serialized; the other fields are derived from it.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "Vec<CachedWrite>")]
@@ -148,6 +150,7 @@ impl IdempotencyTable {
         true
     }
 
+    /// Caches `reply` under `key`, and evicts older writes if the table exceeds its limits.
     pub(super) fn record(
         &mut self,
         context: &QueryContext,

@@ -32,6 +32,8 @@ pub trait Machine: Any + Send {
     /// May panic for a version that fails [`Versions::check`].
     fn set_active_version(&mut self, active: &Descriptor);
 
+    /// Upgrades the state to the newer version `to`, which must have passed [`Versions::check`].
+    ///
     /// See [`StateMachine::upgrade`]. `to` must have passed [`Versions::check`].
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String>;
 
@@ -78,6 +80,8 @@ pub trait Machine: Any + Send {
     /// See [`StateMachine::view`].
     fn view(&self) -> Box<dyn SnapshotView>;
 
+    /// Replaces the state with one written by a [`view`](Self::view).
+    ///
     /// See [`StateMachine::restore_from`].
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String>;
 
@@ -123,6 +127,8 @@ impl<M: StateMachine> From<M> for Box<dyn Machine> {
     }
 }
 
+/// Implements [`Machine`] for a [`StateMachine`].
+///
 /// A blanket impl of [`Machine`] would make the shared method names ambiguous.
 struct Adapter<M>(M);
 

@@ -175,6 +175,7 @@ impl Metrics {
         }
     }
 
+    /// Adds a series with the current labels, after checking its name and the size limits.
     fn try_add(
         &mut self,
         kind: Kind,

@@ -34,6 +34,8 @@ pub(super) fn decode_limited<'de, T: Deserialize<'de>>(
     Ok((value, from.finalize()?))
 }
 
+/// Whether `value` exceeds [`NESTING_MAX`].
+///
 /// Stops at [`NESTING_MAX`], so it can't overflow the stack.
 pub(super) fn is_too_deep<T: Serialize>(value: &T) -> bool {
     value.serialize(DepthBudget(NESTING_MAX)) == Err(TOO_DEEP)

@@ -110,6 +110,8 @@ impl Timers {
         SavedTimer { id, at, partitions }
     }
 
+    /// Returns a timer to its saved state.
+    ///
     /// Undo later changes first, so that the timer fits within the limit.
     pub(super) fn restore(&mut self, SavedTimer { id, at, partitions }: SavedTimer) {
         self.cancel(id);
@@ -197,6 +199,7 @@ impl Timers {
         self.pending().hash_sum
     }
 
+    /// Checks that the indexes and the running hash agree.
     pub(crate) fn check(&self) -> Result<(), String> {
         let do_indexes_agree = self.pending().by_time.len() == self.pending().by_id.len()
             && self.iter().all(|(at, id)| self.get(id) == Some(at));

@@ -126,6 +126,7 @@ impl FromStr for UnixTime {
     }
 }
 
+/// Splits an RFC 3339 timestamp into its local time and UTC offset in seconds.
 fn split_offset(text: &str) -> Option<(&str, i64)> {
     let (local, offset_s) = match text.strip_suffix(['Z', 'z']) {
         Some(local) => (local, 0),
@@ -145,6 +146,7 @@ fn split_offset(text: &str) -> Option<(&str, i64)> {
     Some((local, offset_s))
 }
 
+/// Parses an offset such as `+01:30` into seconds.
 fn parse_offset(offset: &str) -> Option<i64> {
     let &[
         sign @ (b'+' | b'-'),
@@ -225,6 +227,8 @@ impl AgreedClock {
         self.zero > UnixTime::EPOCH
     }
 
+    /// Moves `zero` at the log time `now`.
+    ///
     /// A clock that is set back pauses until it catches up, unless `may_go_back`.
     pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, may_go_back: bool) {
         self.floor = if may_go_back || mutated!(TimeOfDayGoesBack) || !self.is_set() {

@@ -195,6 +195,7 @@ impl ReplyCache {
         None
     }
 
+    /// Like [`trim`](Self::trim), for a run in which some replies remain.
     fn trim_part(&mut self, handle: Handle, seq: u64) -> u64 {
         self.close_run();
 

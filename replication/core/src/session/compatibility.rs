@@ -61,6 +61,7 @@ impl Change {
 }
 
 impl Compatibility {
+    /// Checks an encoded ClientHello against the `active` version, describing any incompatibility.
     pub(crate) fn from_client_hello(
         client_hello: &[u8],
         active: &Descriptor,
@@ -137,6 +138,8 @@ impl Compatibility {
         write_u64s(to, [self.fingerprint])
     }
 
+    /// The inverse of [`write`](Self::write).
+    ///
     /// Safe to call on untrusted input.
     pub(super) fn parse(from: &mut FieldReader<'_>) -> Result<Self, SnapshotError> {
         let verdict = match from.u8()? {

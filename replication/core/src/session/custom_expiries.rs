@@ -36,6 +36,7 @@ impl CustomExpiries {
         self.bounds.first().is_some_and(|(bound, _)| *bound <= now)
     }
 
+    /// Removes and returns the sessions that have expired by `now`, in order of expiry.
     pub(super) fn take_expired(
         &mut self,
         now: Instant,
@@ -74,6 +75,7 @@ impl CustomExpiries {
         Ok(())
     }
 
+    /// The earliest actual expiry.
     pub(super) fn next_expiry(
         &mut self,
         expiry_of: impl Fn(u64) -> Option<Instant>,

@@ -282,6 +282,8 @@ impl SessionTable {
         });
     }
 
+    /// Chooses a session to evict to make room for one from `owner`.
+    ///
     /// The victim comes from a key with the most sessions, preferably `owner`, so that no key can
     /// push out one that has fewer. It is that key's least recently used session, or its oldest if
     /// the bounded search finds none.
@@ -338,6 +340,7 @@ impl SessionTable {
         Some(handle)
     }
 
+    /// The per-operation half of [`admit`](Self::admit).
     #[inline(always)]
     pub(crate) fn admit_in(&mut self, handle: Handle, seq: u64, read_only: bool) -> Admission {
         let session = self.sessions.get_mut(handle);
@@ -400,6 +403,7 @@ impl SessionTable {
         self.record_in(handle, (seq, index), status, body)
     }
 
+    /// Like [`record`](Self::record), for a session that has already been looked up.
     #[inline(always)]
     pub(crate) fn record_in(
         &mut self,
@@ -441,6 +445,8 @@ impl SessionTable {
         Some(self.cache_reply((handle, owner), write, body))
     }
 
+    /// Evicts replies to fit `cost` more bytes for `owner`.
+    ///
     /// Returns `false` if the new reply, of `cost` bytes, should be dropped instead.
     #[cold]
     fn evict_for(&mut self, owner: u32, cost: usize) -> bool {
@@ -733,6 +739,7 @@ impl SessionTable {
         Some(handle)
     }
 
+    /// Marks a session as used, and forgets its operations below `first_unacked`.
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let session = self.sessions.get_mut(handle);
         verify!(
@@ -764,6 +771,7 @@ impl SessionTable {
         self.sessions.move_to_back(handle);
     }
 
+    /// Removes a session and its cached replies, and queues the notification for the service.
     fn remove_session(&mut self, handle: Handle, reason: SessionEnd) {
         let session = self.sessions.remove(handle);
         if self.anonymous.remove(&session.client) {
@@ -879,6 +887,8 @@ impl SessionTable {
         Ok(table)
     }
 
+    /// Decodes and adds a session.
+    ///
     /// Returns the session's last use, which must not precede `previous`.
     fn restore_session(
         &mut self,
@@ -1166,6 +1176,8 @@ impl SessionState {
             .fold(0, u64::wrapping_add)
     }
 
+    /// Looks up the cached reply to `seq`.
+    ///
     /// A miss scans fewer than `seq_window` runs.
     fn cached_reply(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
         let end = self.runs.partition_point(|run| run.first_seq <= seq);

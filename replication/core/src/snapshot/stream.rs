@@ -175,6 +175,7 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> ChunkReader<F> {
         Ok(meta.into())
     }
 
+    /// Loads and verifies the next chunk.
     fn load_next_chunk(&mut self) -> io::Result<()> {
         let Chunk {
             number,

@@ -193,6 +193,7 @@ impl ChunkWindow {
         previous.requests.into_keys().collect()
     }
 
+    /// Removes requests, oldest first, while `is_lost` holds, and returns their chunk numbers.
     fn take_lost(&mut self, now: Instant, is_lost: impl Fn(&ChunkRequest) -> bool) -> Vec<u64> {
         let mut lost = Vec::new();
         while let Some(oldest) = self.chunks_by_seq.first_entry()

@@ -67,6 +67,7 @@ impl Import {
         self.tables_left == Some(0) && self.rows_left == 0
     }
 
+    /// Buffers the state that follows the tables, and commits its pieces in batches.
     fn push_trailing_state(&mut self) -> Result<(), StorageError> {
         if !self.batch.is_empty() {
             self.flush()?;

@@ -92,6 +92,7 @@ impl PieceWriter {
         }
     }
 
+    /// Cuts one piece off the buffered input, and queues it unless it is already stored.
     fn cut_piece(&mut self) {
         let len = first_piece_len(&self.pending_input);
         let piece = &self.pending_input[..len];
@@ -121,6 +122,7 @@ impl Write for PieceWriter {
     }
 }
 
+/// Finds the first piece boundary in `bytes` with a rolling gear hash.
 fn first_piece_len(bytes: &[u8]) -> usize {
     // Each byte is shifted out of the hash after this many more.
     const HASH_WINDOW: usize = 64;

@@ -60,6 +60,8 @@ impl Record {
         }
     }
 
+    /// Writes the record and the changed pieces.
+    ///
     /// Must come first in `batch`.
     pub(super) fn write(&self, batch: &mut dyn Batch, pieces: &Pieces) -> Result<(), StorageError> {
         let encoded = encode(self);
@@ -83,6 +85,7 @@ impl Record {
         write_pieces(batch, changes)
     }
 
+    /// Loads the file's checkpoint record, if it has one, and checks its format and owner.
     pub(super) fn read(version: &dyn Version, owner: u64) -> Result<Option<Self>, StorageError> {
         let Some(bytes) = version.get(METADATA_TABLE, RECORD_KEY)? else {
             return Ok(None);
@@ -135,6 +138,8 @@ impl Record {
         self.last_id
     }
 
+    /// Describes the checkpoint.
+    ///
     /// The `len` only counts the tables' keys and values.
     pub(super) fn info(&self) -> SnapshotInfo {
         let len = self.tables.iter().map(|table| table.totals.bytes).sum();

@@ -117,6 +117,7 @@ impl Store {
         }))
     }
 
+    /// Opens table file `number` and returns its checkpoint, if it has one.
     fn load(
         directory: &Arc<Directory>,
         number: u64,
@@ -295,6 +296,7 @@ impl Store {
         placements
     }
 
+    /// Writes a table's changes to `batch`, or all of its rows if it is new to the file.
     fn write_table(
         &self,
         batch: &mut dyn Batch,

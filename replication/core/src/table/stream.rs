@@ -90,6 +90,8 @@ impl Image {
     }
 }
 
+/// Encodes `tables`.
+///
 /// Unwinds if the tables' file can't be read.
 pub(crate) fn write(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
     to.write_all(&encode_header(tables.len()))?;

@@ -120,6 +120,8 @@ impl View {
         (self.info.chunks() / 64).clamp(1, BLOCK_CHUNKS_MAX)
     }
 
+    /// Generates and caches a block.
+    ///
     /// Calls `visit_row` with the table's position, key and value for each row that starts in the
     /// block.
     fn generate_block(
@@ -350,6 +352,7 @@ impl Export {
         })
     }
 
+    /// Checks the rows read against the recorded totals, and returns the view with its id set.
     fn finish(self) -> Result<View, StorageError> {
         let Self {
             mut view,

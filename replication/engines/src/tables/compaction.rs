@@ -128,6 +128,7 @@ pub(super) fn choose_window(runs: &Runs, busy: &[u64], space: DiskSpace) -> Opti
     choose_tombstone_window(runs, busy)
 }
 
+/// Picks the newest runs if scans have wasted more on their tombstones than a merge costs.
 fn choose_tombstone_window(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     let mut cost = NEGLIGIBLE_GARBAGE_BYTES;
     let mut wasted = 0;

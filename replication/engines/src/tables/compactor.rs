@@ -93,6 +93,8 @@ impl Compactor {
         self.merges.iter().map(Merge::working_space).sum()
     }
 
+    /// Records the replaced versions that are still in use.
+    ///
     /// If space is tight, waits briefly for ordinary reads to release the replaced versions, so
     /// that they don't count as views.
     fn update_views(&mut self, tree: &Tree) {

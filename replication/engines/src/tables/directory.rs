@@ -200,6 +200,8 @@ impl Directory {
         self.activity.replace_working_space(before, *used);
     }
 
+    /// Runs a write operation and converts its error.
+    ///
     /// Tests inject faults here.
     pub(super) fn try_write<T>(
         &self,
@@ -242,6 +244,7 @@ impl Directory {
     }
 }
 
+/// Maps `lsm-tree` errors to [`StorageError`], including its panics on unparsable files.
 pub(super) fn catch_read_errors<T>(
     read: impl FnOnce() -> lsm_tree::Result<T>,
 ) -> Result<T, StorageError> {

@@ -199,6 +199,7 @@ impl SortedFile {
         ))
     }
 
+    /// Decodes `items` and skips the padding, checking that the sequence numbers are consecutive.
     fn decode_consecutive(
         self: &Arc<Self>,
         mut items: Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>,
@@ -261,6 +262,7 @@ impl SortedFile {
         decode_long().ok_or_else(|| self.misplaced_block_error())
     }
 
+    /// Opens and validates the file on first use.
     fn table(&self) -> lsm_tree::Result<&Table> {
         if let Some(table) = self.table.get() {
             return Ok(table);
@@ -340,6 +342,8 @@ pub(super) fn bloom_hash(key: &[u8]) -> u64 {
     standard_bloom::Builder::get_hash(key)
 }
 
+/// Converts an entry to its stored form.
+///
 /// A long key is truncated, with the sequence number appended to preserve the order. The stored
 /// value then holds the suffix length, the suffix and, unless deleted, a marker byte and the value.
 fn encode(Entry { key, value }: Entry, seqno: SeqNo) -> InternalValue {
@@ -410,6 +414,7 @@ impl FileWriter {
         self.file.info.weight
     }
 
+    /// Appends `entry`, periodically checking for space and syncing.
     pub(super) fn push(&mut self, entry: Entry) -> Result<(), StorageError> {
         let SortedFile {
             info, directory, ..

@@ -62,6 +62,7 @@ pub(super) struct Lsm {
 }
 
 impl Lsm {
+    /// Opens the tree at `path`.
     pub(super) fn open(
         path: &Path,
         activity: &Arc<Activity>,

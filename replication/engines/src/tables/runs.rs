@@ -257,6 +257,8 @@ impl Runs {
         Some(self.prefetched.insert(key, hash))
     }
 
+    /// Runs or awaits a prefetch.
+    ///
     /// Returns `None` if the prefetch failed or the value is too large to cache.
     pub(super) fn resolve_prefetch(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
         lookup.get_or_find(|key, hash| self.timed_find(key, hash))

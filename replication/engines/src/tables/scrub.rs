@@ -96,6 +96,7 @@ impl Scrub {
     }
 }
 
+/// Rewrites the manifest if the copy on disk differs from `expected`.
 fn repair_manifest_if_damaged(tree: &Tree, expected: &[u8]) -> Result<(), StorageError> {
     let path = tree.directory().manifest_path();
     let mut found = Vec::new();

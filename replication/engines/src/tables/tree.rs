@@ -190,6 +190,7 @@ impl Tree {
         }
     }
 
+    /// Publishes a new version with `change` applied, once its manifest is durable.
     pub(super) fn update(&self, change: impl FnOnce(&mut Runs)) -> Result<(), StorageError> {
         let _updating = self
             .update_lock
@@ -307,6 +308,7 @@ impl Tree {
         self.update_progress(|_| self.is_closing.store(true, Ordering::Relaxed));
     }
 
+    /// Throttles compaction while reads are waiting on the disk, unless the merge is urgent.
     pub(super) fn await_credit(&self, is_urgent: impl Fn() -> bool) {
         let mut progress = self.progress();
         while progress.credit < 0

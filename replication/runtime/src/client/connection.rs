@@ -194,6 +194,7 @@ impl Connection {
         }
     }
 
+    /// Waits up to `timeout` for an event, or until the waker is called.
     pub(super) fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
         let deadline = self.clock.now() + timeout;
         let mut is_woken = false;

@@ -27,6 +27,7 @@ pub(super) struct ClientKey {
 }
 
 impl ClientKey {
+    /// Reads the key file, or returns `None` if authentication is off.
     pub(super) fn load(
         options: &ClientOptions,
     ) -> Result<Option<(Self, PacketProtector)>, KeyError> {
@@ -60,6 +61,8 @@ impl ClientKey {
         self.change.next_deadline()
     }
 
+    /// Tells `core` about expiry or replacement of the key.
+    ///
     /// Returns a new protector if a replacement key takes effect now.
     pub(super) fn update(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         if now >= self.next_check {

@@ -69,6 +69,7 @@ impl NetworkChanges {
         resolved.frontend
     }
 
+    /// Renews the multicast attachment if a request has timed out or multicast misses a node.
     fn refresh_if_failing(&mut self, now: Instant, core: &mut Endpoint) {
         let has_timed_out = core.take_timed_out();
         if !has_timed_out && core.core().unreached().is_empty() {
@@ -84,6 +85,7 @@ impl NetworkChanges {
         }
     }
 
+    /// Starts resolving all known host names on a new thread.
     #[cold]
     fn start_lookup(&mut self, core: &Endpoint) {
         if self.names.is_empty() && core.member_names().is_empty() {

@@ -153,6 +153,7 @@ impl<S: Interface> PipelinedClient<S> {
         }
     }
 
+    /// Converts raw completions into the application's, with decoded replies.
     fn decode_completions(
         &mut self,
         completed: Vec<r2p2::client::Completion>,

@@ -138,6 +138,7 @@ impl Driver {
         result.and(self.process.finish()).and(self.group.finish())
     }
 
+    /// Runs turns until shutdown is complete.
     fn run_turns(&mut self) -> Result<(), RunError> {
         while !self.advance_shutdown()? {
             let process = &mut self.process;

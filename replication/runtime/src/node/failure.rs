@@ -32,6 +32,7 @@ impl ThreadFailure {
         }
     }
 
+    /// Returns the recorded error, or one that names `thread` if it panicked.
     #[inline]
     pub(super) fn check(&self, thread: &str) -> Result<(), StorageError> {
         if !self.has_failed.load(Ordering::Acquire) {

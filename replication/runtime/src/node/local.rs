@@ -165,6 +165,7 @@ impl LocalReplica {
         poll_fn(|context| pending.poll(context)).await
     }
 
+    /// Registers a call and wakes the network thread to handle it.
     fn submit(&self, query: Query) -> Result<PendingCall<'_>, LocalReadError> {
         let mut state = self.lock();
         if state.network_waker.is_none() {
@@ -329,6 +330,8 @@ impl Attachment {
         self.replica.0.has_events.load(Ordering::Acquire)
     }
 
+    /// Passes finished, cancelled and new reads to `node`.
+    ///
     /// Returns whether a status report was requested.
     pub(super) fn forward_events(&self, now: Instant, node: &mut Node) -> bool {
         let mut state = self.replica.lock();
@@ -374,6 +377,7 @@ impl Attachment {
         }
     }
 
+    /// Completes every call that is waiting for a status report.
     pub(super) fn answer_status(&self, status: &StatusReport) {
         let mut state = self.replica.lock();
         let waiting = state.calls.values_mut().filter(|call| {

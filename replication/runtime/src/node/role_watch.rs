@@ -136,6 +136,7 @@ impl Publisher {
         wake_all(state);
     }
 
+    /// Publishes the readiness deadline on the watch's clock, and wakes the tasks that await it.
     fn publish_readiness(&mut self, ready_until: Option<Instant>) {
         self.ready_until = ready_until;
         let offset = self.clock_offset.as_nanos() as u64;

@@ -42,6 +42,7 @@ impl StaleStoreMark {
         }
     }
 
+    /// Writes or removes the marker if the core's verdict on the store has changed.
     pub(crate) fn sync_with(&mut self, node: &Node) {
         let stale_store = node.stale_store();
         let Some(directory) = &self.directory else {
@@ -65,6 +66,7 @@ impl StaleStoreMark {
     }
 }
 
+/// Marks the store in `directory` as stale, with a line for [`read`] and one for operators.
 fn mark_stale(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
     let (evidence, finding) = match proof {
         StaleStore::RolledBack { stored, .. } => {

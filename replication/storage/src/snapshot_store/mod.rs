@@ -73,6 +73,7 @@ impl FileSnapshotStore {
         Self::open_removing(&[TAKING_FILE, RECEIVING], files, path, safety)
     }
 
+    /// Opens the store after deleting the temporary files named in `unfinished`.
     fn open_removing(
         unfinished: &[&str],
         files: &Files,

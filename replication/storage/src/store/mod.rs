@@ -195,6 +195,8 @@ impl DiskStorage {
         )))
     }
 
+    /// Opens the store, or returns `None` if the directory is unused or its creation was
+    /// interrupted.
     fn open_with(
         path: &Path,
         group: GroupId,
@@ -405,6 +407,7 @@ impl DiskStorage {
         })
     }
 
+    /// Replays a sealed segment, treating a missing file as lost batches.
     fn replay_sealed_segment(
         &mut self,
         number: u64,
@@ -519,6 +522,7 @@ impl DiskStorage {
         Ok(Some((header, cursor)))
     }
 
+    /// Reads a segment's header, reconstructing it if it is corrupt.
     fn read_header(&self, number: u64, cursor: &mut Cursor) -> Result<SegmentHeader, StorageError> {
         let bytes = cursor.read_segment_header()?;
         let boot_id = self.identity.boot_id;
@@ -665,6 +669,7 @@ impl DiskStorage {
         Ok(self.contents.stored().clone())
     }
 
+    /// Whether the last segment holds a batch that we haven't loaded, at or after `at`.
     fn has_batch_from(&self, at: u64, salt: u64) -> Result<bool, StorageError> {
         let mut cursor = Cursor::open(
             self.files(),
@@ -806,6 +811,7 @@ impl DiskStorage {
         self.summary_due.is_some_and(|due| len >= due)
     }
 
+    /// Buffers a batch that repeats the state, so that a recent revision is stored twice.
     fn append_summary(&mut self) -> Result<(), StorageError> {
         let payload = self.marker_payload();
         let number = self.next_batch;
@@ -859,6 +865,7 @@ impl DiskStorage {
         Ok(())
     }
 
+    /// Creates and persists a segment that starts with a summary.
     fn new_segment(&mut self, number: u64) -> Result<(SegmentHeader, Segment), StorageError> {
         let file = match self.preallocation_task.take().map(Task::join) {
             // Preallocation is only an optimization, and the disk may have space again.
@@ -927,6 +934,8 @@ impl DiskStorage {
         space::release_spare(self.files(), &self.path, self.config.segment_bytes())
     }
 
+    /// Writes the bookmark in the background if it is due.
+    ///
     /// All batches must be published.
     fn write_bookmark(&mut self) -> Result<(), StorageError> {
         let Some(last_at) = self.bookmark_due.take() else {
@@ -970,6 +979,8 @@ impl DiskStorage {
         Ok(())
     }
 
+    /// Removes fully compacted segments in the background.
+    ///
     /// All batches must be persisted.
     fn remove_compacted(&mut self) -> Result<(), StorageError> {
         if self.removal_task.as_ref().is_some_and(Task::is_finished) {
@@ -1085,6 +1096,7 @@ impl DiskStorage {
             .expect("the store is loaded before it is written")
     }
 
+    /// Buffers `batch`, first starting a new segment or repeating the summary if necessary.
     fn write_batch(&mut self, batch: &Persist) -> Result<(), StorageError> {
         if batch.isolates_damage || self.current_mut().len() >= self.config.segment_bytes() {
             self.roll_segment()?;
@@ -1108,6 +1120,7 @@ impl DiskStorage {
         self.preallocate_next_segment()
     }
 
+    /// Updates the in-memory state for a batch just written at `offset`.
     fn apply(&mut self, batch: &Persist, offset: u64) {
         let end = self.current_mut().len();
         let revision = self.contents.position().revision;
@@ -1214,6 +1227,7 @@ struct Remainder {
     batches_end: u64,
 }
 
+/// Scans the records after `replay_end`, up to the high-water mark.
 fn scan_remainder(
     cursor: &mut Cursor,
     salt: u64,
@@ -1239,6 +1253,7 @@ fn scan_remainder(
     })
 }
 
+/// Removes the oldest segments, keeping the last as the spare if there is space.
 fn remove_segments(
     path: &Path,
     manifest: &Manifest,

@@ -17,6 +17,8 @@ pub(super) enum InvalidOrder {
     Missing { op: String },
 }
 
+/// Checks that `order` includes every executed operation exactly once and every unknown one at most
+/// once, respects the recorded times, and produces the recorded replies.
 pub(super) fn replay<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     order: &[usize],

@@ -9,6 +9,7 @@ const EARLIER_SHOWN_MAX: usize = 6;
 const CONCURRENT_SHOWN_MAX: usize = 16;
 const VALUE_BYTES_MAX: usize = 160;
 
+/// Lists the operation that no order explains, along with its neighbours in time.
 pub(super) fn format_failure<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     stuck: &Stuck<M::State>,

@@ -221,6 +221,7 @@ pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
     report
 }
 
+/// Reports the first scan whose reply is impossible whatever the store contains.
 fn find_impossible_page(operations: &[&Operation<Op, Ret>]) -> Option<Violation> {
     let at = operations
         .iter()
@@ -409,6 +410,7 @@ fn is_first_page<'a>(page: &Page, mut rows: impl Iterator<Item = (&'a Bytes, &'a
     rows.next().map(|(key, _)| key) == page.next.as_ref()
 }
 
+/// Returns a key's value after `op`, and the correct reply.
 fn execute(state: &Option<Bytes>, op: &KeyOp) -> (Option<Bytes>, Ret) {
     match op {
         KeyOp::Get => (state.clone(), Ret::Value(state.clone())),
@@ -558,6 +560,8 @@ impl Partition {
     }
 }
 
+/// Returns whether to report `a` rather than `b`.
+///
 /// Violations come first, then undecided checks, and ties go to the smaller partition.
 fn is_worse(a: &Verdict, b: &Verdict) -> bool {
     match (a, b) {

@@ -266,6 +266,8 @@ struct PartitionReport {
     order: Vec<usize>,
 }
 
+/// Searches for a valid order of `operations` and verifies it.
+///
 /// `key` only labels a failure.
 fn check_partition<M: Model>(
     key: Option<&Bytes>,

@@ -55,6 +55,7 @@ pub(super) struct Stuck<S> {
     pub(super) states: Vec<S>,
 }
 
+/// Searches for a valid order, visiting about `budget` configurations at most.
 pub(super) fn search<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     budget: u64,
@@ -538,6 +539,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         true
     }
 
+    /// Tracks the furthest event reached and a sample of its states, for the failure report.
     fn record_deepest(&mut self, event: u32, state: &M::State) {
         if event > self.deepest_event {
             self.deepest_event = event;

@@ -96,6 +96,8 @@ pub(super) enum Event {
 }
 
 impl<'a, M: Model> Sequence<'a, M> {
+    /// Sorts the calls and returns by time, and assigns each operation its position in the bit
+    /// sets.
     pub(super) fn new(operations: &[&'a Operation<M::Op, M::Ret>]) -> Self {
         assert!(
             operations.len() < NONE as usize / 2,
@@ -163,6 +165,7 @@ impl<'a, M: Model> Sequence<'a, M> {
         sequence
     }
 
+    /// Assigns an id to each state that some operation needs, and records when it's last needed.
     fn index_needed_states(&mut self) {
         for item in &mut self.items {
             let Some(state) = item.ret.and_then(|ret| M::needs(item.op, ret)) else {

@@ -99,6 +99,7 @@ fn find_conflict_within_zone<M: Model>(
     None
 }
 
+/// Returns the non-empty zones, sorted by their start.
 fn find_zones<M: Model>(
     sequence: &Sequence<'_, M>,
     initial_state: Option<u32>,

@@ -49,6 +49,7 @@ impl Value {
         self.diff(other, "")
     }
 
+    /// Finds the first difference between two subtrees, which are both located at `path`.
     fn diff(&self, other: &Self, path: &str) -> Option<Difference> {
         match (self, other) {
             _ if self == other => None,
@@ -120,6 +121,7 @@ pub fn shorten(text: &str) -> String {
     }
 }
 
+/// Reports the first key that only one of two maps contains.
 fn diff_keys(left: &[Entry<'_>], right: &[Entry<'_>], path: &str) -> Option<Difference> {
     let nothing = "nothing".to_owned();
     let (key, found) = if let Some((key, value)) = first_missing(left, right) {

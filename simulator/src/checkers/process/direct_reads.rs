@@ -142,6 +142,8 @@ impl DirectReads {
         }
     }
 
+    /// Checks that a granted read index is recent enough, and that a quorum confirmed the term
+    /// after the query arrived.
     fn check_reply(&self, node: &Node, reply: &ReadIndex) -> Result {
         let key = (self.leadership.term, reply.node, reply.process, reply.query);
         let query = self.received.get(&key);
@@ -244,6 +246,7 @@ impl DirectReads {
         Ok(())
     }
 
+    /// Checks that a read runs at or after a read index that was obtained after the read arrived.
     fn check_read(&self, node: &Node, read: &DirectRead) -> Result {
         let covers_read = |Grant { query, index }: &Grant| {
             query.at >= read.received

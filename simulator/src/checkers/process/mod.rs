@@ -161,6 +161,7 @@ impl ProcessCheckers {
         Ok(())
     }
 
+    /// Tells the checkers that the node has won the election for `term`.
     fn become_leader(&mut self, now: Instant, node: &Node, term: Term) -> Result {
         let log = node.consensus().log();
         let last_inherited = (0..log.last())
@@ -177,6 +178,7 @@ impl ProcessCheckers {
         self.restart.check_elected(node)
     }
 
+    /// Checks the entries that the node has proposed since the last call, if it's the leader.
     fn check_proposals(&mut self, now: Instant, node: &Node) -> Result {
         let Some(leadership) = &mut self.leadership else {
             return Ok(());

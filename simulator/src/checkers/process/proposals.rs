@@ -133,6 +133,8 @@ impl Proposals {
             .filter(|follower| now.since(follower.heard) <= self.election_timeout)
     }
 
+    /// Checks that the settings entry at `index` changes the version or format only upwards, and
+    /// only if enough members run the new build.
     fn check_upgrade(&self, now: Instant, node: &Node, index: LogIndex) -> Result {
         let log = node.consensus().log();
         let before = log.settings_at(index - 1);
@@ -174,6 +176,7 @@ impl Proposals {
         })
     }
 
+    /// Checks that the settings entry at `index` skips only an entry that no member has executed.
     fn check_skips(&self, node: &Node, index: LogIndex) -> Result {
         let log = node.consensus().log();
         let before = log.settings_at(index - 1);

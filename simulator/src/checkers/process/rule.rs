@@ -2,6 +2,8 @@ use hovercraft_core::Node;
 
 use crate::checkers::violation::{Result, Violation};
 
+/// Reports a violation of `rule` unless `holds`.
+///
 /// `what` describes what the node did.
 pub(super) fn require(
     holds: bool,

@@ -173,6 +173,7 @@ impl Statements {
         )
     }
 
+    /// Checks that the node's role and state permit it to send `message` in `term`.
     fn check_entitled(
         &self,
         node: &Node,
@@ -242,6 +243,8 @@ impl Statements {
         Ok(())
     }
 
+    /// Returns whether the indexes and terms in `message` agree with the sender's state.
+    ///
     /// Claims that a later term could undo are checked only while `term` is current.
     fn is_truthful(&self, node: &Node, term: Term, message: &Message) -> bool {
         let raft = node.consensus();
@@ -329,6 +332,7 @@ fn is_passive(node: &Node) -> bool {
     node.damaged_at().is_some() || node.stale_store().is_some()
 }
 
+/// Returns whether an Append agrees with the in-memory part of its leader's log.
 fn is_from_log(node: &Node, append: &Append) -> bool {
     let raft = node.consensus();
     let log = raft.log();

@@ -32,6 +32,8 @@ impl Case {
         self.overrides.generate(self.seed)
     }
 
+    /// Parses the [`Display`](fmt::Display) format.
+    ///
     /// `features` lists the names that `--without` accepts.
     pub(super) fn parse(features: &[&'static str], text: &str) -> Result<Self, String> {
         let mut seed = None;

@@ -65,6 +65,7 @@ pub(crate) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     }
 }
 
+/// Returns whether node `id` has damaged data that no running node outside `affected` can supply.
 fn has_unrecoverable_damage(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
     let Some(node) = world.node(id) else {
         return false;

@@ -168,6 +168,7 @@ impl Injector {
             .or_else(|| self.service.unfinished(world))
     }
 
+    /// Polls the operators and ongoing faults, then starts or ends the faults that are due.
     pub(crate) fn act(&mut self, options: &Options, world: &mut World) {
         if let Some(rollout) = &mut self.rollout {
             rollout.act(options, world, &mut self.operator);
@@ -248,6 +249,7 @@ impl Injector {
         }
     }
 
+    /// Starts `fault`.
     fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         match fault.id.kind {
@@ -477,6 +479,7 @@ impl Injector {
         Some(())
     }
 
+    /// Has another process use up most of the free space on a node's disk.
     fn squeeze_disk(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
         let id = pick_victim(world, rng)?;
         // Half of the squeezes last until the operator frees the space.

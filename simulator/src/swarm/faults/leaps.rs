@@ -29,6 +29,7 @@ struct PendingTimer {
     wait: Duration,
 }
 
+/// Leaps to just before a distant timer, or by a random amount.
 pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
     let distant_timers: Vec<_> = pending_timers(world)
         .into_iter()
@@ -80,6 +81,7 @@ pub(crate) fn fire_remaining_timers(world: &mut World) {
     }
 }
 
+/// Returns the leader's timers, earliest first.
 fn pending_timers(world: &World) -> Vec<PendingTimer> {
     let Some(applier) = world.leader().and_then(|leader| world.applier(leader)) else {
         return Vec::new();

@@ -66,6 +66,8 @@ impl Neighbour {
             .submit(Class::Write, Request::Add(0, INCREMENT).encode());
     }
 
+    /// Describes any sign of interference: a violation, a stopped node, or a wrong or missing reply
+    /// to the last write.
     fn find_interference(&mut self) -> Option<String> {
         if let Some(violation) = self.world.observer().violation() {
             return Some(violation.to_string());

@@ -16,6 +16,7 @@ pub(super) struct PathFaults {
 }
 
 impl PathFaults {
+    /// Starts a host move, NAT change or multicast failure, depending on the kind of fault `id`.
     pub(super) fn start(
         &mut self,
         options: &Options,

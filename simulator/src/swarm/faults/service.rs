@@ -36,6 +36,7 @@ impl ServiceFaults {
         }
     }
 
+    /// Skips an entry on which the service panicked, and resolves divergence in the leader's favor.
     pub(super) fn act(&self, options: &Options, world: &mut World) {
         if options.panics()
             && let Some(halt) = world

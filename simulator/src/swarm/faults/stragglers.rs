@@ -182,6 +182,7 @@ impl Stragglers {
         self.0.insert(id, ActiveFault { loss_rule, held });
     }
 
+    /// Starts holding back copies of the replies to `client`, which must have a session.
     pub(super) fn start_replies(&mut self, world: &mut World, id: FaultId, client: usize) {
         let held = Rc::<RefCell<Held>>::default();
         let shared = held.clone();
@@ -264,6 +265,7 @@ impl Stragglers {
         }
     }
 
+    /// Delivers the messages held by fault `id`.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         let Some(ActiveFault { loss_rule, held }) = self.0.remove(&id) else {
             return;
@@ -288,6 +290,7 @@ impl Stragglers {
     }
 }
 
+/// Injects held datagrams into the network, as if they had only now arrived.
 fn deliver(world: &mut World, datagrams: impl IntoIterator<Item = Datagram>) {
     for Datagram {
         from,

@@ -45,6 +45,8 @@ impl Backups {
         self.start(world, from);
     }
 
+    /// Starts a backup of node `from`, or of the leader, in which case it must include every
+    /// acknowledged write.
     fn start(&mut self, world: &mut World, from: Option<u16>) {
         // Only a backup of the leader must include every acknowledged write.
         self.required_index = if from.is_none() {

@@ -39,6 +39,7 @@ impl Supervisor {
     }
 }
 
+/// Frees space on nodes that report a shortage, unless the cluster should make progress regardless.
 pub(crate) fn free_space_if_needed(
     world: &mut World,
     affected: &BTreeSet<u16>,
@@ -60,6 +61,7 @@ pub(crate) fn unfinished(world: &World, operator: &Operator) -> Option<String> {
     Some(format!("n{id} ran out of disk space and exited"))
 }
 
+/// Whether a majority of every known membership is running with intact state and enough space.
 fn is_progress_promised(world: &World, affected: &BTreeSet<u16>) -> bool {
     let is_healthy = |member: MemberId| {
         let id = member.node().0;

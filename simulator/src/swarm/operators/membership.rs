@@ -361,6 +361,7 @@ impl Operator {
         }
     }
 
+    /// Rolls a node back to its saved copy, or simulates a power loss if there is none.
     fn restore_copy(
         &mut self,
         world: &mut World,
@@ -434,6 +435,7 @@ impl Operator {
         }
     }
 
+    /// Starts the task for `fault`, or returns `None` if that isn't possible right now.
     fn start_task(&mut self, world: &mut World, fault: Fault) -> Option<Task> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         let members = self.stable_membership(world)?.clone();
@@ -546,6 +548,7 @@ impl Operator {
         self.start_admit(world, id, true)
     }
 
+    /// Saves the data that a `Rollback` or `PowerLoss` will later take node `id` back to.
     fn keep_copy(
         &mut self,
         world: &mut World,

@@ -109,6 +109,8 @@ impl Recipe {
         self.remaining_nodes.truncate(2);
     }
 
+    /// Advances the recipe.
+    ///
     /// `deaths` counts permanent machine failures. `outcome` says whether a command that has just
     /// finished allows the next step.
     pub(super) fn act(
@@ -139,6 +141,7 @@ impl Recipe {
         RecipeAction::Continue
     }
 
+    /// Moves on to the next node, asking `cluster can-stop` first if the recipe checks each node.
     fn next_node(
         &mut self,
         world: &mut World,
@@ -175,6 +178,8 @@ impl Recipe {
         };
     }
 
+    /// Returns how to restart node `id`, or reports a violation if stopping it would break the
+    /// quorum.
     pub(super) fn check_stop(
         &self,
         world: &mut World,

@@ -104,6 +104,7 @@ impl Rollout {
         ))
     }
 
+    /// Repairs nodes that refuse to run, and takes the next step when it's due.
     pub(crate) fn act(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
         self.observe(world);
         self.terminal.poll(world);
@@ -260,6 +261,7 @@ impl Rollout {
         }
     }
 
+    /// Stops all running members, and only then starts them with the new binary.
     fn upgrade_all(
         &self,
         world: &mut World,

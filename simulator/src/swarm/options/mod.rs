@@ -177,6 +177,7 @@ impl Options {
         }
     }
 
+    /// Gives rolling restarts and upgrades enough time and load, and picks the service's schemas.
     fn prepare_restarts_and_upgrade(&mut self, sampler: Sampler) {
         // A rolling restart waits for each node in turn.
         if self.restarts_nodes() {
@@ -236,6 +237,7 @@ impl Options {
         }
     }
 
+    /// Keeps the cluster busy while it recovers from a panic, a damaged state or laggards.
     fn prepare_repairs(&mut self, sampler: Sampler) {
         // Timers must be due at the panicking entry, with more entries queued behind it.
         if self.panics() {

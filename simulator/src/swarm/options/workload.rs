@@ -67,6 +67,7 @@ impl WorkloadOptions {
         }
     }
 
+    /// Writes the last line of the description, without a newline.
     pub(super) fn describe(
         &self,
         f: &mut fmt::Formatter<'_>,

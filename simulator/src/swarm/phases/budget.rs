@@ -371,6 +371,7 @@ impl Prices {
         }
     }
 
+    /// Heartbeats, announcements, elections and keep-alives within `time`.
     fn idle(&self, time: Duration) -> Cost {
         let times = |every| firings_max(time, every);
         let others = self.members - 1.0;
@@ -389,6 +390,8 @@ impl Prices {
             + self.session_update() * self.session_clients * keep_alives
     }
 
+    /// Path probes within `time`.
+    ///
     /// A client probes the group and each node, and each node replies with the membership.
     fn probes(&self, time: Duration) -> Cost {
         let probes =

@@ -66,6 +66,7 @@ const OPERATIONS_AFTER_FAULTS: usize = 3;
 
 const OPERATIONS_AFTER_UPGRADE: usize = 8;
 
+/// Simulates one run of the service in `plan` and judges it.
 pub(crate) fn run_plan(
     options: &Options,
     recording: Option<RecordingConfig>,
@@ -136,6 +137,7 @@ pub(crate) fn run_plan(
     (report, recorded)
 }
 
+/// Returns options and a plan that agree on whether the run has an upgrade.
 fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
     let plan = plan.for_run(options);
     let old = if options.upgrades() {
@@ -366,6 +368,8 @@ fn advance(world: &mut World, at: Instant) {
     while world.step(at) && !world.clients().has_completions() {}
 }
 
+/// Returns the verdict of a finished run.
+///
 /// Safety violations take precedence over liveness failures.
 fn judge_run(
     options: &Options,

@@ -150,6 +150,7 @@ fn unfinished_frontend(world: &World) -> Option<String> {
     Some(format!("the gateway still holds {credits} credits"))
 }
 
+/// Returns whether the removed `node` has any way to find out that it's no longer in `members`.
 fn can_learn_of_removal(world: &World, node: &Node, members: &Membership) -> bool {
     // The node has to be able to reach the group at one of the addresses that it knows.
     let known_members = &node.membership().members;
@@ -176,6 +177,8 @@ fn can_learn_of_removal(world: &World, node: &Node, members: &Membership) -> boo
         })
 }
 
+/// Describes what member `id` still has to do to recover: apply the log, repair its disk or take a
+/// snapshot.
 fn unfinished_member(options: &Options, world: &World, leader: &Node, id: u16) -> Option<String> {
     let node = world.node(id)?;
     let log = node.consensus().log();

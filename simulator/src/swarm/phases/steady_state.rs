@@ -135,6 +135,7 @@ impl<'a> SteadyStateCheck<'a> {
         }
     }
 
+    /// Waits until nothing is left over from the earlier phases.
     fn quiesce(&self, world: &mut World) -> Result {
         world.run_for(world.last_arrival().since(world.now()) + IDLE_TIME);
         if let Some(gateway) = &self.options.frontend.gateway {
@@ -178,6 +179,8 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
+    /// Has each client write and read once, checks elections, traffic, time and leaks, then kills
+    /// the leader.
     fn run(&mut self, world: &mut World) -> Result {
         self.quiesce(world)?;
 
@@ -233,6 +236,7 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
+    /// Checks the traffic since `baseline`, unless a fault or setback explains an excess.
     fn check_traffic(&self, world: &mut World, baseline: TrafficBaseline) {
         if !self.is_healthy || setbacks(world, true) != baseline.setbacks {
             return;
@@ -339,6 +343,7 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
+    /// Runs one operation with retransmissions dropped, and fails unless it's answered in time.
     fn check_operation(&mut self, world: &mut World, client: usize, class: Class) -> Result {
         let mut has_waited_for_dead_node = false;
         // Retry, because the session may have expired.

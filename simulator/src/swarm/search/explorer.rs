@@ -125,6 +125,7 @@ impl Explorer {
         }
     }
 
+    /// Picks seeds until the limit on runs in flight is reached.
     fn plan(&mut self) {
         let ahead = (IN_FLIGHT_MIN + (self.next_to_evaluate - self.first) / 4).min(IN_FLIGHT_MAX);
         while self.next_to_plan < self.next_to_evaluate + ahead {

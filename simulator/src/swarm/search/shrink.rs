@@ -133,6 +133,8 @@ struct Shrinker<'a, R, G> {
 }
 
 impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
+    /// Tries every reduction once.
+    ///
     /// Returns whether any reduction was kept.
     fn round(&mut self) -> bool {
         let kept = self.progress.kept;
@@ -143,6 +145,7 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         self.progress.kept > kept && !self.is_stopped
     }
 
+    /// Runs `case`, and keeps it if it fails in the same way.
     fn try_case(&mut self, case: Case) -> bool {
         self.is_stopped = self.is_stopped || !(self.keep_going)(self.progress);
         if self.is_stopped || case == self.smallest_case {
@@ -168,6 +171,7 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         }
     }
 
+    /// Ends the fault phase after the last fault, or at the time of the failure.
     fn shorten_fault_phase(&mut self) {
         let Some(quantity) = QUANTITIES
             .iter()

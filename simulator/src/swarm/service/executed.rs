@@ -425,6 +425,7 @@ impl Executed {
         }
     }
 
+    /// Saves the state after a call for later comparison, if the snapshot budget allows.
     fn keep_state(
         &mut self,
         at: CallPosition,
@@ -458,6 +459,7 @@ impl Executed {
         self.indices.get(request).into_iter().flatten().copied()
     }
 
+    /// Returns the executions of `request` at `index`, with their replies.
     pub(crate) fn answers(
         &self,
         index: LogIndex,

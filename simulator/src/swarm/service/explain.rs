@@ -324,6 +324,7 @@ fn with_cause(
     }
 }
 
+/// Returns the cause of a difference after `call`, if the upgrade is to blame.
 fn cause_in_upgrade(
     plan: &Plan,
     log: &Executed,
@@ -448,6 +449,8 @@ fn first_nondeterministic_call(
     None
 }
 
+/// Finds the first difference between two encoded values, by structure if they decode, and
+/// otherwise by byte.
 fn find_difference(
     decode: fn(&[u8]) -> Option<Value>,
     known: &Bytes,

@@ -49,6 +49,8 @@ pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
         .unwrap_or_default()
 }
 
+/// Checks a finished run.
+///
 /// For a service bug, stores the log's `finding` and returns `Clean`, leaving the report to
 /// [`explain_first_finding`].
 pub(crate) fn judge(
@@ -307,6 +309,7 @@ fn find_excess_execution(plan: &Plan, log: &Executed, operations: &[Operation]) 
     None
 }
 
+/// Reports two operations whose log order contradicts their real-time order.
 fn find_real_time_violation(plan: &Plan, operations: &[Operation]) -> Option<String> {
     // A read sees the write at its own index.
     let log_position = |operation: &Operation| Some((operation.index?, operation.is_read));

@@ -363,6 +363,8 @@ pub(super) fn state_of(
     })
 }
 
+/// Takes a snapshot.
+///
 /// Like `restore` and `migrate`, turns a panic of the service into an error.
 pub(super) fn snapshot_of(machine: &dyn Machine) -> Result<Bytes, String> {
     let mut state = Vec::new();

@@ -207,6 +207,7 @@ pub(super) fn replay(plan: &Plan, log: &Executed, restores: &mut SmallRng) -> Op
     result.err().map(|finding| *finding)
 }
 
+/// Replays `log` starting with binary `age`.
 fn replay_from(
     plan: &Plan,
     age: Age,

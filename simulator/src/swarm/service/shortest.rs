@@ -19,6 +19,8 @@ const COPIES: usize = 6;
 const CALL_BUDGET: usize = 60_000;
 const SHOWN_CALLS_MAX: usize = 30;
 
+/// Describes the shortest list of calls found to reproduce `finding`.
+///
 /// Returns `None` if the bug doesn't reproduce or needs too many calls.
 pub(super) fn shortest_reproduction(
     plan: &Plan,

@@ -196,6 +196,7 @@ impl Workload {
         }
     }
 
+    /// Processes completions, then cancels and submits the operations that are due.
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
@@ -298,6 +299,7 @@ impl Workload {
         world.client_mut(number).drive();
     }
 
+    /// Submits an operation, preferably of `class`.
     fn submit(
         &mut self,
         options: &Options,
@@ -385,6 +387,7 @@ impl Workload {
         sent.map(|()| true)
     }
 
+    /// Queues and records an operation, which is sent when the client is next driven.
     fn send(
         &mut self,
         world: &mut World,
@@ -427,6 +430,7 @@ impl Workload {
             && self.plan.new.classifier()(self.version, &operation.request) != Class::Read
     }
 
+    /// Reports a request that the two binaries classify differently while both may receive it.
     fn find_class_mismatch(&self, number: usize, request: &Bytes) -> Option<String> {
         let old = self.plan.old.as_ref()?;
         if !self.plan.is_before_change(self.version) {

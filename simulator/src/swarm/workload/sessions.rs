@@ -65,6 +65,7 @@ impl Sessions {
         self.event_len_max = self.event_len_max.min(len_max);
     }
 
+    /// Checks the service calls and client events since the last check.
     pub(super) fn check(&mut self, options: &Options, world: &mut World, logs: &Logs) -> Result {
         // Behind a router there are no sessions, and many logs.
         if options.router().is_some() {
@@ -169,6 +170,8 @@ impl Sessions {
             .map_or(0, |session| count.saturating_sub(session.taken))
     }
 
+    /// Checks that a call's time, token and seed follow those of earlier calls, and that its
+    /// session is open.
     fn check_call(&mut self, place: CallPosition, call: &Call) -> Result {
         let Call {
             action, context, ..
@@ -220,6 +223,8 @@ impl Sessions {
         Ok(())
     }
 
+    /// Checks that session `id` receives the next event that was sent, or misses only events that
+    /// may be dropped.
     fn check_event(&mut self, id: u64, event: &Event, is_outdated: bool) -> Result {
         let Session { sent, taken, .. } = self.all.entry(id).or_default();
         let may_miss = |at: usize| {

@@ -166,6 +166,7 @@ impl<'a> ClientMut<'a> {
         self.end_command()
     }
 
+    /// Replaces the command's endpoint with an idle one, and returns it.
     pub(crate) fn end_command(&mut self) -> Endpoint {
         // Discard completions, since their process is gone.
         self.take_completions();
@@ -277,6 +278,8 @@ impl<'a> ClientMut<'a> {
         }
     }
 
+    /// Queues a completion for the application, checking and recording it unless the client is an
+    /// operator.
     fn complete(&mut self, completion: Completion) {
         let client = self.number;
         let now = self.cx.now();

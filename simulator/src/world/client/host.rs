@@ -82,6 +82,7 @@ impl ClientHost {
         }
     }
 
+    /// Swaps in a fresh operator endpoint configured with `nodes`, and returns the old one.
     pub(super) fn replace_process(
         &mut self,
         nodes: Vec<(NodeId, Address)>,
@@ -205,6 +206,7 @@ impl ClientHost {
             .check_received(packet, self.endpoint.core())
     }
 
+    /// Shows each operation in an outgoing packet to the client's checkers.
     pub(super) fn check_packet(&mut self, local: Instant, packet: &[u8]) -> checkers::Result {
         let core = self.endpoint.core();
         self.own_fate
@@ -237,6 +239,8 @@ impl ClientHost {
         Ok(())
     }
 
+    /// Checks that an outcome is consistent with the packets that the client sent and received.
+    ///
     /// Must be called before [`complete`](Self::complete).
     pub(super) fn check_completion(&mut self, completion: &Completion) -> checkers::Result {
         if let Some(first_packet) = self.outcomes.first_packet(completion.ticket) {

@@ -64,6 +64,7 @@ impl Eavesdropper {
             .collect()
     }
 
+    /// Copies a recorded datagram, sometimes redirecting it, forging its source or corrupting it.
     fn tampered_copy(&self, original: &Datagram, rng: &mut SmallRng) -> Datagram {
         let mut copy = original.copy_for(original.to, original.destination);
         let other = &self.recorded[rng.random_range(0..self.recorded.len())];

@@ -126,6 +126,8 @@ impl Imposter {
         Ok(())
     }
 
+    /// Picks how many invalid variants of `packet` to try.
+    ///
     /// Rare kinds of message are always attacked.
     fn pick_attempt_count(&mut self, packet: &Bytes) -> u32 {
         let is_rare = matches!(
@@ -494,6 +496,8 @@ enum Damage {
     Body,
 }
 
+/// Encodes a message and applies `damage`.
+///
 /// Returns `None` if `damage` doesn't apply, or the message needs several datagrams.
 fn encode_damaged(envelope: &Envelope, message: &Message, damage: Damage) -> Option<Bytes> {
     let mut body = message.emit(envelope);
@@ -520,6 +524,7 @@ fn encode_damaged(envelope: &Envelope, message: &Message, damage: Damage) -> Opt
     }
 }
 
+/// Everything that an invalid message must not change.
 fn protected_state(node: &Node) -> [u64; 15] {
     let consensus = node.consensus();
     let counters = node.counters();

@@ -38,6 +38,7 @@ impl Outside {
         self.mailboxes.remove(&address).unwrap_or_default()
     }
 
+    /// Queues a datagram for the other world if it's multicast or addressed to a host there.
     pub(super) fn export(&mut self, from: Address, to: Address, packet: &Bytes) {
         let is_multicast = matches!(to, REQUEST_GROUP | PEER_GROUP);
         let is_from_here = octets(from)[0] != OTHER_WORLD_OCTET;
@@ -55,6 +56,8 @@ impl Outside {
         }
     }
 
+    /// Drains the datagrams for the other world.
+    ///
     /// Nothing is collected before the first call.
     pub(super) fn take_exports(&mut self) -> Vec<Export> {
         self.exports.replace(Vec::new()).unwrap_or_default()

@@ -151,6 +151,7 @@ impl Fabric {
         }
     }
 
+    /// Puts a datagram on the sender's link, and carries a copy to each of its receivers.
     fn send_now(&mut self, sender: Party, mut datagram: Datagram, cx: &mut Context) {
         datagram.exchange_position = cx.exchanges.position();
         if cx.config.checks {
@@ -211,6 +212,8 @@ impl Fabric {
         }
     }
 
+    /// Carries a datagram through any NAT and across the network.
+    ///
     /// `departed` is `None` if the sender's queue overflowed.
     fn carry(
         &mut self,
@@ -264,6 +267,8 @@ impl Fabric {
         }
     }
 
+    /// Whether `address` is a former address of host `id`.
+    ///
     /// The third octet of an address counts the host's moves.
     fn has_moved_from(&self, id: u16, address: Address) -> bool {
         octets(address)[2] != octets(self.routes[host_index(id)].peers)[2]
@@ -352,6 +357,7 @@ impl Fabric {
         opened
     }
 
+    /// Sends the protector's own responses to `datagram`, such as challenges.
     fn send_control_packets(&mut self, datagram: &Datagram, date: WallTime, cx: &mut Context) {
         let receiver = datagram.to;
         let source = match receiver {

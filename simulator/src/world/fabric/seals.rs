@@ -310,6 +310,7 @@ impl Seals {
         self.outbox.push(datagram);
     }
 
+    /// Seals the queued datagrams, and returns them with the checker's verdict.
     pub(super) fn seal(
         &mut self,
         party: Party,
@@ -359,6 +360,8 @@ impl Seals {
         (datagrams, verdict)
     }
 
+    /// Unseals a datagram with its receiver's protector.
+    ///
     /// Returns the plaintext, unless the protector rejects or consumes the datagram.
     pub(crate) fn open(
         &mut self,
@@ -405,6 +408,8 @@ impl Seals {
         (Some(opened), verdict)
     }
 
+    /// Takes the next control packet, such as a challenge, from a party's protector.
+    ///
     /// The packet must be sent from the port on which the last datagram arrived.
     pub(super) fn poll_control(&mut self, party: Party, date: WallTime) -> Option<ControlPacket> {
         let machine = self.machines.get_mut(&party)?;

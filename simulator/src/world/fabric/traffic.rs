@@ -49,6 +49,8 @@ impl Traffic {
         KINDS.into_iter().map(|(name, _)| name).zip(self.fates)
     }
 
+    /// Counts a delivery, and whether it was overtaken.
+    ///
     /// Datagram ids increase in send order.
     pub(super) fn count_delivery(&mut self, from: Party, to: Party, id: u64, what: &str) {
         let newest_id = entry_for(entry_for(&mut self.newest_ids, from), to);
@@ -74,6 +76,8 @@ impl Traffic {
     }
 }
 
+/// Returns a party's entry in `table`, growing it as needed.
+///
 /// Nodes, clients and aggregators are interleaved, because their counts aren't known here.
 fn entry_for<T: Default>(table: &mut Vec<T>, party: Party) -> &mut T {
     let index = match party {

@@ -242,6 +242,8 @@ impl Transit {
         event_queue.schedule(at, arrival_event(Datagram { id, ..datagram }));
     }
 
+    /// Flips a bit in a datagram, or may truncate a sealed one.
+    ///
     /// Uses its own random stream, so that other datagrams are unaffected.
     fn corrupt(&self, now: Instant, from: Party, datagram: &mut Datagram) {
         let rng = &mut stream(self.seed, "bit", self.sent);

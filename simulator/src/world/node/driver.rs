@@ -95,6 +95,7 @@ impl<'a> Driver<'a> {
         self.cx.record_verdict(host.receive(now, arrived, datagram));
     }
 
+    /// Handles the node's outputs and schedules its next timeout.
     pub(super) fn drive(&mut self) -> Next {
         let id = self.id;
         let me = Party::Node(id);

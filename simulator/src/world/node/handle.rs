@@ -82,6 +82,7 @@ impl<'a> NodeMut<'a> {
         self.start();
     }
 
+    /// Runs the node once startup has determined its identity.
     pub(crate) fn run(&mut self, startup: Startup) {
         let id = self.id;
         let me = startup.identity.member;
@@ -336,6 +337,7 @@ impl<'a> NodeMut<'a> {
         }
     }
 
+    /// Handles a datagram immediately if that takes no time, and queues it otherwise.
     fn read_or_queue(&mut self, datagram: Datagram) {
         let NetworkConfig {
             processing,
@@ -358,6 +360,8 @@ impl<'a> NodeMut<'a> {
         self.begin_read();
     }
 
+    /// Schedules the next read from the node's sockets, unless it's paused, already reading, or has
+    /// nothing to read.
     fn begin_read(&mut self) {
         let host = &mut self.nodes[self.id];
         let Some(generation) = host.backlog().begin_read() else {
@@ -373,6 +377,7 @@ impl<'a> NodeMut<'a> {
         self.cx.event_queue.schedule(start + duration, event);
     }
 
+    /// Completes a read by feeding the node a batch from its sockets.
     pub(crate) fn end_read(&mut self, generation: u64) {
         let id = self.id;
         if !self.nodes[id].backlog().end_read(generation) {

@@ -382,6 +382,8 @@ impl Host {
         self.packets.sent += 1;
     }
 
+    /// Creates the process that determines the node's identity.
+    ///
     /// `hosts` holds all current addresses.
     pub(super) fn launch(
         &mut self,
@@ -467,6 +469,8 @@ impl Host {
         self.was_rolled_back = true;
     }
 
+    /// Starts the node's process from its stored data, building the node, its applier and their
+    /// checkers.
     pub(super) fn start(
         &mut self,
         now: Instant,
@@ -618,6 +622,8 @@ impl Host {
         self.process_count += 1;
     }
 
+    /// Ends the process, losing its input and possibly its unsynced data.
+    ///
     /// `reason` is set if the process exited on its own.
     pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
         self.startup_process = None;
@@ -641,6 +647,8 @@ impl Host {
         self.process.take()
     }
 
+    /// Feeds a datagram to the running process.
+    ///
     /// `arrived` is when the datagram reached the socket.
     pub(super) fn receive(
         &mut self,
@@ -751,6 +759,8 @@ impl Host {
         }
     }
 
+    /// Reports a small disk's free space to the node.
+    ///
     /// `largest_state` is the size of the largest snapshot or table file on any disk so far.
     pub(super) fn measure_disk(&mut self, now: Instant, largest_state: &mut u64) {
         let node = self.process.as_ref().map(Process::node);
@@ -761,6 +771,7 @@ impl Host {
         }
     }
 
+    /// Drains and checks the node's outputs, handling the local ones and collecting the packets.
     pub(super) fn drain(&mut self, now: Instant, checkers: &mut Checkers) -> DrainedOutputs {
         let mut drained = DrainedOutputs::new();
         checkers.advance(now);
@@ -901,6 +912,8 @@ impl Host {
         }
     }
 
+    /// Runs all checks on the node's current state.
+    ///
     /// `is_settled` means that the node has no more outputs.
     pub(super) fn check_state(
         &mut self,
@@ -963,6 +976,7 @@ impl Host {
         Ok(())
     }
 
+    /// Returns an event if the role or term changed since the last call.
     pub(super) fn take_role_change(&mut self) -> Option<EventKind> {
         let node = self.process.as_ref()?.node();
         let role = node.consensus().role();

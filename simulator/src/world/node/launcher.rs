@@ -44,6 +44,7 @@ impl<'a> Launcher<'a> {
         }
     }
 
+    /// Creates a new startup process and drives it.
     pub(super) fn launch(&mut self, launch: Launch) -> Option<Startup> {
         let now = self.cx.now();
         let launch = Launch {
@@ -69,6 +70,8 @@ impl<'a> Launcher<'a> {
         self.drive()
     }
 
+    /// Feeds a datagram to the startup process and drives it.
+    ///
     /// `socket` is `None` for the client socket that queries the members.
     pub(super) fn receive(
         &mut self,
@@ -87,6 +90,7 @@ impl<'a> Launcher<'a> {
         self.drive()
     }
 
+    /// Performs the startup process's actions until it waits or finishes.
     pub(super) fn drive(&mut self) -> Option<Startup> {
         let id = self.id;
         let me = Party::Node(id);
@@ -122,6 +126,8 @@ impl<'a> Launcher<'a> {
         }
     }
 
+    /// Applies a startup write to the host, first letting the checkers see any identity that it
+    /// stores.
     fn apply_write(&mut self, write: Write) {
         match &write {
             Write::SetAside(_) => self.cx.tally.count("stale_stores_set_aside"),

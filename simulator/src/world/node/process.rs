@@ -157,6 +157,7 @@ impl Process {
         &self.applier
     }
 
+    /// Feeds a datagram to the node, and checks how a peer's message changes its state.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -226,6 +227,8 @@ impl Process {
         }
     }
 
+    /// Polls and checks the node's next output.
+    ///
     /// `stored` is the node's durable data, if it has a disk.
     pub(super) fn poll_output(
         &mut self,
@@ -351,6 +354,7 @@ impl Process {
         }
     }
 
+    /// Sends pending replies and FEEDBACK, and checks the replies against the [`Shadows`].
     fn flush(&mut self, now: Instant, drained: &mut DrainedOutputs) {
         self.batch_started_at = now;
         self.has_unflushed_replies = false;
@@ -385,6 +389,8 @@ impl Process {
         drained.record_verdict(restored_verdict.and(twin_verdict).and(owed_verdict));
     }
 
+    /// Executes and checks `work`.
+    ///
     /// Replies to a bundle are held until [`end_batch`](Self::end_batch).
     pub(super) fn apply(
         &mut self,
@@ -473,6 +479,8 @@ impl Process {
         drained.snapshot_job_duration = drained.snapshot_job_duration.or(duration);
     }
 
+    /// Executes work that may call the service, handling storage errors and panics.
+    ///
     /// Returns the unexecuted remainder of a bundle.
     fn run_service(
         &mut self,
@@ -691,6 +699,7 @@ impl Process {
         Ok(())
     }
 
+    /// Resets the applier after an operator has skipped an entry.
     fn reset(&mut self, checkers: &mut Checkers) -> checkers::Result {
         self.drain_twin(checkers)?;
         self.applier
@@ -802,6 +811,7 @@ impl Process {
         }
     }
 
+    /// Tells the node how far the applier has got, and which direct reads it executed.
     pub(super) fn report_applied(&mut self, now: Instant) {
         self.apply_report = self.applier.apply_report();
         self.node.handle_apply_report(self.apply_report);

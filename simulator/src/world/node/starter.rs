@@ -112,6 +112,8 @@ struct Shared {
 }
 
 impl StartupProcess {
+    /// Creates the startup process.
+    ///
     /// `found` is what earlier processes left in storage, and `hosts` holds all current addresses.
     pub(super) fn new(
         now: Instant,
@@ -213,6 +215,8 @@ impl StartupProcess {
         }
     }
 
+    /// Runs the endpoint and the startup code until they need the world to act.
+    ///
     /// Call this until it returns [`Action::Wait`] or [`Action::End`].
     pub(super) fn poll(&mut self, now: Instant) -> Action {
         loop {
@@ -346,6 +350,7 @@ impl start::Host for Environment {
         false
     }
 
+    /// Simulates a storage write, which takes a random time and may be preceded by a crash.
     fn write(&mut self, write: Write) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
             let duration = {

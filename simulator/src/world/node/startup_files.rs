@@ -13,6 +13,8 @@ pub(super) struct StartupFiles {
 }
 
 impl StartupFiles {
+    /// What the next start finds.
+    ///
     /// `broken` replaces the identity if a fault has broken the store.
     pub(super) fn read(&self, broken: Option<Data>) -> DataDirState {
         DataDirState {

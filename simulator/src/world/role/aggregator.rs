@@ -134,6 +134,7 @@ impl<'a> AggregatorMut<'a> {
         core.handle_packet(local, from, &packet);
     }
 
+    /// Checks and sends the core's outputs, and schedules its next timeout.
     fn drive(&mut self) {
         let me = Party::Aggregator(self.number);
         let from = (me, aggregator_address());

@@ -32,6 +32,8 @@ pub(super) struct HandledPacket {
 }
 
 impl Forwarder {
+    /// Creates the router or gateway that the world is configured with, if any.
+    ///
     /// A gateway starts out knowing `nodes`, and must learn of others from them.
     pub(super) fn new(world: &WorldConfig, nodes: &[Address], rng: &mut SmallRng) -> Option<Self> {
         if let Some(config) = world.router.clone() {
@@ -77,6 +79,8 @@ impl Forwarder {
         }
     }
 
+    /// Feeds a packet to the core, and returns what [`check`](Self::check) needs to verify its
+    /// reaction.
     pub(super) fn handle_packet(
         &mut self,
         now: Instant,

@@ -127,6 +127,7 @@ impl<'a> GatewayMut<'a> {
         self.drive(Some(handled));
     }
 
+    /// Sends and checks the core's response to `handled`, or to a timeout if that is `None`.
     fn drive(&mut self, handled: Option<HandledPacket>) {
         let me = Party::Gateway;
         let local = self.host.timer().local(self.cx.now());

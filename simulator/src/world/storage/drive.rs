@@ -247,6 +247,7 @@ impl Drive {
         None
     }
 
+    /// Tries to produce a copy in which bit flips have destroyed the term and vote.
     pub(super) fn copy_with_lost_vote(&mut self, wal: &DiskWal) -> Option<DataCopy> {
         let vote_ranges = wal.locate_vote(self.stored().hard_state);
         for _ in 0..ATTEMPTS {
@@ -503,6 +504,7 @@ impl Drive {
         }
     }
 
+    /// Picks a byte range in a random WAL segment, snapshot, table file or bookmark.
     fn pick_file_range(&mut self) -> Option<(PathBuf, std::ops::Range<u64>)> {
         let files = self.disk.files();
         let directory = Path::new(DATA_DIR).join(if self.rng.random() { SNAPSHOTS } else { "" });
@@ -798,6 +800,8 @@ impl Drive {
         }
     }
 
+    /// Checks that `copy` holds everything reported as durable, with no gap between its snapshots
+    /// and its WAL.
     fn check_survivors(
         &mut self,
         copy: &SimulatedDisk,
@@ -830,6 +834,8 @@ impl Drive {
         Ok(())
     }
 
+    /// Flips a bit in a snapshot on `copy`, sometimes in its trailer, and checks that a scrub
+    /// detects it.
     fn audit_scrub(
         &mut self,
         copy: &SimulatedDisk,
@@ -1082,6 +1088,7 @@ impl Drive {
         }
     }
 
+    /// Checks that a start on `copy` would resume from the checkpoint.
     fn check_checkpoint(&self, copy: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
         let files = copy.files();
         let directory = Path::new(DATA_DIR).join(SNAPSHOTS);
@@ -1126,6 +1133,7 @@ impl Drive {
     }
 }
 
+/// A batch with one entry of up to a page, `ahead` positions past the end of `stored`.
 fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
     let body = Bytes::from(vec![0xff; rng.random_range(0..4096)]);
     let entry = Entry::tick(NodeId(1), body.len(), Instant::ZERO);

@@ -75,6 +75,8 @@ impl SmallDisk {
         self.measure_at = Instant::ZERO;
     }
 
+    /// Returns whether a measurement is due.
+    ///
     /// If a measurement is due, also schedules the next one and ends any expired squeeze.
     pub(super) fn begin_measurement(&mut self, now: Instant) -> bool {
         if now < self.measure_at {
@@ -85,6 +87,7 @@ impl SmallDisk {
         true
     }
 
+    /// Total bytes available to `node`, including those it has `used`.
     pub(super) fn usable(&mut self, node: Option<&Node>, used: u64) -> u64 {
         // The sizing formula from docs/guide/tables.md: three copies of the state, plus the WAL and
         // the reserve.

@@ -337,6 +337,8 @@ impl Volume {
         }
     }
 
+    /// Measures a small disk if that is due, recording a violation if the node has used too much of
+    /// it.
     pub(crate) fn measure(
         &mut self,
         now: Instant,
@@ -579,6 +581,8 @@ impl Volume {
         Some(self.speed.sample_duration(&mut self.rng))
     }
 
+    /// Completes the current sync.
+    ///
     /// Returns the last durable batch number, and the duration of the next sync if one starts.
     pub(crate) fn end_sync(&mut self) -> Result<(u64, Option<Duration>), StorageError> {
         let (drive, thread) = self
@@ -667,6 +671,8 @@ impl Volume {
         Ok(())
     }
 
+    /// Completes the current snapshot store job.
+    ///
     /// Returns the finished job's event and the next job's duration.
     pub(crate) fn end_job(
         &mut self,
@@ -707,6 +713,7 @@ impl Volume {
         Ok((event, self.snapshot_store.start_next_job()))
     }
 
+    /// Audits the drive's durability, and occasionally also its handling of damage and restarts.
     fn audit(&mut self) {
         if !self.is_audited {
             return;

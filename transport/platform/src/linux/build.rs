@@ -79,6 +79,7 @@ fn own_segments() -> Vec<Segment> {
     found
 }
 
+/// Finds the first eight bytes of the GNU build id in a note segment.
 fn find_build_id(mut notes: &[u8]) -> Option<u64> {
     loop {
         // A note is a header of three 32-bit words, then a name and contents, each padded to a

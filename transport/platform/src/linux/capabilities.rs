@@ -38,6 +38,7 @@ struct Word {
     inheritable: u32,
 }
 
+/// Removes [`BYPASS_CAPABILITIES`] from the calling thread, so that it can't regain them.
 pub(crate) fn drop_for_bypass() -> io::Result<()> {
     let before = capget()?;
     let mut after = before;

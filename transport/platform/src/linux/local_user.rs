@@ -22,6 +22,8 @@ pub(crate) fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     is_local && socket_owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
 }
 
+/// Returns the uid that owns the socket connected from `source` to `destination`.
+///
 /// Uses sock_diag, because scanning /proc/net/tcp would get slower with every connection that an
 /// unauthenticated peer opens.
 fn socket_owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {

@@ -9,6 +9,8 @@ pub(crate) mod network;
 pub(crate) mod process;
 pub(crate) mod thread;
 
+/// Parses the number after `prefix` in a kernel file.
+///
 /// Returns `None` if the word after `prefix` is missing or not numeric, like "max".
 fn read_number(file: impl AsRef<std::path::Path>, prefix: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;

@@ -35,6 +35,7 @@ pub(crate) fn path_mtu(socket: &UdpSocket) -> Option<usize> {
     Some(mtu as usize)
 }
 
+/// Opens a netlink socket that reports link, address and route changes.
 pub(crate) fn subscribe_to_changes() -> io::Result<Socket> {
     let socket = Socket::new(
         libc::AF_NETLINK.into(),

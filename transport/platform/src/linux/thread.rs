@@ -21,6 +21,7 @@ pub(crate) fn set_priority(priority: Priority) {
     }
 }
 
+/// Sets the calling thread's scheduling policy and time slice, keeping its niceness.
 fn set_attributes(policy: i32, time_slice: u64) -> io::Result<()> {
     // SAFETY: the call accesses no memory. Niceness is per thread; 0 is the caller.
     let nice = unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
@@ -86,6 +87,8 @@ pub(crate) fn exact_timers() {
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1) };
 }
 
+/// Gives the thread a private descriptor table, and closes everything in it except `keep` and the
+/// standard streams.
 pub(crate) fn unshare_descriptors(keep: &[BorrowedFd<'_>]) {
     let mut kept: Vec<u32> = keep
         .iter()

@@ -356,6 +356,7 @@ impl PacketProtector {
         sealer.seal(batch, &announced.packet, Options::default())
     }
 
+    /// Seals a packet for the client identified by the *key* extension at `key_at`.
     fn seal_reply(
         &mut self,
         batch: Batch,
@@ -378,6 +379,8 @@ impl PacketProtector {
             .seal(batch, key_number, packet, options)
     }
 
+    /// Seals a Raft message, with the aggregator's key if its rules say so.
+    ///
     /// The token field carries our source address, so that receivers can detect copies sent from
     /// elsewhere.
     fn seal_message(
@@ -407,6 +410,7 @@ impl PacketProtector {
         sealer.as_mut()?.seal(batch, packet, options)
     }
 
+    /// Seals a request, and keeps it for resending in case it's challenged.
     fn seal_request(
         &mut self,
         batch: Batch,
@@ -564,6 +568,8 @@ impl PacketProtector {
         Some(range)
     }
 
+    /// Runs the checks that need no key: the packet's origin, expiry, receiver and purpose.
+    ///
     /// Returns `None` if the packet must be ignored.
     fn check_without_key(
         &mut self,
@@ -637,6 +643,8 @@ impl PacketProtector {
         issuer.is_valid(now, sealed.name.number(), reply_to, sealed.seal.token())
     }
 
+    /// Rejects forgeries and replays, and decrypts `packet`.
+    ///
     /// `may_answer` is false if the reply could be used for amplification.
     fn authenticate(
         &mut self,
@@ -790,6 +798,7 @@ impl PacketProtector {
         Some(range)
     }
 
+    /// Refuses a packet, and challenges its sender if the rate limits allow.
     fn refuse_unproved(
         &mut self,
         arrival: Arrival,
@@ -829,6 +838,8 @@ impl PacketProtector {
     }
 }
 
+/// Whether the request may be answered without an address token.
+///
 /// Opening a session and asking one node for the members need no address token, because they barely
 /// amplify.
 fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
@@ -990,6 +1001,7 @@ impl PacketProtector {
         );
     }
 
+    /// Seals a challenge to the sender of the `refused` seal, whose key is `name`.
     fn seal_challenge(
         &mut self,
         batch: Batch,
@@ -1093,6 +1105,8 @@ impl PacketProtector {
         Some(())
     }
 
+    /// Queues a control packet on the socket that answers for `socket`, or drops it if the queue is
+    /// full.
     fn push_control(&mut self, socket: usize, to: Address, message: Message) {
         if self.control_queue.len() >= CONTROL_QUEUE_MAX {
             self.counters.control_dropped_full += 1;

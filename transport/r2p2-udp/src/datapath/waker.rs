@@ -74,6 +74,8 @@ impl WakeState {
         Self(AtomicU8::new(AWAKE))
     }
 
+    /// Records a wake-up.
+    ///
     /// Returns `true` if the waiter is asleep, so the caller must signal its kernel event.
     pub(crate) fn notify(&self) -> bool {
         self.0.swap(NOTIFIED, Ordering::AcqRel) == ASLEEP

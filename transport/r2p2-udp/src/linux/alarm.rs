@@ -29,6 +29,8 @@ pub(super) enum DeadlinePlan {
 }
 
 impl Alarm {
+    /// Decides how to enforce the `deadline` of a wait that starts `now`.
+    ///
     /// `deadline` must be in the future.
     pub(super) fn plan(&mut self, now: Instant, deadline: Instant) -> DeadlinePlan {
         let is_busy = now.since(self.last_wait_at) <= BUSY_GAP;

@@ -146,6 +146,7 @@ impl Linux {
         Ok(wake)
     }
 
+    /// Spins until there is an event or the spin time is up, and then blocks until `deadline`.
     fn wait_until(
         &mut self,
         start: Instant,

@@ -13,6 +13,8 @@ const TIMER_TOKEN: u64 = u64::MAX;
 /// The kernel's default timer slack.
 const LATENESS_MAX: Duration = Duration::from_micros(50);
 
+/// Tracks which descriptors are readable.
+///
 /// Uses epoll, which with five sockets is at least twice as fast as `ppoll`.
 #[derive(Debug)]
 pub(super) struct Poller {
@@ -62,6 +64,8 @@ impl Poller {
         Ok(index)
     }
 
+    /// Sets whether waits ignore `fd`.
+    ///
     /// A failure only affects when waits end, because the caller reads every socket afterwards
     /// anyway.
     pub(super) fn set_ignored(&mut self, index: usize, fd: BorrowedFd<'_>, ignored: bool) {
@@ -87,6 +91,8 @@ impl Poller {
         Ok(self.wait_once(Some(Duration::ZERO))? == Event::Readable)
     }
 
+    /// Waits for a readable descriptor.
+    ///
     /// Returns `false` if `deadline` passes first.
     pub(super) fn wait(
         &mut self,

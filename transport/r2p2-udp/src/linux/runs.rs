@@ -81,6 +81,8 @@ impl<'a> Runs<'a> {
         }
     }
 
+    /// Regroups the datagrams in `mask`.
+    ///
     /// Datagrams in `alone` or larger than `segment_max` each get their own run.
     #[inline]
     pub(super) fn group(&mut self, mask: Mask, alone: Mask, segment_max: usize) {

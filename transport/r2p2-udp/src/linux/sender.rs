@@ -79,6 +79,7 @@ enum SendOutcome {
     },
 }
 
+/// Sends `batch` in windows of consecutive datagrams from one socket.
 fn transmit_all(batch: &TransmitBatch, backend: &mut impl Backend) -> io::Result<()> {
     let mut rest = batch.datagrams();
     while let Some(&Outgoing { socket, .. }) = rest.first() {
@@ -160,6 +161,7 @@ fn transmit_window(
     Ok(())
 }
 
+/// Counts the first `sent` runs, and returns the datagrams in them.
 #[inline]
 fn count_transmitted(
     socket: SocketId,

@@ -28,6 +28,7 @@ impl Spin {
         }
     }
 
+    /// Returns how long this wait should spin.
     pub(super) fn begin(&mut self, now: Instant) -> Duration {
         if self.max == Duration::ZERO || self.max == Duration::MAX {
             return self.max;
@@ -88,6 +89,8 @@ impl Default for Contention {
 }
 
 impl Contention {
+    /// Pauses spinning if the last trial showed contention, and otherwise starts a new trial.
+    ///
     /// `waited` is the thread's total time in the run queue.
     fn check(&mut self, now: Instant, waited: Duration) {
         let waited_in_trial = waited.saturating_sub(self.waited_at_start);

@@ -51,6 +51,8 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
+    /// Allocates a queue's UMEM and rings.
+    ///
     /// Fails with `ENOBUFS` if the UMEM exceeds the locked memory limit.
     pub(crate) fn new(interface: u32, number: u32) -> io::Result<(Arc<Self>, Transmitter)> {
         let socket = socket()?;
@@ -121,6 +123,8 @@ impl Queue {
         Ok((queue, transmitter))
     }
 
+    /// Binds the socket to its queue.
+    ///
     /// Can be retried after `EBUSY`.
     pub(crate) fn bind(&self) -> io::Result<()> {
         // Zero-copy mode is untested, because veth doesn't support it.
@@ -179,6 +183,7 @@ impl Receiver {
         self.ring.len() > 0
     }
 
+    /// Passes up to `budget` frames to `handle`, and returns the count.
     #[inline]
     pub(crate) fn receive(&mut self, budget: usize, mut handle: impl FnMut(&[u8])) -> usize {
         if !self.has_frames() {

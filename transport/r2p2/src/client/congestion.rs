@@ -296,6 +296,8 @@ impl Congestion {
         }
     }
 
+    /// Updates the windows from a reply.
+    ///
     /// `claim` is per operation, and `None` when opening a session.
     #[inline]
     pub(crate) fn on_reply(
@@ -393,6 +395,8 @@ impl Congestion {
         self.network_window.acknowledged(now, message, queue);
     }
 
+    /// Shrinks the network window after `lost` packets of a request or its reply went missing.
+    ///
     /// A few losses are treated as random and must not pause sending. Many indicate a full queue,
     /// which may let too few messages through to show up in the RTT.
     pub(crate) fn on_packets_lost(
@@ -459,6 +463,8 @@ impl Congestion {
         self.node_window.refused(now, self.node_window_sample(sent));
     }
 
+    /// Records an operation that missed its deadline.
+    ///
     /// A missed deadline counts as congestion, because badly lagging servers give no other signal.
     pub(crate) fn on_abandoned(
         &mut self,
@@ -502,6 +508,8 @@ impl Congestion {
         self.bytes_in_flight[claim.length as usize] -= claim.bytes;
     }
 
+    /// Pauses sending if a request exceeded a whole window.
+    ///
     /// `claim` is per operation.
     #[inline]
     fn pause_if_over_window(

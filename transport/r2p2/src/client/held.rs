@@ -125,6 +125,8 @@ impl Held {
         }
     }
 
+    /// Returns an operation that has waited too long, for the caller to remove.
+    ///
     /// Operations are shed after half of their timeout under overload, or if one in flight was
     /// recently abandoned. During an outage they wait until their deadline.
     pub(crate) fn next_to_shed(

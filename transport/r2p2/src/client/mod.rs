@@ -778,6 +778,7 @@ impl Client {
         }
     }
 
+    /// Fails `ticket` as not executed if it is held, and returns whether it was.
     fn fail_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
         let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else {
             return false;
@@ -859,6 +860,8 @@ impl Client {
         self.sessions.table.set_opening(id);
     }
 
+    /// Sends a keep-alive or event acknowledgement if one is due.
+    ///
     /// Updates bypass congestion control, which could otherwise let a lock holder's lease expire.
     fn send_due_update(&mut self, now: Instant) {
         if let Some(client) = self.session()
@@ -885,6 +888,7 @@ impl Client {
         }
     }
 
+    /// Sends a session update: a keep-alive or a close, which also acknowledges events.
     fn send_update(&mut self, now: Instant, client: u64, kind: UpdateKind) {
         let number = self.cx.nonces.next_update_number();
         let (role, body) = self.sessions.updates.build_update(client, number, kind);

@@ -45,6 +45,8 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
+    /// Matches a response packet to an operation in flight, and completes the operation once its
+    /// whole reply has arrived.
     #[inline]
     pub(crate) fn handle_response(
         &mut self,
@@ -252,6 +254,8 @@ impl Receiver {
         }
     }
 
+    /// Makes the session that the servers granted the current one, unless the reply is an error or
+    /// reuses a known id.
     fn handle_session_opened(
         &mut self,
         id: RequestId,
@@ -416,6 +420,8 @@ impl Receiver {
     }
 }
 
+/// Handles a response that matches no operation in flight: it answers a probe, or else is counted
+/// as late, unknown or mismatched.
 fn handle_unmatched(
     datagram: &Datagram<'_>,
     is_own_cluster: bool,

@@ -96,6 +96,8 @@ impl Trend {
         }
     }
 
+    /// Records an RTT sample.
+    ///
     /// Returns a new base delay once the extra delay has lasted too long to be a queue.
     fn observe(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
         let min_rtt = self.period_min;

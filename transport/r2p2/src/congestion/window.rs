@@ -191,6 +191,8 @@ impl Window {
         (message * self.unit).sqrt() / divisor
     }
 
+    /// Scales the used part of the window by `factor`.
+    ///
     /// Messages sent before the last decrease are ignored, because they don't reflect it yet.
     fn shrink(&mut self, now: Instant, message: InFlight, factor: f64) {
         if self.last_shrunk_at <= Some(message.sent) {

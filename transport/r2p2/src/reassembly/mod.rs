@@ -228,6 +228,7 @@ impl Reassembler {
 }
 
 impl Reassembler {
+    /// Adds one packet of a multi-packet message to that message's slot.
     pub(crate) fn assemble(
         &mut self,
         now: Instant,
@@ -371,6 +372,8 @@ impl Reassembler {
         serial
     }
 
+    /// Stores `fragment` in a slot, subject to the size limits, and returns the message if that
+    /// completes it.
     fn add_fragment(&mut self, serial: Serial, fragment: Fragment<'_>) -> Result<Progress, Reject> {
         let limit = self.limits.len_max(fragment.header);
         let Some(slot) = self.slots.get_mut(&serial) else {

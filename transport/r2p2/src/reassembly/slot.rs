@@ -167,6 +167,7 @@ impl Slot {
         self.check_len(fragment)
     }
 
+    /// Checks that the packet's index and implied packet count agree with earlier packets.
     fn check_total(&self, fragment: Fragment<'_>) -> Result<(), Reject> {
         if let Some(stated) = fragment.total() {
             let known = self.total.unwrap_or(self.total_min);
@@ -200,6 +201,7 @@ impl Slot {
         Ok(())
     }
 
+    /// Checks that all middle packets have the same length, and that the last is no longer.
     fn check_len(&self, fragment: Fragment<'_>) -> Result<(), Reject> {
         if fragment.header.first {
             return Ok(());
@@ -298,6 +300,8 @@ impl Slot {
         }
     }
 
+    /// Appends the packet's body, or buffers it if it's out of order.
+    ///
     /// The packet must not be a duplicate.
     pub(super) fn insert(&mut self, fragment: Fragment<'_>, message_max: usize) {
         let index = fragment.index();

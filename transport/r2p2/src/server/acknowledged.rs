@@ -54,6 +54,7 @@ impl Acknowledged {
         self.expire(now);
     }
 
+    /// Records a completed request, and releases the id that its host completed before it.
     #[inline]
     pub(super) fn complete(&mut self, id: RpcId) {
         if self.acked_at.is_empty() {

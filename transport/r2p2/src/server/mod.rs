@@ -235,6 +235,8 @@ pub fn write_response(
 }
 
 impl Server {
+    /// Validates a request packet's source and cluster, then answers an inquiry or handshake, or
+    /// delivers the request once it's complete.
     #[inline]
     fn handle_request<'a>(
         &mut self,
@@ -287,6 +289,7 @@ impl Server {
         }
     }
 
+    /// Handles one packet of a multi-packet request, sending an ACK if the client needs one.
     fn assemble<'a>(
         &mut self,
         via: Via,
@@ -439,6 +442,7 @@ impl Server {
             .push_back((from, write_missing_packets_ack(header, missing)));
     }
 
+    /// Acknowledges the first packet of a unicast request.
     fn handle_handshake<'a>(
         &mut self,
         via: Via,

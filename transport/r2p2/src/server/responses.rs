@@ -101,6 +101,7 @@ impl Responses {
         Ok(())
     }
 
+    /// Sends a multi-packet response.
     #[inline(never)]
     fn send_large(
         &mut self,
@@ -181,6 +182,7 @@ impl Responses {
         Ok(())
     }
 
+    /// Retains a response for later pulls, evicting others to stay within the limit.
     fn retain(&mut self, id: ResponseId, mut head: MessageHead, body: &[u8]) {
         // Drop this session's responses that the client has acknowledged.
         let first_unacked = head
@@ -224,6 +226,8 @@ impl Responses {
         );
     }
 
+    /// Picks the least recently used response, preferring heavy client keys.
+    ///
     /// The search is bounded because it runs for every new response while we're full.
     fn eviction_candidate(&self) -> Option<ResponseId> {
         const SEARCH_MAX: usize = 64;

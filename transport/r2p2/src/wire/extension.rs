@@ -301,6 +301,8 @@ impl Extensions {
         }
     }
 
+    /// Parses the extensions of a typical request or response, as a loop-free fast path.
+    ///
     /// A loop-free fast path that expects [`emit`](Self::emit)'s order, except that *forwarded*
     /// comes first because gateways prepend it. Returns `None` for anything else.
     #[inline]
@@ -328,6 +330,7 @@ impl Extensions {
         Some(usual)
     }
 
+    /// Parses any extensions in any order.
     pub(super) fn parse(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
         let mut extensions = Self::default();
         let mut seen_kinds = 0u16;
@@ -348,6 +351,7 @@ impl Extensions {
         Ok(extensions)
     }
 
+    /// Decodes one extension's `value` into the field for its `kind`.
     fn decode_field(&mut self, kind: u8, value: &[u8]) -> Result<(), ParseError> {
         let bad_len = ParseError::BadExtension {
             kind,

@@ -84,6 +84,7 @@ pub(crate) struct MissingPackets {
 }
 
 impl MissingPackets {
+    /// Decodes an ACK, or returns `None` if it lists no packets.
     pub(crate) fn parse(header: &Header, body: &[u8]) -> Option<Self> {
         let pulls = body.chunks(Pull::LEN).take(PULLS_MAX);
         let missing: BTreeSet<u16> = pulls

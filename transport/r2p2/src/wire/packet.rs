@@ -76,6 +76,8 @@ impl<T: AsRef<[u8]>> Packet<T> {
         Ok(())
     }
 
+    /// Returns whether this is a FEEDBACK from the C implementation.
+    ///
     /// The C implementation leaves a FEEDBACK's header size, flags, rid and order uninitialized, so
     /// we go by length and ignore those fields.
     fn is_c_feedback(&self) -> bool {

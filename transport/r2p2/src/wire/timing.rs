@@ -167,6 +167,8 @@ pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
     packet.freeze()
 }
 
+/// Returns the header of `packet` if it is a response.
+///
 /// We wrote the packet ourselves, so it needs no validation.
 #[inline]
 fn response_header(packet: &[u8]) -> Option<&[u8]> {

@@ -180,6 +180,7 @@ impl Import {
         }
     }
 
+    /// Answers a [`CHECK`] by test-loading the uploaded file on this node.
     pub(super) fn answer_check(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) {
         if !context.is_operator() {
             reply.refuse(NOT_OPERATOR);

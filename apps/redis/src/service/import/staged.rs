@@ -70,6 +70,7 @@ impl Staged {
         .take(self.len)
     }
 
+    /// Loads the file into a separate server, and returns its number of keys.
     pub(super) fn test_load(&self) -> &Result<u64, String> {
         let load = || {
             let mut server = Server::start(0)?;

@@ -212,6 +212,7 @@ fn rewrite(name: &str, arguments: &[&[u8]], now_millis: u64) -> Vec<u8> {
     }
 }
 
+/// Finds `LIMIT` among the options of `XADD` or `XTRIM`.
 fn limit_option(arguments: &[&[u8]]) -> Option<usize> {
     // Options end at `XADD`'s id, the first non-alphabetic word that isn't a threshold.
     let mut index = 2;

@@ -31,6 +31,7 @@ pub(super) struct VerifiedBackup {
 }
 
 impl VerifiedBackup {
+    /// Finds and verifies the backup.
     pub(super) fn find(args: &BackupArgs, client: &ClientArgs) -> Result<Option<Self>, Failure> {
         let Some(path) = &args.backup else {
             if args.trust.is_used() {
@@ -60,6 +61,7 @@ impl VerifiedBackup {
         Some(&self.backup.label.as_ref()?.service)
     }
 
+    /// Loads the backup into `app` and returns its reply to `request`, which must be a read.
     pub(super) fn read(&self, app: &AnyApp, request: Bytes) -> Result<Bytes, Failure> {
         // Services report problems with their resources only through the log.
         crate::logging::subscribe(tracing::Level::WARN.into());
@@ -79,6 +81,7 @@ impl VerifiedBackup {
     }
 }
 
+/// Returns the latest backup at `path`.
 fn latest_backup(path: &Path) -> Result<Backup, Failure> {
     // A storage error's full message includes advice that only applies to nodes.
     let read_failure = |error: StorageError| {

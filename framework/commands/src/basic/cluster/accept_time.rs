@@ -31,6 +31,8 @@ pub(super) struct Args {
     options: Options,
 }
 
+/// Tells every member to accept its clock, and repeats until the cluster's time follows a majority
+/// of the clocks.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = ClusterConnection::new(&args.options)?;
     let clock = Clock::new();
@@ -80,6 +82,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns whether no node distrusts its clock, and the cluster's time is close to the clocks of a
+/// majority of the voters.
 fn is_time_accepted(reports: &[StatusReport]) -> bool {
     let is_clock_close = |report: &&StatusReport| {
         report.unready().is_none()

@@ -167,6 +167,7 @@ impl FromStr for Point {
     }
 }
 
+/// Explains why a replay stopped short of its target, and how far it can get.
 pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
     let failure = Failure::new(error);
     match error {

@@ -72,6 +72,7 @@ fn parse_period(text: &str) -> Result<Duration, &'static str> {
     period.ok_or("expected a duration such as 14d or 12h")
 }
 
+/// Copies one node's snapshot into the directory, labels and signs it, and deletes expired backups.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.follow {
         crate::logging::start();

@@ -189,6 +189,7 @@ impl BaseBackups {
         }
     }
 
+    /// Copies a snapshot from the leader and adds it to the archive as a signed base.
     fn take_backup(&self) -> Result<Backup, Failure> {
         let mut operator = Operator::connect(&self.config.client_options())?;
         let mut staging = Staging::open(&files(), &self.directory)

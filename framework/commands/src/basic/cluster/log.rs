@@ -118,6 +118,8 @@ fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure
     Ok(ExitCode::SUCCESS)
 }
 
+/// Prints the selected entries that can be replayed.
+///
 /// A gap in the archive doesn't stop the output, so the failure for the first gap is returned as
 /// `Ok(Some(_))`.
 fn print_history(
@@ -165,6 +167,7 @@ fn print_history(
     Ok(first_gap)
 }
 
+/// Replays `entries` on top of the nearest base backup, and prints those that `filter` accepts.
 fn print_entries(
     history: &History,
     entries: RangeInclusive<LogIndex>,
@@ -210,6 +213,7 @@ struct Filter {
 }
 
 impl Filter {
+    /// Converts the command's options into ranges of entries and times within `history`.
     fn new(args: &Args, history: &History, reader: &ArchiveReader) -> Result<Self, ArchiveError> {
         const LATEST: UnixTime = UnixTime::from_nanos(u64::MAX);
 

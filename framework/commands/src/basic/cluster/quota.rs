@@ -66,6 +66,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Warns if a node that has applied `quota` can't hold that much.
+///
 /// The quota is already set, so a failure to check is ignored.
 fn warn_if_too_large(config: &ClusterConfig, quota: QuotaStatus) {
     let Ok(interval) = Observer::new(config).and_then(|mut observer| observer.observe()) else {
@@ -83,6 +85,8 @@ fn warn_if_too_large(config: &ClusterConfig, quota: QuotaStatus) {
     }
 }
 
+/// Parses a size or `default`.
+///
 /// The unit is required, because a number meant as GiB but read as bytes would make the cluster
 /// read-only.
 fn parse_quota(text: &str) -> Result<NewQuota, &'static str> {

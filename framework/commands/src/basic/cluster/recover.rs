@@ -89,6 +89,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Warns about what `node` loses by continuing alone, and lists running nodes that are ahead of it.
 fn warn_of_loss(contact: &mut ClusterConnection, node: NodeId, status: &StatusReport) {
     let other_nodes = contact
         .config
@@ -127,6 +128,8 @@ fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -
     warnings
 }
 
+/// Converts a recovery error into a message.
+///
 /// An unconfirmed recovery gets its own advice, because the usual advice to start the missing nodes
 /// is dangerous here.
 fn recovery_failure(error: OperatorError) -> Failure {

@@ -112,6 +112,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Replays `history` up to `target`, and saves the resulting state as a backup in `out`.
 fn replay_and_save(
     mut replay: Replay,
     history: &History,
@@ -154,6 +155,7 @@ fn replay_and_save(
     })
 }
 
+/// Explains that the archive can't reach the requested point, and lists the ranges that it can.
 fn unreachable_target_failure(error: &ArchiveError, history: &History) -> Failure {
     let ranges = range_table(std::slice::from_ref(history));
     let failure = Failure::new(error).todo(format!(

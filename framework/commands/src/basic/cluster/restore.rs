@@ -144,6 +144,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Chooses the latest backup.
 pub(super) fn choose_backup(
     all_backups: &[Backup],
     any_timeline: bool,

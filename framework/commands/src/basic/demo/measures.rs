@@ -21,6 +21,8 @@ pub(crate) struct Measurements {
     pub(crate) replies_by_step: Vec<u32>,
 }
 
+/// Measures the operations submitted between `start` and `end`.
+///
 /// The leader was signalled at `killed_at` and had exited by `dead_at`.
 pub(crate) fn measure(
     history: &ClientHistory,

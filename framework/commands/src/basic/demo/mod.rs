@@ -271,6 +271,7 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Kills the aggregator and then the leader, lets the load finish, and checks the history.
     fn finish(mut self, args: &Args, load: &dyn CheckedLoad) -> Result<Report, Failure> {
         self.sleep_until(self.started_at + self.duration / 5)?;
         self.kill_and_restart_aggregator()?;
@@ -361,6 +362,8 @@ impl<'a> Run<'a> {
         self.wait_until(deadline, || false)
     }
 
+    /// Waits until `deadline` or until `done` returns true.
+    ///
     /// Fails on a stop signal.
     fn wait_until(&self, deadline: Instant, mut done: impl FnMut() -> bool) -> Result<(), Failure> {
         while !done() && self.clock.now() < deadline {
@@ -372,6 +375,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    /// Kills the aggregator, if any, and restarts it after a tenth of the planned duration.
     fn kill_and_restart_aggregator(&mut self) -> Result<(), Failure> {
         let Some(mut aggregator) = self.cluster.aggregator.take() else {
             return Ok(());

@@ -66,6 +66,7 @@ fn check_bypass_datapath(config: &ClusterConfig) -> Finding {
     }
 }
 
+/// Checks that every node has a route, and that the smallest MTU among them is large enough.
 fn check_routes(config: &ClusterConfig) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut payload_sizes = Vec::new();

@@ -11,6 +11,8 @@ use crate::catalog::catalog;
 use crate::health::Finding;
 use crate::health::Severity::{self, Critical, Warning};
 
+/// Runs the startup checks for `nodes` without starting them.
+///
 /// Any service will do if `app` is `None`.
 pub(super) fn check(config: &ClusterConfig, nodes: &[NodeId], app: Option<&str>) -> Vec<Finding> {
     if nodes.is_empty() {

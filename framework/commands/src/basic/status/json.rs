@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 use super::survey::{NoStatus, NodeReply, RoleReply, Survey};
 use crate::reports::{REPLIES_SENT, counter, members, quota_to_json};
 
+/// Describes the cluster, with every queried process under `nodes` and the membership under
+/// `members`.
 pub(super) fn render(
     config: &Path,
     survey: &Survey,

@@ -112,6 +112,8 @@ impl Survey {
         self.overview = Some(Overview::new(members, reports));
     }
 
+    /// Returns the members that haven't replied.
+    ///
     /// Behind NAT, a member may have replied at an address other than its own.
     fn silent_members(&self) -> Vec<(NodeId, Address)> {
         let Some(report) = self.members() else {
@@ -145,6 +147,8 @@ impl Survey {
             .filter_map(|node| node.status.as_ref().ok())
     }
 
+    /// Returns the reports from this cluster only.
+    ///
     /// The terms and leaders of another cluster say nothing about this one.
     pub(super) fn cluster_reports(&self) -> impl Iterator<Item = &StatusReport> {
         self.reports()

@@ -139,6 +139,7 @@ fn describe_standing(standing: Standing) -> String {
     }
 }
 
+/// Describes the service, mode and durability.
 fn describe_setup(survey: &Survey) -> Option<String> {
     let describe = |name: &str, value: fn(&StatusReport) -> &str| {
         let values: BTreeSet<&str> = survey

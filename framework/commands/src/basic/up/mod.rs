@@ -236,6 +236,8 @@ fn say_in_background(line: String) -> Result<Receiver<()>, Failure> {
     Ok(printed)
 }
 
+/// Formats the line that announces the cluster, with its addresses and process ids.
+///
 /// `builtin_app` is `None` with `--exec`.
 fn ready_line(
     cluster: &LocalCluster,

@@ -51,6 +51,7 @@ pub(super) struct Task {
 }
 
 impl Job {
+    /// Creates a job, reusing the allocations of a [cleared](Self::clear) `spare`.
     pub(super) fn new(task: Task, reply_max: usize, spare: Option<Box<Self>>) -> Box<Self> {
         let Some(mut job) = spare else {
             return Box::new(Self {
@@ -150,6 +151,8 @@ impl Job {
         self.task.direct_read.is_some()
     }
 
+    /// Sends the reply if this node is the replier, unless a write panicked or a direct read needs
+    /// a log entry.
     pub(in crate::applier) fn send_reply(
         &mut self,
         reply_writer: &mut ReplyWriter,
@@ -182,6 +185,8 @@ impl Job {
             .map(|id| LocalReply::from_reply(id, &self.reply))
     }
 
+    /// Gives a write's partitions back to `service` and records their next timers.
+    ///
     /// Returns `false` for a read, which has already released its partitions.
     pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
         let Some(loan) = self.task.loan.take() else {
@@ -198,6 +203,7 @@ impl Job {
         true
     }
 
+    /// Moves a write's timers, events and reply out of the job, as if it had just run inline.
     pub(in crate::applier) fn retire(
         &mut self,
         replicated: &mut Replicated,
@@ -214,6 +220,8 @@ impl Job {
         }
     }
 
+    /// Drops the request and reply.
+    ///
     /// Returns whether the job is small enough to keep for reuse.
     pub(super) fn clear(&mut self) -> bool {
         self.task.body = Bytes::new();

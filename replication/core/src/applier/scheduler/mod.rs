@@ -247,6 +247,7 @@ impl Scheduler {
         self.is_drained() && self.views.is_empty()
     }
 
+    /// Whether `work` can skip the scheduler, because it is cheap and nothing is in flight.
     #[inline]
     pub(super) fn can_bypass(&self, service: &dyn Partitions, work: &Work) -> bool {
         if !self.is_idle() {
@@ -273,6 +274,7 @@ impl Scheduler {
         }
     }
 
+    /// Decides whether `work` runs immediately, enters the window, or has to wait.
     pub(super) fn route(
         &mut self,
         applier: &mut BorrowedApplier<'_>,
@@ -360,6 +362,7 @@ impl Scheduler {
         self.first_ticket + self.window.len() as u64 - 1
     }
 
+    /// Records how a scheduled entry may affect the sessions of later requests.
     #[inline]
     fn track_entry(&mut self, sessions: &SessionTable, committed: &Committed) {
         let entry = &committed.entry;
@@ -414,6 +417,8 @@ impl Scheduler {
         next.index > at.index + VIEW_ENTRIES_MAX || next.entry.time > at.time + VIEW_AGE_MAX
     }
 
+    /// Determines the partitions and cost of `work`.
+    ///
     /// Returns `None` if `work` must run alone, because it needs the whole state or affects how
     /// later work is executed.
     fn plan(&self, applier: &mut BorrowedApplier<'_>, work: &Work) -> Option<Plan> {
@@ -495,6 +500,8 @@ impl Scheduler {
         })
     }
 
+    /// Whether a request should enter an empty window rather than run inline.
+    ///
     /// A long request always enters an empty window, and a medium one only if an upcoming request
     /// can run alongside it.
     fn is_worth_scheduling(
@@ -530,6 +537,8 @@ impl Scheduler {
         false
     }
 
+    /// Decides whether to start a request or retire the oldest work.
+    ///
     /// `None` means that everything is waiting for a running job.
     pub(super) fn next_action(&mut self, applier: &mut BorrowedApplier<'_>) -> Option<NextAction> {
         let oldest = self.window.front()?;
@@ -557,6 +566,7 @@ impl Scheduler {
         self.start_next_ready(applier)
     }
 
+    /// Starts the oldest waiting request that is allowed to run and has no earlier conflict.
     fn start_next_ready(&mut self, applier: &mut BorrowedApplier<'_>) -> Option<NextAction> {
         if !applier.health.is_healthy() {
             return None;
@@ -621,6 +631,7 @@ impl Scheduler {
         }
     }
 
+    /// Takes back a finished job and returns its partitions to `service`.
     pub(super) fn complete(&mut self, service: &mut dyn Partitions, mut job: Box<Job>) {
         if job.cost() >= LONG_COST {
             self.running_long_jobs -= 1;
@@ -729,6 +740,7 @@ impl Scheduler {
         is_short || (is_long_chain && claim.is_write() && cost < CHAIN_COST_MAX)
     }
 
+    /// Borrows the partitions for the request at `position` and creates its job.
     fn start(&mut self, applier: &mut BorrowedApplier<'_>, position: usize) -> NextAction {
         let is_for_worker = self.should_use_worker(&self.window[position]);
         let ticket = self.first_ticket + position as u64;

@@ -101,6 +101,7 @@ impl ChangePlanner<'_> {
         Ok(())
     }
 
+    /// Returns the change that `command` calls for, or [`Change::None`] if there is nothing to do.
     fn required_change(
         &self,
         command: &AdminCommand,
@@ -177,6 +178,7 @@ impl ChangePlanner<'_> {
         }
     }
 
+    /// Requests a snapshot that covers `min_index`, or explains why this node can't take one.
     fn request_snapshot(&self, min_index: LogIndex) -> Result<Change, CommandError> {
         let divergence = self.execution.divergence();
         let missing = self.snapshots.shortfall_to_serve();
@@ -340,6 +342,7 @@ impl ChangePlanner<'_> {
         }
     }
 
+    /// Makes this node the only member after the majority was lost.
     pub(crate) fn recover(&self) -> Result<Change, CommandError> {
         if self.config.mode == Mode::Unreplicated {
             return Err(CommandError::Unreplicated);
@@ -462,6 +465,8 @@ impl ChangePlanner<'_> {
         }))
     }
 
+    /// Checks that this node may propose a membership.
+    ///
     /// Only one change may be in flight. The leader must also have committed an entry in its own
     /// term, or it can't know which changes its predecessors committed.
     pub(crate) fn check_can_change_membership(&self) -> Result<(), CommandError> {
@@ -623,6 +628,7 @@ impl ChangePlanner<'_> {
         self.propose_settings(&next)
     }
 
+    /// Updates the default quota to match the voters' disk sizes.
     pub(crate) fn derive_quota(&self, own_disk_size: Option<u64>) -> Result<Change, CommandError> {
         let followers = self.require_leader()?.followers();
         let disk_size = |voter| {
@@ -737,6 +743,7 @@ impl ChangePlanner<'_> {
         Ok(())
     }
 
+    /// Checks that every follower has reported in, and that none has executed the entry at `index`.
     fn check_no_follower_executed(
         &self,
         leader: &Leader,
@@ -784,6 +791,8 @@ impl ChangePlanner<'_> {
         Ok(Change::Propose(self.settings_entry(next, leader)))
     }
 
+    /// Whether the leader can propose settings now.
+    ///
     /// Only one settings entry may be uncommitted at a time.
     fn can_propose_settings(&self, leader: &Leader) -> bool {
         let raft = self.raft();

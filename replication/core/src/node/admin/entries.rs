@@ -24,6 +24,7 @@ pub(crate) struct EntrySource<'a> {
 }
 
 impl EntrySource<'_> {
+    /// Answers an archiver's query, or refuses it if this node is still catching up.
     pub(crate) fn answer_query(&self, query: Entries) -> Result<EntriesReport, AdminReply> {
         if self.config.mode == Mode::Unreplicated {
             return Err(AdminReply::refused(

@@ -233,6 +233,7 @@ impl Report<'_> {
         Some(up_to_date_at + LAG_MAX)
     }
 
+    /// See [`StatusReport::is_serving`].
     fn is_serving(&self, now: Instant) -> bool {
         if self.load.stalled_for(now) >= STALL_MAX || self.execution.halted_at().is_some() {
             return false;

@@ -13,6 +13,7 @@ use crate::node::context::context;
 use crate::node::output::CommandError;
 use crate::node::parts::Parts;
 
+/// Applies `change`.
 pub(crate) fn apply_change(
     parts: &mut Parts,
     change: Change,
@@ -99,6 +100,8 @@ pub(super) fn propose_empty_entry(parts: &mut Parts) -> bool {
     parts.propose(vec![AppendEntry { entry, body: None }])
 }
 
+/// Proposes the leader's own entries: initial settings, the next step of a membership change, and
+/// tick entries.
 pub(super) fn propose_leader_entries(parts: &mut Parts) {
     if let Some(change) = parts.changes().propose_initial_settings(&parts.time) {
         _ = apply_change(parts, change);
@@ -167,6 +170,7 @@ pub(crate) fn read_entries(parts: &mut Parts, query: Entries) -> Bytes {
     report.emit()
 }
 
+/// Starts a new single-member cluster from the current state, after the majority was lost.
 fn recover_as_sole_member(parts: &mut Parts, membership: LogRecord) {
     let raft = parts.raft();
     tracing::warn!(

@@ -22,6 +22,7 @@ use crate::node::parts::Parts;
 use crate::node::requests::intake::ClientRequest;
 use crate::node::requests::reads;
 
+/// Queues a request's reads, with a congestion mark based on the local backlog.
 pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
     let overtakes_writes = parts
         .leader
@@ -61,6 +62,7 @@ pub(super) fn query_as_leader(parts: &mut Parts) {
     }
 }
 
+/// On the leader, proposes any entry that reads need, releases read indexes and starts a round.
 #[inline]
 pub(super) fn advance_as_leader(parts: &mut Parts) {
     let is_entry_due = parts

@@ -108,6 +108,7 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
     }
 }
 
+/// Handles snapshot transfer messages, and counts anything else as unexpected.
 pub(super) fn handle_snapshot_transfer(parts: &mut Parts, from: MemberId, message: Message) {
     let execution = &parts.execution;
     let cx = context!(parts);
@@ -178,6 +179,7 @@ fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &H
         .record_leader_commit(now, heartbeat.commit, parts.replica.raft());
 }
 
+/// Handles fetched request bodies, or a session update forwarded by a follower.
 fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
     parts
         .bodies
@@ -205,6 +207,7 @@ fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
         .send_due_fetches(parts.peers.sources(), context!(parts));
 }
 
+/// Handles a client's session update that a follower has forwarded to the leader.
 fn handle_forwarded_update(parts: &mut Parts, piece: Piece) {
     let cx = context!(parts);
     if !parts.bodies.is_genuine(&piece.head, &piece.bytes) {
@@ -220,6 +223,7 @@ fn handle_forwarded_update(parts: &mut Parts, piece: Piece) {
     }
 }
 
+/// Stores a body fetched from another node.
 fn handle_fetched_body(parts: &mut Parts, head: RequestHead, body: Bytes) {
     let now = parts.now;
     let is_known = parts.bodies.contains(&head.identity, parts.raft().log());
@@ -257,6 +261,7 @@ fn handle_fetched_body(parts: &mut Parts, head: RequestHead, body: Bytes) {
     replication::enqueue_request(parts, queued, RequestSource::Follower);
 }
 
+/// Serves log entries to a member that is repairing its storage.
 fn handle_repair_fetch(parts: &mut Parts, from: MemberId, term: Term, fetch: RepairFetch) {
     let raft = parts.raft();
     let has_entry = raft.log().term_at(fetch.index) == Some(fetch.term);

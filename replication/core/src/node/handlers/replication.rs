@@ -31,6 +31,8 @@ pub(super) enum RequestSource {
     Follower,
 }
 
+/// Dispatches a client message.
+///
 /// Returns whether the message is a new request for the log.
 pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> bool {
     match incoming {
@@ -78,6 +80,8 @@ fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> b
     admit_request(parts, request)
 }
 
+/// Adds a request to the unordered set unless it is a duplicate.
+///
 /// Returns whether the request is new.
 pub(super) fn admit_request(parts: &mut Parts, request: &mut ClientRequest) -> bool {
     let Admission { is_new, queued } = parts.intake.admit(
@@ -110,6 +114,8 @@ pub(super) fn enqueue_request(parts: &mut Parts, queued: Option<Queued>, source:
     }
 }
 
+/// Processes all inputs since the last call.
+///
 /// Returns whether the node has just become steady.
 pub(crate) fn process_batch(parts: &mut Parts) -> bool {
     let is_slow_path = parts.steady_deadline.is_none();
@@ -196,6 +202,7 @@ fn is_steady(parts: &Parts) -> bool {
     is_config_committed && is_replayed && is_role_steady && parts.bodies.missing_count() == 0
 }
 
+/// Proposes pending requests and sends Appends.
 fn run_leader_batch(parts: &mut Parts) {
     // Choose the read index first, so reads don't wait for the writes in this batch.
     direct_reads::query_as_leader(parts);
@@ -221,6 +228,7 @@ fn can_order(parts: &Parts) -> bool {
     leader.may_order(&parts.replica, &parts.peers) && parts.time.knows_time_of_day()
 }
 
+/// Appends pending requests to the log, with one proposal per batch.
 fn order_pending_requests(parts: &mut Parts) {
     while let Some(leader) = &parts.leader
         && leader.pending_requests() > 0
@@ -353,6 +361,7 @@ fn append_entries(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     true
 }
 
+/// Sends the pending acknowledgement, if any, which covers everything since the previous one.
 fn send_pending_ack(parts: &mut Parts) {
     let cx = context!(parts);
     let Some(gaps) = parts.follower.poll_ack(&parts.peers, cx) else {
@@ -411,6 +420,7 @@ pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
     parts.replica.release_promises(may_promise, &mut parts.out);
 }
 
+/// On the leader, records a follower's acknowledgement, which may advance the commit index.
 pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &AppendAck) {
     parts.out.counters_mut().acks_received += 1;
     let current_term = parts.raft().term();
@@ -471,6 +481,8 @@ fn has_blocked_work(parts: &Parts) -> bool {
     })
 }
 
+/// Handles the aggregator's merged acknowledgements.
+///
 /// The leader counts each member's index as an acknowledgement. A follower only learns the commit
 /// index.
 pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommit) {
@@ -527,6 +539,7 @@ pub(crate) fn awaits_applied(parts: &Parts) -> bool {
         || (parts.leader.is_none() && parts.follower.would_report(parts.execution.owed_replies()))
 }
 
+/// Records that all entries up to `index` were executed and answered at `applied_at`.
 pub(crate) fn handle_applied(parts: &mut Parts, applied_at: Instant, index: LogIndex) {
     parts.has_work |= awaits_applied(parts);
 

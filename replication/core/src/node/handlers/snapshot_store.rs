@@ -15,6 +15,7 @@ use crate::node::snapshots::Meta;
 use crate::snapshot::{Sealed, SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::{StorageError, StoredRecord};
 
+/// Dispatches the completion of a snapshot, WAL or scrub operation.
 pub(crate) fn handle_event(parts: &mut Parts, event: SnapshotStoreEvent) {
     let now = parts.now;
     let execution = &parts.execution;
@@ -92,6 +93,7 @@ fn handle_wal_scrubbed(parts: &mut Parts, result: Result<bool, StorageError>) {
     }
 }
 
+/// Passes WAL records to the part that requested them, and replaces the WAL if the read failed.
 fn handle_wal_read(
     parts: &mut Parts,
     first: LogIndex,
@@ -116,6 +118,7 @@ fn handle_wal_read(
     parts.bodies.answer_deferred(context!(parts));
 }
 
+/// Registers a fully received snapshot and runs `install`, stopping the node if that fails.
 pub(super) fn finish_transfer(
     parts: &mut Parts,
     info: SnapshotInfo,
@@ -141,6 +144,7 @@ fn replace_wal(parts: &mut Parts, error: &StorageError) {
     }
 }
 
+/// Installs a received snapshot, unless it is outdated or unusable or this node is the leader.
 fn install_snapshot(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let SnapshotInfo { index, term, .. } = info;
     let raft = parts.replica.raft();
@@ -180,6 +184,7 @@ fn install_snapshot(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     replace_state(parts, info, meta);
 }
 
+/// Replaces the log and the replicated state with a snapshot.
 fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let SnapshotInfo {
         index, term, len, ..
@@ -223,6 +228,8 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     }
 }
 
+/// Checks a new state hash against the one stored before the restart, and shares it with the other
+/// members.
 pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
     let cx = context!(parts);
     let newest_snapshot = parts.snapshots.newest_started_index();
@@ -252,6 +259,7 @@ pub(super) fn compare_state_hashes(parts: &mut Parts) {
     }
 }
 
+/// Hands over leadership, if held, and fetches a snapshot to replace a diverged state.
 pub(super) fn repair_diverged_state(parts: &mut Parts) {
     let now = parts.now;
     let applied = parts.execution.applied();

@@ -8,6 +8,7 @@ use crate::node::parts::Parts;
 use crate::node::roles::election::SuspicionReason;
 use crate::node::roles::leader::Leader;
 
+/// Returns the earliest timer that client operations can't affect.
 pub(crate) fn slow_path_deadline(parts: &Parts) -> Deadline {
     Deadline::NEVER
         .or_earlier(
@@ -25,6 +26,7 @@ pub(crate) fn slow_path_deadline(parts: &Parts) -> Deadline {
         .or_earlier(parts.transfer.next_due(), "retry fetching a snapshot")
 }
 
+/// Returns the earliest of `deadline` and the timers that client operations start and stop.
 pub(crate) fn fast_path_deadline(parts: &Parts, deadline: Deadline) -> Deadline {
     let Some(leader) = &parts.leader else {
         return deadline
@@ -67,6 +69,7 @@ pub(super) fn announce_membership(parts: &mut Parts) {
     );
 }
 
+/// Runs all timers that are due, including the tick.
 pub(crate) fn handle_timeout(parts: &mut Parts) {
     let now = parts.now;
     announce_membership(parts);
@@ -106,6 +109,7 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
     parts.transfer.advance(&parts.execution, cx);
 }
 
+/// Advances Raft's clock by one tick, and runs the periodic work of each part.
 fn tick(parts: &mut Parts) {
     let now = parts.now;
     if let Some(leader) = &mut parts.leader {
@@ -155,6 +159,7 @@ fn tick(parts: &mut Parts) {
         .set_acknowledging(parts.should_ack_handshakes());
 }
 
+/// Checks the clocks, the leader's own health, and the members' addresses and builds.
 fn tick_as_leader(parts: &mut Parts) {
     let now = parts.now;
     let raft = parts.replica.raft();

@@ -27,6 +27,8 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     }
 }
 
+/// Dispatches a request unless it duplicates a queued read, would likely miss its deadline, or the
+/// window is full.
 fn dispatch_request(parts: &mut Parts, request: &mut ClientRequest) {
     let Parts {
         now,
@@ -77,6 +79,8 @@ pub(crate) fn accept_time(parts: &mut Parts) {
     parts.leave_fast_path();
 }
 
+/// Processes all inputs since the last call.
+///
 /// Returns whether the node has just become steady.
 pub(crate) fn process_batch(parts: &mut Parts) -> bool {
     let is_slow_path = parts.steady_deadline.is_none();

@@ -193,6 +193,7 @@ impl Outbox {
         self.encode_and_queue(to, 0, message, usize::MAX);
     }
 
+    /// Encodes `message` and queues it as one or more datagrams of at most `packet_max` bytes.
     fn encode_and_queue(
         &mut self,
         to: Destination,

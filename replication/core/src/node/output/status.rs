@@ -369,6 +369,7 @@ impl DivergenceReport {
         }
     }
 
+    /// A divergence between replicas that run different builds.
     pub(crate) fn by_upgrade(
         affected_from: LogIndex,
         (node, build): (NodeId, BuildInfo),

@@ -31,6 +31,7 @@ pub(super) struct ClusterIdentity {
 }
 
 impl ClusterIdentity {
+    /// Prefers the stored cluster id, and falls back to the configuration and then the log.
     pub(super) fn new(
         config: &Arc<NodeConfig>,
         stored: &Stored,
@@ -93,6 +94,7 @@ impl ClusterIdentity {
         replica.store_boot_id(CLUSTER_ID_KEY, cluster.0);
     }
 
+    /// Whether a message may be from this group and cluster.
     pub(super) fn should_admit(
         &mut self,
         from: Address,
@@ -113,6 +115,7 @@ impl ClusterIdentity {
         false
     }
 
+    /// Warns once per cause about requests with a foreign or missing cluster id.
     pub(super) fn report_misdirected(&mut self, misdirected: Misdirected) {
         let Misdirected { from, cluster } = misdirected;
         match cluster {

@@ -231,6 +231,8 @@ impl Peers {
         self.roster.is_outdated(raft.committed_membership().epoch)
     }
 
+    /// Adopts the log's latest memberships.
+    ///
     /// Returns `false` if this node was removed and has stopped.
     pub(super) fn sync_membership(&mut self, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
@@ -323,6 +325,7 @@ impl Peers {
         ]
     }
 
+    /// Checks that the roster matches the log and the outbox, and has an address for every member.
     pub(super) fn check(&self, raft: &Consensus, out: &Outbox) -> Result<(), String> {
         let others = raft
             .membership()
@@ -478,6 +481,8 @@ impl Peers {
         self.warn_malformed(now, from);
     }
 
+    /// Parses the message that `packet` completes, or returns `None` if fragments are still
+    /// missing.
     #[inline]
     fn reassemble_and_parse(
         &mut self,
@@ -505,6 +510,8 @@ impl Peers {
         Ok(reassembled.map(|reassembled| Message::parse(&reassembled.body)))
     }
 
+    /// Handles messages about addresses, restarts and path MTU, and returns all others to the
+    /// caller.
     #[inline]
     fn handle_member_message(
         &mut self,
@@ -720,6 +727,7 @@ impl Peers {
         }
     }
 
+    /// Answers a membership query, refuses a removed member, or asks for the sender's membership.
     fn reply_to_non_member(
         &self,
         sender: &Envelope,
@@ -743,6 +751,7 @@ impl Peers {
         refusal_for(sender, reason, 0)
     }
 
+    /// Handles a member's refusal of this process, which usually stops the node.
     fn handle_refusal(&mut self, from: MemberId, refused: Refused, cx: &mut Context<'_>) {
         if refused.boot_id != self.config.boot_id && !mutated!(AnyRefusalObeyed) {
             // Meant for another process with the same member id.
@@ -773,6 +782,7 @@ impl Peers {
         }
     }
 
+    /// Learns a committed membership from another node if it is newer than ours.
     fn handle_members(&mut self, reporter: NodeId, reported: &Membership, cx: &mut Context<'_>) {
         let me = self.config.me;
         // An old membership proves nothing, not even our removal. It may predate our joining, or
@@ -796,6 +806,7 @@ impl Peers {
 }
 
 impl Peers {
+    /// Runs periodic work.
     pub(super) fn tick(
         &mut self,
         now: Instant,

@@ -51,6 +51,7 @@ impl Moves {
         }
     }
 
+    /// Adopts the first address if `node` is this node, and otherwise stores them all as hints.
     pub(super) fn handle_address(
         &mut self,
         node: NodeId,
@@ -71,6 +72,8 @@ impl Moves {
         self.own_name = name;
     }
 
+    /// Periodically searches for members that may have moved, and reports this node's own move to
+    /// the leader.
     pub(super) fn check_addresses(
         &mut self,
         is_silent: impl Fn(MemberId) -> bool,
@@ -182,6 +185,7 @@ impl Moves {
         true
     }
 
+    /// Whether `message` is a challenge from a known process, or a correct response to one of ours.
     pub(super) fn is_handshake(
         &self,
         from: Address,
@@ -205,6 +209,7 @@ impl Moves {
         }
     }
 
+    /// Echoes a challenge, proving that this node is reachable at the challenged address.
     pub(super) fn answer_locate(
         &self,
         node: NodeId,
@@ -223,6 +228,7 @@ impl Moves {
         }
     }
 
+    /// Handles a response to a challenge, and switches to the new address if it is correct.
     pub(super) fn handle_located(
         &mut self,
         sender: Sender<'_>,

@@ -41,6 +41,8 @@ impl PeerHellos {
         &self.starts
     }
 
+    /// Records that this process's start is persisted.
+    ///
     /// Returns `true` the first time.
     pub(super) fn record_start_persisted(&mut self, now: Instant) -> bool {
         if self.ready_at.is_some() {

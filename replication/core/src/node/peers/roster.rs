@@ -92,6 +92,7 @@ pub(super) enum ProcessStatus {
 }
 
 impl Roster {
+    /// Creates a roster that stays empty until the first [`update`](Self::update).
     pub(super) fn new(
         me: MemberId,
         configured: Membership,

@@ -169,6 +169,8 @@ impl StaleStores {
             .map(|Staleness { proof, .. }| OverruledEvidence { proof, batch });
     }
 
+    /// Whether this node may take part in elections.
+    ///
     /// Also logs recovery instructions if a stale node has waited too long for a leader.
     pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
         let Some(outdated) = &mut self.staleness else {

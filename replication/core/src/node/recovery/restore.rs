@@ -45,6 +45,8 @@ pub(crate) struct Restoration {
 }
 
 impl Restoration {
+    /// Starts from the snapshot in `stored`, if any.
+    ///
     /// Fails if the snapshot's metadata is unreadable.
     pub(crate) fn new(
         now: Instant,

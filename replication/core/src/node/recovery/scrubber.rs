@@ -53,6 +53,7 @@ impl Scrubber {
         }
     }
 
+    /// Starts the next step of the scrub if it is due.
     pub(crate) fn tick(&mut self, now: Instant, newest: Option<SnapshotInfo>, out: &mut Outbox) {
         if self.next_step_at.is_none_or(|due| now < due) {
             return;

@@ -38,6 +38,8 @@ impl LogReader {
         }
     }
 
+    /// Starts the next requested read, unless one is in flight.
+    ///
     /// Returns `true` if the queue was full but held only obsolete requests. It may have rejected
     /// newer ones, so the caller must immediately repeat its lookups.
     #[inline]
@@ -58,6 +60,8 @@ impl LogReader {
         false
     }
 
+    /// Caches the records that were read, starting at index `first`.
+    ///
     /// A failed read stops the node if it has yet to execute the entry. Otherwise the error is
     /// returned, and followers that need the entry get a snapshot instead.
     pub(crate) fn handle_read(

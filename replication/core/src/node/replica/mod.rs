@@ -136,6 +136,7 @@ impl Replica {
         self.raft.take_messages()
     }
 
+    /// Appends Raft's new entries to the log with their bodies, replacing any that conflict.
     fn store_entries(
         &mut self,
         now: Instant,
@@ -402,6 +403,8 @@ impl Replica {
         self.raft.applicable_index().min(limit)
     }
 
+    /// Hands all pending changes to the driver as one batch.
+    ///
     /// The new batch drops entries up to `compacted`, which must not exceed
     /// [`Self::compaction_limit`].
     pub(super) fn persist(
@@ -446,6 +449,8 @@ impl Replica {
         self.raft.log_mut()
     }
 
+    /// Marks the batches up to `number` as persisted.
+    ///
     /// Returns the last newly persisted entry, which the caller must report to Raft.
     pub(super) fn mark_persisted(
         &mut self,

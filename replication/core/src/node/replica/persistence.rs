@@ -195,6 +195,8 @@ impl Persistence {
         self.promised_batch
     }
 
+    /// Queues a new term or vote for the next batch.
+    ///
     /// Panics if the term decreases or a vote changes.
     pub(super) fn set_hard_state(&mut self, hard_state: HardState) {
         if self.hard_state == hard_state {
@@ -268,6 +270,7 @@ impl Persistence {
         }
     }
 
+    /// Hands the pending changes to the driver as one batch, unless none of them requires a write.
     pub(super) fn persist(
         &mut self,
         raft: &Consensus,

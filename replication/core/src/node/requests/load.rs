@@ -190,6 +190,7 @@ impl Load {
         ack.service_wait_us = micros(self.service_wait);
     }
 
+    /// Samples the waits after a batch of inputs, and ends the period when due.
     #[inline]
     pub(crate) fn observe(
         &mut self,
@@ -237,6 +238,7 @@ impl Load {
         now.since(self.period.end) < PERIOD * SCORED_PERIODS
     }
 
+    /// Publishes the waits of the current period, scores it for overload, and starts the next one.
     #[cold]
     fn end_period(&mut self, now: Instant, progress: Progress, counts: Counts) {
         if progress.pending.is_none() || !self.is_recent(now) {
@@ -281,6 +283,7 @@ impl Load {
         });
     }
 
+    /// Adds a finished period to the history, and updates the overload flag with hysteresis.
     fn record_period(&mut self, period: PeriodSummary) {
         self.history.push_back(period);
         while self.history.len() > PERIODS_MAX

@@ -128,6 +128,7 @@ impl LocalReads {
         Ok(())
     }
 
+    /// Applies the same size, version and read-only checks as for a client's request.
     fn check_request(&mut self, request: &[u8], settings: &Settings) -> Result<(), LocalReadError> {
         let is_replicated = self.config.mode != Mode::Unreplicated;
         let limit = if is_replicated {
@@ -175,6 +176,7 @@ impl LocalReads {
         self.next_deadline.is_some()
     }
 
+    /// Fails expired and unanswerable reads, and dispatches those that have reached their position.
     pub(crate) fn advance(
         &mut self,
         readable: Result<(), Unavailable>,
@@ -227,6 +229,7 @@ impl LocalReads {
         }
     }
 
+    /// Fails the reads whose deadline has passed, and recomputes the next deadline.
     fn expire(&mut self, now: Instant, out: &mut Outbox) {
         let mut next_deadline: Option<Instant> = None;
         let mut keep_or_fail = |id, deadline: Instant, error| {

@@ -97,6 +97,8 @@ impl Reads {
         }
     }
 
+    /// Queues the reads in `request`, dropping any beyond the limits.
+    ///
     /// `capacity` is how many reads can be executed within [`WORK_MAX`].
     pub(crate) fn admit(
         &mut self,
@@ -122,6 +124,7 @@ impl Reads {
         });
     }
 
+    /// Queues one read for the next query.
     #[inline]
     fn try_enqueue(&mut self, read: DirectRead, capacity: usize, out: &mut Outbox) -> bool {
         let limits = &self.config.limits;
@@ -203,6 +206,7 @@ impl Reads {
         self.is_repeat_due = false;
     }
 
+    /// Drops the undispatched reads that were received before `cutoff`.
     fn expire(&mut self, cutoff: Instant) {
         let mut keep_or_release = |read: &DirectRead| {
             let is_expired = read.received < cutoff;
@@ -318,6 +322,8 @@ impl Reads {
         self.unconfirmed_round.is_some() || self.needs_query()
     }
 
+    /// Sends the leader this follower's confirmation of its latest round and our next query, if
+    /// either is due.
     pub(crate) fn send_to_leader(&mut self, stale_store: Option<StaleStore>, cx: &mut Context<'_>) {
         let round = self.unconfirmed_round.take();
         // A rolled-back store may have forgotten a vote, so its term proves nothing.
@@ -344,6 +350,7 @@ impl Reads {
         cx.send(leader.node(), &Message::ReadAck(ReadAck { round, query }));
     }
 
+    /// Assigns the leader's read index to the reads of the answered query and of all earlier ones.
     pub(crate) fn handle_read_index(&mut self, reply: &ReadIndex, out: &mut Outbox) {
         // A reply meant for our previous process predates our reads.
         if guard!(

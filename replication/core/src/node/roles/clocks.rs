@@ -183,6 +183,8 @@ impl Readings {
         exceeds_jump_limit(lower.zero, upper.zero)
     }
 
+    /// Decides whether to correct the agreed time.
+    ///
     /// No jump is refused if an operator has confirmed the clocks.
     pub(crate) fn decide_correction(&self, agreed: AgreedClock, is_confirmed: bool) -> Verdict {
         let agreed_time = agreed.at(self.log_time);

@@ -358,6 +358,7 @@ impl Follower {
         Some((append, prepared))
     }
 
+    /// Buffers all but the first `available` entries of `append`, and fetches their missing bodies.
     fn await_bodies(
         &mut self,
         append: &Append,
@@ -482,6 +483,9 @@ impl Follower {
         backlog >= entries_max || (backlog > 0 && log.bytes_after(execution.applied()) >= bytes_max)
     }
 
+    /// Buffers an Append that is waiting for a predecessor or a body, dropping one if the buffer is
+    /// full.
+    ///
     /// Also evicts old Appends that are still missing bodies, because the leader retransmits old
     /// entries with their bodies anyway.
     fn buffer_append(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
@@ -630,6 +634,8 @@ impl Follower {
         }
     }
 
+    /// Commits up to the index announced by the aggregator, or keeps the message until it can be
+    /// verified.
     pub(crate) fn handle_agg_commit(
         &mut self,
         term: Term,
@@ -717,6 +723,8 @@ impl Follower {
         self.term_state.heartbeat_ack_due = true;
     }
 
+    /// Records that `count` more replies were sent to clients.
+    ///
     /// The leader bounds each replier's queue, so an acknowledgement is due once a quarter of the
     /// smallest bound is unreported. Smaller counts are reported after a delay, to avoid doubling
     /// the traffic.
@@ -775,6 +783,7 @@ impl Follower {
         Some(gaps)
     }
 
+    /// Sends `ack` to the leader or the aggregator, followed by one rejection per gap.
     pub(crate) fn send_ack(
         &mut self,
         ack: AppendAck,
@@ -1154,6 +1163,8 @@ fn strip_committed_entries(append: Append, raft: &Consensus) -> Append {
     append
 }
 
+/// Stores a body that was sent inline, as in `raft` mode.
+///
 /// Returns the body's identity if it was new.
 fn store_inline_body(
     now: Instant,

@@ -153,6 +153,8 @@ struct PendingUpdates {
 }
 
 impl PendingUpdates {
+    /// Queues an update, or merges it into a queued one for the same session and key.
+    ///
     /// Returns `false` if the queue, or the key's fair share of it, is full.
     fn add(&mut self, now: Instant, update: SessionUpdate, count_max: usize) -> bool {
         let session = SessionKey {
@@ -186,6 +188,7 @@ impl PendingUpdates {
         true
     }
 
+    /// Removes as many updates as fit in one tick entry.
     fn take_batch(&mut self, now: Instant) -> Vec<SessionUpdate> {
         let mut updates = Vec::new();
         while updates.len() < UPDATES_MAX
@@ -347,6 +350,7 @@ impl Timekeeper {
 }
 
 impl Timekeeper {
+    /// Records a reading of the system clock, and logs when a jump starts or stops being ignored.
     pub(crate) fn set_time_of_day(
         &mut self,
         now: Instant,
@@ -483,6 +487,7 @@ impl Timekeeper {
         self.proposed_clock.unwrap_or(self.apply_report.clock)
     }
 
+    /// The current agreed time of day.
     fn agreed_time(&self, now: Instant, leader: Option<&Leader>) -> Option<UnixTime> {
         let log_time = match leader {
             Some(leader) => leader.time(now),
@@ -512,6 +517,7 @@ impl Timekeeper {
         }
     }
 
+    /// The voters' clock readings, if those of a quorum are known.
     fn quorum_clock_readings(
         &self,
         now: Instant,
@@ -527,6 +533,8 @@ impl Timekeeper {
         Readings::new(membership.voters().filter_map(reading), leader.time(now))
     }
 
+    /// Prepares the correction that `verdict` calls for, if any.
+    ///
     /// Returns the size in seconds of a refused jump, once, when the refusal has lasted
     /// `READINGS_TIMEOUT`.
     fn apply_verdict(&mut self, now: Instant, verdict: Verdict) -> Option<i64> {
@@ -559,6 +567,7 @@ impl Timekeeper {
 }
 
 impl Timekeeper {
+    /// Parses a session update or SACK, and counts it if it is invalid.
     fn parse_session_request(
         now: Instant,
         head: &RequestHead,
@@ -605,6 +614,8 @@ impl Timekeeper {
         }
     }
 
+    /// Handles a session update or SACK.
+    ///
     /// A follower forwards the request if it was retransmitted or unicast, because the client's
     /// multicast may not be reaching the leader.
     pub(crate) fn handle_update(
@@ -768,6 +779,7 @@ impl Timekeeper {
         })
     }
 
+    /// Drains the pending correction and session updates into a tick entry.
     fn build_tick_entry(&mut self, now: Instant, log_time: Instant) -> TickEntry {
         let correction = self.correction.take();
         if let Some(ClockCorrection { zero, goes_back }) = correction {
@@ -800,6 +812,7 @@ impl Timekeeper {
 
 /// `unreplicated` mode, in which log time is simply this node's own clock.
 impl Timekeeper {
+    /// Fires due timers and probes clients with unacknowledged events.
     pub(crate) fn poll_unreplicated(
         &mut self,
         now: Instant,
@@ -861,6 +874,7 @@ impl Timekeeper {
         }
     }
 
+    /// Executes a session update immediately, or retransmits the events missing from a SACK.
     pub(crate) fn handle_update_unreplicated(
         &self,
         now: Instant,

@@ -65,6 +65,7 @@ pub struct Meta {
 }
 
 impl Meta {
+    /// Parses metadata, and checks that it belongs to the snapshot `info`.
     pub(crate) fn parse_for_snapshot(
         info: &SnapshotInfo,
         meta: Option<&[u8]>,

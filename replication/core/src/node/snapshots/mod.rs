@@ -177,6 +177,7 @@ impl Snapshots {
         self.remove_unused(now, execution, out);
     }
 
+    /// Removes the saved states that no restart, reader, install or export needs.
     pub(super) fn remove_unused(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         let is_in_use = |index| {
             let is_being_installed = execution
@@ -400,6 +401,7 @@ impl Snapshots {
         self.register(now, info);
     }
 
+    /// Ends a save that didn't complete, and backs off if it failed with an error.
     pub(super) fn handle_not_saved(
         &mut self,
         now: Instant,
@@ -443,6 +445,7 @@ impl Snapshots {
         }
     }
 
+    /// Whether entries may be dispatched, or must wait for a save.
     #[inline]
     pub(super) fn permits_execution(&mut self, execution: &Execution, out: &mut Outbox) -> bool {
         // A halted service restarts from the latest saved state, so it has to wait for a running
@@ -704,6 +707,7 @@ impl Snapshots {
             && self.find_snapshot(fetch, execution).is_none()
     }
 
+    /// Starts reading the requested chunks, or replies that the snapshot is missing.
     pub(super) fn handle_fetch(
         &mut self,
         from: MemberId,
@@ -745,6 +749,7 @@ impl Snapshots {
         }
     }
 
+    /// Starts reading chunk `number` of snapshot `id` for a backup, and keeps the snapshot pinned.
     pub(super) fn read_for_operator(
         &mut self,
         now: Instant,
@@ -772,6 +777,8 @@ impl Snapshots {
         self.start_read(to, id, number, out);
     }
 
+    /// Starts reading a chunk.
+    ///
     /// Returns `false` if too many reads are in flight.
     fn start_read(&mut self, to: ChunkRequester, id: u64, number: u64, out: &mut Outbox) -> bool {
         if self.reads_in_flight >= self.config.limits.snapshots.reads_in_flight_max {
@@ -783,6 +790,7 @@ impl Snapshots {
         true
     }
 
+    /// Sends a chunk that the store has read, unless its snapshot may hold a diverged state.
     pub(super) fn send_chunk(
         &mut self,
         to: ChunkRequester,
@@ -824,6 +832,8 @@ impl Snapshots {
         }
     }
 
+    /// Tells `to` that snapshot `id` is unavailable, because it's damaged, possibly diverged, or
+    /// gone.
     pub(super) fn refuse_chunk(&mut self, to: ChunkRequester, id: u64, cx: &mut Context<'_>) {
         self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
         match to {
@@ -890,6 +900,7 @@ impl Snapshots {
     }
 }
 
+/// Whether the state at the dispatched index may be saved.
 fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
     // Until we've dispatched the decision to skip an entry, we may have executed that entry.
@@ -909,6 +920,7 @@ fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
         )
 }
 
+/// Builds the metadata for a snapshot at `index`.
 fn build_meta(
     now: Instant,
     index: LogIndex,

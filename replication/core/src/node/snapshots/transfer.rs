@@ -176,6 +176,7 @@ impl Transfer {
         self.receiver.as_ref()?.next_due()
     }
 
+    /// Requests more chunks, or has the store verify the snapshot once all have arrived.
     pub(crate) fn advance(&mut self, execution: &Execution, cx: &mut Context<'_>) {
         let now = cx.now;
         let raft = cx.raft;
@@ -192,6 +193,8 @@ impl Transfer {
         self.fill_window(now, raft.term(), cx.out);
     }
 
+    /// Validates a received chunk and passes it to the store.
+    ///
     /// The first chunk from a source determines which snapshot we download.
     pub(crate) fn handle_chunk(
         &mut self,
@@ -332,6 +335,7 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
+    /// Handles the store's result for chunk `number`, requesting it again if it was rejected.
     pub(crate) fn handle_written(
         &mut self,
         number: u64,
@@ -351,6 +355,7 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
+    /// Discards the download after the store has run out of space, and waits for more.
     pub(crate) fn handle_out_of_space(
         &mut self,
         now: Instant,
@@ -450,6 +455,8 @@ impl Transfer {
         Some(Hold { after: hold_after })
     }
 
+    /// Handles a failed verification, by requesting missing chunks again or restarting from another
+    /// source.
     pub(crate) fn handle_not_sealed(
         &mut self,
         sealed: Sealed,
@@ -606,6 +613,7 @@ impl Transfer {
         out.send(source.node(), term, &Message::SnapshotFetch(fetch));
     }
 
+    /// Requests as many chunks as the window allows, or seals the snapshot if it's complete.
     fn fill_window(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else {
             return;
@@ -958,6 +966,7 @@ impl Download {
         numbers.len() as u64
     }
 
+    /// Takes up to `count` chunk numbers to request next, starting with the retries.
     fn take_next_requests(&mut self, count: usize) -> Vec<u64> {
         let mut numbers: Vec<u64> = self.retry_queue.iter().copied().take(count).collect();
 

@@ -90,6 +90,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         )
     }
 
+    /// Assembles a service from the state and timers of all its partitions, in order.
     fn from_partitions(partitions: impl Iterator<Item = (S, Timers)>) -> Self {
         const {
             let is_valid = Kind::COUNT.is_power_of_two() && Kind::COUNT <= PARTITIONS_MAX;
@@ -119,6 +120,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
+    /// Executes a write with its partitions' token and seed.
+    ///
     /// Calls `in_one` for a `Needs::one`, and `across` otherwise.
     #[inline]
     fn execute_write<Input, E, R>(
@@ -169,6 +172,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
+    /// Runs a session callback on each interested partition.
+    ///
     /// `end` is `None` for a new session.
     fn run_session_callback<E>(
         &mut self,
@@ -185,6 +190,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
+    /// Runs `call` with mutable access to one partition and its timers.
     #[inline]
     fn with_partition_mut<E, R>(
         &mut self,
@@ -202,6 +208,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         result
     }
 
+    /// Runs `call` with mutable access to the partitions in `set`, and to the timers of the first
+    /// one.
     fn with_partitions_mut<E, R>(
         &mut self,
         set: PartitionSet,
@@ -219,6 +227,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         result
     }
 
+    /// Fires the partition's next timer.
+    ///
     /// Calls `across` if the timer was set with `Parts::set_timer`, and `in_one` otherwise.
     fn fire_next_timer<E>(
         &mut self,
@@ -244,6 +254,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
+    /// Pops the partition's earliest timer and updates its wake-up.
+    ///
     /// Returns the earliest timer's id and declared partitions, which are empty for an ordinary
     /// timer.
     fn pop_timer(&mut self, number: u64, wakeups: &mut Timers) -> Option<(u64, PartitionSet)> {

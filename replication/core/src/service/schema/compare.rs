@@ -404,6 +404,7 @@ struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
+    /// Returns the step that maps `old` to `new`, queueing the pair if it hasn't been seen.
     fn intern_pair(
         &mut self,
         old: ShapeId,
@@ -426,6 +427,8 @@ impl<'a> Comparison<'a> {
         self.table.is_some_and(|table| table.is_key)
     }
 
+    /// Records that table `new` corresponds to table `old`.
+    ///
     /// Fails if two tables that had different row types now share a type. Layouts are looked up by
     /// type, so their old layouts would be indistinguishable.
     fn match_tables(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
@@ -534,6 +537,8 @@ impl<'a> Comparison<'a> {
         )
     }
 
+    /// Matches the fields of struct `name`.
+    ///
     /// Every old field must remain, in the same order, but new fields may appear anywhere.
     fn compare_fields(
         &mut self,
@@ -579,6 +584,7 @@ impl<'a> Comparison<'a> {
         Ok(parts)
     }
 
+    /// Records a new field of the struct `name`, if the rules allow one here.
     fn add_field(&mut self, name: &str, field: &Field) -> Result<(), String> {
         let names = &field.names;
         if let Some(EnclosingTable { id, is_key: true }) = self.table {
@@ -618,6 +624,7 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
+    /// Matches the variants of enum `name` by position, and records any that only one side has.
     fn compare_variants(
         &mut self,
         name: &'a str,

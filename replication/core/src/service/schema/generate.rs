@@ -82,6 +82,7 @@ impl<'a, T: Message> Search<'a, T> {
         }
     }
 
+    /// Generates values by trying every option of each choice that `should_vary` selects.
     fn run(mut self, should_vary: fn(&Choice) -> bool) -> Vec<(T, String)> {
         let mut queue = VecDeque::from_iter(
             (0..INITIAL_VALUES)
@@ -211,6 +212,7 @@ impl Generator<'_> {
         self.description.push(format!("{value:?}"));
     }
 
+    /// Appends a value of type `id`.
     fn write_value(&mut self, id: ShapeId, path: u64, depth: u32) -> Option<()> {
         if depth > DEPTH_MAX {
             return None;

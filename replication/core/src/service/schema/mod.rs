@@ -286,6 +286,7 @@ impl Schema {
         self.format_type_within(id, &Cell::new(FORMATTED_SHAPES_MAX))
     }
 
+    /// Formats a type, spending one unit of `budget` per shape so that the output stays short.
     fn format_type_within(&self, id: ShapeId, budget: &Cell<usize>) -> String {
         let Some(remaining) = budget.get().checked_sub(1) else {
             return "…".to_owned();

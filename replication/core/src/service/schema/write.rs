@@ -7,6 +7,7 @@ use serde::ser::{self, Serialize, Serializer};
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
 
+/// Appends `value` to `to` in the older layout, omitting new fields.
 pub(crate) fn encode_older<T: Serialize>(
     value: &T,
     mapping: &Mapping,

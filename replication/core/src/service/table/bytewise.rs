@@ -369,6 +369,8 @@ impl Pairs<'_> {
         Some(key)
     }
 
+    /// Returns the next row in the given direction, reading another page from the table if
+    /// necessary.
     pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, Bytes)> {
         let (buffer, opposite_buffer) = if is_reversed {
             (&mut self.back, &mut self.front)
@@ -408,6 +410,8 @@ impl Pairs<'_> {
     }
 }
 
+/// Whether the range can contain a key.
+///
 /// `BTreeMap::range` panics on some empty ranges.
 fn can_contain_keys(start: &KeyBound, end: &KeyBound) -> bool {
     match (start, end) {

@@ -96,6 +96,7 @@ impl TableFile {
         }
     }
 
+    /// Renames the damaged file and records the failure, unless one has already been recorded.
     fn set_aside(&self, mut message: String) -> StorageError {
         let FileGuard {
             directory, number, ..

@@ -50,6 +50,8 @@ impl Span {
         !self.ends_after(&self.start)
     }
 
+    /// Truncates the span after `key`, in the direction of the scan.
+    ///
     /// Ends a gap at its last tombstone `key`, so that appending to an empty queue doesn't split
     /// it.
     pub(super) fn truncate_after(self, key: &[u8], is_reversed: bool) -> Self {

@@ -3,6 +3,8 @@ use std::cmp::Ordering;
 const HEAD_LEN: usize = 16;
 const INLINE_TAIL_LEN: usize = 22;
 
+/// A lexicographically ordered byte string, optimized for fast comparison.
+///
 /// A byte string whose first 16 bytes are stored as integers, which decide most comparisons without
 /// leaving the tree node. Keys of up to 38 bytes don't allocate.
 #[derive(Clone, PartialEq, Eq, Debug)]

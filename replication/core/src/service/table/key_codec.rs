@@ -57,6 +57,8 @@ fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
     }
 }
 
+/// Checks that encoding preserves the order of generated keys.
+///
 /// The caller prefixes the error with the table's name.
 pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), String> {
     let keys = generate::<K>(schema);

@@ -118,6 +118,8 @@ impl Layers {
         }
     }
 
+    /// Sets a key to `value`, or deletes it, and updates the totals.
+    ///
     /// Sets or deletes a key, passing any old value to `on_old` first.
     #[inline(always)]
     pub(super) fn change(
@@ -218,6 +220,8 @@ impl Layers {
         }
     }
 
+    /// Slow path of [`prepare_writable_layer`](Self::prepare_writable_layer).
+    ///
     /// Adds a layer if the top one is shared, or else merges a few changes into the writable one.
     #[inline(never)]
     fn add_or_merge_layer(&mut self) -> usize {
@@ -338,6 +342,7 @@ impl Layers {
         changes.try_for_each(|change| visit_change(callback, change))
     }
 
+    /// Iterates over the latest in-memory change to each key in the range.
     fn newest_changes(&self, scan: Scan<'_>) -> impl Iterator<Item = (&Key, &Option<Value>)> {
         let keys = (scan.keys.0.map(Key::new), scan.keys.1.map(Key::new));
         let mut layers = Vec::from_iter(

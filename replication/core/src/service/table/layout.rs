@@ -59,6 +59,8 @@ impl TableType {
         }
     }
 
+    /// Checks that a table can store these types.
+    ///
     /// The caller prefixes the error with the table's name.
     pub(crate) fn check(&self) -> Result<(), String> {
         let schemas = self
@@ -217,6 +219,8 @@ impl ActiveLayouts {
             .any(|layout| self.find_differing(layout.table.id).is_some())
     }
 
+    /// Returns the layouts of `next`, along with the changes that lead there from `self`.
+    ///
     /// While the returned layouts are entered, tables are converted to `next` as they are
     /// deserialized.
     pub(crate) fn for_upgrade_to(&self, next: &Self) -> Self {

@@ -35,6 +35,7 @@ impl Page {
         }
     }
 
+    /// Adds a row, or a tombstone if `value` is `None`.
     pub(super) fn visit(&mut self, key: &[u8], value: Option<&[u8]>) -> ControlFlow<()> {
         match value {
             Some(value) => {

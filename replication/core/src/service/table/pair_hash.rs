@@ -3,6 +3,8 @@
 //! This is handwritten because every replica runs it on every write. A library hasher buffers input
 //! between calls, which takes 50% more instructions for a small row.
 
+/// Hashes the concatenation of `key` and `value`.
+///
 /// Replicas compare this hash and backups store it, so it must never change.
 pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
     // SipHash's initialization constants, with the second half of its key set to zero.

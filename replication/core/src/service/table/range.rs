@@ -106,6 +106,7 @@ impl<'a, K: Message, V> Range<'a, K, V> {
         std::iter::once(&mut self.first).chain(&mut self.others)
     }
 
+    /// Returns the next row's encoded key, encoded length and decoded value.
     pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, usize, V)> {
         let source = if self.others.is_empty() {
             &mut self.first

@@ -81,6 +81,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         }
     }
 
+    /// Inserts or replaces a row in the active version's layout, removing it from any earlier
+    /// layout.
     #[inline]
     pub(super) fn store<Q: Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
         with_encoded_key(key, |buffer| {
@@ -104,6 +106,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         });
     }
 
+    /// Checks that a new key round-trips, and that its `Ord` puts it between its stored neighbours.
     #[cold]
     fn audit_order(&self, key: &K) {
         let encoded_key = encode_key(key);

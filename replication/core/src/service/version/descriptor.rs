@@ -160,6 +160,8 @@ impl Descriptor {
         }
     }
 
+    /// Returns a warning if this version adds a field to the state of `older` that isn't known to
+    /// have a default.
     #[doc(hidden)]
     pub fn default_warning(&self, older: &Self) -> Option<String> {
         if self.has_migration_from(older.version) {
@@ -248,6 +250,8 @@ impl Schemas {
         Self::with_tables::<S>().map(|(schemas, _)| schemas)
     }
 
+    /// Returns the schemas and table types of `S`.
+    ///
     /// Cached, because a simulation starts thousands of nodes and an HTTP server opens a client per
     /// session.
     pub(in crate::service) fn with_tables<S: Service>() -> Result<Traced, String> {

@@ -144,6 +144,7 @@ impl Versions {
         }
     }
 
+    /// Returns the versions of `S` and its chain of migrations, or why no node could run it.
     pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
         let own = Descriptor::of::<S>(name)?;
         let version = own.version();
@@ -272,6 +273,8 @@ impl Versions {
         self.check_schemas(active, ours)
     }
 
+    /// Checks that `ours` extends the schemas of `active`, and that it has a higher version if it
+    /// adds anything.
     fn check_schemas(&self, active: &Descriptor, ours: &Descriptor) -> Result<(), Incompatibility> {
         let version = active.version();
         let is_same_version = ours.version() == version;

@@ -100,6 +100,7 @@ impl Recorder {
         }
     }
 
+    /// Records that an operation finished executing at `now`.
     #[inline]
     pub(crate) fn record_executed(&mut self, now: Instant, stage_times: Option<StageTimes>) {
         let Some(stage_times) = stage_times else {
@@ -119,6 +120,8 @@ impl Recorder {
         }
     }
 
+    /// Records that the replies to all executed operations were sent at `now`, by updating the
+    /// histograms, emitting traces and logging slow operations.
     pub(crate) fn record_replies_sent(&mut self, now: Instant) {
         for sample in &self.unanswered {
             let stage_times = &sample.stage_times;

@@ -139,6 +139,7 @@ impl ClientTracer {
         }
     }
 
+    /// Emits the client's span for a completed operation, if it is sampled.
     pub(crate) fn on_completed(&mut self, now: Instant, cluster: u64, completion: &Completion) {
         let is_direct = self
             .direct_reads

@@ -66,6 +66,7 @@ pub(super) struct Group {
 }
 
 impl Group {
+    /// Creates the node core and the applier, and starts their threads.
     pub(super) fn start(
         config: &ClusterConfig,
         startup: Startup,
@@ -231,6 +232,9 @@ impl Group {
         self.node.consensus().is_leader()
     }
 
+    /// Passes the core the applier's progress, the received datagrams and the exits of peers, in
+    /// that order.
+    ///
     /// Delivers client datagrams before peer datagrams, so that a body that has arrived isn't
     /// treated as missing.
     pub(super) fn deliver(
@@ -323,6 +327,8 @@ impl Group {
         }
     }
 
+    /// Feeds the core infrequent events: network changes, disk space, timeouts and snapshot
+    /// results.
     #[inline(never)]
     fn handle_slow_events(&mut self, now: Instant, process: &mut Process) {
         if process.is_network_check_due(now) {
@@ -348,6 +354,7 @@ impl Group {
         }
     }
 
+    /// Answers pending status requests once the applier has reported, or has timed out.
     #[inline(never)]
     fn answer_status_requests(
         &mut self,
@@ -492,6 +499,7 @@ impl Group {
         }
     }
 
+    /// Passes changes of the packet size limit and of addresses to the core.
     fn apply_network_changes(&mut self, now: Instant, process: &mut Process) {
         let has_unreachable_member = self.node.has_unreachable_member(now);
         let changes = process.take_network_changes(
@@ -553,6 +561,7 @@ impl Group {
         }
     }
 
+    /// Combines the core's status with the applier's latest report and the runtime's counters.
     fn status(&mut self, now: Instant, process: &mut Process) -> StatusReport {
         let mut status = self.node.status(now);
         let report = self.status_requests.report();

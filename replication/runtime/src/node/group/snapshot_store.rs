@@ -102,6 +102,7 @@ impl Shared {
 }
 
 impl SnapshotThread {
+    /// Starts the snapshot thread and, for a durable node, the WAL reader and checkpoint threads.
     pub(super) fn spawn(
         snapshot_store: Box<dyn SnapshotStore>,
         durable: Option<DurableStorage>,
@@ -179,6 +180,7 @@ impl SnapshotThread {
         Ok(self.events.try_recv().ok())
     }
 
+    /// Cancels all jobs and joins the threads.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.handle.shared.stop.store(true, Ordering::Relaxed);
         self.handle.push(Job::Exit);
@@ -297,6 +299,8 @@ impl SnapshotStoreHandle {
         installed
     }
 
+    /// Loads a snapshot into `applier` and notifies the node core.
+    ///
     /// Returns `false` if the node starts stopping during the restore, which leaves `applier`
     /// unusable.
     pub(super) fn restore(
@@ -371,6 +375,7 @@ impl SnapshotStoreHandle {
     }
 }
 
+/// Runs `jobs` one at a time and reports their results, until the node stops or the store fails.
 fn run_jobs(
     mut snapshot_store: Box<dyn SnapshotStore>,
     wal: &mut dyn Wal,

@@ -188,6 +188,8 @@ impl Queue {
     }
 }
 
+/// The disk thread's loop: commits all waiting batches with one sync, until the queue is closed and
+/// empty.
 fn write_batches(
     mut store: impl Storage,
     shared: &Shared,

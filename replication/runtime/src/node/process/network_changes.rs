@@ -160,6 +160,8 @@ impl NetworkChanges {
         changes
     }
 
+    /// Turns the result of a name lookup into `changes`, and remembers the new addresses of this
+    /// node and of the network roles.
     fn apply_lookup(&mut self, found: Resolved, changes: &mut Vec<NetworkChange>) {
         for (id, mut candidates) in found.nodes {
             if id == self.entry.node() {
@@ -226,6 +228,7 @@ fn name_lookup_task(shared: Arc<Mutex<Shared>>) -> impl FnMut() {
     }
 }
 
+/// Returns the periodic task that scans interfaces and routes, and renews multicast attachments.
 fn interface_scan_task(
     shared: Arc<Mutex<Shared>>,
     advertised: IpAddr,
@@ -269,6 +272,7 @@ fn interface_scan_task(
     }
 }
 
+/// Returns the hosts of `members`, the other configured nodes and the aggregator.
 fn multicast_listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec<IpAddr> {
     let configured = config
         .nodes
@@ -289,6 +293,8 @@ impl InterfaceScan {
         ip.is_loopback() || ip.is_unspecified() || self.ips.is_empty() || self.ips.contains(&ip)
     }
 
+    /// Lists the local addresses and the routes to `peers`.
+    ///
     /// Returns `None` if the process is out of file descriptors.
     fn run(peers: &[Address]) -> Option<Self> {
         let interfaces = match hovercraft_multicast::fan_out::interfaces() {

@@ -19,6 +19,7 @@ impl Cursor {
             .filter(|&index| index != NONE)
     }
 
+    /// Moves forward or backward to just before `event`, replaying or undoing the events between.
     pub(super) fn move_to<M: Model>(&mut self, event: u32, sequence: &Sequence<'_, M>) {
         while self.event < event {
             match sequence.events[self.event as usize] {

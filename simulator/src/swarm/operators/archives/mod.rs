@@ -333,6 +333,8 @@ impl Archiving {
         }
     }
 
+    /// Reports a violation if `archive` is missing entries that the archiver has called
+    /// recoverable.
     fn check_claims(&self, world: &mut World, archive: &Archive) {
         if let Some(error) = archive.unreadable().first() {
             report_failure(world, format!("a base cannot be read: {}", error.detail()));

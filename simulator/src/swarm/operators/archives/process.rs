@@ -107,6 +107,7 @@ impl Process {
         self.base_terminal.interrupt(world);
     }
 
+    /// Advances the archiver and any base backup that it requested, and returns the new events.
     pub(super) fn poll(&mut self, world: &mut World) -> Vec<Event> {
         let exit = self.log_terminal.poll(world);
 
@@ -184,6 +185,7 @@ impl Process {
     }
 }
 
+/// Runs the archiver until it's asked to stop, and requests base backups through `shared`.
 async fn run_archiver(
     mut archiver: Archiver,
     operator: &mut Operator<Link>,

@@ -24,6 +24,7 @@ use crate::world::Program;
 
 const RANGES_MAX: usize = 4;
 
+/// For up to `RANGES_MAX` ranges, replays to the end, a random entry and a random time.
 pub(super) fn check_samples(
     world: &mut World,
     files: &Files,

@@ -213,6 +213,7 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
     })
 }
 
+/// Returns `"recvmmsg"` or `"sendmmsg"` if that call is forbidden or unsupported.
 pub(crate) fn forbidden_call() -> Option<&'static str> {
     // A permitted call fails with `EBADF` instead.
     let is_forbidden = |result| check(result).is_err_and(|error| is_unavailable(&error));
@@ -267,6 +268,7 @@ impl Default for ReceiveControl {
 }
 
 impl ReceiveControl {
+    /// Parses the first `len` bytes into [`BufferMeta::segment`] and [`BufferMeta::arrived`].
     fn parse(&self, len: usize) -> (Option<NonZeroUsize>, Option<u64>) {
         // A header is a word-sized length, a level and a type.
         const WORD: usize = size_of::<usize>();
@@ -333,6 +335,8 @@ fn message_header(
 const _: () = assert!(offset_of!(sockaddr_in, sin_addr) == offset_of!(sockaddr_in6, sin6_flowinfo));
 const _: () = assert!(offset_of!(sockaddr_in, sin_port) == offset_of!(sockaddr_in6, sin6_port));
 
+/// Converts an address of either family to a `sockaddr_in6`.
+///
 /// Linux accepts oversized address structs, as well as IPv4 addresses on dual-stack sockets.
 fn address_to_kernel(address: Address) -> sockaddr_in6 {
     let (family, sin6_flowinfo, s6_addr) = match address.ip() {

@@ -75,6 +75,8 @@ pub(crate) fn unwatch(epoll: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<(
     Ok(())
 }
 
+/// Waits on `epoll` with a timeout finer than a millisecond, and returns the number of `events`
+/// filled in.
 pub(crate) fn wait(
     epoll: BorrowedFd<'_>,
     events: &mut [epoll_event],
@@ -137,6 +139,8 @@ pub(crate) fn create_timer(epoll: BorrowedFd<'_>, token: u64) -> io::Result<Owne
     Ok(timer)
 }
 
+/// Re-arms `timer` to fire once.
+///
 /// `after` must not be zero.
 pub(crate) fn set_timer(timer: BorrowedFd<'_>, after: Duration) -> io::Result<()> {
     let time = libc::itimerspec {

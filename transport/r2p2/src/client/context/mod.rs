@@ -69,6 +69,8 @@ impl Context {
         }
     }
 
+    /// Returns whether a session message comes from our cluster.
+    ///
     /// Session ids alone aren't unique across clusters.
     #[inline]
     pub(crate) fn is_own_cluster(&self, message: &Extensions) -> bool {

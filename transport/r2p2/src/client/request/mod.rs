@@ -266,6 +266,8 @@ impl Request {
         }
     }
 
+    /// Removes an operation.
+    ///
     /// Must be followed by [`Self::finish_removal`].
     #[inline]
     pub(crate) fn take_operation(&mut self, position: usize) -> Option<Operation> {
@@ -315,6 +317,8 @@ impl Request {
             .position(|operation| operation.seq == seq)
     }
 
+    /// Returns the position of the operation that `packet` identifies.
+    ///
     /// The rid isn't enough to match on, because rids are reused and an attacker could replay a
     /// recorded reply for each.
     #[inline]
@@ -464,6 +468,8 @@ impl Request {
         Some(now.since(self.transmissions.first_sent))
     }
 
+    /// Emits the packets of one transmission.
+    ///
     /// Without a session this emits only the first packet, and
     /// [`write_remainder`](Self::write_remainder) the rest.
     #[inline]
@@ -536,6 +542,7 @@ impl Request {
         }
     }
 
+    /// Emits `part` of a multi-packet request.
     #[inline(never)]
     fn write_multi_packet(
         &mut self,
@@ -589,6 +596,8 @@ impl Request {
         );
     }
 
+    /// Emits the remaining packets after the first was acknowledged.
+    ///
     /// Returns `false` if no ACK was expected.
     pub(crate) fn write_remainder(
         &mut self,

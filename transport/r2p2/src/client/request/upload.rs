@@ -168,6 +168,8 @@ impl Upload {
         }
     }
 
+    /// Selects the packets to send `now`.
+    ///
     /// Also returns whether an inquiry must follow the packets.
     pub(crate) fn select_packets(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
         let limit = match part {

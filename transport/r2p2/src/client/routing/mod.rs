@@ -60,6 +60,8 @@ impl Routing {
         }
     }
 
+    /// Chooses the destinations for the next transmission of `request`: a single node if one is
+    /// preferred, and otherwise the group, plus any unicast copies.
     #[inline]
     pub(crate) fn choose_destinations<'a>(
         &mut self,
@@ -137,6 +139,8 @@ impl Routing {
         now < self.busy_until
     }
 
+    /// Updates the reader statistics and the presumed leader from a reply.
+    ///
     /// `load` is the queueing delay that the node reported.
     pub(crate) fn on_reply(
         &mut self,

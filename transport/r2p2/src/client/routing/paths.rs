@@ -100,6 +100,7 @@ impl Paths {
         }
     }
 
+    /// Counts a request to the group, and returns the probes to send with it.
     fn next_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
         let to_each_node = config.remote && now >= self.next_nat_probe_at;
         if to_each_node {
@@ -201,6 +202,7 @@ impl Paths {
     }
 }
 
+/// Sends a probe to `target` and returns its header, or `None` if it couldn't be sent.
 fn send_probe(
     target: Target,
     spare_rid: impl FnOnce() -> Option<u16>,

@@ -31,6 +31,8 @@ struct Reader {
 }
 
 impl Reader {
+    /// Updates the smoothed response time.
+    ///
     /// The average falls faster than it rises, because a slow node gets few chances to correct it.
     fn record_response_time(&mut self, sample: Duration) {
         let sample = sample.min(AVOID_PERIOD).as_nanos() as u64;
@@ -99,6 +101,7 @@ impl Readers {
         Some(node)
     }
 
+    /// Records a reply, with its response time if it was a direct read.
     pub(super) fn on_reply(
         &mut self,
         now: Instant,

@@ -99,6 +99,7 @@ impl Bundles {
         self.unsent[class as usize].back().copied()
     }
 
+    /// Makes `id` the bundle that new operations of `class` join.
     #[inline]
     pub(super) fn open(&mut self, id: RequestId, class: Class, config: &ClientConfig) {
         let class = class as usize;
@@ -222,6 +223,8 @@ impl Bundles {
         }
     }
 
+    /// Records a separate write reply of `len` bytes.
+    ///
     /// Servers with worker threads answer every write separately, so a burst of such replies also
     /// raises the limit.
     pub(super) fn on_separate_reply(
@@ -250,6 +253,8 @@ impl Bundles {
         }
     }
 
+    /// Adjusts the limit after the first reply to a bundle `answered` some of the `sent`
+    /// operations.
     pub(crate) fn adjust_size_limit(&mut self, class: Class, sent: usize, answered: usize) {
         let limit = &mut self.size_limits[class as usize];
         // Shrink by only a quarter, because a node also splits replies whenever it happens to poll

@@ -17,6 +17,8 @@ use crate::{Address, Instant};
 
 const STALLED_PASSES_MAX: u32 = 2;
 
+/// Incomplete responses.
+///
 /// Older operations are served first.
 #[derive(Debug, Default)]
 pub(crate) struct Downloads {
@@ -170,6 +172,8 @@ impl Downloads {
         }
     }
 
+    /// Returns the next pull of at most `packets_max` packets, with the server and response that it
+    /// is for.
     fn next_pull(
         &mut self,
         now: Instant,

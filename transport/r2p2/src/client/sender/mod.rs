@@ -38,6 +38,8 @@ pub(crate) struct Response<'a> {
     pub(crate) len: usize,
 }
 
+/// Transmits requests, and retransmits them until all their operations complete.
+///
 /// An operation in flight holds a seq, window space and possibly a download. It must leave through
 /// [`complete_operations`](Self::complete_operations), which releases all three.
 #[derive(Debug)]
@@ -203,6 +205,7 @@ impl Sender {
         }
     }
 
+    /// Reports missing events to the leader, if a SACK is due.
     pub(crate) fn send_due_sack(
         &mut self,
         now: Instant,
@@ -285,6 +288,7 @@ impl Sender {
         self.transmit(now, id, Part::Whole, sessions, cx);
     }
 
+    /// Routes and transmits `part` of a request, and arms its retransmission timer.
     fn transmit(
         &mut self,
         now: Instant,
@@ -395,6 +399,7 @@ impl Sender {
         }
     }
 
+    /// Switches to the configured nodes and resends session requests that aren't backing off.
     pub(crate) fn redirect(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         self.routing.set_nodes(&cx.config.nodes);
         self.paths.on_nodes_changed(&cx.config);
@@ -416,6 +421,7 @@ impl Sender {
         }
     }
 
+    /// Abandons operations that are past their deadline, and retransmits the rest if due.
     fn handle_timer(
         &mut self,
         now: Instant,
@@ -473,6 +479,7 @@ impl Sender {
         }
     }
 
+    /// Handles an overdue reply by retransmitting, sending an inquiry, or deferring both.
     fn handle_missing_reply(
         &mut self,
         now: Instant,
@@ -555,6 +562,8 @@ impl Sender {
         self.retransmit(now, id, part, wait, sessions, cx);
     }
 
+    /// Retransmits `part` of a request.
+    ///
     /// If the transmit queue is full, retries after `wait` instead and returns `false`.
     fn retransmit(
         &mut self,
@@ -574,6 +583,7 @@ impl Sender {
         true
     }
 
+    /// Arms a request's timer for `wait` plus jitter, or for an earlier deadline.
     fn wake_after(
         &mut self,
         now: Instant,
@@ -644,6 +654,8 @@ impl Sender {
         }
     }
 
+    /// Feeds a response to the RTT estimator, congestion control and routing.
+    ///
     /// Returns the request's role if it's still in flight.
     #[inline]
     pub(crate) fn apply_signals(
@@ -728,6 +740,8 @@ impl Sender {
         Some(role)
     }
 
+    /// Advances the download of a long response by one packet, and feeds any completed round trip
+    /// to congestion control.
     pub(crate) fn handle_partial_response(&mut self, id: RequestId, datagram: &Datagram<'_>) {
         let &Datagram {
             now,
@@ -758,6 +772,7 @@ impl Sender {
         }
     }
 
+    /// Schedules a retransmission to the group after the presumed leader replied NOT LEADER.
     pub(crate) fn handle_not_leader(
         &mut self,
         now: Instant,
@@ -775,6 +790,8 @@ impl Sender {
         self.wake_after(now, id, cx.config.retransmit_min, sessions, cx);
     }
 
+    /// Handles a DROP by backing off before the next retransmission, or by failing a sessionless
+    /// operation.
     pub(crate) fn handle_drop(
         &mut self,
         now: Instant,
@@ -813,6 +830,8 @@ impl Sender {
         self.wake_after(now, id, wait, sessions, cx);
     }
 
+    /// Sends or schedules the packets that an ACK asks for.
+    ///
     /// Returns whether the ACK was usable.
     pub(crate) fn handle_ack(
         &mut self,
@@ -932,6 +951,7 @@ impl Sender {
         });
     }
 
+    /// Completes the operations whose position and outcome `next` yields, and releases their state.
     #[inline]
     pub(crate) fn complete_operations(
         &mut self,

@@ -9,6 +9,8 @@ use crate::client::ids::{RequestId, SLOTS_MAX};
 use crate::client::outcome::{Class, Ticket};
 use crate::client::request::{Operation, Request, Role};
 
+/// The requests in flight.
+///
 /// An operation keeps its rid when it is [detached](Self::detach) from its bundle, so several
 /// requests can share a rid.
 #[derive(Debug)]
@@ -138,6 +140,8 @@ impl Requests {
         search(self.rids.find(rid)?).or_else(|| self.detached_with(rid).find_map(search))
     }
 
+    /// Finds an operation's request and position.
+    ///
     /// Only cancellation needs this, so there's no index.
     pub(crate) fn find_by_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
         self.iter()

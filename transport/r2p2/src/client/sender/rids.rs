@@ -27,6 +27,8 @@ impl Rids {
         }
     }
 
+    /// Assigns the next free rid to `id`, or returns `None` if all are in flight.
+    ///
     /// At most half of the rids are in flight, so this checks fewer than two on average.
     pub(super) fn allocate(&mut self, id: RequestId) -> Option<u16> {
         let rid = self.take_next(Some(id))?;
@@ -69,6 +71,7 @@ impl Rids {
         rid <= self.mask && u64::from(self.age(rid)) < self.issued
     }
 
+    /// Advances to the next free rid and records its `owner`.
     #[inline]
     fn take_next(&mut self, owner: Option<RequestId>) -> Option<u16> {
         let count = usize::from(self.mask) + 1;

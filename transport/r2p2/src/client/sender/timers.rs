@@ -68,6 +68,7 @@ impl Timers {
         }
     }
 
+    /// Stores `timer` at `position` and restores the heap order.
     #[inline]
     fn sift(&mut self, mut position: usize, timer: Timer) {
         while position > 0 && timer < self.heap[(position - 1) / 2] {

@@ -24,6 +24,8 @@ impl Contact {
         self.report = None;
     }
 
+    /// Returns when to report lost contact, or `None` if no update is unconfirmed.
+    ///
     /// Reports come at least `expiry` after both the last confirmation and the previous report.
     pub(super) fn report_at(&self, confirmed_at: Instant, expiry: Duration) -> Option<Instant> {
         // If the client stalled and sent its keep-alive late, still give the servers the usual
@@ -35,6 +37,7 @@ impl Contact {
         Some(overdue_at.max(period_start + expiry))
     }
 
+    /// Creates a report if one is due, replacing any pending one.
     pub(super) fn report_if_due(
         &mut self,
         now: Instant,

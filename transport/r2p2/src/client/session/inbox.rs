@@ -178,6 +178,7 @@ impl Inbox {
                 .is_some_and(|(_, end)| *end > first)
     }
 
+    /// Builds an unlabeled SACK for the gaps up to `newest`.
     pub(super) fn sack(&self, newest: u64) -> Sack {
         let gaps = self
             .gaps

@@ -36,6 +36,8 @@ impl Sessions {
         self.table.opening().is_some() || self.updates.in_flight().is_some()
     }
 
+    /// Opens a session.
+    ///
     /// Returns `false` if the id is 0 or already in use.
     pub(crate) fn open(&mut self, client: u64, requested_at: Instant) -> bool {
         let is_new = self.table.open(client, requested_at);
@@ -68,6 +70,7 @@ impl Sessions {
         }
     }
 
+    /// Reassembles an event or probe for the current session, and passes it to the inbox.
     pub(crate) fn handle_event(&mut self, datagram: &Datagram<'_>, cx: &mut Context) {
         let &Datagram {
             now,

@@ -66,6 +66,8 @@ impl Session {
         (self.completed.len() as u64) < window
     }
 
+    /// Allocates the next seq.
+    ///
     /// The caller must have checked [`has_space`](Self::has_space).
     fn allocate_seq(&mut self) -> u64 {
         let seq = self.first_unacked + self.completed.len() as u64;
@@ -224,6 +226,8 @@ impl SessionTable {
         }
     }
 
+    /// Makes `client` the current session.
+    ///
     /// Returns `false` if the id is 0 or already in use.
     pub(crate) fn open(&mut self, client: u64, requested_at: Instant) -> bool {
         if client == 0 || self.get(client).is_some() {
@@ -273,6 +277,7 @@ impl SessionTable {
         }
     }
 
+    /// Builds the session header extension.
     pub(crate) fn extension(&self, role: Role, config: &ClientConfig) -> Option<wire::Session> {
         match role {
             Role::Open { nonce } => {

@@ -23,6 +23,8 @@ pub(crate) const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// below half of that.
 const CLOCK_DRIFT_DIVISOR: u32 = 500;
 
+/// What an update asks the servers to do with the session.
+///
 /// The discriminant is sent on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum UpdateKind {
@@ -159,6 +161,8 @@ impl SessionUpdates {
         Some(sessions.last_used_at()? + (expiry - expiry / CLOCK_DRIFT_DIVISOR))
     }
 
+    /// Caps the retransmission timeout of an update.
+    ///
     /// The normal timeout may exceed the expiry, so one lost keep-alive could end the session. A
     /// deaf leader could end it too, because followers only forward retransmitted updates.
     pub(crate) fn retransmit_timeout_max(&self) -> Duration {

@@ -118,6 +118,8 @@ impl Repair {
         self.search.as_ref().map(Search::next_due)
     }
 
+    /// Starts the next read or fetch.
+    ///
     /// Returns whether the repair is complete.
     pub(crate) fn advance(
         &mut self,
@@ -157,6 +159,7 @@ impl Repair {
         false
     }
 
+    /// Appends the readable records of a WAL read, or starts a search if there are none.
     pub(crate) fn handle_read(
         &mut self,
         now: Instant,
@@ -180,6 +183,8 @@ impl Repair {
         }
     }
 
+    /// Handles a member's reply by storing the entries that it supplies, or by truncating the log
+    /// if the lost entry was never committed.
     pub(crate) fn handle_reply(
         &mut self,
         now: Instant,

@@ -219,6 +219,7 @@ impl Search {
         }
     }
 
+    /// Buffers a piece of the lost record, and returns the records once at least one is complete.
     fn handle_bytes(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Outcome {
         self.denied_by.remove(&from);
         self.denied_polls = 0;
@@ -246,6 +247,7 @@ impl Search {
         Outcome::Pending
     }
 
+    /// Logs why the search is stuck, and what the operator can do about it.
     fn log_stalled_search(&self, members: &[MemberId]) {
         let describe_reply = |member: &MemberId| {
             let reply = match self.last_replies.get(&member.node()) {

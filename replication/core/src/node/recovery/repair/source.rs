@@ -119,6 +119,7 @@ impl RepairSource {
             .is_some_and(|pending| pending.fetch.index == first)
     }
 
+    /// Answers the pending request, and passes on any read error.
     pub(crate) fn handle_read(
         &mut self,
         read: Result<Vec<StoredRecord>, StorageError>,

@@ -100,6 +100,7 @@ impl Bodies {
             && !self.unordered.contains(&head.identity)
     }
 
+    /// Checks whether an arriving request is a duplicate, and counts it if so.
     pub(crate) fn check_duplicate(
         &mut self,
         head: &RequestHead,
@@ -180,6 +181,8 @@ impl Bodies {
             self.unordered.expire_older(now, Duration::ZERO) as u64;
     }
 
+    /// Drops requests that have waited too long for an entry.
+    ///
     /// A leader drops unordered requests sooner than its followers, because it can no longer order
     /// them and they would crowd out new ones.
     pub(crate) fn expire(&mut self, now: Instant, is_leader: bool, out: &mut Outbox) {
@@ -435,6 +438,8 @@ impl Bodies {
         }
     }
 
+    /// Replies with the requested pieces that we hold and the identities of those we don't, in
+    /// datagram-sized messages where possible.
     pub(crate) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let budget = cx.out.packet_max().saturating_sub(REPLY_HEADROOM);

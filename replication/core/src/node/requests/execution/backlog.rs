@@ -150,6 +150,7 @@ impl Backlog {
         self.total_reads.saturating_sub(self.reads_done)
     }
 
+    /// Removes the rounds that end at or before `progress`, and updates the pace.
     #[inline]
     fn remove_complete(&mut self, now: Instant, progress: RoundEnd) {
         let mut completed = 0;
@@ -221,6 +222,8 @@ impl Backlog {
         now.since(oldest.dispatched_at)
     }
 
+    /// Returns the congestion mark for `request`.
+    ///
     /// If `request` may have overtaken older ones, a short wait doesn't prove that the queue has
     /// drained.
     #[inline]

@@ -176,6 +176,8 @@ impl Divergence {
         }
     }
 
+    /// Records our own hash.
+    ///
     /// Returns `false` if a snapshot has since replaced the hashed state.
     pub(super) fn record_own_hash(&mut self, hash: StateHash) -> bool {
         if guard!("own-hash-outdated", hash.index < self.first_uncompared) {
@@ -185,6 +187,8 @@ impl Divergence {
         true
     }
 
+    /// Records a peer's hash.
+    ///
     /// Returns `false` for index 0, which means that the peer has no hash yet.
     pub(super) fn record_peer_hash(&mut self, from: MemberId, hash: StateHash) -> bool {
         if hash.index == 0 {
@@ -332,6 +336,7 @@ impl Divergence {
         self.quarantine(index, repair_min, cx.out);
     }
 
+    /// Handles hashes without a quorum.
     fn handle_disputed(&mut self, newest: LogIndex, repair_min: LogIndex, cx: &mut Context<'_>) {
         let Dispute { since, index } = *self.dispute.get_or_insert(Dispute {
             since: cx.now,
@@ -379,6 +384,8 @@ impl Divergence {
         self.is_repair_held = false;
     }
 
+    /// If we defer to the leader and its hash differs, abandons our state in order to fetch the
+    /// leader's.
     fn yield_to_leader(&mut self, repair_min: LogIndex, cx: &mut Context<'_>) {
         let raft = cx.raft;
         if !self.is_deferring {
@@ -427,6 +434,7 @@ impl Divergence {
         self.quarantine(index, repair_min, out);
     }
 
+    /// Quarantines a state whose replay produced different replies with the same build.
     pub(super) fn handle_replay_mismatch(
         &mut self,
         now: Instant,
@@ -447,6 +455,8 @@ impl Divergence {
         self.quarantine(changed.index(), repair_min, out);
     }
 
+    /// Stops the node after a replay mismatch if no member can supply a state in time.
+    ///
     /// After a replay mismatch, any member that has sent us a hash can supply a state, because
     /// members only share the hashes of verified states.
     pub(super) fn stop_if_unrepairable(
@@ -490,6 +500,8 @@ impl Divergence {
         self.next_repair_at = now + REPAIR_INTERVAL_MIN;
     }
 
+    /// Discards our hashes and ends any divergence, because the snapshot at `index` replaces our
+    /// state.
     pub(super) fn handle_state_replaced(&mut self, index: LogIndex, out: &mut Outbox) {
         let me = self.config.me;
         self.digests.retain(|member| member != me);

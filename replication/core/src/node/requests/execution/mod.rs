@@ -307,6 +307,8 @@ impl Execution {
         true
     }
 
+    /// Records the leader's commit index, which we must reach to be up to date.
+    ///
     /// The leader's commit index is ignored until an entry of the current term commits, because it
     /// may be far too low before that, for example after all nodes restart.
     pub(crate) fn record_leader_commit(
@@ -508,6 +510,8 @@ impl Execution {
         true
     }
 
+    /// Records that we must answer the entry at `index`, and tells the applier if NAT requires a
+    /// different reply address.
     #[inline]
     fn record_owed_reply(
         &mut self,
@@ -524,6 +528,7 @@ impl Execution {
         cx.counters().replies_assigned += u64::from(operations);
     }
 
+    /// Dispatches an entry in `unreplicated` mode, which has no log.
     #[inline(always)]
     pub(crate) fn dispatch_unreplicated(
         &mut self,
@@ -671,6 +676,7 @@ impl Execution {
         stop_if_incompatible(self.config.service.check_change(from, to), out)
     }
 
+    /// Tells the applier to install a snapshot and continue from there.
     pub(crate) fn install(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
         verify!(
             info.index >= self.divergence.trusted_from(),
@@ -809,6 +815,8 @@ impl Execution {
         true
     }
 
+    /// Records a peer's state hash, if it has one yet.
+    ///
     /// If this returns `true`, call [`Self::judge_state`].
     pub(crate) fn handle_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
         self.divergence.record_peer_hash(from, state)

@@ -38,6 +38,8 @@ impl QueuedReads {
         !self.by_index.is_empty() && self.identities.contains_key(&head.identity)
     }
 
+    /// Forgets the reads up to `index`.
+    ///
     /// A later retransmission means that the reply was lost, so the read must be executed again.
     #[inline]
     pub(super) fn handle_applied(&mut self, index: LogIndex) {

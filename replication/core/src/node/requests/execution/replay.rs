@@ -81,6 +81,8 @@ impl Replay {
             .map(|(hash, _)| hash.index)
     }
 
+    /// Compares a `replayed` hash with the next stored one, and moves past it unless that reveals
+    /// an unaccepted mismatch.
     pub(super) fn compare(&mut self, replayed: StateHash, out: &mut Outbox) -> Comparison {
         let Some((stored, outcome)) = self.remaining_hashes.iter().next() else {
             return Comparison::Skipped;

@@ -80,6 +80,7 @@ impl Forwarders {
         self.next_announce_at = now;
     }
 
+    /// Reports the membership, or registers this node as a worker, when that is due.
     pub(crate) fn announce(
         &mut self,
         now: Instant,

@@ -250,6 +250,8 @@ impl Intake {
         self.server.handle_timeout(now);
     }
 
+    /// Validates a request and determines its kind.
+    ///
     /// Returns `None` if the request is invalid or already handled: admin requests go straight to
     /// the driver, and pulls for the rest of a large reply to the applier.
     #[inline]
@@ -356,6 +358,7 @@ impl Intake {
         ))
     }
 
+    /// Whether a request is a read from a session that may bypass the log.
     fn is_direct_read(&self, head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
         let policy_allows = match request.policy {
             // The client has chosen this node.
@@ -381,6 +384,7 @@ impl Intake {
         self.classify(head, body).reads.count_ones() == u32::from(head.operations())
     }
 
+    /// Runs the service's classifier on each operation of a request, catching panics.
     #[inline]
     fn classify(&self, head: &RequestHead, body: &[u8]) -> Classes {
         let classify_one =
@@ -623,6 +627,8 @@ impl Intake {
         }
     }
 
+    /// Adds a request to the unordered set.
+    ///
     /// If the unordered set is full, a leader rejects the request.
     pub(crate) fn insert(
         &mut self,
@@ -733,6 +739,8 @@ impl Intake {
         }
     }
 
+    /// Rejects an oversized request.
+    ///
     /// A session client is told the limit. A sessionless one gets a DROP, which is safe here
     /// because every node rejects the request.
     fn refuse_too_long(&mut self, head: &RequestHead, cx: &mut Context<'_>) {
@@ -772,6 +780,7 @@ impl Intake {
     }
 }
 
+/// Whether a bundle is well-formed.
 fn is_valid_bundle(head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
     let Some(session) = head.session else {
         return false;
@@ -797,6 +806,7 @@ fn is_out_of_range(session: Session) -> bool {
     session.client != 0 && largest >= NUMBER_MAX
 }
 
+/// Reads a request's deadline and counts the congestion that its client reports.
 #[inline]
 fn record_arrival(
     request: &IncomingRequest<'_>,

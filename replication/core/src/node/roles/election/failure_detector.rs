@@ -139,6 +139,7 @@ impl FailureDetector {
         self.ticks_since_heartbeat >= TICKS_MAX || self.silent >= TICKS_MAX
     }
 
+    /// Counts a tick, and returns whether the usual limit has been reached.
     pub(super) fn tick(&mut self) -> bool {
         self.silent = self.silent.saturating_add(1);
         self.ticks_since_heartbeat = self.ticks_since_heartbeat.saturating_add(1);

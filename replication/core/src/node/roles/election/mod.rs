@@ -147,6 +147,7 @@ impl Election {
         true
     }
 
+    /// Records that `from` leads the current `term`, and withdraws any suspicion.
     pub(crate) fn record_leader_alive(
         &mut self,
         now: Instant,
@@ -415,6 +416,7 @@ impl Election {
         is_due && raft.role() == Role::Follower && raft.leader().is_none()
     }
 
+    /// Retransmits the vote requests with exponential backoff.
     pub(crate) fn retransmit_vote_requests(
         &mut self,
         now: Instant,

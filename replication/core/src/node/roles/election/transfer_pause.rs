@@ -34,6 +34,8 @@ impl TransferPause {
         self.count
     }
 
+    /// Records the start of a transfer.
+    ///
     /// `count` is the number of recent transfers, including this one.
     pub(crate) fn record(&mut self, now: Instant, window: Duration, count: u8) {
         *self = Self {
@@ -42,6 +44,8 @@ impl TransferPause {
         };
     }
 
+    /// Number of recent transfers.
+    ///
     /// The count resets only after twice the longest pause, so clients can't provoke more frequent
     /// transfers by waiting it out.
     fn recent_transfers(&self, now: Instant, window: Duration) -> u8 {

@@ -256,6 +256,7 @@ impl Aggregation {
             .send_to_aggregator(cx.raft.term(), &Message::Arm(arm));
     }
 
+    /// Handles the reply to an Arm.
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
         let is_awaiting_reply = matches!(self.state, State::Arming { .. });
         let is_reply = is_awaiting_reply && armed.request == self.arm_sequence;
@@ -502,6 +503,8 @@ impl Aggregation {
         self.back_off()
     }
 
+    /// Records the aggregator's commit index, and adapts the timeouts if it covers the awaited
+    /// Append.
     fn record_announced_commit(&mut self, now: Instant, commit: LogIndex) {
         self.announced = self.announced.max(commit);
         let Some(awaited) = self.awaited_append.filter(|awaited| awaited.last <= commit) else {

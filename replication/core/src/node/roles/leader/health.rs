@@ -99,6 +99,8 @@ impl Losses {
 }
 
 impl Health {
+    /// Counts an ordered request.
+    ///
     /// `forwarded` is the request's head if it was known only from ForwardIds.
     pub(super) fn ordered(&mut self, forwarded: Option<&RequestHead>) {
         self.ordered += 1;
@@ -117,6 +119,7 @@ impl Health {
         self.losses.missed_requests += 1;
     }
 
+    /// Returns a successor if this leader is deaf, unless an earlier transfer was too recent.
     pub(super) fn successor_if_deaf(
         &mut self,
         config: &NodeConfig,
@@ -322,6 +325,7 @@ impl Health {
         self.disk_lag
     }
 
+    /// Whether committed entries have been waiting for `timeout` without any being applied.
     fn is_stuck(
         &mut self,
         now: Instant,

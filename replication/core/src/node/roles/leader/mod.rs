@@ -290,6 +290,7 @@ impl Leader {
         Some(batch.entries)
     }
 
+    /// Dequeues the requests that Raft has appended from index `first` on.
     pub(crate) fn finish_batch(&mut self, first: LogIndex, log: &Log, out: &mut Outbox) {
         let counters = out.counters_mut();
         counters.batches_proposed += 1;
@@ -369,6 +370,8 @@ impl Leader {
         }
     }
 
+    /// Whether to fetch a request that `from` reported in ForwardIds.
+    ///
     /// A request may be worth fetching even if it is in the log, because the follower's copy
     /// carries the client's current address.
     fn wants_forwarded_id(
@@ -491,6 +494,8 @@ impl Leader {
 }
 
 impl Leader {
+    /// Sends new entries and commit indexes to the followers, and reports the leader's own progress
+    /// to the aggregator.
     pub(crate) fn replicate(&mut self, applied: LogIndex, peers: &Peers, cx: &mut Context<'_>) {
         let time = self.time(cx.now);
         let Self {
@@ -648,6 +653,8 @@ impl Leader {
         &mut self.aggregation
     }
 
+    /// Records a member's progress as reported by the aggregator.
+    ///
     /// Returns whether the caller must pass `progress` to Raft as an acknowledgement.
     pub(crate) fn record_aggregated_progress(
         &mut self,
@@ -711,6 +718,7 @@ impl Leader {
 }
 
 impl Leader {
+    /// Returns the pending upgrade, if any member supports a newer service version or format.
     pub(crate) fn pending_upgrade(
         &self,
         now: Instant,

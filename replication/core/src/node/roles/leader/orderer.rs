@@ -100,6 +100,7 @@ enum Unorderable {
 }
 
 impl Orderer {
+    /// Queues all unordered requests, and rebuilds the replier queues from the unapplied entries.
     pub(super) fn new(
         config: &Arc<NodeConfig>,
         raft: &Consensus,
@@ -227,6 +228,7 @@ impl Orderer {
         }
     }
 
+    /// Creates entries for the requests at the front of the queue, and assigns their repliers.
     pub(super) fn next_batch(
         &mut self,
         position: LogPosition,
@@ -320,6 +322,8 @@ impl Orderer {
         applied + 1 >= self.term_start
     }
 
+    /// Returns the reason, if any, why a request must no longer be ordered.
+    ///
     /// The estimated execution delay is capped relative to the wait so far, so that a bad estimate
     /// never drops a request that has just arrived or has a distant deadline.
     #[inline]
@@ -387,6 +391,8 @@ impl Orderer {
         Some(replier)
     }
 
+    /// Dequeues a request that has been ordered.
+    ///
     /// Returns whether the dequeued request was known only from ForwardIds.
     pub(super) fn pop(&mut self) -> bool {
         self.pending
@@ -453,6 +459,8 @@ struct OrderedBody {
 }
 
 impl ByteWindow {
+    /// Whether `len` more bytes fit.
+    ///
     /// An empty window accepts any size, so that a large body can't block the queue.
     fn fits(&self, len: usize, bytes_max: usize) -> bool {
         self.total_bytes + len <= bytes_max || self.bodies.is_empty()

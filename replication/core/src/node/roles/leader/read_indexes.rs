@@ -60,6 +60,7 @@ impl ReadIndexes {
         }
     }
 
+    /// Assigns a read index to a query, and queues it until a quorum confirms this leader's term.
     pub(super) fn handle_query(
         &mut self,
         from: MemberId,

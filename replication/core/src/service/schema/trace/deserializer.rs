@@ -230,6 +230,8 @@ impl CompoundAccess<'_> {
         self.next_on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample { .. })
     }
 
+    /// Deserializes the part at `position`, which stays on the route only if it is the route's next
+    /// step.
     fn enter_part<T>(
         &mut self,
         position: usize,
@@ -248,6 +250,8 @@ impl CompoundAccess<'_> {
         SlotDeserializer::enter(self.tracer, location, run)
     }
 
+    /// Returns how many items to put in an option, sequence or map.
+    ///
     /// An option, sequence or map stays empty unless we need an item to reach the target or to vary
     /// the value.
     fn choose_item_count(&mut self) -> usize {

@@ -63,6 +63,7 @@ fn self_describing_error(place: &str, rust_type: &str) -> String {
     format!("{place} needs a self-describing encoding, which postcard is not. {remedy}")
 }
 
+/// Checks that generated values of `T` can be decoded again after they have been encoded.
 fn check_round_trips<T: Message>(tracer: &mut Tracer) -> Result<(), String> {
     for (sample, place) in generate_samples::<T>(tracer) {
         match catch(|| round_trip_error(&sample)) {

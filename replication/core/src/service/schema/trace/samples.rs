@@ -62,6 +62,8 @@ const NUMBERS: &[u64] = &[
 /// Variations to try before concluding that a type accepts none.
 pub(super) const VARIATIONS_MAX: u32 = 200;
 
+/// Determines one sample value.
+///
 /// Variation 0 gives the simplest values. Odd variations give ever longer lists, and ascending
 /// numbers to satisfy rules like "start before end". Even ones cycle through `SAMPLE_STRINGS` and
 /// `NUMBERS`.

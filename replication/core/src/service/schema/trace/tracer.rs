@@ -137,6 +137,7 @@ impl Tracer {
         }
     }
 
+    /// Discovers all parts of a type.
     pub(super) fn explore(
         &mut self,
         run_pass: &dyn Fn(&mut Self, Location<'_>) -> Result<(), Refused>,
@@ -222,6 +223,8 @@ impl Tracer {
         self.slots[slot].panics += 1;
     }
 
+    /// Leaves the slot at `location`.
+    ///
     /// If the slot's type rejected the sample, prepares the next pass to try another. Fails if this
     /// pass has ended.
     pub(super) fn leave_slot(
@@ -349,6 +352,9 @@ impl Tracer {
         self.tables.insert(id, table);
     }
 
+    /// Records a compound type in `slot` and returns its id, which is reused if the type has been
+    /// seen before.
+    ///
     /// `rust_type` is `None` for the fields of a variant, which occur nowhere else.
     pub(super) fn record_compound(
         &mut self,
@@ -398,6 +404,8 @@ impl Tracer {
         self.compounds[id].identities[name_index] = Some(identity);
     }
 
+    /// Records whether the field at `position` has a default, given the `result` of deserializing
+    /// without it.
     pub(super) fn record_omitted(
         &mut self,
         id: CompoundId,
@@ -510,6 +518,7 @@ impl Tracer {
         }
     }
 
+    /// Builds the schema, numbering shapes breadth first, and lists its tables.
     pub(super) fn build_schema(&self) -> (Schema, Vec<(ShapeId, TableType)>) {
         let mut contents = vec![self.slots[ROOT].content];
         let mut shapes = Vec::new();
@@ -549,6 +558,7 @@ impl Tracer {
         }
     }
 
+    /// Converts a compound type to a shape.
     fn build_shape(&self, id: CompoundId, intern: &mut dyn FnMut(Content) -> ShapeId) -> Shape {
         let Compound { layout, slots, .. } = &self.compounds[id];
         let content = |position: usize| self.slots[slots.start + position].content;

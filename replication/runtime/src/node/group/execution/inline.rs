@@ -87,6 +87,7 @@ impl Inline {
         }
     }
 
+    /// Takes back the applier if its restore has finished, without blocking.
     fn take_restored(&mut self) -> Result<(), RunError> {
         let ApplierSlot::Restoring(restored) = &self.applier else {
             return Ok(());
@@ -111,6 +112,8 @@ impl Execution for Inline {
         self.is_waiting = false;
     }
 
+    /// Executes queued jobs until the time slice runs out or none can proceed, then collects their
+    /// replies and progress.
     fn advance(&mut self, replies: &mut TransmitBatch, _: Mark) -> Result<bool, RunError> {
         self.take_restored()?;
         let ApplierSlot::Ready(applier) = &mut self.applier else {

@@ -35,6 +35,7 @@ pub(super) struct Job {
     pub(super) stage_times: Option<StageTimes>,
 }
 
+/// Replaces the first job, which must be a bundle, with one job per operation.
 fn split_first_bundle(jobs: &mut VecDeque<Job>) {
     let Some(Job {
         work: Work::Apply(bundle),

@@ -201,6 +201,7 @@ impl<'a> Connections<'a> {
         while matches!(self.wake_up.read(&mut [0; 64]), Ok(1..)) {}
     }
 
+    /// Replaces the members to watch, and drops the connections to former ones.
     fn set_members(&mut self, mut members: Vec<(MemberId, Address)>) {
         // The handshake authenticates the accepting side's address, so track where this node is.
         if let Some(index) = members.iter().position(|(id, _)| *id == self.hello.member) {
@@ -317,6 +318,7 @@ impl<'a> Connections<'a> {
         }
     }
 
+    /// Accepts pending connections from members' hosts, and refuses all others.
     fn accept(&mut self, report: &mut impl FnMut(PeerProcess)) {
         while let Some(Ok((stream, from))) = self.listener.as_ref().ok().map(TcpListener::accept) {
             self.evict_unidentified();
@@ -346,6 +348,8 @@ impl<'a> Connections<'a> {
         }
     }
 
+    /// Registers `stream` for polling and returns its token.
+    ///
     /// `dialed` is `None` for an incoming connection.
     fn register(
         &mut self,
@@ -385,6 +389,7 @@ impl<'a> Connections<'a> {
         Some(self.last_token)
     }
 
+    /// Handles a poll event, calling `report` if it shows that the peer has exited.
     fn handle_event(&mut self, token: Token, report: &mut impl FnMut(PeerProcess)) {
         let Some(connection) = self.connections.get_mut(&token) else {
             return;
@@ -500,6 +505,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
+    /// Drives the handshake, and detects the end of the connection.
     fn advance(&mut self, hello: &Hello, secrets: &[Secret]) -> Status {
         if !self.is_connected {
             match self.stream.take_error() {

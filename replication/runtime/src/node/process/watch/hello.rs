@@ -40,6 +40,8 @@ impl Handshake {
         &self.own_greeting
     }
 
+    /// Processes `bytes` from the peer, and returns the next step.
+    ///
     /// `dialed` is the accepting side's configured address.
     pub(super) fn receive(
         &mut self,

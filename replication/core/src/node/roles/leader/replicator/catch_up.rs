@@ -199,6 +199,7 @@ impl CatchUp {
         delivered_count > 0
     }
 
+    /// Forgets the repairs and unacknowledged Appends that `matched` covers.
     fn release_up_to(&mut self, matched: LogIndex) {
         while let Some(repair) = self.repairs.first_entry()
             && *repair.key() <= matched

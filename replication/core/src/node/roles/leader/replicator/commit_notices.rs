@@ -20,6 +20,7 @@ impl CommitNotices {
         self.announced_persisted = persisted;
     }
 
+    /// Sends a commit notice if a node is waiting for an index that the followers don't know yet.
     pub(super) fn send_if_awaited(
         &mut self,
         aggregator_commit: LogIndex,

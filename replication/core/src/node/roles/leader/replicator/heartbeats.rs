@@ -39,6 +39,7 @@ impl Heartbeats {
         self.is_due = true;
     }
 
+    /// Updates whether the leader is cut off from its quorum.
     pub(super) fn tick_quorum_silence(
         &mut self,
         now: Instant,
@@ -62,6 +63,7 @@ impl Heartbeats {
         }
     }
 
+    /// Sends a heartbeat if one is due.
     pub(super) fn send_if_due(
         &mut self,
         log_time: Instant,

@@ -214,6 +214,8 @@ impl Replicator {
         }
     }
 
+    /// Sends any probes, new entries, commit notice and heartbeat that are due.
+    ///
     /// `is_commit_awaited(old, new)` tells whether a node is waiting for entries between those two
     /// commit indexes.
     pub(crate) fn replicate(
@@ -296,6 +298,7 @@ impl Replicator {
         self.retransmit_unacknowledged(aggregation, cx);
     }
 
+    /// Sends the entries up to `last` to the followers that are in step.
     fn send_new_entries(
         &mut self,
         last: LogIndex,

@@ -151,6 +151,7 @@ impl Progress {
 }
 
 impl Progress {
+    /// Records an acknowledgement before Raft counts it.
     pub(super) fn record_ack(
         &mut self,
         now: Instant,
@@ -241,6 +242,8 @@ impl Progress {
         self.in_step
     }
 
+    /// Records that the follower has acknowledged up to `matched` and received an Append ending at
+    /// `arrived`.
     pub(super) fn advance_match_index(
         &mut self,
         now: Instant,
@@ -297,6 +300,7 @@ impl Progress {
         }
     }
 
+    /// Takes the follower out of step if it is silent or too far behind `last`.
     pub(super) fn fall_out_if_lagging(
         &mut self,
         now: Instant,
@@ -317,6 +321,7 @@ impl Progress {
         self.timer.expire(now);
     }
 
+    /// Returns the entries to retransmit, if the timer has expired.
     pub(super) fn take_overdue(
         &mut self,
         config: &NodeConfig,
@@ -439,6 +444,7 @@ impl Progress {
         self.send(append, cx);
     }
 
+    /// Sends a lagging but responsive follower as many entries as its window allows.
     pub(super) fn catch_up(&mut self, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
         if self.in_step || !self.was_heard_within(now, config.timing.fresh) {
@@ -502,6 +508,7 @@ impl Progress {
         }
     }
 
+    /// Tells the follower that the entries it needs have been compacted.
     pub(super) fn send_behind(&mut self, floor: &SnapshotFloor, cx: &mut Context<'_>) {
         // A transfer can take a long time. Its snapshot stays useful as long as the WAL continues
         // from it.

@@ -62,6 +62,8 @@ impl MulticastReach {
         self.copies_answered >= WARN_AFTER_COPY_REPLIES
     }
 
+    /// Records an acknowledgement.
+    ///
     /// Returns the new value of [`is_deaf`](Self::is_deaf) if it changed.
     pub(super) fn record_ack(&mut self, ack: &AppendAck) -> Option<bool> {
         let was_deaf = self.is_deaf();

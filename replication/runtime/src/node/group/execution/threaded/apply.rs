@@ -140,6 +140,7 @@ impl ApplyThread {
         }
     }
 
+    /// Handles items from the network thread until the node stops or execution fails.
     pub(super) fn run(
         mut self,
         items: &Receiver<Item>,
@@ -266,6 +267,7 @@ impl ApplyThread {
         }
     }
 
+    /// Advances the scheduled requests by one step, and returns whether anything happened.
     fn advance_workers(&mut self) -> Result<bool, RunError> {
         if self.applier.is_idle() {
             return Ok(false);
@@ -371,6 +373,8 @@ impl ApplyThread {
         Ok(())
     }
 
+    /// Makes the applier's progress available to the network thread, and wakes that thread only if
+    /// the progress is urgent or awaited.
     fn publish_progress(&mut self, now: Instant) {
         let mut progress = Progress::take_from(&mut self.applier, now);
         let previous_report = std::mem::replace(&mut self.published_report, progress.apply_report);

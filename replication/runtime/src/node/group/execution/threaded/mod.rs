@@ -126,6 +126,7 @@ impl Execution for Threaded {
         self.backlog.push(job);
     }
 
+    /// Sends the backlog to the apply thread in batches, until the channel is full.
     fn advance(&mut self, _: &mut TransmitBatch, load: Mark) -> Result<bool, RunError> {
         if self.report_request == ReportRequest::Pending
             && self.try_send(Item::ReportRequest).is_ok()
