@@ -1,4 +1,4 @@
-//! `sim swarm --guards`: counts the runs in which each [safety guard](r2p2::guard) was decisive.
+//! `sim swarm --guards`: counts the runs that trigger each [safety guard](mod@r2p2::guard).
 
 use std::collections::BTreeMap;
 

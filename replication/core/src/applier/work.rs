@@ -262,7 +262,7 @@ pub enum Work {
     },
     /// [Freeze](super::Applier::freeze) the state and write it in the background, using
     /// [`Frozen::save`](super::Frozen::save) if it [belongs in](super::Frozen::belongs_in) the
-    /// table store and [`crate::snapshot::keep`] otherwise.
+    /// table store and [`crate::snapshot::save_snapshot`] otherwise.
     Snapshot(SnapshotRequest),
     /// Replace the state, using [`Applier::restore`](super::Applier::restore) for a snapshot or
     /// [`Applier::resume`](super::Applier::resume) for on-disk tables.

@@ -2,7 +2,7 @@
 //!
 //! | Node | Input | Action in [`process_batch`] |
 //! |---|---|---|
-//! | All | Request: [`handle_incoming`] | The leader [orders](order) it and sends an Append |
+//! | All | Request: [`handle_incoming`] | The leader [orders](order_pending_requests) it and sends an Append |
 //! | Follower | Append: [`handle_append`] | Acknowledges it |
 //! | Durable | Entry on disk: [`handle_persisted`] | Acknowledges or counts it |
 //! | Leader | Acknowledgement: [`handle_ack`] | Dispatches committed entries, as on all nodes |
