@@ -3,9 +3,10 @@
 //! `hovercraft-core` defines and serves the protocol. Like that crate, this one does no I/O and
 //! reads no clock, so the runtime can drive it over sockets and the simulator in virtual time.
 //!
-//! This code is off the request path and needn't be optimized. Generic code and `async fn` bodies
-//! would be compiled in every crate that uses them, at that crate's optimization level, so drivers
-//! are trait objects and large async functions return a [`BoxFuture`].
+//! This code is not on the request path, so it doesn't need to be optimized. However, generic code
+//! and `async fn` bodies are compiled in every crate that uses them, at that crate's optimization
+//! level. To keep the code in this crate, drivers are passed as trait objects and large async
+//! functions return a [`BoxFuture`].
 
 #![forbid(unsafe_code)]
 

@@ -1,15 +1,17 @@
 //! Continuous backup and point-in-time recovery.
 //!
-//! An *archive* is a directory of ordinary backups (*bases*) and *segments* of later log entries.
-//! An [`Archiver`] writes it as a client of the cluster. A [`Replay`] turns a base and later
-//! entries into another ordinary backup.
+//! An *archive* is a directory that holds ordinary backups, called *bases*, and *segments*, which
+//! are files of the log entries committed after them. An [`Archiver`] connects to the cluster as a
+//! client and writes the archive. To recover, a [`Replay`] applies the archived entries to a base,
+//! which produces another ordinary backup.
 //!
 //! ```text
 //! DIR/INDEX-ID.snapshot          a base, with its label and signatures
 //! DIR/CLUSTER/FIRST-LAST.log     a segment
 //! ```
 //!
-//! Files get these names only once complete and never change, so a live archive is safe to copy.
+//! A file gets its final name only once it is complete, and never changes afterwards. You can
+//! therefore copy an archive while the archiver is running.
 //!
 //! See docs/internals/protocol/archive.md#archive-and-replay.
 

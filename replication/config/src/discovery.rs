@@ -1,8 +1,9 @@
 //! Discovers all nodes through a single DNS name: a headless service, or SRV records.
 //!
-//! A client only needs one address, because it asks that node for the members. Nodes must agree on
-//! the initial members, or two that see different records would create two clusters. They therefore
-//! need `initial_nodes`, and SRV targets whose names contain the node id.
+//! Discovery is simple for a client, which needs only one address and can ask that node for the
+//! other members. Nodes, however, must agree on the initial members. Otherwise, two nodes that see
+//! different DNS records would create two clusters. Nodes therefore also need the `initial_nodes`
+//! setting, and SRV targets whose names contain the node id.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,7 +1,7 @@
 //! Cluster configuration: a single TOML file shared by all of a group's nodes and clients.
 //!
-//! Every field has a default, so an empty file describes three nodes on this machine. Text for
-//! operators calls a field a *key*, as TOML does.
+//! Every field has a default, so an empty file describes three nodes on this machine. Messages and
+//! documentation for operators call a field a *key*, as TOML does.
 //!
 //! ```
 //! use hovercraft_config::{ClusterConfig, FanOut};
@@ -15,9 +15,9 @@
 //! assert!(error.to_string().contains("did you mean `fan_out`?"));
 //! ```
 //!
-//! None of this is on the request path, so the `release` profile doesn't optimize this crate. Call
-//! serde and toml only from non-generic functions, because generic ones are compiled in the
-//! optimized crates that use them.
+//! This crate is not on the request path, so the `release` profile doesn't optimize it. When
+//! working on it, call serde and toml only from non-generic functions. A generic function is
+//! compiled in the crate that uses it, where that code would be optimized after all.
 
 pub mod bind;
 mod client_options;

@@ -1,8 +1,8 @@
 //! A sled-backed [`Database`] for the manifest.
 //!
-//! sled 0.34 flushes with `sync_file_range`, which persists neither the disk cache nor the file
-//! length, so [`Database::sync`] syncs sled's log directly. That only works because our values are
-//! small; sled keeps large ones in separate files.
+//! sled 0.34 flushes with `sync_file_range`, which neither flushes the disk's cache nor persists
+//! the file's length. [`Database::sync`] therefore syncs sled's log file directly. This is enough
+//! only because our values are small. sled would keep large values in separate files.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;

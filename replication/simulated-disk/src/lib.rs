@@ -11,10 +11,12 @@
 //! | Full disk | Writes that need a new page fail |
 //! | Bit flip | Visible to readers until overwritten |
 //!
-//! A [`Trap`] can fire between any two changes, or in the middle of a write. A background job runs
-//! when awaited, before a random change, or on request.
+//! A test can set a [`Trap`] to inject a fault between any two changes to the disk, or in the
+//! middle of a write. A background job runs when it is awaited, before a randomly chosen change, or
+//! when the test asks for it.
 //!
-//! This is a crate because a feature of `hovercraft-storage` would rebuild everything above it.
+//! The simulated disk is a separate crate, not a feature of `hovercraft-storage`, because enabling
+//! a feature would rebuild every crate that depends on that one.
 
 #![forbid(unsafe_code)]
 

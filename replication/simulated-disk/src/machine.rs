@@ -105,13 +105,20 @@ struct Capacity {
     usable: u64,
 }
 
+/// A trap that fires after `changes_left` more changes.
+#[derive(Clone, Copy, Debug)]
+struct PendingTrap {
+    trap: Trap,
+    changes_left: u32,
+}
+
 #[derive(Debug)]
 pub(super) struct Machine {
     tree: Tree,
     rng: SmallRng,
     fault: Option<Fault>,
     capacity: Option<Capacity>,
-    trap: Option<(Trap, u32)>,
+    trap: Option<PendingTrap>,
     changes_until_copy: Option<u32>,
     captured_copy: Option<Tree>,
     process: u64,
@@ -191,7 +198,7 @@ impl Machine {
     }
 
     pub(super) fn set_trap(&mut self, trap: Option<(Trap, u32)>) {
-        self.trap = trap;
+        self.trap = trap.map(|(trap, changes_left)| PendingTrap { trap, changes_left });
     }
 
     pub(super) fn has_trap(&self) -> bool {
@@ -235,9 +242,15 @@ impl Machine {
 
         let simulated_error = || Err(io::Error::other("simulated I/O error"));
         match &mut self.trap {
-            Some((_, changes_left @ 1..)) => *changes_left -= 1,
-            Some((Trap::FailedSync, _)) if change != Change::SyncFile => {}
-            Some((trap, _)) => {
+            Some(PendingTrap {
+                changes_left: changes_left @ 1..,
+                ..
+            }) => *changes_left -= 1,
+            Some(PendingTrap {
+                trap: Trap::FailedSync,
+                ..
+            }) if change != Change::SyncFile => {}
+            Some(PendingTrap { trap, .. }) => {
                 let trap = *trap;
                 self.trap = None;
                 self.has_crashed = trap == Trap::Crash;

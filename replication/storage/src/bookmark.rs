@@ -1,14 +1,16 @@
-//! The `bookmark` file, which caches the result of replaying the WAL up to some batch.
+//! The `bookmark` file, which lets a node start without reading its whole WAL.
 //!
-//! It is written after each checkpoint, and never synced, because startup can fall back to reading
-//! the whole WAL.
+//! At startup, a node replays the WAL to rebuild its state and the WAL's index. A *bookmark* saves
+//! the result of that replay up to some batch, so that the next startup only has to read the later
+//! batches. It is written after each checkpoint. It is never synced, because startup can always
+//! fall back to reading the whole WAL.
 //!
 //! All integers are 8 bytes, big-endian.
 //!
 //! - WAL version, boot id
 //! - next batch, offset of the previous one in the last segment
 //! - segment count, then for each: number, first batch, salt, end, highest entry
-//! - index point count, then for each: entry, segment, offset
+//! - seek point count, then for each: entry, segment, offset
 //! - a summary ([`codec`])
 //! - a checksum of all the above
 
@@ -20,7 +22,7 @@ use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::id::LogIndex;
 
 use crate::codec::{self, Payload};
-use crate::index::{Extent, Point};
+use crate::index::{Extent, SeekPoint};
 use crate::record::{SegmentHeader, VERSION};
 
 /// Enough for a WAL of about 160 GiB.
@@ -31,7 +33,7 @@ pub(crate) struct Bookmark {
     pub(crate) next_batch: u64,
     pub(crate) last_batch_offset: u64,
     pub(crate) segments: Vec<BookmarkedSegment>,
-    pub(crate) points: Vec<Point>,
+    pub(crate) seek_points: Vec<SeekPoint>,
     pub(crate) summary: Payload<'static>,
 }
 
@@ -67,8 +69,8 @@ impl Bookmark {
             let Extent { header, end } = extent;
             put_words(&[header.number, header.first_batch, header.salt, end, highest]);
         }
-        put_words(&[self.points.len() as u64]);
-        for point in &self.points {
+        put_words(&[self.seek_points.len() as u64]);
+        for point in &self.seek_points {
             put_words(&[point.first, point.segment, point.offset]);
         }
         codec::encode(&self.summary, &mut bytes);
@@ -119,12 +121,12 @@ impl Bookmark {
             .collect::<Option<_>>()?;
 
         let [point_count] = read_words(from)?;
-        let to_point = |[first, segment, at]: [u64; 3]| Point {
+        let to_point = |[first, segment, at]: [u64; 3]| SeekPoint {
             first,
             segment,
             offset: at,
         };
-        let points = (0..point_count)
+        let seek_points = (0..point_count)
             .map(|_| read_words(from).map(to_point))
             .collect::<Option<_>>()?;
 
@@ -133,7 +135,7 @@ impl Bookmark {
             next_batch: next,
             last_batch_offset: last_at,
             segments,
-            points,
+            seek_points,
             summary,
         })
     }

@@ -1,9 +1,12 @@
 //! A store's state apart from the log entries themselves.
 //!
-//! This state must survive the loss of a batch. Most batches only append entries of the last term;
-//! any other starts a new *revision*. Each record carries the revision and last index that preceded
-//! it, from which a lost append can be reconstructed. A *summary* restates the whole state, which
-//! makes up for any batch lost before it.
+//! This state, which includes the term and vote, must be recoverable even if a batch in the WAL is
+//! corrupt. Most batches only append entries of the last term. A batch that changes anything else
+//! starts a new *revision* of the state.
+//!
+//! Each WAL record notes the revision and last log index from before its batch. If a batch is lost
+//! but the revision is unchanged, the next record thus shows which entries it appended. Any other
+//! loss can be made up for only by a later *summary*, which restates the whole state.
 
 use std::borrow::Cow;
 

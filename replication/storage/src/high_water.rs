@@ -1,7 +1,8 @@
 //! A segment's *high-water mark*: an offset beyond which no record was ever written.
 //!
-//! To detect corruption, startup searches past the last readable batch for later ones. The mark,
-//! stored in the file's last page, lets it skip most of a preallocated file.
+//! To detect corruption, startup searches beyond the last readable batch for any later batches.
+//! Segment files are preallocated, so most of that space may never have been used. The mark, which
+//! is stored in the file's last page, tells the search where it can stop.
 
 use std::io;
 

@@ -1,15 +1,18 @@
-//! A sparse index from log indexes to WAL positions, shared by the writer and its readers.
+//! An in-memory index that tells readers where to find a log entry in the WAL.
 //!
-//! It covers only persisted batches in segments that the manifest lists. Its lock is never held
-//! across a system call.
+//! The WAL's writer shares the index with all readers. The index covers only persisted batches in
+//! segments that the manifest lists, and its lock is never held across a system call.
 //!
-//! The index is a list of *points*, each the position of a batch. From one point to the next, the
-//! entries are stored in one segment, in order and exactly once. That requires a point at the start
-//! of each segment and wherever entries are replaced; further points bound how far a reader must
-//! skip.
+//! The index doesn't record every entry. It stores the positions of some batches, called *seek
+//! points*. To find an entry, a reader goes to the closest seek point at or before it and scans
+//! forward.
 //!
-//! The exception is a corrupt batch, whose entries are missing or stale. Readers skip it, and a
-//! repair inserts its own point.
+//! For that to work, the entries between two seek points must be stored in one segment, in order
+//! and exactly once. The writer therefore adds a seek point at the start of each segment and
+//! wherever entries are replaced. It also adds them at regular intervals to keep the scans short.
+//!
+//! A corrupt batch breaks this rule, because its entries are missing or stale. Readers skip such a
+//! batch. When its entries are repaired, the batch with the new copies gets its own seek point.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -20,7 +23,8 @@ use hovercraft_core::storage::{Persist, Terms};
 
 use super::record::SegmentHeader;
 
-pub(super) const POINT_INTERVAL_BYTES: u64 = 64 << 10;
+/// A batch gets a seek point if it ends more than this far beyond the previous seek point.
+pub(super) const SEEK_POINT_INTERVAL_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Index(Arc<Mutex<Contents>>);
@@ -28,7 +32,7 @@ pub(super) struct Index(Arc<Mutex<Contents>>);
 #[derive(Debug, Default)]
 struct Contents {
     segments: VecDeque<Extent>,
-    points: VecDeque<Point>,
+    points: VecDeque<SeekPoint>,
     base: LogIndex,
     last: LogIndex,
 }
@@ -40,15 +44,15 @@ pub(super) struct Extent {
     pub(super) end: u64,
 }
 
-/// The position of a batch whose first entry is `first`.
+/// A position in the WAL from which a reader can scan forward to find entry `first` and later ones.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Point {
+pub(super) struct SeekPoint {
     pub(super) first: LogIndex,
     pub(super) segment: u64,
     pub(super) offset: u64,
 }
 
-/// Consecutive entries stored in order in one segment, starting at `offset`.
+/// Consecutive entries that a reader finds by scanning `segment` from the seek point at `offset`.
 #[derive(Debug)]
 pub(super) struct Span {
     pub(super) entries: RangeInclusive<LogIndex>,
@@ -100,7 +104,7 @@ impl Index {
         Some((*contents.segments.front()?, *contents.segments.back()?))
     }
 
-    /// Persisted bytes from the first point after entry `index`.
+    /// Persisted bytes from the first seek point after entry `index`.
     pub(super) fn size_after(&self, index: LogIndex) -> u64 {
         let contents = self.lock();
         let Some(point) = contents.points.iter().find(|point| point.first > index) else {
@@ -131,17 +135,24 @@ impl Contents {
 #[derive(Debug, Default)]
 pub(super) struct IndexWriter {
     index: Index,
-    pending: Vec<PendingPoint>,
+    pending: Vec<PendingSeekPoint>,
     segment: u64,
-    last_point: Option<u64>,
+    /// Offset of the latest seek point, or `None` if the next batch needs a new one.
+    last_point_offset: Option<u64>,
     next_index: LogIndex,
 }
 
 #[derive(Debug)]
-struct PendingPoint {
-    point: Point,
+struct PendingSeekPoint {
+    point: SeekPoint,
     /// For a repair, the index after its last entry.
     repair_end: Option<LogIndex>,
+}
+
+/// A copy of the index, to be saved for the next startup.
+pub(super) struct IndexParts {
+    pub(super) extents: Vec<Extent>,
+    pub(super) seek_points: Vec<SeekPoint>,
 }
 
 impl IndexWriter {
@@ -149,21 +160,21 @@ impl IndexWriter {
         self.index.clone()
     }
 
-    pub(super) fn to_parts(&self) -> (Vec<Extent>, Vec<Point>) {
+    pub(super) fn to_parts(&self) -> IndexParts {
         let contents = self.index.lock();
-        (
-            contents.segments.iter().copied().collect(),
-            contents.points.iter().copied().collect(),
-        )
+        IndexParts {
+            extents: contents.segments.iter().copied().collect(),
+            seek_points: contents.points.iter().copied().collect(),
+        }
     }
 
-    pub(super) fn set_points(&mut self, points: Vec<Point>) {
+    pub(super) fn set_seek_points(&mut self, points: Vec<SeekPoint>) {
         self.index.lock().points = points.into();
     }
 
     pub(super) fn add_segment(&mut self, header: SegmentHeader, end: u64) {
         self.segment = header.number;
-        self.last_point = None;
+        self.last_point_offset = None;
         self.index.lock().segments.push_back(Extent { header, end });
     }
 
@@ -175,37 +186,37 @@ impl IndexWriter {
             return;
         }
 
-        let point = Point {
+        let point = SeekPoint {
             first: batch.first,
             segment: self.segment,
             offset: offsets.start,
         };
         let end = batch.first + batch.records.len() as u64;
         if batch.is_repair {
-            self.pending.push(PendingPoint {
+            self.pending.push(PendingSeekPoint {
                 point,
                 repair_end: Some(end),
             });
-            self.force_next_point();
+            self.force_next_seek_point();
             return;
         }
 
         let needs_point = batch.first != self.next_index
             || self
-                .last_point
-                .is_none_or(|last_point| offsets.end - last_point > POINT_INTERVAL_BYTES);
+                .last_point_offset
+                .is_none_or(|previous| offsets.end - previous > SEEK_POINT_INTERVAL_BYTES);
         if needs_point {
-            self.pending.push(PendingPoint {
+            self.pending.push(PendingSeekPoint {
                 point,
                 repair_end: None,
             });
-            self.last_point = Some(offsets.start);
+            self.last_point_offset = Some(offsets.start);
         }
         self.next_index = end;
     }
 
-    pub(super) fn force_next_point(&mut self) {
-        self.last_point = None;
+    pub(super) fn force_next_seek_point(&mut self) {
+        self.last_point_offset = None;
     }
 
     /// Exposes the added batches, which are persisted up to `end`.
@@ -218,7 +229,7 @@ impl IndexWriter {
             last,
         } = &mut *contents;
 
-        for PendingPoint { point, repair_end } in self.pending.drain(..) {
+        for PendingSeekPoint { point, repair_end } in self.pending.drain(..) {
             if let Some(end) = repair_end {
                 insert_repair_point(points, point, end);
                 continue;
@@ -260,10 +271,10 @@ impl IndexWriter {
 }
 
 /// Redirects the entries `point.first..end` to `point`, leaving later ones where they were.
-fn insert_repair_point(points: &mut VecDeque<Point>, point: Point, end: LogIndex) {
+fn insert_repair_point(points: &mut VecDeque<SeekPoint>, point: SeekPoint, end: LogIndex) {
     let replaced_start = points.partition_point(|other| other.first < point.first);
     let replaced_end = points.partition_point(|other| other.first <= end);
-    let continuation = replaced_end.checked_sub(1).map(|position| Point {
+    let continuation = replaced_end.checked_sub(1).map(|position| SeekPoint {
         first: end,
         ..points[position]
     });

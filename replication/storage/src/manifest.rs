@@ -52,6 +52,12 @@ pub(super) struct Manifest {
     safety: Safety,
 }
 
+/// A manifest value: a number and any bytes stored after it.
+struct Value {
+    number: u64,
+    payload: Bytes,
+}
+
 impl Manifest {
     pub(super) fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
         Ok(Self {
@@ -93,18 +99,21 @@ impl Manifest {
     }
 
     pub(super) fn number(&self, key: ManifestKey) -> Result<u64, StorageError> {
-        let (number, _) = self.get(key.key())?;
+        let Value { number, .. } = self.get(key.key())?;
         Ok(number)
     }
 
     pub(super) fn safe_point(&self) -> Result<SafePoint, StorageError> {
-        let (next, bytes) = self.get(SAFE)?;
-        let (summary, _) = codec::parse(next, bytes)?;
+        let Value {
+            number: next,
+            payload,
+        } = self.get(SAFE)?;
+        let (summary, _) = codec::parse(next, payload)?;
         Ok(SafePoint { next, summary })
     }
 
-    /// Reads and verifies a value, and returns its number and the bytes after it.
-    fn get(&self, key: &str) -> Result<(u64, Bytes), StorageError> {
+    /// Reads and verifies a value.
+    fn get(&self, key: &str) -> Result<Value, StorageError> {
         let Some(bytes) = self.db.get(key)? else {
             return Err(StorageError::Damaged(format!(
                 "the register `{key}` is missing"
@@ -123,7 +132,10 @@ impl Manifest {
         };
 
         match value.get_u16() {
-            record::VERSION => Ok((value.get_u64(), Bytes::copy_from_slice(value))),
+            record::VERSION => Ok(Value {
+                number: value.get_u64(),
+                payload: Bytes::copy_from_slice(value),
+            }),
             found => Err(StorageError::Version {
                 found,
                 known: record::VERSION,

@@ -1,8 +1,9 @@
 //! Reads the WAL concurrently with its writer.
 //!
-//! Only bytes published in the [index](super::index) are read, and they don't change while their
-//! segment is listed there. A removed segment may vanish or be overwritten mid-read, so a failure
-//! counts only if the index still lists the segment afterwards.
+//! A reader only reads bytes that the writer has published in the [index](super::index). Those
+//! bytes don't change as long as the index lists their segment. However, the writer may remove a
+//! segment and then delete or overwrite its file in the middle of a read. A failed read is
+//! therefore reported as an error only if the index still lists the segment afterwards.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ use hovercraft_core::storage::{HardState, Persist, StorageError, StoredRecord, W
 
 use super::cursor::Cursor;
 use super::directory::segment_path;
-use super::index::{Extent, Index, POINT_INTERVAL_BYTES, Span};
+use super::index::{Extent, Index, SEEK_POINT_INTERVAL_BYTES, Span};
 use super::record::{RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader};
 
 /// Spans fetched per read, which bounds how long the index stays locked.
@@ -178,8 +179,9 @@ impl DiskWal {
             let at = cursor.offset();
             let result = next_record(&mut cursor, &header).and_then(|record| record.payload());
             let payload = match result {
-                // Search for the next intact record. The index may have no point there, because
-                // startup doesn't read the batches before the bookmark.
+                // Search for the next intact record. The index may not have a seek point for it:
+                // if startup loaded this part of the index from the `bookmark` file, it didn't read
+                // these batches and so never saw the damage.
                 Err(error @ StorageError::Damaged(_)) => {
                     let next_intact = cursor
                         .find_next_record(header.salt)?
@@ -203,7 +205,10 @@ impl DiskWal {
             }
 
             let has_more = gathered.add(&batch, span);
-            if has_more && cursor.offset() - at > POINT_INTERVAL_BYTES && first_damage.is_none() {
+            if has_more
+                && cursor.offset() - at > SEEK_POINT_INTERVAL_BYTES
+                && first_damage.is_none()
+            {
                 self.cached_batch = Some(CachedBatch {
                     segment: header.number,
                     offset: at,
@@ -265,7 +270,8 @@ impl Wal for DiskWal {
             next_index: first,
             bytes_left: bytes_max.max(1),
         };
-        let spans_max = (bytes_max / POINT_INTERVAL_BYTES as usize + 2).min(SPANS_PER_READ_MAX);
+        let spans_max =
+            (bytes_max / SEEK_POINT_INTERVAL_BYTES as usize + 2).min(SPANS_PER_READ_MAX);
 
         for span in self.index.spans(first, spans_max) {
             if !gathered.wants_more_of(&span) {

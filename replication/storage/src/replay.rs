@@ -17,6 +17,12 @@ pub(super) struct Replay {
     safe_point: Option<SafePoint>,
 }
 
+/// The result of replaying the whole WAL.
+pub(super) struct Replayed {
+    pub(super) contents: Contents,
+    pub(super) next_batch: u64,
+}
+
 impl Replay {
     pub(super) fn new(safe_point: SafePoint) -> Self {
         Self {
@@ -107,9 +113,9 @@ impl Replay {
         }
     }
 
-    /// Returns the contents and the next batch number. Fails if a batch before `safe`, which is
-    /// known to have been persisted, can't be reconstructed.
-    pub(super) fn finish(mut self, safe: u64) -> Result<(Contents, u64), StorageError> {
+    /// Ends the replay. Fails if a batch before `safe`, which is known to have been persisted,
+    /// can't be reconstructed.
+    pub(super) fn finish(mut self, safe: u64) -> Result<Replayed, StorageError> {
         self.apply_safe_point(u64::MAX);
         guard!(
             "wal-lost-revision-unrecovered",
@@ -125,7 +131,10 @@ impl Replay {
                 "batch {lost} of the WAL is missing or does not match its checksum, and it \
                  may have changed the node's term or vote"
             ))),
-            _ => Ok((self.contents, self.next_batch)),
+            _ => Ok(Replayed {
+                contents: self.contents,
+                next_batch: self.next_batch,
+            }),
         }
     }
 }

@@ -5,9 +5,10 @@
 //! read one first.
 //!
 //! # The end of a segment
-//! After the last record come zeros, or stale records with another salt. A power loss may also
-//! leave fragments of batches that were never reported as persisted. If a later record claims that
-//! they were, the segment is corrupt.
+//! The last record is followed by zeros or, in a recycled file, by old records, which are
+//! recognized by their different salt. A power loss may also leave fragments of batches that were
+//! never reported as persisted, which is harmless. But if a later record says that those batches
+//! were persisted, the segment is corrupt.
 
 use std::io;
 use std::path::Path;

@@ -8,8 +8,9 @@
 //! generates their state machines: they wait nowhere but in [`Transport::completions`], and need no
 //! executor or waker.
 //!
-//! The runtime blocks in `completions`, so its futures are ready on the first poll. The simulator
-//! polls again when a reply arrives or the timeout expires.
+//! On a real network, `completions` blocks the thread, so a command finishes the first time it is
+//! polled. The simulator can't block, so it polls the command again when a reply arrives or the
+//! timeout expires.
 //!
 //! Datagrams may be lost, duplicated or delayed, and any node may fail during a command. Even so:
 //!
@@ -24,8 +25,8 @@
 //! - A [`backup`](Operator::backup) of the leader contains every write acknowledged before the
 //!   call.
 //!
-//! Every command returns soon after its timeout. Dropping one early leaves its requests in the
-//! endpoint, which retransmits them until they time out.
+//! Every command returns soon after its timeout. If you drop a command before it finishes, the
+//! client endpoint keeps retransmitting the command's requests until they time out.
 
 mod entries;
 mod error;
@@ -1260,12 +1261,20 @@ fn explain_missing_report(mut refusals: Vec<OperatorError>, asked: Vec<Address>)
         .unwrap_or(OperatorError::NoReply { asked })
 }
 
-fn recency(report: &MembersReport) -> (u64, Term, bool) {
-    (
-        report.membership.epoch,
-        report.term,
-        report.leader.is_some(),
-    )
+/// How up to date a report is. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Recency {
+    epoch: u64,
+    term: Term,
+    knows_leader: bool,
+}
+
+fn recency(report: &MembersReport) -> Recency {
+    Recency {
+        epoch: report.membership.epoch,
+        term: report.term,
+        knows_leader: report.leader.is_some(),
+    }
 }
 
 /// Whether a quorum of voters has reported the newest membership and its leader.

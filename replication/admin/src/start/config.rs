@@ -39,12 +39,19 @@ pub struct StartConfig {
     pub status: StatusReport,
 }
 
+/// Whether a node's identity is already in its data directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IdentitySource {
+    Stored,
+    New,
+}
+
 impl StartConfig {
     /// Builds the startup state for `identity`.
     ///
     /// Until the first membership change, addresses come from the configuration, so that editing it
     /// can move the cluster. After that, they come from the log.
-    pub(super) fn startup(&self, mut identity: Identity, is_stored: bool) -> Startup {
+    pub(super) fn startup(&self, mut identity: Identity, source: IdentitySource) -> Startup {
         if identity.membership.epoch == self.initial_membership.epoch {
             for (id, member) in &mut identity.membership.members {
                 member.addresses = *self.configured.get(&id.node()).unwrap_or(&member.addresses);
@@ -52,7 +59,7 @@ impl StartConfig {
         }
         Startup {
             identity,
-            is_stored,
+            is_stored: source == IdentitySource::Stored,
             stale_store: None,
         }
     }

@@ -1,7 +1,9 @@
 //! Serves the sockets of a node that has no identity yet.
 //!
-//! Its configuration may list none of the current members, so it also asks any peer that it hears
-//! from for the membership, and trusts a reply that lists this node at its own address.
+//! A node gets its identity from the cluster's membership, but the node's configuration may not
+//! list any current member to ask. The listener therefore also requests the membership from any
+//! peer that it hears from. It trusts a reply if that reply lists this node at the node's own
+//! address.
 
 use std::io;
 use std::time::Duration;

@@ -1,15 +1,18 @@
 //! Node startup: deciding which identity to run under.
 //!
-//! **A process without data only asks to be added, and waits indefinitely.** It generates a boot
-//! id, and assumes an identity only if a membership lists that boot id. Such a membership comes
-//! from the leader of a running cluster or from `cluster init`, never from a timeout. See
-//! docs/internals/protocol/restart.md.
+//! **A process without data only asks to be added, and waits indefinitely.** It generates a random
+//! *boot id*, and takes on an identity only once it sees a membership that lists that id. Only the
+//! leader of a running cluster or `cluster init` can create such a membership. The process never
+//! creates one itself after a timeout. See docs/internals/protocol/restart.md.
 //!
 //! The driver reads the data directory ([`DataDirState`]) and calls [`resume`]. If that returns
 //! `None`, it calls [`Start::run`] with a [`Host`] for all I/O.
 //!
-//! Like an [operator](crate::operator) command, startup is `async` but needs no executor. It
-//! survives a crash around any write, and writes nothing while waiting.
+//! Like an [operator](crate::operator) command, startup is `async` but needs no executor. It writes
+//! nothing while it waits, and the process can safely crash before or after any write.
+//!
+//! In the table below, a store is *stale* if it has been rolled back to an earlier state, and
+//! *superseded* if the node has since rejoined with another data directory.
 //!
 //! | Found at startup | Identity |
 //! |---|---|
@@ -35,6 +38,7 @@ use hovercraft_core::service::Incompatibility;
 use hovercraft_core::storage::{Data, Identity};
 use r2p2::Address;
 
+use config::IdentitySource;
 pub use config::{StartConfig, Startup};
 pub use host::{Host, Socket, Write};
 pub use refusal::Refusal;
@@ -67,12 +71,16 @@ pub struct DataDirState {
 /// On `None`, the caller must use [`Start::run`].
 pub fn resume(config: &StartConfig, found: &DataDirState) -> Result<Option<Startup>, Refusal> {
     if !config.is_replicated {
-        return Ok(Some(config.startup(config.first_identity(), false)));
+        return Ok(Some(
+            config.startup(config.first_identity(), IdentitySource::New),
+        ));
     }
 
     let is_alone = config.configured.keys().all(|other| *other == config.node);
     match (&found.data, found.mark) {
-        (Data::Store(identity), None) => Ok(Some(config.startup(identity.clone(), true))),
+        (Data::Store(identity), None) => Ok(Some(
+            config.startup(identity.clone(), IdentitySource::Stored),
+        )),
         (Data::Unreadable, None) => Err(Refusal::Unreadable),
         (Data::Damaged { what, .. }, _) if is_alone => Err(Refusal::Alone { what: what.clone() }),
         _ => Ok(None),
@@ -119,7 +127,7 @@ impl<'a> Start<'a> {
                 // The previous process replaced the data, but crashed before removing the mark.
                 (Data::Store(identity), Some((old, _))) if identity.member.incarnation() > old => {
                     self.write(Write::RemoveMark).await?;
-                    Ok(self.config.startup(identity, true))
+                    Ok(self.config.startup(identity, IdentitySource::Stored))
                 }
                 (Data::Store(copy), Some((old, Some(proof)))) => {
                     self.replace_stale_store(copy, old, proof).await
@@ -136,7 +144,7 @@ impl<'a> Start<'a> {
                 (_, None) => {
                     let identity = self.wait_until_member(None).await?;
                     self.write(Write::Store(identity.clone())).await?;
-                    Ok(self.config.startup(identity, false))
+                    Ok(self.config.startup(identity, IdentitySource::New))
                 }
             }
         })
@@ -184,7 +192,7 @@ impl<'a> Start<'a> {
         );
         Ok(Startup {
             stale_store: Some(evidence),
-            ..self.config.startup(stored_identity, true)
+            ..self.config.startup(stored_identity, IdentitySource::Stored)
         })
     }
 
@@ -211,7 +219,7 @@ impl<'a> Start<'a> {
         self.write(Write::SetAside(old)).await?;
         self.write(Write::Store(identity.clone())).await?;
         self.write(Write::RemoveMark).await?;
-        Ok(self.config.startup(identity, false))
+        Ok(self.config.startup(identity, IdentitySource::New))
     }
 
     /// Waits until this process is a member. `last` is the incarnation of its data, if any.

@@ -1,9 +1,9 @@
 //! Key files, and the [packet protectors](r2p2_seal::PacketProtector) built from them. See
 //! docs/internals/protocol/keys.md.
 //!
-//! The cluster key file, which nodes hold, contains the secrets from which [`ClusterSecrets`]
-//! derives every other key. Clients, gateways and aggregators get their own files, which don't
-//! reveal these secrets.
+//! Nodes hold the cluster key file. It contains the secrets from which [`ClusterSecrets`] derives
+//! every other key. Clients, gateways and aggregators each get a key file of their own, which
+//! doesn't reveal the cluster's secrets.
 
 mod backup;
 mod expiry;

@@ -4,9 +4,11 @@
 //! symlink leading to it. Sticky directories such as `/tmp` are fine along the way, because other
 //! users can't remove or rename our entries in them.
 //!
-//! Everything here builds on [`check`]. It's free of TOCTOU races, because it checks components
-//! from first to last, and no other user can change one that has passed. A missing component could
-//! still appear later, so we create those exclusively and never use one unchecked.
+//! The other functions in this module build on [`check`], which examines a path's components from
+//! first to last. Once a component has passed, no other user can change it, so there is no race
+//! between checking a path and using it. Another user could still create a component that was
+//! missing during the check. We therefore create missing components exclusively, and never use one
+//! without checking it.
 //!
 //! Errors are [`PermissionDenied`](io::ErrorKind::PermissionDenied), wrapping an [`Untrusted`].
 

@@ -57,28 +57,38 @@ pub(super) fn is_private_group(
     groups: &str,
     is_trusted: impl Fn(u32) -> bool,
 ) -> Option<bool> {
-    /// Yields each line's name, id and fourth field.
-    fn rows(text: &str) -> impl Iterator<Item = (&str, u32, &str)> {
+    struct Row<'a> {
+        name: &'a str,
+        id: u32,
+        /// A user's primary group id, or a group's comma-separated members.
+        membership: &'a str,
+    }
+
+    fn rows(text: &str) -> impl Iterator<Item = Row<'_>> {
         text.lines().filter_map(|line| {
             let mut fields = line.split(':');
             let name = fields.next()?;
             let _password = fields.next()?;
             let id = fields.next()?.parse().ok()?;
-            Some((name, id, fields.next()?))
+            Some(Row {
+                name,
+                id,
+                membership: fields.next()?,
+            })
         })
     }
 
-    let (group, _, members) = rows(groups).find(|(_, id, _)| *id == gid)?;
+    let group = rows(groups).find(|group| group.id == gid)?;
     let is_trusted_name =
-        |name: &str| rows(users).any(|(user, uid, _)| user == name && is_trusted(uid));
-    let mut primary_members = rows(users).filter(|(_, _, primary)| primary.parse() == Ok(gid));
-    let mut listed_members = members.split(',').filter(|name| !name.is_empty());
+        |name: &str| rows(users).any(|user| user.name == name && is_trusted(user.id));
+    let mut primary_members = rows(users).filter(|user| user.membership.parse() == Ok(gid));
+    let mut listed_members = group.membership.split(',').filter(|name| !name.is_empty());
 
     // Some systems put accounts such as `halt` in root's group.
     Some(
-        is_trusted_name(group)
+        is_trusted_name(group.name)
             && listed_members.all(is_trusted_name)
-            && (gid == 0 || primary_members.all(|(_, uid, _)| is_trusted(uid))),
+            && (gid == 0 || primary_members.all(|user| is_trusted(user.id))),
     )
 }
 

@@ -6,12 +6,12 @@
 //! | `/livez` | 200 if the process is responsive |
 //! | `/readyz` | 200 if it also participates fully in the group, otherwise 503 with the reason |
 //!
-//! A [`MetricsServer`] queries the process's status over UDP as an operator would, so metrics cost
-//! nothing until they're scraped. A node's server outlives its restarts, during which only `/livez`
-//! succeeds.
+//! A [`MetricsServer`] answers a request by querying the process's status over UDP, as an operator
+//! would, so metrics cost nothing until they're scraped. The server keeps running while its node
+//! restarts, but only `/livez` succeeds during that time.
 //!
-//! `/metrics` requires a bearer token derived from the cluster key. On loopback, this user and root
-//! don't need it, because they can read the key anyway.
+//! `/metrics` requires a bearer token derived from the cluster key. Over loopback, root and the
+//! user that runs the process don't need the token, because they can read the key anyway.
 
 mod archiver;
 mod connections;

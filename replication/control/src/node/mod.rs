@@ -1,8 +1,9 @@
 //! Starts and supervises nodes, dry-runs their startup and restores them from backups.
 //!
-//! A [`Supervisor`] is the handle to a node. Each *run* checks the build's compatibility,
-//! determines the node's identity and hands over to the [runtime](hovercraft_runtime::node). An
-//! incompatible build never modifies any files. See docs/internals/protocol/restart.md.
+//! A [`Supervisor`] is the handle to a node. It may start the node several times, and each start
+//! begins a new *run*. A run first checks that this build is compatible, so that an incompatible
+//! build never modifies any files. It then determines the node's identity and hands over to the
+//! [runtime](hovercraft_runtime::node). See docs/internals/protocol/restart.md.
 
 mod dry_run;
 mod error;

@@ -1,8 +1,9 @@
 //! Checks that run before a node votes or modifies any files. See
 //! docs/internals/protocol/upgrades.md#rolling-upgrade.
 //!
-//! Checking the data means reading the WAL and snapshot twice, so a [`Stamp`] records the build
-//! that passed and lets ordinary restarts skip the check. Skipping is safe, because the core checks
+//! To check that this build can use the stored data, the node has to read its WAL and snapshot an
+//! extra time. To avoid that cost on ordinary restarts, a [`Stamp`] records which build passed the
+//! check, and the same build skips it from then on. Skipping is safe, because the core still checks
 //! the stored versions on every start.
 
 use std::fs;

@@ -1,14 +1,19 @@
-//! Size-tiered compaction, which bounds the runs a read must search and reclaims deleted data.
+//! Size-tiered compaction of the table files.
+//!
+//! Every commit adds a sorted *run* of entries, and a read may have to search all runs. Compaction
+//! merges runs to limit their number and to reclaim the space of deleted data.
 //!
 //! Ten runs of similar size are merged into one, and all runs are merged once they take 1.5 times
 //! the space of the live data. Each entry is thus written about five times, and the files stay
 //! under twice the data size.
 //!
-//! Tombstones slow down scans long before they take up much space, so the newest runs are also
-//! merged once scans have [wasted](Run::wasted) more work than the merge costs.
+//! A deleted key leaves a tombstone, which scans have to skip. Tombstones slow down scans long
+//! before they take up much space, so the newest runs are also merged once scans have
+//! [wasted](Run::wasted) more work than the merge would cost.
 //!
-//! Merges advance in *steps*. Each writes one file and removes the inputs it has passed, so a merge
-//! needs little space and long merges don't delay short ones.
+//! A merge advances in *steps*. Each step writes one output file and removes the input files that
+//! have been fully merged. As a result, a merge needs little extra space, and a long merge doesn't
+//! hold up short ones.
 
 use std::ops::{Bound, Range};
 use std::sync::Arc;

@@ -1,11 +1,13 @@
 //! Immutable sorted files, in `lsm-tree`'s format.
 //!
-//! A block's checksum doesn't cover its position, so after a lost write the disk may return an
-//! intact block from a deleted file. To detect that, entries carry consecutive sequence numbers
-//! from a random start, which every read checks.
+//! If the disk loses a write, a later read may return a block that a deleted file left in the same
+//! place. That block's checksum is still valid, because it doesn't cover where the block belongs.
+//! To detect such blocks, we number each file's entries consecutively from a random start, and
+//! every read checks these sequence numbers.
 //!
-//! Index and filter blocks have no sequence numbers, but their checksums match only at the exact
-//! offset, so each file starts with *padding* of random length.
+//! Index and filter blocks have no sequence numbers. However, a leftover block passes its checksum
+//! only if it starts at exactly the expected offset. Each file begins with *padding* of random
+//! length to make that unlikely.
 
 use std::ops::{Bound, Range};
 use std::os::unix::fs::FileExt as _;
@@ -275,8 +277,10 @@ impl SortedFile {
 
         let checksum = Checksum::from_raw(self.info.checksum);
         let metrics = Arc::clone(&self.metrics);
-        let (global_seqno, tree_id) = (0, 0);
-        let (pin_filter, pin_index) = (false, false);
+        let global_seqno = 0;
+        let tree_id = 0;
+        let pin_filter = false;
+        let pin_index = false;
         let table = Table::recover(
             self.path(),
             checksum,

@@ -1,7 +1,8 @@
 //! The table [`Engine`]: a log-structured merge tree built on `lsm-tree`'s file format.
 //!
-//! The node's WAL and in-memory changes serve as log and memtable, so a commit just writes a new
-//! sorted run and replaces the manifest. See docs/internals/architecture/tables.md.
+//! The engine needs no log or memtable of its own, because the node already has a WAL and keeps
+//! recent changes in memory. A commit just writes those changes as a new sorted *run*, and replaces
+//! the *manifest*, which lists the current files. See docs/internals/architecture/tables.md.
 //!
 //! # Invariants
 //! 1. The manifest lists only synced files, and a file is deleted only once a synced manifest omits
@@ -11,9 +12,11 @@
 //! 3. Once a write, sync or compaction fails, other than for lack of space, all writing stops.
 //!
 //! # Working space
-//! Checkpoints and merges may write below the disk's floor. They report those bytes to [`Activity`]
-//! until compaction is idle, so that the node doesn't exit for lack of space. Below the reserve, a
-//! checkpoint first waits for compaction to become idle.
+//! A node exits when its free disk space falls below a minimum, called the *floor*. Checkpoints and
+//! merges need some space only temporarily, so they may write below the floor. They report those
+//! bytes to [`Activity`] until compaction is idle, which keeps the node from exiting. If free space
+//! is below a second threshold, the *reserve*, a checkpoint first waits for compaction to become
+//! idle.
 
 mod compaction;
 mod compactor;

@@ -328,8 +328,9 @@ impl Version for Runs {
             Bound::Unbounded => table_edge,
             bound => bound.map(|key| prefixed(table, key)),
         };
-        let lower = prefix_bound(keys.0, Bound::Included(prefixed(table, &[])));
-        let upper = prefix_bound(keys.1, Bound::Excluded(prefixed(table + 1, &[])));
+        let (start_key, end_key) = keys;
+        let lower = prefix_bound(start_key, Bound::Included(prefixed(table, &[])));
+        let upper = prefix_bound(end_key, Bound::Excluded(prefixed(table + 1, &[])));
 
         let entries_of = |run: &Run| {
             let start = match (direction, &lower) {

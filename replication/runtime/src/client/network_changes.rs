@@ -1,7 +1,8 @@
 //! Refreshes a client's host names and multicast interface when the network changes.
 //!
-//! Clients have no background thread, so nothing happens until requests time out or multicast
-//! fails. DNS can take seconds, so each lookup runs on a short-lived thread.
+//! A client has no background thread that could watch the network, so it looks for changes only
+//! after requests time out or multicast fails. A DNS lookup can take seconds, so each one runs on a
+//! short-lived thread.
 
 use std::io;
 use std::net::UdpSocket;

@@ -1,24 +1,25 @@
 //! Runs a node by connecting the protocol cores to sockets, threads and a clock.
 //!
 //! # Parts
-//! A node consists of a *process*, which owns the keys, sockets and WAL, and a *group*, which owns
-//! the node core, service and snapshots. The network thread runs in *turns*, lending the process to
-//! the group in each.
+//! A node has two parts. The *process* owns the keys, sockets and WAL, and the *group* owns the
+//! node core, service and snapshots. The network thread runs a loop whose iterations are called
+//! *turns*. In each turn, the group borrows the process to do its I/O.
 //!
 //! # Threads
-//! With one thread, the network thread also executes requests, and returns to I/O after 50 µs, or
-//! 500 µs for bundled writes. Within a bundle it checks the time only when a coarse clock ticks.
-//! Under overload, execution and I/O get equal time.
+//! A node runs on one or two main threads. With one, the network thread also executes requests. It
+//! returns to I/O after executing for 50 µs, or 500 µs for bundled writes. While it executes a
+//! bundle, it checks the time only when a coarse clock ticks. Under overload, execution and I/O get
+//! equal time.
 //!
 //! With two threads, the second executes requests and sends the replies. The network thread never
 //! waits for it, so heartbeats go out however long an operation takes. An idle node blocks in the
 //! kernel until its next timer.
 //!
-//! Either way, long requests of a partitioned service run on workers.
+//! In both cases, a partitioned service runs its long requests on worker threads.
 //!
-//! Helper threads, which never delay the network thread, watch other members' processes, store
-//! snapshots ([`hovercraft_core::snapshot`]) and write a durable node's WAL
-//! ([`hovercraft_core::storage`]).
+//! Helper threads watch other members' processes, store snapshots ([`hovercraft_core::snapshot`])
+//! and write a durable node's WAL ([`hovercraft_core::storage`]). They never delay the network
+//! thread.
 
 mod block_on;
 mod data;

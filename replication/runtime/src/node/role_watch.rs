@@ -1,7 +1,8 @@
 //! Publishes a node's role and readiness to the application.
 //!
-//! A [`RoleWatch`] outlives restarts, and each run updates it through a [`Publisher`]. If a reader
-//! holds the lock, the network thread publishes a new role in its next turn instead of blocking.
+//! The application reads them from a [`RoleWatch`], which stays valid when the node restarts. The
+//! running node updates the watch through a [`Publisher`]. The network thread must not block, so if
+//! a reader holds the lock, it publishes the new role in the next iteration of its loop instead.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

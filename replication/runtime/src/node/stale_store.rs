@@ -1,12 +1,12 @@
 //! The marker file that flags a node's data as stale or damaged.
 //!
-//! Data is stale when other members prove that the node once stored more. The marker preserves that
-//! proof across restarts, because the witnesses may be down by then. It's removed when the node
-//! rejoins as a new member, or an operator accepts the stale data. See
-//! docs/internals/protocol/restart.md.
+//! A node's data is stale if other members can prove that the node once stored more than it has
+//! now. Those members may be down the next time the node starts, so the marker records what they
+//! proved. It's removed when the node rejoins as a new member, or when an operator accepts the
+//! stale data. See docs/internals/protocol/restart.md.
 //!
-//! Damaged data is marked only while being set aside, so that the next process won't use what a
-//! crash leaves behind.
+//! Damaged data is marked only while the node is moving it aside. If the node crashes halfway
+//! through, the marker keeps the next process from using the files that remain.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};

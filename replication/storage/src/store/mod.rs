@@ -1,30 +1,34 @@
 //! A durable node's write-ahead log. See docs/internals/protocol/restart.md.
 //!
-//! All batches, including hard states and compactions, go into one log, so none can get ahead of
-//! another.
+//! The node stores its changes in *batches*, which can hold log entries, a new term and vote, or a
+//! compaction. All batches go into the same log, so no kind of change can get ahead of another.
 //!
 //! # Segments
-//! Each segment starts with a *summary* of everything but the records, so the oldest can be deleted
-//! once a persisted batch has compacted all its entries. A batch marked `isolates_damage` opens a
-//! new segment, so that a corrupt one can be deleted.
+//! The log is split into files called *segments*. Each segment starts with a *summary* of all state
+//! other than the log entries. The oldest segment can therefore be deleted once a persisted batch
+//! has compacted all its entries. A batch marked `isolates_damage` opens a new segment, so that a
+//! corrupt segment can be deleted.
 //!
-//! A segment is synced before the manifest lists it, and unlisted before it is deleted. A listed
-//! segment without a file, or a gap between batches, therefore means corruption.
+//! A segment is synced before it is added to the manifest, and removed from the manifest before it
+//! is deleted. If a listed segment has no file, or there is a gap between batches, the store must
+//! therefore be corrupt.
 //!
 //! # Corruption
-//! Loading skips lost batches, and learns from the next record which entries they appended. If they
-//! changed anything else, such as the vote, loading fails unless a later summary covers it. Such
-//! changes are therefore repeated two pages later, and in the manifest when the store is idle or
-//! closed. An unreadable page counts as corruption, except at the end of the WAL.
+//! When loading finds a corrupt batch, it skips the batch and learns from the next record which
+//! entries the batch appended. If the batch changed anything else, such as the vote, loading fails
+//! unless a later summary includes that change. To make such failures rare, the store repeats these
+//! changes two pages later, and also in the manifest when it is idle or closed. An unreadable page
+//! counts as corruption, except at the end of the WAL.
 //!
 //! # The end of the WAL
-//! A batch missing at the very end may be corrupt or just a torn write. To tell them apart, every
-//! batch records which earlier ones were persisted, as does a safety marker written after each
-//! sync. The manifest also records the end on close and, with syncs, when idle, which exposes a
-//! truncated file.
+//! If the very last batch is unreadable, it may have been corrupted after it was persisted, or a
+//! crash may just have interrupted its write. To tell these cases apart, every batch records which
+//! earlier batches were persisted. A *safety marker* written after each sync records the same. The
+//! manifest also records where the WAL ends, which exposes a truncated file. It does so when the
+//! store is closed and, if syncs are enabled, when the store is idle.
 //!
-//! A power loss can lose the marker, which isn't synced. Until the next startup or idle period,
-//! corruption of the last batches then looks like a torn write.
+//! The safety marker isn't synced, so a power loss can lose it. In that case, corruption of the
+//! last batches looks like an interrupted write until the next startup or idle period.
 
 #[cfg(test)]
 mod tests;
@@ -50,10 +54,10 @@ use crate::directory::{
     SNAPSHOTS, create_directory, list_segments, lock, manifest_path, names_in, remove_file,
     remove_segment, segment_path, spare_path,
 };
-use crate::index::{Extent, IndexWriter};
+use crate::index::{Extent, IndexParts, IndexWriter};
 use crate::manifest::{Manifest, ManifestKey, SafePoint};
 use crate::record::{self, RECORD_HEADER_LEN, SAFETY_MARKER, SEGMENT_HEADER_LEN, SegmentHeader};
-use crate::replay::Replay;
+use crate::replay::{Replay, Replayed};
 use crate::segment::{self, Segment};
 use crate::task::Task;
 use crate::{DiskWal, Safety, StoreConfig, high_water, space};
@@ -372,7 +376,10 @@ impl DiskStorage {
             !tail.is_header_blank()? && tail.read_record_if(header.salt, |_| true)?.is_none();
         let unlisted = self.find_unlisted_segments(first, last)?;
 
-        let (contents, next) = replay.finish(known_safe)?;
+        let Replayed {
+            contents,
+            next_batch: next,
+        } = replay.finish(known_safe)?;
         self.contents = contents;
         self.next_batch = next;
         self.current_segment_number = last;
@@ -481,7 +488,7 @@ impl DiskStorage {
                 highest_index: highest,
             });
         }
-        self.index.set_points(bookmark.points);
+        self.index.set_seek_points(bookmark.seek_points);
         self.current_highest_index = last.highest_index;
         replay.skip_to(bookmark.next_batch, &bookmark.summary);
         Some(last.extent)
@@ -575,7 +582,7 @@ impl DiskStorage {
                     last = position - 1,
                     "WAL batches are missing or do not match their checksums"
                 );
-                self.index.force_next_point();
+                self.index.force_next_seek_point();
             }
 
             if is_marker {
@@ -629,7 +636,7 @@ impl DiskStorage {
         );
         self.note_manifest_is_current();
 
-        self.index.force_next_point();
+        self.index.force_next_seek_point();
         if is_torn {
             tracing::warn!(
                 number = self.next_batch,
@@ -942,7 +949,10 @@ impl DiskStorage {
             return Ok(());
         };
 
-        let (extents, points) = self.index.to_parts();
+        let IndexParts {
+            extents,
+            seek_points,
+        } = self.index.to_parts();
         let summary = self.contents.summary(true);
         let highest_indexes = self
             .sealed
@@ -960,7 +970,7 @@ impl DiskStorage {
             next_batch: self.next_batch,
             last_batch_offset: last_at,
             segments: segments.collect(),
-            points,
+            seek_points,
             summary,
         };
 

@@ -1,6 +1,7 @@
 //! Per-stage latency of operations, and traces of sampled ones.
 //!
-//! The replier records five timestamps for an operation, which delimit the four [`STAGES`]:
+//! The node that answers an operation, its *replier*, records five timestamps for it. The intervals
+//! between them are the four [`STAGES`]:
 //!
 //! | Timestamp | Event |
 //! |---|---|
@@ -10,9 +11,9 @@
 //! | executed | The request was executed. |
 //! | answered | The reply was handed to the kernel. |
 //!
-//! Each operation has one replier, so the nodes' histograms add up to the cluster's. The clock is
-//! read only once per network turn and once per execution, so a stage within one turn takes zero
-//! time.
+//! Each operation has only one replier, so you can add up the nodes' histograms to get the
+//! cluster's. The clock is read only once per iteration of the network loop and once per execution.
+//! A stage that begins and ends in the same iteration therefore appears to take no time.
 
 mod recorder;
 mod stopwatch;

@@ -1,8 +1,9 @@
 //! Spans for sampled operations.
 //!
-//! Packets carry no trace context. The client and all nodes learn an operation's log index anyway,
-//! and derive the sampling decision and ids from it. Since the index is known only late, spans are
-//! created after the fact and carry their times as fields.
+//! The client and the nodes must agree on which operations to trace and on their trace ids, but
+//! packets carry no trace context. Instead, they all derive both from the operation's log index,
+//! which they learn anyway. The index isn't known when an operation starts, so spans are created
+//! afterwards and carry their real times as fields.
 
 use std::collections::BTreeSet;
 
@@ -86,7 +87,8 @@ impl Trace {
         let mut durations = Vec::new();
         let stage_bounds = stages.iter().zip(times.windows(2));
         for ((stage, bounds), span_id) in stage_bounds.zip(node_span_id + 1..) {
-            let (start, end) = (bounds[0], bounds[1]);
+            let start = bounds[0];
+            let end = bounds[1];
             self.span(stage, span_id, node_span_id, start, end)
                 .record("node", node.0);
             durations.push(format!("{stage} {:?}", end.since(start)));

@@ -1,11 +1,12 @@
 //! The snapshot thread, which writes snapshots, reads them for peers and stores received ones.
 //!
-//! It runs one job at a time, and the node core's limit on chunks in flight bounds its queue.
-//! Because a snapshot can take minutes, a durable node has separate threads for WAL reads and
-//! checkpoints.
+//! The thread runs one job at a time. Its queue stays bounded because the node core limits the
+//! number of snapshot chunks in flight. Writing a snapshot can take minutes, so a durable node uses
+//! separate threads for WAL reads and checkpoints.
 //!
-//! Only taking a snapshot runs at low priority. On a busy machine such a thread can starve for
-//! seconds, which would make a node that is receiving a snapshot fall behind again.
+//! Taking a snapshot is the only job that runs at low priority. On a busy machine, a low-priority
+//! thread can starve for seconds. If that happened while a node was receiving a snapshot to catch
+//! up, the node would fall behind again.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;

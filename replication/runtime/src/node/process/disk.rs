@@ -1,8 +1,9 @@
 //! The disk thread, which writes the WAL so that the network thread never waits for the disk.
 //!
-//! One sync covers all batches that were waiting when it began (group commit), so a slower disk
-//! just means larger groups. The queue is bounded by the node core, which accepts nothing beyond
-//! its window until data is persisted. See docs/internals/protocol/normal-case.md#acknowledgement.
+//! A single sync covers all batches that were waiting when it began (group commit), so a slower
+//! disk just syncs more batches at a time. The queue can't grow without bound, because the node
+//! core accepts only a limited amount of new data until earlier data is persisted. See
+//! docs/internals/protocol/normal-case.md#acknowledgement.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};

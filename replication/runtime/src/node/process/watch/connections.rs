@@ -1,9 +1,11 @@
-//! The watcher's TCP connections, and what it means when one ends.
+//! The TCP connections that the watcher uses to notice when another member's process exits.
 //!
-//! Each side identifies itself and then sends nothing. A running member never closes a connection
-//! cleanly, so a clean close means that its process exited. After any other failure, the watcher
-//! reconnects. If that is refused, the process has exited too; if the same process answers, only
-//! the connection failed.
+//! Each side of a connection identifies itself and then sends nothing. A running member never
+//! closes a connection cleanly, so a clean close means that the member's process has exited.
+//!
+//! If a connection fails in any other way, the watcher reconnects to find out why. A refused
+//! connection also means that the process has exited. If the same process answers, only the old
+//! connection was at fault.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -205,7 +207,8 @@ impl<'a> Connections<'a> {
     fn set_members(&mut self, mut members: Vec<(MemberId, Address)>) {
         // The handshake authenticates the accepting side's address, so track where this node is.
         if let Some(index) = members.iter().position(|(id, _)| *id == self.hello.member) {
-            self.advertised_address = members.remove(index).1;
+            let (_, own_address) = members.remove(index);
+            self.advertised_address = own_address;
         }
 
         let now = self.clock.now();

@@ -1,8 +1,9 @@
 //! The handshake, which is the only traffic on the watcher's connections.
 //!
-//! Each side sends its [`Hello`]. In a cluster with a key, a nonce follows, and then a tag over
-//! both messages and the address that was dialed. Without the key, a process can neither
-//! impersonate a member nor relay between two.
+//! Each side sends a [`Hello`] to identify itself. If the cluster has a key, each side also sends a
+//! nonce, and then an authentication tag that covers both sides' messages and the address that was
+//! dialed. A process without the key therefore can't impersonate a member, or relay the handshake
+//! between two members.
 
 use hovercraft_core::id::{GroupId, MemberId};
 use r2p2::Address;

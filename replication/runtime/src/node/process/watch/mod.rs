@@ -5,10 +5,11 @@
 //! See docs/internals/protocol/elections.md#leader-dies.
 //!
 //! # A thread with its own file descriptors
-//! Linux frees a killed process's memory before closing its files, which takes 17 ms for 150 MiB.
-//! Only the last thread to exit frees the memory, though, so the connections live in the private
-//! descriptor table of an idle thread, which exits sooner. This requires the `linux` datapath,
-//! whose waker uses a single known descriptor.
+//! Linux frees a killed process's memory before it closes the process's files. That would delay
+//! detection, by 17 ms for 150 MiB of memory. However, only the last thread to exit frees the
+//! memory. We therefore keep the connections in the private descriptor table of an idle thread,
+//! which exits sooner and closes them as it does. This requires the `linux` datapath, because its
+//! waker uses a single known descriptor.
 
 mod connections;
 mod hello;

@@ -1,8 +1,11 @@
 //! Holds back entries that other nodes reply to, so that the apply thread gets them in batches.
 //!
-//! A service that pipelines to another process pays per round trip, and no client is waiting for
-//! this node to execute these entries. Any other work ends the wait immediately, and the limits
-//! bound its delay. No timer is needed, because the network thread runs on every tick.
+//! A service that forwards its operations to another process pays for every round trip, so it
+//! benefits from larger batches. When another node replies to an entry, no client is waiting for
+//! this node to execute it, and the entry can wait for more to arrive.
+//!
+//! The wait ends as soon as there is any other kind of work, or when a limit on time, operations or
+//! bytes is reached. The time limit needs no timer, because the network thread runs on every tick.
 
 use std::time::Duration;
 
