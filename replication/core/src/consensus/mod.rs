@@ -1,21 +1,24 @@
 //! Wraps the `raft` crate so that no message can make it panic. See
 //! docs/internals/protocol/raft-crate.md.
 //!
-//! It uses `raft::Raft` directly, because `RawNode` copies every entry twice and only adds a check
-//! of the call order:
+//! The wrapper uses `raft::Raft` directly, because `RawNode` copies every entry twice and only adds
+//! a check that calls are made in the right order. Callers must follow that order themselves:
 //!
 //! 1. Step, for example with `Consensus::step_append`.
 //! 2. Store the entries from `Consensus::take_unstable` in the log.
 //! 3. Report them as persisted.
 //! 4. Send the resulting messages.
 //!
-//! On a durable node, step 3 happens later, and the node holds back messages that depend on it.
+//! A durable node performs step 3 later, once the disk write has completed. Until then, it holds
+//! back the messages that depend on the write.
 //!
-//! `raft` only looks at terms and indexes, so we give it empty entries and stage the contents here.
+//! The `raft` crate looks only at the terms and indexes of entries. The wrapper therefore gives it
+//! empty entries, and keeps their contents until they are stored in the log.
 //!
-//! In the steady state, the node sends one shared Append to all followers. Every peer's `raft`
-//! window is therefore 0, so that in Replicate `raft` counts acknowledgements but sends nothing. In
-//! Probe it still sends Appends to find where the logs match.
+//! In the steady state, the node itself sends one shared Append to all followers, so `raft` mustn't
+//! send its own. The wrapper prevents that by setting each peer's in-flight window to 0. For a peer
+//! in the Replicate state, `raft` then counts acknowledgements but sends nothing. For a peer in the
+//! Probe state, it still sends Appends to find where the logs match.
 
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry as RaftEntry,

@@ -1,4 +1,7 @@
-//! The Raft log. Of older entries that are still in the WAL, only the terms are in memory.
+//! The Raft log.
+//!
+//! Recent entries are kept in memory. Older entries remain in the write-ahead log (WAL) on disk,
+//! and only their terms stay in memory.
 //!
 //! | Entries | Location | Access |
 //! |---|---|---|

@@ -1,8 +1,9 @@
 //! Group membership and its transitions (docs/internals/protocol/membership.md#membership).
 //!
-//! Each entry contains the *complete* membership. As in §4.1 of the Raft dissertation, a node uses
-//! the latest one in its log, committed or not. The `raft` crate instead switches on apply, which
-//! is only safe with a durable commit index.
+//! Each membership entry in the log contains the *complete* membership, not just a change. As in
+//! §4.1 of the Raft dissertation, a node uses the latest membership in its log, whether or not it's
+//! committed. The `raft` crate normally switches when the entry is applied, but that is only safe
+//! if the commit index is stored durably.
 //!
 //! New members start as learners, and voters change by joint consensus, one change at a time.
 

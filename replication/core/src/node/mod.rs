@@ -55,9 +55,10 @@
 //!
 //! # Structure
 //!
-//! `Node` dispatches each input to a *handler*, which holds the control flow between the node's
-//! *parts*. **The write path is in `handlers/replication.rs`.** Only handlers step Raft, and the
-//! results are processed immediately (`Parts::step`).
+//! A node is made up of *parts*, each of which has one responsibility. `Node` passes each input to
+//! a *handler*, a function that calls the parts involved in the right order. **The write path is in
+//! `handlers/replication.rs`.** Only handlers advance the Raft state machine, and they do so
+//! through `Parts::step`, which processes Raft's results immediately.
 //!
 //! Each part owns its state, borrows a `Context` and any other parts it needs, and returns what
 //! should happen next. Parts never call handlers, and each module imports only those above it:
@@ -74,9 +75,9 @@
 //! | `admin` | Membership and settings decisions, and reports (both read-only) |
 //! | `parts`, `handlers` | The struct that owns the parts; control flow |
 //!
-//! A node is *steady* while no change is in progress. Client operations then take a *fast path*
-//! that does only their own work. Any other input, including a tick, takes the *slow path*, which
-//! polls every part.
+//! A node is *steady* while no change is in progress. A steady node handles client operations on a
+//! *fast path*, which skips all work that is unrelated to them. Any other input, including a tick,
+//! takes the *slow path*, which polls every part.
 
 mod admin;
 mod context;

@@ -1,8 +1,10 @@
-//! Replier selection, with a bounded queue per node.
+//! Chooses each request's *replier*, the node that answers the client.
 //!
-//! An entry stays in its replier's queue until it's reported as applied, so a distant majority or
-//! slow disks also fill the queue. Each queue's bound is therefore a [`Window`] that grows while
-//! latency stays at its idle level, and shrinks towards [`QUEUE_MIN`] when entries wait.
+//! The leader tracks a queue of assigned entries for each node, and bounds it so that a slow node
+//! isn't given more work. An entry stays in the queue until the node reports it as applied, so a
+//! distant majority or slow disks fill the queue even if the node keeps up. The bound is therefore
+//! an adaptive [`Window`]. It grows while latency stays at its idle level, and shrinks towards
+//! [`QUEUE_MIN`] when entries have to wait.
 //!
 //! See docs/internals/protocol/normal-case.md#order-and-replier.
 

@@ -1,7 +1,9 @@
 //! Best-effort deduplication of sessionless requests before they are ordered.
 //!
-//! Every node remembers recently ordered sessionless writes, so that neither this leader nor the
-//! next orders a late duplicate. Execution is unaffected; exactly-once semantics require a session
+//! A client without a session sends no sequence numbers by which to recognize a duplicate. Instead,
+//! every node remembers the sessionless writes that were ordered recently, so that neither the
+//! current leader nor its successor orders a late copy again. Duplicates that do reach the log are
+//! executed, so exactly-once semantics still require a session
 //! (docs/internals/protocol/sessions.md).
 //!
 //! A new request with the same RPC id and body looks like a duplicate and gets no reply. Reads are

@@ -1,4 +1,8 @@
-//! The path of a [direct read](crate::node::requests::reads). See
+//! The handlers for [direct reads](crate::node::requests::reads).
+//!
+//! The *reader*, the node that answers a read, first obtains a *read index* from the leader: the
+//! entry that it must execute before the read. The leader may have to confirm that it still leads,
+//! which takes a *round* of messages to its followers. The table lists the steps in order. See
 //! docs/internals/protocol/normal-case.md#direct-reads.
 //!
 //! | Node | Input | Action |
@@ -137,7 +141,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Re
             .handle_confirmation(from, round, cx.out);
     }
     if let Some(query) = ack.query {
-        let (_, process) = parts.peers.process_of(from);
+        let process = parts.peers.process_of(from).process;
         leader.handle_read_query(from, process, query, cx);
     }
 

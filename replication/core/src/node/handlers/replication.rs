@@ -1,4 +1,5 @@
-//! The path of an operation through a running node. See docs/internals/protocol/normal-case.md.
+//! The handlers that take a client's operation from its arrival to its execution. The table lists
+//! the steps in order. See docs/internals/protocol/normal-case.md.
 //!
 //! | Node | Input | Action in [`process_batch`] |
 //! |---|---|---|
@@ -8,8 +9,9 @@
 //! | Leader | Acknowledgement: [`handle_ack`] | Dispatches committed entries, as on all nodes |
 //! | All | Entry executed: [`handle_applied`] | Resumes work that was blocked on the window |
 //!
-//! Handlers set `has_work` to schedule [`process_batch`]. A [steady](Parts::steady_deadline) node
-//! stays on the fast path unless they call [`Parts::leave_fast_path`].
+//! A handler sets `has_work` to have [`process_batch`] run after the current batch of inputs. While
+//! a node is [steady](Parts::steady_deadline), it takes a fast path that does only the work needed
+//! for client operations. A handler that needs more must call [`Parts::leave_fast_path`].
 
 use r2p2::Instant;
 use r2p2::server::Via;

@@ -1,12 +1,14 @@
-//! Decides whose messages to accept, from which address and from which process.
+//! Decides which messages from other nodes to accept, based on the member, address and process that
+//! sent them.
 //!
-//! Quorums are counted by the latest membership in the log, but messages are also accepted from the
-//! latest committed one. An uncommitted membership may still be overwritten, possibly by the very
-//! leader it was meant to remove.
+//! A node counts quorums by the latest membership in its log, but it also accepts messages from the
+//! members of the latest committed membership. It has to, because an uncommitted membership may
+//! still be overwritten, possibly by the very leader that the change was meant to remove.
 //!
 //! After a long downtime, a node may know none of the current members. It then asks unknown senders
-//! for the membership and listens to the members they list, but never uses that list for quorums.
-//! Nodes share only *committed* memberships, so an epoch always denotes the same members.
+//! for the membership, and listens to the members that they list, but never uses that list for
+//! quorums. Nodes share only *committed* memberships, so a given epoch (the membership's version
+//! number) always denotes the same members.
 //!
 //! See docs/internals/protocol/restart.md and docs/internals/protocol/membership.md#membership.
 
@@ -45,7 +47,7 @@ use crate::message::{
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
 use crate::node::output::{Destination, Outbox, Output, StopReason};
-use crate::node::replica::Replica;
+use crate::node::replica::{ProcessIds, Replica};
 use crate::snapshot::CHUNK_LEN;
 use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
@@ -186,11 +188,11 @@ impl Peers {
     }
 
     /// Returns the boot id and process id of `member`, each 0 if unknown.
-    pub(super) fn process_of(&self, member: MemberId) -> (u64, u32) {
-        (
-            self.roster.boot_id(member).unwrap_or(0),
-            self.roster.process(member).unwrap_or(0),
-        )
+    pub(super) fn process_of(&self, member: MemberId) -> ProcessIds {
+        ProcessIds {
+            boot_id: self.roster.boot_id(member).unwrap_or(0),
+            process: self.roster.process(member).unwrap_or(0),
+        }
     }
 
     pub(super) fn with_verified_addresses(&self, membership: &Membership) -> Membership {

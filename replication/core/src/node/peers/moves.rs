@@ -1,12 +1,14 @@
-//! Follows members to new addresses. See docs/internals/protocol/networks.md#members-that-move.
+//! Keeps members reachable when their addresses change. See
+//! docs/internals/protocol/networks.md#members-that-move.
 //!
-//! An attacker could replay a member's datagrams from elsewhere, so we trust a new address only
-//! once the member has echoed a challenge from it. The leader then records the address in the log
-//! for clients and future members.
+//! A datagram from a new address doesn't prove that a member has moved, because an attacker could
+//! be replaying it. The node therefore sends a challenge to the new address, and trusts the address
+//! only once the member has echoed the challenge from there. The leader then records the address in
+//! the log for clients and future members.
 //!
-//! A silent member is searched for at its *hints*, the addresses that the configuration or DNS
-//! currently gives for it. Host names are kept in the log too, because a configuration omits
-//! members that joined later.
+//! When a member falls silent, the node looks for it at its *hints*, the addresses that the
+//! configuration or DNS currently gives for it. Host names are kept in the log too, because a
+//! node's configuration doesn't list the members that joined later.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;

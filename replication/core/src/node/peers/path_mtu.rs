@@ -1,7 +1,9 @@
-//! Path MTU discovery. See docs/internals/protocol/networks.md#length-of-datagrams.
+//! Discovers how large a datagram can be and still reach the other members (the path MTU). See
+//! docs/internals/protocol/networks.md#length-of-datagrams.
 //!
-//! Tunnels may drop large datagrams without sending ICMP, so, as in RFC 8899, we send padded probes
-//! and trust only the replies. All members share one size because one Append goes to all of them.
+//! A tunnel may drop large datagrams without sending an ICMP error. As in RFC 8899, the node
+//! therefore sends padded probes, and trusts a size only if a probe of that size is answered. It
+//! uses the same size for all members, because the leader sends the same Append to all of them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

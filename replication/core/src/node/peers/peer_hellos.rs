@@ -1,9 +1,13 @@
 //! The PeerHello handshake, by which a new process introduces itself to the other members.
 //!
-//! Only the other members can detect that a node's store is stale. A member checks this for every
-//! vote or acknowledgement it receives, but an early commit sends no message, and the aggregator
-//! can't check. A follower therefore uses either only once its leader has accepted this process.
-//! See docs/internals/protocol/restart.md.
+//! A node may restart from a *stale store*, a data directory that was rolled back to an earlier
+//! state. Only the other members can detect the rollback, and they check for it in every vote or
+//! acknowledgement that they receive.
+//!
+//! Two optimizations bypass that check: a follower that commits early does so without sending a
+//! message, and the aggregator can't check the acknowledgements that it merges. A follower
+//! therefore uses neither optimization until its leader has accepted the process through this
+//! handshake. See docs/internals/protocol/restart.md.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

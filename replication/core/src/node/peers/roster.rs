@@ -1,7 +1,8 @@
 //! The addresses and boot ids of the members that a node talks to.
 //!
-//! A node listens to its log's latest and latest committed memberships and, because the log may be
-//! far behind, to any newer one learned from a peer.
+//! The roster covers up to three memberships: the latest one in the node's log, the latest
+//! committed one, and any newer one that the node has learned from a peer. The third is needed
+//! because the node's log may be too far behind to name the current members.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

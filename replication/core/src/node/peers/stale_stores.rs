@@ -1,11 +1,12 @@
-//! Handles the discovery that this node's store is stale. See docs/internals/protocol/restart.md.
+//! Decides what a node does when it learns that its store is *stale*, meaning that its data
+//! directory was rolled back to an earlier state. See docs/internals/protocol/restart.md.
 //!
-//! A node with a stale store has forgotten votes and entries it promised to keep. Members remember
-//! each other's last stored batch and the process that wrote it (`roster`), and refuse a process
-//! whose data is missing that batch ([`crate::storage::starts`]).
+//! Such a node has forgotten votes and entries that it promised to keep. To detect a rollback,
+//! members remember the last batch of writes that each peer stored, and which process wrote it
+//! (`roster`). They refuse a process whose data lacks that batch ([`crate::storage::starts`]).
 //!
-//! A refused process stays out of elections and stores nothing further. If the others have a
-//! leader, it stops so that the driver can rejoin as a new member. Otherwise it waits for an
+//! A refused process stays out of elections and stores nothing further. If the other members have a
+//! leader, the node stops so that it can rejoin as a new member. Otherwise it waits for an
 //! operator, because its data may be the newest that is left.
 
 use std::time::Duration;

@@ -1,7 +1,9 @@
 //! Finds disk damage before the data is needed. See docs/internals/protocol/restart.md.
 //!
-//! A *pass* reads everything a restart would, in small steps to leave disk bandwidth for writes. A
-//! damaged snapshot or WAL is replaced by a new snapshot, while damaged tables stop the node.
+//! The scrubber works in *passes*, each of which reads everything that a restart would read. It
+//! proceeds in small steps to leave disk bandwidth for writes. If it finds a damaged snapshot or
+//! write-ahead log, the node replaces it by taking a new snapshot. If it finds damaged tables, the
+//! node stops.
 
 use std::sync::Arc;
 

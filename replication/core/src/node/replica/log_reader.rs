@@ -1,7 +1,9 @@
-//! Reads old entries back from the WAL, for replay after a restart or for lagging followers.
+//! Reads old entries back from the write-ahead log (WAL). A node needs them to replay its log after
+//! a restart, and to help lagging followers catch up.
 //!
-//! A cache miss in [`Log::read`] queues a request, and the caller retries later. The requests are
-//! served one at a time. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//! [`Log::read`] doesn't wait for the disk. If an entry isn't cached, it queues a request, and its
+//! caller tries again later. This module serves the queued requests one at a time. See
+//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 
 use std::sync::Arc;
 use std::time::Duration;

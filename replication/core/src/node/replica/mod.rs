@@ -18,7 +18,7 @@ use std::sync::Arc;
 use r2p2::Instant;
 use raft::eraftpb::{Message as RaftMessage, MessageType};
 
-use self::persistence::Persistence;
+use self::persistence::{PersistedEnd, Persistence};
 use self::wal::WalTracker;
 use crate::config::NodeConfig;
 use crate::consensus::{Consensus, Role, Unstable};
@@ -59,6 +59,12 @@ pub(super) enum Duty {
         term: Term,
         reject: Reject,
     },
+}
+
+/// Identifies the process that runs a member. Each id is 0 if unknown.
+pub(super) struct ProcessIds {
+    pub(super) boot_id: u64,
+    pub(super) process: u32,
 }
 
 impl Replica {
@@ -207,7 +213,7 @@ impl Replica {
     pub(super) fn translate(
         &mut self,
         message: RaftMessage,
-        process_of: impl FnOnce(MemberId) -> (u64, u32),
+        process_of: impl FnOnce(MemberId) -> ProcessIds,
         out: &mut Outbox,
     ) -> Option<Duty> {
         let to = MemberId::from_raft(message.to);
@@ -258,7 +264,7 @@ impl Replica {
                     .send_when_persisted(to.node(), term, Message::Vote(vote), out);
             }
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
-                let (boot_id, process) = process_of(to);
+                let ProcessIds { boot_id, process } = process_of(to);
                 let reply = VoteReply {
                     pre: message.msg_type == MessageType::MsgRequestPreVoteResponse,
                     reject: message.reject,
@@ -459,7 +465,7 @@ impl Replica {
     ) -> Option<(LogIndex, Term)> {
         let last_persisted = self.persistence.mark_persisted(number);
         out.set_stored_batch(self.persistence.promised_batch());
-        let (index, term) = last_persisted?;
+        let PersistedEnd { index, term } = last_persisted?;
         let term = term.or_else(|| self.raft.log().term_at(index))?;
         Some((index, term))
     }

@@ -1,4 +1,6 @@
-//! Batches changes for the WAL, and holds back the messages that depend on them.
+//! Collects changes into batches for the write-ahead log (WAL). A node mustn't promise anything
+//! that a crash could make it forget, so this module also holds back the messages that depend on a
+//! batch.
 //!
 //! Changes accumulate while the node handles inputs, and then go to the driver as one batch (see
 //! [`crate::storage`]). Until that batch is persisted:
@@ -8,8 +10,8 @@
 //! - Execution, and the leader counting itself towards a quorum, wait for the entries.
 //! - A PeerHello waits for this process's start record, and a PeerHelloAck for the peer's.
 //!
-//! Heartbeat replies and rejections needn't wait. They promise nothing that a restart could break,
-//! because the leader was elected by persisted votes. See
+//! Heartbeat replies and rejections don't have to wait. They promise nothing that a restart could
+//! break, because the votes that elected the leader are already persisted. See
 //! docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::VecDeque;
@@ -73,6 +75,14 @@ struct HeldMessage {
 struct RepairedRecords {
     first: LogIndex,
     records: Vec<StoredRecord>,
+}
+
+/// The last entry of the log that is persisted.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct PersistedEnd {
+    pub(super) index: LogIndex,
+    /// `None` if the term has to be looked up in the log.
+    pub(super) term: Option<Term>,
 }
 
 impl Persistence {
@@ -371,9 +381,8 @@ impl Persistence {
         out.push(Output::Persist(batch));
     }
 
-    /// Returns the log's new persisted index and, if known, its term, if the batches up to `number`
-    /// contained records.
-    pub(super) fn mark_persisted(&mut self, number: u64) -> Option<(LogIndex, Option<Term>)> {
+    /// Returns how far the log is now persisted, if the batches up to `number` contained records.
+    pub(super) fn mark_persisted(&mut self, number: u64) -> Option<PersistedEnd> {
         assert!(
             number <= self.last_batch,
             "only existing batches are persisted"
@@ -405,10 +414,14 @@ impl Persistence {
             .chain(self.first_changed)
             .min();
         match first_rewritten {
-            Some(first) if guard!("persisted-but-replaced", first <= last) => {
-                Some((first - 1, None))
-            }
-            _ => Some((last, Some(term))),
+            Some(first) if guard!("persisted-but-replaced", first <= last) => Some(PersistedEnd {
+                index: first - 1,
+                term: None,
+            }),
+            _ => Some(PersistedEnd {
+                index: last,
+                term: Some(term),
+            }),
         }
     }
 
@@ -505,14 +518,17 @@ mod tests {
 
     #[test]
     fn records_that_a_later_batch_replaces_do_not_count_as_persisted() {
-        for (changed, reached) in [(4, (3, Some(1))), (3, (2, None))] {
+        for (changed, index, term) in [(4, 3, Some(1)), (3, 2, None)] {
             let mut parts = Parts::following(|_| {});
             let mut persistence = in_new_term(&mut parts);
             parts.extend(blanks(3));
             persistence.mark_changed_from(1);
             write(&mut persistence, &mut parts);
             persistence.mark_changed_from(changed);
-            assert_eq!(persistence.mark_persisted(2), Some(reached));
+            assert_eq!(
+                persistence.mark_persisted(2),
+                Some(PersistedEnd { index, term })
+            );
         }
     }
 

@@ -1,8 +1,9 @@
-//! Tracks the WAL's growth and decides how far to compact it.
+//! Tracks the growth of the write-ahead log (WAL), and decides how many old entries to delete.
 //!
-//! A follower that needs compacted entries must fetch all tables instead. Checkpoints are frequent,
-//! so the WAL retains entries for a while after one covers them. See
-//! docs/internals/protocol/snapshots.md#tables.
+//! Once a checkpoint has saved the service's tables, the node itself no longer needs the entries
+//! before it. A lagging follower might, though, and without them it would have to fetch all tables.
+//! Because checkpoints are frequent, the WAL keeps entries for a while after a checkpoint has
+//! covered them. See docs/internals/protocol/snapshots.md#tables.
 
 use std::collections::VecDeque;
 

@@ -1,12 +1,14 @@
 //! Measures how long work waits on this node, and detects overload and stalls.
 //!
-//! The waits steer direct reads and the choice of repliers. Overload and stalls are only reported
-//! to operators, since clients react to the marks on individual requests.
+//! The measured waiting times influence which nodes serve direct reads and reply to requests.
+//! Overload and stalls are only reported to operators, because clients already react to the
+//! congestion marks on individual requests.
 //!
-//! Each period gets a congestion score. Overload begins at three full scores in the last eight
-//! periods, which rules out a single burst. It ends only below half of that, because clients drain
-//! the queues now and then. Stalled periods don't count towards the eight, since slow disks can
-//! stall for seconds.
+//! Time is divided into periods, and each period gets a congestion score. Overload begins when the
+//! last eight scores add up to three fully congested periods, so a single burst can't trigger it.
+//! It ends only when the sum falls below half of that threshold, because even an overloaded node's
+//! queues drain now and then. Periods in which the node is stalled don't count towards the eight,
+//! since a slow disk can stall for seconds.
 //!
 //! See docs/internals/protocol/flow-control.md.
 

@@ -1,12 +1,14 @@
 //! Direct reads, which are linearizable without a log entry.
 //!
-//! A read must see every write acknowledged before it, so the node asks the leader for a *read
-//! index* and executes the read after that entry. A follower keeps one query in flight, and reads
-//! that arrive meanwhile share the next one. Each query also covers the earlier ones, in case a
-//! message was lost.
+//! A read must see every write that was acknowledged before it. The node therefore asks the leader
+//! for a *read index*, a log index that covers all those writes, and executes the read after the
+//! entry at that index. A follower keeps one such query in flight, and the reads that arrive
+//! meanwhile share the next one. Each query also covers the earlier ones, in case a message was
+//! lost.
 //!
-//! Only entries advance log time. If a read turns out to depend on the time, the applier returns it
-//! unanswered, and the next query asks for a new entry.
+//! A service's clock is the time recorded in the log, so it advances only with new entries. If a
+//! read turns out to depend on the time, the applier returns it unanswered, and the next query asks
+//! the leader to append a new entry.
 //!
 //! See docs/internals/protocol/normal-case.md#direct-reads.
 

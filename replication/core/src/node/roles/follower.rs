@@ -1,10 +1,12 @@
 //! The follower's side of replication.
 //!
-//! A follower appends entries in order, and only once it has their bodies. Appends that arrive
-//! early are buffered in [`PendingAppends`]. It acknowledges once per batch of datagrams, and
-//! commits as far as the leader's notices allow.
+//! The leader's Appends refer to requests whose bodies arrive separately, from the clients. A
+//! follower appends entries in order, and only once it has their bodies, so it buffers the Appends
+//! that arrive early in [`PendingAppends`]. The follower sends one acknowledgement per batch of
+//! datagrams, and commits as far as the commit indexes from the leader allow.
 //!
-//! [`Follower`] exists in every role, because some of its state outlives a term.
+//! A node keeps its [`Follower`] even while it's a candidate or the leader, because some of that
+//! state outlives a term.
 //!
 //! See docs/internals/protocol/normal-case.md#append,
 //! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body and

@@ -1,11 +1,16 @@
-//! Timekeeping and session maintenance.
+//! Keeps the cluster's clocks running and its client sessions up to date.
+//!
+//! Replicas must agree on when timers fire and sessions expire, so they use *log time*, the
+//! timestamp that the leader puts in each entry. A *tick entry* advances log time without carrying
+//! a request.
 //!
 //! - A new leader continues log time from the last heartbeat it received.
 //! - The agreed time of day follows the median of the members' clocks, ignoring large jumps.
 //! - An idle durable cluster records log time periodically, so that a restart loses little of it.
 //! - If a timer or session expires while there are no requests, the leader orders a tick entry.
 //!   Tick entries also carry session updates.
-//! - The leader retransmits the events missing from a client's SACK, and probes silent clients.
+//! - The leader retransmits the events that a client's selective acknowledgement (SACK) shows to
+//!   be missing, and probes silent clients.
 //!
 //! See docs/internals/protocol/sessions.md, docs/internals/protocol/clusters.md#time-of-day and
 //! docs/internals/protocol/services.md#timers.
@@ -579,7 +584,7 @@ impl Timekeeper {
         let number = session.first_unacked as u32 & Session::UPDATE_NUMBER_MAX;
 
         let request = match parse_update_body(body) {
-            Some((acknowledged, end)) => Some(SessionRequest::Update(SessionUpdate {
+            Some(UpdateBody { acknowledged, end }) => Some(SessionRequest::Update(SessionUpdate {
                 client,
                 key: head.key,
                 acknowledged,
@@ -909,8 +914,15 @@ impl Timekeeper {
     }
 }
 
-/// Returns the number of the last consumed event, and how the session ends, if it does.
-fn parse_update_body(body: &[u8]) -> Option<(u64, Option<SessionEnd>)> {
+/// What a client reports in a session update.
+struct UpdateBody {
+    /// The number of the last event that the client has consumed.
+    acknowledged: u64,
+    /// How the session ends, if it does.
+    end: Option<SessionEnd>,
+}
+
+fn parse_update_body(body: &[u8]) -> Option<UpdateBody> {
     let (acknowledged, rest) = body.split_first_chunk()?;
     let acknowledged = u64::from_be_bytes(*acknowledged);
     if acknowledged >= NUMBER_MAX {
@@ -919,7 +931,7 @@ fn parse_update_body(body: &[u8]) -> Option<(u64, Option<SessionEnd>)> {
 
     let [code] = rest else { return None };
     let end = *END_CODES.get(usize::from(*code))?;
-    Some((acknowledged, end))
+    Some(UpdateBody { acknowledged, end })
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Snapshot metadata, from which the core resumes. It's encoded in network byte order:
+//! The metadata stored with a snapshot, which holds what a node needs to resume the protocol from
+//! that point. It's encoded in network byte order:
 //!
 //! | Bytes | Contents |
 //! |---|---|

@@ -1,8 +1,9 @@
 //! Decides when the state is saved, how long it's kept, and who may read it.
 //!
-//! The applier freezes its state at one index and keeps executing while the store writes a snapshot
-//! file, or a [checkpoint](crate::table) if the service has tables. Peers and backups can't read a
-//! checkpoint directly, so it's *exported* as a view on demand. See
+//! To save the state, the applier freezes it at one log index, and keeps executing while the
+//! snapshot store writes the frozen state to disk. The result is a snapshot file, or a
+//! [checkpoint](crate::table) if the service has tables. Peers and backups can't read a checkpoint
+//! directly, so the node *exports* a readable view of it when they ask for one. See
 //! docs/internals/protocol/snapshots.md#tables.
 
 mod catalog;

@@ -1,9 +1,11 @@
-//! Downloads a snapshot from one source at a time. It starts over with another snapshot only if no
-//! source can supply the current one.
+//! Transfers a snapshot to a node that can't catch up from the log alone.
 //!
-//! While the transfer or the catch-up after it makes progress, all members hold the log after the
-//! snapshot, so a leader change loses nothing. See
-//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//! The node downloads from one member at a time. It starts over with a different snapshot only if
+//! no member can supply the current one.
+//!
+//! After the download, the node still needs the entries that follow the snapshot. All members keep
+//! those entries for as long as the node makes progress, so it doesn't have to start over if the
+//! leader changes. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -656,7 +658,7 @@ impl Transfer {
             receiver.start_timeout(now);
         }
 
-        for (first, count) in group_into_ranges(&numbers) {
+        for ChunkRange { first, count } in group_into_ranges(&numbers) {
             out.counters_mut().snapshot_chunks_requested += u64::from(count);
             let fetch = SnapshotFetch {
                 id,
@@ -1000,17 +1002,27 @@ impl Download {
     }
 }
 
-/// Groups ascending numbers into `(first, count)` ranges of at most [`CHUNKS_MAX`].
-fn group_into_ranges(numbers: &[u64]) -> Vec<(u64, u32)> {
-    let mut ranges: Vec<(u64, u32)> = Vec::new();
+/// Consecutive chunks that are requested together.
+#[derive(Debug, PartialEq, Eq)]
+struct ChunkRange {
+    first: u64,
+    count: u32,
+}
+
+/// Groups ascending chunk numbers into ranges of at most [`CHUNKS_MAX`] chunks.
+fn group_into_ranges(numbers: &[u64]) -> Vec<ChunkRange> {
+    let mut ranges: Vec<ChunkRange> = Vec::new();
     for number in numbers {
         match ranges.last_mut() {
-            Some((first, count))
+            Some(ChunkRange { first, count })
                 if *first + u64::from(*count) == *number && *count < CHUNKS_MAX =>
             {
                 *count += 1
             }
-            _ => ranges.push((*number, 1)),
+            _ => ranges.push(ChunkRange {
+                first: *number,
+                count: 1,
+            }),
         }
     }
     ranges
@@ -1028,15 +1040,16 @@ mod tests {
 
     #[test]
     fn consecutive_chunks_are_asked_for_together() {
+        let range = |first, count| ChunkRange { first, count };
         assert_eq!(group_into_ranges(&[]), []);
         assert_eq!(
             group_into_ranges(&[3, 4, 5, 9, 11, 12]),
-            [(3, 3), (9, 1), (11, 2)]
+            [range(3, 3), range(9, 1), range(11, 2)]
         );
         let many: Vec<u64> = (0..=u64::from(CHUNKS_MAX)).collect();
         assert_eq!(
             group_into_ranges(&many),
-            [(0, CHUNKS_MAX), (u64::from(CHUNKS_MAX), 1)]
+            [range(0, CHUNKS_MAX), range(u64::from(CHUNKS_MAX), 1)]
         );
     }
 

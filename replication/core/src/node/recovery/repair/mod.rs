@@ -1,15 +1,17 @@
-//! Repairs damage found at startup, following "Protocol-Aware Recovery for Consensus-Based Storage"
-//! (FAST 2018). See docs/internals/protocol/restart.md.
+//! Repairs disk damage found at startup by fetching the lost data from other members. The design
+//! follows "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). See
+//! docs/internals/protocol/restart.md.
 //!
-//! Storage knows the term of every entry, even an unreadable one. Index and term identify an entry,
-//! so any member can supply it and no leader is needed. During a repair, the node neither steps
-//! Raft nor executes.
+//! The storage layer knows the term of every entry, even if the entry itself is unreadable. Because
+//! an index and a term identify an entry, any member can supply a copy, and no leader is needed.
+//! During a repair, the node neither runs Raft nor executes entries.
 //!
-//! A compacted entry is replaced by a snapshot, and one that provably never committed is dropped
-//! along with all later entries.
+//! If the other members have already compacted a damaged entry, the node fetches a snapshot
+//! instead. If the entry provably never committed, the node drops it along with all later entries.
 //!
-//! The node never votes or acknowledges without an entry it once acknowledged, unless no leader can
-//! ever count that acknowledgement. The repair ends only once the repaired log is persisted.
+//! A leader may rely on any entry that the node once acknowledged. While such an entry is missing,
+//! the node therefore doesn't vote or acknowledge, unless no leader can ever count the old
+//! acknowledgement. The repair ends only once the repaired log is persisted.
 
 mod search;
 mod source;

@@ -1,9 +1,12 @@
-//! Sends replies to the address from which this node received the request.
+//! Remembers where this node received each request from, so that replies reach clients behind a
+//! NAT.
 //!
-//! An entry holds the client address that the leader saw. A symmetric NAT uses a different port for
-//! each node and lets only that node's replies through, so the replier prefers the source of its
-//! own copy. This never affects replicated state, and doesn't help behind a gateway, whose copies
-//! all carry the port that the gateway saw.
+//! A log entry holds the client address that the leader saw. A symmetric NAT, however, gives the
+//! client a different port for each node, and lets only that node's replies through. The replying
+//! node therefore prefers the source address of its own copy of the request.
+//!
+//! The choice of address never affects replicated state. It doesn't help behind a gateway, because
+//! every copy that a gateway forwards carries the port that the gateway saw.
 //!
 //! See docs/internals/protocol/networks.md#clients-behind-nat.
 

@@ -1,10 +1,13 @@
-//! Decides which requests get congestion marks. See docs/internals/protocol/flow-control.md.
+//! Decides which requests get a congestion *mark*, which tells the client to slow down. See
+//! docs/internals/protocol/flow-control.md.
 //!
-//! A request waits in its socket, in the leader's queue, and for the applier. It's marked before
-//! that last wait, which is therefore estimated from the oldest unanswered request.
+//! A request waits in three places: in the socket, in the leader's queue, and in front of the
+//! applier, which executes it. The mark has to be chosen before the wait for the applier begins, so
+//! that wait is estimated from the oldest unanswered request.
 //!
-//! Dispatched work can't be dropped, so the backlog also measures the applier's *pace*, or time per
-//! request, to let the node limit how much it dispatches.
+//! Work can't be dropped once it has been handed to the applier. The backlog therefore also
+//! measures the applier's *pace*, or time per request, so that the node can limit how much it hands
+//! over.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,12 +1,13 @@
 //! Detects and repairs replicas whose state differs, for example because of a bug in the service.
 //!
-//! The log determines when the state is hashed, so all replicas hash at the same indexes. Each node
-//! sends its latest hash to the others and judges only itself.
+//! Replicas compare hashes of their state. The log determines when the state is hashed, so all
+//! replicas hash it at the same indexes. Each node sends its latest hash to the others, and uses
+//! theirs only to decide whether its own state is wrong.
 //!
-//! A node whose hash differs from a quorum's has *diverged*. It still votes and acknowledges, but
-//! sends no replies, events or snapshots until a peer's snapshot repairs it. If the quorum runs a
-//! different build, the diverged state may be the last correct one, so its repair is *held* until
-//! an operator decides or a quorum runs the same build.
+//! A node has *diverged* if a quorum agrees on a different hash. It still votes and acknowledges,
+//! but sends no replies, events or snapshots until it has been repaired from a peer's snapshot. If
+//! the quorum runs a different build, the diverged node may hold the last correct state. Its repair
+//! is then *held* until an operator decides, or until a quorum runs the same build.
 //!
 //! If no hash has a quorum, an operator can tell the replicas to *defer* to the leader. They then
 //! count as diverged if their hash differs from the leader's.

@@ -1,8 +1,10 @@
-//! Measures how far execution lags the group, for [readiness](crate::node::StatusReport::unready).
+//! Measures how far this node's execution lags behind the group, which helps to decide whether the
+//! node is [ready](crate::node::StatusReport::unready).
 //!
-//! Comparing indexes isn't enough, because a restarted node doesn't know what's committed, and
-//! under load the commit index is always ahead. Instead we timestamp the leader's commit index, and
-//! are up to date as of that time once we've executed it.
+//! Comparing the applied index with the commit index isn't enough: a restarted node doesn't know
+//! what's committed, and under load the commit index is always ahead. Instead, the node notes the
+//! leader's commit index along with the current time. Once it has executed up to that index, it
+//! knows that it's up to date as of that time.
 
 use r2p2::Instant;
 

@@ -1,9 +1,9 @@
-//! Dispatches committed entries to the applier and tracks its progress.
+//! Hands committed entries to the applier, which executes them, and tracks the applier's progress.
 //!
-//! Dispatch pauses after the service panics, and while our state differs from the majority's.
-//! Either case is resolved by installing a snapshot, so several methods take the stored `snapshots`
-//! in index order. After a restart, the state is unverified until the replay has reproduced the
-//! stored hashes.
+//! The node stops handing over entries after the service panics, and while its state differs from
+//! the majority's. It recovers from either by installing a snapshot, which is why several methods
+//! take the stored `snapshots`, in index order. After a restart, the state counts as unverified
+//! until replaying the log has reproduced the state hashes that were stored earlier.
 //!
 //! See docs/internals/protocol/normal-case.md#apply-and-reply and
 //! docs/internals/protocol/divergence.md#replicas-that-differ.

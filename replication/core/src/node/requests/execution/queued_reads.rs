@@ -1,7 +1,8 @@
-//! Deduplicates queued session reads on an unreplicated node.
+//! Keeps an unreplicated node from queueing a session's read again when the client retransmits it.
 //!
-//! Sessions remember only writes, and there is no log to find a read in. Without this table every
-//! retransmission would be executed, so a backlog of reads would keep multiplying. See
+//! Sessions remember only writes, and an unreplicated node has no log in which to look for a read.
+//! This module therefore keeps a table of the queued reads. Without it, every retransmission would
+//! be executed, so a backlog would cause retransmissions that in turn lengthen the backlog. See
 //! docs/internals/protocol/loss.md#retransmission.
 
 use std::collections::VecDeque;

@@ -1,9 +1,10 @@
-//! Checks the replay after a restart against the hashes that a quorum confirmed earlier.
+//! Checks that replaying the log after a restart produces the same state as before.
 //!
-//! This detects a build that behaves differently even if all nodes switch to it at once. Dispatch
-//! pauses at each stored hash until the applier has produced its own. Until the last one is
-//! compared, the state is *unverified* and none of it leaves the node. See
-//! docs/internals/protocol/divergence.md#replicas-that-differ.
+//! Comparing replicas with each other can't expose a build that behaves differently if all nodes
+//! switch to it at once. A node therefore stores state hashes that a quorum has confirmed. During
+//! the replay, it pauses at the index of each stored hash until the applier has hashed the replayed
+//! state. Until the last hash has been compared, the state is *unverified* and none of it leaves
+//! the node. See docs/internals/protocol/divergence.md#replicas-that-differ.
 
 use std::sync::Arc;
 

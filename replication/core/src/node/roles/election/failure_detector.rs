@@ -1,8 +1,8 @@
-//! Adaptive timeouts for suspecting a silent leader.
+//! Decides how long a leader may stay silent before a follower suspects that it has failed.
 //!
-//! A *silence* is a period without any packet from the leader. Two limits apply. Both adapt to the
-//! silences that the leader recovered from in the last 10 to 20 seconds, so a leader on a busy
-//! machine gets more slack.
+//! A *silence* is a period without any packet from the leader. There are two limits on its length.
+//! Both adapt to the silences that the leader recovered from in the last 10 to 20 seconds, so a
+//! leader on a busy machine gets more slack.
 //!
 //! - The *usual limit* is four times the longest silence, which allows for the gaps between
 //!   heartbeats. Leaders also apply it to their followers.
@@ -11,9 +11,9 @@
 //!   which an Append or heartbeat was overdue. A request alone never causes a suspicion, since
 //!   every heartbeat ends the silence.
 //!
-//! Silence is counted in the node's own ticks, and missed ticks aren't made up, so a paused process
-//! doesn't blame the leader. Stalls are also capped by elapsed time, because 11 ms can span three 5
-//! ms ticks.
+//! A node counts silence in its own ticks and doesn't make up for missed ones, so a process that
+//! was paused doesn't blame the leader. Counting ticks can overestimate, however: 11 ms can span
+//! three ticks of 5 ms. The length of a stall is therefore also capped by the elapsed time.
 //!
 //! See docs/internals/protocol/elections.md#leader-dies.
 

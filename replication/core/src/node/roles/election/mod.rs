@@ -1,9 +1,10 @@
-//! Leader failure detection and campaign scheduling.
+//! Detects that the leader has failed, and decides when this node campaigns to replace it.
 //!
-//! Suspecting the leader is harmless: the node merely becomes willing to vote, and requests
-//! pre-votes. Campaigns are staggered by node id. If two collide, the node with the shorter log
-//! yields, or on a tie the one with the higher id. A node that hears from a candidate with a
-//! shorter log campaigns immediately.
+//! Suspecting a healthy leader does no harm, because the node merely becomes willing to vote and
+//! requests pre-votes. To avoid split votes, nodes campaign at staggered times, in an order given
+//! by their ids. If two campaigns still collide, the node with the shorter log yields, or the one
+//! with the higher id if the logs are equally long. A node that hears from a candidate with a
+//! shorter log than its own campaigns immediately.
 //!
 //! See docs/internals/protocol/elections.md#leader-dies.
 

@@ -1,9 +1,11 @@
-//! Exponential backoff between leadership transfers by deaf leaders.
+//! Keeps leadership from being passed around continuously when no leader receives the clients'
+//! requests.
 //!
-//! Clients that send only to followers make every leader look deaf, which is indistinguishable from
-//! a real fault. A real fault is fixed by a single transfer, because the successor does receive the
-//! requests. The first transfer is therefore immediate, and the pause doubles with each further
-//! one.
+//! A leader is *deaf* if it hears its followers but not the clients, and it then transfers
+//! leadership to another node. If the leader's network is at fault, a single transfer solves the
+//! problem. But clients that send only to followers make every leader look deaf, and a leader can't
+//! tell the two cases apart. The first transfer is therefore immediate, and the pause before each
+//! further one doubles.
 //!
 //! See docs/internals/protocol/loss.md#missing-body.
 

@@ -1,19 +1,19 @@
-//! The leader's side of `hovercraft++` mode.
+//! The leader's side of `hovercraft++` mode, in which a separate process merges the followers'
+//! acknowledgements so that the leader receives fewer messages.
 //!
 //! Followers acknowledge to the aggregator ([`hovercraft_multicast::aggregator`]), which answers
 //! with one [`AggCommit`] for the whole group. See docs/internals/protocol/aggregator.md.
 //!
-//! The leader arms the aggregator whenever it is disarmed, except during a membership change. Only
-//! *new* entries carry the arm id. Retransmissions are acknowledged directly, so progress never
-//! depends on the aggregator. If an AggCommit is late, the leader disarms and retries with
-//! exponential backoff.
+//! The leader must activate, or *arm*, the aggregator, and does so whenever it's disarmed, except
+//! during a membership change. An Append that carries the current *arm id* tells a follower to
+//! acknowledge to the aggregator, until it receives an Append without one. Only *new* entries are
+//! sent with the arm id. Retransmissions are acknowledged directly to the leader, so progress never
+//! depends on the aggregator. If an AggCommit is late, the leader disarms the aggregator and
+//! retries with exponential backoff.
 //!
-//! The leader never adopts an AggCommit's commit index. It only passes the members' indexes to Raft
-//! as acknowledgements.
-//!
-//!
-//! A follower acknowledges to the aggregator from an armed Append until the next unarmed one.
-//! Messages from the aggregator are no evidence that any node is alive.
+//! The leader never adopts the commit index in an AggCommit. It only passes the members' indexes to
+//! Raft as acknowledgements. Nor does a message from the aggregator count as evidence that any node
+//! is alive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! Decides whether the service version or the message and file format can be upgraded.
 //!
-//! Members describe their build in acknowledgements, as an [`Offer`]. An upgrade happens only once
-//! they all run the same newer build, so that each can execute the new version and read the new
-//! format, and all agree on the schemas. See docs/internals/protocol/upgrades.md#rolling-upgrade.
+//! Each member describes its build in an [`Offer`], which it attaches to acknowledgements. The
+//! leader upgrades only once all members run the same newer build. Every member can then execute
+//! the new version and read the new format, and they all agree on the schemas. See
+//! docs/internals/protocol/upgrades.md#rolling-upgrade.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,9 +1,10 @@
-//! Congestion control for a follower that is catching up.
+//! Limits how fast the leader sends entries to a follower that is catching up, so that they don't
+//! congest the network.
 //!
-//! An Append is *in flight* until the follower reports that it, or a later one, has arrived. That
-//! report waits for neither the disk nor gaps in the log, so it measures only the network path.
-//! Gaps are reported and repaired separately. See
-//! docs/internals/protocol/loss.md#lost-or-reordered-append.
+//! An Append counts as *in flight* until the follower reports that this Append, or a later one, has
+//! arrived. The follower reports an arrival without waiting for its disk or for missing earlier
+//! entries, so the reports measure only the network path. Missing entries are reported and
+//! retransmitted separately. See docs/internals/protocol/loss.md#lost-or-reordered-append.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,8 +1,10 @@
 //! Replicates the leader's log and tracks the followers' acknowledgements.
 //!
-//! Followers that are in step receive new entries through a shared Append. The others catch up by
-//! unicast: Raft probes for the last common entry, and the rest follows as fast as the [`catch_up`]
-//! window allows. Only the gaps that a follower reports are retransmitted.
+//! A follower is *in step* if it has acknowledged recently and has been sent every entry. The
+//! leader sends new entries to all such followers in one shared Append. The others catch up by
+//! unicast: Raft probes for the last entry that both logs have in common, and the leader then sends
+//! the rest as fast as the [`catch_up`] window allows. The leader retransmits only the entries that
+//! a follower reports as missing.
 //!
 //! See docs/internals/protocol/normal-case.md#append and
 //! docs/internals/protocol/loss.md#lost-or-reordered-append.
