@@ -1,7 +1,9 @@
-//! A table [`Engine`] on a simulated disk, exposed to the same crashes and faults as the WAL.
+//! An [`Engine`] that stores a service's tables on a simulated disk, so that they suffer the same
+//! crashes and faults as the write-ahead log.
 //!
-//! Like a copy-on-write tree, a commit appends and syncs its changes before updating a header with
-//! the length and checksum of all changes. The header fits in one sector, so it can't be torn.
+//! Commits are atomic in the same way as in a copy-on-write tree. A commit first appends its
+//! changes and syncs them. It then updates a header that holds the length and checksum of all
+//! changes. The header fits in one sector, so a crash can't leave it half written.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

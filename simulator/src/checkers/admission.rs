@@ -1,6 +1,8 @@
 //! Checks a gateway by watching its packets (see docs/internals/protocol/flow-control.md).
 //!
-//! A gateway must:
+//! A gateway protects a group from overload by limiting the requests in flight. Each admitted
+//! request holds a *credit* until a node reports it as answered in a FEEDBACK message. A gateway
+//! must:
 //!
 //! - keep the requests in flight within its limit;
 //! - forward every retransmission of an admitted operation;

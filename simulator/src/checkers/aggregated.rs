@@ -1,8 +1,13 @@
 //! Checks, from its datagrams alone, that an aggregator reports only what it has received.
 //!
-//! - A follower's progress is at most what the process named by the leader acknowledged under this
-//!   arm id, term and epoch. The leader's is at most what it claims to have persisted.
-//! - A commit index is held by a majority of voters, and isn't from before the term.
+//! An aggregator merges the followers' acknowledgements for the leader. The leader activates, or
+//! *arms*, it for one term and membership epoch, with a new *arm id* each time. The rules are:
+//!
+//! - The progress reported for a follower never exceeds what the follower acknowledged under this
+//!   arm id, term and epoch. Only the process that the leader named counts as that follower.
+//! - The progress reported for the leader never exceeds what the leader claims to have persisted.
+//! - A majority of voters holds each reported commit index, and the index isn't from an earlier
+//!   term.
 //! - Arm ids are unique, even across processes.
 //! - The aggregator uses the term and epoch it was armed with, and forwards only Appends with its
 //!   arm id.
@@ -29,7 +34,14 @@ pub struct Aggregated {
     /// Keyed by aggregator number, arm id and member.
     progress: BTreeMap<(u16, u64, MemberId), Progress>,
     /// The term and request number for which each arm id was issued, by any process.
-    issued: Recent<u64, (Term, u64), HISTORY_MAX>,
+    issued: Recent<u64, ArmOrigin, HISTORY_MAX>,
+}
+
+/// The request that an arm id was issued for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ArmOrigin {
+    term: Term,
+    request: u64,
 }
 
 #[derive(Debug)]
@@ -128,7 +140,10 @@ impl Aggregated {
     /// Checks that a newly issued arm id is unique, and associates it with the request that it
     /// answers.
     fn check_armed(&mut self, number: u16, term: Term, armed: &Armed) -> Result {
-        let origin = (term, armed.request);
+        let origin = ArmOrigin {
+            term,
+            request: armed.request,
+        };
         let is_reused =
             armed.arm != 0 && *self.issued.get_or_insert_with(armed.arm, || origin) != origin;
         if is_reused {
@@ -141,7 +156,7 @@ impl Aggregated {
         let request = self
             .requests
             .iter()
-            .rfind(|((term, _, request), _)| (*term, *request) == origin);
+            .rfind(|((term, _, request), _)| *term == origin.term && *request == origin.request);
         if let Some((_, request)) = request {
             let arming = Arming {
                 term,

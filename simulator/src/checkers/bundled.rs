@@ -1,7 +1,9 @@
-//! Bundled operations execute like individual ones (see docs/internals/protocol/bundles.md).
+//! Checks that the operations in a bundle execute as if they had been sent individually (see
+//! docs/internals/protocol/bundles.md).
 //!
-//! Each operation has a *number*, which the service sees as its index. Deriving it from the log
-//! lets [`check`](mod@crate::check) match replies to service calls without asking a node.
+//! The operations in a bundle share one log entry, so each gets its own *number*, which the service
+//! sees as its index. This module derives the numbers from the log, so that
+//! [`check`](mod@crate::check) can match replies to service calls without asking a node.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! Checks that each entry causes the right service calls, in order and with the right context.
 //!
-//! Comparing replicas can't find such bugs, because all would make the same wrong calls, so the
-//! first execution of each entry is compared with a model.
+//! Comparing replicas with each other can't reveal a wrong call, because all of them would make the
+//! same mistake. Instead, the first time that any replica executes an entry, the checker compares
+//! its calls with those that a model predicts.
 //!
 //! See docs/internals/protocol/clusters.md#timelines and
 //! docs/internals/protocol/services.md#timers.
@@ -39,13 +40,19 @@ pub(crate) struct Execution<'a> {
     pub(crate) apply_report: ApplyReport,
 }
 
+/// The first entry of a timeline.
+#[derive(Clone, Copy, Debug)]
+struct TimelineStart {
+    index: LogIndex,
+    log_time: Instant,
+}
+
 /// Models the clock, tokens, timers and events.
 #[derive(Debug, Default)]
 pub struct Calls {
     last_checked: Option<OperationIndex>,
     clock: AgreedClock,
-    /// Index and log time of the current timeline's first entry.
-    timeline_start: Option<(LogIndex, Instant)>,
+    timeline_start: Option<TimelineStart>,
     last_token: u64,
     used_seeds: BTreeSet<u64>,
     /// Deadline and id of the next timer.
@@ -79,7 +86,10 @@ impl Calls {
         }
 
         if applier.settings().timeline.begins_at(index) {
-            self.timeline_start = Some((index, sessions.time()));
+            self.timeline_start = Some(TimelineStart {
+                index,
+                log_time: sessions.time(),
+            });
         }
 
         // The state that a timeline inherits is unknown, so checking starts after the first entry.
@@ -290,7 +300,11 @@ impl Calls {
         if entry.kind == EntryKind::Settings {
             return Ok(());
         }
-        let Some((first_index, started_at)) = self.timeline_start else {
+        let Some(TimelineStart {
+            index: first_index,
+            log_time: started_at,
+        }) = self.timeline_start
+        else {
             return Ok(());
         };
 

@@ -1,8 +1,9 @@
-//! Memberships change one step at a time (see docs/internals/protocol/membership.md#membership).
+//! Checks that a group's membership changes one step at a time (see
+//! docs/internals/protocol/membership.md#membership).
 //!
-//! A leader proposes a membership only after committing the previous one and an entry from its own
-//! term. Majorities before and after each step overlap, so two leaders can never decide
-//! independently.
+//! A leader may propose a new membership only after it has committed both the previous membership
+//! and an entry from its own term. Any majority from before a step then overlaps any majority from
+//! after it, so two leaders can never make decisions independently.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,12 @@
-//! A node's files contain everything that its store reported as durable.
+//! Checks that a node's files contain everything that its store reported as durable.
 //!
-//! A load must return all durable batches, and may also return a prefix of the pending ones.
+//! The store writes in batches. Loading the files must return every batch that was reported as
+//! durable. It may also return some of the batches that were still pending, as long as it skips
+//! none.
 //!
-//! After a bit flip, a load may be missing log records, hashes and peer information. The node must
-//! store lost records again before relying on them. See docs/internals/protocol/restart.md.
+//! If the simulator has flipped a bit in the files, the loaded data may lack log records, hashes
+//! and information about peers. The node must store the lost records again before it relies on
+//! them. See docs/internals/protocol/restart.md.
 
 use std::collections::{BTreeSet, VecDeque};
 

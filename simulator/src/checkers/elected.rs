@@ -1,8 +1,9 @@
-//! A leader has received votes from a majority, as counted independently of its own tally.
+//! Checks that a node becomes leader only after receiving votes from a majority.
 //!
-//! The candidate's log determines the voters. If its latest membership may be uncommitted, a
-//! majority of that or any earlier possible membership is enough. See
-//! docs/internals/protocol/membership.md#membership.
+//! The checker counts the votes itself, rather than trusting the candidate's tally. The memberships
+//! in the candidate's log determine who the voters are. If the latest membership may be
+//! uncommitted, an earlier one could still apply, so the checker accepts a majority in any of those
+//! memberships. See docs/internals/protocol/membership.md#membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 

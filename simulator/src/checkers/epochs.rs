@@ -1,8 +1,10 @@
-//! No two committed memberships share an epoch, and nodes announce only committed ones.
+//! Checks that each committed membership has its own epoch number, and that nodes announce only
+//! committed memberships.
 //!
-//! A joining node starts from a membership that the leader reports. This report may differ from the
-//! committed one by omitting host names, or by having verified addresses that aren't in the log yet
-//! (see docs/internals/protocol/networks.md#members-that-move).
+//! A joining node starts from a membership that the leader reports to it. The checker allows the
+//! reported membership to differ from the committed one in two ways: it may omit host names, and it
+//! may contain verified addresses that aren't in the log yet (see
+//! docs/internals/protocol/networks.md#members-that-move).
 
 use std::collections::BTreeMap;
 

@@ -4,9 +4,10 @@
 //! limits its length. A new exchange starts with each timer, application or disk event, and
 //! whenever a process makes progress.
 //!
-//! A request that leaves a router's queue continues its own exchange, not that of the FEEDBACK that
-//! released it. Otherwise, independent requests that a busy worker rejects in turn would form one
-//! chain.
+//! Routers need a special rule, because they queue a request until a worker's FEEDBACK message
+//! reports free capacity. The request then continues its own exchange, rather than the exchange of
+//! the FEEDBACK. Otherwise, unrelated requests that a busy worker rejects one after another would
+//! look like one long chain.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,8 @@
-//! An operation never takes effect after its client has abandoned it.
+//! Checks that an operation never takes effect after its client has abandoned it.
 //!
-//! Each entry in a session carries the lowest seq that the client is still waiting for. A late copy
-//! of an operation with a lower seq must be ignored, or it could undo later writes. See
+//! A delayed copy of an abandoned operation could undo the client's later writes. To prevent this,
+//! each entry in a session carries the lowest sequence number that the client is still waiting for.
+//! From then on, nodes must ignore operations with a lower number. See
 //! docs/internals/protocol/sessions.md.
 
 use std::collections::BTreeMap;

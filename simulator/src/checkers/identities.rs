@@ -1,7 +1,9 @@
-//! A process never assumes an identity whose votes or acknowledgements it may have forgotten.
+//! Checks that a process never acts as a member if it may have forgotten that member's votes or
+//! acknowledgements.
 //!
-//! A process without a store must use a fresh identity. Once a store is known to be stale, every
-//! process that starts from it must know that too, so that it doesn't vote. See
+//! A process that starts without stored data must use a fresh identity. Stored data can also be
+//! *stale*, which means that it was rolled back to an earlier state. Once a store is known to be
+//! stale, every process that starts from it must be aware of this, so that it doesn't vote. See
 //! docs/internals/protocol/restart.md.
 
 use std::collections::BTreeSet;

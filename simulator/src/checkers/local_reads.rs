@@ -1,8 +1,10 @@
-//! Local reads never go back in the log, and finish by their deadline.
+//! Checks local reads, which an application makes directly on its embedded node.
 //!
-//! A read must also run in the cluster of its requested position, at or after that position. This
-//! checker looks only at where in the log a read runs; the swarm verifies the reply by replaying
-//! the log. See docs/internals/protocol/services.md#local-reads.
+//! A local read must finish by its deadline, and must never see an older state than the reads
+//! before it. If it asks for a log position, it must run at or after that position, and in the
+//! cluster that the position belongs to. This checker looks only at where in the log a read runs.
+//! The swarm verifies the reply by replaying the log. See
+//! docs/internals/protocol/services.md#local-reads.
 
 use std::collections::BTreeMap;
 

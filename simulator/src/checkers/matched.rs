@@ -1,7 +1,7 @@
-//! A follower acknowledges only entries that the leader of its term has.
+//! Checks that a follower acknowledges only entries that its current leader has.
 //!
-//! The client history would reveal a wrong acknowledgement only in the rare case that a quorum
-//! depends on it, so each one is checked directly. See
+//! Clients would notice a wrong acknowledgement only in the rare case that a quorum depends on it,
+//! so the checker examines every acknowledgement directly. See
 //! docs/internals/protocol/normal-case.md#acknowledgement.
 
 use std::collections::BTreeMap;

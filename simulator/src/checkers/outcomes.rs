@@ -1,11 +1,14 @@
-//! A client reports only outcomes that its packets justify.
+//! Checks that each outcome that a client reports to its application agrees with the packets that
+//! the client sent and received.
 //!
-//! - An outcome decided by a node comes from the datagram that just arrived, which must identify
-//!   the operation and its cluster.
+//! - If a node decided the outcome, the outcome comes from the datagram that just arrived. That
+//!   datagram must identify the operation and its cluster.
 //! - A single-packet reply completes its operation immediately.
 //! - An operation that was sent is never reported as unsent.
-//! - A DROP proves non-execution only for a sessionless request, so those are sent only once.
-//! - The client's position covers every operation in a session that it knows was executed.
+//! - A DROP message proves that a request wasn't executed only if the request has no session. The
+//!   client sends such requests only once.
+//! - The client's log position includes every operation in a session that the client knows was
+//!   executed.
 //! - No operation stays in flight after the client switches clusters.
 //!
 //! See docs/internals/protocol/sessions.md.

@@ -1,9 +1,11 @@
-//! Within a term, no node is the replier of more than B operations that it hasn't reported as
-//! applied.
+//! Checks that a leader doesn't assign too many operations to one node.
 //!
-//! The checker rebuilds the queues from the leader's log and the acknowledgements that it received.
-//! Inherited entries are excluded, because another leader chose their repliers. See
-//! docs/internals/protocol/invariants.md#bounded-queues.
+//! The leader picks a *replier* to answer each operation. Within a term, a node may be the replier
+//! of at most `limits.replier_queue_max` operations that it hasn't yet reported as applied.
+//!
+//! The checker rebuilds each node's queue from the leader's log and the acknowledgements that the
+//! leader received. Entries from earlier terms don't count, because another leader chose their
+//! repliers. See docs/internals/protocol/invariants.md#bounded-queues.
 
 use std::collections::{BTreeMap, VecDeque};
 

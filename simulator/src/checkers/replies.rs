@@ -1,8 +1,10 @@
-//! An applier sends exactly the replies that its work requires.
+//! Checks that the applier, which executes a node's committed entries, sends exactly the right
+//! replies.
 //!
-//! Clients would hide a missing or misrouted reply by retransmitting. The checker therefore derives
-//! each expected reply from the work, its effect and the service's result, and requires it to be
-//! sent by the next flush.
+//! A missing or misrouted reply would normally go unnoticed, because the client just retransmits
+//! its request. The checker therefore predicts each reply from the work that the applier was given,
+//! the effect of that work and the service's result. The applier must send the reply by its next
+//! flush.
 //!
 //! See docs/internals/protocol/normal-case.md#apply-and-reply.
 

@@ -1,9 +1,9 @@
-//! A replica restored from a snapshot behaves like the one that took it.
+//! Checks that a replica restored from a snapshot behaves like the replica that took the snapshot.
 //!
-//! A second applier, the *copy*, restores a snapshot of the original whenever that takes one, and
-//! at random indexes. It then executes the same work for a few entries, and must send the same
-//! packets and reach the same state. This catches even state that is missing from both the snapshot
-//! and the state hash.
+//! The checker runs a second applier, called the *copy*, next to the node's own. Whenever the
+//! original takes a snapshot, and also at random indexes, the copy is restored from a snapshot of
+//! the original. Both then execute the same few entries, and must send the same packets and reach
+//! the same state. This finds state that the snapshot omits, even if the state hash omits it too.
 //!
 //! See docs/internals/protocol/invariants.md#same-log-same-state.
 

@@ -1,11 +1,12 @@
-//! All replies to a write are equal, including their entry index.
+//! Checks that all replies to the same operation agree.
 //!
-//! Replies to a read may differ only if their entry indexes do. See
+//! Each reply carries the index of a log entry. All replies to a write must be equal, including
+//! that index. Two replies to a read may differ only if their indexes differ. See
 //! docs/internals/protocol/invariants.md#consistent-replies.
 //!
-//! The exception is a read in the middle of a bundle, which may have two replies at one index. In
-//! the bundle it runs before the remaining operations, but a copy served as a direct read runs
-//! after them.
+//! The exception is a read in the middle of a bundle, which may get two different replies at one
+//! index. As part of the bundle, the read runs before the bundle's remaining operations. If another
+//! copy is served as a direct read, without a log entry, that copy runs after them.
 //!
 //! Only successes, service errors and refusals are compared, and only if they fit in one packet,
 //! because nodes may split larger replies differently.

@@ -2,16 +2,16 @@
 //!
 //! - A session opens only with the reply to the latest session request, and is abandoned after an
 //!   EXPIRED status. An application that chose an expiry is told whenever its session ends.
-//! - Each operation has a fresh seq within the window. The first unacknowledged seq advances past
-//!   exactly the finished operations.
-//! - A direct read is sent only once all abandoned operations are fenced by a higher first
-//!   unacknowledged seq in the log.
-//! - A lease starts at the first copy of a request whose reply proves that it was ordered. A timer
-//!   is always set for the next keep-alive or its retransmission.
+//! - Each operation has a fresh sequence number (*seq*) within the session's window. The first
+//!   unacknowledged seq advances past the finished operations, and no further.
+//! - The client sends a direct read only once its abandoned operations can no longer take effect,
+//!   because the log holds a higher first unacknowledged seq.
+//! - When a reply proves that a request was ordered, the session's lease counts from the time the
+//!   request was first sent. A timer is always set for the next keep-alive or its retransmission.
 //! - The client acknowledges exactly the events that its application has consumed.
 //!
-//! A client may send a packet before it reports an earlier completion, so rules that involve both
-//! are checked only when it's idle.
+//! A client may send a packet before it reports that an earlier operation has completed. Rules that
+//! relate packets to completions are therefore checked only when the client is idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,12 +32,19 @@ pub struct SessionUse {
     /// The open session, and earlier ones with operations in flight.
     sessions: BTreeMap<u64, Session>,
     current: Option<u64>,
-    /// Header and send time of the latest session request's first copy.
-    opening: Option<(Header, Instant)>,
+    /// The latest session request.
+    opening: Option<Opening>,
     last_update: Option<Update>,
     /// Whether a session has opened since the last `SessionEnded` event, so that another is due
     /// when it ends.
     is_end_event_due: bool,
+}
+
+/// The first copy of a request to open a session.
+#[derive(Clone, Copy, Debug)]
+struct Opening {
+    header: Header,
+    sent_at: Instant,
 }
 
 /// The first copy of a session update.
@@ -103,9 +110,12 @@ impl SessionUse {
         let is_new_opening = id == 0
             && self
                 .opening
-                .is_none_or(|(earlier, _)| !is_copy_of(&earlier));
+                .is_none_or(|earlier| !is_copy_of(&earlier.header));
         if is_new_opening {
-            self.opening = Some((*header, now));
+            self.opening = Some(Opening {
+                header: *header,
+                sent_at: now,
+            });
         }
         let Some(session) = self.sessions.get_mut(&id) else {
             return Ok(());
@@ -177,7 +187,7 @@ impl SessionUse {
             status: None,
         };
         let used = match self.opening.take() {
-            Some((request, sent_at)) if answer_to(&request) == Some(success) => Some(sent_at),
+            Some(opening) if answer_to(&opening.header) == Some(success) => Some(opening.sent_at),
             _ => None,
         };
 

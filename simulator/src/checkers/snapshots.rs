@@ -1,9 +1,9 @@
-//! Checks that a snapshot's membership, settings, log time and sessionless writes match the entries
-//! executed up to its index.
+//! Checks that a snapshot agrees with the entries that it replaces.
 //!
-//! A node's log is checked likewise, even after a snapshot has replaced it. [`super::restored`]
-//! checks the applier's part of a snapshot. See
-//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//! The membership, settings, log time and sessionless writes in a snapshot must be those that
+//! result from executing the log up to the snapshot's index. A node's log is checked in the same
+//! way, even after a snapshot has replaced it. The applier's part of a snapshot is left to
+//! [`super::restored`]. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

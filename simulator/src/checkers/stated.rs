@@ -3,9 +3,10 @@
 //! An entry must carry its client's reply address and first unacknowledged seq, even if other nodes
 //! forwarded the request (see docs/internals/protocol/sessions.md).
 //!
-//! A direct read must see every entry that any node had executed when it was sent (see
-//! docs/internals/protocol/normal-case.md#direct-reads). The client history reveals a stale read
-//! only if it missed a write to the same data.
+//! A direct read, which has no log entry, must see every entry that any node had executed when the
+//! client sent the read (see docs/internals/protocol/normal-case.md#direct-reads). This is checked
+//! here because the clients' history reveals a stale read only if the read missed a write to the
+//! same data.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, RequestHead};

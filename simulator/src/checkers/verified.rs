@@ -1,12 +1,13 @@
-//! A node commits an entry only once a majority has persisted it.
+//! Checks that a node commits an entry only after a majority has persisted it.
 //!
-//! When an index is first committed, a majority must have persisted that entry, and a majority must
-//! have persisted an entry of the current term at or after it. A later entry counts because a
-//! lagging follower may be the first to hear the aggregator's announcement. All other nodes must
-//! then commit the same entry.
+//! Two conditions must hold when the first node commits an index. A majority must have persisted
+//! the entry, and a majority must have persisted an entry of the current term at or after that
+//! index. A later entry is enough because the first node to hear the aggregator announce a commit
+//! may be a lagging follower, which commits only part of it. All other nodes must then commit the
+//! same entry.
 //!
-//! An entry counts even if the node has since overwritten it. This is safe because only a later
-//! leader can overwrite it, and that leader has every committed entry.
+//! A node counts towards a majority even if it has since overwritten the entry. This is safe
+//! because only a later leader can overwrite an entry, and that leader has every committed entry.
 //!
 //! See docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body.
 

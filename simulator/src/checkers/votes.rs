@@ -1,11 +1,11 @@
-//! A node votes once per term, and its term never decreases.
+//! Checks that a node votes at most once per term, and that its term never decreases.
 //!
-//! A node that restarts with its storage is bound by all its earlier votes, including those for
-//! itself, so its term is at least that of its last vote.
+//! A node that restarts with its storage is still bound by its earlier votes, including votes for
+//! itself. It must therefore restart in the term of its last vote, or a later one.
 //!
-//! A process that restarts without storage is a different node, which the others must ignore.
-//! Otherwise, [`super::one_leader`] and [`super::leader_completeness`] catch the consequences. See
-//! docs/internals/protocol/invariants.md#rafts-guarantees.
+//! A process that restarts without storage counts as a different node, which the others must
+//! ignore. If they don't, [`super::one_leader`] and [`super::leader_completeness`] catch the
+//! consequences. See docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::BTreeMap;
 

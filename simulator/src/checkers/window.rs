@@ -1,7 +1,8 @@
-//! A leader has at most P requests that it has proposed but not applied.
+//! Checks that a leader limits how many requests it has proposed but not yet applied. The protocol
+//! pages call this limit P.
 //!
-//! Entries inherited from earlier leaders don't count, and neither do entries other than requests,
-//! which are rare and have no client waiting. See
+//! Entries inherited from earlier leaders don't count towards the limit. Neither do entries without
+//! a request, because they are rare and no client is waiting for them. See
 //! docs/internals/protocol/invariants.md#bounded-queues.
 
 use hovercraft_core::{LogIndex, NodeId, Term};

@@ -1,7 +1,7 @@
 //! Records the datagrams, process events and client operations of a run.
 //!
-//! Recording never affects the run. At a limit, the oldest records are evicted, because the
-//! interesting part of a failed run is its end.
+//! Recording never affects the run. When a recording reaches its size limit, it discards the oldest
+//! records, because the interesting part of a failed run is its end.
 
 mod datagram;
 mod operation;

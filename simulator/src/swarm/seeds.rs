@@ -1,8 +1,9 @@
 //! Seeds and their variations.
 //!
-//! A *variation* inherits most options from a *parent* seed, but has different faults, requests and
-//! delays. So that one number still identifies a run, its seed is 12 one bits, a 12-bit variation
-//! number and the 40-bit parent.
+//! A *variation* is a run that inherits most of its options from a *parent* seed, but has different
+//! faults, requests and delays. Like any other run, it's identified by a single 64-bit seed. The
+//! top 12 bits are all set, to mark the seed as a variation. The next 12 bits hold the variation's
+//! number, and the lowest 40 hold the parent seed.
 
 use rand::Rng;
 

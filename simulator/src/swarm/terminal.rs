@@ -1,7 +1,8 @@
 //! Runs the real admin commands ([`hovercraft_admin::operator`]) over the simulated network.
 //!
-//! A terminal's host is a client of the world, so it's subject to all network faults. Each command
-//! is a new process, configured with all hosts.
+//! A *terminal* is the machine on which a simulated operator types commands. The simulator treats
+//! it as a client, so it's subject to all network faults. Each command runs as a new process that
+//! is configured with the addresses of all hosts.
 
 use std::cell::RefCell;
 use std::future::poll_fn;

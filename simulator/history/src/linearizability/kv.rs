@@ -1,9 +1,12 @@
 //! A model of the key-value store, and a check that splits its history by key.
 //!
-//! A history is linearizable if and only if each object's subhistory is (Herlihy & Wing, 1990), so
-//! each key is checked on its own, with a scan as a read of every key in its range. The per-key
-//! orders are then merged so that each scan has a single position. If that fails, a search over
-//! whole maps decides, but may run out of budget.
+//! Searching a large history as a whole is expensive. Fortunately, a history is linearizable if and
+//! only if the operations on each object are (Herlihy & Wing, 1990), so each key can be checked on
+//! its own. A scan counts as a read of every key in its range.
+//!
+//! The orders found for the individual keys are then merged into one, in which each scan must have
+//! a single position. If they can't be merged, the check falls back to a search over the whole
+//! store, which may run out of budget.
 
 mod merging;
 

@@ -1,11 +1,12 @@
 //! Checks whether a [`History`] is linearizable.
 //!
-//! That is the case if each operation can be assigned an instant between its invocation and its
-//! reply, such that executing them in that order on a [`Model`] produces the recorded replies. See
-//! docs/internals/protocol/invariants.md#consistent-replies.
+//! A history is linearizable if each operation appears to take effect at one instant between its
+//! invocation and its reply. Executing the operations on a [`Model`] in the order of those instants
+//! must produce the recorded replies. See docs/internals/protocol/invariants.md#consistent-replies.
 //!
-//! Every pass is verified independently of the search, by replaying the order. A failure means that
-//! the search was exhaustive or found a direct contradiction.
+//! When the search finds such an order, separate code replays the order to verify it. A history
+//! fails the check only if the search has ruled out every order, or has found a direct
+//! contradiction.
 
 mod bits;
 mod certificate;

@@ -1,10 +1,11 @@
-//! Finds contradictions without searching: replies that need a state which couldn't exist yet, or
-//! was already gone.
+//! Finds contradictions in a history without searching for an order. A reply is contradictory if it
+//! needs a state that couldn't exist yet, or that was already gone.
 //!
-//! Following Gibbons & Korach ("Testing shared memories", 1997), a state with only one producer
-//! lasts for one unbroken interval, in which the producer and everything that needs the state take
-//! effect. The system must therefore be in that state from the first return of those operations to
-//! their last invocation. This interval is the state's *zone*.
+//! The method follows Gibbons & Korach ("Testing shared memories", 1997). If only one operation
+//! produces a state, the state lasts for one unbroken interval. The producer and all operations
+//! that need the state take effect within that interval. The system must therefore be in the state
+//! from the time the first of these operations returns until the last of them is invoked. This
+//! period is called the state's *zone*.
 
 use super::Model;
 use super::sequence::{NONE, Sequence};

@@ -55,14 +55,27 @@ struct Grant {
 #[derive(Debug, Default)]
 struct Leadership {
     term: Term,
-    /// Proposal time and index of this term's entries.
-    proposals: VecDeque<(Instant, LogIndex)>,
+    /// The entries proposed in this term.
+    proposals: VecDeque<Proposal>,
     last_round: u64,
-    /// Start time and number of the rounds still waiting for a quorum.
-    open_rounds: VecDeque<(Instant, u64)>,
+    open_rounds: VecDeque<OpenRound>,
     confirmations: BTreeMap<MemberId, u64>,
     /// A quorum is known to have been in this term at or after this time.
     confirmed_at: Option<Instant>,
+}
+
+/// An entry that the leader proposed.
+#[derive(Clone, Copy, Debug)]
+struct Proposal {
+    proposed_at: Instant,
+    index: LogIndex,
+}
+
+/// A round of leadership confirmation that is still waiting for a quorum.
+#[derive(Clone, Copy, Debug)]
+struct OpenRound {
+    started_at: Instant,
+    number: u64,
 }
 
 impl Leadership {
@@ -77,14 +90,14 @@ impl Leadership {
     fn can_serve(&self, read: &DirectRead, dispatched: LogIndex) -> bool {
         let proposals_before_read = self
             .proposals
-            .partition_point(|(proposed_at, _)| *proposed_at < read.received);
+            .partition_point(|proposal| proposal.proposed_at < read.received);
         // A read without the leader's time must also wait for the next entry proposed after it.
         let required_entry = match read.leader_time {
             Some(_) => self.proposals.get(proposals_before_read.saturating_sub(1)),
             None => self.proposals.get(proposals_before_read),
         };
         self.confirmed_at >= Some(read.received)
-            && required_entry.is_some_and(|(_, index)| *index <= dispatched)
+            && required_entry.is_some_and(|proposal| proposal.index <= dispatched)
     }
 }
 
@@ -130,7 +143,11 @@ impl DirectReads {
                     && round > self.leadership.last_round
                 {
                     self.leadership.last_round = round;
-                    push_bounded(&mut self.leadership.open_rounds, (now, round));
+                    let opened = OpenRound {
+                        started_at: now,
+                        number: round,
+                    };
+                    push_bounded(&mut self.leadership.open_rounds, opened);
                 }
 
                 for reply in &message.replies {
@@ -216,16 +233,20 @@ impl DirectReads {
                 ..Leadership::default()
             };
         }
-        push_bounded(&mut self.leadership.proposals, (now, index));
+        let proposal = Proposal {
+            proposed_at: now,
+            index,
+        };
+        push_bounded(&mut self.leadership.proposals, proposal);
     }
 
     /// Closes the rounds that have reached a quorum, whether through a confirmation or a membership
     /// change.
     pub fn count_confirmations(&mut self, now: Instant, node: &Node) {
-        while let Some(&(started, round)) = self.leadership.open_rounds.front()
-            && self.leadership.has_quorum(node, node.me(), round)
+        while let Some(&round) = self.leadership.open_rounds.front()
+            && self.leadership.has_quorum(node, node.me(), round.number)
         {
-            self.leadership.confirmed_at = self.leadership.confirmed_at.max(Some(started));
+            self.leadership.confirmed_at = self.leadership.confirmed_at.max(Some(round.started_at));
             self.leadership.open_rounds.pop_front();
         }
 

@@ -1,10 +1,11 @@
 //! Checkers that follow a single node process.
 //!
-//! They see every input and output of the node, timed by its own clock, so they catch a bug in the
-//! step where it happens, even if it never harms a client.
+//! These checkers see every input and output of a node, timed by the node's own clock. They can
+//! therefore catch a bug in the step where it happens, even if it never harms a client.
 //!
-//! The node may handle further inputs before it emits an output. A message is therefore compared
-//! only with facts that later inputs can't undo, or only if the term hasn't changed.
+//! A node may handle further inputs between creating a message and sending it, so its state may
+//! have moved on by the time a checker sees the message. The checkers therefore compare a message
+//! only with facts that later inputs can't undo, or else only if the term hasn't changed.
 
 pub mod direct_reads;
 pub mod leader_time;

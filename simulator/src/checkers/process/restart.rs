@@ -1,8 +1,9 @@
-//! Checks the restrictions on a restarted process.
+//! Checks that a restarted node doesn't trust its stored data too early.
 //!
-//! It must not vote until the members have had time to check its data (see
-//! docs/internals/protocol/restart.md). Nor may it use its state until replaying its log has
-//! reproduced the stored hashes (see docs/internals/protocol/divergence.md#replicas-that-differ).
+//! The node must not vote until the other members have had time to check its data (see
+//! docs/internals/protocol/restart.md). It also must not use its state until it has replayed its
+//! log and arrived at the same state hashes that it stored earlier (see
+//! docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

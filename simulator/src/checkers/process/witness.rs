@@ -1,8 +1,8 @@
-//! Checks that nodes act as witnesses, which detect peers that have lost data.
+//! Checks that nodes notice when a peer has lost data, by acting as its *witnesses*.
 //!
-//! Each node reports the number of its last write batch. Its peers must persist that number, and
-//! refuse any later process of that node that is missing the batch. See
-//! docs/internals/protocol/restart.md.
+//! Each node numbers the batches that it writes to disk, and reports the latest number to its
+//! peers. The peers must persist that number. If the node later restarts without that batch, they
+//! must refuse it. See docs/internals/protocol/restart.md.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

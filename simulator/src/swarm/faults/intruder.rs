@@ -1,8 +1,11 @@
-//! A client with a valid read-only key that tries to exceed its permissions.
+//! Simulates a malicious client that has a valid read-only key and tries to exceed its permissions.
 //!
-//! The entry checkers detect any attempt that succeeds. Its packets are unencrypted, as if a packet
-//! protector had already decrypted them. In its own sessions, which revoking its key must close, it
-//! uses seqs at both edges of the window, unlike honest clients.
+//! If an attempt succeeds, the checkers that inspect log entries detect it. The intruder's packets
+//! are unencrypted, as if the receiver had already decrypted them.
+//!
+//! The intruder also opens sessions of its own, which must be closed when its key is revoked.
+//! Unlike an honest client, it uses sequence numbers at both edges of the range that a session
+//! allows.
 
 use std::time::Duration;
 

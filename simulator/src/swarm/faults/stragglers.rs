@@ -1,7 +1,8 @@
-//! Messages that arrive much too late: after an election, restart or membership change.
+//! Delays messages for so long that they arrive after an election, restart or membership change.
 //!
-//! Random latency only delays single datagrams, which are soon retransmitted, so this fault holds
-//! back all messages of some kinds. A *filter* fault drops them instead.
+//! The network's random latency doesn't have this effect, because it delays only single datagrams,
+//! which are soon retransmitted. This fault therefore holds back all messages of certain kinds, and
+//! delivers them later. A *filter* fault drops the messages instead.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,8 +1,10 @@
-//! Makes a deposed leader install a snapshot that ends within its divergent tail.
+//! Makes a deposed leader install a snapshot that ends in the middle of its *tail*, the uncommitted
+//! entries that it appended while it was isolated.
 //!
-//! Clients can't trigger this, because they retransmit the whole tail to the next leader, whose
-//! snapshot then ends after the tail. So the clients stay cut off, and the next leader appends a
-//! few settings entries instead.
+//! Ordinary traffic can't produce this situation. The clients would retransmit every request in the
+//! tail to the new leader, so the new leader's snapshot would end after the tail. This fault
+//! therefore keeps the clients cut off, and makes the new leader append just a few settings entries
+//! instead.
 
 use hovercraft_core::LogIndex;
 

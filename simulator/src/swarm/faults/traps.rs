@@ -1,7 +1,8 @@
 //! Crashes a durable node between two file operations.
 //!
-//! A crash at a random time rarely hits the few operations that start a segment or store a
-//! snapshot, so a trap counts operations or waits for a snapshot.
+//! Starting a log segment or storing a snapshot takes only a few file operations, so a crash at a
+//! random time rarely interrupts either. A *trap* aims the crash instead. It fires after a given
+//! number of file operations, or when the node takes or installs a snapshot.
 
 use std::time::Duration;
 

@@ -1,8 +1,10 @@
-//! Supervisor and operator for nodes whose disks another process fills. See
+//! Simulates how a supervisor and an operator respond when another process fills a node's disk. See
 //! docs/internals/protocol/snapshots.md#disk-space.
 //!
-//! The operator only frees space on nodes that ask for it. While docs/reference/fault-model.md
-//! promises progress without its help, it first waits until the clients have been served.
+//! The supervisor restarts nodes that ran out of space, and the operator frees space on nodes that
+//! report a shortage. In some cases, docs/reference/fault-model.md promises that the cluster makes
+//! progress without help. To test that promise, the operator then waits until the clients have been
+//! served.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -3,9 +3,9 @@
 //!
 //! A command that reports success must have taken effect.
 //!
-//! The operator knows which nodes are alive, and never removes or fails one that the majority
-//! needs, since that outage wouldn't be a bug. A `Recipe` doesn't use this knowledge, and stops a
-//! node whenever the commands allow it.
+//! The operator knows which nodes are alive. It never removes or stops a node that the majority
+//! needs, because the resulting outage wouldn't be a bug. The exception is a `Recipe`, which
+//! follows a documented procedure and stops a node whenever the admin commands say that it may.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,9 +1,11 @@
-//! The documented procedures (*recipes*) for a rolling restart and a machine replacement. Only the
-//! real commands decide when the next node stops.
+//! Tests the documented procedures, or *recipes*, for a rolling restart and for replacing a
+//! machine.
 //!
-//! The hosts' true state must confirm that a quorum remains when a node stops, and that
-//! `cluster wait` only returns once the awaited nodes have their votes. Neither command protects
-//! against later failures, so a permanent machine failure ends a recipe.
+//! Like a human operator, a recipe relies only on the real admin commands to decide when to stop
+//! the next node. The simulator then checks their answers against the true state of the hosts. A
+//! quorum must remain when a node stops, and `cluster wait` must not return until the awaited nodes
+//! can vote. The commands can't protect against later failures, so a recipe ends if a machine fails
+//! permanently.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,7 +1,9 @@
 //! The final phase, which checks that the recovered cluster works as well as a new one.
 //!
-//! Retransmissions hide many bugs, so the network drops them all, unless one of the [`setbacks`]
-//! occurs. The leader is then killed with operations in flight, which the others must finish.
+//! Retransmissions hide many bugs, and a healthy cluster shouldn't need them. The network therefore
+//! drops all retransmissions in this phase, unless one of the known [`setbacks`] makes them
+//! necessary. The phase then kills the leader while operations are in flight, and the remaining
+//! nodes must finish those operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! Coverage-guided seed selection.
+//! Chooses the seeds of a swarm so that rare situations are tested more often.
 //!
-//! Up to half of all runs are variations of seeds that reached rare situations. A seed depends only
-//! on much earlier runs, which are evaluated in run order, so a swarm is the same on any number of
-//! threads.
+//! Up to half of all runs are variations of earlier seeds that reached a rare situation. Runs
+//! execute in parallel and may finish in any order, so the explorer evaluates their results in the
+//! order they were planned, and bases each new seed only on much earlier runs. A swarm therefore
+//! uses the same seeds on any number of threads.
 
 use std::collections::{BTreeMap, VecDeque};
 

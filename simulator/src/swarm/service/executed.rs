@@ -1,7 +1,8 @@
 //! Checks that replicas agree on the results of service calls, even across an upgrade.
 //!
-//! The first replica to execute a call sets the expected result. A replica with a different log is
-//! ignored, since that is a protocol bug for the [checkers](crate::checkers) to report.
+//! The first replica to execute a call sets the result that the others must match. Replicas that
+//! executed a different log aren't compared. Differing logs are a bug in the protocol rather than
+//! the service, so the [checkers](crate::checkers) report them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

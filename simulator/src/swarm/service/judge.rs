@@ -1,9 +1,12 @@
 //! Checks the replies that clients received against the log that the nodes executed.
 //!
-//! Every reply must match an execution, no operation may take effect more often than it was
-//! submitted, and the log must agree with real time and with a replay. This proves the history
-//! linearizable, with the service as its own specification. Only a model finds bugs in the
-//! service's logic.
+//! Every reply must match an execution, and no operation may take effect more often than it was
+//! submitted. The order of the log must agree with the order of the operations in real time, and
+//! replaying the log must give the same results.
+//!
+//! Together, these checks prove that the history is linearizable, with the service acting as its
+//! own specification. They can't find bugs in the service's own logic, which takes a separate
+//! model.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, MutexGuard};

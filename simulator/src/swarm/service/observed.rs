@@ -1,7 +1,8 @@
 //! Wraps the service to record its calls and check its invariants.
 //!
-//! It also simulates a damaged replica. The damage changes the state hash and spreads with
-//! snapshots, but never changes a reply, so the reply checks need no exemption.
+//! The wrapper can also simulate a replica with damaged state. The damage changes the state hash,
+//! and spreads to replicas that restore a snapshot of that state. It never changes a reply, so
+//! replies from damaged replicas can be checked like any others.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};

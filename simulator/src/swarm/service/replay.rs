@@ -1,7 +1,8 @@
 //! Replays a committed log on fresh copies of the service, outside the cluster.
 //!
-//! In an upgrade, both binaries execute every call before the version change, which exposes
-//! differences regardless of which nodes ran those calls.
+//! If the run includes an upgrade, both the old and the new binary replay every call that precedes
+//! the version change. This exposes any difference between them, no matter which binary executed
+//! each call in the cluster.
 
 use hovercraft_core::service::audit::audited;
 use hovercraft_core::service::{Effects, Machine};

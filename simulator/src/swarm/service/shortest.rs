@@ -1,7 +1,9 @@
 //! Shrinks a log to the fewest calls that reproduce a service bug without a cluster.
 //!
-//! A smaller cluster run generates different requests, so we remove calls from a fixed log instead.
-//! Timers fire and sessions open automatically, so a real cluster could execute every candidate.
+//! Shrinking the cluster run itself doesn't work well, because a smaller run generates different
+//! requests. This module keeps the log fixed and removes calls from it instead. While a shortened
+//! log executes, timers fire and sessions open automatically, so it remains a log that a real
+//! cluster could execute.
 
 use std::collections::BTreeSet;
 

@@ -1,11 +1,13 @@
-//! Key files and packet protectors; see docs/internals/protocol/keys.md.
+//! Simulates the key files and the packet protectors that authenticate and encrypt datagrams. See
+//! docs/internals/protocol/keys.md.
 //!
-//! A node has a real [`PacketProtector`] for its network thread, and half the time another for its
-//! apply thread. Operators and even-numbered clients hold the cluster's key file, while other
-//! clients have their own keys.
+//! Each node has a real [`PacketProtector`] for its network thread. Half the time, it has a second
+//! protector for its apply thread. Operators and even-numbered clients hold the cluster's key file,
+//! while other clients have their own keys.
 //!
-//! Protectors see their machine's time of day plus an offset. Shifting that offset lets a short run
-//! cover the renewal and expiry of salts.
+//! A run is normally too short for a protector's salts to be renewed or to expire. The simulator
+//! therefore adds an offset to the time of day that protectors see, and shifts the offset to skip
+//! ahead.
 
 use std::collections::BTreeMap;
 

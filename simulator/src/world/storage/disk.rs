@@ -1,7 +1,8 @@
-//! A durable node's disk thread: the real store plus simulated latency.
+//! Simulates a durable node's disk thread, by running the real store with simulated latency.
 //!
-//! One group commit is in flight at a time, and its file operations all happen when its sync
-//! completes. If the process dies earlier, only a prefix of them happens.
+//! The thread commits writes in groups, one group at a time. All file operations of a group happen
+//! at the moment its sync completes. If the process dies before then, the operations are cut off at
+//! some point, and the rest never happen.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! A durable node's real files on a simulated file system, with a record of what they must contain.
+//! Keeps a durable node's real files on a simulated file system, and tracks what they must contain.
 //!
-//! Misordered writes and syncs only lose data if the power fails at just the wrong moment. Rather
-//! than wait for that, a drive periodically *audits* its files by cutting the power on a copy and
-//! loading it.
+//! A bug in the order of writes and syncs loses data only if the power fails at just the wrong
+//! moment. Rather than wait for that to happen, a drive periodically *audits* its files. It copies
+//! them, simulates a power failure on the copy, and checks what can still be loaded.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

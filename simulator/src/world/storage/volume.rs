@@ -80,12 +80,19 @@ pub struct Volume {
     closes_at_kill: bool,
     /// The log's terms and the current term as loaded, kept for
     /// [`check_restored`](Self::check_restored).
-    loaded: Option<(Terms, Term)>,
+    loaded: Option<LoadedTerms>,
     /// The snapshot that the node restored its log from. Earlier entries only serve peers.
     started_from: LogIndex,
     is_audited: bool,
     verdict: checkers::Result,
     counters: Counters,
+}
+
+/// The terms that a node loaded from its files.
+#[derive(Debug)]
+struct LoadedTerms {
+    log: Terms,
+    current: Term,
 }
 
 impl Volume {
@@ -486,7 +493,10 @@ impl Volume {
         );
         self.thread = Some(thread);
         self.was_trapped = false;
-        self.loaded = Some((stored.log.clone(), stored.hard_state.term));
+        self.loaded = Some(LoadedTerms {
+            log: stored.log.clone(),
+            current: stored.hard_state.term,
+        });
         self.started_from = stored.snapshot_index();
         self.counters.starts_crashed += crashes;
 
@@ -798,7 +808,11 @@ impl Volume {
         if node.damaged_at().is_some() {
             return Ok(());
         }
-        let Some((loaded, stored_term)) = self.loaded.take() else {
+        let Some(LoadedTerms {
+            log: loaded,
+            current: stored_term,
+        }) = self.loaded.take()
+        else {
             return Ok(());
         };
         self.started_from = node

@@ -1,7 +1,8 @@
-//! A process's deadline, and the single event that wakes it.
+//! Wakes a simulated process at its deadline, using a single scheduled event.
 //!
-//! Deadlines mostly move later, as each reply postpones the next retransmission. Rather than
-//! schedule an event per deadline, we let the early event fire and reschedule from there.
+//! A process's deadline changes often, and usually moves later, because each reply postpones the
+//! next retransmission. The timer doesn't schedule a new event for each such change. It lets the
+//! existing event fire early, and only then schedules another for the current deadline.
 
 use r2p2::Instant;
 

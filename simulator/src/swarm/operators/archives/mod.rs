@@ -1,9 +1,11 @@
-//! Continuous backup with the real [`Archiver`], under faults in both the cluster and the
-//! archiver's machine. Checks that:
+//! Tests continuous backup by running the real [`Archiver`] while faults affect both the cluster
+//! and the archiver's machine. This module checks that:
 //!
-//! - replaying to any entry or time in a listed range reproduces the replicas' state,
-//! - anything that [`Status::age`] reported as recoverable is, even after a power loss, and
-//! - the archive catches up after the faults.
+//! - replaying the archive to any entry or time in a range that it lists reproduces the replicas'
+//!   state,
+//! - anything that [`Status::age`] reported as recoverable can be recovered, even after a power
+//!   loss, and
+//! - the archive catches up once the faults end.
 
 mod leaders;
 mod process;
