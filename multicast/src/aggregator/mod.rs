@@ -1,20 +1,22 @@
-//! Merges a group's acknowledgements into a single [`AggCommit`] for all members, once a leader has
-//! sent it an [`Arm`]. See docs/internals/protocol/aggregator.md.
+//! The aggregator saves a leader from processing every follower's acknowledgement, by merging them
+//! into a single [`AggCommit`] for all members. A leader activates, or *arms*, the aggregator by
+//! sending it an [`Arm`]. See docs/internals/protocol/aggregator.md.
 //!
 //! # Contract
-//! The core must receive every datagram sent to the group as well as its own. Without multicast,
-//! the leader sends armed Appends only to the aggregator, which relays them.
+//! The aggregator must be given the datagrams sent to the group as well as those sent to its own
+//! address. Without multicast, the leader sends armed Appends only to the aggregator, which relays
+//! them.
 //!
 //! # Invariants
-//! - *Soft state only.* Losing it can't affect safety, and no message from an aggregator proves
-//!   that a node is alive.
+//! - *The aggregator keeps only soft state.* Losing that state can't affect safety, and no message
+//!   from an aggregator proves that a node is alive.
 //!
 //! - *Only acknowledgements for the current arming count.* They must match its id, term and epoch,
 //!   and come from the process and address that the leader listed. The leader counts like any other
 //!   member, up to the index it has *persisted*.
 //!
-//! - *It never announces* an index before the term's first entry, beyond the leader's log, or
-//!   without a majority of *voters*. Leaders don't arm it for joint memberships.
+//! - *The aggregator never announces* an index that is before the term's first entry, is beyond the
+//!   leader's log, or lacks a majority of *voters*. Leaders don't arm it for joint memberships.
 //!
 //! - *Arm ids are unique*, even across processes, which makes restarts, rivals and late messages
 //!   harmless.

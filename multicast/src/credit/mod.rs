@@ -1,4 +1,5 @@
-//! Credits, which limit the requests in flight behind a gateway or router.
+//! Limits the requests in flight behind a gateway or router. Each admitted request holds a *credit*
+//! until a FEEDBACK message reports it as answered, or its deadline passes.
 //!
 //! Credits are tracked per RPC id rather than as a count, so duplicate or forged FEEDBACK can't
 //! corrupt the total. See docs/internals/protocol/flow-control.md.

@@ -1,10 +1,11 @@
 //! Tracks the nodes behind a gateway.
 //!
-//! Membership reports are only trusted from known nodes. Those from other clusters are ignored, as
-//! are those with an earlier epoch, because a lagging node still lists members that have left.
+//! The gateway learns the membership from reports, which it only trusts from nodes that it already
+//! knows. It ignores reports from other clusters. It also ignores reports with an earlier epoch,
+//! because a lagging node still lists members that have left.
 //!
-//! These rules are relaxed after [`MEMBERSHIP_TIMEOUT`], since a new group may have taken over the
-//! addresses, or all nodes may have moved.
+//! If no report confirms the membership for [`MEMBERSHIP_TIMEOUT`], the gateway relaxes these
+//! rules, since a new group may have taken over the addresses, or all nodes may have moved.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,11 +1,12 @@
 //! Admission control in front of a group, so that overload never reaches the nodes.
 //!
-//! Clients with sessions back off by themselves. The gateway protects against those that don't, and
-//! against floods. See docs/internals/protocol/flow-control.md.
+//! Clients with sessions slow down by themselves when the group is busy. The gateway protects the
+//! group against clients that don't, and against floods. See
+//! docs/internals/protocol/flow-control.md.
 //!
-//! To clients, a [`Gateway`] looks like a single server. Admitted requests go to all nodes with the
-//! client's address in the *forwarded* extension, so replies bypass the gateway. The rest are
-//! answered with DROP.
+//! To clients, a [`Gateway`] looks like a single server. It forwards each admitted request to all
+//! nodes, with the client's address in the *forwarded* extension so that the nodes can reply
+//! directly. It answers all other requests with a DROP message.
 //!
 //! # Admission
 //! Each request needs a [credit](crate::credit). Retransmissions of an admitted operation pass even
@@ -13,13 +14,14 @@
 //! remembered while it holds a credit, because its rid may be reused afterwards. The packets of a
 //! message are admitted or refused together.
 //!
-//! Session updates need no credit, or overload would expire the sessions of idle clients. Beyond
-//! 4,096 per 100 ms, shared among client keys, they're treated like other requests.
+//! Session updates need no credit, because otherwise overload would expire the sessions of idle
+//! clients. This exemption covers 4,096 updates per 100 ms, shared among the client keys. Further
+//! updates are treated like other requests.
 //!
 //! # Meaning of a DROP
-//! A dropped sessionless request was certainly not executed, provided that it was sent only once
-//! and the gateway has neither restarted nor forgotten the operation. With a session, DROP means
-//! *not accepted now*.
+//! A DROP for a sessionless request proves that the request wasn't executed, provided that it was
+//! sent only once and the gateway has neither restarted nor forgotten the operation. For a request
+//! with a session, a DROP only means *not accepted now*.
 
 mod config;
 mod counters;

@@ -1,8 +1,9 @@
-//! Adapts the in-flight limit to a target delay.
+//! Adjusts how many requests the gateway allows in flight, so that their delay stays near a target.
 //!
-//! By Little's law, the limit is the reply rate times the target. As in BBR, the rate is the
-//! maximum over the last [`WINDOW_COUNT`] windows. A window without refusals may just have been
-//! lightly loaded, so it can only raise the estimate.
+//! By Little's law, the right limit is the group's reply rate times the target delay. As in BBR,
+//! the gateway estimates that rate as the maximum over the last [`WINDOW_COUNT`] time windows. If
+//! no request was refused during a window, the group may have had capacity to spare, so that window
+//! can raise the estimate but not lower it.
 
 use std::time::Duration;
 

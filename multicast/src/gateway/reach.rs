@@ -1,7 +1,8 @@
 //! Detects nodes that the gateway's multicast doesn't reach.
 //!
-//! The gateway has no request key to probe with, so it relies on nodes reporting how many of its
-//! packets arrived by multicast. See
+//! The gateway can't probe the nodes, because it has no key with which to send requests of its own.
+//! Instead, each node reports how many of the gateway's packets it has received by multicast. If
+//! that count stalls, the gateway sends the node unicast copies. See
 //! docs/internals/protocol/networks.md#networks-without-multicast.
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -1,7 +1,8 @@
 //! The internal messages that the aggregator reads or writes. The rest are in `hovercraft-core`.
 //!
-//! Each is an R2P2 RAFT_MSG that starts with an [`Envelope`], in network byte order. Parsing never
-//! panics or allocates more than the message's length. See docs/internals/protocol/messages.md.
+//! Each message is an R2P2 RAFT_MSG that starts with an [`Envelope`], and is encoded in network
+//! byte order. Parsing never panics or allocates more than the message's length. See
+//! docs/internals/protocol/messages.md.
 
 mod acknowledgement;
 mod append;

@@ -1,12 +1,14 @@
-//! Balances requests with the *load-balanced* policy over unreplicated servers, called workers.
+//! The router spreads requests over unreplicated servers, called *workers*. It handles the requests
+//! whose R2P2 policy is *load-balanced*.
 //!
 //! All packets of a request go to one worker, which replies to the client directly and notifies the
 //! router by FEEDBACK. Until then, the request holds a [credit](crate::credit). See
 //! docs/internals/protocol/flow-control.md.
 //!
-//! Plain R2P2 servers ([`RouterConfig::servers`]) can't register, and would mistake extensions for
-//! part of the body. Their requests are forwarded unchanged from the client's address, which needs
-//! a raw socket, and requests with extensions are refused.
+//! Plain R2P2 servers ([`RouterConfig::servers`]) can't register with the router, and would mistake
+//! header extensions for part of the body. The router therefore forwards requests to them
+//! unchanged, and refuses requests that have extensions. It uses the client's address as the
+//! source, which needs a raw socket.
 
 mod config;
 mod counters;

@@ -1,8 +1,8 @@
 //! Files, the page cache and file systems.
 //!
-//! Syncing needs no wrapper: `fsync` on macOS leaves data in the disk's cache, but
-//! [`File::sync_all`] and [`File::sync_data`] use `F_FULLFSYNC` there. clippy.toml bans the libc
-//! calls.
+//! This module has no function for syncing, because the standard library already does it correctly.
+//! On macOS, `fsync` leaves data in the disk's cache, but [`File::sync_all`] and
+//! [`File::sync_data`] use `F_FULLFSYNC` there. clippy.toml bans calling libc to sync.
 
 use std::ffi::CString;
 use std::fs::{self, DirBuilder, File};

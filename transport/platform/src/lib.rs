@@ -1,8 +1,8 @@
 //! Wrappers for Linux-specific system calls, so that only the datapaths need to make their own.
 //!
-//! Each function uses the Linux API where available, and otherwise a POSIX *fallback*, which may be
-//! slower or report that it is unsupported, but never claims what it hasn't checked. See
-//! docs/reference/platforms.md.
+//! Each function uses the Linux API where available, and otherwise a POSIX *fallback*. A fallback
+//! may be slower, or report that the operation is unsupported, but it never reports a result that
+//! it hasn't checked. See docs/reference/platforms.md.
 
 /// Returns the result of a call into the `linux` module, unless fallbacks are in use.
 macro_rules! prefer_linux {

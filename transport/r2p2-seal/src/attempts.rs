@@ -1,9 +1,12 @@
 //! Bounds the work that replayed packets can cause.
 //!
-//! A replayed seal has a valid gate tag, so it could trigger key derivations and challenges over
-//! and over. A global limit would let an attacker starve members of challenges, so we track the
-//! work per salt in a fixed-size table. Replays can't lock out the real sender, because its packet
-//! numbers are always higher.
+//! Receivers reject forged packets cheaply by checking a short MAC, the *gate tag*. A replayed
+//! packet passes that check, so it could make the receiver derive keys and send challenges over and
+//! over.
+//!
+//! With one global limit on that work, an attacker could use up the challenges that real members
+//! need. We therefore track the work for each sender's salt, in a fixed-size table. Replays can't
+//! lock out the real sender, because its new packets always have higher numbers.
 use std::hash::Hash;
 
 use ahash::RandomState;
@@ -29,9 +32,15 @@ pub(crate) struct Slot {
     /// Bit i stands for packet number `highest_number - i`.
     seen: u64,
     bytes_since_challenge: usize,
-    key: Option<(SaltId, TrafficKey)>,
+    key: Option<CachedKey>,
     forwarded_count: u32,
     forwarded_second: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct CachedKey {
+    pub(crate) salt_id: SaltId,
+    pub(crate) traffic: TrafficKey,
 }
 
 impl Attempts {
@@ -49,8 +58,9 @@ impl Attempts {
 
     /// Caches the key of a salt that hasn't passed the replay check yet. The entry may hold another
     /// salt's key.
-    pub(crate) fn cached_key_mut(&mut self, salt: SaltId) -> &mut Option<(SaltId, TrafficKey)> {
-        &mut self.slot(salt).1.key
+    pub(crate) fn cached_key_mut(&mut self, salt: SaltId) -> &mut Option<CachedKey> {
+        let (_, slot) = self.slot(salt);
+        &mut slot.key
     }
 
     /// Records that a packet has arrived, and returns the slot that tracks its sender.

@@ -9,8 +9,8 @@
 //! - Only packets sealed with an accepted key are delivered.
 //! - Requests, announcements and member messages are delivered at most once, and never if they
 //!   predate the protector, so replays have no effect even across restarts.
-//! - A packet whose seal wasn't written by a key holder costs only the tag checks, and no
-//!   allocation.
+//! - Rejecting a packet that wasn't sealed by a key holder costs only the checks of its
+//!   authentication tags, and no allocation.
 //! - A node replies with at most one short message until the client has validated its address.
 //!
 //! # Usage
@@ -21,12 +21,13 @@
 //!
 //! # Salts
 //!
-//! Each protector numbers its packets under its own timestamped *salt*, from which the AES-128-GCM
-//! key is derived. The nonce is the packet number plus [`Batch::random`].
+//! Each protector picks its own *salt*, a random value with a timestamp, and derives its
+//! AES-128-GCM key from it. The protector numbers the packets that it seals under a salt. A
+//! packet's nonce consists of that number and [`Batch::random`].
 //!
-//! An unknown salt is accepted immediately if it's recent. Otherwise the receiver sends a
-//! *challenge*, and accepts only packets sealed after the sender has answered it. Clock skew
-//! therefore costs a round trip.
+//! A receiver accepts an unknown salt immediately if the timestamp is recent. Otherwise the packet
+//! might be a replay, so the receiver sends a *challenge*, and accepts only packets sealed after
+//! the sender has answered it. Clock skew therefore costs a round trip.
 
 #![forbid(unsafe_code)]
 

@@ -177,8 +177,13 @@ pub(crate) fn forwarded_client(header: &[u8]) -> Option<Address> {
     Some(Address::from_bytes(client))
 }
 
-/// Returns the offset of the *key* extension and the length of its value.
-pub(crate) fn find_key_extension(packet: &[u8]) -> Option<(usize, usize)> {
+/// Where the *key* extension is in a packet's header.
+pub(crate) struct KeyExtension {
+    pub(crate) offset: usize,
+    pub(crate) value_len: usize,
+}
+
+pub(crate) fn find_key_extension(packet: &[u8]) -> Option<KeyExtension> {
     let header_len = usize::from(*packet.get(1)?);
     let header = packet.get(..header_len)?;
 
@@ -190,7 +195,10 @@ pub(crate) fn find_key_extension(packet: &[u8]) -> Option<(usize, usize)> {
             kind => {
                 let len = usize::from(*header.get(offset + 1)?);
                 if *kind == KEY {
-                    return Some((offset, len));
+                    return Some(KeyExtension {
+                        offset,
+                        value_len: len,
+                    });
                 }
                 offset += PREFIX_LEN + len;
             }
@@ -269,7 +277,11 @@ pub(crate) fn parse_seal(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
         return Err(Malformed);
     }
 
-    let Some((key_at, value_len)) = find_key_extension(packet) else {
+    let Some(KeyExtension {
+        offset: key_at,
+        value_len,
+    }) = find_key_extension(packet)
+    else {
         return Ok(None);
     };
     let seal = Seal(

@@ -1,7 +1,7 @@
 //! The `portable` datapath: one system call per datagram, and mio for waiting.
 //!
-//! It doesn't spin, has no arrival times and can't count kernel drops. On Linux, mio rounds
-//! deadlines up to a millisecond.
+//! Unlike the `linux` datapath, it doesn't busy-poll, record when datagrams arrive, or count the
+//! datagrams that the kernel drops. On Linux, mio rounds deadlines up to a millisecond.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::{IpAddr, SocketAddr};

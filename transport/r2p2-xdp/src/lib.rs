@@ -1,8 +1,9 @@
 //! The `xdp` datapath: kernel bypass with AF_XDP, alongside UDP sockets.
 //!
-//! An XDP program redirects incoming datagrams into rings, and we build outgoing frames ourselves.
-//! The sockets stay open for what the rings can't carry: IPv6, fragments, local peers, unknown
-//! neighbours and segmentation offload.
+//! An XDP program redirects incoming datagrams into rings that we share with the kernel, and we
+//! build outgoing frames ourselves. The ordinary UDP sockets stay open for the traffic that the
+//! rings can't carry: IPv6, fragments, datagrams for local peers or unknown neighbours, and sends
+//! that use segmentation offload.
 //!
 //! ```no_run
 //! use r2p2_udp::{Clock, Setup, SocketOptions};

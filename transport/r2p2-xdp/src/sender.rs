@@ -1,6 +1,9 @@
-//! A *flow* is a batch's datagrams from one socket to one receiver, and takes a single path to stay
-//! in order. However, the ring skips the qdisc, so a frame can overtake an earlier batch that's
-//! backlogged there. To the receiver, that looks like network reordering.
+//! Sends each datagram through either an AF_XDP ring or its UDP socket.
+//!
+//! The datagrams of a batch that go from one socket to one receiver form a *flow*. A whole flow
+//! takes the same path, so that it stays in order. However, the ring bypasses the kernel's transmit
+//! queue (the qdisc), so a frame can overtake an earlier batch that's still waiting there. To the
+//! receiver, that looks like network reordering.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};

@@ -1,8 +1,9 @@
 //! Coverage tracking for safety guards in the simulator.
 //!
-//! A *guard* is a condition without which something could be lost, duplicated, reordered or leaked.
-//! It *decides* when it changes the outcome, typically by refusing or delaying an action. A
-//! simulation in which a guard never decides would pass without it, and so doesn't test it.
+//! A *guard* is a check in the code that keeps something from being lost, duplicated, reordered or
+//! leaked. A guard *decides* when it changes the outcome, typically by refusing or delaying an
+//! action. If a guard never decides during a simulation, the simulation would also pass without the
+//! guard, and so doesn't test it.
 //!
 //! Guards are marked with [`guard!`](crate::guard!). Requires the `mutations` feature.
 

@@ -1,7 +1,9 @@
-//! Switches on mutants in the endpoints and network roles. Requires the `mutations` feature.
+//! Switches on *mutants*, the bugs that we inject to test the simulator, in the endpoints and
+//! network roles. Requires the `mutations` feature.
 //!
-//! `hovercraft-core` defines and activates all mutants. Crates below it can't use its enum, so they
-//! refer to variants by name. A misspelled name is never active, which fails that mutant's test.
+//! `hovercraft-core` defines all mutants in an enum and activates them. The crates that it depends
+//! on can't use that enum, so they refer to a mutant by its name. A misspelled name is never
+//! active, which makes that mutant's test fail.
 
 use std::cell::Cell;
 

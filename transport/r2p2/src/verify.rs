@@ -1,11 +1,12 @@
 //! Runtime switch for the `verify!` assertions.
 //!
-//! It can't be a compile-time switch, because one binary contains both the node and the simulator.
-//! Assertions are on in debug builds and on threads that have created a simulated world. Elsewhere
-//! they cost a load and a branch.
+//! The simulator needs these assertions and a production node doesn't, but one binary contains
+//! both, so the switch can't be set at compile time. The assertions are on in debug builds and on
+//! threads that have created a simulated world. Elsewhere they cost a load and a branch.
 //!
-//! Use `verify!` for a core's own preconditions and invariants, which no datagram may be able to
-//! violate. Use `assert!` where carrying on in production would store or return wrong data.
+//! Use `verify!` for a core's own preconditions and invariants. It must be impossible for an
+//! incoming datagram to violate them. Use `assert!` where carrying on in production would store or
+//! return wrong data.
 
 use std::cell::Cell;
 

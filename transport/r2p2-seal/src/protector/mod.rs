@@ -11,7 +11,7 @@ use r2p2::wire::{
 };
 use r2p2::{Address, guard, mutated, verify};
 
-use crate::attempts::Attempts;
+use crate::attempts::{Attempts, CachedKey};
 use crate::key::{GateKey, Key, KeyName, Purpose, Secret};
 use crate::packet::{
     CHALLENGE, FORWARDABLE, Malformed, Options, PROOF, Seal, Sealed, TrafficKey,
@@ -314,7 +314,7 @@ impl PacketProtector {
             |kind: MessageType| packet.get(2).is_some_and(|byte| byte >> 4 == kind as u8);
         let sealed = match find_key_extension(packet) {
             // A plain *key* extension names the client that a reply is for.
-            Some((key_at, KEY_LEN)) => self.seal_reply(batch, to, packet, key_at),
+            Some(key) if key.value_len == KEY_LEN => self.seal_reply(batch, to, packet, key.offset),
             // Already sealed, as when a gateway forwards it.
             Some(_) => return Some(packet.clone()),
             None if has_type(MessageType::RaftMessage) => {
@@ -762,18 +762,19 @@ impl PacketProtector {
         let cached_key = self.attempts.cached_key_mut(seal.salt_id());
         if cached_key
             .as_ref()
-            .is_none_or(|(cached_id, _)| *cached_id != salt_id)
+            .is_none_or(|cached| cached.salt_id != salt_id)
         {
-            *cached_key = rule
-                .root(*name)
-                .map(|root| (salt_id, TrafficKey::new(&root, seal.salt())));
+            *cached_key = rule.root(*name).map(|root| CachedKey {
+                salt_id,
+                traffic: TrafficKey::new(&root, seal.salt()),
+            });
             if cached_key.is_some() {
                 self.counters.keys_derived += 1;
             }
         }
 
         let opened = match cached_key {
-            Some((_, traffic)) => sealed.open(traffic, packet),
+            Some(cached) => sealed.open(&cached.traffic, packet),
             None => Some(0..packet.len()),
         };
         let Some(range) = opened else {
@@ -783,7 +784,7 @@ impl PacketProtector {
         // A challenge from an unproved sender is answered, but gets no replay window. A proof gets
         // a window that excludes everything sealed before it.
         if !may_be_replay || seal.has_flag(PROOF) {
-            let take_keys = || (gate, cached_key.take().map(|(_, traffic)| traffic));
+            let take_keys = || (gate, cached_key.take().map(|cached| cached.traffic));
             if self.windows.insert(now, sealed, take_keys, may_be_replay) {
                 return Some(range);
             }

@@ -1,6 +1,8 @@
-//! A wait with a timeout starts and cancels a kernel timer. For a near deadline both reprogram the
-//! hardware, which takes microseconds in a VM. A busy thread instead leaves one timer armed, the
-//! *alarm*, and waits without a timeout.
+//! Avoids the cost of setting a timer for every wait.
+//!
+//! A wait with a timeout starts a kernel timer and later cancels it. If the deadline is near, both
+//! steps reprogram the hardware, which takes microseconds in a VM. A busy thread therefore leaves
+//! one timer running, the *alarm*, and waits without a timeout.
 
 use std::time::Duration;
 

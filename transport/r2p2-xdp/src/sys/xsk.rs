@@ -4,9 +4,10 @@
 //! queue's receiving sockets.
 //!
 //! # Invariant
-//! Each frame's offset is in exactly one place: a ring, the kernel, the transmitter's free list, or
-//! a call in this module. Only that call may access the frame, and any borrow ends before it passes
-//! the offset on.
+//! A frame is identified by its offset in the UMEM. At any time, that offset has exactly one
+//! holder: a ring, the kernel, the transmitter's free list, or a running function of this module. A
+//! function may only access a frame while it holds the offset, and must end any borrow before
+//! passing the offset on.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

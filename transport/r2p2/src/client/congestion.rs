@@ -1,10 +1,12 @@
 //! Client-side congestion control. See docs/internals/protocol/flow-control.md.
 //!
-//! As in Swift (SIGCOMM 2020), an operation must fit in two windows: the node window counts
-//! operations, and the network window the bytes of requests and expected replies.
+//! A client can overload either the nodes or the network, so as in Swift (SIGCOMM 2020), an
+//! operation must fit in two windows before it's sent. The *node window* limits the number of
+//! operations in flight. The *network window* limits the bytes of their requests and expected
+//! replies.
 //!
-//! Short requests, long requests and pulled reply packets can each use the whole network window, so
-//! a short request is never stuck behind a long one.
+//! Short requests, long requests and the packets of long replies are counted separately. Each kind
+//! can use the whole network window, so a short request is never stuck behind a long one.
 
 use std::ops::Range;
 use std::time::Duration;

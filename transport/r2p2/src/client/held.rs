@@ -32,6 +32,12 @@ pub(crate) struct Held {
     is_held_back: bool,
 }
 
+/// Where an operation is in [`Held::queues`].
+struct Location {
+    queue: usize,
+    position: usize,
+}
+
 impl Held {
     pub(crate) fn len(&self) -> usize {
         self.timers.len()
@@ -161,7 +167,7 @@ impl Held {
     #[inline]
     pub(crate) fn next_timer(&self) -> Option<(Instant, &Operation)> {
         let &(wake, ticket) = self.timers.front()?;
-        let (queue, position) = self.locate(ticket)?;
+        let Location { queue, position } = self.locate(ticket)?;
         Some((wake, &self.queues[queue][position].operation))
     }
 
@@ -169,7 +175,7 @@ impl Held {
         let Some((_, ticket)) = self.timers.pop_front() else {
             return;
         };
-        let Some((queue, position)) = self.locate(ticket) else {
+        let Some(Location { queue, position }) = self.locate(ticket) else {
             return;
         };
 
@@ -180,7 +186,7 @@ impl Held {
     }
 
     pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<(Class, Operation)> {
-        let (queue, position) = self.locate(ticket)?;
+        let Location { queue, position } = self.locate(ticket)?;
         let entry = self.queues[queue].remove(position)?;
         let timer = search_front_first(&self.timers, |timer| *timer, (entry.wake_at, ticket))?;
         self.timers.remove(timer);
@@ -216,12 +222,11 @@ impl Held {
         }
     }
 
-    /// Returns the queue index and position of `ticket`.
-    fn locate(&self, ticket: Ticket) -> Option<(usize, usize)> {
+    fn locate(&self, ticket: Ticket) -> Option<Location> {
         (0..2).find_map(|queue| {
             let position =
                 search_front_first(&self.queues[queue], |entry| entry.operation.ticket, ticket)?;
-            Some((queue, position))
+            Some(Location { queue, position })
         })
     }
 }

@@ -42,7 +42,7 @@ use context::{Context, Datagram};
 use held::Held;
 use receiver::Receiver;
 use request::{Operation, Request, Role};
-use sender::Sender;
+use sender::{OperationRef, Sender};
 use session::{Current, Sessions, UpdateKind};
 
 /// A sans-IO R2P2 client endpoint.
@@ -274,7 +274,7 @@ impl Client {
 
         let requests = self.sender.requests();
         let has_completion = |request: &Request| request.role().has_completion();
-        let Some((id, position)) = requests.find_by_ticket(ticket) else {
+        let Some(OperationRef { id, position }) = requests.find_by_ticket(ticket) else {
             return false;
         };
         if !requests.find(id).is_some_and(has_completion) {
@@ -539,10 +539,11 @@ impl Client {
     /// Returns the ticket of the in-flight operation that matches the rid and seq of `packet`.
     pub fn ticket_of(&self, packet: &Header) -> Option<Ticket> {
         let requests = self.sender.requests();
-        let (id, position) = requests.find_by_rid(packet.rid, |request| match request.role() {
-            Role::Session { .. } => request.position_matching(&packet.extensions),
-            _ => Some(0),
-        })?;
+        let OperationRef { id, position } =
+            requests.find_by_rid(packet.rid, |request| match request.role() {
+                Role::Session { .. } => request.position_matching(&packet.extensions),
+                _ => Some(0),
+            })?;
         Some(requests.find(id)?.operations()[position].ticket)
     }
 

@@ -5,7 +5,7 @@ use super::held::Held;
 use super::ids::RequestId;
 use super::outcome::{KeyRefusal, Outcome};
 use super::request::{Request, Role};
-use super::sender::{Response, Sender};
+use super::sender::{OperationRef, Response, Sender};
 use super::session::Sessions;
 use crate::message::Message;
 use crate::reassembly::Progress;
@@ -82,7 +82,7 @@ impl Receiver {
         } else {
             None
         };
-        let Some((id, position)) = found else {
+        let Some(OperationRef { id, position }) = found else {
             handle_unmatched(datagram, is_own_cluster, sender, sessions, cx);
             return;
         };
@@ -190,7 +190,7 @@ impl Receiver {
         let mut is_first = true;
         // Direct reads of several bundles may share the packet.
         while let Some(item) = &next_item {
-            let Some((id, _)) = sender
+            let Some(OperationRef { id, .. }) = sender
                 .requests()
                 .find_by_rid(item.rid, |request| position_in(request, item))
             else {

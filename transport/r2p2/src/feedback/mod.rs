@@ -1,11 +1,13 @@
-//! Loss-tolerant FEEDBACK, with which servers report answered requests so that a gateway or router
-//! can admit more.
+//! Servers send FEEDBACK messages to tell a gateway or router which requests they have answered, so
+//! that it can admit more. This module makes those reports tolerate loss and duplication.
 //!
-//! The C implementation sends one unnumbered FEEDBACK per request, so a lost one holds a credit
-//! until its deadline, and a duplicate can be mistaken for a later request's.
+//! The C implementation of R2P2 sends one unnumbered FEEDBACK per request. If that message is lost,
+//! the request counts as in flight until its deadline. If it's duplicated, the copy can be mistaken
+//! for a report about a later request.
 //!
-//! We number the reports instead. [`Outbox`] batches new ones and repeats the previous
-//! [`REPEATED`], and [`Inbox`] drops the duplicates. See docs/internals/protocol/flow-control.md.
+//! We number the reports instead. The server's [`Outbox`] sends new reports in batches, along with
+//! the previous [`REPEATED`] reports in case those were lost. The receiver's [`Inbox`] drops the
+//! duplicates. See docs/internals/protocol/flow-control.md.
 
 mod inbox;
 mod outbox;

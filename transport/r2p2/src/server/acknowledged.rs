@@ -28,7 +28,13 @@ pub(super) struct Acknowledged {
     /// Each host's most recently completed id. Always a key of `acked_at`.
     completed: BTreeMap<IpAddr, RpcId>,
     /// Entries whose time differs from `acked_at` are stale.
-    expiry_queue: VecDeque<(Instant, RpcId)>,
+    expiry_queue: VecDeque<SentAck>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SentAck {
+    at: Instant,
+    id: RpcId,
 }
 
 impl Acknowledged {
@@ -50,7 +56,7 @@ impl Acknowledged {
     pub(super) fn insert(&mut self, now: Instant, id: RpcId) {
         self.acked_at.insert(id, now);
         self.clear_completion(id);
-        self.expiry_queue.push_back((now, id));
+        self.expiry_queue.push_back(SentAck { at: now, id });
         self.expire(now);
     }
 
@@ -73,7 +79,7 @@ impl Acknowledged {
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
-        while let Some((at, id)) = self.expiry_queue.front().copied() {
+        while let Some(SentAck { at, id }) = self.expiry_queue.front().copied() {
             if self.expiry_queue.len() <= self.limit && now.since(at) <= COPY_AGE_MAX {
                 return;
             }
@@ -89,7 +95,7 @@ impl Acknowledged {
         let queued: BTreeMap<RpcId, Instant> = self
             .expiry_queue
             .iter()
-            .map(|(at, id)| (*id, *at))
+            .map(|ack| (ack.id, ack.at))
             .collect();
 
         invariant!(

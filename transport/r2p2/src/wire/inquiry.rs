@@ -1,8 +1,9 @@
 //! Inquiries, with which a client asks which packets of its request are missing.
 //!
-//! An inquiry is a single-packet request with the original's rid and session, the client's time in
-//! nanoseconds as its *entry index*, and the packet count (u16) as its body. The ACK echoes the
-//! time and lists the missing packets as [`Pull`]s.
+//! An inquiry is a single-packet request with the same rid and session as the request that it asks
+//! about. Its *entry index* extension holds the client's time in nanoseconds, and its body is the
+//! original request's packet count (u16). The server's ACK echoes the time and lists the missing
+//! packets as [`Pull`]s.
 
 use std::collections::BTreeSet;
 

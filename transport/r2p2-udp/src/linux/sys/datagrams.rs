@@ -92,7 +92,7 @@ pub(crate) fn receive(
                 control.assume_init_ref(),
             )
         };
-        let (segment, arrived) = control.parse(message.msg_hdr.msg_controllen as _);
+        let ControlValues { segment, arrived } = control.parse(message.msg_hdr.msg_controllen as _);
         metas.push(BufferMeta {
             from: address_from_kernel(name),
             len: message.msg_len as usize,
@@ -267,9 +267,15 @@ impl Default for ReceiveControl {
     }
 }
 
+/// What the kernel's control messages say about a received buffer.
+struct ControlValues {
+    segment: Option<NonZeroUsize>,
+    arrived: Option<u64>,
+}
+
 impl ReceiveControl {
     /// Parses the first `len` bytes into [`BufferMeta::segment`] and [`BufferMeta::arrived`].
-    fn parse(&self, len: usize) -> (Option<NonZeroUsize>, Option<u64>) {
+    fn parse(&self, len: usize) -> ControlValues {
         // A header is a word-sized length, a level and a type.
         const WORD: usize = size_of::<usize>();
         let read_int = |bytes: &[u8]| bytes.first_chunk().copied().map(c_int::from_ne_bytes);
@@ -300,7 +306,7 @@ impl ReceiveControl {
                 .get(message_len.next_multiple_of(WORD)..)
                 .unwrap_or_default();
         }
-        (segment, arrived)
+        ControlValues { segment, arrived }
     }
 }
 

@@ -569,10 +569,10 @@ impl Request {
 
             match &mut self.upload {
                 Some(upload) => {
-                    let (chosen, needs_inquiry) = upload.select_packets(now, part);
-                    let written =
-                        write_chosen_packets(&head, body, packet_max, chosen.iter().copied(), emit);
-                    if needs_inquiry {
+                    let selection = upload.select_packets(now, part);
+                    let chosen = selection.packets.iter().copied();
+                    let written = write_chosen_packets(&head, body, packet_max, chosen, emit);
+                    if selection.needs_inquiry {
                         emit(write_inquiry(&head, now, upload.packets()));
                     }
                     written.map(drop)

@@ -1,13 +1,15 @@
 //! Selective retransmission of multi-packet requests. See
 //! docs/internals/protocol/wire.md#multi-packet-messages.
 //!
-//! A long request is never retransmitted blindly, because it may still be queued on a link. After a
-//! timeout the client sends an *inquiry*, and each server's ACK lists its missing packets. Only
-//! packets sent before the inquiry count as lost, so each is resent once however many servers
-//! report it.
+//! A long request that times out may still be queued on a link, so the client doesn't simply resend
+//! it. Instead it sends an *inquiry*, and each server answers with an ACK that lists the packets
+//! it's missing. Only packets sent before the inquiry count as lost, so a packet is resent once
+//! even if several servers report it.
 //!
-//! Lost packets are resent in *rounds* of one congestion window. Servers forget a complete request,
-//! so if none holds any of it, the client waits a little for the reply before resending everything.
+//! Lost packets are resent in *rounds* of one congestion window each. A server forgets a request
+//! once it has received all of it, so a complete request looks the same as one that never arrived.
+//! If no server holds any packets, the client therefore waits a little for the reply before
+//! resending everything.
 
 use std::collections::BTreeSet;
 
@@ -55,6 +57,14 @@ pub(crate) enum Part {
     Inquiry,
     /// Up to this many lost packets.
     Round(usize),
+}
+
+/// The packets of a request to send next.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct Selection {
+    pub(crate) packets: Vec<u16>,
+    /// Whether an inquiry must follow the packets.
+    pub(crate) needs_inquiry: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -169,11 +179,14 @@ impl Upload {
     }
 
     /// Selects the packets to send `now`.
-    ///
-    /// Also returns whether an inquiry must follow the packets.
-    pub(crate) fn select_packets(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
+    pub(crate) fn select_packets(&mut self, now: Instant, part: Part) -> Selection {
         let limit = match part {
-            Part::Inquiry => return (Vec::new(), true),
+            Part::Inquiry => {
+                return Selection {
+                    packets: Vec::new(),
+                    needs_inquiry: true,
+                };
+            }
             Part::Whole => usize::MAX,
             Part::Round(limit) => limit,
         };
@@ -206,7 +219,10 @@ impl Upload {
         } else {
             Phase::InRound
         };
-        (chosen, self.phase == Phase::InRound)
+        Selection {
+            packets: chosen,
+            needs_inquiry: self.phase == Phase::InRound,
+        }
     }
 }
 
@@ -237,7 +253,10 @@ mod tests {
         assert_eq!(ack(&mut upload, None, [2, 5, 900]), (2, NextStep::Round));
         assert_eq!(
             upload.select_packets(at(10), Part::Round(32)),
-            (vec![2, 5], false)
+            Selection {
+                packets: vec![2, 5],
+                needs_inquiry: false
+            }
         );
         assert_eq!(
             [None, Some(5)].map(|inquired| ack(&mut upload, inquired, [2, 5])),
@@ -253,13 +272,19 @@ mod tests {
         assert_eq!(ack(&mut upload, Some(5), 3..8), (5, NextStep::Round));
         assert_eq!(
             upload.select_packets(at(10), Part::Round(2)),
-            (vec![3, 4], true)
+            Selection {
+                packets: vec![3, 4],
+                needs_inquiry: true
+            }
         );
         assert_eq!(ack(&mut upload, Some(7), 2..8), (1, NextStep::Nothing));
         assert_eq!(ack(&mut upload, Some(10), 5..8), (0, NextStep::Round));
         assert_eq!(
             upload.select_packets(at(20), Part::Round(4)),
-            (vec![2, 5, 6, 7], false)
+            Selection {
+                packets: vec![2, 5, 6, 7],
+                needs_inquiry: false
+            }
         );
     }
 
@@ -267,9 +292,15 @@ mod tests {
     fn packets_that_are_lost_again_wait_behind_the_others() {
         let mut upload = Upload::new(at(1), 8);
         ack(&mut upload, Some(5), [0, 1, 6]);
-        assert_eq!(upload.select_packets(at(10), Part::Round(2)).0, [0, 1]);
+        assert_eq!(
+            upload.select_packets(at(10), Part::Round(2)).packets,
+            [0, 1]
+        );
         ack(&mut upload, Some(10), [0, 1]);
-        assert_eq!(upload.select_packets(at(20), Part::Round(2)).0, [0, 6]);
+        assert_eq!(
+            upload.select_packets(at(20), Part::Round(2)).packets,
+            [0, 6]
+        );
     }
 
     #[test]
@@ -304,6 +335,9 @@ mod tests {
         );
         upload.select_packets(at(10), Part::Round(32));
         assert_eq!(ack(&mut upload, Some(20), 1..8), (0, NextStep::AwaitReply));
-        assert_eq!(upload.select_packets(at(30), Part::Round(32)).0.len(), 8);
+        assert_eq!(
+            upload.select_packets(at(30), Part::Round(32)).packets.len(),
+            8
+        );
     }
 }

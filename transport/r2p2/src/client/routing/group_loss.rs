@@ -1,8 +1,9 @@
-//! Falls back to unicast copies while group packets are being lost.
+//! Falls back to unicast while packets sent to the group's address are being lost.
 //!
-//! Gateways and routers can't be probed. If one is down, each operation would have to time out
-//! before reaching a node by unicast. To avoid that, a run of operations is unicast to every node
-//! as well, and then one tries the group alone again.
+//! The client can't probe a gateway or router to see whether it's up. While it's down, every
+//! operation would have to time out before being retried by unicast. So once an operation has
+//! needed unicast, the client also unicasts the next run of operations to every node. After that
+//! run, it tries the group's address alone again.
 
 /// In operations. The run doubles with each further loss.
 const RUN_LEN_MIN: u32 = 64;

@@ -1,8 +1,8 @@
 //! Tracks which nodes multicast reaches, and keeps NATs open for replies. See
 //! docs/internals/protocol/networks.md#networks-without-multicast.
 //!
-//! A *probe* is an admin request that no operation waits for. Probes are only sent alongside
-//! requests, so an idle client sends none.
+//! The client does both by sending *probes*, which are admin requests that no operation waits for.
+//! Probes are only sent alongside ordinary requests, so an idle client sends none.
 
 use std::time::Duration;
 

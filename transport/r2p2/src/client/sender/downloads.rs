@@ -1,7 +1,9 @@
-//! Pulls the packets of long responses. See docs/internals/protocol/wire.md#multi-packet-messages.
+//! A server sends only the first packets of a long response unasked. This module requests, or
+//! *pulls*, the rest. See docs/internals/protocol/wire.md#multi-packet-messages.
 //!
-//! A *download* requests the missing packets of one response in *passes* from first to last. Any
-//! missing packet before its cursor is in flight or lost, so it needs no per-packet state.
+//! A *download* fetches one response in *passes*. Each pass moves a cursor from the first packet to
+//! the last, and requests those that are missing. A missing packet before the cursor must be in
+//! flight or lost, so the download needs no per-packet state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -25,6 +25,7 @@ use crate::{Address, Instant};
 use bundles::Bundles;
 use downloads::{Downloads, Progress};
 use repair::Repair;
+pub(crate) use requests::OperationRef;
 use requests::{Requests, SendOrder};
 
 /// A complete response to that many `operations`, with replies of about `len` bytes each.
@@ -801,8 +802,8 @@ impl Sender {
     ) {
         // A DROP for the first operation may apply to the whole bundle, so keep that together.
         let id = match self.find_target(header, &cx.config) {
-            Some((id, 0)) => id,
-            Some((id, position)) => self.requests.detach(id, position),
+            Some(OperationRef { id, position: 0 }) => id,
+            Some(OperationRef { id, position }) => self.requests.detach(id, position),
             None => {
                 cx.counters.drops_ignored += 1;
                 return;
@@ -842,7 +843,7 @@ impl Sender {
         let &Datagram {
             now, from, header, ..
         } = datagram;
-        let Some((id, _)) = self.find_target(header, &cx.config) else {
+        let Some(OperationRef { id, .. }) = self.find_target(header, &cx.config) else {
             return false;
         };
         let Some(request) = self.requests.find_mut(id) else {
@@ -873,7 +874,7 @@ impl Sender {
     ///
     /// An unsealed packet may carry only a rid, which detached requests share. Each DROP then
     /// applies to just one of them.
-    fn find_target(&self, header: &Header, config: &ClientConfig) -> Option<(RequestId, usize)> {
+    fn find_target(&self, header: &Header, config: &ClientConfig) -> Option<OperationRef> {
         let exact = self.requests.find_by_rid(header.rid, |request| {
             request.position_matching(&header.extensions)
         });

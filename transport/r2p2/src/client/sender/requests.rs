@@ -53,6 +53,13 @@ struct Slot {
     request: Option<Request>,
 }
 
+/// Identifies an operation by its request and its position within that request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct OperationRef {
+    pub(crate) id: RequestId,
+    pub(crate) position: usize,
+}
+
 impl Requests {
     pub(super) const fn new(first_rid: u16, rid_count: usize) -> Self {
         Self {
@@ -132,10 +139,13 @@ impl Requests {
         &self,
         rid: u16,
         position: impl Fn(&Request) -> Option<usize>,
-    ) -> Option<(RequestId, usize)> {
+    ) -> Option<OperationRef> {
         let search = |id| {
             let request = self.find(id).filter(|request| request.attempts() > 0)?;
-            Some((id, position(request)?))
+            Some(OperationRef {
+                id,
+                position: position(request)?,
+            })
         };
         search(self.rids.find(rid)?).or_else(|| self.detached_with(rid).find_map(search))
     }
@@ -143,7 +153,7 @@ impl Requests {
     /// Finds an operation's request and position.
     ///
     /// Only cancellation needs this, so there's no index.
-    pub(crate) fn find_by_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
+    pub(crate) fn find_by_ticket(&self, ticket: Ticket) -> Option<OperationRef> {
         self.iter()
             .filter(|(slot, _)| slot.id.ticket() <= ticket)
             .find_map(|(slot, request)| {
@@ -151,7 +161,10 @@ impl Requests {
                     .operations()
                     .binary_search_by_key(&ticket, |operation| operation.ticket)
                     .ok()?;
-                Some((slot.id, position))
+                Some(OperationRef {
+                    id: slot.id,
+                    position,
+                })
             })
     }
 
@@ -520,9 +533,12 @@ mod tests {
                 let found = requests.find_by_rid(5, |request| request.position_of(1, seq));
                 assert_eq!(
                     [found, requests.find_by_ticket(Ticket(seq))],
-                    [Some((ids[3 - seq as usize], 0)); 2]
+                    [Some(OperationRef {
+                        id: ids[3 - seq as usize],
+                        position: 0
+                    }); 2]
                 );
-                end(&mut requests, found.unwrap().0);
+                end(&mut requests, found.unwrap().id);
                 assert_eq!(requests.check(|_| false), Ok(()));
             }
             assert_eq!(

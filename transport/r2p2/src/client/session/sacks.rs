@@ -1,4 +1,5 @@
-//! Schedules the SACKs that report missing events. See docs/internals/protocol/services.md#events.
+//! Schedules selective acknowledgements (SACKs), with which the client reports the events that it's
+//! missing. See docs/internals/protocol/services.md#events.
 //!
 //! A SACK is a single datagram that gets no reply. The client sends at most one per millisecond,
 //! and none while there are no gaps.
