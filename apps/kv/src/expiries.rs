@@ -1,7 +1,8 @@
 //! Tracks when keys expire.
 //!
-//! Requests treat an expired value as deleted, so a timer can remove it later, in small batches so
-//! that requests never wait long. If the timer can't keep up, writes remove extra batches.
+//! Removing many expired values at once would hold up requests. Requests therefore treat an expired
+//! value as deleted, and a timer removes such values later, in small batches. If the timer can't
+//! keep up, writes remove extra batches.
 
 use std::time::Duration;
 

@@ -1,9 +1,12 @@
-//! Deterministic clocks for the server's main thread. Other threads need the real ones to sleep.
+//! Replaces the clocks of the Redis server's main thread with deterministic ones. Other threads
+//! keep the real clocks, which they need in order to sleep.
 //!
-//! Wall-clock time comes from the log entry, and the monotonic clock is frozen during a script. Lua
-//! reads that clock every 100,000 instructions, so counting the readings measures a script's work
-//! the same way on every replica. Once the budget is spent, the clock jumps ahead and the server
-//! kills the script.
+//! Wall-clock time comes from the log entry that is executing, and the monotonic clock is frozen
+//! while a script runs.
+//!
+//! The monotonic clock also limits how much work a script can do. Lua reads it every 100,000
+//! instructions, so the number of readings is the same on every replica. Once a script has used up
+//! its budget of readings, the clock jumps ahead and the server kills the script.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_long};

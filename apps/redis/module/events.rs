@@ -1,7 +1,8 @@
 //! Collects the events of a write: changed keys and published messages.
 //!
-//! Expiry isn't an event because replicas would disagree on it: servers evict expired keys at
-//! arbitrary times, and a read evicts them on only one replica.
+//! The expiry of a key isn't collected, because replicas would disagree on when it happened. Each
+//! server evicts expired keys at arbitrary times, and a read evicts them only on the replica that
+//! executes it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,8 @@
 //! Makes an unmodified Redis server deterministic.
 //!
-//! The server loads this library twice: through `LD_PRELOAD`, to replace the clocks and the hash
-//! seed, and as a module, to filter every command (including those from scripts) and add these:
+//! The server loads this library twice. Loaded through `LD_PRELOAD`, it replaces the clocks and the
+//! hash seed. Loaded as a Redis module, it filters every command (including those from scripts) and
+//! adds the following commands:
 //!
 //! | Command | Effect |
 //! |---|---|
@@ -15,8 +16,9 @@
 //! | `hc.forbid` | returns the error for an operator-only command |
 //! | `hc.save DIRECTORY` | forks a process that writes an RDB file |
 //!
-//! Because the time is sent in band, it never changes during a command, and entries with different
-//! times can share a batch. All state lives on the server's main thread.
+//! The node sends the time as a command of its own, so the time never changes in the middle of
+//! another command, and log entries with different times can share a batch. All of the library's
+//! state lives on the server's main thread.
 
 #![cfg(target_os = "linux")]
 

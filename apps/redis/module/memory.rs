@@ -1,7 +1,8 @@
 //! Gives the server a dedicated exit code for running out of memory.
 //!
-//! By default the server aborts, just as on a bug, and the node would blame the command. Its log
-//! can't tell the two apart, because scripts can write anything to it.
+//! By default, Redis aborts when it runs out of memory, just as it does when it hits a bug. The
+//! node would then wrongly blame the command that was running. The node can't rely on the server's
+//! log to tell the two cases apart, because scripts can write anything to that log.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 

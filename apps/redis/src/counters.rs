@@ -1,7 +1,9 @@
 //! Service-wide counters for `INFO`.
 //!
-//! A single server sees only some of the reads and restarts from 0, so the service keeps monotonic
-//! [`Totals`] in its replicated state. Front ends send it [`Report`]s with:
+//! The counters of a single Redis server would be misleading, because it sees only some of the
+//! reads and starts from 0 after a restart. The service therefore keeps [`Totals`] in its
+//! replicated state. Front ends update them by sending [`Report`]s, which contain two kinds of
+//! number:
 //!
 //! - *Counts* of events such as commands and hits, which are summed.
 //! - *Readings* of counters that every server keeps, such as expired keys. The total follows

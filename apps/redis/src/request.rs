@@ -1,8 +1,9 @@
 //! What a front end sends to the service.
 //!
-//! A request combines [`Part`]s from several connections, so they share the cost of a log entry.
-//! Each part gets exactly one `Notice::Done`: in the reply, or in a message if it's delayed, too
-//! large, or must stay ordered with other messages.
+//! A log entry is expensive, so one request combines the commands of several connections, each in
+//! its own [`Part`]. The service answers each part with exactly one `Notice::Done`. The notice
+//! normally travels in the request's reply. It's sent as a separate message if it's delayed, too
+//! large, or must stay in order with other messages.
 //!
 //! The transport sends and retransmits a request or reply as a single burst, which may never get
 //! through if it overflows a busy receiver's socket buffer. Large writes are therefore sent in

@@ -1,9 +1,8 @@
 //! Counts the instructions and allocations of the hot paths, and of each role for a write in a full
 //! bundle. Unlike timings, these are unaffected by other processes.
 //!
-//! `cargo bench -p hovercraft-bench --bench
-//! instructions` fails if a count is more than 5% above `framework/bench/instructions.toml`, or 25%
-//! with a different compiler.
+//! `cargo bench -p hovercraft-bench --bench instructions` fails if a count is more than 5% above
+//! its value in `framework/bench/instructions.toml`. With a different compiler, the margin is 25%.
 //!
 //! `-- --write` updates that file; a commit that raises a count should say why. Each piece runs
 //! twice under callgrind with different repetition counts, so that the setup cancels out. The

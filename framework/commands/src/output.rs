@@ -319,8 +319,16 @@ pub(crate) fn wrap_text(text: &str, width: usize) -> String {
     lines.join("\n")
 }
 
-/// Yields the byte offset, column and value of each character, skipping escape sequences.
-fn visible_chars(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
+/// A character that takes up a column on the terminal.
+struct VisibleChar {
+    /// The byte offset in the line.
+    offset: usize,
+    column: usize,
+    value: char,
+}
+
+/// Yields the characters of `line`, skipping escape sequences.
+fn visible_chars(line: &str) -> impl Iterator<Item = VisibleChar> {
     let mut column = 0;
     let mut is_in_escape = false;
     line.char_indices().filter_map(move |(offset, c)| {
@@ -329,7 +337,11 @@ fn visible_chars(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
             return None;
         }
         column += 1;
-        Some((offset, column - 1, c))
+        Some(VisibleChar {
+            offset,
+            column: column - 1,
+            value: c,
+        })
     })
 }
 
@@ -339,8 +351,8 @@ fn hanging_indent(line: &str) -> usize {
     let mut indent = 0;
     let mut spaces = 0;
     let mut has_text = false;
-    for (_, column, c) in visible_chars(line) {
-        if c == ' ' {
+    for VisibleChar { column, value, .. } in visible_chars(line) {
+        if value == ' ' {
             spaces += 1;
             continue;
         }
@@ -361,9 +373,9 @@ fn find_line_break(line: &str, indent: usize, width: usize) -> Option<usize> {
     }
 
     visible_chars(line)
-        .take_while(|(_, column, _)| *column <= width)
-        .filter(|(_, column, c)| *c == ' ' && *column > indent)
-        .map(|(offset, ..)| offset)
+        .take_while(|c| c.column <= width)
+        .filter(|c| c.value == ' ' && c.column > indent)
+        .map(|c| c.offset)
         .last()
 }
 

@@ -1,14 +1,15 @@
-//! One thread's load, sans-IO: schedules operations and records their results.
+//! Schedules one thread's operations and records their results, without doing any I/O.
 //!
 //! Submit each operation from [`Load::poll_due`], and report what becomes of it. Poll again no
 //! later than [`Load::next_deadline`], until [`Load::is_finished`].
 //!
-//! In an open loop, latency is measured from the due time, so a slow generator or system can't hide
-//! the wait that a real client would have seen. In a closed loop, each client keeps a window of
-//! operations in flight, so latency mostly follows from throughput.
+//! In an *open loop*, operations are due on a schedule, regardless of replies. Latency is measured
+//! from the time an operation was due, so a slow generator or system can't hide the wait that a
+//! real client would have seen. In a *closed loop*, each client keeps a fixed number of operations
+//! in flight, so latency mostly follows from throughput.
 //!
-//! Only operations due during the measurement count. The latency of an unanswered one is the time
-//! until it was abandoned.
+//! An operation counts only if it was due during the measurement. If it's never answered, its
+//! latency is the time until it was abandoned.
 
 use std::collections::BTreeMap;
 use std::fmt;

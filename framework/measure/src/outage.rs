@@ -1,7 +1,8 @@
 //! Computes a fault's effect on clients from the times of their operations.
 //!
-//! A stopped leader can't order operations sent after the fault, so the first reply to one, from
-//! any node, proves that a new leader has taken over.
+//! Clients can tell when a failover has finished. A stopped leader can't order operations that were
+//! sent after the fault. As soon as any node answers such an operation, a new leader must have
+//! taken over.
 
 use std::time::Duration;
 
@@ -64,7 +65,8 @@ impl Outage {
         let mut silence = Duration::ZERO;
         let mut silence_before = Duration::ZERO;
         for pair in reply_times.windows(2) {
-            let (gap_start, gap_end) = (pair[0], pair[1]);
+            let gap_start = pair[0];
+            let gap_end = pair[1];
             let gap = gap_end.min(cutoff).since(gap_start);
             if gap_end > began {
                 silence = silence.max(gap);

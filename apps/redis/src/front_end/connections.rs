@@ -41,6 +41,13 @@ struct Entry {
     memory: usize,
 }
 
+/// The outcome of updating a connection.
+struct Updated<T> {
+    result: T,
+    /// Whether the connection should be queued to be served again.
+    has_work: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct Connections {
     by_id: BTreeMap<u64, Box<Entry>>,
@@ -145,19 +152,20 @@ impl Connections {
         id: u64,
         change: impl FnOnce(&mut Connection) -> T,
     ) -> Option<T> {
-        self.update(id, |entry, _| (change(&mut entry.connection), true))
+        self.update(id, |entry, _| Updated {
+            result: change(&mut entry.connection),
+            has_work: true,
+        })
     }
 
     /// Calls `update` with a connection and the read buffer, then enforces the memory limit.
-    ///
-    /// `update` also returns whether the connection has more work. Enforces the memory limit.
     fn update<T>(
         &mut self,
         id: u64,
-        update: impl FnOnce(&mut Entry, &mut [u8]) -> (T, bool),
+        update: impl FnOnce(&mut Entry, &mut [u8]) -> Updated<T>,
     ) -> Option<T> {
         let entry = self.by_id.get_mut(&id)?;
-        let (result, has_work) = update(entry, &mut self.scratch);
+        let Updated { result, has_work } = update(entry, &mut self.scratch);
         if has_work && !entry.is_ready {
             entry.is_ready = true;
             self.ready.push_back(id);
@@ -277,7 +285,10 @@ impl Connections {
             entry.connection.flush();
             entry.is_ready = false;
             let has_work = matches!(served, ServeOutcome::Yielded);
-            ((served, is_unlisted), has_work)
+            Updated {
+                result: (served, is_unlisted),
+                has_work,
+            }
         })?;
         self.is_listing_stale |= is_unlisted;
 

@@ -1,7 +1,8 @@
 //! Serves RDB files to `redis-cli --rdb`.
 //!
-//! A thread runs each [`Export`] and writes it into a pipe that the event loop drains. A slow
-//! client only blocks that thread, and the file is never held in memory.
+//! Each [`Export`] runs on its own thread, which writes the file into a pipe. The event loop
+//! forwards the pipe's contents to the client. This way a slow client blocks only its export's
+//! thread, and the file is never held in memory.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::OwnedFd;

@@ -1,12 +1,15 @@
-//! Decides when a link sends its waiting parts.
+//! Decides when to send waiting commands to the cluster, so that many can share a log entry.
 //!
-//! A log entry wakes three threads on every node, which costs as much as dozens of commands. To
-//! share that cost, parts wait for the requests in flight, and then briefly for the next commands
-//! of the clients that were just answered. With up to [`FEW_PARTS`] connections they never wait.
+//! A log entry wakes three threads on every node, which costs as much as dozens of commands. A
+//! request therefore combines *parts*, which each hold the commands of one connection. To collect
+//! more parts, the front end waits until the requests in flight are answered, and then briefly for
+//! the next commands of the clients that got those answers. It never waits if there are at most
+//! [`FEW_PARTS`] connections.
 //!
-//! If the cluster replies faster than all writers can send their next commands, they split into two
-//! alternating groups, so that clients and cluster work in parallel. With a distant cluster or slow
-//! disk that would halve throughput. Reads stay together so they can be spread over the nodes.
+//! If the cluster replies faster than all writing clients can send their next commands, we split
+//! those clients into two groups that take turns. One group prepares its commands while the cluster
+//! executes the other's. With a distant cluster or a slow disk, splitting would halve throughput
+//! instead. Reads stay together so that they can be spread over the nodes.
 
 use std::time::Duration;
 

@@ -1,11 +1,13 @@
 //! Polls the service's status, and reports the front end's statistics.
 //!
-//! Each round reads `INFO` from one server, which also returns the [`Status`] and shows that a
-//! majority is reachable. If anything changed, we then send a [`Report`], whose reply carries the
-//! service's counters and the other front ends.
+//! Polling happens in rounds. Each round first reads `INFO` from one server. The reply includes the
+//! service's [`Status`], and proves that a majority of the nodes is reachable. If anything has
+//! changed, the front end then sends a [`Report`], and gets back the service's counters and the
+//! list of other front ends.
 //!
-//! A client's `INFO` waits for a full round, so its counters include every command that we've
-//! answered, and are never lower than any front end has shown.
+//! When a client sends `INFO`, it waits for a full round. The counters that it sees therefore
+//! include every command that this front end has answered, and are never lower than those that any
+//! front end has shown before.
 
 use std::time::Duration;
 

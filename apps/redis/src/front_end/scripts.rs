@@ -1,7 +1,8 @@
 //! Tracks scripts in flight, for `BUSY` and `SCRIPT KILL`.
 //!
-//! Clients can't stop a script, because replicas would stop at different points. Replicas kill it
-//! after a fixed amount of work instead, and `SCRIPT KILL` just waits to report the outcome.
+//! A client can't be allowed to stop a script, because each replica would stop it at a different
+//! point. Instead, every replica kills a script after the same fixed amount of work. `SCRIPT KILL`
+//! only waits for the script to end, and reports the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

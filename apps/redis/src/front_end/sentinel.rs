@@ -1,15 +1,17 @@
 //! Emulates Redis Sentinel, so that client libraries can find a working front end.
 //!
-//! Every front end accepts writes, so each reports itself as the master while it can reach the
-//! cluster, and no master otherwise. Clients then move on to their next address immediately,
-//! without waiting for failure detection.
+//! Every front end accepts writes, so each one reports itself as the master as long as it can reach
+//! the cluster. When it can't, it reports that there is no master. Clients then move on to their
+//! next address immediately, without waiting for failure detection.
 //!
-//! Front ends with the same key exchange [`Listing`]s through the log, and report each other as
-//! sentinels. A listing includes the hosts of its clients, for two reasons:
+//! Front ends that use the same client key exchange [`Listing`]s through the log, and report each
+//! other as sentinels. A front end's listing includes the hosts that its clients connect from, for
+//! two reasons:
 //!
-//! - Repeated queries on a connection return the front end that the host already uses. Redisson
-//!   asks a random sentinel every second, and would otherwise keep moving.
-//! - When a front end disappears, only its possible clients get `+switch-master`.
+//! - When a client asks for the master repeatedly on one connection, we name the front end that its
+//!   host already uses. The Redisson library asks a random sentinel every second, and would
+//!   otherwise keep moving between front ends.
+//! - When a front end disappears, we send `+switch-master` only to clients that may have used it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

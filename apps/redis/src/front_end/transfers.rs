@@ -1,7 +1,9 @@
-//! Batches socket I/O, because entering the kernel is a third of the cost of a small read.
+//! Reads and writes many sockets with a single system call.
 //!
-//! `io_submit` completes immediately on non-blocking sockets and, unlike `io_uring`, is allowed in
-//! containers. It's only an optimization: connections retry any I/O that failed or was skipped.
+//! Entering the kernel accounts for a third of the cost of a small read, so we batch operations
+//! with `io_submit`. It completes immediately on non-blocking sockets and, unlike `io_uring`, is
+//! allowed in containers. Batching is only an optimization: if an operation fails or is skipped,
+//! its connection retries it.
 
 use std::io::{Error, ErrorKind};
 
@@ -40,17 +42,25 @@ struct Completion {
     unused: i64,
 }
 
+/// An operation on the socket of one connection.
+#[derive(Debug)]
+struct Transfer {
+    connection_id: u64,
+    operation: Operation,
+}
+
 pub(super) struct Candidate<'a> {
     pub(super) id: u64,
     pub(super) stream: &'a Stream,
     pub(super) needs_commands: bool,
 }
+
 #[derive(Debug)]
 pub(super) struct Transfers {
     context: libc::c_ulong,
     slots: Vec<u8>,
-    /// Indexed by slot, each with its connection id.
-    operations: Vec<(u64, Operation)>,
+    /// Indexed by slot.
+    operations: Vec<Transfer>,
     completions: Vec<Completion>,
 }
 
@@ -119,7 +129,10 @@ impl Transfers {
                 len: len as u64,
                 ..Operation::default()
             };
-            self.operations.push((id, operation));
+            self.operations.push(Transfer {
+                connection_id: id,
+                operation,
+            });
         }
 
         if self.operations.len() >= SOCKETS_MIN {
@@ -133,7 +146,10 @@ impl Transfers {
         self.completions
             .iter()
             .filter_map(|&Completion { slot, result, .. }| {
-                let (id, operation) = &self.operations[slot as usize];
+                let Transfer {
+                    connection_id: id,
+                    operation,
+                } = &self.operations[slot as usize];
                 let len = usize::try_from(result).ok().filter(|len| *len > 0)?;
                 let transferred = match operation.opcode {
                     READ => Transferred::Read {
@@ -154,7 +170,7 @@ impl Transfers {
         let pointers: Vec<_> = self
             .operations
             .iter_mut()
-            .map(|(_, operation)| &raw mut *operation)
+            .map(|transfer| &raw mut transfer.operation)
             .collect();
         // SAFETY: the loop below waits until the kernel is done with the operations.
         let accepted = unsafe {

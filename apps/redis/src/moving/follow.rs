@@ -1,12 +1,14 @@
 //! Replicates a running Redis, the *source*, into the cluster.
 //!
-//! We forward the replication stream unparsed, and only acknowledge what the cluster has executed.
-//! The cluster stores the position, so any importer can resume. A second connection samples the
-//! source's time and offset, to measure lag and advance the copy's clock.
+//! The importer forwards the source's replication stream without parsing it, and acknowledges only
+//! what the cluster has executed. The cluster stores the position in the stream, so another
+//! importer can resume from there. A second connection samples the source's time and stream offset,
+//! which we use to measure the lag and to advance the clock of the cluster's copy.
 //!
-//! After a failover the old master doesn't know that it's missing writes, so we only finish if none
-//! of its replicas has been promoted. We also never replace the copy with data from another
-//! replication id, such as a master that restarted empty.
+//! Two checks guard against losing data. If the source has failed over to one of its replicas, it
+//! doesn't know that it's missing writes, so we finish only if none of its replicas has been
+//! promoted. We also never replace the copy with data that has a different replication id, as it
+//! would if the source had restarted empty.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! The import protocol.
+//! The protocol between an importer and the service.
 //!
-//! A request is either [`STEP`], a token and a [`Step`], or [`CHECK`] and a token, with one in
-//! flight at a time. The service only accepts the random token of the latest `Begin`, so two
-//! importers can't mix their data.
+//! An importer sends one request at a time. A request consists either of [`STEP`], a token and a
+//! [`Step`], or of [`CHECK`] and a token. The token is a random value that identifies the import.
+//! The service accepts only the token of the latest `Begin` step, so two importers can't mix their
+//! data.
 //!
 //! A step is answered with one `Notice::Done`, whose payload is an `Option<Position>`.
 

@@ -4,6 +4,7 @@ use std::io::{self, BufRead as _, Read, Write as _};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use hovercraft::Class;
 
 use super::marks::{INNER, MALFORMED_REPLY, OUTER, Reader};
 use crate::event::Event;
@@ -48,7 +49,8 @@ pub(crate) struct Batch {
 
 impl Batch {
     /// Creates a batch that runs at `micros` since 1970, with `seed` for its random numbers.
-    pub(crate) fn new(micros: u64, seed: u64, is_write: bool) -> Self {
+    pub(crate) fn new(micros: u64, seed: u64, class: Class) -> Self {
+        let is_write = class == Class::Write;
         let mut bytes = Vec::with_capacity(4096);
         _ = write!(
             bytes,
@@ -430,7 +432,7 @@ mod tests {
         output: &[u8],
         piece_len: usize,
     ) -> String {
-        let mut batch = Batch::new(0, 0, true);
+        let mut batch = Batch::new(0, 0, Class::Write);
         let positions = fill(&mut batch);
         let victim = batch
             .push_commands(Mode::default(), &[Command::from_arguments(&[b"get", b"a"])])

@@ -15,8 +15,14 @@ pub(super) const NAME: &str = "dump.rdb";
 #[derive(Debug)]
 pub(crate) struct Dump {
     directory: PathBuf,
-    /// The finished file and its size. Already unlinked, so a crash won't leave it behind.
-    file: OnceLock<io::Result<(File, u64)>>,
+    file: OnceLock<io::Result<FinishedFile>>,
+}
+
+/// A complete RDB file. It's already unlinked, so a crash won't leave it behind.
+#[derive(Debug)]
+struct FinishedFile {
+    file: File,
+    len: u64,
 }
 
 impl Dump {
@@ -46,13 +52,13 @@ impl Dump {
     }
 
     pub(super) fn wait_for_len(&self) -> io::Result<u64> {
-        self.wait().map(|(_, len)| *len)
+        self.wait().map(|finished| finished.len)
     }
 
     pub(crate) fn copy_to(&self, writer: &mut dyn Write) -> io::Result<()> {
         const STEP: usize = 64 << 10;
 
-        let (file, len) = self.wait()?;
+        let FinishedFile { file, len } = self.wait()?;
         let mut buffer = vec![0; STEP];
         for offset in (0..*len).step_by(STEP) {
             let piece = &mut buffer[..(len - offset).min(STEP as u64) as usize];
@@ -63,12 +69,13 @@ impl Dump {
     }
 
     /// Waits for the writer to exit, then opens the file and unlinks it.
-    fn wait(&self) -> io::Result<&(File, u64)> {
+    fn wait(&self) -> io::Result<&FinishedFile> {
         let open = || {
             let directory = self.lock(0)?;
             let file = files::open(&files::path_of(&directory).join(NAME), libc::O_NONBLOCK)?;
             fs::remove_dir_all(&self.directory)?;
-            file.metadata().map(|metadata| (file, metadata.len()))
+            let len = file.metadata()?.len();
+            Ok(FinishedFile { file, len })
         };
 
         self.file.get_or_init(open).as_ref().map_err(|error| {

@@ -1,7 +1,8 @@
-//! The writes since the last checkpoint, kept in unlinked files.
+//! Records the writes since the last checkpoint, so that they can be replayed if the server dies.
 //!
-//! Only a replacement server process reads them, so nothing is synced. The node carries on after a
-//! write error, but then can't replace its server until the next checkpoint.
+//! The journal is only needed while this node is running, so its files are unlinked and never
+//! synced. If writing to the journal fails, the node carries on, but it can't replace its server
+//! process until the next checkpoint.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write};

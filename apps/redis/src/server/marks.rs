@@ -1,17 +1,19 @@
-//! Marks, which keep one connection's replies apart from the next one's.
+//! Keeps the Redis server's replies to one client apart from its replies to the next.
 //!
-//! All clients share the node's connection to its server, whose framing can't be trusted: some
-//! errors echo an argument with its line breaks, and look like several replies. We therefore follow
-//! each connection's commands with a *mark*, an `ECHO` of a secret. The [`Reader`] finds it before
-//! parsing anything, so no client's bytes can get past it.
+//! The commands of all clients share the node's connection to its server. We can't rely on parsing
+//! to separate the replies, because some errors echo an argument with its line breaks, and so look
+//! like several replies. We therefore follow each client's commands with a *mark*, which is an
+//! `ECHO` of a secret. The [`Reader`] looks for the mark before it parses anything, so one client's
+//! bytes can't end up in another's reply.
 //!
-//! The secret comes from the node's OS, because scripts can see the shared random numbers, and
-//! never appears in a reply. The *segment* between two marks decodes the same way on all replicas:
+//! The secret never appears in a reply to a client. It comes from the node's OS, because scripts
+//! can see the random numbers that the replicas share. The output between two marks is called a
+//! *segment*, and these rules make it decode the same way on all replicas:
 //!
-//! - An error at the end of a segment extends to the mark and becomes one line, so a command whose
-//!   errors may contain line breaks ends its segment. In a transaction, *inner* marks do the same
-//!   for each element of `EXEC`.
-//! - In any other malformed segment, every reply becomes [`MALFORMED_REPLY`].
+//! - An error at the end of a segment is taken to extend to the mark, and is joined into one line.
+//!   A command whose errors may contain line breaks is therefore always the last in its segment. In
+//!   a transaction, *inner* marks do the same for each element of the reply to `EXEC`.
+//! - If a segment is malformed in any other way, each of its replies becomes [`MALFORMED_REPLY`].
 
 use std::io::{self, BufRead, ErrorKind, Read};
 use std::sync::LazyLock;

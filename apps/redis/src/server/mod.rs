@@ -1,18 +1,21 @@
 //! A Redis server that survives the death of its process.
 //!
-//! [`Server`] pipelines batches, and keeps a checkpoint plus a journal of the writes since then. If
-//! the process dies, a new one replays them without help from other nodes, and the service only
-//! sees a delay.
+//! [`Server`] sends batches of commands to a Redis process, several at a time. It also keeps a
+//! checkpoint of the data and a journal of the writes since then. If the process dies, a new one
+//! loads the checkpoint and replays the journal. This needs no help from other nodes, and the
+//! service only sees a delay.
 //!
-//! The same recovery undoes a write whose reply turns out to be too large. Replicas get identical
-//! replies to writes, so they all undo it.
+//! We use the same recovery to undo a write whose reply turns out to be too large. All replicas get
+//! the same reply to a write, so they all decide to undo it.
 //!
-//! It also undoes a write that crashes the server, as some scripts do. We only blame a write after
-//! it has crashed two freshly recovered processes, and use the second to find the guilty commands.
-//! If a replica doesn't crash, comparing the replies exposes that.
+//! Recovery also undoes a write that crashes the server, as some scripts do. We blame a write only
+//! after it has crashed two freshly recovered processes, and use the second run to find out which
+//! commands are responsible. If the write doesn't crash on some replica, the difference shows up
+//! when the replicas' replies are compared.
 //!
-//! Any other failure, such as `SIGKILL` or a full disk, is *local*. It stops the node after a few
-//! retries, because other nodes can execute the batch and an operator mustn't skip it.
+//! Any other failure, such as `SIGKILL` or a full disk, is *local* to this node, and stops the node
+//! after a few retries. The other nodes can still execute the batch, so an operator mustn't skip
+//! it.
 
 mod batch;
 mod child;
@@ -30,6 +33,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hovercraft::Class;
 use hovercraft_control::log_output;
 use hovercraft_core::service::stop_node;
 
@@ -282,7 +286,7 @@ impl Server {
 
         self.bytes_since_checkpoint = 0;
         let setup = setup().finish();
-        match self.save(Batch::new(setup.micros, 0, false)) {
+        match self.save(Batch::new(setup.micros, 0, Class::Read)) {
             Ok(dump) => {
                 self.pending_checkpoint = Some(PendingCheckpoint {
                     checkpoint: Checkpoint { dump, setup },

@@ -1,8 +1,9 @@
 //! Forwards a server's output to the node's log.
 //!
-//! A thread keeps the pipe drained. It never blocks on stderr, because
-//! [`log_output`](hovercraft_control::log_output) drops lines when its queue is full. Scripts can
-//! write anything at any rate, so lines are truncated, escaped and rate-limited.
+//! A thread reads the output continuously, so that the server's pipe doesn't fill up. The thread
+//! never blocks on stderr, because [`log_output`](hovercraft_control::log_output) drops lines when
+//! its queue is full. Scripts can write anything at any rate, so lines are truncated, escaped and
+//! rate-limited.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeWriter, Read as _};

@@ -5,6 +5,8 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use hovercraft::Class;
+
 use super::batch::{Batch, Replies};
 use super::child::{Child, Installation, SILENCE_MAX, StopReason};
 use super::dump::Dump;
@@ -35,7 +37,7 @@ impl Process {
         process.set_timeout(Some(SILENCE_MAX))?;
 
         const TEST_MICROS: u64 = 1_000_007;
-        let mut check = Batch::new(TEST_MICROS, 0, false);
+        let mut check = Batch::new(TEST_MICROS, 0, Class::Read);
         let time = check.push(&[b"time"]);
         let info = check.push(&[b"info", b"server"]);
         let check = check.finish();

@@ -1,14 +1,15 @@
 //! Confines a server, so that an escape from Lua can't reach its node.
 //!
-//! The node compiles the rules, and `module/sandbox.rs` applies them once the server has loaded its
-//! libraries, so they don't depend on where it's installed.
+//! The node compiles the rules, and `module/sandbox.rs` applies them inside the server. By then the
+//! server has loaded its libraries, so the rules don't depend on where Redis is installed.
 //!
 //! - **Landlock** limits the server to its own directories, and hides other processes in `/proc`.
 //! - **Seccomp** allows only the system calls that a listening server needs, so it can't open
 //!   sockets, run programs, or signal or trace other processes.
 //!
-//! We skip a mechanism that the kernel doesn't have, and [`sandbox`] reports that. If one is
-//! available but can't be applied, the server doesn't start.
+//! If the kernel lacks one of these mechanisms, the server runs without it, and [`sandbox`] reports
+//! that it's missing. If the kernel has a mechanism but applying it fails, the server doesn't
+//! start.
 
 use std::collections::BTreeMap;
 use std::io;

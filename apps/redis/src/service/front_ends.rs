@@ -1,8 +1,11 @@
-//! Tracks which front end owns each session, so that front ends can find each other, and a
-//! restarted one can immediately cancel its predecessor's waits and subscriptions.
+//! Tracks which front end owns each session.
 //!
-//! Both only work within one client key, because clients send their passwords to the listed
-//! addresses, so another key mustn't be able to change them.
+//! This lets front ends find each other. It also lets a restarted front end immediately cancel the
+//! waits and subscriptions that it left behind.
+//!
+//! Both features work only among front ends that use the same client key. Redis clients send their
+//! passwords to the addresses listed here, so the holder of another key mustn't be able to change
+//! those addresses.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,9 @@
 //! Estimates the largest value that a command may return.
 //!
-//! A batch whose replies don't fit has to be undone from the checkpoint, so commands run one at a
-//! time while large values are in use. That costs a round trip each, so the estimate decays.
+//! If the replies to a batch turn out to be too large, the batch has to be undone by going back to
+//! the last checkpoint. To avoid that, the service runs commands one at a time while large values
+//! are in use. Each command then costs a round trip to the server, so the estimate decays to let
+//! batching resume.
 
 use serde::{Deserialize, Serialize};
 

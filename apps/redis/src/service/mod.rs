@@ -1,9 +1,13 @@
 //! The replicated service: a Redis server, plus the state that it would keep per connection.
 //!
-//! A request is *plain* if all its commands can be sent before seeing any reply. It's a single
-//! batch, and many can be in flight. Other requests take several round trips, to block, wake a
-//! client, check watched keys or change settings. Only those change the state that decides what's
-//! plain, so all replicas classify a request alike, however far they pipeline ahead.
+//! A request is *plain* if all of its commands can be sent to the server without waiting for a
+//! reply. A plain request runs as a single batch, and many of them can be in flight at once. Other
+//! requests need several round trips, because they block, wake a client, check watched keys or
+//! change settings.
+//!
+//! Whether a request is plain depends on the service's state, but plain requests never change that
+//! part of the state. All replicas therefore classify a request the same way, no matter how many
+//! batches each has in flight.
 
 mod changes;
 mod expiries;
@@ -101,7 +105,12 @@ impl Redis {
             .state
             .import
             .server_time(turn::wall_clock_micros(context));
-        let mut batch = Batch::new(micros, context.seed(), request.is_write);
+        let class = if request.is_write {
+            Class::Write
+        } else {
+            Class::Read
+        };
+        let mut batch = Batch::new(micros, context.seed(), class);
         let plan = Plan::new(&request.parts, &self.state.scripts, &mut batch);
         self.server().borrow_mut().send(batch);
         plan
@@ -264,7 +273,7 @@ impl StateMachine for Redis {
         let dump = self
             .server()
             .borrow_mut()
-            .save(Batch::new(self.state.micros, 0, false));
+            .save(Batch::new(self.state.micros, 0, Class::Read));
         Box::new(View {
             state: self.state.clone(),
             dump,

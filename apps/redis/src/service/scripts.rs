@@ -1,10 +1,12 @@
 //! The script cache: everything from `SCRIPT LOAD`, and the last [`RECENT_MAX`] from `EVAL`.
 //!
-//! Redis 7.4 has the same policy, but reads affect its eviction order and RDB files omit the cache.
-//! We therefore pin every script with `SCRIPT LOAD` and do the eviction ourselves.
+//! Redis 7.4 has the same policy, but its cache would differ between replicas: reads affect the
+//! eviction order, and RDB files omit the cache. We therefore pin every script in the server with
+//! `SCRIPT LOAD`, and do the eviction ourselves.
 //!
-//! A server can only flush all scripts at once, so evicted ones linger until they make up half of
-//! its cache. A restarted server wouldn't have them, so we [hide](Scripts::hide_evicted) them.
+//! A server can only remove all of its scripts at once, so evicted scripts stay there until they
+//! make up half of its cache. A restarted server wouldn't have those scripts, so we
+//! [hide](Scripts::hide_evicted) them to make all servers behave alike.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

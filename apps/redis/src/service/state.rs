@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hovercraft::ClientId;
+use hovercraft::{Class, ClientId};
 use serde::{Deserialize, Serialize};
 
 use super::changes::Changes;
@@ -70,7 +70,7 @@ impl From<StateV2> for State {
 
 impl State {
     pub(super) fn setup_batch(&self) -> Batch {
-        let mut batch = Batch::new(self.micros, 0, true);
+        let mut batch = Batch::new(self.micros, 0, Class::Write);
         self.settings.restore(&mut batch);
         self.subscriptions.restore(&mut batch);
         self.scripts.restore(&mut batch);

@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, RangeInclusive};
 use std::time::Duration;
 
 use hovercraft::service::{Reply, decode, encode};
-use hovercraft::{ClientId, Context, QueryContext};
+use hovercraft::{Class, ClientId, Context, QueryContext};
 use hovercraft_core::service::stop_node;
 
 use super::expiries::{self, Expiries, Key};
@@ -155,7 +155,7 @@ impl<'a> Turn<'a> {
         Batch::new(
             self.state.micros,
             self.context.seed().wrapping_add(self.batch_count),
-            true,
+            Class::Write,
         )
     }
 
@@ -1041,7 +1041,7 @@ impl Turn<'_> {
     /// Like [`run`](Self::run), but as a read, to avoid the module's deterministic commands, which
     /// visit all keys. The caller may only use results that are the same on all replicas.
     fn run_as_read<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
-        let mut batch = Batch::new(self.state.micros, 0, false);
+        let mut batch = Batch::new(self.state.micros, 0, Class::Read);
         let positions = fill(&mut batch);
         // Bypass `send`: replicas run different numbers of these, so they mustn't affect later
         // seeds.

@@ -1,11 +1,12 @@
-//! Wake-ups, which keep a dead front end from swallowing elements.
+//! Makes sure that elements aren't lost by handing them to clients of a dead front end.
 //!
-//! The only front end known to be alive is the one whose request is executing, so only its blocked
-//! clients are given elements. Any other gets a *wake-up*, and collects them with a request of its
-//! own.
+//! When a key receives elements, the clients that are blocked on it should get them. However, the
+//! only front end that we know to be alive is the one whose request is executing, so only its
+//! clients get elements right away. Any other front end is sent a *wake-up*, and then collects the
+//! elements with a request of its own.
 //!
-//! To keep blocked clients in order, a woken front end has priority for [`PRIORITY_TIMEOUT`]. After
-//! that, later clients overtake it until it answers.
+//! To serve blocked clients in order, a woken front end has priority for [`PRIORITY_TIMEOUT`]. If
+//! it hasn't answered by then, clients that blocked later can overtake its clients until it does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

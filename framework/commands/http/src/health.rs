@@ -1,8 +1,9 @@
 //! `GET /livez` and `GET /readyz`, for Kubernetes probes and load balancers.
 //!
-//! Probes are unauthenticated, so they only read the result of a background check. The check renews
-//! a session, which exercises the write path, works with any service, and is admitted even under
-//! overload or over quota.
+//! Anyone can send a probe without authenticating, so a probe only reads the result of a check that
+//! runs in the background. The check renews a session with the cluster. A renewal exercises the
+//! write path, works with any service, and is admitted even when the cluster is overloaded or over
+//! its quota.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

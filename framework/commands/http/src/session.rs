@@ -1,8 +1,8 @@
 //! A cluster session held on behalf of one HTTP caller.
 //!
-//! Services identify callers by session, so each caller gets its own cluster client. That client
-//! would keep the session alive for the life of the process, so we have to notice when the caller
-//! is gone and end the session ourselves.
+//! Services identify callers by their session, so each HTTP caller gets its own cluster client.
+//! Left alone, that client would keep its session alive for as long as this process runs. We
+//! therefore have to notice when the caller is gone, and end the session ourselves.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -67,10 +67,21 @@ impl<M> Recorded<M> {
     }
 }
 
-pub(super) fn decode_request(request: &[u8]) -> Option<(u8, u64, &[u8])> {
+/// A request, split into the fields of its header and its body.
+pub(super) struct Decoded<'a> {
+    kind: u8,
+    pub(super) number: u64,
+    body: &'a [u8],
+}
+
+pub(super) fn decode_request(request: &[u8]) -> Option<Decoded<'_>> {
     let (head, body) = request.split_first_chunk::<HEADER_LEN>()?;
     let [kind, number @ ..] = *head;
-    Some((kind, u64::from_be_bytes(number), body))
+    Some(Decoded {
+        kind,
+        number: u64::from_be_bytes(number),
+        body,
+    })
 }
 
 pub(super) fn encode_request(kind: u8, number: u64, body: &[u8]) -> Bytes {
@@ -102,18 +113,28 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
 
     fn classify(request: &[u8]) -> Class {
         match decode_request(request) {
-            Some((OPERATION, _, body)) => M::classify(body),
-            Some((RECORD, ..)) => Class::Read,
+            Some(Decoded {
+                kind: OPERATION,
+                body,
+                ..
+            }) => M::classify(body),
+            Some(Decoded { kind: RECORD, .. }) => Class::Read,
             _ => Class::Write,
         }
     }
 
     fn allow_over_quota(request: &[u8]) -> bool {
-        matches!(decode_request(request), Some((OPERATION, _, body)) if M::allow_over_quota(body))
+        decode_request(request)
+            .is_some_and(|request| request.kind == OPERATION && M::allow_over_quota(request.body))
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        let Some((OPERATION, number, body)) = decode_request(request) else {
+        let Some(Decoded {
+            kind: OPERATION,
+            number,
+            body,
+        }) = decode_request(request)
+        else {
             reply.refuse("only `demo` uses this cluster");
             return;
         };
@@ -129,7 +150,9 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         match decode_request(request) {
-            Some((OPERATION, ..)) => {
+            Some(Decoded {
+                kind: OPERATION, ..
+            }) => {
                 let body = request.slice(HEADER_LEN..);
                 let context =
                     &context.with_reply_max(context.reply_max().saturating_sub(REPLY_OVERHEAD));
@@ -137,7 +160,11 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
                     self.machine.query(&body, context, reply)
                 });
             }
-            Some((RECORD, first, _)) => self.write_recorded_calls(first, reply),
+            Some(Decoded {
+                kind: RECORD,
+                number: first,
+                ..
+            }) => self.write_recorded_calls(first, reply),
             _ => reply.refuse("only `demo` uses this cluster"),
         }
     }

@@ -17,7 +17,9 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
-use super::recorded::{Executed, HEADER_LEN, OPERATION, RECORD, decode_request, encode_request};
+use super::recorded::{
+    Decoded, Executed, HEADER_LEN, OPERATION, RECORD, decode_request, encode_request,
+};
 use crate::output::Failure;
 use crate::replica::{Call, Replica};
 use crate::requests::RequestGenerator;
@@ -169,7 +171,7 @@ impl Replay {
             };
             let (class, request) = &operation.input;
             let decoded: Result<(RecordedContext, Vec<u8>), _> = decode(reply);
-            let (Some((_, number, _)), Ok((RecordedContext(context), reply))) =
+            let (Some(Decoded { number, .. }), Ok((RecordedContext(context), reply))) =
                 (decode_request(request), decoded)
             else {
                 judgement.reason.get_or_insert_with(|| {

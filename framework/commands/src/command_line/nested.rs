@@ -1,9 +1,11 @@
 //! Embeds the commands in an application's own clap parser, the *host*.
 //!
-//! The host gets a stub for each command, which collects its arguments verbatim to be parsed later.
-//! The real definitions can't be used directly, because they depend on the services, which the host
-//! only supplies after parsing. clap also merges global options by id across all levels, so our
-//! `--config` would overwrite the host's `config` with a value of another type.
+//! We add a stub for each command to the host. The stub collects its arguments verbatim, and we
+//! parse them later.
+//!
+//! There are two reasons not to add the real definitions. They depend on the services, which the
+//! host only supplies after parsing. clap also merges global options by id across all levels, so
+//! our `--config` would overwrite the host's `config` with a value of another type.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -1,9 +1,10 @@
 //! Records each version of a service in a file, so that tests can check later code against it.
 //!
-//! Most projects don't keep old code around, so `hovercraft record` runs a random history on the
-//! current version and saves its types, replies and snapshots. [`check`] replays each history on
-//! the current code with the recorded version active, just as an upgraded node runs until its
-//! cluster switches versions.
+//! After an upgrade, a node has to behave like the old version until its cluster switches to the
+//! new one. Most projects don't keep old code around to test this against. Instead, `hovercraft
+//! record` runs a random history of calls on the current version, and saves its types, replies and
+//! snapshots. [`check`] later replays each history on the new code, with the recorded version
+//! active.
 
 mod generate;
 mod recording;

@@ -3,12 +3,15 @@
 //! The RDB file goes through the log into a [`Staged`] file on every node, and a single entry then
 //! makes every server load it. Clients can't write until the import ends.
 //!
-//! A corrupt file and a lack of memory both just kill the server, so no write may depend on whether
-//! loading works. The importer first has one node test-load the file in a read. A node that fails
-//! after that has a local problem, and stops.
+//! Loading the file can kill the server, either because the file is corrupt or because the node
+//! lacks memory. We can't tell which, so the outcome of a write must never depend on whether
+//! loading works. Instead, the importer first sends a read that makes one node load the file as a
+//! test. If a node fails to load a file that passed the test, the problem is local, and that node
+//! stops.
 //!
-//! A *copy* of a running Redis uses the source's clock as of the stream position, even for reads,
-//! because the source may extend a key's lifetime just before it expires. That clock stops while no
+//! While the cluster holds a *copy* of a running Redis (the *source*), even reads use the time that
+//! the source had at the current position in its replication stream. Our own clock could expire a
+//! key whose lifetime the source extended at the last moment. The copy's clock stops while no
 //! importer is running.
 
 mod staged;

@@ -5,6 +5,7 @@ use std::io::{self, Read, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, OnceLock};
 
+use hovercraft::Class;
 use serde::{Deserialize, Serialize};
 
 use super::EARLIEST_MICROS;
@@ -74,9 +75,12 @@ impl Staged {
     pub(super) fn test_load(&self) -> &Result<u64, String> {
         let load = || {
             let mut server = Server::start(0)?;
-            server.restore(&mut self.reader(), Batch::new(EARLIEST_MICROS, 0, true))?;
+            server.restore(
+                &mut self.reader(),
+                Batch::new(EARLIEST_MICROS, 0, Class::Write),
+            )?;
 
-            let mut batch = Batch::new(EARLIEST_MICROS, 0, false);
+            let mut batch = Batch::new(EARLIEST_MICROS, 0, Class::Read);
             let push_dbsize = |db| {
                 batch.select(db);
                 batch.push(&[b"dbsize"])

@@ -1,7 +1,8 @@
 //! Describes a service's types as OpenAPI components, using schemas derived from `Deserialize`.
 //!
-//! Client generators create a class for each object and enum, and the names they invent for
-//! anonymous ones collide. We therefore name every struct, map, enum and variant.
+//! Tools that generate clients from OpenAPI create a class for each object and enum. If a type has
+//! no name they invent one, and the invented names can collide. We therefore give a name to every
+//! struct, map, enum and variant.
 
 use std::collections::BTreeSet;
 

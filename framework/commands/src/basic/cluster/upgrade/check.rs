@@ -80,7 +80,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let name = build.name();
     let from = active.version();
     let to = build.version();
-    let (old_clients_work, clients_note) = old_client_compatibility(&active, &build);
+    let ClientCompatibility {
+        old_clients_work,
+        note: clients_note,
+    } = old_client_compatibility(&active, &build);
     let mut lines = vec![format!(
         "this binary is compatible with {subject}: it has version {to} of {name}"
     )];
@@ -156,25 +159,34 @@ fn load_config_and_backup(
     Ok((config, state))
 }
 
-/// Returns whether clients built against `old` keep working with `new`, and an explanation.
-fn old_client_compatibility(old: &Descriptor, new: &Descriptor) -> (bool, String) {
+struct ClientCompatibility {
+    old_clients_work: bool,
+    /// An explanation for the operator.
+    note: String,
+}
+
+/// Checks whether clients built against `old` keep working with `new`.
+fn old_client_compatibility(old: &Descriptor, new: &Descriptor) -> ClientCompatibility {
     let clients = format!("clients of version {}", old.version());
     match (old.client_hello().fit(new), new.client_hello().fit(old)) {
-        (Fit::Foreign(difference), _) => (
-            false,
-            format!("{clients} will be rejected after the upgrade: {difference}"),
-        ),
-        (Fit::Ahead, _) => (
-            false,
-            format!("{clients} have variants that this binary does not know and will reject"),
-        ),
-        (Fit::Covered, Fit::Covered) => (true, format!("{clients} keep working")),
-        (Fit::Covered, _) => (
-            true,
-            format!(
+        (Fit::Foreign(difference), _) => ClientCompatibility {
+            old_clients_work: false,
+            note: format!("{clients} will be rejected after the upgrade: {difference}"),
+        },
+        (Fit::Ahead, _) => ClientCompatibility {
+            old_clients_work: false,
+            note: format!("{clients} have variants that this binary does not know and will reject"),
+        },
+        (Fit::Covered, Fit::Covered) => ClientCompatibility {
+            old_clients_work: true,
+            note: format!("{clients} keep working"),
+        },
+        (Fit::Covered, _) => ClientCompatibility {
+            old_clients_work: true,
+            note: format!(
                 "{clients} keep working, but report an error for a reply or event with a new \
                  variant"
             ),
-        ),
+        },
     }
 }
