@@ -1,11 +1,13 @@
 //! The leader's retransmission of events to one client
 //! (docs/internals/protocol/services.md#events).
 //!
-//! Events are only retransmitted when a SACK asks for them, so a silent client gets none. The
-//! response to one SACK is a *round*, whose packets carry a label. SACKs echo the latest label
-//! received, which yields the round-trip time and proves that events missing from earlier rounds
-//! were lost. Unlike a timeout, this never resends a large event that is still crossing a slow
-//! link.
+//! A client reports missing events in a selective acknowledgement (SACK). The leader only
+//! retransmits what a SACK asks for, so a silent client gets nothing.
+//!
+//! The response to one SACK is a *round*, and its packets carry a label. Each SACK echoes the
+//! latest label that the client received. The echo gives the leader the round-trip time, and proves
+//! that events still missing from earlier rounds were lost. Unlike a timeout, this method never
+//! resends a large event that is still crossing a slow link.
 //!
 //! Clients can lie in SACKs, so the congestion window alone doesn't bound the leader's work. A
 //! [`Budget`] does, along with limits on the SACK rate and the size of a round.
@@ -66,22 +68,17 @@ struct Budget {
 
 impl Budget {
     /// Credits the elapsed time and any new events, up to a cap proportional to the backlog.
-    fn refill(
-        &mut self,
-        now: Instant,
-        (backlog, backlog_bytes): &(Range<u64>, usize),
-        cost_of: impl Fn(u64) -> usize,
-    ) {
-        let new_events = self.next_uncredited.max(backlog.start)..backlog.end;
+    fn refill(&mut self, now: Instant, backlog: &Backlog, cost_of: impl Fn(u64) -> usize) {
+        let new_events = self.next_uncredited.max(backlog.numbers.start)..backlog.numbers.end;
         let new_bytes: usize = new_events.map(cost_of).sum();
         let event_credit = (BUDGET_FACTOR * new_bytes) as f64;
         let time_credit = now.since(self.refilled_at).as_secs_f64() * REFILL_BYTES_PER_SECOND;
         let credit = event_credit + time_credit;
-        let cap = (BUDGET_FACTOR * backlog_bytes) as f64;
+        let cap = (BUDGET_FACTOR * backlog.bytes) as f64;
 
         *self = Self {
             bytes: (self.bytes + credit).min(cap),
-            next_uncredited: backlog.end,
+            next_uncredited: backlog.numbers.end,
             refilled_at: now,
         };
     }
@@ -121,6 +118,13 @@ struct Flight {
     cost: usize,
 }
 
+/// The unacknowledged events that are still kept for a client.
+pub(super) struct Backlog {
+    pub(super) numbers: Range<u64>,
+    /// The events' total cost: their sizes, plus a fixed overhead for each.
+    pub(super) bytes: usize,
+}
+
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Round {
     Messages(Vec<u64>),
@@ -157,14 +161,11 @@ impl Retransmitter {
 
     /// Processes the SACK with sequence `number`, returning the round to send, if any, and its
     /// label.
-    ///
-    /// `backlog` is the range of unacknowledged events and their total cost: size plus a fixed
-    /// overhead.
     pub(super) fn handle_sack(
         &mut self,
         now: Instant,
         (number, sack): (u32, &Sack),
-        backlog: (Range<u64>, usize),
+        backlog: Backlog,
         cost_of: impl Fn(u64) -> usize,
     ) -> Option<(u16, Round)> {
         if !self.accept_sack(now, number) {
@@ -172,7 +173,7 @@ impl Retransmitter {
         }
 
         self.budget.refill(now, &backlog, &cost_of);
-        let (retained, _) = backlog;
+        let retained = backlog.numbers;
         self.settle_flights(now, sack);
 
         let chosen = self.select_retransmissions(now, sack, &retained, cost_of);
@@ -388,7 +389,15 @@ mod tests {
             gaps: vec![gap],
         };
         let now = Instant::ZERO + Duration::from_millis(millis.into());
-        let round = retransmitter.handle_sack(now, (millis, &sack), (1..90, 89 * COST), |_| COST);
+        let round = retransmitter.handle_sack(
+            now,
+            (millis, &sack),
+            Backlog {
+                numbers: 1..90,
+                bytes: 89 * COST,
+            },
+            |_| COST,
+        );
         assert_eq!(retransmitter.check(), Ok(()));
         round.unwrap_or((label, messages(0..0)))
     }
@@ -462,7 +471,10 @@ mod tests {
             if let Some((next, round)) = retransmitter.handle_sack(
                 now,
                 (millis, &sack),
-                (kept, count as usize * cost),
+                Backlog {
+                    numbers: kept,
+                    bytes: count as usize * cost,
+                },
                 |_| cost,
             ) {
                 label = next;
@@ -498,7 +510,15 @@ mod tests {
                 ..Sack::default()
             };
             retransmitter
-                .handle_sack(now, (number, &sack), (1..100, 99 * 128), |_| 128)
+                .handle_sack(
+                    now,
+                    (number, &sack),
+                    Backlog {
+                        numbers: 1..100,
+                        bytes: 99 * 128,
+                    },
+                    |_| 128,
+                )
                 .is_some()
         };
 

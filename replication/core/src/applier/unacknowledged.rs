@@ -1,6 +1,8 @@
 //! Events that clients have yet to acknowledge (docs/internals/protocol/services.md#events).
 //!
-//! The events and their numbers are replicated. Retransmission and probing are local to the leader.
+//! Every node keeps the events and their numbers as replicated state. Only the leader retransmits
+//! them and sends *probes*, which tell a client the oldest and newest events kept so that it can
+//! detect losses.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write};
@@ -10,7 +12,7 @@ use bytes::Bytes;
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST, Sack};
 use r2p2::{Handle, Instant, OrderedSlab};
 
-use super::retransmitter::{Retransmitter, Round};
+use super::retransmitter::{Backlog, Retransmitter, Round};
 use crate::id::LogIndex;
 use crate::mixing::{mix, mix_bytes};
 use crate::session::SnapshotError;
@@ -65,6 +67,15 @@ struct ProbeTimer {
     interval: Duration,
 }
 
+impl ProbeTimer {
+    fn scheduled_for(self, client: u64) -> ScheduledProbe {
+        ScheduledProbe {
+            due: self.due,
+            client,
+        }
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Message {
     pub(super) client: u64,
@@ -80,7 +91,14 @@ pub(super) struct Message {
 struct Probes {
     unscheduled: BTreeSet<u64>,
     /// Sessions by the local time of their next probe.
-    due: BTreeSet<(Instant, u64)>,
+    due: BTreeSet<ScheduledProbe>,
+}
+
+/// Ordered by time, then by session.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct ScheduledProbe {
+    due: Instant,
+    client: u64,
 }
 
 #[derive(Debug)]
@@ -257,7 +275,7 @@ impl Unacknowledged {
 
         // The client is alive, so reset the probe backoff.
         let probe = std::mem::take(&mut queue.probe);
-        self.probes.due.remove(&(probe.due, client));
+        self.probes.due.remove(&probe.scheduled_for(client));
         let is_fully_acknowledged = queue.acknowledged + 1 == queue.next_number;
         if is_fully_acknowledged {
             queue.retransmitter = None;
@@ -280,7 +298,7 @@ impl Unacknowledged {
 
         self.hash_sum = self.hash_sum.wrapping_sub(queue.hash(client));
         self.probes.unscheduled.remove(&client);
-        self.probes.due.remove(&(queue.probe.due, client));
+        self.probes.due.remove(&queue.probe.scheduled_for(client));
         for handle in queue.retained {
             self.remove(handle);
         }
@@ -314,7 +332,10 @@ impl Unacknowledged {
         });
 
         let first = queue.first_retained();
-        let backlog = (first..queue.next_number, queue.bytes);
+        let backlog = Backlog {
+            numbers: first..queue.next_number,
+            bytes: queue.bytes,
+        };
         let cost_of = |number| queue.get(number, &self.messages).cost();
         match retransmitter.handle_sack(now, sack, backlog, cost_of) {
             Some((label, Round::Messages(numbers))) => {
@@ -340,7 +361,7 @@ impl Unacknowledged {
 
         let mut sent = 0;
         while sent < budget
-            && let Some(&(due, client)) = self.probes.due.first()
+            && let Some(&ScheduledProbe { due, client }) = self.probes.due.first()
             && due <= now
         {
             self.probes.due.pop_first();
@@ -350,7 +371,7 @@ impl Unacknowledged {
 
             queue.probe.due = now + queue.probe.interval;
             queue.probe.interval = (queue.probe.interval * 2).min(PROBE_INTERVAL_MAX);
-            self.probes.due.insert((queue.probe.due, client));
+            self.probes.due.insert(queue.probe.scheduled_for(client));
 
             let label = queue
                 .retransmitter
@@ -375,19 +396,19 @@ impl Unacknowledged {
                     due: now + delay,
                     interval: PROBE_INTERVAL_MIN,
                 };
-                self.probes.due.insert((queue.probe.due, client));
+                self.probes.due.insert(queue.probe.scheduled_for(client));
             }
         }
 
         if probe_all {
-            for (due, client) in std::mem::take(&mut self.probes.due) {
+            for ScheduledProbe { due, client } in std::mem::take(&mut self.probes.due) {
                 let due = due.min(now);
                 if let Some(queue) = self.queues.get_mut(&client) {
                     queue.probe = ProbeTimer {
                         due,
                         interval: PROBE_INTERVAL_MIN,
                     };
-                    self.probes.due.insert((due, client));
+                    self.probes.due.insert(ScheduledProbe { due, client });
                 }
             }
         }
@@ -398,6 +419,7 @@ impl Unacknowledged {
         self.hash_sum
     }
 
+    /// Returns the number of events kept and their total cost in bytes.
     pub(super) fn usage(&self) -> (usize, usize) {
         (self.messages.len(), self.bytes)
     }
@@ -421,10 +443,7 @@ impl Unacknowledged {
             "the hash and the size of the unacknowledged messages are those of their contents"
         );
 
-        let Probes {
-            unscheduled: fresh,
-            due,
-        } = &self.probes;
+        let Probes { unscheduled, due } = &self.probes;
         for (client, queue) in &self.queues {
             let bytes: usize = queue
                 .retained
@@ -453,8 +472,8 @@ impl Unacknowledged {
                 retransmitter.check()?;
             }
 
-            let scheduled_probes = usize::from(fresh.contains(client))
-                + usize::from(due.contains(&(queue.probe.due, *client)));
+            let scheduled_probes = usize::from(unscheduled.contains(client))
+                + usize::from(due.contains(&queue.probe.scheduled_for(*client)));
             let is_scheduled_correctly =
                 scheduled_probes == usize::from(queue.has_unacknowledged());
             invariant!(
@@ -469,7 +488,7 @@ impl Unacknowledged {
             .filter(|queue| queue.has_unacknowledged())
             .count();
         invariant!(
-            fresh.len() + due.len() == waiting,
+            unscheduled.len() + due.len() == waiting,
             "no other probe is scheduled"
         );
 
@@ -543,7 +562,10 @@ impl Unacknowledged {
             let Some(queue) = table.queues.get_mut(&client) else {
                 return Err(damaged);
             };
-            let expected = next_numbers.insert(client, number + 1);
+            let Some(next) = number.checked_add(1) else {
+                return Err(damaged);
+            };
+            let expected = next_numbers.insert(client, next);
             if expected.is_some_and(|expected| expected != number) {
                 return Err(damaged);
             }
@@ -725,6 +747,28 @@ mod tests {
 
         for len in 0..snapshot.len() {
             assert!(read(&mut &snapshot[..len]).is_err(), "{len} bytes");
+        }
+    }
+
+    #[test]
+    fn an_event_number_that_overflows_is_damage() {
+        let client = 7;
+        // With wrapping arithmetic, the second sequence would look contiguous.
+        for numbers in [&[u64::MAX][..], &[u64::MAX, 0, 1]] {
+            let mut snapshot = Vec::new();
+            // One session, which has acknowledged nothing and whose next event is number 2.
+            write_u64s(&mut snapshot, [1, client, 0, 2]).unwrap();
+            write_u64s(&mut snapshot, [numbers.len() as u64]).unwrap();
+            for &number in numbers {
+                write_u64s(&mut snapshot, [client, number, 5]).unwrap();
+                snapshot.push(0); // No body.
+            }
+
+            let result = read(&mut &snapshot[..]);
+            assert!(
+                matches!(result, Err(SnapshotError::Damaged(_))),
+                "{numbers:?}"
+            );
         }
     }
 }
