@@ -1,7 +1,8 @@
 //! Choosing a backup to restore, and starting a new group from it.
 //!
-//! Log indexes are only comparable within a timeline, and the newer of two may hold less data, as
-//! after an accidental `cluster init`. So [`latest`] never chooses between them.
+//! Every `cluster init`, restore or recovery starts a new *timeline*, and log indexes are only
+//! comparable within one. A newer timeline may even hold less data than an older one, for example
+//! after an accidental `cluster init`. [`latest`] therefore never chooses between timelines.
 
 use bytes::Bytes;
 use hovercraft_multicast::message::NUMBER_MAX;

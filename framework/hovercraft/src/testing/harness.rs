@@ -24,7 +24,7 @@ impl<S: Service> Testable<Valuewise> for S {
     type Interface = Self;
 
     fn state_of(machine: &Typed<Self>) -> &Self {
-        &machine.0
+        &machine.service
     }
 }
 

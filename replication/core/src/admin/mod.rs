@@ -8,10 +8,10 @@
 //! `snapshot` and `recover` act on the receiver. A node that has no identity yet answers only
 //! `status` and `init`.
 //!
-//! Datagrams can be duplicated or delayed, so each command describes a desired state. If that has
-//! been reached, the command is an accepted no-op. Otherwise its [`Precondition`] must hold.
-//! *Accepted* means that the change has started, in the reply's epoch or a later one; poll
-//! [`MembersReport`] for completion.
+//! Datagrams can be duplicated or delayed, so each command describes a desired state. If the
+//! cluster is already in that state, the node accepts the command and does nothing. Otherwise, the
+//! command's [`Precondition`] must hold. *Accepted* only means that the change has started, in the
+//! membership epoch that the reply names or a later one. Poll [`MembersReport`] to see it complete.
 
 mod applicant;
 mod command;

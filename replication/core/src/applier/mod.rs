@@ -1,10 +1,10 @@
 //! Applies committed entries to the session table and the service, and replies to clients.
 //!
-//! Only `Replicated` is stored in snapshots. See
-//! docs/internals/protocol/normal-case.md#apply-and-reply.
+//! The state that all nodes must agree on is kept in `Replicated`, which is the only part of the
+//! applier that snapshots store. See docs/internals/protocol/normal-case.md#apply-and-reply.
 //!
-//! An entry's effect on `Replicated` depends only on the entry and on `Replicated` itself. The
-//! choice of replier only affects which packets are sent.
+//! An entry's effect on `Replicated` depends only on the entry and on `Replicated` itself. Which
+//! node was chosen to answer the request only affects the packets that are sent.
 
 mod config;
 pub(crate) mod digests;

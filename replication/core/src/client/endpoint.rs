@@ -1,8 +1,9 @@
 //! Adds membership discovery to [`r2p2::client::Client`].
 //!
-//! Replies carry the membership epoch. When that is newer than the [`Directory`], or replies stop,
-//! the [`Search`] queries the members. A client therefore survives the replacement of all nodes, as
-//! long as one that it knows is up.
+//! Each reply carries the membership epoch, which counts membership changes. If the epoch is newer
+//! than the client's [`Directory`] of nodes, or if replies stop, the [`Search`] asks the nodes for
+//! the current members. A client can therefore outlive all of its original nodes, as long as some
+//! node that it knows is always up.
 
 use bytes::Bytes;
 use r2p2::client::{

@@ -1,4 +1,7 @@
-//! During a rolling upgrade, [`Typed`] makes a [`Service`] behave like the older, active version:
+//! Runs a [`Service`] as a [`StateMachine`].
+//!
+//! During a rolling upgrade, the cluster still executes an older version of the service, called the
+//! *active* version. [`Typed`] makes the new service behave like that version:
 //!
 //! | Active version | Executed by | Accepted requests | Snapshot layout |
 //! |---|---|---|---|
@@ -37,7 +40,12 @@ use crate::service::table::{self, LayoutsGuard, Summary, scope};
 /// [idempotency key](super::with_key) runs only once, even if several clients with the same client
 /// key send it.
 #[derive(Debug, Default)]
-pub struct Typed<S>(pub S, IdempotencyTable, ActiveVersion);
+pub struct Typed<S> {
+    /// The wrapped service. Use [`current`](Self::current) if a migration may still be pending.
+    pub service: S,
+    idempotency_keys: IdempotencyTable,
+    active_version: ActiveVersion,
+}
 
 /// How the active version relates to the one this binary implements.
 #[derive(Debug, Default)]
@@ -65,30 +73,39 @@ const COMPATIBILITY_CHECKED: &str =
 
 impl<S: Service> Typed<S> {
     pub(super) fn new(service: S) -> Self {
-        Self(service, IdempotencyTable::default(), ActiveVersion::Unset)
+        Self {
+            service,
+            idempotency_keys: IdempotencyTable::default(),
+            active_version: ActiveVersion::Unset,
+        }
     }
 
     /// Decodes a [snapshot](StateMachine::snapshot) of the service's own version.
     pub fn from_snapshot(snapshot: &[u8]) -> Result<Self, DecodeError> {
-        decode(snapshot).map(|(keys, service)| Self(service, keys, ActiveVersion::Own))
+        let (idempotency_keys, service) = decode(snapshot)?;
+        Ok(Self {
+            service,
+            idempotency_keys,
+            active_version: ActiveVersion::Own,
+        })
     }
 
     /// Returns the wrapped service, or `None` if its [migration](Service::migration) hasn't run
     /// yet.
     pub fn current(&self) -> Option<&S> {
-        match self.2 {
+        match self.active_version {
             ActiveVersion::Previous(_) => None,
-            _ => Some(&self.0),
+            _ => Some(&self.service),
         }
     }
 
     pub(super) fn into_parts(self) -> (S, IdempotencyTable) {
-        (self.0, self.1)
+        (self.service, self.idempotency_keys)
     }
 
     #[inline]
     fn decode_known_request<'a>(&self, request: &'a [u8]) -> Option<(S::Request, Option<&'a str>)> {
-        match &self.2 {
+        match &self.active_version {
             ActiveVersion::Older(older) if !older.knows_request::<S>(request) => None,
             _ => decode_request(request),
         }
@@ -111,10 +128,10 @@ impl<S: Service> Typed<S> {
 
     /// Keeps worker threads from executing requests that the active version doesn't know.
     fn restrict_workers(&mut self) {
-        let Some(partitions) = self.0.partitions() else {
+        let Some(partitions) = self.service.partitions() else {
             return;
         };
-        let ActiveVersion::Older(older) = &self.2 else {
+        let ActiveVersion::Older(older) = &self.active_version else {
             partitions.restrict(None);
             return;
         };
@@ -138,8 +155,8 @@ impl<S: Service> Typed<S> {
 
         // The previous service may itself be newer than the active version.
         previous.upgrade(versions.own(), context)?;
-        let _layouts = self.2.enter_layouts();
-        (self.0, self.1) = migration.run(previous, context);
+        let _layouts = self.active_version.enter_layouts();
+        (self.service, self.idempotency_keys) = migration.run(previous, context);
 
         // Cached replies are only usable if the new types can still decode them and their requests.
         let old = versions
@@ -151,18 +168,18 @@ impl<S: Service> Typed<S> {
             compare(old, new, Rules::Message).is_ok_and(|mapping| mapping.removed().is_none())
         };
         if !is_extended(old.request(), new.request()) || !is_extended(old.reply(), new.reply()) {
-            self.1.drop_replies(LOST_IN_UPGRADE);
+            self.idempotency_keys.drop_replies(LOST_IN_UPGRADE);
         }
         Ok(())
     }
 
     fn encode_state(&self, mut buffer: Vec<u8>) -> Result<Vec<u8>, String> {
-        let ActiveVersion::Older(older) = &self.2 else {
-            encode_append(&mut buffer, &self.0);
+        let ActiveVersion::Older(older) = &self.active_version else {
+            encode_append(&mut buffer, &self.service);
             return Ok(buffer);
         };
 
-        encode_older(&self.0, &older.state, NewVariants::Refused, buffer).map_err(|why| {
+        encode_older(&self.service, &older.state, NewVariants::Refused, buffer).map_err(|why| {
             format!(
                 "the previous binary could not read this state: {why}. The service must store \
                      new variants only when `Context::version` is its own"
@@ -250,17 +267,18 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
-        if let ActiveVersion::Previous(previous) = &self.2 {
+        if let ActiveVersion::Previous(previous) = &self.active_version {
             return previous.repeat_reply(request, context, reply);
         }
         let Some((_, Some(key))) = self.decode_known_request(request) else {
             return false;
         };
-        self.1.repeat_reply(context, key, request, reply)
+        self.idempotency_keys
+            .repeat_reply(context, key, request, reply)
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        if let ActiveVersion::Previous(previous) = &mut self.2 {
+        if let ActiveVersion::Previous(previous) = &mut self.active_version {
             previous.apply(request, context, reply);
             return;
         }
@@ -270,60 +288,68 @@ impl<S: Service> StateMachine for Typed<S> {
         };
 
         if let Some(key) = key {
-            self.1.expire(context.now());
-            if self.1.repeat_reply(context, key, request, reply) {
+            self.idempotency_keys.expire(context.now());
+            if self
+                .idempotency_keys
+                .repeat_reply(context, key, request, reply)
+            {
                 return;
             }
         }
 
-        let _layouts = self.2.enter_layouts();
-        encode_reply(&self.0.apply(value, &mut context.with_events()), reply);
+        let _layouts = self.active_version.enter_layouts();
+        encode_reply(
+            &self.service.apply(value, &mut context.with_events()),
+            reply,
+        );
         if let Some(key) = key {
-            self.1.record(context, key, request, reply);
+            self.idempotency_keys.record(context, key, request, reply);
         }
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        if let ActiveVersion::Previous(previous) = &self.2 {
+        if let ActiveVersion::Previous(previous) = &self.active_version {
             previous.query(request, context, reply);
             return;
         }
         match self.decode_known_request(request) {
-            Some((request, _)) => execute_read(&self.0, request, context, reply),
+            Some((request, _)) => execute_read(&self.service, request, context, reply),
             None => refuse_unknown(context, reply),
         }
     }
 
     fn prefetch(&self, request: &Bytes) {
-        if let ActiveVersion::Previous(previous) = &self.2 {
+        if let ActiveVersion::Previous(previous) = &self.active_version {
             previous.prefetch(request);
         } else if let Some((request, _)) = self.decode_known_request(request) {
-            self.0.prefetch(&request);
+            self.service.prefetch(&request);
         }
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        let _layouts = self.2.enter_layouts();
-        match &mut self.2 {
+        let _layouts = self.active_version.enter_layouts();
+        match &mut self.active_version {
             ActiveVersion::Previous(previous) => previous.timer(id, context),
-            _ => self.0.timer(id, &mut context.with_events()),
+            _ => self.service.timer(id, &mut context.with_events()),
         }
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        let _layouts = self.2.enter_layouts();
-        match &mut self.2 {
+        let _layouts = self.active_version.enter_layouts();
+        match &mut self.active_version {
             ActiveVersion::Previous(previous) => previous.session_opened(client, context),
-            _ => self.0.session_opened(client, &mut context.with_events()),
+            _ => self
+                .service
+                .session_opened(client, &mut context.with_events()),
         }
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        let _layouts = self.2.enter_layouts();
-        match &mut self.2 {
+        let _layouts = self.active_version.enter_layouts();
+        match &mut self.active_version {
             ActiveVersion::Previous(previous) => previous.session_closed(client, reason, context),
             _ => self
-                .0
+                .service
                 .session_closed(client, reason, &mut context.with_events()),
         }
     }
@@ -331,18 +357,21 @@ impl<S: Service> StateMachine for Typed<S> {
     /// Returns `None` while an older version is active, because the new fields differ between
     /// replicas until the upgrade.
     fn state_hash(&self) -> Option<u64> {
-        if !matches!(self.2, ActiveVersion::Unset | ActiveVersion::Own) {
+        if !matches!(
+            self.active_version,
+            ActiveVersion::Unset | ActiveVersion::Own
+        ) {
             return None;
         }
-        self.0
+        self.service
             .state_hash()
             .or_else(|| Some(self.tables(true)?.hash))
     }
 
     fn metrics(&self, metrics: &mut Metrics) {
-        match &self.2 {
+        match &self.active_version {
             ActiveVersion::Previous(previous) => previous.metrics(metrics),
-            _ => self.0.metrics(metrics),
+            _ => self.service.metrics(metrics),
         }
     }
 
@@ -350,66 +379,66 @@ impl<S: Service> StateMachine for Typed<S> {
     /// version.
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let has_tables = || Schemas::of::<S>().is_ok_and(|schemas| schemas.state().has_tables());
-        match &self.2 {
+        match &self.active_version {
             ActiveVersion::Previous(previous) => previous.tables(is_needed),
             _ if !has_tables() => None,
-            _ if !is_needed && self.0.state_hash().is_some() => None,
+            _ if !is_needed && self.service.state_hash().is_some() => None,
             ActiveVersion::Older(older) => scope::inspect(|| {
-                encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
+                encode_older(&self.service, &older.state, NewVariants::Kept, Vec::new())
             }),
             ActiveVersion::Unset | ActiveVersion::Own => {
-                scope::inspect(|| postcard::experimental::serialized_size(&self.0))
+                scope::inspect(|| postcard::experimental::serialized_size(&self.service))
             }
         }
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
-        match &mut self.2 {
+        match &mut self.active_version {
             ActiveVersion::Previous(previous) => previous.partitions(),
-            _ => self.0.partitions(),
+            _ => self.service.partitions(),
         }
     }
 
     /// Panics if the active version's layout can't represent the state.
     fn snapshot(&self) -> Vec<u8> {
         let mut snapshot = Vec::new();
-        let result = if let ActiveVersion::Previous(previous) = &self.2 {
+        let result = if let ActiveVersion::Previous(previous) = &self.active_version {
             previous
                 .view()
                 .write(&mut snapshot)
                 .map(|()| snapshot)
                 .map_err(|error| error.to_string())
         } else {
-            encode_append(&mut snapshot, &self.1);
+            encode_append(&mut snapshot, &self.idempotency_keys);
             self.encode_state(snapshot)
         };
         result.unwrap_or_else(|why| panic!("{why}"))
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        match &self.2 {
+        match &self.active_version {
             ActiveVersion::Previous(previous) => previous.view(),
             _ => Box::new(TypedView {
-                keys: self.1.freeze(),
+                keys: self.idempotency_keys.freeze(),
                 state: self.encode_state(Vec::new()),
             }),
         }
     }
 
     fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
-        if let ActiveVersion::Previous(previous) = &mut self.2 {
+        if let ActiveVersion::Previous(previous) = &mut self.active_version {
             return Ok(previous.restore_from(&mut snapshot)?);
         }
 
         let (keys, state) = decode_prefix(snapshot)?;
-        let _layouts = self.2.enter_layouts();
-        let restored = match &self.2 {
+        let _layouts = self.active_version.enter_layouts();
+        let restored = match &self.active_version {
             ActiveVersion::Older(older) => decode_older(state, &older.state),
             _ => decode(state).map_err(String::from),
         };
 
-        self.0 = restored.map_err(scope::take_saved_error)?;
-        self.1 = keys;
+        self.service = restored.map_err(scope::take_saved_error)?;
+        self.idempotency_keys = keys;
         self.restrict_workers();
         Ok(())
     }
@@ -424,31 +453,32 @@ impl<S: Service> StateMachine for Typed<S> {
         {
             let mut previous = migration.initial();
             previous.set_active_version(active);
-            self.2 = ActiveVersion::Previous(previous);
+            self.active_version = ActiveVersion::Previous(previous);
             return;
         }
 
-        let is_initial = matches!(self.2, ActiveVersion::Unset);
-        self.2 = Self::compare_with(active);
+        let is_initial = matches!(self.active_version, ActiveVersion::Unset);
+        self.active_version = Self::compare_with(active);
 
         // Re-encode the initial rows, which were written before the active version was known.
         if is_initial
-            && matches!(&self.2, ActiveVersion::Older(older) if older.tables.differs_from_own())
+            && matches!(&self.active_version, ActiveVersion::Older(older) if older.tables.differs_from_own())
         {
-            let _layouts = self.2.enter_layouts();
-            self.0 = decode(&encode(&self.0)).expect("a service can decode its own state");
+            let _layouts = self.active_version.enter_layouts();
+            self.service =
+                decode(&encode(&self.service)).expect("a service can decode its own state");
         }
         self.restrict_workers();
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
-        if let ActiveVersion::Previous(previous) = &mut self.2
+        if let ActiveVersion::Previous(previous) = &mut self.active_version
             && to.version() <= previous.version()
         {
             return Ok(previous.upgrade(to, context)?);
         }
 
-        match std::mem::replace(&mut self.2, Self::compare_with(to)) {
+        match std::mem::replace(&mut self.active_version, Self::compare_with(to)) {
             ActiveVersion::Previous(previous) => self.migrate(previous, to.name(), context)?,
             // Reset the fields that the new version adds, by encoding the state without them and
             // decoding it again. They differ between replicas, because each has been writing to
@@ -457,11 +487,11 @@ impl<S: Service> StateMachine for Typed<S> {
                 if older.state.added().is_some() && !mutated!(NewFieldsKept) =>
             {
                 let (state, tables) = scope::collect(|| {
-                    encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
+                    encode_older(&self.service, &older.state, NewVariants::Kept, Vec::new())
                 });
                 let new_tables = OlderVersion::of::<S>(to).tables;
                 let _layouts = Arc::new(older.tables.for_upgrade_to(&new_tables)).enter();
-                self.0 = scope::provide(tables, || decode_older(&state?, &older.state))
+                self.service = scope::provide(tables, || decode_older(&state?, &older.state))
                     .map_err(scope::take_saved_error)?;
             }
             ActiveVersion::Unset | ActiveVersion::Own | ActiveVersion::Older(_) => {}
@@ -621,7 +651,7 @@ mod tests {
             &with_key(&encode(&Request::Add("nut".into(), 1)), "order 8"),
         );
         assert!(reused.refused() && reused.as_bytes() == KEY_REUSED.as_bytes());
-        assert!(restarted.0.0.len() == 1);
+        assert!(restarted.service.0.len() == 1);
     }
 
     #[test]
@@ -632,7 +662,7 @@ mod tests {
             assert_eq!(Typed::<Stock>::classify(malformed), Class::Write);
             assert!(apply(&mut stock, malformed).refused());
         }
-        assert!(stock.0.0.is_empty());
+        assert!(stock.service.0.is_empty());
         assert!(Typed::<Stock>::default().restore(&[1, 255]).is_err());
     }
 

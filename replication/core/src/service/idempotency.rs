@@ -1,10 +1,12 @@
 //! Idempotency keys, which deduplicate writes across clients.
 //!
-//! A session only deduplicates one client's retransmissions, not another client's repeat of the
-//! request. Keys and their replies are replicated state.
+//! A session recognizes one client's retransmissions, but not the same request sent again by
+//! another client. To catch those repeats, a write can carry an idempotency key, which the
+//! replicated state stores along with the reply.
 //!
-//! Each idempotency key belongs to the client key that used it, its *owner*. Other owners can't
-//! read its reply, claim it first or evict it.
+//! Clients authenticate with a *client key*, and each idempotency key belongs to the client key
+//! that used it, its *owner*. One owner can't read another's replies, or claim or evict its
+//! idempotency keys.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

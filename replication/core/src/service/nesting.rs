@@ -1,8 +1,9 @@
 //! Limits the nesting depth of requests, replies and events.
 //!
-//! Serde recurses once per level, so a small request of a recursive type could overflow the stack
-//! on every node. We count enums, options, sequences and maps as *levels*, because every finite
-//! recursive type passes through one of them. Each level takes at least one byte. See
+//! Serde recurses once for each level of nesting, so a small request of a recursive type could
+//! overflow the stack on every node. To prevent that, we limit the number of *levels*: nested
+//! enums, options, sequences and maps. Counting these is enough, because a recursive type needs one
+//! of them for its values to be finite. Each level takes at least one byte to encode. See
 //! docs/internals/protocol/sessions.md.
 
 use postcard::Error;

@@ -1,8 +1,8 @@
 //! Replies cached for retransmissions.
 //!
-//! The replies to one entry share a buffer, called a *run*, which is usually freed as a whole.
-//! Replicas may split runs differently, so limits, eviction, hashes and snapshots are all defined
-//! in terms of individual replies.
+//! The replies produced by one log entry share a buffer, called a *run*, which is usually freed as
+//! a whole. Replicas may group the same replies into different runs. To keep them in agreement,
+//! limits, eviction, hashes and snapshots are all defined in terms of individual replies.
 
 use std::io::{self, Write};
 

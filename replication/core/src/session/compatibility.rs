@@ -1,7 +1,8 @@
 //! Whether a session's client is compatible with the active service version.
 //!
-//! This depends only on the ClientHello and the descriptors in the log, never on a node's build. A
-//! ClientHello can be many kilobytes, so only its fingerprint is kept.
+//! A client describes its message types in a ClientHello, and the log holds a descriptor of each
+//! service version. Compatibility depends only on these two, never on a node's build. A ClientHello
+//! can be many kilobytes, so only its fingerprint is kept.
 
 use std::io::{self, Write};
 

@@ -5,8 +5,8 @@
 //! ([`crate::applier::Frozen`]). Its chunks are identical on the wire, on disk and in backups.
 //! Their checksums detect corruption, not tampering.
 //!
-//! The `id` hashes the index, term, length and all checksums, so a transfer can resume from any
-//! peer with an equal snapshot.
+//! A snapshot's `id` is a hash of its index, term, length and all chunk checksums. An interrupted
+//! transfer can therefore resume from any peer that has a snapshot with the same `id`.
 //!
 //! # Contract of a [`SnapshotStore`]
 //! - Listed snapshots are complete. `put` and `seal` are atomic across crashes, and return once the

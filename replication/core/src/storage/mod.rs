@@ -5,7 +5,8 @@
 //! policy requires, it calls [`crate::Node::handle_persisted`], which covers all earlier batches
 //! too.
 //!
-//! Batches are numbered from 1 and across restarts, which lets peers detect a stale store.
+//! Batches are numbered from 1, and the numbering continues across restarts. This lets peers detect
+//! a *stale store*: a data directory that was rolled back to an earlier state.
 //!
 //! Votes and vote requests wait until the term and vote are persisted. Acknowledgements, the
 //! leader's own match index and execution cover only persisted entries. Nothing else waits for the

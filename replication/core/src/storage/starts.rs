@@ -1,8 +1,8 @@
 //! Tracks which process wrote each batch.
 //!
-//! A batch number alone doesn't identify the contents, because a process started from a stale copy
-//! of the store reuses numbers. Every process therefore writes one batch at startup to record
-//! itself.
+//! A batch number alone doesn't identify a batch, because a process that starts from an old copy of
+//! the data directory uses the same numbers again. To tell such batches apart, every process begins
+//! by writing a batch that records its own start.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,8 @@
 //! Presents a checkpoint as a snapshot without copying it.
 //!
-//! The snapshot's bytes are generated on demand in *blocks* of whole chunks. A view remembers seek
-//! points along the stream, so any chunk costs only a short scan.
+//! A *view* generates the snapshot's bytes from the checkpoint on demand, in *blocks* of whole
+//! chunks. It remembers points in the byte stream from which it can resume, so reading any chunk
+//! takes only a short scan.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -118,7 +118,7 @@ impl<S: Service> Subject<Valuewise> for S {
 
     fn state_value(bytes: &[u8]) -> Option<Value> {
         let typed = Typed::<S>::from_snapshot(bytes).ok()?;
-        Some(Value::of(&typed.0))
+        Some(Value::of(&typed.service))
     }
 }
 

@@ -1,12 +1,13 @@
 //! Runs independent requests in parallel, with the same results as serial execution.
 //!
-//! Like a CPU's reorder buffer, work enters a window in log order and claims partitions. A request
-//! starts once no earlier claim, session or timer can affect it, and replies as soon as it
-//! finishes. Work then retires in log order, which is the only step that updates the applier's
-//! replicated state.
+//! The scheduler works like a CPU's reorder buffer. Work enters a window in log order, and claims
+//! the partitions of the state that it needs. A request starts once no earlier claim, session or
+//! timer can affect it, and is answered as soon as it finishes. Finished work then *retires*, or
+//! leaves the window, in log order. Only this last step updates the applier's replicated state.
 //!
-//! A write that panics keeps its claim. Any later request that was already answered is therefore
-//! independent of it, and gets the same reply once the write is skipped.
+//! A write that panics keeps its claim, so later requests for its partitions can't start. Any later
+//! request that was already answered is therefore independent of the write, and gets the same reply
+//! once the write is skipped.
 //!
 //! See docs/internals/protocol/services.md#parallel-execution.
 

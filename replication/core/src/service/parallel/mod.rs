@@ -1,12 +1,13 @@
 //! Runs a service's requests on several threads
 //! (docs/internals/protocol/services.md#parallel-execution).
 //!
-//! Each partition has its own timers. The applier sees only one *wake-up* timer per partition,
-//! whose id is the partition's number and whose deadline is that of its earliest timer.
+//! The service's state is split into partitions, each with its own timers. The applier sees only
+//! one *wake-up* timer per partition. The wake-up uses the partition's number as its id, and is due
+//! when the partition's earliest timer is.
 //!
-//! A timer can only access the partitions of the call that set it. A request on other partitions
-//! can therefore overtake a running write without conflicting with timers that the write has yet to
-//! set.
+//! A timer can only access the partitions of the call that set it. Whatever timers a running write
+//! goes on to set, they can't conflict with a request on other partitions, so such a request can
+//! safely overtake the write.
 
 mod bytewise;
 mod lending;

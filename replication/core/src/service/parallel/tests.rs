@@ -17,7 +17,7 @@ const ID: u64 = 7;
 #[test]
 fn a_timer_gets_the_partitions_of_its_write_also_after_a_snapshot() {
     let bytewise: Parallel<Fired, Bytewise> = fire_after_a_snapshot();
-    let valuewise = fire_after_a_snapshot::<Typed<Parallel<Fired>>>().0;
+    let valuewise = fire_after_a_snapshot::<Typed<Parallel<Fired>>>().service;
     assert!(bytewise.iter().eq(valuewise.iter()));
     assert!(bytewise.iter().map(|fired| fired.0).eq([0, ID, 0, ID]));
 }

@@ -1,9 +1,9 @@
 //! Checks whether one schema extends another.
 //!
-//! A schema extends an older one if every old value keeps its meaning. Enums may gain trailing
-//! variants, and structs in the state may gain fields with defaults, except in table keys, which
-//! are never re-encoded. Fields and variants are matched by name. Type names don't matter, and a
-//! newtype equals its contents.
+//! A schema extends an older one if every old value keeps its meaning. Enums may gain variants at
+//! the end. Structs in the state may gain fields that have defaults, unless they are part of a
+//! table key, because keys are never re-encoded. Fields and variants are matched by name. Type
+//! names don't matter, and a newtype is equivalent to the type that it wraps.
 //!
 //! A client can send any schema in its `ClientHello`, so the work must be bounded for all inputs.
 

@@ -1,8 +1,9 @@
 //! Discovers the default values of new fields, so that they can be stored with the state.
 //!
-//! Serde only reveals a default as part of a whole value. We therefore decode old values, both
-//! generated and stored, encode them in the new layout, and extract the bytes of the new fields.
-//! The inputs depend only on the log, so all binaries find the same fields.
+//! Serde can't be asked for a field's default. It only fills one in while decoding a whole value.
+//! We therefore decode some old values, both generated and stored, encode them in the new layout,
+//! and extract the bytes of the new fields. The choice of old values depends only on the log, so
+//! all binaries find the same fields.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,9 @@
 //! Generates diverse values of a type, to check key order and find the defaults of new fields.
 //!
-//! The search first finds a value that the type accepts, and then tries each *option* for one part
-//! at a time, so it works even if several parts validate their input.
+//! A type may validate its input, so a random value is often rejected. The search therefore starts
+//! by finding one value that the type accepts. It then varies one part of that value at a time,
+//! trying each of the part's candidate values, or *options*. This works even if several parts are
+//! validated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -20,7 +20,9 @@ pub(crate) fn encode_older<T: Serialize>(
         refused,
     };
     postcard::to_extend(&InOlderLayout(value, place), to).map_err(|error| match refused.get() {
-        Some((name, variant)) => format!("it contains the new variant `{name}::{variant}`"),
+        Some(RefusedVariant { enum_name, variant }) => {
+            format!("it contains the new variant `{enum_name}::{variant}`")
+        }
         None => error.to_string(),
     })
 }
@@ -28,8 +30,14 @@ pub(crate) fn encode_older<T: Serialize>(
 #[derive(Clone, Copy)]
 struct Place<'a> {
     cursor: Cursor<'a>,
-    /// The enum and variant that were refused. Kept here because postcard's errors carry no text.
-    refused: &'a Cell<Option<(&'static str, &'static str)>>,
+    /// Kept here because postcard's errors carry no text.
+    refused: &'a Cell<Option<RefusedVariant>>,
+}
+
+#[derive(Clone, Copy)]
+struct RefusedVariant {
+    enum_name: &'static str,
+    variant: &'static str,
 }
 
 impl Place<'_> {
@@ -53,7 +61,10 @@ impl Place<'_> {
         variant: &'static str,
     ) -> Result<Self, E> {
         let Some(cursor) = self.cursor.variant(index) else {
-            self.refused.set(Some((name, variant)));
+            self.refused.set(Some(RefusedVariant {
+                enum_name: name,
+                variant,
+            }));
             return Err(E::custom("a new variant"));
         };
         Ok(Self { cursor, ..self })

@@ -326,6 +326,13 @@ impl<'a> IntoIterator for &'a ByteTable {
     }
 }
 
+/// Which side of a key remains when a range is cut there.
+#[derive(Clone, Copy)]
+pub(super) enum Keep {
+    Before,
+    After,
+}
+
 /// A double-ended iterator over the rows of a [`ByteTable`], in key order.
 #[derive(Debug)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
@@ -340,17 +347,22 @@ pub struct Pairs<'a> {
 }
 
 impl Pairs<'_> {
-    /// Shrinks the range so that it ends just before `key` if `is_end`, or else starts just after
-    /// it.
-    pub(super) fn shrink_range(&mut self, key: &[u8], is_end: bool) {
-        let is_kept = |other: &[u8]| if is_end { other < key } else { other > key };
+    /// Shrinks the range to the rows on one side of `key`, excluding `key` itself.
+    pub(super) fn shrink_range(&mut self, key: &[u8], keep: Keep) {
+        let is_kept = |other: &[u8]| match keep {
+            Keep::Before => other < key,
+            Keep::After => other > key,
+        };
         self.front.retain(|(other, _)| is_kept(other));
         self.back.retain(|(other, _)| is_kept(other));
 
         let Some((start, end)) = &mut self.unread else {
             return;
         };
-        let bound = if is_end { end } else { start };
+        let bound = match keep {
+            Keep::Before => end,
+            Keep::After => start,
+        };
         let is_already_tighter =
             matches!(bound, Bound::Included(other) | Bound::Excluded(other) if is_kept(other));
         if !is_already_tighter {

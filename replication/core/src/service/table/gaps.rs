@@ -1,8 +1,8 @@
 //! Remembers *gaps*: key ranges in which scans found only tombstones.
 //!
-//! A queue's tombstones pile up at its front until a compaction, and a gap lets later scans skip
-//! them. Gaps describe logical contents, so they survive checkpoints and compactions. They aren't
-//! replicated.
+//! Deleting a row leaves a tombstone until the next compaction. In a table used as a queue,
+//! tombstones pile up at the front, and a gap lets later scans skip them. A gap only says that a
+//! range has no rows, so it stays valid across checkpoints and compactions. Gaps aren't replicated.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -22,12 +22,13 @@ pub(super) struct Span {
 
 impl Span {
     pub(super) fn from_scan(scan: Scan<'_>) -> Self {
-        let start = match scan.keys.0 {
+        let (lower, upper) = scan.keys;
+        let start = match lower {
             Bound::Included(key) => key.to_vec(),
             Bound::Excluded(key) => successor(key),
             Bound::Unbounded => Vec::new(),
         };
-        let end = match scan.keys.1 {
+        let end = match upper {
             Bound::Included(key) => Some(successor(key)),
             Bound::Excluded(key) => Some(key.to_vec()),
             Bound::Unbounded => None,

@@ -9,9 +9,15 @@ const INLINE_TAIL_LEN: usize = 22;
 /// leaving the tree node. Keys of up to 38 bytes don't allocate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Key {
-    /// Big-endian and zero-padded.
-    head: (u64, u64),
+    head: Head,
     tail: Tail,
+}
+
+/// The first 16 bytes of a key, big-endian and zero-padded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Head {
+    high: u64,
+    low: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -62,7 +68,10 @@ impl Key {
             _ => Tail::Long(tail.into()),
         };
         Self {
-            head: ((head_bits >> 64) as u64, head_bits as u64),
+            head: Head {
+                high: (head_bits >> 64) as u64,
+                low: head_bits as u64,
+            },
             tail,
         }
     }
@@ -74,7 +83,7 @@ impl Key {
     }
 
     pub(super) fn copy_to(&self, bytes: &mut Vec<u8>) {
-        let head = [self.head.0, self.head.1].map(u64::to_be_bytes);
+        let head = [self.head.high, self.head.low].map(u64::to_be_bytes);
         let (head_len, tail) = self.head_len_and_tail();
         bytes.clear();
         bytes.reserve_exact(head_len + tail.len());
@@ -101,7 +110,7 @@ impl Key {
 impl Ord for Key {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        let head_bits = |key: &Self| u128::from(key.head.0) << 64 | u128::from(key.head.1);
+        let head_bits = |key: &Self| u128::from(key.head.high) << 64 | u128::from(key.head.low);
         if head_bits(self) > head_bits(other) {
             Ordering::Greater
         } else if self.head != other.head {

@@ -1,8 +1,8 @@
 //! Stores a table as layers of in-memory changes on top of an optional file.
 //!
-//! Copies, including a checkpoint's, share the table's layers. Shared layers are immutable, so the
-//! next write starts a new one. Once the copy is dropped, each write merges a few changes
-//! downwards.
+//! A copy of a table, such as the one that a checkpoint takes, shares the original's layers. Shared
+//! layers are immutable, so the next write starts a new layer on top. Once the copy is dropped,
+//! each write also merges a few changes into a lower layer.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -344,7 +344,8 @@ impl Layers {
 
     /// Iterates over the latest in-memory change to each key in the range.
     fn newest_changes(&self, scan: Scan<'_>) -> impl Iterator<Item = (&Key, &Option<Value>)> {
-        let keys = (scan.keys.0.map(Key::new), scan.keys.1.map(Key::new));
+        let (lower, upper) = scan.keys;
+        let keys = (lower.map(Key::new), upper.map(Key::new));
         let mut layers = Vec::from_iter(
             self.layers
                 .iter()

@@ -1,16 +1,17 @@
 //! Tracks the row layouts that a table accumulates across service versions.
 //!
-//! Rows carry no version tag. Instead, a table has one [`ByteTable`] per layout, and each key is in
-//! exactly one of them. A *catalog* stores the [`Mapping`] from each earlier layout to the active
-//! one (docs/internals/protocol/snapshots.md#tables).
+//! An upgrade can add fields to a table's rows without re-encoding them, so rows with different
+//! layouts coexist. Rows carry no version tag. Instead, a table has one [`ByteTable`] per layout,
+//! and each key is in exactly one of them. A *catalog* stores the [`Mapping`] from each earlier
+//! layout to that of the active version (docs/internals/protocol/snapshots.md#tables).
 //!
 //! # Invariants
 //! 1. Only `put` encodes rows, always in the active version's layout.
 //! 2. The catalog changes only at the entry that changes the version, and identically in all
 //!    binaries.
 //!
-//! An older version's layouts are thread-local, because any call may create a table and serde can't
-//! pass arguments down.
+//! While an older version is active, its layouts are kept in a thread-local variable. Any call to
+//! the service may create a table that needs them, and serde can't pass arguments down.
 
 use std::any::TypeId;
 use std::cell::RefCell;

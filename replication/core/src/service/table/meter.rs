@@ -1,7 +1,8 @@
 //! Tracks the total size of a replica's tables, which the leader compares with the quota.
 //!
-//! Finding the tables after every write would be too slow, so each one reports its size to the
-//! meter of the thread that first changes it.
+//! Searching the service's state for tables after every write would be too slow. Instead, each
+//! table attaches itself to the meter of the thread that first changes it, and then reports its
+//! size there.
 
 use std::cell::RefCell;
 use std::sync::Arc;

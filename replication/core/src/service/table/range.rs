@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 
 use super::Pairs;
+use super::bytewise::Keep;
 use super::key_codec::{decode_key, encode_key};
 use crate::service::Message;
 use crate::service::schema::Mapping;
@@ -83,20 +84,20 @@ impl<'a, K: Message, V> Range<'a, K, V> {
     ///
     /// Pass the last key of a page to get the next page.
     pub fn after(self, key: impl Into<Option<K>>) -> Self {
-        self.narrow(key.into(), false)
+        self.narrow(key.into(), Keep::After)
     }
 
     /// Skips all rows from `key` onwards, or none if it is `None`.
     ///
     /// Combine this with [`rev`](Iterator::rev) to page backwards.
     pub fn before(self, key: impl Into<Option<K>>) -> Self {
-        self.narrow(key.into(), true)
+        self.narrow(key.into(), Keep::Before)
     }
 
-    fn narrow(mut self, key: Option<K>, is_end: bool) -> Self {
+    fn narrow(mut self, key: Option<K>, keep: Keep) -> Self {
         if let Some(key) = key.as_ref().map(encode_key) {
             for source in self.sources() {
-                source.pairs.shrink_range(&key, is_end);
+                source.pairs.shrink_range(&key, keep);
             }
         }
         self

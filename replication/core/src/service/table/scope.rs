@@ -1,7 +1,8 @@
 //! Lets the applier find a service's tables, which may be anywhere in its state.
 //!
-//! Within [`collect`], a table adds itself to a list and serializes as its index. Within
-//! [`provide`], it is deserialized from such a list. Elsewhere it is a plain map. The list is
+//! We find the tables by serializing the state. During [`collect`], each table adds itself to a
+//! list, and serializes as its index in that list. During [`provide`], deserializing an index takes
+//! the table from such a list. At any other time, a table serializes as a plain map. The list is
 //! thread-local because serde can't pass arguments down.
 
 use std::cell::{Cell, RefCell};

@@ -190,7 +190,7 @@ impl Replica {
         self.applier
             .service()
             .downcast::<Typed<Holder>>()
-            .0
+            .service
             .table
             .clone_handle()
     }

@@ -138,7 +138,7 @@ fn put(build: &mut Build, number: u8) {
 }
 
 fn table<R: Row>(build: &Build) -> &Table<u8, R> {
-    &build.downcast::<Typed<Store<R>>>().0.rows
+    &build.downcast::<Typed<Store<R>>>().service.rows
 }
 
 #[test]

@@ -97,7 +97,7 @@ fn an_anonymous_request_has_no_client_and_is_executed_once() {
 
     s.client_mut(0).close();
     s.run_for(100 * MS);
-    let visitors = &s.service::<Typed<Visitors>>(1).0;
+    let visitors = &s.service::<Typed<Visitors>>(1).service;
     assert!(
         visitors.opened.is_empty() && visitors.ended.is_empty(),
         "the service is never told about the session"
@@ -120,7 +120,7 @@ fn an_abandoned_session_ends_immediately_and_counts_as_expired() {
     s.client_mut(1).close();
     s.run_for(100 * MS);
     assert_eq!(
-        s.service::<Typed<Visitors>>(1).0.ended,
+        s.service::<Typed<Visitors>>(1).service.ended,
         [SessionEnd::Expired, SessionEnd::Closed]
     );
 }

@@ -133,7 +133,7 @@ fn write(s: &mut Scenario) -> LogIndex {
 }
 
 fn done(s: &Scenario, id: u16) -> u64 {
-    s.service::<Typed<Jobs>>(id).0.done
+    s.service::<Typed<Jobs>>(id).service.done
 }
 
 fn until_repaired(s: &mut Scenario, id: u16) {

@@ -203,7 +203,7 @@ impl StateMachine for Hashed {
             ended,
             holder,
             crowd,
-        } = &self.0.0;
+        } = &self.0.service;
         let sent: Vec<_> = sent
             .iter()
             .map(|(client, notes)| (client, end(notes)))
@@ -263,7 +263,7 @@ pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> Desk
 
 /// Returns the service's state on any running node.
 pub(super) fn desk(world: &Office) -> &Desk {
-    &world.service::<Hashed>(world.running()[0]).0.0
+    &world.service::<Hashed>(world.running()[0]).0.service
 }
 
 pub(super) fn notes(events: Vec<(Instant, Event)>) -> Vec<(Instant, Note)> {

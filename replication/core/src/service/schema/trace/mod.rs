@@ -1,9 +1,11 @@
 //! Discovers the schema of a type by repeatedly deserializing it from synthetic input.
 //!
-//! Each *pass* follows one *route* from the root to an unknown part, and records what the types ask
-//! for. Most routes need no valid values, because we can enter a struct by field name and a map by
-//! its value. Tuple elements are decoded in order, however, so reaching one needs accepted samples
-//! for those before it.
+//! Each deserialization is a *pass*. It follows one *route* from the root type to a part that is
+//! still unknown, and records what the types along the way ask the deserializer for.
+//!
+//! Most routes need no valid values, because we can jump straight to a struct's field by name, or
+//! to a map's value. A tuple's elements are decoded in order, however, so to reach one we need
+//! sample values that the earlier elements accept.
 //!
 //! The result depends only on the type, so every node finds the same schema.
 
