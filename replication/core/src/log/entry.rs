@@ -516,11 +516,10 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let len_and_flags = u32_at(20);
     let seq = u64_at(36);
 
-    let mut body_len =
-        len_and_flags & !(READ_ONLY_KEY_BIT | OPERATOR_KEY_BIT | REFUSED_BIT | OVER_QUOTA_BIT);
-    let mut bundling = Bundling::Single;
-    let mut first_unacked = u64_at(44);
-    if len_and_flags & BUNDLE_BIT != 0 {
+    let flags = READ_ONLY_KEY_BIT | OPERATOR_KEY_BIT | REFUSED_BIT | OVER_QUOTA_BIT;
+    let (body_len, bundling, first_unacked) = if len_and_flags & BUNDLE_BIT == 0 {
+        (len_and_flags & !flags, Bundling::Single, u64_at(44))
+    } else {
         let mut reads = u32_at(44);
         let mut refused = 0;
         let mut distance = u64::from(u32_at(48));
@@ -528,23 +527,20 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
             reads = 0;
             distance = u64_at(44);
             for bit in 0..BUNDLE_MAX {
-                match distance % 3 {
-                    1 => reads |= 1 << bit,
-                    2 => refused |= 1 << bit,
-                    _ => {}
-                }
+                let digit = distance % 3;
+                reads |= u32::from(digit == 1) << bit;
+                refused |= u32::from(digit == 2) << bit;
                 distance /= 3;
             }
         }
 
-        body_len = u16_at(22).into();
-        bundling = Bundling::Bundle {
+        let bundling = Bundling::Bundle {
             count: bytes[21].clamp(2, BUNDLE_MAX),
             reads,
             refused,
         };
-        first_unacked = seq.wrapping_sub(distance);
-    }
+        (u16_at(22).into(), bundling, seq.wrapping_sub(distance))
+    };
 
     let session = if has_session {
         Some(Session {

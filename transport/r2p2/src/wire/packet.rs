@@ -63,12 +63,12 @@ impl<T: AsRef<[u8]>> Packet<T> {
 
         // `order` is the packet count in a first packet, and otherwise the index.
         let order = u16::from_be_bytes(order);
-        let is_valid = if flags & field::FIRST == 0 {
-            order > 0 && !kind.is_control()
-        } else if flags & field::LAST == 0 {
-            order > 1 && !kind.is_control()
-        } else {
-            order == 1
+        let is_first = flags & field::FIRST != 0;
+        let is_last = flags & field::LAST != 0;
+        let is_valid = match (is_first, is_last) {
+            (true, true) => order == 1,
+            (true, false) => order > 1 && !kind.is_control(),
+            (false, _) => order > 0 && !kind.is_control(),
         };
         if !is_valid {
             return Err(ParseError::BadOrder { flags, order });
