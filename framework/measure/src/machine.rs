@@ -11,7 +11,7 @@ use serde::Serialize;
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Machine {
     /// The CPU model.
-    pub processor: String,
+    pub cpu: String,
     /// Cores available to this process.
     pub cores: usize,
     /// The kernel name, such as `Linux`.
@@ -29,7 +29,7 @@ impl Machine {
             system, release, ..
         } = machine::names();
         Self {
-            processor: machine::cpu_model(),
+            cpu: machine::cpu_model(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
             system,
             kernel: release,
@@ -41,7 +41,7 @@ impl Machine {
 impl std::fmt::Display for Machine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self {
-            processor,
+            cpu,
             cores,
             system,
             kernel,
@@ -49,7 +49,7 @@ impl std::fmt::Display for Machine {
         } = self;
         write!(
             f,
-            "{cores} cores of {processor}, {system} {kernel}, load {load:.1} at the start"
+            "{cores} cores of {cpu}, {system} {kernel}, load {load:.1} at the start"
         )
     }
 }

@@ -15,7 +15,7 @@ const SYNCS: usize = 51;
 
 #[derive(Serialize, Debug)]
 pub struct Machine {
-    processor: String,
+    cpu: String,
     cores: usize,
     kernel: String,
     /// One-minute load average before the benchmark.
@@ -29,12 +29,12 @@ impl Machine {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let or_unknown = |text: Option<&str>| text.unwrap_or("unknown").trim().to_owned();
         let cpuinfo = read("/proc/cpuinfo");
-        let processor = cpuinfo
+        let cpu = cpuinfo
             .lines()
             .find_map(|line| Some(line.strip_prefix("model name")?.split_once(':')?.1));
 
         Ok(Self {
-            processor: or_unknown(processor),
+            cpu: or_unknown(cpu),
             cores: thread::available_parallelism()?.get(),
             kernel: or_unknown(read("/proc/sys/kernel/osrelease").lines().next()),
             load: or_unknown(read("/proc/loadavg").split_whitespace().next()),
@@ -46,7 +46,7 @@ impl Machine {
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
-            processor,
+            cpu,
             cores,
             kernel,
             load,
@@ -54,7 +54,7 @@ impl fmt::Display for Machine {
         } = self;
         write!(
             f,
-            "{processor}, {cores} cores, kernel {kernel}, load average {load}; a sync takes \
+            "{cpu}, {cores} cores, kernel {kernel}, load average {load}; a sync takes \
              {sync_ms:.2} ms"
         )
     }

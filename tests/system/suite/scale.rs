@@ -36,10 +36,7 @@ fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
         );
         // Without its cgroup, a node would use up to six times its share. A busy machine can only
         // lower the figure.
-        assert!(
-            used("processor") > 0.0 && used("processor") < 2.0,
-            "{system}"
-        );
+        assert!(used("cpu") > 0.0 && used("cpu") < 2.0, "{system}");
     }
     for name in ["scale.json", "scale.svg"] {
         assert!(Path::new(&out).join(name).exists(), "{name}");

@@ -188,7 +188,7 @@ impl Gains {
             "gain",
             "range",
             "limit",
-            "processor",
+            "cpu",
             "link",
             "generator",
             "machine",
@@ -209,7 +209,7 @@ impl Gains {
                         .map(|gain| format!("{:.2} to {:.2}", gain.least, gain.most)),
                 ),
                 row.limit.name().to_owned(),
-                percent(utilization.processor),
+                percent(utilization.cpu),
                 percent(utilization.link),
                 percent(Some(utilization.generator)),
                 percent(Some(utilization.machine)),
@@ -313,7 +313,7 @@ pub mod synthetic {
     use super::{Datapaths, Rounds, Utilization};
 
     pub const SATURATED: Utilization = Utilization {
-        processor: Some(1.0),
+        cpu: Some(1.0),
         link: None,
         generator: 0.3,
         machine: 0.5,

@@ -13,7 +13,7 @@ const NODE_SATURATED: f64 = 0.85;
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Utilization {
     /// The busiest node's CPU time relative to its quota, if it has one.
-    pub processor: Option<f64>,
+    pub cpu: Option<f64>,
     /// The busiest link's traffic in its busier direction relative to its bandwidth, if limited.
     pub link: Option<f64>,
     /// The load generator's CPU time, relative to one core per thread.
@@ -28,7 +28,7 @@ pub struct Utilization {
 #[serde(rename_all = "lowercase")]
 pub enum Bottleneck {
     /// A node's CPU quota.
-    Processor,
+    Cpu,
     /// A node's link.
     Link,
     /// The load generator's threads.
@@ -51,7 +51,7 @@ impl Utilization {
             Some(median(&values))
         };
         Self {
-            processor: median_of(|round| round.processor),
+            cpu: median_of(|round| round.cpu),
             link: median_of(|round| round.link),
             generator: median_of(|round| Some(round.generator)).unwrap_or_default(),
             machine: median_of(|round| Some(round.machine)).unwrap_or_default(),
@@ -63,16 +63,16 @@ impl Utilization {
     /// A saturated generator or machine takes precedence, because an underloaded node works in
     /// smaller batches and so can look saturated too.
     pub(super) fn bottleneck(&self) -> Bottleneck {
-        let processor = self.processor.unwrap_or(0.0);
+        let cpu = self.cpu.unwrap_or(0.0);
         let link = self.link.unwrap_or(0.0);
         if self.machine >= TESTBED_SATURATED {
             Bottleneck::Machine
         } else if self.generator >= TESTBED_SATURATED {
             Bottleneck::Generator
-        } else if processor.max(link) < NODE_SATURATED {
+        } else if cpu.max(link) < NODE_SATURATED {
             Bottleneck::Unknown
-        } else if processor >= link {
-            Bottleneck::Processor
+        } else if cpu >= link {
+            Bottleneck::Cpu
         } else {
             Bottleneck::Link
         }
@@ -83,7 +83,7 @@ impl Bottleneck {
     /// The name shown in tables.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Processor => "processor",
+            Self::Cpu => "cpu",
             Self::Link => "link",
             Self::Generator => "generator",
             Self::Machine => "machine",
@@ -95,7 +95,7 @@ impl Bottleneck {
     /// intended.
     pub(super) const fn warning(self) -> Option<Warning> {
         match self {
-            Self::Processor | Self::Link => None,
+            Self::Cpu | Self::Link => None,
             Self::Generator => Some(Warning {
                 cause: "the load generator was the limit",
                 remedy: "Raise --load-threads, or lower --cpu or --link.",
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     const IDLE: Utilization = Utilization {
-        processor: Some(0.2),
+        cpu: Some(0.2),
         link: None,
         generator: 0.2,
         machine: 0.2,
@@ -127,15 +127,15 @@ mod tests {
     fn the_busier_resource_of_a_saturated_node_is_the_limit() {
         assert_eq!(
             Utilization {
-                processor: Some(NODE_SATURATED),
+                cpu: Some(NODE_SATURATED),
                 ..IDLE
             }
             .bottleneck(),
-            Bottleneck::Processor
+            Bottleneck::Cpu
         );
         assert_eq!(
             Utilization {
-                processor: None,
+                cpu: None,
                 link: Some(NODE_SATURATED),
                 ..IDLE
             }
@@ -144,7 +144,7 @@ mod tests {
         );
         assert_eq!(
             Utilization {
-                processor: Some(0.9),
+                cpu: Some(0.9),
                 link: Some(0.99),
                 ..IDLE
             }
@@ -153,7 +153,7 @@ mod tests {
         );
         assert_eq!(
             Utilization {
-                processor: Some(0.84),
+                cpu: Some(0.84),
                 link: Some(0.84),
                 ..IDLE
             }
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn a_saturated_generator_or_machine_precedes_a_saturated_node() {
         let node = Utilization {
-            processor: Some(1.0),
+            cpu: Some(1.0),
             ..IDLE
         };
         assert_eq!(
@@ -175,7 +175,7 @@ mod tests {
                 ..node
             }
             .bottleneck(),
-            Bottleneck::Processor
+            Bottleneck::Cpu
         );
         assert_eq!(
             Utilization {

@@ -209,7 +209,7 @@ impl Capacity {
             .map(|(now, then)| now.busy_share_since(*then));
 
         Utilization {
-            processor: self
+            cpu: self
                 .node
                 .cpu_percent
                 .map(|percent| busiest_node_cores * 100.0 / f64::from(percent)),
@@ -267,7 +267,7 @@ mod tests {
         let before = reading(1, [100, 100], [7, 7], [10, 10]);
         let after = reading(3, [225, 350], [25_000_007, 1007], [60, 160]);
         let expected = Utilization {
-            processor: Some(0.5),
+            cpu: Some(0.5),
             link: Some(1.0),
             generator: 0.25,
             machine: 0.75,
@@ -287,7 +287,7 @@ mod tests {
         let before = reading(0, [0, 0], [0, 0], [0, 0]);
         let after = reading(1, [250, 250], [0, 0], [10, 10]);
         let expected = Utilization {
-            processor: None,
+            cpu: None,
             link: None,
             generator: 0.5,
             machine: 1.0,

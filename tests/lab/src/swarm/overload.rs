@@ -68,7 +68,7 @@ pub enum Bottleneck {
     /// The service's time per request.
     Service(Duration),
     /// A node's CPU time per datagram.
-    Processor(Duration),
+    Cpu(Duration),
     /// The bandwidth of all links.
     Link {
         /// Bandwidth in Mbit/s.
@@ -116,7 +116,7 @@ impl Overload {
         Some(Self {
             bottleneck: match draw.range("bottleneck", 0..3) {
                 0 => Bottleneck::Service(draw.micros("overloaded service", 800..=1_800)),
-                1 => Bottleneck::Processor(draw.micros("overloaded processor", 150..=250)),
+                1 => Bottleneck::Cpu(draw.micros("overloaded processor", 150..=250)),
                 _ => Bottleneck::Link {
                     // On slower links, even one full packet exceeds the target delay.
                     megabits: draw.range("narrow link", 20..=30),
@@ -204,7 +204,7 @@ impl Overload {
                 setup.service_time = time * 2
             }
             Bottleneck::Service(time) => setup.service_time = time,
-            Bottleneck::Processor(time) => {
+            Bottleneck::Cpu(time) => {
                 setup.datagram_time = time;
                 world.read_batch_max = 8;
             }
@@ -225,7 +225,7 @@ impl Overload {
     fn operation_time(&self) -> Duration {
         match self.bottleneck {
             Bottleneck::Service(time) => time,
-            Bottleneck::Processor(time) => time * 3,
+            Bottleneck::Cpu(time) => time * 3,
             Bottleneck::Link { megabits, len, .. } => {
                 Duration::from_micros(len as u64 * 8 / megabits)
             }
@@ -310,7 +310,7 @@ impl Overload {
         // it timed out. Sockets never drop, so a node also reads about two retransmissions of each.
         let datagram_time = match self.bottleneck {
             Bottleneck::Link { megabits, .. } => Duration::from_micros(PACKET_BITS / megabits),
-            Bottleneck::Service(_) | Bottleneck::Processor(_) => setup.datagram_time * 3,
+            Bottleneck::Service(_) | Bottleneck::Cpu(_) => setup.datagram_time * 3,
         };
         let drained_at =
             start + CALL_TIMEOUT + datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
@@ -360,7 +360,7 @@ impl Overload {
     /// at a low rate each costs the leader up to six.
     fn light_rate(&self, peak: f64) -> f64 {
         match self.bottleneck {
-            Bottleneck::Processor(time) => (peak / 3.0).min(1.0 / (time * 9).as_secs_f64()),
+            Bottleneck::Cpu(time) => (peak / 3.0).min(1.0 / (time * 9).as_secs_f64()),
             Bottleneck::Service(_) | Bottleneck::Link { .. } => peak / 3.0,
         }
     }

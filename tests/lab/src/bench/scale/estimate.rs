@@ -19,7 +19,7 @@ impl Estimate {
         let by_thread = 1e6 / cost.thread_us;
         let by_link = f64::from(link_gbit) * 1e9 / 8.0 / cost.link_bytes;
         let (rate, limit) = if by_thread <= by_link {
-            (by_thread, Bottleneck::Processor)
+            (by_thread, Bottleneck::Cpu)
         } else {
             (by_link, Bottleneck::Link)
         };
@@ -54,7 +54,7 @@ mod tests {
             Estimate {
                 link_gbit: 100,
                 rate: 500_000.0,
-                limit: Bottleneck::Processor
+                limit: Bottleneck::Cpu
             }
         );
     }

@@ -24,7 +24,7 @@ pub(super) struct Preset {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bottleneck {
-    Processor,
+    Cpu,
     Link,
 }
 
@@ -51,7 +51,7 @@ pub(super) const SHORT_WRITES: Preset = Preset {
     name: "writes of 1 µs",
     workload: "synthetic",
     operations: synthetic(24, 8, ONE_US, 0.0),
-    bottleneck: Bottleneck::Processor,
+    bottleneck: Bottleneck::Cpu,
 };
 
 /// The load in figure 10 of the paper.
@@ -94,7 +94,7 @@ impl Bottleneck {
     /// Limits this resource, by default if `given` doesn't, and removes the other limit.
     fn resources(self, given: Resources) -> Resources {
         match self {
-            Self::Processor => Resources {
+            Self::Cpu => Resources {
                 cpu_percent: given.cpu_percent.or(Some(CPU_PERCENT)),
                 link_mbit: None,
             },
@@ -120,7 +120,7 @@ mod tests {
             (resources.cpu_percent, resources.link_mbit)
         };
         assert_eq!(
-            limits(Bottleneck::Processor, Some(10), Some(50)),
+            limits(Bottleneck::Cpu, Some(10), Some(50)),
             (Some(10), None)
         );
         assert_eq!(
@@ -128,7 +128,7 @@ mod tests {
             (None, Some(50))
         );
         assert_eq!(
-            limits(Bottleneck::Processor, None, None),
+            limits(Bottleneck::Cpu, None, None),
             (Some(CPU_PERCENT), None)
         );
         assert_eq!(

@@ -186,7 +186,7 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
             // Our scans return ten times as many records, so smaller ones keep the replies the same
             // size.
             operations: WorkloadOptions::DEFAULT.with_value_size(100),
-            bottleneck: Bottleneck::Processor,
+            bottleneck: Bottleneck::Cpu,
         },
         source: Source::Graph,
         server_rate: 35.0,
