@@ -324,10 +324,7 @@ impl Extensions {
             ..Self::default()
         };
 
-        if !rest.is_empty() {
-            return None;
-        }
-        Some(usual)
+        rest.is_empty().then_some(usual)
     }
 
     /// Parses any extensions in any order.
