@@ -150,7 +150,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads eight bytes.
-    #[inline]
+    #[inline(always)]
     pub fn u64(&mut self) -> Result<u64, MessageError> {
         Ok(u64::from_be_bytes(self.array()?))
     }

@@ -513,7 +513,6 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
 
-    let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
     let len_and_flags = u32_at(20);
     let seq = u64_at(36);
 
@@ -543,11 +542,16 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         (u16_at(22).into(), bundling, seq.wrapping_sub(distance))
     };
 
-    let session = has_session.then(|| Session {
-        client: u64_at(28),
-        seq,
-        first_unacked,
-    });
+    let session = if has_session {
+        Some(Session {
+            client: u64_at(28),
+            seq,
+            first_unacked,
+        })
+    } else {
+        None
+    };
+    let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
     RequestHead {
         rid: u16_at(0),
         client: Address::v6(ip.into(), u16_at(2)),

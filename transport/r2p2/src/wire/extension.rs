@@ -493,16 +493,14 @@ fn decode_forwarded([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
 }
 
 /// Key number 0 yields `None`. Nodes and network roles use it to seal packets without a client key.
-fn decode_key([number @ .., rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
-    match u32::from_be_bytes(number) {
-        0 => None,
-        number => Some(ClientKey { number, rights }),
-    }
+fn decode_key([a, b, c, d, rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
+    let number = u32::from_be_bytes([a, b, c, d]);
+    (number != 0).then_some(ClientKey { number, rights })
 }
 
-const fn decode_timing([micros @ .., mark]: [u8; TIMING_LEN]) -> Timing {
+const fn decode_timing([a, b, c, d, mark]: [u8; TIMING_LEN]) -> Timing {
     Timing {
-        micros: u32::from_be_bytes(micros),
+        micros: u32::from_be_bytes([a, b, c, d]),
         mark: Mark::from_bits(mark),
     }
 }
