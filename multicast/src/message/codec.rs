@@ -115,7 +115,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the next `N` bytes.
-    #[inline]
+    #[inline(always)]
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], MessageError> {
         let slice = self.slice(N)?;
         slice.try_into().map_err(|_| MessageError::Truncated)
