@@ -115,7 +115,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the next `N` bytes.
-    #[inline(always)]
+    #[inline]
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], MessageError> {
         let slice = self.slice(N)?;
         slice.try_into().map_err(|_| MessageError::Truncated)
@@ -150,7 +150,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads eight bytes.
-    #[inline(always)]
+    #[inline]
     pub fn u64(&mut self) -> Result<u64, MessageError> {
         Ok(u64::from_be_bytes(self.array()?))
     }

@@ -513,56 +513,53 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
 
-    let len_and_flags = u32_at(20);
-    let seq = u64_at(36);
-
-    let flags = READ_ONLY_KEY_BIT | OPERATOR_KEY_BIT | REFUSED_BIT | OVER_QUOTA_BIT;
-    let (body_len, bundling, first_unacked) = if len_and_flags & BUNDLE_BIT == 0 {
-        (len_and_flags & !flags, Bundling::Single, u64_at(44))
-    } else {
-        let mut reads = u32_at(44);
-        let mut refused = 0;
-        let mut distance = u64::from(u32_at(48));
-        if len_and_flags & REFUSED_BIT != 0 {
-            reads = 0;
-            distance = u64_at(44);
-            for bit in 0..BUNDLE_MAX {
-                let digit = distance % 3;
-                reads |= u32::from(digit == 1) << bit;
-                refused |= u32::from(digit == 2) << bit;
-                distance /= 3;
-            }
-        }
-
-        let bundling = Bundling::Bundle {
-            count: bytes[21].clamp(2, BUNDLE_MAX),
-            reads,
-            refused,
-        };
-        (u16_at(22).into(), bundling, seq.wrapping_sub(distance))
-    };
-
-    let session = if has_session {
-        Some(Session {
-            client: u64_at(28),
-            seq,
-            first_unacked,
-        })
-    } else {
-        None
-    };
     let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
+    let flags = READ_ONLY_KEY_BIT | OPERATOR_KEY_BIT | REFUSED_BIT | OVER_QUOTA_BIT;
+    let (body_len, bundling, first_unacked) = match u32_at(20) & !flags {
+        len if len & BUNDLE_BIT == 0 => (len, Bundling::Single, u64_at(44)),
+        _ => {
+            let mut reads = u32_at(44);
+            let mut refused = 0;
+            let mut distance = u64::from(u32_at(48));
+            if u32_at(20) & REFUSED_BIT != 0 {
+                reads = 0;
+                distance = u64_at(44);
+                for bit in 0..BUNDLE_MAX {
+                    reads |= u32::from(distance % 3 == 1) << bit;
+                    refused |= u32::from(distance % 3 == 2) << bit;
+                    distance /= 3;
+                }
+            }
+
+            let bundling = Bundling::Bundle {
+                count: bytes[21].clamp(2, BUNDLE_MAX),
+                reads,
+                refused,
+            };
+            (
+                u16_at(22).into(),
+                bundling,
+                u64_at(36).wrapping_sub(distance),
+            )
+        }
+    };
+
+    let session = has_session.then(|| Session {
+        client: u64_at(28),
+        seq: u64_at(36),
+        first_unacked,
+    });
     RequestHead {
         rid: u16_at(0),
         client: Address::v6(ip.into(), u16_at(2)),
         body_len,
         bundling,
-        key_is_read_only: len_and_flags & READ_ONLY_KEY_BIT != 0,
-        key_is_operator: len_and_flags & OPERATOR_KEY_BIT != 0,
-        is_refused: len_and_flags & (REFUSED_BIT | BUNDLE_BIT) == REFUSED_BIT,
-        is_over_quota: len_and_flags & OVER_QUOTA_BIT != 0,
+        key_is_read_only: u32_at(20) & READ_ONLY_KEY_BIT != 0,
+        key_is_operator: u32_at(20) & OPERATOR_KEY_BIT != 0,
+        is_refused: u32_at(20) & (REFUSED_BIT | BUNDLE_BIT) == REFUSED_BIT,
+        is_over_quota: u32_at(20) & OVER_QUOTA_BIT != 0,
         session,
-        nonce: if has_session { 0 } else { seq },
+        nonce: if has_session { 0 } else { u64_at(36) },
         identity: Digest(u128::from(u64_at(52)) << 64 | u128::from(u64_at(60))),
         key: u32_at(24),
     }

@@ -119,11 +119,10 @@ impl Append {
                 None
             };
 
-            let is_body_valid = match &body {
-                Some(body) => entry.is_valid_body(body),
-                None => !entry.has_inline_body(),
-            };
-            if !is_body_valid {
+            if !body
+                .as_ref()
+                .map_or(!entry.has_inline_body(), |body| entry.is_valid_body(body))
+            {
                 return Err(MessageError::BadValue("entry's own body"));
             }
             entries.push(AppendEntry { entry, body });
