@@ -19,8 +19,8 @@ pub enum GroupError {
     },
     /// The address is reserved for network equipment.
     #[error(
-        "{address} is in 224.0.0.0/24, which is reserved for network equipment; choose an address \
-         from 239.0.0.0/8, which is for private use (for example 239.77.0.1:7000)"
+        "{address} is a link-local multicast address, which is reserved for network equipment; \
+         choose one from 239.0.0.0/8 (for example 239.77.0.1:7000), or from ff15::/16 for IPv6"
     )]
     Reserved {
         /// The group's address.
