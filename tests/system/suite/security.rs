@@ -490,6 +490,11 @@ fn a_key_warns_before_it_expires_and_then_names_the_cause() {
         warned.code == Some(0) && warned.stderr.contains("expires in 24 hours"),
         "{warned:?}"
     );
+
+    // The time since the key expired appears between these two.
+    let cause = format!("the key in {} expired ", scratch.path("past.key"));
+    let advice = " ago, according to this machine's clock; replace the file with a new one from \
+                  `hovercraft key client`";
     for command in [
         &["kv", "get", "a"][..],
         &["status"],
@@ -497,8 +502,9 @@ fn a_key_warns_before_it_expires_and_then_names_the_cause() {
         &["bench", "run"],
     ] {
         let refused = run(command.iter().copied().chain(["--config", &past]));
+        let message = refused.bad(1);
         assert!(
-            refused.bad(1).contains("expired") && refused.stdout.is_empty(),
+            message.contains(&cause) && message.contains(advice) && refused.stdout.is_empty(),
             "{refused:?}"
         );
     }
