@@ -11,7 +11,7 @@ use r2p2::Instant;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Probe {
     /// Drains the recorded calls, or returns `None` if the service doesn't record them.
-    pub(crate) take_calls: fn(&Applier) -> Option<Vec<RecordedCall>>,
+    pub(crate) take_calls: fn(&Applier) -> Option<RecordedCalls>,
     pub(crate) is_damaged: fn(&Applier) -> bool,
 }
 
@@ -20,6 +20,14 @@ impl Probe {
         take_calls: |_| None,
         is_damaged: |_| false,
     };
+}
+
+/// The service calls since the last [`Probe::take_calls`].
+#[derive(Default)]
+pub(crate) struct RecordedCalls {
+    pub(crate) completed: Vec<RecordedCall>,
+    /// Whether a read started but never returned, because it panicked.
+    pub(crate) has_unfinished_read: bool,
 }
 
 pub(crate) struct RecordedCall {

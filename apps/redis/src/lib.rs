@@ -21,10 +21,12 @@ mod table;
 
 use hovercraft::config::{ClusterConfig, LimitsSection, Threads};
 
-pub use front_end::{FrontEnd, Options, password, read_password};
+pub use front_end::{
+    AnnouncedAddress, FrontEnd, Options, TlsFiles, UserFile, password, read_password,
+};
 pub use json::Json;
 pub use server::sandbox;
-pub use service::Redis;
+pub use service::{Redis, StartError};
 
 /// Both defaults are four times the largest request or reply.
 const LOG_BYTES_MAX: usize = 64 << 20;

@@ -2,13 +2,14 @@
 
 #![forbid(unsafe_code)]
 
-use std::path::Path;
+use std::fmt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hovercraft_config::file_watch::FileWatch;
-use hovercraft_config::trusted;
+use hovercraft_config::trusted::{self, CredentialsError};
 use rustls::ServerConfig;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::ParsedCertificate;
 
@@ -31,6 +32,55 @@ pub struct Certified {
     certificate: CertificateDer<'static>,
 }
 
+/// A certificate or its private key could not be loaded.
+#[derive(Debug)]
+pub enum LoadError {
+    /// A file is unreadable or has unsafe permissions.
+    Read(CredentialsError),
+    /// The chain file isn't valid PEM.
+    InvalidChain(PathBuf, pem::Error),
+    /// The chain file contains no certificate.
+    NoCertificate(PathBuf),
+    /// The key file contains no unencrypted private key.
+    NoKey(PathBuf),
+    /// rustls rejected the pair, for example because the key doesn't match.
+    Rejected {
+        /// The chain file.
+        chain: PathBuf,
+        /// The key file.
+        key: PathBuf,
+        /// The reason that rustls gave.
+        error: rustls::Error,
+    },
+}
+
+impl fmt::Display for LoadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Read(error) => write!(f, "{error}"),
+            Self::InvalidChain(path, error) => {
+                write!(f, "{} is not valid PEM: {error}", path.display())
+            }
+            Self::NoCertificate(path) => {
+                write!(f, "{} contains no PEM certificate", path.display())
+            }
+            Self::NoKey(path) => write!(
+                f,
+                "{} contains no unencrypted PEM private key",
+                path.display()
+            ),
+            Self::Rejected { chain, key, error } => write!(
+                f,
+                "cannot use {} with {}: {error}",
+                chain.display(),
+                key.display()
+            ),
+        }
+    }
+}
+
+impl std::error::Error for LoadError {}
+
 impl Tls {
     /// Loads a certificate chain and its private key from PEM files. `protocols` are offered via
     /// ALPN.
@@ -41,7 +91,7 @@ impl Tls {
         chain: &Path,
         key: &Path,
         protocols: &'static [&'static str],
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LoadError> {
         let chain = FileWatch::new(chain);
         let key = FileWatch::new(key);
         let current = Arc::new(Certified::read(chain.path(), key.path(), protocols)?);
@@ -81,21 +131,19 @@ impl Tls {
 }
 
 impl Certified {
-    fn read(chain_path: &Path, key_path: &Path, protocols: &[&str]) -> Result<Self, String> {
-        let chain = trusted::read_credentials(chain_path, false)?;
-        let key = trusted::read_credentials(key_path, true)?;
-        let chain_path = chain_path.display();
-        let key_path = key_path.display();
+    fn read(chain_path: &Path, key_path: &Path, protocols: &[&str]) -> Result<Self, LoadError> {
+        let chain = trusted::read_credentials(chain_path, false).map_err(LoadError::Read)?;
+        let key = trusted::read_credentials(key_path, true).map_err(LoadError::Read)?;
 
         let chain: Vec<_> = CertificateDer::pem_slice_iter(chain.as_bytes())
             .collect::<Result<_, _>>()
-            .map_err(|error| format!("{chain_path} is not valid PEM: {error}"))?;
+            .map_err(|error| LoadError::InvalidChain(chain_path.to_owned(), error))?;
         let certificate = chain
             .first()
             .cloned()
-            .ok_or_else(|| format!("{chain_path} contains no PEM certificate"))?;
+            .ok_or_else(|| LoadError::NoCertificate(chain_path.to_owned()))?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-            .map_err(|_| format!("{key_path} contains no unencrypted PEM private key"))?;
+            .map_err(|_| LoadError::NoKey(key_path.to_owned()))?;
 
         #[expect(
             deprecated,
@@ -105,7 +153,11 @@ impl Certified {
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-            .map_err(|error| format!("cannot use {chain_path} with {key_path}: {error}"))?;
+            .map_err(|error| LoadError::Rejected {
+                chain: chain_path.to_owned(),
+                key: key_path.to_owned(),
+                error,
+            })?;
         config.alpn_protocols = protocols.iter().map(|&name| name.into()).collect();
 
         Ok(Self {

@@ -378,7 +378,7 @@ impl ClusterConfig {
         config.misplaced_keys = misplaced_keys;
         if let Some(name) = &config.names.discovery {
             let discovered = discovery::discover_nodes(name, config.initial_nodes, &config.names)
-                .map_err(Problem::LookUp)?;
+                .map_err(|error| Problem::LookUp(error.to_string()))?;
             config.nodes = discovered.entries;
             config.names.nodes = discovered.names;
         }
@@ -1297,8 +1297,9 @@ fn check_host(field: &str, address: Address) -> Result<(), Problem> {
 
 fn look_up_error(name: &str) -> ConfigError {
     // This doesn't query DNS again while a file is being read, because answers are cached.
-    let why = host::look_up(name)
-        .err()
-        .unwrap_or_else(|| format!("cannot look up the host name in `{name}`"));
+    let why = match host::look_up(name) {
+        Err(error) => error.to_string(),
+        Ok(_) => format!("cannot look up the host name in `{name}`"),
+    };
     Problem::LookUp(format!("{why}; check it with `getent hosts`")).into()
 }

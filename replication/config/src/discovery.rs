@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use hovercraft_core::id::NodeId;
 use r2p2::Address;
 
-use super::node_entry::{NodeEntry, NodeSection};
+use super::node_entry::{NodeEntry, NodeSection, NodeSectionError};
 use crate::NODES_MAX;
 use crate::names::{Names, NodeNames, host, srv};
 
@@ -21,12 +21,25 @@ pub(super) struct Discovered {
     pub(super) names: Vec<NodeNames>,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DiscoveryError {
+    #[error(transparent)]
+    LookUp(#[from] host::LookUpError),
+    #[error(transparent)]
+    Node(#[from] NodeSectionError),
+    #[error(
+        "the SRV target `{target}` does not contain a unique node id; name the hosts node-1, \
+         node-2, …"
+    )]
+    NoUniqueId { target: String },
+}
+
 /// Looks up the nodes under `name`, which must be `names.discovery`.
 pub(super) fn discover_nodes(
     name: &str,
     initial_nodes: Option<u16>,
     names: &Names,
-) -> Result<Discovered, String> {
+) -> Result<Discovered, DiscoveryError> {
     let initial_nodes = if srv::is_srv_name(name) {
         initial_nodes
     } else {
@@ -80,7 +93,10 @@ pub(super) fn discover_nodes(
 
 /// Indexes SRV targets by the number that ends their first label, as in `node-2`. Initial members
 /// without a record get a name that follows the same pattern.
-fn targets_by_id(targets: &[String], initial_nodes: u16) -> Result<BTreeMap<u16, String>, String> {
+fn targets_by_id(
+    targets: &[String],
+    initial_nodes: u16,
+) -> Result<BTreeMap<u16, String>, DiscoveryError> {
     let mut by_id = BTreeMap::new();
     let mut prefix = "";
     let mut suffix = "";
@@ -91,10 +107,9 @@ fn targets_by_id(targets: &[String], initial_nodes: u16) -> Result<BTreeMap<u16,
 
         let id = label[prefix.len()..].parse::<u16>().unwrap_or(0);
         if id == 0 || by_id.contains_key(&id) {
-            return Err(format!(
-                "the SRV target `{target}` does not contain a unique node id; name the hosts \
-                 node-1, node-2, …"
-            ));
+            return Err(DiscoveryError::NoUniqueId {
+                target: target.clone(),
+            });
         }
         by_id.insert(id, target.clone());
     }
@@ -121,7 +136,10 @@ mod tests {
                 3,
             )
         };
-        assert_eq!(of(&["kv-1.a:7"]), of(&["kv-2.a:7", "kv-3.a:7"]));
+        assert_eq!(
+            of(&["kv-1.a:7"]).unwrap(),
+            of(&["kv-2.a:7", "kv-3.a:7"]).unwrap()
+        );
         assert_eq!(of(&["kv-1.a:7"]).unwrap()[&3], "kv-3.a:7");
         assert!(
             of(&["kv.a:7"]).is_err()

@@ -90,11 +90,24 @@ impl From<NodeEntry> for NodeSection {
     }
 }
 
+/// A `[[nodes]]` table is incomplete or contradicts itself.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeSectionError {
+    #[error("missing field `id`; give each node a unique number")]
+    MissingId,
+    #[error(
+        "node {id} has both `advertise` and `requests`, which set the same address; remove one"
+    )]
+    AdvertiseAndRequests { id: u16 },
+    #[error("missing field `{key}` of node {id}; set `advertise`, or `requests` and `peers`")]
+    MissingAddress { id: u16, key: &'static str },
+}
+
 #[doc(hidden)]
 impl TryFrom<NodeSection> for NodeEntry {
-    type Error = String;
+    type Error = NodeSectionError;
 
-    fn try_from(section: NodeSection) -> Result<Self, String> {
+    fn try_from(section: NodeSection) -> Result<Self, NodeSectionError> {
         let NodeSection {
             id,
             join,
@@ -107,12 +120,9 @@ impl TryFrom<NodeSection> for NodeEntry {
             peers,
             metrics,
         } = section;
-        let id = id.ok_or("missing field `id`; give each node a unique number")?;
+        let id = id.ok_or(NodeSectionError::MissingId)?;
         if advertise.is_some() && requests.is_some() {
-            return Err(format!(
-                "node {id} has both `advertise` and `requests`, which set the same address; remove \
-                 one"
-            ));
+            return Err(NodeSectionError::AdvertiseAndRequests { id });
         }
 
         // `advertise`, or a `listen` address that names one host, stands for both `requests` and
@@ -123,11 +133,7 @@ impl TryFrom<NodeSection> for NodeEntry {
         };
         let next_port =
             shorthand.map(|address| Address::new(address.ip(), address.port().wrapping_add(1)));
-        let missing = |key| {
-            format!(
-                "missing field `{key}` of node {id}; set `advertise`, or `requests` and `peers`"
-            )
-        };
+        let missing = |key| NodeSectionError::MissingAddress { id, key };
         let requests = requests.or(shorthand).ok_or_else(|| missing("requests"))?;
         let peers = peers.or(next_port).ok_or_else(|| missing("peers"))?;
 

@@ -161,9 +161,9 @@ fn put_terms(log: &Terms, to: &mut Vec<u8>) {
     to.put_u64(log.last());
 
     to.put_u32(log.runs().len() as u32);
-    for (first, term) in log.runs() {
-        to.put_u64(*first);
-        to.put_u64(*term);
+    for run in log.runs() {
+        to.put_u64(run.first);
+        to.put_u64(run.term);
     }
 }
 

@@ -8,7 +8,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::Entry;
 
-use super::bundled::OperationIndex;
+use super::bundled::{OperationIndex, SessionSeq};
 use super::recent::{HISTORY_MAX, Recent, trim_history};
 use super::violation::{Result, Violation};
 
@@ -16,7 +16,7 @@ use super::violation::{Result, Violation};
 #[derive(Debug, Default)]
 pub struct AtMostOnce {
     effects: BTreeMap<OperationIndex, Effect>,
-    written: Recent<(u64, u64), OperationIndex, HISTORY_MAX>,
+    written: Recent<SessionSeq, OperationIndex, HISTORY_MAX>,
 }
 
 impl AtMostOnce {
@@ -35,7 +35,7 @@ impl AtMostOnce {
             let seq = session.seq;
             let first = *self
                 .written
-                .get_or_insert_with((client, seq), || operation_id);
+                .get_or_insert_with(session.into(), || operation_id);
             if first != operation_id {
                 return Err(Violation::ExecutedTwice {
                     node,

@@ -19,6 +19,19 @@ use super::violation::{Result, Violation};
 /// An operation's log index and its position within that entry.
 pub type OperationIndex = (LogIndex, u8);
 
+/// Identifies an operation across its retransmissions.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SessionSeq {
+    client: u64,
+    seq: u64,
+}
+
+impl From<Session> for SessionSeq {
+    fn from(Session { client, seq, .. }: Session) -> Self {
+        Self { client, seq }
+    }
+}
+
 /// Checks that an executed operation is the one at its position in the log `record`.
 pub fn check_record(node: NodeId, operation: &Committed, record: &LogRecord) -> Result {
     let part = operation.part;
@@ -80,8 +93,8 @@ pub struct OperationNumbers {
 #[derive(Debug)]
 struct Bundle {
     first_number: u64,
-    /// Session id and seq of each operation executed so far.
-    operations: Vec<(u64, u64)>,
+    /// The operations executed so far.
+    operations: Vec<SessionSeq>,
 }
 
 impl OperationNumbers {
@@ -102,7 +115,7 @@ impl OperationNumbers {
         });
         // Every node reports the operation, but only the first report is recorded.
         if bundle.operations.len() == usize::from(part.position) {
-            bundle.operations.push((session.client, session.seq));
+            bundle.operations.push(session.into());
         }
         trim_history(&mut self.bundles);
     }
@@ -117,7 +130,7 @@ impl OperationNumbers {
 
     /// Returns the number of the operation with this session id and seq, if it's in a bundle at
     /// `index`.
-    pub fn number_in_bundle(&self, index: LogIndex, session_seq: (u64, u64)) -> Option<u64> {
+    pub fn number_in_bundle(&self, index: LogIndex, session_seq: SessionSeq) -> Option<u64> {
         let bundle = self.bundles.get(&index)?;
         let position = bundle
             .operations
@@ -165,7 +178,7 @@ mod tests {
             [1, 3, 4, 6, 7]
         );
         assert_eq!(
-            [20, 40, 41].map(|seq| numbers.number_in_bundle(4, (5, seq))),
+            [20, 40, 41].map(|seq| numbers.number_in_bundle(4, SessionSeq { client: 5, seq })),
             [None, Some(5), Some(6)]
         );
     }

@@ -16,7 +16,8 @@ use super::violation::{Result, Violation};
 pub fn check_active(
     node: NodeId,
     since: LogIndex,
-    (first, last): (LogIndex, LogIndex),
+    first: LogIndex,
+    last: LogIndex,
     is_membership: impl Fn(LogIndex) -> bool,
 ) -> Result {
     let is_compacted = since < first;
@@ -27,14 +28,33 @@ pub fn check_active(
     }
 }
 
+/// A membership and its position in the log.
+#[derive(Clone, Copy, Debug)]
+pub struct LoggedMembership<'a> {
+    /// The index of the entry that holds the membership.
+    pub index: LogIndex,
+    /// The membership.
+    pub membership: &'a Membership,
+}
+
 /// Checks that a membership change is a valid step and isn't proposed too early.
 pub fn check_proposal(
     leader: NodeId,
     term: Term,
-    (before_at, before): (LogIndex, &Membership),
-    (index, after): (LogIndex, &Membership),
-    (commit, commit_term): (LogIndex, Option<Term>),
+    previous: LoggedMembership<'_>,
+    proposed: LoggedMembership<'_>,
+    commit: LogIndex,
+    commit_term: Option<Term>,
 ) -> Result {
+    let LoggedMembership {
+        index: before_at,
+        membership: before,
+    } = previous;
+    let LoggedMembership {
+        index,
+        membership: after,
+    } = proposed;
+
     if before_at > commit || commit_term.is_some_and(|commit_term| commit_term != term) {
         return Err(Violation::MembershipChangedTooEarly {
             leader,
@@ -162,9 +182,16 @@ mod tests {
         check_proposal(
             N1,
             3,
-            (before_at, before),
-            (9, after),
-            (commit, Some(commit_term)),
+            LoggedMembership {
+                index: before_at,
+                membership: before,
+            },
+            LoggedMembership {
+                index: 9,
+                membership: after,
+            },
+            commit,
+            Some(commit_term),
         )
     }
 
@@ -186,19 +213,19 @@ mod tests {
     #[test]
     fn the_active_membership_comes_from_the_log() {
         assert_eq!(
-            check_active(N1, 4, (5, 9), |_| false),
+            check_active(N1, 4, 5, 9, |_| false),
             Ok(()),
             "the entry is compacted"
         );
-        assert_eq!(check_active(N1, 7, (5, 9), |index| index == 7), Ok(()));
+        assert_eq!(check_active(N1, 7, 5, 9, |index| index == 7), Ok(()));
         let replaced = Violation::MembershipNotInLog {
             node: N1,
             since: 7,
             last: 9,
         };
-        assert_eq!(check_active(N1, 7, (5, 9), |_| false), Err(replaced));
+        assert_eq!(check_active(N1, 7, 5, 9, |_| false), Err(replaced));
         assert!(
-            check_active(N1, 10, (5, 9), |_| true).is_err(),
+            check_active(N1, 10, 5, 9, |_| true).is_err(),
             "the entry was truncated"
         );
     }

@@ -711,7 +711,8 @@ impl Checkers {
     pub(crate) fn check_service_calls(
         &mut self,
         node: &Node,
-        (operation, effect): (&Committed, Effect),
+        operation: &Committed,
+        effect: Effect,
         calls: &[RecordedCall],
         applier: &mut Applier,
     ) -> Result {
@@ -796,7 +797,7 @@ impl Checkers {
 
         let version = applier.service().version();
         self.same_state
-            .check_hash((id, version), index, same_state::hash_of(applier))
+            .check_hash(id, version, index, same_state::hash_of(applier))
     }
 
     /// Checks a direct read that a node answers after executing the log up to `applied`.
@@ -1078,7 +1079,7 @@ impl Checkers {
             log.get(index)
                 .is_some_and(|record| record.entry.kind == EntryKind::Membership)
         };
-        changes::check_active(id, active_index, (log.first(), log.last()), is_membership)?;
+        changes::check_active(id, active_index, log.first(), log.last(), is_membership)?;
 
         let is_leader = consensus.role() == Role::Leader;
         let has_unchecked_proposal = is_leader && active_index > seen.proposed_membership_index;
@@ -1096,19 +1097,14 @@ impl Checkers {
                 self.epochs.check_committed(id, membership)?;
             }
 
+            let current = changes::LoggedMembership { index, membership };
             let is_new_proposal = is_leader
                 && index > seen.proposed_membership_index
                 && log.term_at(index) == Some(term);
             if is_new_proposal && let Some(previous) = previous {
-                changes::check_proposal(
-                    id,
-                    term,
-                    previous,
-                    (index, membership),
-                    (commit, log.term_at(commit)),
-                )?;
+                changes::check_proposal(id, term, previous, current, commit, log.term_at(commit))?;
             }
-            previous = Some((index, membership));
+            previous = Some(current);
         }
 
         if is_leader {

@@ -24,12 +24,20 @@ use r2p2::{Address, Instant};
 use super::violation::{Result, Violation};
 use crate::bundles;
 
+/// The first packet that a client sent for an operation.
+#[derive(Clone, Copy, Debug)]
+pub struct FirstPacket {
+    /// The packet's header.
+    pub header: Header,
+    /// When it was sent, on the client's clock.
+    pub sent_at: Instant,
+}
+
 /// One client's operations in flight. Times are on the client's clock.
 #[derive(Debug)]
 pub struct Outcomes {
     client: usize,
-    /// Header and send time of each operation's first packet.
-    in_flight: BTreeMap<Ticket, (Header, Instant)>,
+    in_flight: BTreeMap<Ticket, FirstPacket>,
     /// The datagram being handled, and its source.
     current_datagram: Option<(Address, Bytes)>,
     /// Operations that `current_datagram` answers.
@@ -50,15 +58,21 @@ impl Outcomes {
         }
     }
 
-    /// Returns the header and send time of an in-flight operation's first packet.
-    pub fn first_packet(&self, ticket: Ticket) -> Option<&(Header, Instant)> {
+    /// Returns an in-flight operation's first packet.
+    pub fn first_packet(&self, ticket: Ticket) -> Option<&FirstPacket> {
         self.in_flight.get(&ticket)
     }
 
     /// Checks the first packet of each transmission of an operation.
     pub fn check_sent(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
-        let (first, first_sent_at) = *self.in_flight.entry(ticket).or_insert((*header, now));
-        if header.extensions.session.is_none() && first_sent_at < now {
+        let FirstPacket {
+            header: first,
+            sent_at,
+        } = *self.in_flight.entry(ticket).or_insert(FirstPacket {
+            header: *header,
+            sent_at: now,
+        });
+        if header.extensions.session.is_none() && sent_at < now {
             return self.violation(format!("retransmitted the sessionless {ticket:?}"));
         }
         if !refers_to(header, &first) || header.extensions.cluster != first.extensions.cluster {
@@ -88,7 +102,9 @@ impl Outcomes {
             }
 
             if let Some(ticket) = ticket_of(&reply)
-                && let Some((request, _)) = self.in_flight.get(&ticket)
+                && let Some(FirstPacket {
+                    header: request, ..
+                }) = self.in_flight.get(&ticket)
                 && refers_to(&reply, request)
                 && extensions.cluster == request.extensions.cluster
                 && extensions.session.is_some() == request.extensions.session.is_some()
@@ -102,7 +118,10 @@ impl Outcomes {
     /// Checks that the client's `position` covers an executed operation. Call this before
     /// [`check_completion`](Self::check_completion).
     pub fn check_position(&self, completion: &Completion, position: Position) -> Result {
-        let Some((request, _)) = self.in_flight.get(&completion.ticket) else {
+        let Some(FirstPacket {
+            header: request, ..
+        }) = self.in_flight.get(&completion.ticket)
+        else {
             return Ok(());
         };
         let is_executed = matches!(
@@ -135,7 +154,7 @@ impl Outcomes {
         let Completion {
             ticket, outcome, ..
         } = completion;
-        let request = self.in_flight.remove(ticket).map(|(request, _)| request);
+        let request = self.in_flight.remove(ticket).map(|first| first.header);
         let got_reply = |status, reply: Option<&Bytes>| {
             request.is_some_and(|request| self.has_reply(&request, completion, status, reply))
         };
@@ -210,8 +229,13 @@ impl Outcomes {
             return self.violation(format!("ignored the reply to {ticket:?}"));
         }
 
-        let is_stale =
-            |(request, _): &(Header, _)| request.extensions.cluster.is_some_and(|id| id != cluster);
+        let is_stale = |first: &FirstPacket| {
+            first
+                .header
+                .extensions
+                .cluster
+                .is_some_and(|id| id != cluster)
+        };
         let has_switched = std::mem::replace(&mut self.cluster, cluster) != cluster;
         if has_switched && self.in_flight.values().any(is_stale) {
             return self.violation("kept an operation for a replaced cluster".to_owned());

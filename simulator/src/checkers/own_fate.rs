@@ -13,6 +13,7 @@ use r2p2::Instant;
 use r2p2::client::{Class, Ticket};
 use r2p2::wire::{Header, MessageType, Session};
 
+use super::bundled::SessionSeq;
 use super::recent::trim_history;
 use super::violation::{Result, Violation};
 use crate::bundles;
@@ -24,7 +25,7 @@ pub struct OwnFate {
     pending: BTreeMap<Ticket, Submitted>,
     deadlines: BTreeSet<(Instant, Ticket)>,
     /// Session id and seq of each operation that was sent.
-    session_seqs: BTreeMap<Ticket, (u64, u64)>,
+    session_seqs: BTreeMap<Ticket, SessionSeq>,
 }
 
 #[derive(Debug)]
@@ -71,7 +72,7 @@ impl OwnFate {
     }
 
     /// Returns an operation's session id and seq, if it was sent in a session.
-    pub fn session_seq(&self, ticket: Ticket) -> Option<(u64, u64)> {
+    pub fn session_seq(&self, ticket: Ticket) -> Option<SessionSeq> {
         self.session_seqs.get(&ticket).copied()
     }
 
@@ -95,7 +96,7 @@ impl OwnFate {
                 continue;
             }
 
-            let session_seq = (session.client, session.seq);
+            let session_seq = SessionSeq::from(session);
             let ticket = ticket_of(&header);
             let is_current = match ticket {
                 Some(ticket) => {

@@ -21,7 +21,7 @@ use r2p2::{Address, invariant};
 
 use super::violation::{Result, Violation};
 use crate::bundles;
-use crate::probe::{Action, CallResult, RecordedCall};
+use crate::probe::{Action, CallResult, RecordedCall, RecordedCalls};
 
 /// The error describes the violated rule.
 type RuleResult = std::result::Result<(), String>;
@@ -31,14 +31,21 @@ type RuleResult = std::result::Result<(), String>;
 pub struct Replies {
     node: NodeId,
     expected: VecDeque<Owed>,
-    /// The last entry whose reply address was overridden, and the override.
-    address_override: Option<(LogIndex, Address)>,
+    address_override: Option<AddressOverride>,
+}
+
+/// The last entry whose reply address was overridden.
+#[derive(Clone, Copy, Debug)]
+struct AddressOverride {
+    index: LogIndex,
+    address: Address,
 }
 
 #[derive(Debug)]
 struct Owed {
     to: Address,
     rid: u16,
+    /// The session id and seq, unless the request is sessionless.
     name: Option<(u64, u64)>,
     contents: Contents,
 }
@@ -150,7 +157,7 @@ impl Replies {
         &mut self,
         work: &Work,
         effect: Effect,
-        calls: Option<&[RecordedCall]>,
+        calls: Option<&RecordedCalls>,
         applier: &Applier,
     ) -> Result {
         let checked = match work {
@@ -165,7 +172,10 @@ impl Replies {
                 Ok(())
             }
             Work::ReplyAt(index, address) => {
-                self.address_override = Some((*index, *address));
+                self.address_override = Some(AddressOverride {
+                    index: *index,
+                    address: *address,
+                });
                 Ok(())
             }
             _ => Ok(()),
@@ -182,7 +192,7 @@ impl Replies {
         &mut self,
         operation: &Committed,
         effect: Effect,
-        calls: Option<&[RecordedCall]>,
+        calls: Option<&RecordedCalls>,
         applier: &Applier,
     ) -> RuleResult {
         let Committed {
@@ -240,7 +250,7 @@ impl Replies {
             return Ok(());
         }
         let to = match self.address_override {
-            Some((translated_index, address)) if translated_index == index => address,
+            Some(overridden) if overridden.index == index => overridden.address,
             _ => request.client,
         };
         self.expect_reply(&request, to, contents);
@@ -280,7 +290,7 @@ impl Replies {
     fn check_direct_read(
         &mut self,
         read: &DirectRead,
-        calls: Option<&[RecordedCall]>,
+        calls: Option<&RecordedCalls>,
         applier: &Applier,
     ) -> RuleResult {
         let DirectRead {
@@ -403,20 +413,25 @@ impl Replies {
 fn check_request_call<'a>(
     request: &RequestHead,
     expected: Option<Action>,
-    calls: Option<&'a [RecordedCall]>,
+    calls: Option<&'a RecordedCalls>,
     applier: &Applier,
 ) -> std::result::Result<Option<&'a RecordedCall>, String> {
     let Some(calls) = calls else { return Ok(None) };
 
+    // A read that panics is answered with an error, but has no completed call.
+    let expected = match expected {
+        Some(Action::Read(_)) if calls.has_unfinished_read => None,
+        expected => expected,
+    };
     let mut requests = calls
+        .completed
         .iter()
         .filter(|recorded| matches!(recorded.call.action, Action::Write(_) | Action::Read(_)));
     let recorded = requests.next();
     let is_expected = recorded.map(|recorded| &recorded.call.action) == expected.as_ref()
         && requests.next().is_none();
-    // A call that panics isn't recorded.
     invariant!(
-        is_expected || applier.counters().reads_panicked > 0,
+        is_expected,
         "the service must receive exactly the executed requests"
     );
 

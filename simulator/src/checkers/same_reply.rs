@@ -16,6 +16,7 @@ use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::wire::{Header, MessageType, ReplyStatus};
 
+use super::bundled::SessionSeq;
 use super::recent::{HISTORY_MAX, Recent};
 use super::violation::{Result, Violation};
 use crate::bundles;
@@ -28,7 +29,7 @@ type ReplyKey = (u64, u64, Option<LogIndex>);
 #[derive(Debug, Default)]
 pub struct SameReply {
     replies: Recent<ReplyKey, Reply, HISTORY_MAX>,
-    reads: Recent<(u64, u64), (), HISTORY_MAX>,
+    reads: Recent<SessionSeq, (), HISTORY_MAX>,
     /// Reads in the middle of a bundle, with their second reply once it has been seen.
     mid_bundle_reads: Recent<ReplyKey, Option<Vec<u8>>, HISTORY_MAX>,
 }
@@ -47,8 +48,7 @@ impl SameReply {
         if entry.read_only
             && let Some(session) = entry.request.session
         {
-            self.reads
-                .get_or_insert_with((session.client, session.seq), || ());
+            self.reads.get_or_insert_with(session.into(), || ());
         }
     }
 
@@ -91,7 +91,7 @@ impl SameReply {
         let client = session.client;
         let seq = session.seq;
         let index = header.extensions.entry_index;
-        let is_read = self.reads.contains(&(client, seq));
+        let is_read = self.reads.contains(&session.into());
         // Ignore the body of the reply that opens a session, because only its first copy says
         // what's wrong with the client.
         let body = if index == Some(client) { &[] } else { payload };

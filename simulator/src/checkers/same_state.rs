@@ -24,12 +24,7 @@ pub struct SameState {
 
 impl SameState {
     /// Checks that all builds of this `version` have the same state hash at `index`.
-    pub fn check_hash(
-        &mut self,
-        (node, version): (NodeId, u32),
-        index: LogIndex,
-        hash: u64,
-    ) -> Result {
+    pub fn check_hash(&mut self, node: NodeId, version: u32, index: LogIndex, hash: u64) -> Result {
         if self.exempt.contains(&node) {
             return Ok(());
         }
@@ -104,7 +99,7 @@ mod tests {
     fn equal_states_are_accepted() {
         let mut checker = SameState::default();
         for (node, index, hash) in [(N1, 1, 10), (N1, 2, 20), (N2, 1, 10), (N2, 2, 20)] {
-            assert_eq!(checker.check_hash((node, 1), index, hash), Ok(()));
+            assert_eq!(checker.check_hash(node, 1, index, hash), Ok(()));
         }
     }
 
@@ -122,16 +117,16 @@ mod tests {
     #[test]
     fn a_different_state_is_found() {
         let mut checker = SameState::default();
-        assert_eq!(checker.check_hash((N1, 1), 1, 10), Ok(()));
+        assert_eq!(checker.check_hash(N1, 1, 1, 10), Ok(()));
         let differ = Violation::StatesDiffer {
             node: N2,
             index: 1,
             found: 11,
             known: 10,
         };
-        assert_eq!(checker.check_hash((N2, 1), 1, 11), Err(differ));
+        assert_eq!(checker.check_hash(N2, 1, 1, 11), Err(differ));
         assert_eq!(
-            checker.check_hash((N2, 2), 1, 11),
+            checker.check_hash(N2, 2, 1, 11),
             Ok(()),
             "a build of another version"
         );

@@ -20,6 +20,7 @@ use r2p2::Instant;
 use r2p2::client::{Client, ClientConfig, Event, Outcome};
 use r2p2::wire::{Header, MessageType, Packet, Policy, ReplyStatus, Sack};
 
+use super::outcomes::FirstPacket;
 use super::violation::{Result, Violation};
 
 /// Lower bound on the retransmission timeout for keep-alives.
@@ -202,10 +203,10 @@ impl SessionUse {
         self.require(used.is_some(), id, "opened a session without a reply")
     }
 
-    /// Records the outcome of an operation, given its first packet and when that was sent.
+    /// Records the outcome of an operation, given its first packet.
     pub fn on_completion(
         &mut self,
-        (header, sent_at): &(Header, Instant),
+        FirstPacket { header, sent_at }: &FirstPacket,
         outcome: &Outcome,
         config: &ClientConfig,
     ) {

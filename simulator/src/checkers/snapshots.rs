@@ -196,7 +196,7 @@ impl Snapshots {
         let mut remembered: Vec<Digest> = meta
             .sessionless
             .iter()
-            .map(|(_, identity, _)| *identity)
+            .map(|write| write.identity)
             .collect();
         let is_executed = |identity: &Digest| match self.writes.get(identity) {
             Some(write) => write.first_executed_index.is_some_and(|at| at <= index),

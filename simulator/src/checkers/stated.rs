@@ -14,6 +14,7 @@ use hovercraft_core::{ClusterId, LogIndex, NodeId, Term};
 use r2p2::Address;
 use r2p2::wire::{Header, MessageType, Packet};
 
+use super::bundled::SessionSeq;
 use super::recent::{HISTORY_MAX, Recent};
 use super::violation::{Result, Violation};
 use crate::bundles;
@@ -21,7 +22,7 @@ use crate::bundles;
 /// What clients have sent for each operation in a session.
 #[derive(Debug, Default)]
 pub struct Stated {
-    operations: Recent<(u64, u64), SentRequest, HISTORY_MAX>,
+    operations: Recent<SessionSeq, SentRequest, HISTORY_MAX>,
     /// Additional source addresses of a request, as behind NAT. Keyed by session and rid rather
     /// than seq, because encryption hides all but the first operation of a bundle.
     translated: Recent<(u64, u16, Address), (), HISTORY_MAX>,
@@ -79,7 +80,7 @@ impl Stated {
             return;
         }
 
-        let key = (session.client, session.seq);
+        let key = SessionSeq::from(session);
         let stated = self.operations.get_or_insert_with(key, || SentRequest {
             from,
             rid: header.rid,
@@ -109,7 +110,7 @@ impl Stated {
 
         if header.kind == MessageType::Request
             && let Some(session) = header.extensions.session
-            && self.operations.contains(&(session.client, session.seq))
+            && self.operations.contains(&session.into())
         {
             self.record_sent(from, packet);
         }
@@ -130,7 +131,7 @@ impl Stated {
     ) -> Result {
         let stated = request
             .session
-            .and_then(|session| self.operations.get(&(session.client, session.seq)));
+            .and_then(|session| self.operations.get(&session.into()));
         let Some(&SentRequest {
             executed_before: after,
             newest,
@@ -171,7 +172,7 @@ impl Stated {
         let Some(session) = request.session else {
             return Ok(());
         };
-        let Some(stated) = self.operations.get(&(session.client, session.seq)) else {
+        let Some(stated) = self.operations.get(&session.into()) else {
             return Ok(());
         };
 

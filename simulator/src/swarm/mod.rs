@@ -35,11 +35,11 @@ mod verdict;
 mod workload;
 
 pub use case::Case;
-pub use case::overrides::Overrides;
-pub use options::{Fault, FaultId, FaultKind, Options, Schemas};
+pub use case::overrides::{OverrideError, Overrides};
+pub use options::{Fault, FaultId, FaultKind, Options, Schemas, UnknownFault};
 pub use phases::FurtherPhases;
 pub use report::Report;
-pub use search::explorer::Explorer;
+pub use search::explorer::{Explorer, PlannedRun};
 pub use seeds::seed_of;
 pub use timing::{HEAL_BOUND, POLL_INTERVAL};
 pub use verdict::{Verdict, VerdictKind};

@@ -103,7 +103,7 @@ impl Simulation {
     /// Parses a [`Case`] from its `Display` format. Fails if an option or value is unknown, or the
     /// seed is missing.
     pub fn parse(&self, text: &str) -> Result<Case, String> {
-        Case::parse(&self.features(), text)
+        Case::parse(&self.features(), text).map_err(|error| error.to_string())
     }
 
     /// Formats `case` as command-line arguments, listing the enabled features instead of the

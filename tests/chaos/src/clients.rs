@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hovercraft_commands::checked::{CheckedLoad, Clients, Plan, Progress};
+use hovercraft_commands::checked::{CheckedLoad, Clients, Crashes, Plan, Progress};
 use hovercraft_config::ClientOptions;
 use hovercraft_kv::checked::{Load, Mix, Shares};
 use r2p2_udp::Clock;
@@ -55,7 +55,10 @@ pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
         in_flight: setup.in_flight,
         options: Box::new(options),
         may_submit: Box::new(may_submit),
-        crashes: Some((CRASH_ONCE_IN, seed)),
+        crashes: Some(Crashes {
+            one_in: CRASH_ONCE_IN,
+            seed,
+        }),
         reads_with_new_client: true,
     })
 }

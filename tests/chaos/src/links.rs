@@ -154,10 +154,22 @@ mod tests {
         ]);
         let second = links.add(vec![rule(Host::Node(2), Host::Clients, Cast::Any, 100)]);
         let expected = [
-            r#"oifname "v-n2" ip saddr & 255.255.0.255 == 10.77.0.1 ip daddr 224.0.0.0/4 counter name multicast drop"#,
-            r#"oifname "v-n3" ip saddr & 255.255.0.255 == 10.77.0.100 ip daddr != 224.0.0.0/4 numgen random mod 100 < 7 counter name unicast drop"#,
-            r#"oifname "v-nat" ip saddr & 255.255.0.255 == 10.77.0.2 ip daddr 224.0.0.0/4 counter name multicast drop"#,
-            r#"oifname "v-nat" ip saddr & 255.255.0.255 == 10.77.0.2 ip daddr != 224.0.0.0/4 counter name unicast drop"#,
+            concat!(
+                r#"oifname "v-n2" ip saddr & 255.255.0.255 == 10.77.0.1 "#,
+                "ip daddr 224.0.0.0/4 counter name multicast drop",
+            ),
+            concat!(
+                r#"oifname "v-n3" ip saddr & 255.255.0.255 == 10.77.0.100 "#,
+                "ip daddr != 224.0.0.0/4 numgen random mod 100 < 7 counter name unicast drop",
+            ),
+            concat!(
+                r#"oifname "v-nat" ip saddr & 255.255.0.255 == 10.77.0.2 "#,
+                "ip daddr 224.0.0.0/4 counter name multicast drop",
+            ),
+            concat!(
+                r#"oifname "v-nat" ip saddr & 255.255.0.255 == 10.77.0.2 "#,
+                "ip daddr != 224.0.0.0/4 counter name unicast drop",
+            ),
         ];
         assert_eq!(rules(&links), expected);
 

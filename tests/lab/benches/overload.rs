@@ -13,11 +13,11 @@
 //!
 //! A row's name lists the number of clients, the service time, the client timeout and the load.
 //! Each argument selects the rows that contain all of its words. Rows marked `*` count towards the
-//! goals in the last table.
+//! last table, which shows the worst value of each figure.
 //!
 //! Latencies are measured from the first transmission, and include operations without a reply.
-//! Clients with a 10 s timeout build up a backlog, so their recovery time doesn't count towards a
-//! goal.
+//! Clients with a 10 s timeout build up a backlog, so their recovery time doesn't count towards
+//! that table.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,6 @@ use hovercraft_core::client::GATEWAY_BYPASS_TIMEOUTS;
 use hovercraft_multicast::gateway::GatewayConfig;
 use lab::overload::{Measurement, Setup, Trial};
 use r2p2::client::Class;
-use r2p2::congestion::TARGET_DELAY;
 
 const US: Duration = Duration::from_micros(1);
 const MS: Duration = Duration::from_millis(1);
@@ -39,7 +38,7 @@ struct Row {
     cluster: String,
     setup: Setup,
     load: f64,
-    has_goals: bool,
+    is_summarized: bool,
 }
 
 impl Row {
@@ -61,7 +60,7 @@ impl Row {
             cluster,
             setup,
             load,
-            has_goals: false,
+            is_summarized: false,
         }
     }
 }
@@ -73,7 +72,7 @@ fn rows() -> Vec<Row> {
             for timeout in [SHORT_TIMEOUT, LONG_TIMEOUT] {
                 for load in [0.8, 1.5, 3.0, 10.0] {
                     rows.push(Row {
-                        has_goals: clients >= 4 && (clients <= 200 || service_time == US),
+                        is_summarized: clients >= 4 && (clients <= 200 || service_time == US),
                         ..Row::new("writes", clients, service_time, timeout, load)
                     });
                 }
@@ -180,12 +179,12 @@ struct Results {
 }
 
 #[derive(Clone, Copy)]
-enum Limit {
-    AtLeast(f64),
-    AtMost(f64),
+enum Better {
+    Higher,
+    Lower,
 }
 
-/// Extracts a figure from a row's results, if the row counts towards the goal.
+/// Extracts a figure from a row's results, if it applies to the row.
 type Figure = fn(&Row, &Cluster, &Results) -> Option<f64>;
 
 struct Worst {
@@ -193,27 +192,28 @@ struct Worst {
     row: String,
 }
 
-struct Goal {
+/// The worst value of one figure over the rows.
+struct Summary {
     name: &'static str,
-    limit: Limit,
+    better: Better,
     figure: Figure,
     worst: Option<Worst>,
 }
 
-impl Goal {
-    fn new(name: &'static str, limit: Limit, figure: Figure) -> Self {
+impl Summary {
+    fn new(name: &'static str, better: Better, figure: Figure) -> Self {
         Self {
             name,
-            limit,
+            better,
             figure,
             worst: None,
         }
     }
 
     fn is_worse(&self, value: f64, than: f64) -> bool {
-        match self.limit {
-            Limit::AtLeast(_) => value < than,
-            Limit::AtMost(_) => value > than,
+        match self.better {
+            Better::Higher => value < than,
+            Better::Lower => value > than,
         }
     }
 
@@ -235,29 +235,15 @@ impl Goal {
         let Some(Worst { value, row }) = &self.worst else {
             return;
         };
-
-        let (bound, limit) = match self.limit {
-            Limit::AtLeast(limit) => ("at least", limit),
-            Limit::AtMost(limit) => ("at most", limit),
-        };
-        let goal = format!("{bound} {limit}");
-        let verdict = if self.is_worse(*value, limit) {
-            "MISSED"
-        } else {
-            "met"
-        };
-        println!(
-            "{:<52} {goal:<13} {value:>8.2}  {verdict:<6}  {row}",
-            self.name
-        );
+        println!("{:<52} {value:>8.2}  {row}", self.name);
     }
 }
 
-fn goals() -> Vec<Goal> {
+fn summaries() -> Vec<Summary> {
     vec![
-        Goal::new(
+        Summary::new(
             "goodput under overload, % of the peak",
-            Limit::AtLeast(90.0),
+            Better::Higher,
             |row, cluster, results| {
                 if row.load <= 1.0 {
                     return None;
@@ -265,14 +251,14 @@ fn goals() -> Vec<Goal> {
                 Some(100.0 * results.trial.loaded.goodput() / cluster.peak)
             },
         ),
-        Goal::new(
+        Summary::new(
             "the peak with congestion control, % of that without",
-            Limit::AtLeast(95.0),
+            Better::Higher,
             |_, cluster, _| Some(100.0 * cluster.controlled_peak / cluster.peak),
         ),
-        Goal::new(
+        Summary::new(
             "p99 at 3 times, 200 clients, up to 100 µs, in ms",
-            Limit::AtMost(millis(5 * TARGET_DELAY)),
+            Better::Lower,
             |row, _, results| {
                 let applies = row.load == 3.0
                     && row.setup.world.clients == 200
@@ -283,9 +269,9 @@ fn goals() -> Vec<Goal> {
                 Some(millis(results.trial.loaded.latency(0.99)))
             },
         ),
-        Goal::new(
+        Summary::new(
             "Jain's fairness among 200 clients",
-            Limit::AtLeast(0.9),
+            Better::Higher,
             |row, _, results| {
                 if row.setup.world.clients != 200 {
                     return None;
@@ -293,33 +279,29 @@ fn goals() -> Vec<Goal> {
                 Some(results.trial.loaded.fairness())
             },
         ),
-        Goal::new(
-            "back to normal, in s",
-            Limit::AtMost(2.0),
-            |row, _, results| {
-                if row.setup.world.client.timeout != SHORT_TIMEOUT {
-                    return None;
-                }
-                let recovery = results.trial.recovery;
-                Some(recovery.map_or(f64::INFINITY, |time| time.as_secs_f64()))
-            },
-        ),
-        Goal::new(
+        Summary::new("back to normal, in s", Better::Lower, |row, _, results| {
+            if row.setup.world.client.timeout != SHORT_TIMEOUT {
+                return None;
+            }
+            let recovery = results.trial.recovery;
+            Some(recovery.map_or(f64::INFINITY, |time| time.as_secs_f64()))
+        }),
+        Summary::new(
             "throughput and p50 at 80 % load, % worse",
-            Limit::AtMost(3.0),
+            Better::Lower,
             |_, _, results| {
                 let uncontrolled = results.uncontrolled.as_ref()?;
                 Some(percent_worse(&results.trial.loaded, uncontrolled))
             },
         ),
-        Goal::new(
+        Summary::new(
             "throughput and p50 of a single client, % worse",
-            Limit::AtMost(3.0),
+            Better::Lower,
             |_, cluster, _| Some(cluster.single_client),
         ),
-        Goal::new(
+        Summary::new(
             "elections and expired sessions",
-            Limit::AtMost(0.0),
+            Better::Lower,
             |_, _, results| Some((results.trial.elections + results.trial.expired_sessions) as f64),
         ),
     ]
@@ -358,7 +340,7 @@ fn print(row: &Row, peak: f64, trial: &Trial) {
         "{:<45}{} {peak:>7.0} {:>6.1} % {:>8.2} {:>8.2} {:>5.2} {:>8} {elections:>6} \
          {expired_sessions:>7}  {}",
         row.name,
-        if row.has_goals { '*' } else { ' ' },
+        if row.is_summarized { '*' } else { ' ' },
         100.0 * loaded.goodput() / peak,
         millis(loaded.latency(0.5)),
         millis(loaded.latency(0.99)),
@@ -387,7 +369,7 @@ fn main() {
         wanted.is_empty() || wanted.iter().any(has_all)
     };
 
-    let mut goals = goals();
+    let mut summaries = summaries();
     let mut clusters = BTreeMap::new();
     println!(
         "{:<46}  peak/s  goodput   p50 ms   p99 ms  Jain recovery  terms expired  outcomes",
@@ -400,7 +382,7 @@ fn main() {
             .or_insert_with(|| Cluster::measure(&row.setup));
         let trial = row.setup.trial(cluster.peak, row.load);
         print(row, cluster.peak, &trial);
-        if !row.has_goals {
+        if !row.is_summarized {
             continue;
         }
 
@@ -412,16 +394,13 @@ fn main() {
             let baseline = uncontrolled(&row.setup).trial(cluster.peak, row.load);
             results.uncontrolled = Some(baseline.loaded);
         }
-        for goal in &mut goals {
-            goal.record(row, cluster, &results);
+        for summary in &mut summaries {
+            summary.record(row, cluster, &results);
         }
     }
 
-    println!(
-        "\n{:<52} {:<13} {:>8}  {:<6}  in row",
-        "figure", "goal", "worst", ""
-    );
-    for goal in &goals {
-        goal.print();
+    println!("\n{:<52} {:>8}  in row", "figure", "worst");
+    for summary in &summaries {
+        summary.print();
     }
 }

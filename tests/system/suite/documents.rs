@@ -126,8 +126,7 @@ fn a_citation_ends_before_the_punctuation_that_follows_it() {
 #[test]
 fn every_attack_in_the_table_of_attackers_names_its_tests() {
     let document = read(&root().join("docs/operations/security.md"));
-    let mut tests = BTreeSet::new();
-    functions(&root(), &mut tests);
+    let tests = functions(&root());
     let cells: Vec<_> = document
         .lines()
         .filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next())
@@ -170,25 +169,21 @@ fn read(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
 }
 
-/// Collects the names of all functions under `folder`, including tests.
-fn functions(folder: &Path, all: &mut BTreeSet<String>) {
-    for entry in fs::read_dir(folder)
-        .expect("the sources are readable")
-        .flatten()
-    {
-        let path = entry.path();
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if path.is_dir() && name != "target" && !name.starts_with('.') {
-            functions(&path, all);
-        } else if name.ends_with(".rs") {
-            let text = read(&path);
-            let names = text
-                .split("fn ")
-                .skip(1)
-                .filter_map(|rest| rest.split(['(', '<']).next());
-            all.extend(names.map(str::to_owned));
-        }
+/// Returns the names of all functions under `folder`, including tests.
+fn functions(folder: &Path) -> BTreeSet<String> {
+    let mut files = Vec::new();
+    find_files(folder, "rs", &mut files);
+
+    let mut all = BTreeSet::new();
+    for file in files {
+        let text = read(&file);
+        let names = text
+            .split("fn ")
+            .skip(1)
+            .filter_map(|rest| rest.split(['(', '<']).next());
+        all.extend(names.map(str::to_owned));
     }
+    all
 }
 
 /// Collects the files with `extension` under `directory`, skipping hidden and build directories.

@@ -31,7 +31,13 @@ pub(crate) const PROOF: u8 = 0x04;
 
 /// Identifies a packet stream by key name and salt. The salt alone is visible on the network, so
 /// another client could claim it first.
-pub(crate) type SaltId = (u128, u64);
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) struct SaltId {
+    /// The first 16 bytes of the seal, with the flags cleared.
+    head: u128,
+    /// The next 8 bytes.
+    tail: u64,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Seal([u8; SEALED_KEY_LEN]);
@@ -81,10 +87,10 @@ impl Seal {
     #[inline]
     pub(crate) fn salt_id(&self) -> SaltId {
         let flags_mask: u128 = 0xff << (8 * FLAGS);
-        (
-            u128::from_le_bytes(self.field(0)) & !flags_mask,
-            u64::from_le_bytes(self.field(16)),
-        )
+        SaltId {
+            head: u128::from_le_bytes(self.field(0)) & !flags_mask,
+            tail: u64::from_le_bytes(self.field(16)),
+        }
     }
 
     pub(crate) const fn has_flag(&self, flag: u8) -> bool {

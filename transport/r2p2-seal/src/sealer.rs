@@ -26,6 +26,13 @@ pub struct Batch {
     pub random: u64,
 }
 
+/// Identifies a sealed packet among those of its sender.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct PacketId {
+    pub(crate) salt: Salt,
+    pub(crate) number: u32,
+}
+
 #[derive(Debug)]
 struct Sequence {
     salt: Salt,
@@ -117,11 +124,11 @@ impl Sealer {
         }
     }
 
-    pub(crate) const fn last_sealed(&self) -> (Salt, u32) {
-        (
-            self.sequence.salt,
-            self.sequence.next_number.saturating_sub(1),
-        )
+    pub(crate) const fn last_sealed(&self) -> PacketId {
+        PacketId {
+            salt: self.sequence.salt,
+            number: self.sequence.next_number.saturating_sub(1),
+        }
     }
 
     pub(crate) const fn retire_salt(&mut self) {

@@ -11,7 +11,9 @@ use std::process::ExitCode;
 use hovercraft::client::ClientOptions;
 use hovercraft::command::{ClusterArgs, Failure, StopSignals, say};
 use hovercraft_commands::command::start_logging;
-use hovercraft_redis::{FrontEnd, Options, configure, password};
+use hovercraft_redis::{
+    AnnouncedAddress, FrontEnd, Options, TlsFiles, UserFile, configure, password,
+};
 
 /// Serve Redis clients from a cluster that runs the `redis` service, until Ctrl-C.
 ///
@@ -37,12 +39,12 @@ pub(super) struct Args {
     /// Require AUTH, and give this user the permissions of a key from `hovercraft key client`. Can
     /// be repeated.
     #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
-    user: Vec<(String, PathBuf)>,
+    user: Vec<UserFile>,
     /// Set the password of user NAME to the first line of FILE, instead of deriving it from the key
     /// file given with --user. Without --user, the `default` user accesses the cluster with this
     /// process's key. Can be repeated.
     #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
-    password: Vec<(String, PathBuf)>,
+    password: Vec<UserFile>,
     /// Serve all users and machines without a password [default: only this user and root on this
     /// machine].
     #[arg(long, conflicts_with_all = ["user", "password"])]
@@ -60,7 +62,7 @@ pub(super) struct Args {
     /// Master address to announce to Redis Sentinel clients. Set it behind NAT, or to match the
     /// name in a TLS certificate [default: the address the client connected to].
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_host)]
-    announce: Option<(String, u16)>,
+    announce: Option<AnnouncedAddress>,
     /// Require TLS, using this certificate chain (PEM). If the file is replaced, new connections
     /// use the new certificates.
     #[arg(long, value_name = "FILE", requires = "tls_key")]
@@ -123,7 +125,10 @@ fn serve(args: Args) -> Result<(), Failure> {
         sentinel_password: args.sentinel_password,
         master_name: args.master_name,
         announce: args.announce,
-        tls: args.tls_cert.zip(args.tls_key),
+        tls: args
+            .tls_cert
+            .zip(args.tls_key)
+            .map(|(chain, key)| TlsFiles { chain, key }),
         allows_debugging: args.enable_debug_command,
         memory_max: args.max_memory,
     };
@@ -140,20 +145,26 @@ fn serve(args: Args) -> Result<(), Failure> {
         .map_err(|error| Failure::new(format!("the socket to the cluster has failed: {error}")))
 }
 
-fn parse_user(text: &str) -> Result<(String, PathBuf), &'static str> {
+fn parse_user(text: &str) -> Result<UserFile, &'static str> {
     let (name, file) = text
         .split_once('=')
         .ok_or("expected a name and a file, such as shop=shop.key")?;
-    Ok((name.to_owned(), file.into()))
+    Ok(UserFile {
+        name: name.to_owned(),
+        path: file.into(),
+    })
 }
 
-fn parse_host(text: &str) -> Result<(String, u16), &'static str> {
+fn parse_host(text: &str) -> Result<AnnouncedAddress, &'static str> {
     const EXPECTED: &str = "expected a host and a port, such as redis-1:6379";
 
     let (host, port) = text.rsplit_once(':').ok_or(EXPECTED)?;
     let host = host.trim_matches(['[', ']']);
     match port.parse() {
-        Ok(port) if !host.is_empty() => Ok((host.to_owned(), port)),
+        Ok(port) if !host.is_empty() => Ok(AnnouncedAddress {
+            host: host.to_owned(),
+            port,
+        }),
         _ => Err(EXPECTED),
     }
 }

@@ -65,24 +65,51 @@ pub struct Options {
     pub client: ClientOptions,
     /// User names for `AUTH`, each with its cluster key file. If empty, the only user is `default`,
     /// which uses the front end's key.
-    pub users: Vec<(String, PathBuf)>,
+    pub users: Vec<UserFile>,
     /// User names with their password files. Any other user's password is derived from its key
     /// file, or isn't required if it has none.
-    pub passwords: Vec<(String, PathBuf)>,
+    pub passwords: Vec<UserFile>,
     /// The password file for `SENTINEL` commands. Without one, they don't require `AUTH`.
     pub sentinel_password: Option<PathBuf>,
     /// The master name that Sentinel clients look up.
     pub master_name: String,
     /// The master's host and port for Sentinel clients. Defaults to the address they connected to.
-    pub announce: Option<(String, u16)>,
-    /// PEM files with a certificate chain and its private key. If set, clients must use TLS.
-    pub tls: Option<(PathBuf, PathBuf)>,
+    pub announce: Option<AnnouncedAddress>,
+    /// If set, clients must use TLS.
+    pub tls: Option<TlsFiles>,
     /// Whether users with operator permission may run `DEBUG`.
     pub allows_debugging: bool,
     /// Whether to serve only local clients running as root or as this process's user.
     pub is_private: bool,
     /// Server memory usage, in bytes, above which commands that add data are rejected.
     pub memory_max: Option<u64>,
+}
+
+/// A user's key file or password file.
+#[derive(Clone, Debug)]
+pub struct UserFile {
+    /// The user name for `AUTH`.
+    pub name: String,
+    /// The path of the file.
+    pub path: PathBuf,
+}
+
+/// The address at which Sentinel clients are told to reach a front end.
+#[derive(Clone, Debug)]
+pub struct AnnouncedAddress {
+    /// A host name or IP address, without brackets.
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
+}
+
+/// The PEM files that a front end needs to serve TLS.
+#[derive(Clone, Debug)]
+pub struct TlsFiles {
+    /// The certificate chain.
+    pub chain: PathBuf,
+    /// The certificate's private key.
+    pub key: PathBuf,
 }
 
 /// A proxy between Redis clients and a cluster running the [`Redis`](crate::Redis) service.
@@ -117,7 +144,7 @@ impl Options {
             ));
         }
 
-        let announced_host = self.announce.iter().map(|(host, _)| host);
+        let announced_host = self.announce.iter().map(|address| &address.host);
         for name in announced_host.chain([&self.master_name]) {
             if name.len() > NAME_LEN_MAX || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
                 return invalid(format!(
@@ -145,7 +172,7 @@ impl FrontEnd {
         )?;
         let certificate = options
             .tls
-            .map(|(chain, key)| Certificate::load(&chain, &key))
+            .map(|files| Certificate::load(&files.chain, &files.key))
             .transpose()?;
 
         let poll = Poll::new()?;

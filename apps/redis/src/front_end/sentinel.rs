@@ -18,6 +18,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use r2p2::{DigestKey, digest_of};
 
+use super::AnnouncedAddress;
 use crate::listing::{HOSTS_MAX, Host, Listing, Reach};
 use crate::resp::{Command, write};
 
@@ -31,7 +32,7 @@ type Address = [String; 2];
 pub(super) struct Sentinel {
     listing: Listing,
     /// Overrides the address that clients connected to.
-    announced_address: Option<(String, u16)>,
+    announced_address: Option<AnnouncedAddress>,
     peers: Vec<Listing>,
     /// Log index of the last change reflected in `peers`, or `None` if we aren't listed yet.
     listed_at: Option<u64>,
@@ -75,11 +76,11 @@ impl Changes {
 impl Sentinel {
     pub(super) fn new(
         master: String,
-        announced: Option<(String, u16)>,
+        announced: Option<AnnouncedAddress>,
         machine: u64,
         port: u16,
     ) -> Self {
-        let port = announced.as_ref().map_or(port, |(_, port)| *port);
+        let port = announced.as_ref().map_or(port, |address| address.port);
         let own = Listing {
             master,
             machine,
@@ -112,7 +113,7 @@ impl Sentinel {
         let reach = self
             .announced_address
             .as_ref()
-            .map_or(reach, |(host, _)| Reach::Everywhere(host.clone()));
+            .map_or(reach, |address| Reach::Everywhere(address.host.clone()));
         let mut listing = Listing {
             reach,
             users: BTreeSet::new(),
@@ -239,11 +240,10 @@ impl Sentinel {
             connected_to: at, ..
         }: Client,
     ) -> Address {
-        let (host, port) = self
-            .announced_address
-            .clone()
-            .unwrap_or_else(|| (at.ip().to_canonical().to_string(), at.port()));
-        [host, port.to_string()]
+        match &self.announced_address {
+            Some(address) => [address.host.clone(), address.port.to_string()],
+            None => [at.ip().to_canonical().to_string(), at.port().to_string()],
+        }
     }
 
     /// Returns `None` if the client can't reach `peer`.
@@ -475,7 +475,11 @@ pub(super) mod tests {
     const HOST: Host = 9;
 
     pub(in crate::front_end) fn sentinel() -> Sentinel {
-        Sentinel::new("main".to_owned(), Some(("host".to_owned(), 7)), 0, 0)
+        let announced = AnnouncedAddress {
+            host: "host".to_owned(),
+            port: 7,
+        };
+        Sentinel::new("main".to_owned(), Some(announced), 0, 0)
     }
 
     fn client(ip: [u8; 4], has_queried_master: bool) -> Client {

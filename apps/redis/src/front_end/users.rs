@@ -10,6 +10,8 @@ use hovercraft_config::keys::{KeySource, KeyWatch};
 use hovercraft_config::trusted;
 use r2p2_seal::{Secret, is_equal};
 
+use super::UserFile;
+
 const RELOAD_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Derives the `AUTH` password for a key file. The password reveals nothing about the key.
@@ -129,15 +131,15 @@ impl Users {
     ///
     /// A user without an entry in `passwords` gets a password derived from its key.
     pub(super) fn load(
-        keys: &[(String, PathBuf)],
-        passwords: &[(String, PathBuf)],
+        keys: &[UserFile],
+        passwords: &[UserFile],
         sentinel: Option<&Path>,
     ) -> io::Result<Self> {
         let mut users: Vec<User> = Vec::new();
-        for (name, _) in keys.iter().chain(passwords) {
+        for UserFile { name, .. } in keys.iter().chain(passwords) {
             let [key_file, password_file] = [keys, passwords].map(|files| {
-                let (_, file) = files.iter().find(|(other, _)| other == name)?;
-                Some(file.as_path())
+                let file = files.iter().find(|file| file.name == *name)?;
+                Some(file.path.as_path())
             });
             // Without this check, a mistyped name would get the front end's own permissions.
             if key_file.is_none() && (name != "default" || !keys.is_empty()) {

@@ -21,9 +21,8 @@ pub(super) fn format_request(request: &Bytes) -> Option<Value> {
                 offset,
                 bytes,
             } = decode(piece).ok()?;
-            Some(
-                json!({ "connection": connection, "offset": offset, "piece": format_fragment(&bytes) }),
-            )
+            let piece = format_fragment(&bytes);
+            Some(json!({ "connection": connection, "offset": offset, "piece": piece }))
         }
         [STEP, ..] => {
             let (_, _token, step) = decode::<(u8, u64, Step)>(request).ok()?;

@@ -235,7 +235,8 @@ mod tests {
         ) {
             for bytes in parse(&stream, &[usize::MAX], 1 << 20).0 {
                 // Nodes run this check on every command, and would reject the whole request.
-                prop_assert_eq!(Parser::default().array_len(&bytes, usize::MAX), Ok(Some(bytes.len())));
+                let len = Parser::default().array_len(&bytes, usize::MAX);
+                prop_assert_eq!(len, Ok(Some(bytes.len())));
                 prop_assert_eq!(&write::array(&Vec::from_iter(read::strings(&bytes))), &bytes);
                 if let Ok(command) = Command::new(bytes) {
                     prop_assert_eq!(command.arguments().count(), command.len());

@@ -35,6 +35,7 @@ use bytes::Bytes;
 use hovercraft::config::ClusterConfig;
 use hovercraft::service::{BoxError, Reply, SnapshotView, StateMachine, decode, encode};
 use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
+use hovercraft_config::keys::KeyError;
 
 use crate::moving::step::{CHECK, STEP};
 use crate::request::{BURST_MAX, OVERHEAD_MAX, PIECE, Request};
@@ -69,12 +70,23 @@ pub struct Redis {
     node: u64,
 }
 
+/// Why [`Redis::start`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The cluster's key can't be loaded.
+    #[error("{0}")]
+    Key(KeyError),
+    /// No suitable server starts.
+    #[error("{0}")]
+    Server(io::Error),
+}
+
 impl Redis {
     /// Starts `redis-server` or `valkey-server` from `PATH`.
     ///
     /// # Errors
     /// Fails if the key can't be loaded or no suitable server starts. The message says what to do.
-    pub fn start(&mut self, config: &ClusterConfig) -> Result<(), String> {
+    pub fn start(&mut self, config: &ClusterConfig) -> Result<(), StartError> {
         // Without padding, glibc makes a system call for every page by which the log grows a
         // thread's heap. Each heap also retains this much freed memory.
         #[cfg(target_env = "gnu")]
@@ -85,13 +97,10 @@ impl Redis {
         self.node = RandomState::new().hash_one(0);
 
         // A secret seed keeps clients from crafting colliding keys.
-        let keys = config
-            .key_source()
-            .load()
-            .map_err(|error| error.to_string())?;
+        let keys = config.key_source().load().map_err(StartError::Key)?;
         let key = keys.map(|keys| keys.digest_key()).unwrap_or_default();
         let seed = r2p2::digest_of(&key, [u64::MAX; 3], b"redis hash tables").0;
-        let server = Server::start(seed).map_err(|error| error.to_string())?;
+        let server = Server::start(seed).map_err(StartError::Server)?;
         self.server = Some(server.into());
         Ok(())
     }

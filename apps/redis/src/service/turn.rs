@@ -9,7 +9,7 @@ use hovercraft::{Class, ClientId, Context, QueryContext};
 use hovercraft_core::service::stop_node;
 
 use super::expiries::{self, Expiries, Key};
-use super::import::{NOT_OPERATOR, REPLACED, Replicated, Staged};
+use super::import::{NOT_OPERATOR, REPLACED, Replicated, Staged, StreamError};
 use super::plan::Plan;
 use super::scripts::Scripts;
 use super::settings::Settings;
@@ -947,7 +947,7 @@ enum StepError {
     /// The step had no effect.
     Refused(&'static str),
     /// The copy has diverged from the source.
-    Broken(String),
+    Broken(StreamError),
 }
 
 /// Import steps. See [`import`](super::import) for the design.
@@ -1122,7 +1122,7 @@ impl Turn<'_> {
         self.output_budget = budget;
     }
 
-    fn replicate(&mut self, commands: &[Replicated]) -> Result<(), String> {
+    fn replicate(&mut self, commands: &[Replicated]) -> Result<(), StreamError> {
         // The source has already executed these, so lift the budget: we can't undo one because of
         // its reply's size.
         let budget = std::mem::replace(&mut self.output_budget, usize::MAX);
@@ -1132,7 +1132,7 @@ impl Turn<'_> {
     }
 
     /// Starts a new batch whenever a command needs the clock to advance.
-    fn replicate_batches(&mut self, mut commands: &[Replicated]) -> Result<(), String> {
+    fn replicate_batches(&mut self, mut commands: &[Replicated]) -> Result<(), StreamError> {
         while let Some(first) = commands.first() {
             self.advance_clock(first.micros());
             let count = 1 + commands[1..]
@@ -1149,12 +1149,10 @@ impl Turn<'_> {
             });
             for (command, position) in commands.iter().zip(positions) {
                 if let [b'-', error @ ..] = replies.get(position) {
-                    let name = command.arguments()[0].escape_ascii();
-                    let error = String::from_utf8_lossy(error);
-                    return Err(format!(
-                        "`{name}` of the source has failed in the cluster: {:.200}",
-                        error.trim_end()
-                    ));
+                    return Err(StreamError::CommandFailed {
+                        name: command.arguments()[0].to_vec(),
+                        reply: String::from_utf8_lossy(error).trim_end().to_owned(),
+                    });
                 }
             }
             commands = &commands[count..];

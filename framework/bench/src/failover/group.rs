@@ -29,7 +29,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
 const STATUS_SAMPLES: usize = 8;
 
-pub(super) const INTERRUPTED: &str = "interrupted";
+/// Why a run ended before its last repetition.
+#[derive(Debug)]
+pub(super) enum RunError {
+    /// A stop signal arrived.
+    Interrupted,
+    Failed(Failure),
+}
+
+impl From<Failure> for RunError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<RunError> for Failure {
+    fn from(error: RunError) -> Self {
+        match error {
+            RunError::Interrupted => interrupted(),
+            RunError::Failed(failure) => failure,
+        }
+    }
+}
 
 pub(super) struct Group<'a> {
     // Must be dropped before `hosts`, so that the processes exit before their network is removed.
@@ -40,8 +61,14 @@ pub(super) struct Group<'a> {
     events: &'a Events,
     clock: Clock,
     operator: Operator,
-    /// Elections won as of the last query, by node id and incarnation.
-    elections_won: BTreeMap<(u32, u32), u64>,
+    /// Elections won as of the last query.
+    elections_won: BTreeMap<Member, u64>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Member {
+    node: u32,
+    incarnation: u32,
 }
 
 struct Hosts<'a> {
@@ -136,7 +163,7 @@ impl<'a> Group<'a> {
     }
 
     /// Undoes the last fault, waits until the cluster is healthy, and returns the leader.
-    pub(super) fn heal(&mut self) -> Result<u16, Failure> {
+    pub(super) fn heal(&mut self) -> Result<u16, RunError> {
         for node in self.cluster.nodes.values() {
             node.signal(libc::SIGCONT);
         }
@@ -166,10 +193,11 @@ impl<'a> Group<'a> {
             }
             if self.clock.now() > deadline {
                 let logs: Vec<_> = self.cluster.nodes.values().map(Process::log_tail).collect();
-                return Err(Failure::new(format!(
+                let failure = Failure::new(format!(
                     "the cluster did not recover from a fault within {HEAL_TIMEOUT:?}"
                 ))
-                .means(format!("The nodes' logs end with:\n{}", logs.join("\n"))));
+                .means(format!("The nodes' logs end with:\n{}", logs.join("\n")));
+                return Err(failure.into());
             }
             self.wait(POLL_INTERVAL)?;
         }
@@ -227,7 +255,7 @@ impl<'a> Group<'a> {
         kind: FaultKind,
         leader: u16,
         pause: Duration,
-    ) -> Result<Fault, Failure> {
+    ) -> Result<Fault, RunError> {
         let clock = self.clock;
         let victim = match kind {
             FaultKind::Aggregator => self.cluster.aggregator.as_ref(),
@@ -264,9 +292,11 @@ impl<'a> Group<'a> {
         let mut elections = 0;
         for report in self.cluster.reports() {
             let total = counter(&report, "node.elections_won");
-            let previous_total = self
-                .elections_won
-                .insert((report.node, report.incarnation), total);
+            let member = Member {
+                node: report.node,
+                incarnation: report.incarnation,
+            };
+            let previous_total = self.elections_won.insert(member, total);
             elections += total.saturating_sub(previous_total.unwrap_or(0));
         }
         elections
@@ -297,22 +327,26 @@ impl<'a> Group<'a> {
         FailoverPhases::new(&election, reported_at, began, outage)
     }
 
-    pub(super) fn wait(&self, duration: Duration) -> Result<(), Failure> {
-        wait(self.events, self.clock, duration)
+    pub(super) fn wait(&self, duration: Duration) -> Result<(), RunError> {
+        sleep(self.events, self.clock, duration)
     }
 }
 
 /// Sleeps for `duration`, failing early only on a stop signal.
 pub fn wait(events: &Events, clock: Clock, duration: Duration) -> Result<(), Failure> {
+    sleep(events, clock, duration).map_err(Failure::from)
+}
+
+fn sleep(events: &Events, clock: Clock, duration: Duration) -> Result<(), RunError> {
     let deadline = clock.now() + duration;
     while clock.now() < deadline {
         if events.wait(deadline.since(clock.now())) == Some(Event::Stop) {
-            return Err(interrupted());
+            return Err(RunError::Interrupted);
         }
     }
     Ok(())
 }
 
 fn interrupted() -> Failure {
-    Failure::new(INTERRUPTED).means("The benchmark's processes were stopped; there is no result.")
+    Failure::new("interrupted").means("The benchmark's processes were stopped; there is no result.")
 }

@@ -18,8 +18,8 @@ use hovercraft_measure::machine::Machine;
 use r2p2_udp::Clock;
 use serde_json::json;
 
-use self::group::Group;
 pub use self::group::wait;
+use self::group::{Group, RunError};
 use self::increments::Load;
 use self::kind::FaultKind;
 use self::repetition::{Plan, Repetition};
@@ -146,10 +146,8 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         match outcome {
             Ok(repetition) => repetitions.push(repetition),
             // The results so far may have taken hours, so report them even if interrupted.
-            Err(failure) if failure.what() == group::INTERRUPTED && !repetitions.is_empty() => {
-                break;
-            }
-            Err(failure) => return Err(failure),
+            Err(RunError::Interrupted) if !repetitions.is_empty() => break,
+            Err(error) => return Err(error.into()),
         }
         bar.inc();
     }

@@ -14,7 +14,7 @@ use hovercraft_runtime::client::Client;
 use r2p2_udp::Clock;
 use serde::Serialize;
 
-use super::group::Group;
+use super::group::{Group, RunError};
 use super::increments::Load;
 use super::kind::FaultKind;
 use super::phases::FailoverPhases;
@@ -63,7 +63,7 @@ impl Plan<'_> {
         leader: u16,
         kind: FaultKind,
         number: u64,
-    ) -> Result<Repetition, Failure> {
+    ) -> Result<Repetition, RunError> {
         let journal = Journal::default();
         let stop = AtomicBool::new(false);
         let start = self.clock.now();
@@ -97,7 +97,10 @@ impl Plan<'_> {
             until: start + WARM_UP + 2 * FAULT_MARGIN,
             ..fault?
         };
-        load_result.map_err(trial::generator_failure)?;
+        load_result.map_err(|error| match error {
+            generator::GeneratorError::Interrupted => RunError::Interrupted,
+            error => RunError::Failed(trial::generator_failure(error)),
+        })?;
 
         let false_alarms = group
             .take_new_elections()
@@ -111,7 +114,7 @@ impl Plan<'_> {
             .as_ref()
             .and_then(|outage| group.query_phases(fault.began, outage));
 
-        let mut client = Client::connect(&group.options)?;
+        let mut client = Client::connect(&group.options).map_err(Failure::from)?;
         let totals = self.load.check_counter(number, entries, &mut client)?;
         let to_count = |total: i128| u64::try_from(total).unwrap_or(0);
         Ok(Repetition {

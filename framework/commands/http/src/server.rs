@@ -71,7 +71,7 @@ pub(crate) enum StartError {
     #[error(transparent)]
     Tokens(#[from] TokenFileError),
     #[error("{0}")]
-    Tls(String),
+    Tls(hovercraft_tls::LoadError),
     #[error(transparent)]
     Runtime(io::Error),
     #[error(transparent)]

@@ -29,7 +29,7 @@ pub(crate) struct Tokens {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenFileError {
     #[error("{0}")]
-    Read(String),
+    Read(hovercraft_config::trusted::CredentialsError),
     #[error("{}: {error}", path.display())]
     Parse { path: PathBuf, error: ParseError },
     #[error(transparent)]

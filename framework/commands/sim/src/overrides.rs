@@ -52,8 +52,6 @@ impl OverrideArgs {
             overrides.set_mode(mode.into());
         }
 
-        let invalid =
-            |option: &'static str| move |why: String| Failure::usage(format!("{option}: {why}"));
         for name in &self.without {
             overrides
                 .disable(&simulation.features(), name)
@@ -71,6 +69,10 @@ impl OverrideArgs {
 
         Ok(overrides)
     }
+}
+
+fn invalid<E: std::fmt::Display>(option: &'static str) -> impl FnOnce(E) -> Failure {
+    move |why| Failure::usage(format!("{option}: {why}"))
 }
 
 pub(crate) fn parse_seed(text: &str) -> Result<u64, String> {

@@ -12,7 +12,7 @@ use hovercraft_commands::output::{
 };
 use r2p2_udp::Clock;
 use serde_json::Value;
-use simulator::swarm::{Case, Explorer, Overrides, Report, Verdict};
+use simulator::swarm::{Case, Explorer, Overrides, PlannedRun, Report, Verdict};
 
 use crate::overrides::{OverrideArgs, parse_seed};
 use crate::report::{self, EXIT_UNDECIDED};
@@ -260,7 +260,8 @@ impl Shared<'_> {
             if time_limit.is_some_and(|limit| self.elapsed() >= limit) {
                 break;
             }
-            let Some((number, seed)) = self.seeds.start_run(self.run_number_end) else {
+            let Some(PlannedRun { number, seed }) = self.seeds.start_run(self.run_number_end)
+            else {
                 break;
             };
 
@@ -415,7 +416,7 @@ impl SeedDispenser {
 
     /// Returns the next run's number and seed, or `None` at `end`. Blocks while the explorer needs
     /// earlier results, so callers must call [`Self::finish_run`].
-    fn start_run(&self, end: u64) -> Option<(u64, u64)> {
+    fn start_run(&self, end: u64) -> Option<PlannedRun> {
         let mut state = self.state.lock().expect(UNPOISONED);
         while state.next_run < end {
             if let Some(run) = state.explorer.begin() {

@@ -13,6 +13,9 @@ use crate::output::Failure;
 ///
 /// Capabilities are per thread, so call this before spawning any. The logging, tracing and resolver
 /// threads are exempt because they drop their own.
+///
+/// The node or role attaches again when it starts, because library users don't come through here.
+/// That needs no capabilities, as it [reuses](Provider::bypassing) what this call set up.
 pub(super) fn attach_and_drop_capabilities(
     config: &ClusterConfig,
     advertised: &[Address],

@@ -27,6 +27,15 @@ const FINAL_READS_IN_FLIGHT_MAX: usize = 64;
 /// Shorter [`Gap`]s are ignored, so that most replies don't take the mutex.
 const GAP_MIN: Duration = Duration::from_millis(10);
 
+/// Simulated client crashes, in which a client abandons its operations and is replaced.
+#[derive(Clone, Copy, Debug)]
+pub struct Crashes {
+    /// After each wait for completions, a client crashes with probability `1 / one_in`.
+    pub one_in: u32,
+    /// Seeds the random choice of when to crash.
+    pub seed: u64,
+}
+
 /// The number and behaviour of the clients.
 pub struct Plan {
     /// Timestamps the histories.
@@ -40,9 +49,8 @@ pub struct Plan {
     pub options: Box<dyn Fn(u64) -> io::Result<ClientOptions> + Send + Sync>,
     /// Rate limit: whether a client may submit another operation now.
     pub may_submit: Box<dyn Fn(Progress) -> bool + Send + Sync>,
-    /// Simulated crashes, as `(n, seed)`. After each wait for completions, a client abandons its
-    /// operations and is replaced with probability 1/n.
-    pub crashes: Option<(u32, u64)>,
+    /// Simulated crashes, if any.
+    pub crashes: Option<Crashes>,
     /// Whether each [`read`](Clients::read) connects a new client. Otherwise it reuses the first
     /// client, which knows the current members and keys even if its options are stale.
     pub reads_with_new_client: bool,
@@ -337,7 +345,7 @@ struct Worker<'a> {
 
 impl<'a> Worker<'a> {
     fn new(number: u64, shared: &'a Shared) -> Self {
-        let seed = shared.plan.crashes.map_or(0, |(_, seed)| seed);
+        let seed = shared.plan.crashes.map_or(0, |crashes| crashes.seed);
         let options = (shared.plan.options)(number);
         let rng = SmallRng::seed_from_u64(seed ^ number);
         Self {
@@ -395,8 +403,8 @@ impl<'a> Worker<'a> {
             }
 
             self.poll_completions(|request, reply| load.on_reply(request, reply))?;
-            if let Some((crash_one_in, _)) = plan.crashes
-                && self.rng.random_ratio(1, crash_one_in)
+            if let Some(crashes) = plan.crashes
+                && self.rng.random_ratio(1, crashes.one_in)
             {
                 self.abandon_all();
                 self.client = None;

@@ -85,8 +85,8 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
         findings.insert(0, outage);
     }
 
-    let silent_roles = interval.roles.iter().filter(|(_, reply)| reply.is_none());
-    findings.extend(silent_roles.map(|(name, _)| node_down(format!("the {name}"))));
+    let silent_roles = interval.roles.iter().filter(|role| role.rejected.is_none());
+    findings.extend(silent_roles.map(|role| node_down(format!("the {}", role.name))));
     findings.sort_by_key(|finding| finding.severity);
     findings
 }
@@ -254,7 +254,7 @@ fn check_unused_aggregator(interval: &Interval) -> Option<Finding> {
     let is_running = interval
         .roles
         .iter()
-        .any(|(name, reply)| *name == "aggregator" && reply.is_some());
+        .any(|role| role.name == "aggregator" && role.rejected.is_some());
     let [unanswered, confirmed, late] = ["unanswered", "confirmed", "confirmed_late"]
         .map(|outcome| interval.increase(&format!("node.aggregator_arms_{outcome}")));
     if !is_running || unanswered == 0 || confirmed + late > 0 {
@@ -610,7 +610,7 @@ fn check_overload(interval: &Interval) -> Option<Finding> {
     let (role, refused) = interval
         .roles
         .iter()
-        .find_map(|(role, refused)| Some((role, refused.filter(|count| *count > 0)?)))?;
+        .find_map(|role| Some((role.name, role.rejected.filter(|count| *count > 0)?)))?;
     let what = format!("the {role} has refused {}", pluralize(refused, "request"));
     let todo = "Reduce the load. If the nodes are idle, raise that process's limit.";
     Some(Advice.of(OVERLOADED, what).todo(todo))
@@ -644,7 +644,15 @@ mod tests {
     use hovercraft_core::node::{CounterValue, QuotaStatus, StatusReport};
 
     use super::*;
+    use crate::health::RoleActivity;
     use crate::health::outage::NOT_SERVING;
+
+    fn gateway(rejected: u64) -> RoleActivity {
+        RoleActivity {
+            name: "gateway",
+            rejected: Some(rejected),
+        }
+    }
 
     /// Applies `change` to a healthy cluster led by n1, and returns the names of the findings.
     fn causes(change: impl FnOnce(&mut Interval)) -> Vec<&'static str> {
@@ -712,7 +720,10 @@ mod tests {
         };
         assert_eq!(causes(missed), ["NodeBehind"]);
         let unanswered = |all: &mut Interval, reply| {
-            all.roles.push(("aggregator", reply));
+            all.roles.push(RoleActivity {
+                name: "aggregator",
+                rejected: reply,
+            });
             all.nodes[0].now.counters = vec![CounterValue {
                 name: "node.aggregator_arms_unanswered".into(),
                 value: 1,
@@ -835,14 +846,8 @@ mod tests {
             all.silent.push(all.nodes.remove(2).now.node);
         };
         assert_eq!(causes(with_dead_node), ["NodeDown", OVERLOADED]);
-        assert_eq!(
-            causes(|all| all.roles = vec![("gateway", Some(0))]),
-            [""; 0]
-        );
-        assert_eq!(
-            causes(|all| all.roles = vec![("gateway", Some(1))]),
-            [OVERLOADED]
-        );
+        assert_eq!(causes(|all| all.roles = vec![gateway(0)]), [""; 0]);
+        assert_eq!(causes(|all| all.roles = vec![gateway(1)]), [OVERLOADED]);
     }
 
     #[test]

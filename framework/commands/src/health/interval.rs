@@ -9,8 +9,17 @@ pub struct Interval {
     pub nodes: Vec<Activity>,
     /// Ids of the nodes that didn't answer.
     pub silent: Vec<u32>,
-    /// Each network role's name and how many requests it rejected, or `None` if it didn't answer.
-    pub roles: Vec<(&'static str, Option<u64>)>,
+    /// The network roles.
+    pub roles: Vec<RoleActivity>,
+}
+
+/// One network role's activity between two polls.
+#[derive(Clone, Debug)]
+pub struct RoleActivity {
+    /// The role's name, such as `gateway`.
+    pub name: &'static str,
+    /// How many requests it rejected, or `None` if it didn't answer.
+    pub rejected: Option<u64>,
 }
 
 /// One node's activity between two reports.

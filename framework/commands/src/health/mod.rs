@@ -17,7 +17,7 @@ pub(crate) use diagnosis::{
     check_rollback_safety, check_single_cluster, is_nearly_full,
 };
 pub use finding::{Finding, Severity};
-pub use interval::{Activity, Interval};
+pub use interval::{Activity, Interval, RoleActivity};
 pub use observer::Observer;
 pub(crate) use observer::configured_roles;
 pub(crate) use outage::outage;

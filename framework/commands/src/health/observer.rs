@@ -9,7 +9,7 @@ use r2p2::Address;
 use r2p2_udp::wall_time;
 
 use super::diagnosis::check_single_cluster;
-use super::interval::{Activity, Interval};
+use super::interval::{Activity, Interval, RoleActivity};
 use crate::output::Failure;
 use crate::reports::counter;
 
@@ -171,7 +171,10 @@ impl Observer {
             }
 
             for role in &mut self.roles {
-                interval.roles.push((role.name, role.poll(&self.options)));
+                interval.roles.push(RoleActivity {
+                    name: role.name,
+                    rejected: role.poll(&self.options),
+                });
             }
 
             for (id, thread) in threads {

@@ -9,6 +9,8 @@ use hovercraft_core::storage::StorageError;
 use r2p2::Address;
 use r2p2::client::SubmitError;
 
+use super::overview::LeaderError;
+
 /// An operator command or query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OperatorError {
@@ -229,7 +231,7 @@ pub enum BackupError {
         "{0}, so no node is known to have all acknowledged writes; start the missing nodes, or \
          choose a node with --from"
     )]
-    NoLeader(String),
+    NoLeader(LeaderError),
     /// The node didn't take a snapshot in time.
     #[error(
         "the node at {0} has not taken a snapshot in time; check its log, or wait longer with \

@@ -58,7 +58,7 @@ use r2p2::{Address, Instant};
 
 pub use entries::Batch;
 pub use error::{BackupError, InitError, OperatorError, TransferError};
-pub use overview::{Overview, StopVerdict};
+pub use overview::{LeaderError, Overview, StopVerdict};
 pub use transport::Transport;
 
 use crate::BoxFuture;

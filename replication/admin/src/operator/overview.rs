@@ -29,6 +29,26 @@ pub struct StopVerdict {
     pub reasons: Vec<String>,
 }
 
+/// Why an [`Overview`] has no leader that can be relied on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum LeaderError {
+    /// The membership report names no leader.
+    #[error("there is no leader")]
+    Unknown,
+    /// The leader didn't report its status.
+    #[error("{0}, the last known leader, does not answer")]
+    NoReply(NodeId),
+    /// The leader reported another membership epoch.
+    #[error("{}", CHANGE_IN_PROGRESS)]
+    ChangeInProgress,
+    /// The leader reported another role.
+    #[error("{0} no longer leads")]
+    SteppedDown(NodeId),
+    /// No quorum of voters reported the leader's term.
+    #[error("no majority confirms that {0} leads")]
+    Unconfirmed(NodeId),
+}
+
 impl Overview {
     /// Combines a membership with the status reports that arrived.
     pub fn new(members: MembersReport, statuses: Vec<StatusReport>) -> Self {
@@ -60,17 +80,15 @@ impl Overview {
 
     /// Returns the leader's status, or an error if it doesn't confirm its leadership and this
     /// membership.
-    pub fn leader(&self) -> Result<&StatusReport, String> {
-        let leader = self.members.leader.ok_or("there is no leader")?;
-        let status = self
-            .status(leader)
-            .ok_or_else(|| format!("{leader}, the last known leader, does not answer"))?;
+    pub fn leader(&self) -> Result<&StatusReport, LeaderError> {
+        let leader = self.members.leader.ok_or(LeaderError::Unknown)?;
+        let status = self.status(leader).ok_or(LeaderError::NoReply(leader))?;
 
         match status.role.as_str() {
             "unreplicated" => Ok(status),
             "leader" if status.epoch == self.members.membership.epoch => Ok(status),
-            "leader" => Err(CHANGE_IN_PROGRESS.to_owned()),
-            _ => Err(format!("{leader} no longer leads")),
+            "leader" => Err(LeaderError::ChangeInProgress),
+            _ => Err(LeaderError::SteppedDown(leader)),
         }
     }
 
@@ -79,7 +97,7 @@ impl Overview {
     ///
     /// A partitioned leader may not know that it was replaced. The quorum proves that no newer
     /// leader had acknowledged a write before the reports were requested.
-    pub fn confirmed_leader(&self) -> Result<&StatusReport, String> {
+    pub fn confirmed_leader(&self) -> Result<&StatusReport, LeaderError> {
         let leader = self.leader()?;
         let is_in_leader_term = |id: MemberId| {
             let status = self.status(id.node());
@@ -91,7 +109,7 @@ impl Overview {
         if leader.role == "unreplicated" || self.members.membership.is_quorum(is_in_leader_term) {
             Ok(leader)
         } else {
-            Err(format!("no majority confirms that n{} leads", leader.node))
+            Err(LeaderError::Unconfirmed(NodeId(leader.node as u16)))
         }
     }
 
@@ -106,7 +124,7 @@ impl Overview {
                 reasons.push(CHANGE_IN_PROGRESS.to_owned())
             }
             Ok(_) => {}
-            Err(reason) => reasons.push(reason),
+            Err(error) => reasons.push(error.to_string()),
         }
 
         for absent in &membership.awaited {
@@ -169,7 +187,7 @@ impl Overview {
 
         let reasons = match self.leader() {
             _ if !alarms.is_empty() => alarms,
-            Err(reason) => vec![reason],
+            Err(error) => vec![error.to_string()],
             Ok(_) if !is_known => vec![format!("the cluster has no node {node}")],
             Ok(leader) if leader.role == "unreplicated" => {
                 vec!["the nodes do not replicate, so no other node has its state".to_owned()]
@@ -503,8 +521,8 @@ mod tests {
         overview.statuses.remove(1);
         assert!(overview.leader().is_ok());
         assert_eq!(
-            overview.confirmed_leader(),
-            Err("no majority confirms that n1 leads".to_owned())
+            overview.confirmed_leader().unwrap_err().to_string(),
+            "no majority confirms that n1 leads"
         );
     }
 

@@ -59,10 +59,34 @@ pub struct DataDirState {
     /// The stored data.
     pub data: Data,
     /// The marker that flags the data for replacement, if any.
-    ///
-    /// It holds the incarnation that last owned the data, and the evidence of a rollback (`None` if
-    /// the data is damaged instead).
-    pub mark: Option<(Incarnation, Option<StaleStore>)>,
+    pub mark: Option<Mark>,
+}
+
+/// A marker that flags a node's data as stale or damaged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Mark {
+    /// The incarnation that last owned the data.
+    pub owner: Incarnation,
+    /// The evidence that the data is stale, or `None` if it's damaged instead.
+    pub evidence: Option<StaleStore>,
+}
+
+impl Mark {
+    /// Returns the marker for `owner`'s damaged data.
+    pub const fn damaged(owner: Incarnation) -> Self {
+        Self {
+            owner,
+            evidence: None,
+        }
+    }
+
+    /// Returns the marker for `owner`'s stale data.
+    pub const fn stale(owner: Incarnation, evidence: StaleStore) -> Self {
+        Self {
+            owner,
+            evidence: Some(evidence),
+        }
+    }
 }
 
 /// Returns the startup state if the node can start without contacting peers or changing files, and
@@ -125,21 +149,27 @@ impl<'a> Start<'a> {
 
             match (found.data, found.mark) {
                 // The previous process replaced the data, but crashed before removing the mark.
-                (Data::Store(identity), Some((old, _))) if identity.member.incarnation() > old => {
+                (Data::Store(identity), Some(mark))
+                    if identity.member.incarnation() > mark.owner =>
+                {
                     self.write(Write::RemoveMark).await?;
                     Ok(self.config.startup(identity, IdentitySource::Stored))
                 }
-                (Data::Store(copy), Some((old, Some(proof)))) => {
-                    self.replace_stale_store(copy, old, proof).await
-                }
+                (
+                    Data::Store(copy),
+                    Some(Mark {
+                        owner,
+                        evidence: Some(evidence),
+                    }),
+                ) => self.replace_stale_store(copy, owner, evidence).await,
                 (Data::Damaged { owner, what }, mark) => {
-                    let last_incarnation = owner.max(mark.map(|(old, _)| old));
+                    let last_incarnation = owner.max(mark.map(|mark| mark.owner));
                     self.replace_damaged(last_incarnation, what).await
                 }
-                (_, Some((old, _))) => {
+                (_, Some(mark)) => {
                     guard!("start-from-marked-data");
                     let what = "an earlier process started setting it aside".to_owned();
-                    self.replace_damaged(Some(old), what).await
+                    self.replace_damaged(Some(mark.owner), what).await
                 }
                 (_, None) => {
                     let identity = self.wait_until_member(None).await?;

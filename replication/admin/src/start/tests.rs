@@ -195,7 +195,7 @@ fn refusal(reply: &[u8]) -> Option<RefusalReason> {
 fn marked(data: Data) -> DataDirState {
     DataDirState {
         data,
-        mark: Some((Incarnation(1), Some(PROOF))),
+        mark: Some(Mark::stale(Incarnation(1), PROOF)),
     }
 }
 
@@ -278,7 +278,7 @@ fn data_that_cannot_be_used_stays_unchanged_and_begins_no_cluster() {
         owner,
         what: "segment 3 is missing".to_owned(),
     };
-    let begun = Some((Incarnation(1), None));
+    let begun = Some(Mark::damaged(Incarnation(1)));
     let found = [
         (damaged(None), None),
         (damaged(Some(Incarnation(1))), None),

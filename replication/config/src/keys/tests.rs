@@ -160,7 +160,8 @@ fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
     let path = directory.join("key");
     create_cluster(&path).unwrap();
 
-    let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
+    let at: Address = "127.0.0.1:1".parse().unwrap();
+    let now = wall_time();
     let protector = |keys: &Keys| ProtectorConfig {
         started: 0,
         ..keys.node_protector_config(Vec::new(), false).unwrap()
@@ -207,7 +208,8 @@ fn an_aggregator_cannot_send_feedback() {
     let [cluster, gateway, aggregator] =
         [cluster, gateway, aggregator].map(|path| Keys::read(&path).unwrap());
 
-    let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
+    let at: Address = "127.0.0.1:1".parse().unwrap();
+    let now = wall_time();
     let reaches = |from: ProtectorConfig| {
         let members = r2p2::wire::write_nodes(1, u64::MAX, 0, std::iter::empty());
         let sealed = PacketProtector::new(from)

@@ -11,6 +11,8 @@ use hovercraft_core::membership::{Addresses, HostName, Membership};
 use r2p2::Address;
 use toml::{Table, Value};
 
+use self::host::LookUpError;
+
 /// The host names in a configuration file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Names {
@@ -170,7 +172,7 @@ impl Names {
     }
 
     /// Resolves [`discovery`](Self::discovery), if set, to the nodes' `requests` addresses.
-    pub fn discover(&self) -> Result<Vec<Address>, String> {
+    pub fn discover(&self) -> Result<Vec<Address>, LookUpError> {
         let Some(name) = &self.discovery else {
             return Ok(Vec::new());
         };
@@ -227,7 +229,7 @@ impl NodeNames {
     }
 
     /// Returns a full set of addresses for each IP address that `peers` resolves to.
-    pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, String> {
+    pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, LookUpError> {
         let (peers_host, _) = host::split_host_port(&self.peers)?;
         let addresses_for = |peers: Address| {
             // Addresses that share the host name of `peers` must share its IP address too.

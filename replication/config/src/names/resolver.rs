@@ -16,7 +16,26 @@ use r2p2_udp::Clock;
 use super::srv;
 
 /// IP addresses, or SRV targets.
-type Answer = Result<Vec<String>, String>;
+type Answer = Result<Vec<String>, ResolveError>;
+
+/// Why a DNS query has no answer.
+///
+/// Cached answers are cloned, so I/O errors are stored as text.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ResolveError {
+    /// The libc resolver reported an error.
+    #[error("{0}")]
+    System(String),
+    /// The response to an SRV query is missing, empty or malformed.
+    #[error("no records found")]
+    NoRecords,
+    /// The thread for the query couldn't be started.
+    #[error("cannot start a thread: {0}")]
+    Thread(String),
+    /// The time limit passed.
+    #[error("no name server answered within {0:.1?}")]
+    TimedOut(Duration),
+}
 
 thread_local! {
     /// The lookups of the enclosing [`within`] call. Thread-local because serde can't pass context
@@ -37,7 +56,7 @@ pub fn within<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
     result
 }
 
-pub(super) fn look_up_ips(host: &str) -> Result<Vec<IpAddr>, String> {
+pub(super) fn look_up_ips(host: &str) -> Result<Vec<IpAddr>, ResolveError> {
     Ok(look_up(host)?
         .iter()
         .filter_map(|ip| ip.parse().ok())
@@ -68,7 +87,7 @@ fn query(name: &str) -> Answer {
     }
     let addresses = (name, 0)
         .to_socket_addrs()
-        .map_err(|error| error.to_string())?;
+        .map_err(|error| ResolveError::System(error.to_string()))?;
     Ok(addresses.map(|address| address.ip().to_string()).collect())
 }
 
@@ -113,7 +132,7 @@ impl LookUps {
 
         let answer = match spawned {
             Ok(_) => None,
-            Err(error) => Some(Err(format!("cannot start a thread: {error}"))),
+            Err(error) => Some(Err(ResolveError::Thread(error.to_string()))),
         };
         self.answers.insert(name.to_owned(), answer);
     }
@@ -141,7 +160,7 @@ impl LookUps {
 
             let remaining = (Instant::ZERO + timeout).since(self.clock.now());
             let Ok((name, reply)) = self.receiver.recv_timeout(remaining) else {
-                return Err(format!("no name server answered within {timeout:.1?}"));
+                return Err(ResolveError::TimedOut(timeout));
             };
             self.answers.insert(name, Some(reply));
         }
@@ -167,7 +186,7 @@ mod tests {
         assert_eq!(look_ups.wait_for_answer("known").unwrap(), ["127.0.0.1"]);
         look_ups.timeout = Duration::from_millis(2);
         assert_eq!(
-            look_ups.wait_for_answer("silent").unwrap_err(),
+            look_ups.wait_for_answer("silent").unwrap_err().to_string(),
             "no name server answered within 1.0ms"
         );
     }

@@ -5,6 +5,8 @@ use std::ffi::{CString, c_char, c_int};
 
 use bytes::Buf as _;
 
+use super::resolver::ResolveError;
+
 const CLASS_INTERNET: c_int = 1;
 const TYPE_SRV: u16 = 33;
 /// Limits the labels and compression pointers in a name, to break pointer loops.
@@ -31,9 +33,8 @@ pub(crate) fn is_srv_name(name: &str) -> bool {
 }
 
 /// Returns the SRV targets of `name`, without a time limit.
-pub(super) fn query(name: &str) -> Result<Vec<String>, String> {
-    let failed = || "no records found".to_owned();
-    let text = CString::new(name).map_err(|_| failed())?;
+pub(super) fn query(name: &str) -> Result<Vec<String>, ResolveError> {
+    let text = CString::new(name).map_err(|_| ResolveError::NoRecords)?;
 
     let mut reply = vec![0; u16::MAX.into()];
     // SAFETY: `text` is NUL-terminated, and `reply` is as long as the length we pass.
@@ -50,7 +51,7 @@ pub(super) fn query(name: &str) -> Result<Vec<String>, String> {
     reply.truncate(usize::try_from(len).unwrap_or(0));
     parse_targets(&reply)
         .filter(|targets| !targets.is_empty())
-        .ok_or_else(failed)
+        .ok_or(ResolveError::NoRecords)
 }
 
 /// Extracts each SRV target from a DNS response as `host:port`.

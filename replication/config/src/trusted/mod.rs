@@ -272,10 +272,38 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
     io::read_to_string(open(path)?)
 }
 
+/// The error returned by [`read_credentials`].
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialsError {
+    /// The file is unreadable or untrusted.
+    #[error("cannot read {}: {error}", path.display())]
+    Unreadable {
+        /// The file's path.
+        path: PathBuf,
+        /// Why it couldn't be read.
+        error: io::Error,
+    },
+    /// Other users can access the file's secrets.
+    #[error(
+        "other users can access {} (mode {mode:03o}); run `chmod 600` on it, and replace its \
+         secrets if they may have read it",
+        path.display()
+    )]
+    Exposed {
+        /// The file's path.
+        path: PathBuf,
+        /// Its permission bits.
+        mode: u32,
+    },
+}
+
 /// Reads a trusted file of tokens, passwords, certificates or keys. With `has_secrets`, it must
 /// also be unreadable by other users.
-pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, String> {
-    let unreadable = |error: io::Error| format!("cannot read {}: {error}", path.display());
+pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, CredentialsError> {
+    let unreadable = |error| CredentialsError::Unreadable {
+        path: path.to_owned(),
+        error,
+    };
     let opened = if has_secrets {
         open_secret(path)
     } else {
@@ -285,12 +313,10 @@ pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, String
 
     let metadata = file.metadata().map_err(unreadable)?;
     if has_secrets && !is_secret(&metadata) {
-        return Err(format!(
-            "other users can access {} (mode {:03o}); run `chmod 600` on it, and replace its \
-             secrets if they may have read it",
-            path.display(),
-            metadata.mode() & 0o777
-        ));
+        return Err(CredentialsError::Exposed {
+            path: path.to_owned(),
+            mode: metadata.mode() & 0o777,
+        });
     }
     io::read_to_string(file).map_err(unreadable)
 }

@@ -40,6 +40,12 @@ pub enum RestoreNodeError {
     /// The backup was written by a different version.
     #[error("the backup was written by a different version; restore it with that version")]
     Version,
+    /// The node isn't an initial member of the new cluster.
+    #[error(
+        "node {0} has `join = true`, and only initial members are restored; start it without data \
+         so that it joins the restored cluster, or remove `join` in every node's configuration"
+    )]
+    Joins(NodeId),
     /// The node already has data.
     #[error(
         "node {0} already has data, and restoring would overwrite it; choose a new `data_dir`. If \
@@ -65,11 +71,14 @@ fn describe_storage_error(error: &StorageError) -> String {
 /// Checks the preconditions of [`restore`]: `node` must be an initial member without data.
 pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), RestoreNodeError> {
     config.validate()?;
+    let entry = config
+        .entry(node)
+        .ok_or_else(|| config.no_such_node(node))?;
+    if entry.join {
+        return Err(RestoreNodeError::Joins(node));
+    }
     // Check now, because a restore copies the snapshot before it needs an engine.
     storage::engines()?;
-    if config.entry(node).is_none_or(|entry| entry.join) {
-        return Err(config.no_such_node(node).into());
-    }
 
     let path = config.node_dir(node)?;
     if has_data(&files(), &path, GroupId(config.group), node)? {
@@ -143,5 +152,27 @@ fn remove_partial_copy(path: &Path, error: &StorageError) {
     let is_orphan = files().list(path).is_ok_and(|names| names == [SNAPSHOTS]);
     if is_orphan && !matches!(error, StorageError::InUse(_)) {
         _ = std::fs::remove_dir_all(path.join(SNAPSHOTS));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_config::LocalPorts;
+
+    use super::*;
+
+    #[test]
+    fn a_joining_node_is_not_reported_as_unlisted() {
+        let mut config = ClusterConfig::local(4, &LocalPorts::default());
+        config.nodes[3].join = true;
+
+        let joining = check_restore(&config, NodeId(4)).unwrap_err();
+        assert!(
+            matches!(joining, RestoreNodeError::Joins(NodeId(4))),
+            "{joining}"
+        );
+
+        let unlisted = check_restore(&config, NodeId(5)).unwrap_err().to_string();
+        assert!(unlisted.contains("there is no node n5"), "{unlisted}");
     }
 }

@@ -242,12 +242,13 @@ impl Applier {
                 pull,
             } => {
                 self.reply_writer
-                    .send_pulled((&request, index, pull), &mut self.counters, send);
+                    .send_pulled(&request, index, pull, &mut self.counters, send);
                 Effect::Retransmitted
             }
             Work::Retransmit {
                 now,
                 client,
+                key,
                 number,
                 sack,
             } => {
@@ -263,6 +264,7 @@ impl Applier {
                 self.replicated.retransmit(
                     now,
                     client,
+                    key,
                     (number, &sack),
                     self.initial_round,
                     deliver,

@@ -749,7 +749,8 @@ impl Replicated {
     pub(super) fn retransmit(
         &mut self,
         now: Instant,
-        (client, key): (u64, u32),
+        client: u64,
+        key: u32,
         sack: (u32, &Sack),
         initial_round: Option<u64>,
         deliver: &mut Deliver<'_>,

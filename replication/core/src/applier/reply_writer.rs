@@ -315,7 +315,9 @@ impl ReplyWriter {
     /// Sends the requested packets of the large reply for entry `index`.
     pub(super) fn send_pulled(
         &mut self,
-        (request, index, pull): (&RequestHead, LogIndex, Pull),
+        request: &RequestHead,
+        index: LogIndex,
+        pull: Pull,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {

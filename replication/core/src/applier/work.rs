@@ -290,8 +290,10 @@ pub enum Work {
     Retransmit {
         /// When the SACK arrived, on this node's clock.
         now: Instant,
-        /// The session id and client key.
-        client: (u64, u32),
+        /// The session id.
+        client: u64,
+        /// The client key that sent the SACK, which must own the session.
+        key: u32,
         /// The SACK's 31-bit sequence number.
         number: u32,
         /// The selective acknowledgement.

@@ -146,7 +146,7 @@ pub use output::{
 pub use requests::local_reads::{LOCAL_READS_MAX, LocalRead};
 pub use roles::clocks::CLOCK_JUMP_MAX;
 pub use snapshots::{
-    Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot,
+    Meta as SnapshotMeta, SessionlessWrite, cluster_of_snapshot, for_new_group, service_of_snapshot,
 };
 
 /// If a request waited this long in the socket, the group may already have executed it.

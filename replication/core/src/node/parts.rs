@@ -4,8 +4,7 @@ use r2p2::Instant;
 
 use crate::applier::Unavailable;
 use crate::config::{Mode, NodeConfig};
-use crate::consensus::{Consensus, Role};
-use crate::id::Term;
+use crate::consensus::Consensus;
 use crate::message::{AppendEntry, Message};
 use crate::node::admin::changes::ChangePlanner;
 use crate::node::admin::entries::EntrySource;
@@ -20,7 +19,7 @@ use crate::node::recovery::restore::Restored;
 use crate::node::recovery::scrubber::Scrubber;
 use crate::node::replica::log_reader::LogReader;
 use crate::node::replica::wal::WalTracker;
-use crate::node::replica::{Duty, Replica};
+use crate::node::replica::{Duty, Replica, RoleInTerm};
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
 use crate::node::requests::intake::Intake;
@@ -279,8 +278,7 @@ impl Parts {
     }
 
     /// Resets per-term state, and drops or creates the [`Leader`].
-    fn handle_role_change(&mut self, previous: (Term, Role)) {
-        let (previous_term, _) = previous;
+    fn handle_role_change(&mut self, previous: RoleInTerm) {
         let now = self.now;
         let raft = self.replica.raft();
         let applied = self.execution.applied();
@@ -297,7 +295,7 @@ impl Parts {
         );
 
         if let Some(leader) = self.leader.take() {
-            self.time.step_down(now, previous_term, leader.time(now));
+            self.time.step_down(now, previous.term, leader.time(now));
             self.election
                 .record_stall_as_leader(now.since(self.next_tick));
         }

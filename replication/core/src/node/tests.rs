@@ -9,7 +9,7 @@ use r2p2::{Address, Digest, Instant};
 
 use super::Node;
 use super::fixture::{addresses, append, blanks, group, member, settings};
-use super::snapshots::Meta;
+use super::snapshots::{Meta, SessionlessWrite};
 use crate::applier::Work;
 use crate::applier::digests::StateDigest;
 use crate::config::{BuildInfo, Mode, NodeConfig};
@@ -865,7 +865,11 @@ impl Core {
 
 /// A snapshot that another node took in term `known_in`.
 fn snapshot(index: LogIndex, term: Term, known_in: Term) -> (SnapshotInfo, MemorySnapshotStore) {
-    let sessionless = vec![(SESSIONLESS, Digest(77), std::time::Duration::ZERO)];
+    let sessionless = vec![SessionlessWrite {
+        client: SESSIONLESS,
+        identity: Digest(77),
+        age: std::time::Duration::ZERO,
+    }];
     let meta = Meta {
         index,
         term,

@@ -434,7 +434,7 @@ impl<S: Service> StateMachine for Typed<S> {
         let _layouts = self.active_version.enter_layouts();
         let restored = match &self.active_version {
             ActiveVersion::Older(older) => decode_older(state, &older.state),
-            _ => decode(state).map_err(String::from),
+            _ => decode(state),
         };
 
         self.service = restored.map_err(scope::take_saved_error)?;
@@ -462,7 +462,8 @@ impl<S: Service> StateMachine for Typed<S> {
 
         // Re-encode the initial rows, which were written before the active version was known.
         if is_initial
-            && matches!(&self.active_version, ActiveVersion::Older(older) if older.tables.differs_from_own())
+            && let ActiveVersion::Older(older) = &self.active_version
+            && older.tables.differs_from_own()
         {
             let _layouts = self.active_version.enter_layouts();
             self.service =
@@ -491,8 +492,12 @@ impl<S: Service> StateMachine for Typed<S> {
                 });
                 let new_tables = OlderVersion::of::<S>(to).tables;
                 let _layouts = Arc::new(older.tables.for_upgrade_to(&new_tables)).enter();
-                self.service = scope::provide(tables, || decode_older(&state?, &older.state))
-                    .map_err(scope::take_saved_error)?;
+                let decode_state = || {
+                    let state = state.map_err(|error| error.to_string())?;
+                    decode_older(&state, &older.state).map_err(String::from)
+                };
+                self.service =
+                    scope::provide(tables, decode_state).map_err(scope::take_saved_error)?;
             }
             ActiveVersion::Unset | ActiveVersion::Own | ActiveVersion::Older(_) => {}
         }

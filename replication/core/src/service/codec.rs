@@ -86,7 +86,7 @@ pub(super) fn encode_event<T: Serialize>(event: &T) -> Bytes {
 /// A [`decode`] error, naming the expected type and what is wrong.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct DecodeError(String);
+pub struct DecodeError(pub(super) String);
 
 #[doc(hidden)]
 impl From<DecodeError> for String {
@@ -123,8 +123,8 @@ pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeErro
     reject_trailing(decoded)
 }
 
-fn reject_trailing<T>(decoded: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
-    match decoded.map_err(DecodeError)? {
+fn reject_trailing<T>(decoded: Result<(T, &[u8]), DecodeError>) -> Result<T, DecodeError> {
+    match decoded? {
         (value, []) => Ok(value),
         (_, rest) => Err(DecodeError(format!(
             "{} bytes follow a complete {}",
@@ -152,13 +152,13 @@ pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&s
     Some((request, Some(key)))
 }
 
-pub(super) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
+pub(super) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
     postcard::take_from_bytes(bytes)
         .map_err(|error| describe_error(error, bytes, std::any::type_name::<T>()))
 }
 
 #[cold]
-fn describe_error(error: postcard::Error, bytes: &[u8], name: &str) -> String {
+fn describe_error(error: postcard::Error, bytes: &[u8], name: &str) -> DecodeError {
     let reason = match error {
         // Postcard discards the messages of custom errors.
         postcard::Error::SerdeDeCustom => {
@@ -167,11 +167,11 @@ fn describe_error(error: postcard::Error, bytes: &[u8], name: &str) -> String {
         TOO_DEEP => format!("they are nested deeper than {NESTING_MAX} levels"),
         other => other.to_string(),
     };
-    format!(
+    DecodeError(format!(
         "{} bytes are not a valid {}: {reason}",
         bytes.len(),
         without_paths(name)
-    )
+    ))
 }
 
 pub(crate) fn type_name<T: ?Sized>() -> String {

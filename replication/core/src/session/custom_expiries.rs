@@ -11,12 +11,18 @@ use r2p2::Instant;
 /// order of their actual expiry times.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CustomExpiries {
-    bounds: BTreeSet<(Instant, u64)>,
+    bounds: BTreeSet<ExpiryBound>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct ExpiryBound {
+    at: Instant,
+    client: u64,
 }
 
 impl CustomExpiries {
     pub(super) fn insert(&mut self, client: u64, expiry: Instant) {
-        self.bounds.insert((expiry, client));
+        self.bounds.insert(ExpiryBound { at: expiry, client });
     }
 
     /// Drops the bounds of closed sessions once they outnumber the open ones, since they could
@@ -28,12 +34,12 @@ impl CustomExpiries {
     ) {
         if self.bounds.len() > 2 * open_sessions {
             self.bounds
-                .retain(|(_, client)| expiry_of(*client).is_some());
+                .retain(|bound| expiry_of(bound.client).is_some());
         }
     }
 
     pub(super) fn may_be_due(&self, now: Instant) -> bool {
-        self.bounds.first().is_some_and(|(bound, _)| *bound <= now)
+        self.bounds.first().is_some_and(|bound| bound.at <= now)
     }
 
     /// Removes and returns the sessions that have expired by `now`, in order of expiry.
@@ -44,7 +50,7 @@ impl CustomExpiries {
     ) -> Vec<u64> {
         let mut expired = Vec::new();
         while self.may_be_due(now)
-            && let Some((_, client)) = self.bounds.pop_first()
+            && let Some(ExpiryBound { client, .. }) = self.bounds.pop_first()
         {
             match expiry_of(client) {
                 Some(expiry) if expiry > now => self.insert(client, expiry),
@@ -64,7 +70,7 @@ impl CustomExpiries {
         let bounds: BTreeMap<u64, Instant> = self
             .bounds
             .iter()
-            .map(|(bound, client)| (*client, *bound))
+            .map(|bound| (bound.client, bound.at))
             .collect();
         let are_bounded = expiries
             .all(|(client, expiry)| bounds.get(&client).is_some_and(|bound| *bound <= expiry));
@@ -81,9 +87,9 @@ impl CustomExpiries {
         expiry_of: impl Fn(u64) -> Option<Instant>,
     ) -> Option<Instant> {
         loop {
-            let &(bound, client) = self.bounds.first()?;
+            let &ExpiryBound { at, client } = self.bounds.first()?;
             let expiry = expiry_of(client);
-            if expiry == Some(bound) {
+            if expiry == Some(at) {
                 return expiry;
             }
 

@@ -3,27 +3,42 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Owners {
     sessions: BTreeMap<u32, BTreeSet<u64>>,
-    by_count: BTreeSet<(usize, u32)>,
+    by_count: BTreeSet<SessionCount>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct SessionCount {
+    count: usize,
+    owner: u32,
+}
+
+impl SessionCount {
+    fn of(owner: u32, sessions: &BTreeSet<u64>) -> Self {
+        Self {
+            count: sessions.len(),
+            owner,
+        }
+    }
 }
 
 impl Owners {
     pub(super) fn insert(&mut self, owner: u32, session: u64) {
         let sessions = self.sessions.entry(owner).or_default();
-        self.by_count.remove(&(sessions.len(), owner));
+        self.by_count.remove(&SessionCount::of(owner, sessions));
         sessions.insert(session);
-        self.by_count.insert((sessions.len(), owner));
+        self.by_count.insert(SessionCount::of(owner, sessions));
     }
 
     pub(super) fn remove(&mut self, owner: u32, session: u64) {
         let Some(sessions) = self.sessions.get_mut(&owner) else {
             return;
         };
-        self.by_count.remove(&(sessions.len(), owner));
+        self.by_count.remove(&SessionCount::of(owner, sessions));
         sessions.remove(&session);
         if sessions.is_empty() {
             self.sessions.remove(&owner);
         } else {
-            self.by_count.insert((sessions.len(), owner));
+            self.by_count.insert(SessionCount::of(owner, sessions));
         }
     }
 
@@ -41,9 +56,9 @@ impl Owners {
         let counts: BTreeSet<_> = self
             .sessions
             .iter()
-            .map(|(owner, sessions)| (sessions.len(), *owner))
+            .map(|(owner, sessions)| SessionCount::of(*owner, sessions))
             .collect();
-        let total: usize = counts.iter().map(|(count, _)| count).sum();
+        let total: usize = counts.iter().map(|entry| entry.count).sum();
         invariant!(
             counts == self.by_count && total == open,
             "each client key counts exactly its open sessions"
@@ -57,7 +72,7 @@ impl Owners {
 
     /// The highest session count of any key, and that key's oldest session.
     pub(super) fn busiest(&self) -> Option<(usize, u64)> {
-        let (count, owner) = self.by_count.last()?;
+        let SessionCount { count, owner } = self.by_count.last()?;
         Some((*count, *self.sessions.get(owner)?.first()?))
     }
 }

@@ -44,7 +44,7 @@ pub use crate::storage::identity::{Data, Identity};
 pub use crate::storage::record::{ENTRY_LEN, MESSAGE_LEN_MAX, StoredRecord};
 use crate::storage::snapshot_info::SnapshotInfo;
 use crate::storage::starts::Starts;
-pub use crate::storage::terms::Terms;
+pub use crate::storage::terms::{TermRun, Terms};
 pub use crate::storage::wal::{MemoryWal, Wal};
 
 /// The term and vote, which Raft must never forget and which are always written together.

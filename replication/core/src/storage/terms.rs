@@ -3,25 +3,36 @@ use crate::id::{LogIndex, Term};
 /// The run-length encoded terms of the entries after the base (the last compacted entry).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Terms {
-    base: (LogIndex, Term),
-    /// First index and term of each run, all after `base`.
-    runs: Vec<(LogIndex, Term)>,
+    base_index: LogIndex,
+    base_term: Term,
+    /// All after the base.
+    runs: Vec<TermRun>,
     last: LogIndex,
 }
 
+/// Consecutive entries of one term, which extend to the next run or the end of the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TermRun {
+    /// Index of the first entry.
+    pub first: LogIndex,
+    /// Term of all the entries.
+    pub term: Term,
+}
+
 impl Terms {
-    /// Creates an empty sequence after `base`.
-    pub fn starting_after(base: (LogIndex, Term)) -> Self {
+    /// Creates an empty sequence after the given base.
+    pub fn starting_after((base_index, base_term): (LogIndex, Term)) -> Self {
         Self {
-            base,
+            base_index,
+            base_term,
             runs: Vec::new(),
-            last: base.0,
+            last: base_index,
         }
     }
 
     /// Index and term of the last compacted entry, or `(0, 0)`.
     pub fn base(&self) -> (LogIndex, Term) {
-        self.base
+        (self.base_index, self.base_term)
     }
 
     /// Index of the last entry, or of the base if there is none.
@@ -32,11 +43,11 @@ impl Terms {
 
     /// Term of the last entry, or of the base if there is none.
     pub fn last_term(&self) -> Term {
-        self.runs.last().map_or(self.base.1, |(_, term)| *term)
+        self.runs.last().map_or(self.base_term, |run| run.term)
     }
 
-    /// First index and term of each run.
-    pub fn runs(&self) -> &[(LogIndex, Term)] {
+    /// The runs after the base, in log order.
+    pub fn runs(&self) -> &[TermRun] {
         &self.runs
     }
 
@@ -50,15 +61,14 @@ impl Terms {
 
     /// Term of the entry or base at `index`.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
-        let (base, base_term) = self.base;
-        if !(base..=self.last).contains(&index) {
+        if !(self.base_index..=self.last).contains(&index) {
             return None;
         }
 
-        let runs_started = self.runs.partition_point(|(first, _)| *first <= index);
+        let runs_started = self.runs.partition_point(|run| run.first <= index);
         match self.runs[..runs_started].last() {
-            Some((_, term)) => Some(*term),
-            None => Some(base_term),
+            Some(run) => Some(run.term),
+            None => Some(self.base_term),
         }
     }
 
@@ -67,15 +77,11 @@ impl Terms {
     pub fn put(&mut self, first: LogIndex, terms: impl IntoIterator<Item = Term>) {
         for (index, term) in (first..).zip(terms) {
             if index <= self.last {
-                let runs_kept = self.runs.partition_point(|(start, _)| *start < index);
+                let runs_kept = self.runs.partition_point(|run| run.first < index);
                 self.runs.truncate(runs_kept);
             }
-            if self
-                .runs
-                .last()
-                .is_none_or(|(_, run_term)| *run_term != term)
-            {
-                self.runs.push((index, term));
+            if self.runs.last().is_none_or(|run| run.term != term) {
+                self.runs.push(TermRun { first: index, term });
             }
             self.last = index;
 
@@ -88,11 +94,11 @@ impl Terms {
 
     /// Removes the entries from `first` on, but never the base.
     pub fn truncate(&mut self, first: LogIndex) {
-        self.last = first.saturating_sub(1).clamp(self.base.0, self.last);
-        let runs_kept = self.runs.partition_point(|(start, _)| *start <= self.last);
+        self.last = first.saturating_sub(1).clamp(self.base_index, self.last);
+        let runs_kept = self.runs.partition_point(|run| run.first <= self.last);
         self.runs.truncate(runs_kept);
         verify!(
-            self.last < first.max(self.base.0 + 1) && self.is_ordered(),
+            self.last < first.max(self.base_index + 1) && self.is_ordered(),
             "no entry from {first} on is left"
         );
     }
@@ -100,13 +106,13 @@ impl Terms {
     /// Whether compacting up to this entry would discard the whole log, because the log doesn't
     /// contain it.
     pub fn is_replaced_by(&self, (index, term): (LogIndex, Term)) -> bool {
-        index > self.base.0 && self.term_at(index) != Some(term)
+        index > self.base_index && self.term_at(index) != Some(term)
     }
 
     /// Makes this entry the base, discarding everything if the log doesn't contain it. A no-op if
     /// `index` is already compacted.
     pub fn compact(&mut self, (index, term): (LogIndex, Term)) {
-        if index <= self.base.0 {
+        if index <= self.base_index {
             return;
         }
 
@@ -119,11 +125,12 @@ impl Terms {
             guard!("wal-tail-diverges-from-snapshot", index < self.last);
             *self = Self::starting_after((index, term));
         } else {
-            self.base = (index, term);
+            self.base_index = index;
+            self.base_term = term;
             // Keep the run that contains the first remaining entry.
-            let first_kept = self.runs.partition_point(|(first, _)| *first <= index + 1) - 1;
+            let first_kept = self.runs.partition_point(|run| run.first <= index + 1) - 1;
             self.runs.drain(..first_kept);
-            self.runs[0].0 = index + 1;
+            self.runs[0].first = index + 1;
         }
 
         if let Some(before) = before {
@@ -138,7 +145,7 @@ impl Terms {
             index
         };
         verify!(
-            self.base == (index, term) && self.last == expected_last,
+            self.base() == (index, term) && self.last == expected_last,
             "the log is kept only if it contains the compacted entry"
         );
 
@@ -151,10 +158,10 @@ impl Terms {
     }
 
     fn is_ordered(&self) -> bool {
-        let starts = || self.runs.iter().map(|(first, _)| *first);
+        let starts = || self.runs.iter().map(|run| run.first);
         let begins_at_base = match starts().next() {
-            Some(first) => first - 1 == self.base.0,
-            None => self.last == self.base.0,
+            Some(first) => first - 1 == self.base_index,
+            None => self.last == self.base_index,
         };
 
         begins_at_base

@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use hovercraft_admin::start::Mark;
 use hovercraft_core::config::StaleStore;
 use hovercraft_core::id::{Incarnation, MemberId, NodeId};
 use hovercraft_core::node::Node;
@@ -103,9 +104,7 @@ fn write_marker(directory: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Reads the marker in `directory`, if there is one.
-///
-/// Returns the data's incarnation and the proof that it's stale. Damaged data has no proof.
-pub fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)>, StorageError> {
+pub fn read(directory: &Path) -> Result<Option<Mark>, StorageError> {
     let bytes = match fs::read(directory.join(MARKER_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         bytes => bytes.map_err(io_error)?,
@@ -124,11 +123,11 @@ pub fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)
 
 /// Parses the first line of a marker: `INCARNATION damaged`, `INCARNATION WITNESS superseded` or
 /// `INCARNATION WITNESS BATCH`.
-fn parse_mark(text: &str) -> Option<(Incarnation, Option<StaleStore>)> {
+fn parse_mark(text: &str) -> Option<Mark> {
     let mut fields = text.lines().next()?.split(' ');
     let incarnation = Incarnation(fields.next()?.parse().ok()?);
     let by = match fields.next()? {
-        DAMAGED => return Some((incarnation, None)),
+        DAMAGED => return Some(Mark::damaged(incarnation)),
         witness => NodeId(witness.parse().ok()?),
     };
 
@@ -139,7 +138,7 @@ fn parse_mark(text: &str) -> Option<(Incarnation, Option<StaleStore>)> {
             stored: stored.parse().ok()?,
         },
     };
-    Some((incarnation, Some(proof)))
+    Some(Mark::stale(incarnation, proof))
 }
 
 /// Removes the marker from `directory`.
@@ -204,11 +203,14 @@ mod tests {
             StaleStore::Superseded { by: NodeId(3) },
         ] {
             mark_stale(&directory, MemberId::new(NodeId(1), Incarnation(2)), proof).unwrap();
-            assert_eq!(read(&directory), Ok(Some((Incarnation(2), Some(proof)))));
+            assert_eq!(
+                read(&directory),
+                Ok(Some(Mark::stale(Incarnation(2), proof)))
+            );
         }
 
         mark_damaged(&directory, Incarnation(2)).unwrap();
-        assert_eq!(read(&directory), Ok(Some((Incarnation(2), None))));
+        assert_eq!(read(&directory), Ok(Some(Mark::damaged(Incarnation(2)))));
 
         for content in ["first", "second"] {
             fs::write(directory.join("registers"), content).unwrap();

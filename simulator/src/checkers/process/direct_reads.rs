@@ -24,8 +24,8 @@ pub struct DirectReads {
     process: u32,
     /// Our own queries, by number.
     sent_queries: Recent<u64, SentQuery, REMEMBERED_MAX>,
-    /// Followers' queries, by term, node, process and number.
-    received: Recent<(Term, NodeId, u32, u64), ReceivedQuery, REMEMBERED_MAX>,
+    /// Followers' queries.
+    received: Recent<QueryId, ReceivedQuery, REMEMBERED_MAX>,
     received_grants: VecDeque<Grant>,
     leadership: Leadership,
     last_dispatched: LogIndex,
@@ -35,6 +35,14 @@ pub struct DirectReads {
 struct SentQuery {
     at: Instant,
     needs_entry: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct QueryId {
+    term: Term,
+    node: NodeId,
+    process: u32,
+    number: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -162,7 +170,12 @@ impl DirectReads {
     /// Checks that a granted read index is recent enough, and that a quorum confirmed the term
     /// after the query arrived.
     fn check_reply(&self, node: &Node, reply: &ReadIndex) -> Result {
-        let key = (self.leadership.term, reply.node, reply.process, reply.query);
+        let key = QueryId {
+            term: self.leadership.term,
+            node: reply.node,
+            process: reply.process,
+            number: reply.query,
+        };
         let query = self.received.get(&key);
         let describe = || {
             let confirmations = &self.leadership.confirmations;
@@ -194,12 +207,12 @@ impl DirectReads {
                     *confirmed = round.max(*confirmed);
                 }
                 if let Some(query) = ack.query {
-                    let key = (
-                        envelope.term,
-                        envelope.from.node(),
-                        envelope.process,
-                        query.number,
-                    );
+                    let key = QueryId {
+                        term: envelope.term,
+                        node: envelope.from.node(),
+                        process: envelope.process,
+                        number: query.number,
+                    };
                     let last = node.consensus().log().last();
                     self.received.get_or_insert_with(key, || ReceivedQuery {
                         from: envelope.from,

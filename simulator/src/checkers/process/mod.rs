@@ -206,7 +206,8 @@ impl ProcessCheckers {
         &mut self,
         now: Instant,
         node: &Node,
-        (applied, stored): (LogIndex, Option<&Stored>),
+        applied: LogIndex,
+        stored: Option<&Stored>,
         output: &Output,
     ) -> Result {
         if !self.is_replicated {

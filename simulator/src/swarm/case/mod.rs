@@ -6,8 +6,8 @@ use std::fmt;
 
 use hovercraft_core::Mode;
 
-use self::overrides::Overrides;
-use super::options::Options;
+use self::overrides::{OverrideError, Overrides};
+use super::options::{Options, UnknownFault};
 
 /// Everything needed to reproduce a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -16,6 +16,25 @@ pub struct Case {
     pub seed: u64,
     /// Changes to the generated options.
     pub overrides: Overrides,
+}
+
+/// The error from parsing a [`Case`].
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum ParseCaseError {
+    #[error("{0} needs a value")]
+    MissingValue(String),
+    #[error("{0} is not a seed")]
+    InvalidSeed(String),
+    #[error("{0} is not a mode")]
+    UnknownMode(String),
+    #[error("unknown option {0}")]
+    UnknownOption(String),
+    #[error("--seed is missing")]
+    MissingSeed,
+    #[error(transparent)]
+    Override(#[from] OverrideError),
+    #[error(transparent)]
+    Fault(#[from] UnknownFault),
 }
 
 impl Case {
@@ -35,35 +54,37 @@ impl Case {
     /// Parses the [`Display`](fmt::Display) format.
     ///
     /// `features` lists the names that `--without` accepts.
-    pub(super) fn parse(features: &[&'static str], text: &str) -> Result<Self, String> {
+    pub(super) fn parse(features: &[&'static str], text: &str) -> Result<Self, ParseCaseError> {
         let mut seed = None;
         let mut overrides = Overrides::default();
 
         let words: Vec<&str> = text.split_whitespace().collect();
         for pair in words.chunks(2) {
             let [option, value] = pair else {
-                return Err(format!("{} needs a value", pair[0]));
+                return Err(ParseCaseError::MissingValue(pair[0].to_owned()));
             };
             for item in value.split(',') {
                 match *option {
                     "--seed" => {
-                        seed = Some(item.parse().map_err(|_| format!("{item} is not a seed"))?)
+                        let invalid = |_| ParseCaseError::InvalidSeed(item.to_owned());
+                        seed = Some(item.parse().map_err(invalid)?);
                     }
                     "--mode" => {
                         let mode = MODES.into_iter().find(|mode| mode.name() == item);
-                        overrides.set_mode(mode.ok_or_else(|| format!("{item} is not a mode"))?);
+                        let unknown = || ParseCaseError::UnknownMode(item.to_owned());
+                        overrides.set_mode(mode.ok_or_else(unknown)?);
                     }
                     "--without" => overrides.disable(features, item)?,
                     "--with" => overrides.set_quantity(item)?,
                     "--faults" if item == "none" => overrides.skip_all_faults(),
                     "--faults" => overrides.keep_fault(item.parse()?),
-                    _ => return Err(format!("unknown option {option}")),
+                    _ => return Err(ParseCaseError::UnknownOption((*option).to_owned())),
                 }
             }
         }
 
         Ok(Self {
-            seed: seed.ok_or("--seed is missing")?,
+            seed: seed.ok_or(ParseCaseError::MissingSeed)?,
             overrides,
         })
     }

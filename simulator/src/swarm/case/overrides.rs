@@ -299,6 +299,42 @@ pub struct Overrides {
     faults: Option<BTreeSet<FaultId>>,
 }
 
+/// An invalid value for `--without` or `--with`.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum OverrideError {
+    /// The simulation has no such feature.
+    #[error("unknown feature '{name}'; use `all` or one of: {}", .known.join(", "))]
+    UnknownFeature {
+        /// The name as given.
+        name: String,
+        /// The features that the simulation has.
+        known: Vec<&'static str>,
+    },
+    /// A quantity was given without `=`.
+    #[error("expected name=value, not '{0}'")]
+    MissingValue(String),
+    /// There is no quantity with this name.
+    #[error("unknown quantity '{0}'; use one of: {names}", names = quantity_names())]
+    UnknownQuantity(String),
+    /// A quantity's value is malformed or out of range.
+    #[error("{name} must be from {min}{unit} to {max}{unit}")]
+    OutOfRange {
+        /// The quantity's name.
+        name: String,
+        /// The smallest valid value.
+        min: u64,
+        /// The largest valid value.
+        max: u64,
+        /// The unit of both bounds, or empty for a count.
+        unit: &'static str,
+    },
+}
+
+fn quantity_names() -> String {
+    let names: Vec<_> = QUANTITIES.iter().map(|quantity| quantity.name).collect();
+    names.join(", ")
+}
+
 impl Overrides {
     /// Sets the mode.
     pub fn set_mode(&mut self, mode: Mode) {
@@ -307,7 +343,7 @@ impl Overrides {
 
     /// Disables the feature `name`, failing if it is not in `known`. `all` disables every known
     /// feature, and `+name` re-enables one.
-    pub fn disable(&mut self, known: &[&'static str], name: &str) -> Result<(), String> {
+    pub fn disable(&mut self, known: &[&'static str], name: &str) -> Result<(), OverrideError> {
         if name == "all" {
             self.without.extend(known);
             return Ok(());
@@ -315,10 +351,10 @@ impl Overrides {
 
         let bare_name = name.trim_start_matches('+');
         let Some(feature) = known.iter().find(|known| **known == bare_name) else {
-            let names = known.join(", ");
-            return Err(format!(
-                "unknown feature '{name}'; use `all` or one of: {names}"
-            ));
+            return Err(OverrideError::UnknownFeature {
+                name: name.to_owned(),
+                known: known.to_vec(),
+            });
         };
 
         if name.starts_with('+') {
@@ -336,14 +372,12 @@ impl Overrides {
 
     /// Sets a quantity given as `name=value`, failing if the name is unknown or the value is out of
     /// range.
-    pub fn set_quantity(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_quantity(&mut self, text: &str) -> Result<(), OverrideError> {
         let (name, value) = text
             .split_once('=')
-            .ok_or_else(|| format!("expected name=value, not '{text}'"))?;
+            .ok_or_else(|| OverrideError::MissingValue(text.to_owned()))?;
         let Some(index) = QUANTITIES.iter().position(|quantity| quantity.name == name) else {
-            let names: Vec<_> = QUANTITIES.iter().map(|quantity| quantity.name).collect();
-            let names = names.join(", ");
-            return Err(format!("unknown quantity '{name}'; use one of: {names}"));
+            return Err(OverrideError::UnknownQuantity(name.to_owned()));
         };
 
         let Quantity { unit, min, max, .. } = QUANTITIES[index];
@@ -353,7 +387,12 @@ impl Overrides {
             parse_micros(value)
         };
         let Some(value) = parsed.filter(|value| (min..=max).contains(value)) else {
-            return Err(format!("{name} must be from {min}{unit} to {max}{unit}"));
+            return Err(OverrideError::OutOfRange {
+                name: name.to_owned(),
+                min,
+                max,
+                unit,
+            });
         };
 
         self.with.insert(index, value);

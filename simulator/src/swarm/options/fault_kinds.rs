@@ -184,10 +184,25 @@ impl fmt::Display for FaultId {
     }
 }
 
-impl FromStr for FaultId {
-    type Err = String;
+/// The error from parsing a [`FaultId`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "unknown fault '{text}'; use a kind ({}) followed by a number from 1",
+    kind_names()
+)]
+pub struct UnknownFault {
+    text: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+fn kind_names() -> String {
+    let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
+    names.join(", ")
+}
+
+impl FromStr for FaultId {
+    type Err = UnknownFault;
+
+    fn from_str(text: &str) -> Result<Self, UnknownFault> {
         let number_start = text
             .find(|c: char| c.is_ascii_digit())
             .unwrap_or(text.len());
@@ -203,11 +218,9 @@ impl FromStr for FaultId {
             return Ok(Self { kind, number });
         }
 
-        let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
-        Err(format!(
-            "unknown fault '{text}'; use a kind ({}) followed by a number from 1",
-            names.join(", ")
-        ))
+        Err(UnknownFault {
+            text: text.to_owned(),
+        })
     }
 }
 

@@ -42,7 +42,7 @@ pub use self::clocks::ClockOptions;
 pub use self::cluster::ClusterOptions;
 pub use self::disks::DiskOptions;
 pub use self::ending::EndingOptions;
-pub use self::fault_kinds::{FaultId, FaultKind, LastingFault};
+pub use self::fault_kinds::{FaultId, FaultKind, LastingFault, UnknownFault};
 pub use self::frontend::FrontendOptions;
 pub use self::limits::LimitOptions;
 pub use self::network::NetworkOptions;

@@ -22,13 +22,21 @@ type Situation = (&'static str, bool);
 /// A single threshold, because more would only favor long runs.
 const FREQUENT_COUNT: u64 = 16;
 
+/// A run that the [`Explorer`] has picked a seed for.
+#[derive(Clone, Copy, Debug)]
+pub struct PlannedRun {
+    /// The run's number within the swarm.
+    pub number: u64,
+    /// The seed to run.
+    pub seed: u64,
+}
+
 /// Picks the seeds of a swarm.
 #[derive(Debug)]
 pub struct Explorer {
     swarm: u64,
     first: u64,
-    /// Run number and seed.
-    ready: VecDeque<(u64, u64)>,
+    ready: VecDeque<PlannedRun>,
     next_to_plan: u64,
     next_to_evaluate: u64,
     ended: BTreeMap<u64, Finished>,
@@ -79,8 +87,8 @@ impl Explorer {
         explorer
     }
 
-    /// Returns the next run's number and seed, or `None` if an earlier run must finish first.
-    pub fn begin(&mut self) -> Option<(u64, u64)> {
+    /// Returns the next run, or `None` if an earlier run must finish first.
+    pub fn begin(&mut self) -> Option<PlannedRun> {
         self.ready.pop_front()
     }
 
@@ -137,7 +145,7 @@ impl Explorer {
                 None
             };
             let seed = varied.unwrap_or(seed_of(self.swarm, number) & PARENT_MASK);
-            self.ready.push_back((number, seed));
+            self.ready.push_back(PlannedRun { number, seed });
             self.next_to_plan += 1;
         }
     }
@@ -189,8 +197,8 @@ mod tests {
         let mut seeds = Vec::new();
         while seeds.len() < 200 {
             let runs: Vec<_> = (0..at_once).map(|_| explorer.begin().unwrap()).collect();
-            seeds.extend(runs.iter().map(|(_, seed)| seed));
-            for (number, seed) in runs.into_iter().rev() {
+            seeds.extend(runs.iter().map(|run| run.seed));
+            for PlannedRun { number, seed } in runs.into_iter().rev() {
                 report.seed = seed;
                 report.tally = [("common", 1), ("rare", u64::from(number == 2))].into();
                 explorer.end(number, &report);

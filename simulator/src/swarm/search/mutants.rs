@@ -74,9 +74,9 @@ pub fn hunt(
     let runs_before = hunt.runs;
     while hunt.found.is_none()
         && keep_going(hunt.runs - runs_before)
-        && let Some((number, seed)) = explorer.begin()
+        && let Some(run) = explorer.begin()
     {
-        explorer.end(number, &hunt.try_seed(simulation, seed));
+        explorer.end(run.number, &hunt.try_seed(simulation, run.seed));
     }
     hunt
 }

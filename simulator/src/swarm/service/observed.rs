@@ -23,7 +23,7 @@ use super::age::Age;
 use super::executed::{Finding, Log, Logs, Progress, State, lock};
 use super::plan::Plan;
 use crate::panics;
-use crate::probe::{Action, Call, CallOutput, CallResult, Probe, RecordedCall};
+use crate::probe::{Action, Call, CallOutput, CallResult, Probe, RecordedCall, RecordedCalls};
 
 /// Message of a panic that a request triggers on purpose, which doesn't count as a service bug.
 pub const PLANNED_PANIC: &str = "the request asks for a panic";
@@ -34,7 +34,7 @@ pub(crate) struct Observed {
     /// `None` for a [twin](crate::twin::Twin), which executes calls out of order.
     log: Option<Log>,
     progress: Progress,
-    recorded_calls: RefCell<Vec<RecordedCall>>,
+    recorded_calls: RefCell<RecordedCalls>,
     is_damaged: bool,
     next_write_damages: Cell<bool>,
 }
@@ -73,7 +73,7 @@ impl Observed {
         Self::of(applier).is_some_and(|service| service.is_damaged)
     }
 
-    fn take_calls(&self) -> Vec<RecordedCall> {
+    fn take_calls(&self) -> RecordedCalls {
         self.recorded_calls.take()
     }
 
@@ -114,7 +114,7 @@ impl Observed {
 
         let next_timer = context.effects().timers.iter().next();
         let has_partitions = self.machine.partitions().is_some();
-        self.recorded_calls.get_mut().push(RecordedCall {
+        self.recorded_calls.get_mut().completed.push(RecordedCall {
             call,
             output: done,
             next_timer,
@@ -234,6 +234,7 @@ impl Machine for Observed {
             context: *context,
             reply_max: reply.remaining(),
         };
+        self.recorded_calls.borrow_mut().has_unfinished_read = true;
         let query = || reporting_panics(log, &call, || self.machine.query(request, context, reply));
         let ((), expiry) = time_use::observe(query);
         let done = CallOutput {
@@ -242,7 +243,9 @@ impl Machine for Observed {
         };
 
         self.check_refusal(log, &call, &done);
-        self.recorded_calls.borrow_mut().push(RecordedCall {
+        let mut recorded = self.recorded_calls.borrow_mut();
+        recorded.has_unfinished_read = false;
+        recorded.completed.push(RecordedCall {
             call: call.clone(),
             output: done.clone(),
             next_timer: None,

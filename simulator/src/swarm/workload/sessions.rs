@@ -115,9 +115,10 @@ impl Sessions {
 
         self.compare_with_table(world, !lock(log).skipped.is_empty())?;
         for client in 0..options.clients.count() {
-            for (_, session, event) in world.client_mut(client).take_events_with_sessions() {
+            for consumed in world.client_mut(client).take_events_with_sessions() {
                 let is_outdated = self.outdated_clients.contains(&client);
-                self.check_event(session.unwrap_or_default(), &event, is_outdated)?;
+                let session = consumed.session.unwrap_or_default();
+                self.check_event(session, &consumed.event, is_outdated)?;
             }
         }
         Ok(())

@@ -9,7 +9,7 @@ use r2p2::Instant;
 use r2p2::server::Via;
 use rand::Rng;
 
-use super::host::ClientHost;
+use super::host::{ClientHost, ConsumedEvent};
 use super::hosts::Clients;
 use crate::addresses::{REQUEST_GROUP, client_address, gateway_address};
 use crate::event::EventKind;
@@ -133,11 +133,11 @@ impl<'a> ClientMut<'a> {
     pub fn take_events(&mut self) -> Vec<(Instant, Event)> {
         self.take_events_with_sessions()
             .into_iter()
-            .map(|(at, _, event)| (at, event))
+            .map(|consumed| (consumed.at, consumed.event))
             .collect()
     }
 
-    pub(crate) fn take_events_with_sessions(&mut self) -> Vec<(Instant, Option<u64>, Event)> {
+    pub(crate) fn take_events_with_sessions(&mut self) -> Vec<ConsumedEvent> {
         self.host_mut().take_events()
     }
 

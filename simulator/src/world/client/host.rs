@@ -20,11 +20,18 @@ use crate::world::time::clock::Clock;
 use crate::world::time::timer::Timer;
 use crate::{bundles, checkers};
 
+/// An event that the application has read.
+pub(crate) struct ConsumedEvent {
+    pub(crate) at: Instant,
+    pub(crate) session: Option<u64>,
+    pub(crate) event: Event,
+}
+
 pub(crate) struct ClientHost {
     endpoint: Endpoint,
     timer: Timer,
     completions: Vec<(Instant, Completion)>,
-    events: Vec<(Instant, Option<u64>, Event)>,
+    events: Vec<ConsumedEvent>,
     ignores_events: bool,
     is_slow: bool,
     last_idle_session: Option<u64>,
@@ -153,7 +160,11 @@ impl ClientHost {
 
             let session = self.unread_session.or(session);
             self.session_use.event_consumed(session, &event);
-            self.events.push((now, session, event));
+            self.events.push(ConsumedEvent {
+                at: now,
+                session,
+                event,
+            });
         }
     }
 
@@ -170,12 +181,12 @@ impl ClientHost {
         std::mem::take(&mut self.completions)
     }
 
-    pub(super) fn take_events(&mut self) -> Vec<(Instant, Option<u64>, Event)> {
+    pub(super) fn take_events(&mut self) -> Vec<ConsumedEvent> {
         std::mem::take(&mut self.events)
     }
 
     pub(super) fn has_event_at(&self, now: Instant) -> bool {
-        self.events.last().is_some_and(|(at, ..)| *at == now)
+        self.events.last().is_some_and(|last| last.at == now)
     }
 
     pub(super) fn ignore_events(&mut self, should_ignore: bool) {

@@ -68,13 +68,9 @@ impl Imposter {
             if node.stale_store().is_some() {
                 break;
             }
-            let Some(invalid) = forge_for_node(
-                &mut self.rng,
-                node,
-                (from, is_from_node),
-                packet,
-                self.hosts,
-            ) else {
+            let Some(invalid) =
+                forge_for_node(&mut self.rng, node, from, is_from_node, packet, self.hosts)
+            else {
                 continue;
             };
 
@@ -163,7 +159,8 @@ fn is_author(sender: Party, packet: &Bytes) -> bool {
 fn forge_for_node(
     rng: &mut SmallRng,
     node: &Node,
-    (from, is_from_node): (Address, bool),
+    from: Address,
+    is_from_node: bool,
     packet: &Bytes,
     hosts: u16,
 ) -> Option<InvalidMessage> {

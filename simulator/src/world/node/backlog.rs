@@ -8,6 +8,13 @@ use crate::network::{Full, Socket, Sockets};
 use crate::world::datagram::Datagram;
 use crate::world::time::event_queue::StorageCompletion;
 
+/// The exit of another node's process.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct PeerExit {
+    pub(super) member: MemberId,
+    pub(super) boot_id: u64,
+}
+
 /// A node's unread datagrams, and the local signals deferred while it's paused.
 #[derive(Default)]
 pub(super) struct Backlog {
@@ -19,7 +26,7 @@ pub(super) struct Backlog {
     /// Incremented per process, so that a new one doesn't complete its predecessor's read.
     generation: u64,
     deferred_notices: [bool; 2],
-    deferred_exits: Vec<(MemberId, u64)>,
+    deferred_exits: Vec<PeerExit>,
 }
 
 impl Backlog {
@@ -112,12 +119,12 @@ impl Backlog {
 
     pub(super) fn defer_exit(&mut self, member: MemberId, boot_id: u64) -> bool {
         if self.is_paused {
-            self.deferred_exits.push((member, boot_id));
+            self.deferred_exits.push(PeerExit { member, boot_id });
         }
         self.is_paused
     }
 
-    pub(super) fn take_exits(&mut self) -> Vec<(MemberId, u64)> {
+    pub(super) fn take_exits(&mut self) -> Vec<PeerExit> {
         take(&mut self.deferred_exits)
     }
 }
@@ -153,7 +160,13 @@ mod tests {
         assert!(backlog.resume());
         assert!(backlog.take_deferred(StorageCompletion::SnapshotStoreDone));
         assert!(!backlog.take_deferred(StorageCompletion::Synced));
-        assert_eq!(backlog.take_exits(), [(first_incarnation(2), 7)]);
+        assert_eq!(
+            backlog.take_exits(),
+            [PeerExit {
+                member: first_incarnation(2),
+                boot_id: 7
+            }]
+        );
         assert!(matches!(backlog.pop(), Some((_, Instant::ZERO))));
         push(&mut backlog);
         assert!(backlog.pop().is_some());

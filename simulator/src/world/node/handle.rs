@@ -171,8 +171,8 @@ impl<'a> NodeMut<'a> {
             }
         }
         self.begin_read();
-        for (member, boot_id) in self.nodes[id].backlog().take_exits() {
-            self.notify_exit(member, boot_id);
+        for exit in self.nodes[id].backlog().take_exits() {
+            self.notify_exit(exit.member, exit.boot_id);
         }
         self.wake();
     }

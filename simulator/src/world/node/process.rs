@@ -32,6 +32,28 @@ use crate::world::datagram::Datagram;
 use crate::world::record::tally::{self, CounterTotals};
 use crate::world::storage::snapshot_store::{Job, SnapshotStore};
 
+/// The result of executing one stride of work.
+#[derive(Default)]
+struct Step {
+    /// The unexecuted part of a bundle.
+    remainder: Option<Work>,
+    /// Whether the service executed a write or a non-local read, which takes service time.
+    has_executed_request: bool,
+}
+
+/// What the applier did with one stride of work.
+struct Applied {
+    /// Whether the work is complete, unless the service panicked.
+    result: Result<bool, ApplyPanic>,
+    has_executed_request: bool,
+}
+
+struct TwinWork {
+    work: Work,
+    /// The digest that the node's own applier produced for this work.
+    digest: Option<StateDigest>,
+}
+
 pub(super) struct DrainedOutputs {
     pub(super) sends: Vec<Output>,
     pub(super) replies: Vec<(Address, Bytes)>,
@@ -84,7 +106,7 @@ pub(crate) struct Process {
     slice: Duration,
     has_unflushed_replies: bool,
     /// Work held back from the twin until the next flush, because the twin must not reply first.
-    twin_queue: Vec<(Work, Option<StateDigest>)>,
+    twin_queue: Vec<TwinWork>,
     twin: Option<Twin>,
     restored: Option<Restored>,
     self_check: SelfCheck,
@@ -246,8 +268,9 @@ impl Process {
         };
 
         if let Some(checkers) = &mut self.checkers {
-            let progress = (self.applier.applied(), stored);
-            drained.record_verdict(checkers.check_output(now, &self.node, progress, &output));
+            let applied = self.applier.applied();
+            drained
+                .record_verdict(checkers.check_output(now, &self.node, applied, stored, &output));
         }
         drained.record_verdict(self.local_reads.check_output(&self.node, &output));
         output
@@ -324,19 +347,13 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
     ) {
-        let executed_count = |applier: &Applier| {
-            applier.counters().writes_applied + applier.counters().reads_executed
-        };
-
         while let Some((QueuedWork { work, pace }, due)) = self.thread.pop(now) {
-            let count_before = executed_count(&self.applier);
-            let remainder =
-                self.execute(now, work, pace.stride(), snapshot_store, checkers, drained);
-            if let Some(work) = remainder {
+            let step = self.execute(now, work, pace.stride(), snapshot_store, checkers, drained);
+            if let Some(work) = step.remainder {
                 self.thread
                     .requeue_front(QueuedWork { work, pace }, self.node.me().node());
             }
-            if executed_count(&self.applier) > count_before {
+            if step.has_executed_request {
                 self.thread.set_busy_until(due);
             }
         }
@@ -382,7 +399,7 @@ impl Process {
                 twin.expect_packets(flushed);
                 self.twin_queue
                     .drain(..)
-                    .try_for_each(|(work, digest)| twin.enqueue(work, digest))
+                    .try_for_each(|TwinWork { work, digest }| twin.enqueue(work, digest))
             }
             None => Ok(()),
         };
@@ -402,12 +419,13 @@ impl Process {
     ) {
         let mut remainder = Some(work);
         while let Some(work) = remainder {
-            remainder = self.execute(now, work, Stride::Bundle, snapshot_store, checkers, drained);
+            let step = self.execute(now, work, Stride::Bundle, snapshot_store, checkers, drained);
+            remainder = step.remainder;
         }
     }
 
-    /// Executes one `stride` of `work`, and returns the unexecuted remainder of a bundle. A halted
-    /// applier only rejects reads, and one without a state does nothing.
+    /// Executes one `stride` of `work`. A halted applier only rejects reads, and one without a
+    /// state does nothing.
     fn execute(
         &mut self,
         now: Instant,
@@ -416,7 +434,7 @@ impl Process {
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
-    ) -> Option<Work> {
+    ) -> Step {
         if self.has_unflushed_replies
             && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_))
         {
@@ -445,7 +463,7 @@ impl Process {
             }
             work => return self.run_service(now, work, stride, checkers, drained),
         }
-        None
+        Step::default()
     }
 
     fn take_snapshot(
@@ -480,8 +498,6 @@ impl Process {
     }
 
     /// Executes work that may call the service, handling storage errors and panics.
-    ///
-    /// Returns the unexecuted remainder of a bundle.
     fn run_service(
         &mut self,
         now: Instant,
@@ -489,17 +505,24 @@ impl Process {
         stride: Stride,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
-    ) -> Option<Work> {
+    ) -> Step {
         let is_bundled = is_from_bundle(&work);
         self.applier.prefetch([&work]);
         self.slice = self.applier.slice(&work);
-        let result = self.apply_and_check(now, &mut work, stride, checkers, drained);
+        let Applied {
+            result,
+            has_executed_request,
+        } = self.apply_and_check(now, &mut work, stride, checkers, drained);
+        let mut step = Step {
+            remainder: None,
+            has_executed_request,
+        };
 
         if let Some(store) = self.applier.store()
             && let Err(error) = store.check()
         {
             self.lose_state(error);
-            return None;
+            return step;
         }
         self.finish_local_reads(now, drained);
 
@@ -508,7 +531,7 @@ impl Process {
             self.flush(now, drained);
             self.feed_twin_past_panic(work, checkers);
             self.node.handle_halted(self.applier.halt());
-            return None;
+            return step;
         }
 
         self.has_unflushed_replies = true;
@@ -516,7 +539,10 @@ impl Process {
             self.flush(now, drained);
         }
         let is_complete = result.expect("simulated services do not panic");
-        if is_complete { None } else { Some(work) }
+        if !is_complete {
+            step.remainder = Some(work);
+        }
+        step
     }
 
     fn desync_restored(&mut self) {
@@ -542,7 +568,7 @@ impl Process {
         }
     }
 
-    /// Passes work to the applier, checking each operation, and returns whether it's complete.
+    /// Passes work to the applier, checking each operation.
     ///
     /// The shadows receive a bundle's operations one by one. The exception is a bundle that the
     /// applier finished in this call, which the twin receives whole.
@@ -553,7 +579,7 @@ impl Process {
         stride: Stride,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
-    ) -> Result<bool, ApplyPanic> {
+    ) -> Applied {
         let Self {
             node,
             applier,
@@ -578,10 +604,12 @@ impl Process {
         let twin_queue_start = for_twin.len();
         let send = &mut |to, packet| sent.borrow_mut().push((to, packet));
         let probe = checkers.probe();
+        let mut has_executed_request = false;
 
         // Runs after each operation. Returns `false` after a table failure, when the node must stop
         // without sending anything more.
-        let mut check = |applier: &mut Applier, work: Work, effect| {
+        let mut check = |applier: &mut Applier, work: Work, effect: Effect| {
+            has_executed_request |= matches!(effect, Effect::Wrote | Effect::Queried);
             let packets = sent.take();
             let calls = (probe.take_calls)(applier);
             if applier.store().is_some_and(|store| store.check().is_err()) {
@@ -601,8 +629,9 @@ impl Process {
                 if let Some(calls) = &calls {
                     drained.record_verdict(checkers.check_service_calls(
                         node,
-                        (operation, effect),
-                        calls,
+                        operation,
+                        effect,
+                        &calls.completed,
                         applier,
                     ));
                 }
@@ -614,7 +643,7 @@ impl Process {
                 drained.record_verdict(owed_replies.check_work(
                     &work,
                     effect,
-                    calls.as_deref(),
+                    calls.as_ref(),
                     applier,
                 ));
                 drained.record_verdict(owed_replies.check_sent(&packets));
@@ -635,7 +664,7 @@ impl Process {
                 && !may_differ
             {
                 twin.expect_packets(if is_pull { &[] } else { &packets });
-                for_twin.push((work, digest));
+                for_twin.push(TwinWork { work, digest });
             }
 
             drained.replies.extend(packets);
@@ -661,11 +690,18 @@ impl Process {
 
         // Merge a completed bundle's operations back together for the twin.
         if result == Ok(true) && for_twin.len() > twin_queue_start + 1 {
-            for_twin.splice(twin_queue_start.., [(work.clone(), None)]);
+            let bundle = TwinWork {
+                work: work.clone(),
+                digest: None,
+            };
+            for_twin.splice(twin_queue_start.., [bundle]);
         }
         // Discard the calls of an operation that panicked.
         (probe.take_calls)(applier);
-        result
+        Applied {
+            result,
+            has_executed_request,
+        }
     }
 
     /// Gives the twin the operations from the panicking one onwards. Its workers may answer some of

@@ -1,15 +1,13 @@
 //! What a node leaves on disk for its next start, besides the WAL and snapshots.
 
-use hovercraft_admin::start::{DataDirState, Write};
-use hovercraft_core::config::StaleStore;
+use hovercraft_admin::start::{DataDirState, Mark, Write};
+use hovercraft_core::Node;
 use hovercraft_core::storage::{Data, Identity};
-use hovercraft_core::{Incarnation, Node};
 
 #[derive(Debug, Default)]
 pub(super) struct StartupFiles {
     store: Option<Identity>,
-    /// Marks an incarnation's store as damaged, or as stale if there is evidence.
-    mark: Option<(Incarnation, Option<StaleStore>)>,
+    mark: Option<Mark>,
 }
 
 impl StartupFiles {
@@ -29,7 +27,7 @@ impl StartupFiles {
 
     pub(super) fn write(&mut self, write: Write) {
         match write {
-            Write::Mark(incarnation) => self.mark = Some((incarnation, None)),
+            Write::Mark(incarnation) => self.mark = Some(Mark::damaged(incarnation)),
             Write::SetAside(_) => self.store = None,
             Write::Store(identity) => self.store = Some(identity),
             Write::RemoveMark => self.mark = None,
@@ -40,6 +38,6 @@ impl StartupFiles {
     pub(super) fn update_stale_marker(&mut self, node: &Node) {
         self.mark = node
             .stale_store()
-            .map(|proof| (node.me().incarnation(), Some(proof)));
+            .map(|proof| Mark::stale(node.me().incarnation(), proof));
     }
 }

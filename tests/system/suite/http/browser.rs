@@ -27,7 +27,8 @@ const settled = (target, ...names) =>
   await submitted;
   await settled(Object.assign(new Image(), { src: events('{"Add":2}') }), "load", "error");
   await read(post("http://STRICT/call", '{"Add":4}', { mode: "no-cors" }));
-  await read(post("http://STRICT/events", '{"Add":8}', { mode: "no-cors", referrerPolicy: "no-referrer" }));
+  await read(post("http://STRICT/events", '{"Add":8}',
+    { mode: "no-cors", referrerPolicy: "no-referrer" }));
   await read(post("/call", '{"Add":16}'));
   const source = new EventSource(events("Get"));
   const all = [

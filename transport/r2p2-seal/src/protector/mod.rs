@@ -18,7 +18,7 @@ use crate::packet::{
     find_key_extension, fingerprint, forwarded_client, parse_seal, receiver,
 };
 use crate::salt::{CLOCK_TOLERANCE, SECOND, Salt, WallTime};
-use crate::sealer::{Batch, ClientSealer, Sealer};
+use crate::sealer::{Batch, ClientSealer, PacketId, Sealer};
 use crate::tokens::Tokens;
 use crate::windows::Windows;
 
@@ -248,7 +248,7 @@ const RESEND_MAX_AGE: WallTime = 3 * SECOND;
 
 #[derive(Clone, Debug)]
 struct RecentRequest {
-    sealed_as: (Salt, u32),
+    sealed_as: PacketId,
     sent_at: WallTime,
     socket: usize,
     to: Address,
@@ -583,7 +583,7 @@ impl PacketProtector {
             // aggregator.
             let has_aggregation = self.aggregation.is_some();
             let is_ignored = match self.sealer_towards(name.purpose) {
-                Some(sealer) => sealer.last_sealed().0 == seal.salt(),
+                Some(sealer) => sealer.last_sealed().salt == seal.salt(),
                 None => has_aggregation,
             };
             if is_ignored {
@@ -1064,10 +1064,10 @@ impl PacketProtector {
         let refused = self
             .recent_requests
             .iter()
-            .rfind(|recent| recent.sealed_as == (salt, number))
+            .rfind(|recent| recent.sealed_as == PacketId { salt, number })
             .cloned();
         let sealer = self.sealer_towards(purpose)?;
-        if sealer.last_sealed().0 == salt {
+        if sealer.last_sealed().salt == salt {
             sealer.compare_clock(challenger_time);
             self.counters.challenges_answered += 1;
             self.push_control(socket, from, Message::Proof(purpose, value));

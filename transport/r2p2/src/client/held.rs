@@ -21,13 +21,19 @@ struct Entry {
     wake_at: Instant,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Timer {
+    wake_at: Instant,
+    ticket: Ticket,
+}
+
 /// Operations that were accepted but not yet sent. They nearly always arrive and leave in timer
 /// order, so sorted queues replace trees.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     /// Indexed by [`Length`], each in submission order.
     queues: [VecDeque<Entry>; 2],
-    timers: VecDeque<(Instant, Ticket)>,
+    timers: VecDeque<Timer>,
     turns: Turns,
     is_held_back: bool,
 }
@@ -45,7 +51,10 @@ impl Held {
 
     pub(crate) fn push(&mut self, length: Length, class: Class, operation: Operation) {
         let wake = operation.shed_at();
-        self.insert_timer((wake, operation.ticket));
+        self.insert_timer(Timer {
+            wake_at: wake,
+            ticket: operation.ticket,
+        });
         self.queues[length as usize].push_back(Entry {
             class,
             operation,
@@ -166,13 +175,13 @@ impl Held {
 
     #[inline]
     pub(crate) fn next_timer(&self) -> Option<(Instant, &Operation)> {
-        let &(wake, ticket) = self.timers.front()?;
+        let &Timer { wake_at, ticket } = self.timers.front()?;
         let Location { queue, position } = self.locate(ticket)?;
-        Some((wake, &self.queues[queue][position].operation))
+        Some((wake_at, &self.queues[queue][position].operation))
     }
 
     fn postpone_next_to_deadline(&mut self) {
-        let Some((_, ticket)) = self.timers.pop_front() else {
+        let Some(Timer { ticket, .. }) = self.timers.pop_front() else {
             return;
         };
         let Some(Location { queue, position }) = self.locate(ticket) else {
@@ -182,13 +191,20 @@ impl Held {
         let entry = &mut self.queues[queue][position];
         let deadline = entry.operation.deadline;
         entry.wake_at = deadline;
-        self.insert_timer((deadline, ticket));
+        self.insert_timer(Timer {
+            wake_at: deadline,
+            ticket,
+        });
     }
 
     pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<(Class, Operation)> {
         let Location { queue, position } = self.locate(ticket)?;
         let entry = self.queues[queue].remove(position)?;
-        let timer = search_front_first(&self.timers, |timer| *timer, (entry.wake_at, ticket))?;
+        let wanted = Timer {
+            wake_at: entry.wake_at,
+            ticket,
+        };
+        let timer = search_front_first(&self.timers, |timer| *timer, wanted)?;
         self.timers.remove(timer);
         Some((entry.class, entry.operation))
     }
@@ -196,7 +212,10 @@ impl Held {
     pub(crate) fn check(&self) -> Result<(), String> {
         let all = || self.queues.iter().flatten();
         let mut timers: Vec<_> = all()
-            .map(|entry| (entry.wake_at, entry.operation.ticket))
+            .map(|entry| Timer {
+                wake_at: entry.wake_at,
+                ticket: entry.operation.ticket,
+            })
             .collect();
         timers.sort_unstable();
 
@@ -212,7 +231,7 @@ impl Held {
         Ok(())
     }
 
-    fn insert_timer(&mut self, timer: (Instant, Ticket)) {
+    fn insert_timer(&mut self, timer: Timer) {
         match self.timers.back() {
             Some(last) if *last > timer => {
                 let position = self.timers.partition_point(|other| *other < timer);

@@ -25,7 +25,7 @@ use crate::moving::step::{CHECK, Position};
 use crate::resp::Command;
 use crate::table::Kind;
 pub(super) use staged::Staged;
-pub(super) use stream::{Replicated, Stream};
+pub(super) use stream::{Replicated, Stream, StreamError};
 
 pub(super) const NOT_OPERATOR: &str = "an import needs the operator's right; use the key of the \
                                        cluster, or one from `hovercraft key client --operate`";
@@ -152,7 +152,7 @@ impl Import {
         bytes: &[u8],
         end: &Position,
         cluster_micros: u64,
-    ) -> Result<Vec<Replicated>, String> {
+    ) -> Result<Vec<Replicated>, StreamError> {
         let Some(Replica { position, stream }) = &mut self.copy else {
             return Ok(Vec::new());
         };

@@ -18,6 +18,21 @@ const OVERHEAD: usize = 64;
 /// Writes that Redis 7.4 and later propagate, but that aren't in the command table.
 const NEWER_WRITES: &str = "delex hgetdel hgetex hpersist hpexpireat hsetex msetex xackdel xdelex";
 
+/// Why the cluster can't follow the source's stream any further.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::service) enum StreamError {
+    #[error("the source has sent a malformed or too long command: {reason}")]
+    Malformed { reason: String },
+    #[error("a transaction of the source is longer than {held_max} bytes")]
+    TransactionTooLarge { held_max: usize },
+    #[error("the source has sent `{}`, which a cluster does not take", .name.escape_debug())]
+    UnsupportedCommand { name: String },
+    #[error("the source writes to database {}, but a cluster has {DATABASES}", .db.escape_ascii())]
+    UnknownDatabase { db: Vec<u8> },
+    #[error("`{}` of the source has failed in the cluster: {reply:.200}", .name.escape_ascii())]
+    CommandFailed { name: Vec<u8>, reply: String },
+}
+
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(in crate::service) struct Replicated {
     db: u8,
@@ -48,12 +63,10 @@ struct Transaction {
 }
 
 impl Transaction {
-    fn push(&mut self, write: Replicated, held_max: usize) -> Result<(), String> {
+    fn push(&mut self, write: Replicated, held_max: usize) -> Result<(), StreamError> {
         self.size += write.command.len() + OVERHEAD;
         if self.size > held_max {
-            return Err(format!(
-                "a transaction of the source is longer than {held_max} bytes"
-            ));
+            return Err(StreamError::TransactionTooLarge { held_max });
         }
         self.commands.push(write);
         Ok(())
@@ -74,7 +87,7 @@ impl Stream {
         &mut self,
         bytes: &[u8],
         now_micros: u64,
-    ) -> Result<Vec<Replicated>, String> {
+    ) -> Result<Vec<Replicated>, StreamError> {
         self.feed_within(bytes, now_micros, HELD_MAX)
     }
 
@@ -83,18 +96,16 @@ impl Stream {
         bytes: &[u8],
         now_micros: u64,
         held_max: usize,
-    ) -> Result<Vec<Replicated>, String> {
+    ) -> Result<Vec<Replicated>, StreamError> {
         // These conversions don't copy, which keeps the cost of a large value linear.
         let mut input = BytesMut::from(Bytes::from(std::mem::take(&mut self.incomplete).0));
         input.extend_from_slice(bytes);
 
         let mut complete = Vec::new();
-        let malformed =
-            |error| format!("the source has sent a malformed or too long command: {error}");
         while let Some(command) = self
             .parser
             .next_command(&mut input, held_max)
-            .map_err(malformed)?
+            .map_err(|reason| StreamError::Malformed { reason })?
         {
             let arguments: Vec<_> = read::strings(&command).collect();
             let name = String::from_utf8_lossy(&arguments[0][..arguments[0].len().min(64)])
@@ -117,12 +128,7 @@ impl Stream {
                         None => complete.push(write),
                     }
                 }
-                _ => {
-                    return Err(format!(
-                        "the source has sent `{}`, which a cluster does not take",
-                        name.escape_debug()
-                    ));
-                }
+                _ => return Err(StreamError::UnsupportedCommand { name }),
             }
         }
 
@@ -136,13 +142,10 @@ impl Stream {
     }
 }
 
-fn parse_database(db: &[u8]) -> Result<u8, String> {
+fn parse_database(db: &[u8]) -> Result<u8, StreamError> {
     match read::number(db).and_then(|db| u8::try_from(db).ok()) {
         Some(db) if db < DATABASES => Ok(db),
-        _ => Err(format!(
-            "the source writes to database {}, but a cluster has {DATABASES}",
-            db.escape_ascii()
-        )),
+        _ => Err(StreamError::UnknownDatabase { db: db.to_vec() }),
     }
 }
 

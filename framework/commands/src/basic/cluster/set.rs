@@ -21,18 +21,15 @@ use crate::output::Failure;
 pub(super) struct Args {
     /// The setting's name, as in the configuration file, and its new value.
     #[arg(value_name = "KEY=VALUE", value_parser = parse_setting)]
-    setting: (String, u64),
+    setting: Setting,
     #[command(flatten)]
     options: Options,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = ClusterConnection::new(&args.options)?;
-    let (name, value) = &args.setting;
-    let command = AdminCommand::Set(Setting {
-        name: name.clone(),
-        value: *value,
-    });
+    let Setting { name, value } = &args.setting;
+    let command = AdminCommand::Set(args.setting.clone());
 
     contact
         .operator
@@ -50,12 +47,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn parse_setting(text: &str) -> Result<(String, u64), String> {
+fn parse_setting(text: &str) -> Result<Setting, String> {
     let (name, value) = text
         .split_once('=')
         .and_then(|(name, value)| Some((name.trim(), value.trim().parse().ok()?)))
         .ok_or("expected a setting and a number, such as limits.sessions_max=100000")?;
-    Ok((name.to_owned(), value))
+    Ok(Setting {
+        name: name.to_owned(),
+        value,
+    })
 }
 
 #[cfg(test)]
@@ -66,7 +66,10 @@ mod tests {
     fn settings_are_parsed() {
         assert_eq!(
             parse_setting("limits.sessions_max=4"),
-            Ok(("limits.sessions_max".to_owned(), 4))
+            Ok(Setting {
+                name: "limits.sessions_max".to_owned(),
+                value: 4
+            })
         );
         for wrong in ["limits.sessions_max", "seed=", "seed=-1", "seed=x"] {
             assert!(parse_setting(wrong).is_err(), "{wrong}");

@@ -318,7 +318,8 @@ fn the_replier_sends_the_events_of_its_entry() {
         };
         let work = Work::Retransmit {
             now: Instant::ZERO,
-            client: (session, key),
+            client: session,
+            key,
             number: 1,
             sack,
         };

@@ -38,10 +38,25 @@ pub(super) struct Replica {
     config: Arc<NodeConfig>,
     raft: Consensus,
     persistence: Persistence,
-    last_role: (Term, Role),
+    last_role: RoleInTerm,
     has_new_membership: bool,
     /// Set when entries are replaced, or a settings or membership entry is appended.
     may_have_config_change: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RoleInTerm {
+    pub(crate) term: Term,
+    pub(crate) role: Role,
+}
+
+impl RoleInTerm {
+    fn of(raft: &Consensus) -> Self {
+        Self {
+            term: raft.term(),
+            role: raft.role(),
+        }
+    }
 }
 
 /// A Raft message that the leader or follower must build and send itself.
@@ -84,7 +99,10 @@ impl Replica {
 
         Self {
             config: Arc::clone(config),
-            last_role: (raft.term(), Role::Follower),
+            last_role: RoleInTerm {
+                term: raft.term(),
+                role: Role::Follower,
+            },
             has_new_membership: false,
             may_have_config_change: false,
             raft,
@@ -96,7 +114,10 @@ impl Replica {
     pub(super) fn resume(&mut self, log: Log) {
         self.raft = Consensus::new(&self.config, log);
         self.persistence.set_hard_state(self.raft.hard_state());
-        self.last_role = (self.raft.term(), Role::Follower);
+        self.last_role = RoleInTerm {
+            term: self.raft.term(),
+            role: Role::Follower,
+        };
     }
 
     pub(super) fn raft(&self) -> &Consensus {
@@ -199,7 +220,7 @@ impl Replica {
     pub(super) fn has_pending_change(&self) -> bool {
         self.may_have_config_change
             || self.has_new_membership
-            || (self.raft.term(), self.raft.role()) != self.last_role
+            || RoleInTerm::of(&self.raft) != self.last_role
     }
 
     pub(super) fn recycle_messages(&mut self, messages: Vec<RaftMessage>) {
@@ -288,19 +309,19 @@ impl Replica {
     }
 
     /// Returns the previous term and role, if either has changed since the last call.
-    pub(super) fn take_role_change(&mut self, out: &mut Outbox) -> Option<(Term, Role)> {
-        let term = self.raft.term();
-        let role = self.raft.role();
-        if (term, role) == self.last_role {
+    pub(super) fn take_role_change(&mut self, out: &mut Outbox) -> Option<RoleInTerm> {
+        let current = RoleInTerm::of(&self.raft);
+        if current == self.last_role {
             return None;
         }
 
+        let RoleInTerm { term, role } = current;
         tracing::info!(node = %self.config.me.node(), term, ?role, "role");
         out.counters_mut().role_changes += 1;
         if role == Role::Leader {
             out.counters_mut().elections_won += 1;
         }
-        Some(std::mem::replace(&mut self.last_role, (term, role)))
+        Some(std::mem::replace(&mut self.last_role, current))
     }
 
     /// Replaces the log with the empty `log` that follows a received snapshot, as a Raft step.
@@ -527,7 +548,7 @@ impl Replica {
             "a Raft step left behind entries or messages"
         );
         invariant!(
-            self.last_role == (raft.term(), raft.role()),
+            self.last_role == RoleInTerm::of(raft),
             "the role change from {:?} was not handled",
             self.last_role
         );

@@ -596,7 +596,8 @@ impl Timekeeper {
             None => Sack::parse(body).map(|sack| {
                 SessionRequest::Sack(Work::Retransmit {
                     now,
-                    client: (client, head.key),
+                    client,
+                    key: head.key,
                     number,
                     sack,
                 })

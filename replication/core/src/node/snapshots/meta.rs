@@ -60,9 +60,19 @@ pub struct Meta {
     pub membership: Membership,
     /// The settings as of the last entry.
     pub settings: Settings,
-    /// Client address, identity and age of the recent sessionless writes up to the last entry,
-    /// oldest first.
-    pub sessionless: Vec<(Address, Digest, Duration)>,
+    /// The recent sessionless writes up to the last entry, oldest first.
+    pub sessionless: Vec<SessionlessWrite>,
+}
+
+/// A sessionless write that a snapshot lists for deduplication.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SessionlessWrite {
+    /// The address that sent the write.
+    pub client: Address,
+    /// The digest that identifies the write and its duplicates.
+    pub identity: Digest,
+    /// How long before the snapshot the write was ordered.
+    pub age: Duration,
 }
 
 impl Meta {
@@ -97,7 +107,12 @@ impl Meta {
     ) -> SessionlessDedup {
         let mut dedup = SessionlessDedup::new(limits);
         let mut ordered_at = Instant::ZERO;
-        for (client, identity, age) in &self.sessionless {
+        for SessionlessWrite {
+            client,
+            identity,
+            age,
+        } in &self.sessionless
+        {
             // Enforce oldest-first order even if the ages contradict it.
             ordered_at = ordered_at.max(now - *age);
             dedup.remember(ordered_at, *client, *identity);
@@ -150,7 +165,12 @@ impl Meta {
         buf.put_slice(&settings);
 
         buf.put_u32(self.sessionless.len() as u32);
-        for (client, identity, age) in &self.sessionless {
+        for SessionlessWrite {
+            client,
+            identity,
+            age,
+        } in &self.sessionless
+        {
             buf.put_slice(&client.to_bytes());
             buf.put_u64(u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
             buf.put_u128(identity.0);
@@ -188,7 +208,11 @@ impl Meta {
             let port = buf.try_get_u16().ok()?;
             let age = Duration::from_nanos(buf.try_get_u64().ok()?);
             let identity = Digest(buf.try_get_u128().ok()?);
-            Some((Address::v6(ip.into(), port), identity, age))
+            Some(SessionlessWrite {
+                client: Address::v6(ip.into(), port),
+                identity,
+                age,
+            })
         });
         let sessionless = sessionless.collect::<Option<_>>()?;
         let log_time = Instant::from_nanos(log_time);
@@ -284,8 +308,16 @@ mod tests {
             membership: Membership::from_voters([(member, addresses)]),
             settings: Settings::default().with_service_version(2),
             sessionless: vec![
-                (at(9), Digest(5), Duration::from_nanos(3)),
-                (at(8), Digest(6), Duration::ZERO),
+                SessionlessWrite {
+                    client: at(9),
+                    identity: Digest(5),
+                    age: Duration::from_nanos(3),
+                },
+                SessionlessWrite {
+                    client: at(8),
+                    identity: Digest(6),
+                    age: Duration::ZERO,
+                },
             ],
         }
     }

@@ -40,7 +40,9 @@ use crate::node::requests::execution::Execution;
 use crate::snapshot::{Chunk, ChunkRequester, SnapshotInfo, SnapshotRequest, SnapshotStoreWork};
 use crate::storage::{DiskSpace, StorageError};
 
-pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
+pub use self::meta::{
+    Meta, SessionlessWrite, cluster_of_snapshot, for_new_group, service_of_snapshot,
+};
 pub(super) use self::transfer::Transfer;
 
 /// Limit on requested indexes. Beyond it, the second highest is dropped, since the highest covers
@@ -960,7 +962,12 @@ fn build_meta(
         membership: log.membership_at(index).clone(),
         settings: log.settings_at(index).clone(),
         sessionless: ordered
-            .filter(|(_, identity, _)| !is_later(identity))
+            .map(|(client, identity, age)| SessionlessWrite {
+                client,
+                identity,
+                age,
+            })
+            .filter(|write| !is_later(&write.identity))
             .collect(),
     }
 }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use r2p2::Instant;
 
 use super::{
-    Layer, Needs, Parallel, Partitions, Parts, check_partition_count, panic_unimplemented,
-    restore_timer,
+    Layer, Needs, Parallel, PartitionRestoreError, Partitions, Parts, check_partition_count,
+    panic_unimplemented, restore_timer,
 };
 use crate::service::{
     BoxError, Bytewise, Class, ClientId, Context, Descriptor, Metrics, QueryContext, Reply,
@@ -262,7 +262,11 @@ impl SnapshotView for PartitionViews {
     }
 }
 
-fn read_timers(from: &mut dyn Read, number: u64, count: usize) -> Result<Timers, String> {
+fn read_timers(
+    from: &mut dyn Read,
+    number: u64,
+    count: usize,
+) -> Result<Timers, PartitionRestoreError> {
     let mut timers = Timers::per_partition(count);
     for _ in 0..read_u64(from)? {
         let at = Instant::from_nanos(read_u64(from)?);
@@ -273,17 +277,17 @@ fn read_timers(from: &mut dyn Read, number: u64, count: usize) -> Result<Timers,
     Ok(timers)
 }
 
-fn read_u64(from: &mut dyn Read) -> Result<u64, String> {
+fn read_u64(from: &mut dyn Read) -> Result<u64, PartitionRestoreError> {
     let mut bytes = [0; 8];
     from.read_exact(&mut bytes)
-        .map_err(|error| format!("the snapshot is truncated: {error}"))?;
+        .map_err(PartitionRestoreError::Truncated)?;
     Ok(u64::from_be_bytes(bytes))
 }
 
-fn expect_end(from: &mut dyn Read) -> Result<(), String> {
+fn expect_end(from: &mut dyn Read) -> Result<(), PartitionRestoreError> {
     match from.read(&mut [0]) {
         Ok(0) => Ok(()),
-        Ok(_) => Err("more bytes follow the end of a partition".to_owned()),
-        Err(error) => Err(format!("the snapshot is truncated: {error}")),
+        Ok(_) => Err(PartitionRestoreError::TrailingBytes),
+        Err(error) => Err(PartitionRestoreError::Truncated(error)),
     }
 }

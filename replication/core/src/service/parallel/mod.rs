@@ -18,6 +18,7 @@ mod tests;
 mod valuewise;
 
 use std::fmt;
+use std::io;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ use r2p2::Instant;
 
 use super::{ClientId, Context, Metrics, PartitionScope, SessionEnd, Timers, Valuewise};
 use crate::mixing::mix;
+use crate::service::timers::TooManyTimers;
 pub use bytewise::ParallelMachine;
 pub(super) use lending::Filter;
 use lending::Layer;
@@ -318,6 +320,23 @@ fn with_timers<E, R>(
     result
 }
 
+#[derive(Debug, thiserror::Error)]
+enum PartitionRestoreError {
+    #[error(
+        "the snapshot has {found} partitions, but this build has {expected}; their number cannot \
+         change"
+    )]
+    CountChanged { found: usize, expected: usize },
+    #[error("a timer of partition {number} declares invalid partitions ({partitions:#x})")]
+    InvalidTimer { number: u64, partitions: u64 },
+    #[error(transparent)]
+    TooManyTimers(#[from] TooManyTimers),
+    #[error("the snapshot is truncated: {0}")]
+    Truncated(io::Error),
+    #[error("more bytes follow the end of a partition")]
+    TrailingBytes,
+}
+
 /// Adds a snapshot's timer to partition `number` of `count`. A `partitions` mask of 0 means an
 /// ordinary timer.
 fn restore_timer(
@@ -325,8 +344,8 @@ fn restore_timer(
     number: u64,
     count: usize,
     (at, id, partitions): (Instant, u64, u64),
-) -> Result<(), String> {
-    timers.set(id, at).map_err(|error| error.to_string())?;
+) -> Result<(), PartitionRestoreError> {
+    timers.set(id, at)?;
     if partitions == 0 {
         return Ok(());
     }
@@ -334,22 +353,17 @@ fn restore_timer(
     let all = Needs::ALL.for_callback(count);
     let has_unknown_partitions = partitions & !all.0 != 0;
     if PartitionSet(partitions).first() != number || has_unknown_partitions {
-        return Err(format!(
-            "a timer of partition {number} declares invalid partitions ({partitions:#x})"
-        ));
+        return Err(PartitionRestoreError::InvalidTimer { number, partitions });
     }
     timers.set_partitions(id, partitions);
     Ok(())
 }
 
-fn check_partition_count(found: usize, expected: usize) -> Result<(), String> {
+fn check_partition_count(found: usize, expected: usize) -> Result<(), PartitionRestoreError> {
     if found == expected {
         return Ok(());
     }
-    Err(format!(
-        "the snapshot has {found} partitions, but this build has {expected}; their number \
-         cannot change"
-    ))
+    Err(PartitionRestoreError::CountChanged { found, expected })
 }
 
 fn panic_unimplemented(method: &str) -> ! {

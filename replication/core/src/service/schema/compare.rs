@@ -26,6 +26,68 @@ pub(crate) enum Rules {
     State,
 }
 
+/// A difference between two schemas that would change the meaning of a value.
+///
+/// Advice for the service's author follows a semicolon, so that it can be omitted for clients.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum SchemaMismatch {
+    #[error("the types are too large to be compared")]
+    TooLarge,
+    #[error(
+        "the tables `{tables}` now have the same type, but had different row types; keep a \
+         separate row type for each"
+    )]
+    TablesMerged { tables: String },
+    #[error("{place}`{was}` has become `{is}`")]
+    TypeReplaced {
+        place: String,
+        was: String,
+        is: String,
+    },
+    #[error("{place}`{name}` was {was} and is now {is}")]
+    TypeRedefined {
+        place: String,
+        name: String,
+        was: String,
+        is: String,
+    },
+    #[error(
+        "the {kind} `{path}` is gone; keep it, or if it only has another name, add \
+         `#[serde(alias = \"{alias}\")]`"
+    )]
+    Removed {
+        kind: &'static str,
+        path: String,
+        alias: String,
+    },
+    #[error("the field `{path}` has moved forward; keep the order of the fields")]
+    FieldMoved { path: String },
+    #[error("`{path}` was variant {was} and is now variant {is}; append new variants at the end")]
+    VariantMoved { path: String, was: usize, is: usize },
+    #[error(
+        "the field `{path}` is new, and the keys of the table `{table}` cannot get new fields; \
+         move the rows to a new table"
+    )]
+    NewKeyField { path: String, table: String },
+    #[error(
+        "the field `{path}` is new, and requests, replies and events cannot get new fields; \
+         append a new variant instead"
+    )]
+    NewMessageField { path: String },
+    #[error("the new field `{path}`{place} has no default; add `#[serde(default)]`")]
+    NoDefault { path: String, place: String },
+}
+
+impl SchemaMismatch {
+    fn removed(kind: &'static str, name: &str, names: &Names) -> Self {
+        Self::Removed {
+            kind,
+            path: format!("{name}::{names}"),
+            alias: names.first().to_owned(),
+        }
+    }
+}
+
 /// Converts values between an old schema and a compatible new one. The default is the identity.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mapping {
@@ -304,7 +366,7 @@ impl<'a> Cursor<'a> {
 
 /// Returns the mapping between two schemas, or describes the first difference that changes a
 /// value's meaning. Either may have extra trailing variants.
-pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, String> {
+pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, SchemaMismatch> {
     let is_unit =
         |schema: &Schema| *schema.shape(Schema::ROOT) == Shape::Primitive(Primitive::Unit);
     if rules == Rules::Event && is_unit(old) != is_unit(new) {
@@ -341,7 +403,7 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
         let parts = walk.compare_pair(pair)?;
         parts_seen += parts.len();
         if parts_seen > PARTS_MAX {
-            return Err("the types are too large to be compared".to_owned());
+            return Err(SchemaMismatch::TooLarge);
         }
         walk.mapping.steps.push(Step::new(parts));
     }
@@ -380,9 +442,15 @@ fn propagate_differences(steps: &mut [Step]) {
 struct TypePair<'a> {
     old: ShapeId,
     new: ShapeId,
-    /// The innermost enclosing type name and field or variant.
-    within: Option<(&'a str, &'a Names)>,
+    within: Option<EnclosingPart<'a>>,
     table: Option<EnclosingTable>,
+}
+
+/// The innermost field or variant that contains a type.
+#[derive(Clone, Copy)]
+struct EnclosingPart<'a> {
+    type_name: &'a str,
+    part: &'a Names,
 }
 
 #[derive(Clone, Copy)]
@@ -409,7 +477,7 @@ impl<'a> Comparison<'a> {
         &mut self,
         old: ShapeId,
         new: ShapeId,
-        within: Option<(&'a str, &'a Names)>,
+        within: Option<EnclosingPart<'a>>,
     ) -> usize {
         let key = (old, new, self.is_in_key());
         *self.step_by_pair.entry(key).or_insert_with(|| {
@@ -431,7 +499,7 @@ impl<'a> Comparison<'a> {
     ///
     /// Fails if two tables that had different row types now share a type. Layouts are looked up by
     /// type, so their old layouts would be indistinguishable.
-    fn match_tables(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
+    fn match_tables(&mut self, old: ShapeId, new: ShapeId) -> Result<(), SchemaMismatch> {
         let first_match = *self.mapping.tables.entry(new).or_insert(old);
         if self.rules != Rules::State || first_match == old {
             return Ok(());
@@ -444,17 +512,15 @@ impl<'a> Comparison<'a> {
         let are_rows_equal = compare(&first_row, &second_row, Rules::Message)
             .is_ok_and(|mapping| mapping.added.is_none() && mapping.removed.is_none());
         if !are_rows_equal {
-            return Err(format!(
-                "the tables `{}` now have the same type, but had different row types; keep a \
-                 separate row type for each",
-                self.new.describe_location(new).replace("` or `", "` and `")
-            ));
+            return Err(SchemaMismatch::TablesMerged {
+                tables: self.new.describe_location(new).replace("` or `", "` and `"),
+            });
         }
         Ok(())
     }
 
     /// Queues the pair's nested types, and returns the parts of its step.
-    fn compare_pair(&mut self, pair: TypePair<'a>) -> Result<Vec<Part>, String> {
+    fn compare_pair(&mut self, pair: TypePair<'a>) -> Result<Vec<Part>, SchemaMismatch> {
         // A newtype may be renamed. But if its old name is still in use, it was replaced with a
         // different newtype, such as another kind of id.
         if let Shape::Newtype(old_name, _) = self.old.shape(pair.old)
@@ -512,7 +578,7 @@ impl<'a> Comparison<'a> {
             .collect())
     }
 
-    fn describe_change(&self, pair: TypePair<'a>) -> String {
+    fn describe_change(&self, pair: TypePair<'a>) -> SchemaMismatch {
         let mut place = String::new();
         if let Some(table) = pair.table {
             let side = if table.is_key { "keys" } else { "rows" };
@@ -521,20 +587,21 @@ impl<'a> Comparison<'a> {
                 self.new.describe_location(table.id)
             );
         }
-        if let Some((name, part)) = pair.within {
-            place += &format!("in `{name}::{part}`, ");
+        if let Some(EnclosingPart { type_name, part }) = pair.within {
+            place += &format!("in `{type_name}::{part}`, ");
         }
 
         let was = self.old.format_type(pair.old);
         let is = self.new.format_type(pair.new);
         if was != is {
-            return format!("{place}`{was}` has become `{is}`");
+            return SchemaMismatch::TypeReplaced { place, was, is };
         }
-        format!(
-            "{place}`{was}` was {} and is now {}",
-            describe_contents(self.old, pair.old),
-            describe_contents(self.new, pair.new)
-        )
+        SchemaMismatch::TypeRedefined {
+            place,
+            name: was,
+            was: describe_contents(self.old, pair.old),
+            is: describe_contents(self.new, pair.new),
+        }
     }
 
     /// Matches the fields of struct `name`.
@@ -545,20 +612,19 @@ impl<'a> Comparison<'a> {
         name: &'a str,
         old_fields: &'a [Field],
         new_fields: &'a [Field],
-    ) -> Result<Vec<Part>, String> {
+    ) -> Result<Vec<Part>, SchemaMismatch> {
         let mut new_positions = Vec::new();
         for Field { names, .. } in old_fields {
             let Some(position) = new_fields
                 .iter()
                 .position(|field| field.names.overlaps(names))
             else {
-                return Err(describe_removal("field", name, names));
+                return Err(SchemaMismatch::removed("field", name, names));
             };
             if new_positions.last().is_some_and(|last| *last >= position) {
-                return Err(format!(
-                    "the field `{name}::{names}` has moved forward; keep the order of the \
-                         fields"
-                ));
+                return Err(SchemaMismatch::FieldMoved {
+                    path: format!("{name}::{names}"),
+                });
             }
             new_positions.push(position);
         }
@@ -568,7 +634,11 @@ impl<'a> Comparison<'a> {
         for (position, field) in new_fields.iter().enumerate() {
             let step = match retained.next_if(|(_, new_position)| *new_position == position) {
                 Some((old, _)) => {
-                    Some(self.intern_pair(old.shape, field.shape, Some((name, &field.names))))
+                    let within = EnclosingPart {
+                        type_name: name,
+                        part: &field.names,
+                    };
+                    Some(self.intern_pair(old.shape, field.shape, Some(within)))
                 }
                 None => {
                     self.add_field(name, field)?;
@@ -585,29 +655,28 @@ impl<'a> Comparison<'a> {
     }
 
     /// Records a new field of the struct `name`, if the rules allow one here.
-    fn add_field(&mut self, name: &str, field: &Field) -> Result<(), String> {
+    fn add_field(&mut self, name: &str, field: &Field) -> Result<(), SchemaMismatch> {
         let names = &field.names;
         if let Some(EnclosingTable { id, is_key: true }) = self.table {
-            return Err(format!(
-                "the field `{name}::{names}` is new, and the keys of the table `{}` cannot get \
-                         new fields; move the rows to a new table",
-                self.new.describe_location(id)
-            ));
+            return Err(SchemaMismatch::NewKeyField {
+                path: format!("{name}::{names}"),
+                table: self.new.describe_location(id),
+            });
         }
         if self.rules != Rules::State {
-            return Err(format!(
-                "the field `{name}::{names}` is new, and requests, replies and events cannot get \
-                         new fields; append a new variant instead"
-            ));
+            return Err(SchemaMismatch::NewMessageField {
+                path: format!("{name}::{names}"),
+            });
         }
         if field.has_default == Some(false) {
-            let table = match self.table {
+            let place = match self.table {
                 Some(table) => format!(" in the table `{}`", self.new.describe_location(table.id)),
                 None => String::new(),
             };
-            return Err(format!(
-                "the new field `{name}::{names}`{table} has no default; add `#[serde(default)]`"
-            ));
+            return Err(SchemaMismatch::NoDefault {
+                path: format!("{name}::{names}"),
+                place,
+            });
         }
 
         let mapping = &mut self.mapping;
@@ -630,7 +699,7 @@ impl<'a> Comparison<'a> {
         name: &'a str,
         old_variants: &'a [Variant],
         new_variants: &'a [Variant],
-    ) -> Result<Vec<Part>, String> {
+    ) -> Result<Vec<Part>, SchemaMismatch> {
         let mut parts = Vec::new();
         for (at, (old, new)) in old_variants.iter().zip(new_variants).enumerate() {
             let names = &old.names;
@@ -639,18 +708,22 @@ impl<'a> Comparison<'a> {
                     .iter()
                     .position(|variant| variant.names.overlaps(names));
                 return Err(match moved_to {
-                    None => describe_removal("variant", name, names),
-                    Some(now) => format!(
-                        "`{name}::{names}` was variant {at} and is now variant {now}; append new \
-                                         variants at the end"
-                    ),
+                    None => SchemaMismatch::removed("variant", name, names),
+                    Some(is) => SchemaMismatch::VariantMoved {
+                        path: format!("{name}::{names}"),
+                        was: at,
+                        is,
+                    },
                 });
             }
 
             let step = self.intern_pair(
                 old.shape.unwrap_or(UNIT),
                 new.shape.unwrap_or(UNIT),
-                Some((name, &new.names)),
+                Some(EnclosingPart {
+                    type_name: name,
+                    part: &new.names,
+                }),
             );
             parts.push(Part::with_step(step));
         }
@@ -680,14 +753,6 @@ fn describe_contents(schema: &Schema, id: ShapeId) -> String {
         Shape::Newtype(_, inner) => format!("a name for `{}`", schema.format_type(*inner)),
         other => format!("a type with {} parts", other.children().count()),
     }
-}
-
-fn describe_removal(kind: &str, name: &str, names: &Names) -> String {
-    format!(
-        "the {kind} `{name}::{names}` is gone; keep it, or if it only has another name, add \
-         `#[serde(alias = \"{}\")]`",
-        names.first()
-    )
 }
 
 fn strip_newtypes(schema: &Schema, id: ShapeId) -> ShapeId {

@@ -14,11 +14,12 @@ use serde::de::{
 
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
+use crate::service::codec::DecodeError;
 
 pub(crate) fn decode_older<T: DeserializeOwned>(
     bytes: &[u8],
     mapping: &Mapping,
-) -> Result<T, String> {
+) -> Result<T, DecodeError> {
     decode_seed(bytes, mapping, PhantomData)
 }
 
@@ -26,13 +27,16 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     bytes: &'de [u8],
     mapping: &'de Mapping,
     seed: T,
-) -> Result<T::Value, String> {
+) -> Result<T::Value, DecodeError> {
     let mut input = postcard::Deserializer::from_bytes(bytes);
     let value = read(&mut input, mapping.root_cursor(NewVariants::Kept), seed)
-        .map_err(|error| error.to_string())?;
-    match input.finalize().map_err(|error| error.to_string())? {
+        .map_err(|error| DecodeError(error.to_string()))?;
+    match input
+        .finalize()
+        .map_err(|error| DecodeError(error.to_string()))?
+    {
         [] => Ok(value),
-        rest => Err(format!("{} bytes are left over", rest.len())),
+        rest => Err(DecodeError(format!("{} bytes are left over", rest.len()))),
     }
 }
 

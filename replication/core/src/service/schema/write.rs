@@ -7,23 +7,35 @@ use serde::ser::{self, Serialize, Serializer};
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
 
+/// Why a value can't be encoded in an older layout.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EncodeError {
+    #[error("it contains the new variant `{enum_name}::{variant}`")]
+    NewVariant {
+        enum_name: &'static str,
+        variant: &'static str,
+    },
+    #[error("{0}")]
+    Postcard(postcard::Error),
+}
+
 /// Appends `value` to `to` in the older layout, omitting new fields.
 pub(crate) fn encode_older<T: Serialize>(
     value: &T,
     mapping: &Mapping,
     new_variants: NewVariants,
     to: Vec<u8>,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, EncodeError> {
     let refused = &Cell::new(None);
     let place = Place {
         cursor: mapping.root_cursor(new_variants),
         refused,
     };
-    postcard::to_extend(&InOlderLayout(value, place), to).map_err(|error| match refused.get() {
+    postcard::to_extend(&InOlderLayout { value, place }, to).map_err(|error| match refused.get() {
         Some(RefusedVariant { enum_name, variant }) => {
-            format!("it contains the new variant `{enum_name}::{variant}`")
+            EncodeError::NewVariant { enum_name, variant }
         }
-        None => error.to_string(),
+        None => EncodeError::Postcard(error),
     })
 }
 
@@ -71,11 +83,14 @@ impl Place<'_> {
     }
 }
 
-struct InOlderLayout<'a, T: ?Sized>(&'a T, Place<'a>);
+struct InOlderLayout<'a, T: ?Sized> {
+    value: &'a T,
+    place: Place<'a>,
+}
 
 impl<T: Serialize + ?Sized> Serialize for InOlderLayout<'_, T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let Self(value, place) = *self;
+        let Self { value, place } = *self;
         if place.cursor.is_identity() {
             value.serialize(to)
         } else {
@@ -149,8 +164,10 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
-        self.to
-            .serialize_some(&InOlderLayout(value, self.place.part_or_identity(0)))
+        self.to.serialize_some(&InOlderLayout {
+            value,
+            place: self.place.part_or_identity(0),
+        })
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -158,8 +175,13 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         name: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        self.to
-            .serialize_newtype_struct(name, &InOlderLayout(value, self.place))
+        self.to.serialize_newtype_struct(
+            name,
+            &InOlderLayout {
+                value,
+                place: self.place,
+            },
+        )
     }
 
     fn serialize_unit_variant(
@@ -181,7 +203,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     ) -> Result<S::Ok, S::Error> {
         let place = self.place.variant(name, index, variant)?;
         self.to
-            .serialize_newtype_variant(name, index, variant, &InOlderLayout(value, place))
+            .serialize_newtype_variant(name, index, variant, &InOlderLayout { value, place })
     }
 
     fn serialize_tuple_variant(
@@ -265,7 +287,9 @@ macro_rules! parts {
                 value: &T,
             ) -> Result<(), S::Error> {
                 let $writer = self;
-                $place.map_or(Ok(()), |place| $writer.to.$method($($key,)? &InOlderLayout(value, place)))
+                $place.map_or(Ok(()), |place| {
+                    $writer.to.$method($($key,)? &InOlderLayout { value, place })
+                })
             })*
 
             fn end(self) -> Result<S::Ok, S::Error> {

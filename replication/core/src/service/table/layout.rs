@@ -56,6 +56,7 @@ impl TableType {
             rewrite: |row, [from, to]| {
                 let row = decode_older::<V>(row, from)?;
                 encode_older(&row, to, NewVariants::Kept, Vec::new())
+                    .map_err(|error| error.to_string())
             },
         }
     }
@@ -269,13 +270,20 @@ pub(super) fn is_older_active() -> bool {
     ACTIVE_LAYOUTS.with_borrow(Option::is_some)
 }
 
+#[derive(Clone)]
+struct EarlierLayout {
+    rows: ByteTable,
+    /// Converts the rows to our layout.
+    mapping: Arc<Mapping>,
+}
+
 /// Extra state for a table whose row layout differs between versions. Most tables have none.
 #[derive(Clone, Default)]
 pub(super) struct Layouts {
     /// `None` if the active layout equals ours.
     active: Option<Arc<Layout>>,
-    /// Rows in earlier layouts, newest first, each with its mapping to ours.
-    earlier: Vec<(ByteTable, Arc<Mapping>)>,
+    /// Newest first.
+    earlier: Vec<EarlierLayout>,
     /// Encoded mappings from each earlier layout to the active one, keyed by index in `earlier`.
     catalog: ByteTable,
     /// The keys of *premature* rows, which the active version can't decode, each with the reason.
@@ -337,11 +345,15 @@ impl Layouts {
         let own_schema = &table.schemas()?[1];
         let active_to_own = match &active {
             Some(layout) => layout.rows.clone(),
-            None => compare(own_schema, own_schema, Rules::State)?,
+            None => compare(own_schema, own_schema, Rules::State)
+                .map_err(|mismatch| mismatch.to_string())?,
         };
         let earlier = stored
             .into_iter()
-            .map(|(rows, mapping)| (rows, Arc::new(mapping.compose(&active_to_own))))
+            .map(|(rows, mapping)| EarlierLayout {
+                rows,
+                mapping: Arc::new(mapping.compose(&active_to_own)),
+            })
             .collect();
 
         let is_upgrading = active_layouts.changes.is_some();
@@ -380,7 +392,7 @@ impl Layouts {
         let catalog = (!self.earlier.is_empty()).then_some(&self.catalog);
         catalog
             .into_iter()
-            .chain(self.earlier.iter().map(|(rows, _)| rows))
+            .chain(self.earlier.iter().map(|layout| &layout.rows))
     }
 
     /// Returns the mapping from the active row layout to ours, unless their fields are the same.
@@ -395,15 +407,17 @@ impl Layouts {
     pub(super) fn earlier(&self) -> impl Iterator<Item = (&ByteTable, &Mapping)> {
         self.earlier
             .iter()
-            .filter(|(rows, _)| !rows.is_empty())
-            .map(|(rows, mapping)| (rows, &**mapping))
+            .filter(|layout| !layout.rows.is_empty())
+            .map(|layout| (&layout.rows, &*layout.mapping))
     }
 
     pub(super) fn read_view(&self) -> Option<Self> {
-        let earlier = self
-            .earlier
-            .iter()
-            .map(|(rows, mapping)| Some((rows.read_view()?, Arc::clone(mapping))));
+        let earlier = self.earlier.iter().map(|layout| {
+            Some(EarlierLayout {
+                rows: layout.rows.read_view()?,
+                mapping: Arc::clone(&layout.mapping),
+            })
+        });
         let active = self.active.clone();
         let catalog = self.catalog.clone();
         Some(Self {
@@ -430,7 +444,7 @@ impl Layouts {
         let compatible = encode_older(&key, &layout.keys, NewVariants::Refused, Vec::new())
             .and_then(|_| encode_older(row, &layout.rows, NewVariants::Refused, Vec::new()));
         compatible.unwrap_or_else(|why| {
-            self.premature.set(encoded_key, why.as_bytes());
+            self.premature.set(encoded_key, why.to_string().as_bytes());
             encode_older(row, &layout.rows, NewVariants::Kept, Vec::new())
                 .unwrap_or_else(|why| panic!("a row of a table cannot be encoded: {why}"))
         })
@@ -449,8 +463,11 @@ impl Layouts {
     }
 
     pub(super) fn delete_earlier(&mut self, key: &[u8]) -> Option<(bytes::Bytes, &Mapping)> {
-        let mut nonempty = self.earlier.iter_mut().filter(|(rows, _)| !rows.is_empty());
-        nonempty.find_map(|(rows, mapping)| Some((rows.delete(key)?, &**mapping)))
+        let mut nonempty = self
+            .earlier
+            .iter_mut()
+            .filter(|layout| !layout.rows.is_empty());
+        nonempty.find_map(|layout| Some((layout.rows.delete(key)?, &*layout.mapping)))
     }
 }
 

@@ -90,6 +90,7 @@ impl ClientHello {
                 Ok(mapping) if mapping.removed().is_some() => fit = Fit::Ahead,
                 Ok(_) => {}
                 Err(difference) => {
+                    let difference = difference.to_string();
                     // Drop the advice after the semicolon, which is for the service's author.
                     let difference = difference.split(';').next().unwrap_or_default();
                     return foreign(format!(

@@ -294,7 +294,8 @@ impl Versions {
                 difference,
                 is_raised: self.version() > version,
             };
-            let mapping = compare(old, new, rules).map_err(incompatible)?;
+            let mapping =
+                compare(old, new, rules).map_err(|mismatch| incompatible(mismatch.to_string()))?;
             if let Some(removed) = mapping.removed() {
                 return Err(incompatible(format!("{removed} is gone; keep it")));
             }

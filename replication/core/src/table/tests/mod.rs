@@ -770,6 +770,7 @@ fn stored_rows_get_new_variants_but_no_new_fields() {
             Rules::State,
         )
         .err()
+        .map(|mismatch| mismatch.to_string())
     }
 
     assert_eq!(difference::<Table<One, One>, Table<Two, Two>>(), None);

@@ -27,7 +27,13 @@ use crate::message::{Message, Vote, VoteReply};
 use crate::node::context::Context;
 use crate::node::output::Outbox;
 use crate::node::output::status::ElectionStatus;
-use crate::node::replica::Replica;
+use crate::node::replica::{Replica, RoleInTerm};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct KnownLeader {
+    term: Term,
+    id: MemberId,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SuspicionReason {
@@ -61,7 +67,7 @@ pub(crate) enum Rivalry {
 #[derive(Debug)]
 pub(crate) struct Election {
     config: Arc<NodeConfig>,
-    leader: Option<(Term, MemberId)>,
+    leader: Option<KnownLeader>,
     failure_detector: FailureDetector,
     last_heard_at: Instant,
     /// Exact expiry of the failure detector's short limit, set once it is less than a tick away.
@@ -140,7 +146,8 @@ impl Election {
             suspicion.reason == SuspicionReason::ConnectionEnded
                 && now.since(suspicion.at) < self.config.timing.tick
         });
-        if self.is_suspected && self.leader == Some((term, from)) && has_just_exited {
+        let sender = Some(KnownLeader { term, id: from });
+        if self.is_suspected && self.leader == sender && has_just_exited {
             out.counters_mut().peer_messages_ignored_process_ended += 1;
             return false;
         }
@@ -156,7 +163,7 @@ impl Election {
         term: Term,
         out: &mut Outbox,
     ) {
-        let sender = Some((term, from));
+        let sender = Some(KnownLeader { term, id: from });
         if self.leader == sender {
             self.failure_detector
                 .record_heartbeat(now.since(self.last_heard_at));
@@ -312,7 +319,7 @@ impl Election {
 
     pub(crate) fn suspected_leader(&self) -> Option<MemberId> {
         match self.leader {
-            Some((_, leader)) if self.is_suspected => Some(leader),
+            Some(leader) if self.is_suspected => Some(leader.id),
             _ => None,
         }
     }
@@ -462,12 +469,10 @@ impl Election {
             .min()
     }
 
-    /// `before` is the previous term and role.
-    pub(crate) fn on_role_change(&mut self, before: (Term, Role), cx: &mut Context<'_>) {
-        let (old_term, old_role) = before;
+    pub(crate) fn on_role_change(&mut self, previous: RoleInTerm, cx: &mut Context<'_>) {
         let now = cx.now;
         let role = cx.raft.role();
-        let is_new_term = cx.raft.term() > old_term;
+        let is_new_term = cx.raft.term() > previous.term;
 
         self.campaign = None;
         self.elected_at = None;
@@ -482,7 +487,7 @@ impl Election {
                 retransmit_at: now + wait,
                 retransmit_timeout: wait,
                 // A candidate skips the pre-vote only if the leader told it to campaign.
-                is_transfer: old_role == Role::Follower && is_new_term,
+                is_transfer: previous.role == Role::Follower && is_new_term,
             });
         } else if role == Role::Leader {
             self.elected_at = Some(now);
@@ -602,7 +607,11 @@ mod tests {
         ] {
             let (mut parts, mut election) = suspecting(me);
             parts.step(Consensus::campaign);
-            election.on_role_change((1, Role::Follower), context!(parts, START));
+            let previous = RoleInTerm {
+                term: 1,
+                role: Role::Follower,
+            };
+            election.on_role_change(previous, context!(parts, START));
             let vote = Vote {
                 last,
                 last_term: last,
@@ -657,7 +666,11 @@ mod tests {
         let (mut parts, _) = Parts::elected(|_| {});
         let mut election = Election::new(&parts.config);
         assert_broken(election.check(parts.replica.raft()), "was elected");
-        election.on_role_change((1, Role::Candidate), context!(parts, START));
+        let previous = RoleInTerm {
+            term: 1,
+            role: Role::Candidate,
+        };
+        election.on_role_change(previous, context!(parts, START));
         assert_eq!(election.check(parts.replica.raft()), Ok(()));
     }
 }

@@ -17,6 +17,7 @@ fn change<Old: Message, New: Message>(rules: Rules) -> Result<Mapping, String> {
         &Schema::of::<New>().unwrap(),
         rules,
     )
+    .map_err(|mismatch| mismatch.to_string())
 }
 
 /// Declares types in their own module, so that two versions can use the same names.
@@ -127,8 +128,8 @@ fn a_new_variant_cannot_be_written_for_the_old_build() {
 
     let refused = encode_older(&queue, &mapping, NewVariants::Refused, Vec::new());
     assert_eq!(
-        refused,
-        Err("it contains the new variant `State::Failed`".to_owned())
+        refused.unwrap_err().to_string(),
+        "it contains the new variant `State::Failed`"
     );
 
     let kept = encode_older(&queue, &mapping, NewVariants::Kept, Vec::new()).unwrap();
