@@ -41,6 +41,16 @@ pub(super) fn membership_is_stable(
         testbed.group.node(*id).wanted = true;
     }
 
+    // A removed node exits by itself, unless it lost its data before it learned of the removal. It
+    // then waits to be added, so stop it as an operator would.
+    for id in testbed.group.running() {
+        let node = testbed.group.node(id);
+        if node.leaving && node.lost.is_some() && !members.contains(&id) {
+            testbed.retire(id);
+            testbed.log(&format!("n{id} was removed and has no data, so stop it"));
+        }
+    }
+
     let nodes = &testbed.group.nodes;
     let wanted = || nodes.iter().filter(|node| node.wanted);
     let only_voters = membership

@@ -302,13 +302,8 @@ fn handle_exit(testbed: &mut Testbed, exited: Exited) -> io::Result<()> {
         return Ok(());
     };
 
-    let node = testbed.group.node(id);
-    if node.leaving && log_tail.contains("removed") {
-        node.wanted = false;
-        node.leaving = false;
-        node.was_removed = true;
-        // If this id is reused, the new node starts without any state.
-        testbed.mark_as_lost(id);
+    if testbed.group.node(id).leaving && log_tail.contains("removed") {
+        testbed.retire(id);
         testbed.log(&format!("n{id} was removed and has exited"));
     } else {
         testbed.violation(format!("n{id} exited unexpectedly ({status}):\n{log_tail}"));

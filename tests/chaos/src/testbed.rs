@@ -117,6 +117,17 @@ impl Testbed {
         node.lost = Some(node.lost.unwrap_or(node.incarnation));
     }
 
+    /// Stops a removed node, and makes its id available for a later replacement.
+    pub(super) fn retire(&mut self, id: u16) {
+        let node = self.group.node(id);
+        node.process.kill();
+        node.wanted = false;
+        node.leaving = false;
+        node.was_removed = true;
+        // If this id is reused, the new node starts without any state.
+        self.mark_as_lost(id);
+    }
+
     /// Scans new log lines for panics, leaders, installed snapshots and started nodes.
     pub(super) fn read_logs(&mut self) -> io::Result<()> {
         let now = self.clock.now();
