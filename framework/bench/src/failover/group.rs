@@ -43,11 +43,12 @@ impl From<Failure> for RunError {
     }
 }
 
-impl From<RunError> for Failure {
-    fn from(error: RunError) -> Self {
-        match error {
-            RunError::Interrupted => interrupted(),
-            RunError::Failed(failure) => failure,
+impl RunError {
+    // Not a `From` impl, which would show up in the public API of `Failure`.
+    pub(super) fn into_failure(self) -> Failure {
+        match self {
+            Self::Interrupted => interrupted(),
+            Self::Failed(failure) => failure,
         }
     }
 }
@@ -334,7 +335,7 @@ impl<'a> Group<'a> {
 
 /// Sleeps for `duration`, failing early only on a stop signal.
 pub fn wait(events: &Events, clock: Clock, duration: Duration) -> Result<(), Failure> {
-    sleep(events, clock, duration).map_err(Failure::from)
+    sleep(events, clock, duration).map_err(RunError::into_failure)
 }
 
 fn sleep(events: &Events, clock: Clock, duration: Duration) -> Result<(), RunError> {

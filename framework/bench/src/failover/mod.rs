@@ -131,7 +131,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     let start = clock.now();
     let mut repetitions = Vec::new();
     let mut elections_while_healing = 0;
-    group.heal()?;
+    group.heal().map_err(RunError::into_failure)?;
     // Discard the elections from startup.
     group.take_new_elections();
 
@@ -147,7 +147,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
             Ok(repetition) => repetitions.push(repetition),
             // The results so far may have taken hours, so report them even if interrupted.
             Err(RunError::Interrupted) if !repetitions.is_empty() => break,
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error.into_failure()),
         }
         bar.inc();
     }
