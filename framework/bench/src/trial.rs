@@ -320,11 +320,14 @@ pub(super) fn class_table<'a>(
     table
 }
 
+pub(crate) fn interrupted() -> Failure {
+    Failure::interrupted().means("The benchmark's processes were stopped; there is no result.")
+}
+
 /// Converts a load generator error into a message for the user.
 pub fn generator_failure(error: GeneratorError) -> Failure {
     match error {
-        GeneratorError::Interrupted => Failure::new("interrupted")
-            .means("The benchmark's processes were stopped; there is no result."),
+        GeneratorError::Interrupted => interrupted(),
         GeneratorError::Silent { .. } => {
             Failure::new(error).means("The run was stopped; there is no result.")
         }

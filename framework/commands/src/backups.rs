@@ -213,7 +213,7 @@ pub(crate) fn open(backup: &Backup, stop: &Arc<AtomicBool>) -> Result<Opened, Of
 
 pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineError) -> Failure {
     if stop.load(Ordering::Relaxed) {
-        return Failure::new(ArchiveError::Interrupted);
+        return Failure::interrupted();
     }
     let failure = Failure::new(format!("cannot read {}: {error}", backup.path.display()));
     match error {

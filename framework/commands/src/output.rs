@@ -31,6 +31,7 @@ pub struct Failure {
     note: Option<String>,
     advice: Option<String>,
     ends_stream: bool,
+    is_interrupted: bool,
 }
 
 impl Failure {
@@ -42,6 +43,7 @@ impl Failure {
             note: None,
             advice: None,
             ends_stream: false,
+            is_interrupted: false,
         }
     }
 
@@ -50,6 +52,15 @@ impl Failure {
         Self {
             code: EXIT_USAGE,
             ..Self::new(what)
+        }
+    }
+
+    /// Creates an error for a command that was stopped by a signal such as Ctrl-C, with exit
+    /// code 1.
+    pub fn interrupted() -> Self {
+        Self {
+            is_interrupted: true,
+            ..Self::new("interrupted")
         }
     }
 
@@ -96,6 +107,11 @@ impl Failure {
     /// Returns the first line of the message, which says what happened.
     pub fn what(&self) -> &str {
         &self.what
+    }
+
+    /// Returns whether this error was created by [`interrupted`](Self::interrupted).
+    pub fn is_interrupted(&self) -> bool {
+        self.is_interrupted
     }
 
     /// Prints the failure for `--json`, unless the command has already printed its result.

@@ -23,35 +23,12 @@ use crate::hosted;
 use crate::network::Network;
 use crate::placement::PlacementArgs;
 use crate::system::{self, GroupArgs};
+use crate::trial::interrupted;
 
 const HEAL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
 const STATUS_SAMPLES: usize = 8;
-
-/// Why a run ended before its last repetition.
-#[derive(Debug)]
-pub(super) enum RunError {
-    /// A stop signal arrived.
-    Interrupted,
-    Failed(Failure),
-}
-
-impl From<Failure> for RunError {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
-    }
-}
-
-impl RunError {
-    // Not a `From` impl, which would show up in the public API of `Failure`.
-    pub(super) fn into_failure(self) -> Failure {
-        match self {
-            Self::Interrupted => interrupted(),
-            Self::Failed(failure) => failure,
-        }
-    }
-}
 
 pub(super) struct Group<'a> {
     // Must be dropped before `hosts`, so that the processes exit before their network is removed.
@@ -164,7 +141,7 @@ impl<'a> Group<'a> {
     }
 
     /// Undoes the last fault, waits until the cluster is healthy, and returns the leader.
-    pub(super) fn heal(&mut self) -> Result<u16, RunError> {
+    pub(super) fn heal(&mut self) -> Result<u16, Failure> {
         for node in self.cluster.nodes.values() {
             node.signal(libc::SIGCONT);
         }
@@ -198,7 +175,7 @@ impl<'a> Group<'a> {
                     "the cluster did not recover from a fault within {HEAL_TIMEOUT:?}"
                 ))
                 .means(format!("The nodes' logs end with:\n{}", logs.join("\n")));
-                return Err(failure.into());
+                return Err(failure);
             }
             self.wait(POLL_INTERVAL)?;
         }
@@ -256,7 +233,7 @@ impl<'a> Group<'a> {
         kind: FaultKind,
         leader: u16,
         pause: Duration,
-    ) -> Result<Fault, RunError> {
+    ) -> Result<Fault, Failure> {
         let clock = self.clock;
         let victim = match kind {
             FaultKind::Aggregator => self.cluster.aggregator.as_ref(),
@@ -328,26 +305,18 @@ impl<'a> Group<'a> {
         FailoverPhases::new(&election, reported_at, began, outage)
     }
 
-    pub(super) fn wait(&self, duration: Duration) -> Result<(), RunError> {
-        sleep(self.events, self.clock, duration)
+    pub(super) fn wait(&self, duration: Duration) -> Result<(), Failure> {
+        wait(self.events, self.clock, duration)
     }
 }
 
 /// Sleeps for `duration`, failing early only on a stop signal.
 pub fn wait(events: &Events, clock: Clock, duration: Duration) -> Result<(), Failure> {
-    sleep(events, clock, duration).map_err(RunError::into_failure)
-}
-
-fn sleep(events: &Events, clock: Clock, duration: Duration) -> Result<(), RunError> {
     let deadline = clock.now() + duration;
     while clock.now() < deadline {
         if events.wait(deadline.since(clock.now())) == Some(Event::Stop) {
-            return Err(RunError::Interrupted);
+            return Err(interrupted());
         }
     }
     Ok(())
-}
-
-fn interrupted() -> Failure {
-    Failure::new("interrupted").means("The benchmark's processes were stopped; there is no result.")
 }

@@ -18,8 +18,8 @@ use hovercraft_measure::machine::Machine;
 use r2p2_udp::Clock;
 use serde_json::json;
 
+use self::group::Group;
 pub use self::group::wait;
-use self::group::{Group, RunError};
 use self::increments::Load;
 use self::kind::FaultKind;
 use self::repetition::{Plan, Repetition};
@@ -131,7 +131,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     let start = clock.now();
     let mut repetitions = Vec::new();
     let mut elections_while_healing = 0;
-    group.heal().map_err(RunError::into_failure)?;
+    group.heal()?;
     // Discard the elections from startup.
     group.take_new_elections();
 
@@ -146,8 +146,8 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         match outcome {
             Ok(repetition) => repetitions.push(repetition),
             // The results so far may have taken hours, so report them even if interrupted.
-            Err(RunError::Interrupted) if !repetitions.is_empty() => break,
-            Err(error) => return Err(error.into_failure()),
+            Err(failure) if failure.is_interrupted() && !repetitions.is_empty() => break,
+            Err(failure) => return Err(failure),
         }
         bar.inc();
     }

@@ -14,7 +14,7 @@ use hovercraft_runtime::client::Client;
 use r2p2_udp::Clock;
 use serde::Serialize;
 
-use super::group::{Group, RunError};
+use super::group::Group;
 use super::increments::Load;
 use super::kind::FaultKind;
 use super::phases::FailoverPhases;
@@ -63,7 +63,7 @@ impl Plan<'_> {
         leader: u16,
         kind: FaultKind,
         number: u64,
-    ) -> Result<Repetition, RunError> {
+    ) -> Result<Repetition, Failure> {
         let journal = Journal::default();
         let stop = AtomicBool::new(false);
         let start = self.clock.now();
@@ -97,10 +97,7 @@ impl Plan<'_> {
             until: start + WARM_UP + 2 * FAULT_MARGIN,
             ..fault?
         };
-        load_result.map_err(|error| match error {
-            generator::GeneratorError::Interrupted => RunError::Interrupted,
-            error => RunError::Failed(trial::generator_failure(error)),
-        })?;
+        load_result.map_err(trial::generator_failure)?;
 
         let false_alarms = group
             .take_new_elections()

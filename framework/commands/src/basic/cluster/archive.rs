@@ -171,7 +171,7 @@ impl FromStr for Point {
 pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
     let failure = Failure::new(error);
     match error {
-        ArchiveError::Interrupted => failure,
+        ArchiveError::Interrupted => Failure::interrupted(),
         ArchiveError::Storage(StorageError::Full(_)) => failure.todo(TMPDIR_ADVICE),
         ArchiveError::NoBase => failure.means(format!(
             "The nearest state is the one after entry {}.",

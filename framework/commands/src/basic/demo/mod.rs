@@ -101,7 +101,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bounds the history's memory use. Clients throttle themselves to stay below it.
 const OPERATIONS_MAX: f64 = 1e6;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const INTERRUPTED: &str = "interrupted";
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.mode == ModeArg::Unreplicated {
@@ -156,7 +155,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let directory = args.report.clone().unwrap_or_else(local::report_directory);
     let result = Run::begin(args, &load, &mut cluster, &events, &progress).finish(args, &*load);
     let mut report = result.inspect_err(|failure| {
-        if failure.what() != INTERRUPTED {
+        if !failure.is_interrupted() {
             copy_logs(&mut cluster, &directory);
             tell(format_args!(
                 "the nodes' logs are in {}",
@@ -568,7 +567,7 @@ fn print_summary(report: &Report, progress: &ProgressLog) {
 }
 
 fn interrupted() -> Failure {
-    Failure::new(INTERRUPTED).means("The cluster was stopped, so there is no result.")
+    Failure::interrupted().means("The cluster was stopped, so there is no result.")
 }
 
 fn copy_logs(cluster: &mut LocalCluster, directory: &std::path::Path) {
