@@ -321,7 +321,8 @@ impl ClusterConfig {
         } else {
             return Ok(());
         };
-        Err(Problem::LookUp(format!("`{}` has the address {ip}, {why}", names.peers)).into())
+        let name = names.peers.clone();
+        Err(Problem::UnusableAddress { name, ip, why }.into())
     }
 
     /// Yields the host names that didn't resolve, at most one per node or network role.
@@ -378,7 +379,7 @@ impl ClusterConfig {
         config.misplaced_keys = misplaced_keys;
         if let Some(name) = &config.names.discovery {
             let discovered = discovery::discover_nodes(name, config.initial_nodes, &config.names)
-                .map_err(|error| Problem::LookUp(error.to_string()))?;
+                .map_err(Problem::Discovery)?;
             config.nodes = discovered.entries;
             config.names.nodes = discovered.names;
         }
@@ -1297,9 +1298,11 @@ fn check_host(field: &str, address: Address) -> Result<(), Problem> {
 
 fn look_up_error(name: &str) -> ConfigError {
     // This doesn't query DNS again while a file is being read, because answers are cached.
-    let why = match host::look_up(name) {
-        Err(error) => error.to_string(),
-        Ok(_) => format!("cannot look up the host name in `{name}`"),
+    let problem = match host::look_up(name) {
+        Err(error) => Problem::LookUp(error),
+        Ok(_) => Problem::Unresolved {
+            name: name.to_owned(),
+        },
     };
-    Problem::LookUp(format!("{why}; check it with `getent hosts`")).into()
+    problem.into()
 }

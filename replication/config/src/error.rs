@@ -1,3 +1,4 @@
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::{fmt, io};
 
@@ -6,6 +7,8 @@ use r2p2::Address;
 use r2p2_udp::UnknownDatapath;
 
 use crate::NODES_MAX;
+use crate::discovery::DiscoveryError;
+use crate::names::host::LookUpError;
 
 /// An error in loading or validating a configuration.
 ///
@@ -43,7 +46,10 @@ impl ConfigError {
             Problem::UnknownKey { .. }
             | Problem::MisspelledSection(_)
             | Problem::RemovedKeys(_) => ConfigErrorKind::UnknownKey,
-            Problem::LookUp(_) => ConfigErrorKind::LookUp,
+            Problem::LookUp(_)
+            | Problem::Unresolved { .. }
+            | Problem::UnusableAddress { .. }
+            | Problem::Discovery(_) => ConfigErrorKind::LookUp,
             _ => ConfigErrorKind::Invalid,
         }
     }
@@ -173,8 +179,19 @@ pub(crate) enum Problem {
          from `requests`"
     )]
     NoGroupRequests { index: usize },
+    #[error("{0}; check it with `getent hosts`")]
+    LookUp(LookUpError),
+    /// The name resolves now, but didn't when the file was read.
+    #[error("cannot look up the host name in `{name}`; check it with `getent hosts`")]
+    Unresolved { name: String },
+    #[error("`{name}` has the address {ip}, {why}")]
+    UnusableAddress {
+        name: String,
+        ip: IpAddr,
+        why: &'static str,
+    },
     #[error("{0}")]
-    LookUp(String),
+    Discovery(DiscoveryError),
     #[error(
         "`nodes` is a single DNS name, from which a node cannot determine the ids or the number \
          of members; list [[nodes]], or use SRV records and set `initial_nodes`"
