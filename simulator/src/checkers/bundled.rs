@@ -6,6 +6,7 @@
 //! [`check`](mod@crate::check) can match replies to service calls without asking a node.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use hovercraft_core::applier::Committed;
 use hovercraft_core::log::LogRecord;
@@ -20,10 +21,17 @@ use super::violation::{Result, Violation};
 pub type OperationIndex = (LogIndex, u8);
 
 /// Identifies an operation across its retransmissions.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionSeq {
-    client: u64,
-    seq: u64,
+    pub(super) client: u64,
+    pub(super) seq: u64,
+}
+
+/// Prints `(client, seq)` to save space, because violations truncate the list of owed replies.
+impl fmt::Debug for SessionSeq {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "({}, {})", self.client, self.seq)
+    }
 }
 
 impl From<Session> for SessionSeq {

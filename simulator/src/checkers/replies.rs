@@ -19,6 +19,7 @@ use hovercraft_core::{LogIndex, NodeId};
 use r2p2::wire::{Header, MessageType, ReplyStatus, Session};
 use r2p2::{Address, invariant};
 
+use super::bundled::SessionSeq;
 use super::violation::{Result, Violation};
 use crate::bundles;
 use crate::probe::{Action, CallResult, RecordedCall, RecordedCalls};
@@ -45,8 +46,8 @@ struct AddressOverride {
 struct Owed {
     to: Address,
     rid: u16,
-    /// The session id and seq, unless the request is sessionless.
-    name: Option<(u64, u64)>,
+    /// `None` if the request is sessionless.
+    name: Option<SessionSeq>,
     contents: Contents,
 }
 
@@ -119,9 +120,7 @@ impl Owed {
     /// Returns whether a packet is the start of this reply.
     fn matches(&self, to: Address, header: &Header, payload: &[u8]) -> bool {
         let extensions = &header.extensions;
-        let name = extensions
-            .session
-            .map(|session| (session.client, session.seq));
+        let name = extensions.session.map(SessionSeq::from);
         if self.to != to || self.rid != header.rid || self.name != name {
             return false;
         }
@@ -276,7 +275,10 @@ impl Replies {
             self.expected.push_back(Owed {
                 to: update.address,
                 rid: update.rid,
-                name: Some((update.client, 0)),
+                name: Some(SessionSeq {
+                    client: update.client,
+                    seq: 0,
+                }),
                 contents: Contents {
                     index: Some(index),
                     status,
@@ -349,7 +351,7 @@ impl Replies {
             return;
         };
 
-        let name = request.session.map(|session| (session.client, session.seq));
+        let name = request.session.map(SessionSeq::from);
         // The sessionless wire format can't carry a status.
         if name.is_none() && contents.status.flatten().is_some() {
             return;
@@ -391,7 +393,7 @@ impl Replies {
     pub fn check_flushed(&mut self) -> Result {
         // A reply with an unknown status may legitimately have been withheld.
         let is_certain = |owed: &Owed| {
-            owed.contents.status.is_some() || owed.name.is_some_and(|(_, seq)| seq == 0)
+            owed.contents.status.is_some() || owed.name.is_some_and(|name| name.seq == 0)
         };
         let Some(missing) = self.expected.drain(..).find(is_certain) else {
             return Ok(());

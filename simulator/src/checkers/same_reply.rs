@@ -21,9 +21,8 @@ use super::recent::{HISTORY_MAX, Recent};
 use super::violation::{Result, Violation};
 use crate::bundles;
 
-/// Client, seq and entry index. A write's index is `None`, as it has one reply regardless of the
-/// entry.
-type ReplyKey = (u64, u64, Option<LogIndex>);
+/// An operation and its entry index, which is `None` for a write because it has only one reply.
+type ReplyKey = (SessionSeq, Option<LogIndex>);
 
 /// The first reply to each write, and to each read at each index.
 #[derive(Debug, Default)]
@@ -59,7 +58,7 @@ impl SameReply {
             && let Some(session) = entry.request.session
         {
             self.mid_bundle_reads
-                .get_or_insert_with((session.client, session.seq, Some(index)), || None);
+                .get_or_insert_with((session.into(), Some(index)), || None);
         }
     }
 
@@ -88,14 +87,17 @@ impl SameReply {
             return Ok(());
         }
 
-        let client = session.client;
-        let seq = session.seq;
+        let operation = SessionSeq::from(session);
         let index = header.extensions.entry_index;
-        let is_read = self.reads.contains(&session.into());
+        let is_read = self.reads.contains(&operation);
         // Ignore the body of the reply that opens a session, because only its first copy says
         // what's wrong with the client.
-        let body = if index == Some(client) { &[] } else { payload };
-        let key = (client, seq, if is_read { index } else { None });
+        let body = if index == Some(session.client) {
+            &[]
+        } else {
+            payload
+        };
+        let key = (operation, if is_read { index } else { None });
         let is_refusal = header.extensions.status == Some(ReplyStatus::Refused);
         let first = self.replies.get_or_insert_with(key, || Reply {
             sender: node,
@@ -120,8 +122,8 @@ impl SameReply {
         }
 
         Err(Violation::RepliesDiffer {
-            client,
-            seq,
+            client: session.client,
+            seq: session.seq,
             first: first.sender,
             first_index: first.index.unwrap_or(0),
             known: first.body.clone(),

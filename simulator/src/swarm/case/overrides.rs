@@ -341,8 +341,12 @@ impl Overrides {
         self.mode = Some(mode);
     }
 
-    /// Disables the feature `name`, failing if it is not in `known`. `all` disables every known
-    /// feature, and `+name` re-enables one.
+    /// Disables the feature `name`.
+    ///
+    /// Pass `all` to disable every feature in `known`, or prefix a name with `+` to re-enable it.
+    ///
+    /// # Errors
+    /// Fails if the feature is not in `known`.
     pub fn disable(&mut self, known: &[&'static str], name: &str) -> Result<(), OverrideError> {
         if name == "all" {
             self.without.extend(known);

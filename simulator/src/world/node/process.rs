@@ -41,9 +41,9 @@ struct Step {
     has_executed_request: bool,
 }
 
-/// What the applier did with one stride of work.
+/// The outcome of [`Process::apply_and_check`].
 struct Applied {
-    /// Whether the work is complete, unless the service panicked.
+    /// `Ok(true)` if the work is complete, or `Ok(false)` if part of a bundle remains.
     result: Result<bool, ApplyPanic>,
     has_executed_request: bool,
 }
