@@ -136,7 +136,7 @@ fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_opti
         cluster.start(id);
     }
     until("both nodes wait", || {
-        waiting(&cluster, "no node with data answers") == 2
+        waiting(&cluster, "no node with data is responding") == 2
     });
     assert!(cluster.init(&["--timeout", "1"]).bad(1).contains("n1"));
 

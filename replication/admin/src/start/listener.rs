@@ -118,7 +118,10 @@ impl<'a> Listener<'a> {
 
         let reason = format!("{}, and {wait}{advice}", self.data_state());
         if self.reason.as_ref() != Some(&reason) {
-            tracing::warn!(node = %self.config.node, "the node waits, because {reason}");
+            tracing::warn!(
+                node = %self.config.node,
+                "the node is waiting to join a cluster: {reason}"
+            );
             self.reason = Some(reason);
         }
     }
@@ -130,7 +133,7 @@ impl<'a> Listener<'a> {
     fn reason(&self) -> String {
         self.reason
             .clone()
-            .unwrap_or_else(|| format!("{}, and looks for its cluster", self.data_state()))
+            .unwrap_or_else(|| format!("{}, and it is looking for its cluster", self.data_state()))
     }
 
     /// Answers admin requests and ignores all others.
@@ -173,7 +176,8 @@ impl<'a> Listener<'a> {
                 }
             }
             _ => {
-                let text = format!("{} waits, because {}", self.config.node, self.reason());
+                let node = self.config.node;
+                let text = format!("{node} is waiting to join a cluster: {}", self.reason());
                 AdminReply::refused(RefusalReason::Waiting, text).encode()
             }
         }
@@ -226,7 +230,8 @@ impl<'a> Listener<'a> {
         if self.hears_data {
             guard!("init-beside-node-with-data");
             return Err(format!(
-                "cannot create a cluster with {node}, because it hears from a node with data"
+                "cannot create a cluster with {node}, because it is in contact with a node that \
+                 already has data"
             ));
         }
 
@@ -244,7 +249,7 @@ impl<'a> Listener<'a> {
             .config
             .identity_in(provisional_cluster_id(boot_ids), &membership);
         let identity = identity.ok_or_else(|| {
-            format!("{node} has restarted during the command; repeat the command")
+            format!("{node} restarted while the command was running; run it again")
         })?;
         let assigned = self
             .initial_identity

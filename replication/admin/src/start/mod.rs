@@ -217,8 +217,8 @@ impl<'a> Start<'a> {
         };
 
         tracing::warn!(
-                    node = %self.config.node,
-                    "the node runs with its stale store and without a vote: {wait}"
+            node = %self.config.node,
+            "the node is starting with its stale store and cannot vote: {wait}"
         );
         Ok(Startup {
             stale_store: Some(evidence),
@@ -231,12 +231,13 @@ impl<'a> Start<'a> {
     /// Only a leader elected without this node can add it, so damaged data is no worse than a
     /// crash, however many nodes it affects. The files stay in place until then.
     async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision {
-        self.listener()
-            .set_unusable_data(format!("its data is damaged ({what}) and stays in place"));
+        self.listener().set_unusable_data(format!(
+            "its data is damaged ({what}) but has been left in place"
+        ));
         let identity = self.wait_until_member(last).await?;
         tracing::warn!(
             node = %self.config.node, reason = what,
-            "a new incarnation replaces the damaged data of this node. Check the disk"
+            "discarding this node's damaged data and rejoining as a new incarnation. Check the disk"
         );
 
         let old = Incarnation(identity.member.incarnation().0 - 1);

@@ -25,16 +25,16 @@ pub enum Refusal {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WaitReason {
-    #[error("no node with data answers")]
+    #[error("no node with data is responding")]
     NoNode,
     #[error(
-        "its cluster has no leader that could add it. Check the logs of the missing nodes and \
-         bring them back; if a majority has lost its data, see `hovercraft cluster recover --help`"
+        "the cluster has no leader to add it. Check the logs of the nodes that are down and \
+         restart them; if a majority has lost its data, see `hovercraft cluster recover --help`"
     )]
     NoLeader,
     #[error(
-        "the group expects it at {0}, without this data. To let this machine take its place, \
-         start it with `join = true` in its entry of `nodes`"
+        "the group has a newer incarnation of this node at {0}. To replace it with this machine, \
+         set `join = true` in this node's entry in `nodes` and restart it"
     )]
     Successor(Address),
     #[error("{0}")]

@@ -162,7 +162,7 @@ fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
     assert!(
         redis(&cluster, &["import", &damaged])
             .bad(1)
-            .contains("does not load")
+            .contains("failed to load")
     );
     client.expect("DBSIZE", "0");
     until("clients may write", || {
@@ -182,7 +182,7 @@ fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
     assert!(
         run(["redis", "import", &path, "--config", &config])
             .bad(1)
-            .contains("operator's right")
+            .contains("operator permission")
     );
     assert!(
         run(["redis", "export", &damaged, "--config", &config])

@@ -27,11 +27,11 @@ use crate::table::Kind;
 pub(super) use staged::Staged;
 pub(super) use stream::{Replicated, Stream, StreamError};
 
-pub(super) const NOT_OPERATOR: &str = "an import needs the operator's right; use the key of the \
-                                       cluster, or one from `hovercraft key client --operate`";
-pub(super) const REPLACED: &str = "this import has ended: another `hovercraft redis import` has \
-                                   taken its place or ended it, or the cluster has not heard this \
-                                   importer for too long";
+pub(super) const NOT_OPERATOR: &str = "importing requires operator permission; use the cluster's \
+                                       key, or one from `hovercraft key client --operate`";
+pub(super) const REPLACED: &str = "this import is no longer active: another `hovercraft redis \
+                                   import` replaced or ended it, or the cluster lost contact with \
+                                   this importer for too long";
 
 /// The copy's earliest time in microseconds since 1970, at which no key has expired.
 const EARLIEST_MICROS: u64 = 1_000_000;
@@ -202,7 +202,7 @@ impl Import {
         match self.staged.test_load() {
             Ok(keys) => reply.write(&encode(keys)),
             Err(why) => reply.fail(&format!(
-                "the file does not load on the node that has tried it: {why}"
+                "the file failed to load on the node that checked it: {why}"
             )),
         }
     }

@@ -21,15 +21,18 @@ const NEWER_WRITES: &str = "delex hgetdel hgetex hpersist hpexpireat hsetex mset
 /// Why the cluster can't follow the source's stream any further.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::service) enum StreamError {
-    #[error("the source has sent a malformed or too long command: {reason}")]
+    #[error("the source sent a malformed or oversized command: {reason}")]
     Malformed { reason: String },
-    #[error("a transaction of the source is longer than {held_max} bytes")]
+    #[error("the source sent a transaction larger than {held_max} bytes")]
     TransactionTooLarge { held_max: usize },
-    #[error("the source has sent `{}`, which a cluster does not take", .name.escape_debug())]
+    #[error("the source sent `{}`, which the cluster does not support", .name.escape_debug())]
     UnsupportedCommand { name: String },
-    #[error("the source writes to database {}, but a cluster has {DATABASES}", .db.escape_ascii())]
+    #[error(
+        "the source selected database {}, but the cluster has only {DATABASES} databases",
+        .db.escape_ascii()
+    )]
     UnknownDatabase { db: Vec<u8> },
-    #[error("`{}` of the source has failed in the cluster: {reply:.200}", .name.escape_ascii())]
+    #[error("`{}` from the source failed on the cluster: {reply:.200}", .name.escape_ascii())]
     CommandFailed { name: Vec<u8>, reply: String },
 }
 
