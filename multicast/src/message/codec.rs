@@ -87,31 +87,26 @@ impl Writer {
 /// Decodes consecutive fields, with bounds checks.
 #[derive(Debug)]
 pub struct Reader<'a> {
-    bytes: &'a [u8],
-    position: usize,
+    unread: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader at the start of `bytes`.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, position: 0 }
+        Self { unread: bytes }
     }
 
     /// Returns the number of unread bytes.
     #[inline]
     pub fn remaining(&self) -> usize {
-        self.bytes.len() - self.position
+        self.unread.len()
     }
 
     /// Reads the next `len` bytes.
     #[inline]
     pub fn slice(&mut self, len: usize) -> Result<&'a [u8], MessageError> {
-        let slice = self.bytes[self.position..]
-            .get(..len)
-            .ok_or(MessageError::Truncated)?;
-        self.position += len;
-        Ok(slice)
+        self.unread.split_off(..len).ok_or(MessageError::Truncated)
     }
 
     /// Reads the next `N` bytes.

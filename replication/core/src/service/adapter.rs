@@ -402,17 +402,15 @@ impl<S: Service> StateMachine for Typed<S> {
     /// Panics if the active version's layout can't represent the state.
     fn snapshot(&self) -> Vec<u8> {
         let mut snapshot = Vec::new();
-        let result = if let ActiveVersion::Previous(previous) = &self.active_version {
-            previous
-                .view()
-                .write(&mut snapshot)
-                .map(|()| snapshot)
-                .map_err(|error| error.to_string())
-        } else {
-            encode_append(&mut snapshot, &self.idempotency_keys);
-            self.encode_state(snapshot)
-        };
-        result.unwrap_or_else(|why| panic!("{why}"))
+        if let ActiveVersion::Previous(previous) = &self.active_version {
+            let written = previous.view().write(&mut snapshot);
+            written.unwrap_or_else(|why| panic!("{why}"));
+            return snapshot;
+        }
+
+        encode_append(&mut snapshot, &self.idempotency_keys);
+        self.encode_state(snapshot)
+            .unwrap_or_else(|why| panic!("{why}"))
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {

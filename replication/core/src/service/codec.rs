@@ -136,20 +136,21 @@ fn reject_trailing<T>(decoded: Result<(T, &[u8]), DecodeError>) -> Result<T, Dec
 
 /// Decodes a request and its optional trailing idempotency key, or returns `None` if it is
 /// malformed.
+#[inline]
 pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
     let (request, rest) = nesting::decode_limited(bytes).ok()?;
     if rest.is_empty() {
         return Some((request, None));
     }
+    Some((request, Some(decode_key(rest)?)))
+}
 
-    let Ok((key, [])) = postcard::take_from_bytes::<&str>(rest) else {
+fn decode_key(bytes: &[u8]) -> Option<&str> {
+    let Ok((key, [])) = postcard::take_from_bytes::<&str>(bytes) else {
         return None;
     };
     let key_len = key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).len();
-    if !(1..=KEY_LEN_MAX).contains(&key_len) {
-        return None;
-    }
-    Some((request, Some(key)))
+    (1..=KEY_LEN_MAX).contains(&key_len).then_some(key)
 }
 
 pub(super) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {

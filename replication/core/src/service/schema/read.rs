@@ -29,15 +29,16 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     seed: T,
 ) -> Result<T::Value, DecodeError> {
     let mut input = postcard::Deserializer::from_bytes(bytes);
-    let value = read(&mut input, mapping.root_cursor(NewVariants::Kept), seed)
-        .map_err(|error| DecodeError(error.to_string()))?;
-    match input
-        .finalize()
-        .map_err(|error| DecodeError(error.to_string()))?
-    {
+    let cursor = mapping.root_cursor(NewVariants::Kept);
+    let value = read(&mut input, cursor, seed).map_err(decode_error)?;
+    match input.finalize().map_err(decode_error)? {
         [] => Ok(value),
-        rest => Err(DecodeError(format!("{} bytes are left over", rest.len()))),
+        rest => Err(decode_error(format!("{} bytes are left over", rest.len()))),
     }
+}
+
+fn decode_error(why: impl ToString) -> DecodeError {
+    DecodeError(why.to_string())
 }
 
 /// Whether `bytes` start with a `T` that uses no new variants.
