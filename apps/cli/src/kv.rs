@@ -446,7 +446,7 @@ impl Store {
 
     fn contact_lost(&self, silence: Duration) -> Failure {
         let error = self.connection.last_error();
-        Failure::new(format!("the watch has lost the cluster: {error}"))
+        Failure::new(format!("the watch lost contact with the cluster: {error}"))
             .means(format!(
                 "No node has confirmed it for {} s, so changes may be missing.",
                 silence.as_secs()
@@ -460,7 +460,7 @@ impl Store {
                 .means("The watch has ended, and later changes are missing.");
         }
 
-        Failure::new("the cluster has ended the watch, and later changes are missing")
+        Failure::new("the cluster ended the watch, and later changes are missing")
             .means(format!(
                 "The session has ended. That happens if the cluster cannot reach this process for \
                  {WATCH_EXPIRY:?}, has too many clients, or was restored or recovered."
@@ -521,7 +521,7 @@ impl Store {
 fn missed_changes(count: u64) -> Failure {
     Failure::new(format!("changes are missing (at least {count})"))
         .means(format!(
-            "The cluster has discarded them. It keeps only the latest {} MiB of unacknowledged \
+            "The cluster discarded them. It keeps only the latest {} MiB of unacknowledged \
              changes, and none larger than `limits.reply_max`.",
             MESSAGE_BYTES_MAX >> 20
         ))

@@ -118,13 +118,13 @@ impl Partition {
     fn incr(&mut self, key: &[u8], delta: i64, context: &mut Context<'_>) -> Result<i64, String> {
         let number = match self.pairs.get_pinned(key) {
             Some(value) => {
-                parse_number(&value).ok_or("the value is not a decimal number of 64 bits")?
+                parse_number(&value).ok_or("the value is not a 64-bit decimal integer")?
             }
             None => 0,
         };
         let sum = number
             .checked_add(delta)
-            .ok_or_else(|| format!("{number} + {delta} does not fit 64 bits"))?;
+            .ok_or_else(|| format!("{number} + {delta} overflows 64 bits"))?;
 
         self.set(key, sum.to_string().as_bytes(), context);
         Ok(sum)
@@ -380,9 +380,7 @@ impl StateMachine for Partition {
 }
 
 fn refuse_malformed(error: &CodecError, reply: &mut Reply) {
-    reply.refuse(&format!(
-        "this is no request of the key-value store: {error}"
-    ));
+    reply.refuse(&format!("not a valid key-value request: {error}"));
 }
 
 /// Only accepts the canonical form that `incr` writes.

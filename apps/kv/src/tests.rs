@@ -567,8 +567,8 @@ proptest! {
                 Response::Watching | Response::Usage { .. } => {
                     unreachable!("the model has no such request")
                 }
-                Response::Error(why) if why.contains("not a decimal") => Ret::NotANumber,
-                Response::Error(why) if why.contains("does not fit 64") => Ret::Overflow,
+                Response::Error(why) if why.contains("not a 64-bit decimal") => Ret::NotANumber,
+                Response::Error(why) if why.contains("overflows 64") => Ret::Overflow,
                 Response::Error(why) => {
                     prop_assert!(matches!(op, Op::Scan { .. }), "{}", why);
                     Ret::Refused

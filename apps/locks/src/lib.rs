@@ -147,7 +147,7 @@ pub enum Refusal {
     #[error("only clients with a session can claim a lock")]
     NoSession,
     /// The lock or owner name exceeds [`NAME_MAX`].
-    #[error("the names of locks and owners have at most {NAME_MAX} bytes")]
+    #[error("lock and owner names are limited to {NAME_MAX} bytes")]
     NameTooLong,
     /// The lease isn't between [`LEASE_MIN`] and [`LEASE_MAX`].
     #[error("a lease lasts from {LEASE_MIN:?} to {LEASE_MAX:?}")]

@@ -187,7 +187,7 @@ impl Resource {
             ),
             Self::Memory => ("memory", "measure without a limit: --memory-mib 0"),
         };
-        Failure::new(format!("cannot limit the {resource} of the nodes: {why}"))
+        Failure::new(format!("cannot limit the nodes' {resource}: {why}"))
             .means(format!(
                 "That needs writable cgroups with the {name} controller, which most containers \
                  don't provide. With cgroups v2, the root's cgroup.subtree_control must list \

@@ -293,7 +293,7 @@ fn run_command(line: &str) -> Result<(), Failure> {
         Err(error) => error.to_string(),
     };
     Err(Failure::new(format!(
-        "cannot build the network of the nodes: `{line}` failed: {reason}"
+        "cannot set up the nodes' network: `{line}` failed: {reason}"
     ))
     .todo("Check that the kernel has the bridge, veth and sch_tbf modules."))
 }

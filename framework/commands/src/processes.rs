@@ -120,7 +120,7 @@ impl Process {
             Ok((stdout, start, stderr)) => (stdout.into(), stderr.into(), start),
             Err(error) => {
                 tell(format_args!(
-                    "{role} runs without a log: cannot create {}: {error}",
+                    "{role} is running without a log file: cannot create {}: {error}",
                     path.display()
                 ));
                 (Stdio::null(), Stdio::null(), 0)

@@ -120,7 +120,7 @@ impl Tls {
                     self.current = Arc::new(new);
                 }
                 Err(error) if has_changed => {
-                    tracing::warn!("the server keeps its old certificate: {error}")
+                    tracing::warn!("keeping the old certificate: {error}")
                 }
                 Err(_) => {}
             }

@@ -25,7 +25,7 @@ pub(crate) const REPLY_TOO_LARGE: &str = "executed, but the reply ";
 
 /// For a retry whose cached reply was dropped by a migration.
 pub(crate) const LOST_IN_UPGRADE: &str =
-    "executed before an upgrade that has changed requests or replies; the reply is lost";
+    "executed before an upgrade that changed requests or replies; the reply is lost";
 
 /// Followed by the panic message.
 pub(crate) const QUERY_PANICKED: &str = "the service panicked in a query: ";
@@ -124,7 +124,7 @@ pub(crate) fn classify_failure(text: &str) -> (CallErrorKind, Executed, &str) {
         LOST_IN_UPGRADE => (
             CallErrorKind::ReplyLost,
             Executed::Yes,
-            "an upgrade of the service has dropped its reply",
+            "a service upgrade dropped its reply",
         ),
         MISCLASSIFIED => (CallErrorKind::Misclassified, Executed::Maybe, text),
         _ if text.starts_with(QUERY_PANICKED) => (CallErrorKind::QueryPanicked, Executed::No, text),

@@ -542,8 +542,8 @@ impl State {
         match self.connection.poll() {
             Ok(completions) => self.complete(completions),
             Err(error) => {
-                tracing::warn!(%error, "the client's socket has failed");
-                self.cancel_all(&format!("the client's socket has failed: {error}"));
+                tracing::warn!(%error, "the client's socket failed");
+                self.cancel_all(&format!("the client's socket failed: {error}"));
             }
         }
 

@@ -65,7 +65,7 @@ fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
         );
         assert!(
             said(&cluster, &["kv", "get", "x", "--timeout", "2"])
-                .contains("wait for their cluster")
+                .contains("waiting for their cluster")
         );
 
         cluster.init(&[]).good();

@@ -81,7 +81,7 @@ fn a_client_of_another_service_is_refused_and_changes_nothing() {
     assert!(
         call(&store, "kv", b"\xff")
             .bad(1)
-            .contains("no request of the key-value store")
+            .contains("not a valid key-value request")
     );
 }
 

@@ -51,7 +51,7 @@ fn demo_passes_and_replaces_a_killed_aggregator() {
     for part in [
         "killed the aggregator",
         "started a new aggregator",
-        "the leader uses the new aggregator",
+        "the leader is using the new aggregator",
         "killed the leader",
     ] {
         assert!(finished.stderr.contains(part), "{part}: {finished:?}");

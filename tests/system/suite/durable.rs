@@ -222,5 +222,5 @@ fn a_data_directory_with_foreign_files_is_refused() {
     let directory = scratch.path("run");
     let why = run(["up", "--dir", &directory, "--data", &path]);
     let why = why.bad(1);
-    assert!(why.contains("holds files and no node's data"), "{why}");
+    assert!(why.contains("contains files but no node data"), "{why}");
 }

@@ -91,7 +91,7 @@ impl Cluster {
         for part in [
             "the disk is full",
             &format!("disk-{id}/node-{id}"),
-            "bytes are missing",
+            "bytes short of the floor",
             "Enlarge the disk",
         ] {
             assert!(log.contains(part), "{part}: {log}");

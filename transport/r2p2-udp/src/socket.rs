@@ -45,7 +45,7 @@ impl BufferSizes {
 
         Some(format!(
             "socket buffers are smaller than requested (receive {} of {} bytes, send {} of {} \
-             bytes), so bursts lose datagrams earlier; to allow more: sudo sysctl -w {}",
+             bytes), so bursts overflow them sooner; to allow more: sudo sysctl -w {}",
             self.receive,
             self.receive_wanted,
             self.send,

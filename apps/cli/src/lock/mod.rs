@@ -328,7 +328,7 @@ impl Holder {
             ))
             .todo("Try again after that time, or use a longer --wait."),
             None => Failure::new(
-                "the lock is not free: another process holds it, or has asked for it first",
+                "the lock is not free: another process holds it, or asked for it first",
             ),
         };
         Abort {
@@ -402,7 +402,7 @@ impl Holder {
     }
 
     fn lock_lost_failure(&self, outcome: &str) -> Failure {
-        Failure::new(format!("the lock is lost, and the command was {outcome}"))
+        Failure::new(format!("the lock was lost, and the command was {outcome}"))
             .means("The cluster did not renew the lease in time, and will pass the lock on.")
             .todo(format!(
                 "Observed: {}.\nA longer --lease survives longer outages.",
@@ -413,8 +413,7 @@ impl Holder {
     /// Sends the claim's next request, if any, then waits until `deadline` for a reply, event or
     /// signal.
     fn drive(&mut self, deadline: Instant) -> Result<(), Failure> {
-        let socket_failure =
-            |error: io::Error| Failure::new(format!("the socket has failed: {error}"));
+        let socket_failure = |error: io::Error| Failure::new(format!("the socket failed: {error}"));
         if let Some(request) = self.claim.poll(self.client.now()) {
             self.client.submit(&request)?;
         }

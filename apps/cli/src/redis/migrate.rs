@@ -89,7 +89,7 @@ pub(super) fn import(args: &ImportArgs, cluster: &ClusterArgs) -> Result<(), Fai
         Ok(())
     } else {
         importer.abort().map_err(Failure::new)?;
-        say("the import is discarded: the cluster is empty");
+        say("the import was discarded: the cluster is empty");
         Ok(())
     }
 }

@@ -142,7 +142,7 @@ fn serve(args: Args) -> Result<(), Failure> {
 
     front_end
         .run()
-        .map_err(|error| Failure::new(format!("the socket to the cluster has failed: {error}")))
+        .map_err(|error| Failure::new(format!("the socket to the cluster failed: {error}")))
 }
 
 fn parse_user(text: &str) -> Result<UserFile, &'static str> {

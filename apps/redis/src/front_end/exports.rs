@@ -58,7 +58,7 @@ impl Exports {
             |export: &&RunningExport| export.user == user && !export.thread.is_finished();
         if self.0.iter().filter(is_running).count() >= EXPORTS_MAX {
             return Err(io::Error::other(format!(
-                "{EXPORTS_MAX} exports of this user are running; try later"
+                "this user already has {EXPORTS_MAX} exports running; try later"
             )));
         }
 

@@ -500,7 +500,7 @@ impl Link {
             | (Event::SessionEnded, last_error @ LastError::Key(_)) => {
                 tracing::warn!(
                     user = self.user,
-                    "this front end has lost the cluster: {last_error}"
+                    "this front end lost contact with the cluster: {last_error}"
                 );
                 format!("{OUTCOME_UNKNOWN} ({last_error})")
             }
@@ -526,7 +526,7 @@ impl Link {
             }
             Ok(_) => {
                 let reply = error_reply(
-                    "the cluster runs another service; start its nodes with `--app redis`",
+                    "the cluster runs a different service; start its nodes with `--app redis`",
                 );
                 return LinkEvent::Refused { parts, reply };
             }

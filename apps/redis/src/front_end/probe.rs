@@ -184,7 +184,7 @@ impl Probe {
         let became_unreachable = is_unreachable && self.unreachable_error.is_none();
         if became_unreachable {
             tracing::warn!(
-                "this front end does not reach its cluster, and refuses commands: {why}"
+                "this front end cannot reach its cluster and is refusing commands: {why}"
             );
         } else if !self.has_completed_round && !is_reading && reply != write::OK {
             tracing::warn!(
@@ -195,7 +195,7 @@ impl Probe {
 
         if is_unreachable {
             self.unreachable_error = Some(format!(
-                "LOADING this front end does not reach its cluster: {why}"
+                "LOADING this front end cannot reach its cluster: {why}"
             ));
         }
         self.end_round(now);
@@ -204,7 +204,7 @@ impl Probe {
 
     fn on_info(&mut self, reply: &[u8], version: &str) {
         if self.unreachable_error.take().is_some() {
-            tracing::info!("this front end reaches its cluster");
+            tracing::info!("this front end is now connected to its cluster");
         }
 
         let number = |name| {
@@ -355,7 +355,7 @@ pub(super) mod tests {
         assert!(!probe.has_completed_round() && fail(&mut probe, START, false));
         assert_eq!(
             probe.unreachable_error(),
-            Some("LOADING this front end does not reach its cluster: no node answers")
+            Some("LOADING this front end cannot reach its cluster: no node answers")
         );
 
         round(&mut probe, START + INTERVAL, 5);

@@ -105,7 +105,7 @@ pub fn read_password(file: &Path) -> io::Result<String> {
     match text.lines().next() {
         Some(line) if !line.is_empty() => Ok(line.to_owned()),
         _ => Err(io::Error::other(format!(
-            "{} is empty; write the password into its first line",
+            "{} is empty; put the password on its first line",
             file.display()
         ))),
     }

@@ -74,9 +74,7 @@ impl JsonForm for Json {
     }
 
     fn decode_reply(reply: &Bytes) -> Result<Value, String> {
-        let notices = reply
-            .strip_prefix(MAGIC)
-            .ok_or("it is not a reply of Redis")?;
+        let notices = reply.strip_prefix(MAGIC).ok_or("it is not a Redis reply")?;
         let (_, output) = Notice::parse_all(notices)
             .find(|(notice, _)| matches!(notice, Notice::Done { answered: 1, .. }))
             .ok_or("it is too long; send this command through `hovercraft redis`")?;

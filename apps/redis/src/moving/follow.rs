@@ -184,7 +184,7 @@ impl<'a> Follower<'a> {
             (&["+FULLRESYNC", history, _], Some(copy)) if is_retry && history != copy.history => {
                 let address = &self.source.address;
                 return Err(Error::Failed(format!(
-                    "the source {address} has another replication id, so its data may be older \
+                    "the source {address} has a different replication id, so its data may be older \
                      than the copy"
                 )));
             }
@@ -279,7 +279,7 @@ impl<'a> Follower<'a> {
             if needs_final_offset || self.session.now() >= next_sample_at {
                 let sample = self.sample(&mut probe)?;
                 if sample.history != position.history {
-                    return Err(link.lost_error("its replication id has changed"));
+                    return Err(link.lost_error("its replication id changed"));
                 }
                 if needs_final_offset {
                     final_offset = Some(sample.offset);

@@ -187,7 +187,7 @@ impl Session {
             | CallErrorKind::Timeout
             | CallErrorKind::Cancelled
             | CallErrorKind::ReplyLost => Error::Unavailable(format!(
-                "the cluster has not answered: {}",
+                "the cluster did not respond: {}",
                 self.client.last_error()
             )),
             _ => Error::Failed(error.reason().to_owned()),
@@ -203,7 +203,7 @@ impl Drop for Session {
 }
 
 fn socket_failed(error: io::Error) -> Error {
-    Error::Failed(format!("the socket to the cluster has failed: {error}"))
+    Error::Failed(format!("the socket to the cluster failed: {error}"))
 }
 
 fn decode_error() -> Error {

@@ -84,7 +84,7 @@ impl Connection {
         };
 
         let text = format!(
-            "the source {} has refused {}: {error:.200}",
+            "the source {} refused {}: {error:.200}",
             self.address,
             command[0].escape_ascii()
         );
@@ -212,7 +212,7 @@ impl Connection {
             .truncate(before + read.as_ref().map_or(0, |len| *len));
 
         match read {
-            Ok(0) => Err(self.lost_error("it has closed the connection")),
+            Ok(0) => Err(self.lost_error("it closed the connection")),
             Ok(_) => {
                 self.last_heard_at = self.clock.now();
                 Ok(true)
@@ -223,7 +223,7 @@ impl Connection {
                 Err(self.lost_error(error))
             }
             Err(_) if self.clock.now().since(self.last_heard_at) >= SILENCE_MAX => {
-                Err(self.lost_error(format_args!("it has sent nothing for {SILENCE_MAX:?}")))
+                Err(self.lost_error(format_args!("it sent nothing for {SILENCE_MAX:?}")))
             }
             Err(_) => Ok(false),
         }
@@ -237,7 +237,7 @@ impl Connection {
         let address = &self.address;
         let reply = reply.escape_default().take(100).collect::<String>();
         Error::Failed(format!(
-            "the source {address} does not answer as a Redis master without TLS does: \"{reply}\""
+            "the source {address} did not respond like a non-TLS Redis master: \"{reply}\""
         ))
     }
 }
@@ -259,7 +259,9 @@ fn parse_replica_address(line: &str) -> Option<String> {
 }
 
 fn connect(address: &str) -> io::Result<TcpStream> {
-    let mut socket = Err(io::Error::other("the name has no address"));
+    let mut socket = Err(io::Error::other(
+        "the host name did not resolve to any address",
+    ));
     for address in address.to_socket_addrs()? {
         socket = socket.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_WRITE_TIMEOUT));
     }

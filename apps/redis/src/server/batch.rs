@@ -294,7 +294,7 @@ impl Batch {
         read::reply(reader, &mut replies.bytes, usize::MAX)?;
         replies
             .encoded_events()
-            .ok_or_else(|| io::Error::other("the server has reported no events"))?;
+            .ok_or_else(|| io::Error::other("the server reported no events"))?;
         Ok(replies)
     }
 }
@@ -342,7 +342,7 @@ impl Replies {
             return Ok(());
         }
         tracing::warn!(
-            "the Redis server has sent malformed replies to one connection, which gets errors \
+            "the Redis server sent malformed replies to one connection, which gets errors \
              instead"
         );
         self.bytes.truncate(bytes_before);

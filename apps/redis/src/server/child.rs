@@ -123,7 +123,7 @@ impl Installation {
 
         let binary = self.binary.display();
         Err(io::Error::other(format!(
-            "{binary} is now {engine}, but the node has started with {first}; install that \
+            "{binary} is now {engine}, but the node started with {first}; install that \
              version again"
         )))
     }

@@ -61,7 +61,7 @@ impl Journal {
                 tracing::warn!(
                     %error,
                     directory = %self.directory.display(),
-                    "cannot store the writes to the Redis server; if it ends before its next \
+                    "cannot store the Redis server's recent writes; if it exits before its next \
                      checkpoint, so does the node. Free disk space, or set TMPDIR"
                 );
             }

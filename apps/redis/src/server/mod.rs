@@ -203,7 +203,7 @@ impl Server {
         }
         tracing::warn!(
             %ending,
-            "a write has crashed two new Redis servers; its client gets an error"
+            "a write crashed two new Redis servers; its client gets an error"
         );
         Ok(true)
     }
@@ -346,9 +346,8 @@ fn back_off(pause_ms: Option<&u64>, cause: &str) -> bool {
 
 fn stop_after_failures(cause: &str, is_write: bool) -> ! {
     let reason = format!(
-        "the Redis server has failed {} times in a row, the last time because {cause}. Check the \
-         memory of this machine, the space in TMPDIR and the installation of the server, and \
-         start the node again",
+        "the Redis server has failed {} times in a row, the last time because {cause}. Check this \
+         machine's memory, free space in TMPDIR and the Redis installation, then restart the node",
         BACKOFF_MS.len() + 1
     );
     if is_write {

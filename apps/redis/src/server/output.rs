@@ -86,7 +86,7 @@ fn forward_lines(
         if line.is_none() || now.since(period_start) >= PERIOD {
             if lines_in_period > LINES_MAX {
                 log(&format!(
-                    "dropped {} lines of the Redis server",
+                    "dropped {} lines of Redis server output",
                     lines_in_period - LINES_MAX
                 ));
             }
@@ -107,7 +107,7 @@ fn forward_lines(
             log(&line);
         } else if lines_in_period == LINES_MAX + 1 {
             log(&format!(
-                "the Redis server has written {LINES_MAX} lines within {PERIOD:?}; dropping \
+                "the Redis server wrote {LINES_MAX} lines within {PERIOD:?}; dropping \
                  further ones"
             ));
         }
@@ -187,14 +187,14 @@ mod tests {
         assert!(lines[LINES_MAX].ends_with("dropping further ones"));
         assert_eq!(
             lines[LINES_MAX + 1..],
-            ["dropped 1 lines of the Redis server"]
+            ["dropped 1 lines of Redis server output"]
         );
 
         let lines = logged(&"a\n".repeat(1000), PERIOD / 1000);
         assert_eq!(
             lines[LINES_MAX + 1..],
             [
-                &format!("dropped {} lines of the Redis server", 999 - LINES_MAX),
+                &format!("dropped {} lines of Redis server output", 999 - LINES_MAX),
                 "a"
             ]
         );

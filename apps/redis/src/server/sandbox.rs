@@ -166,7 +166,7 @@ pub(super) fn ruleset(writable: [&Path; 2], removable: &Path) -> io::Result<Opti
 
     create().map_err(|error| {
         io::Error::other(format!(
-            "cannot create the Landlock rules of the server: {error}"
+            "cannot create the server's Landlock rules: {error}"
         ))
     })
 }

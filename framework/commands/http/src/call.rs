@@ -82,7 +82,7 @@ impl<'a> Budget<'a> {
 
         while let Some(frame) = body.frame().await {
             let frame = frame
-                .map_err(|error| Problem::invalid(format!("the body cannot be read: {error}")))?;
+                .map_err(|error| Problem::invalid(format!("cannot read the body: {error}")))?;
             let Some(chunk) = frame.data_ref() else {
                 continue;
             };

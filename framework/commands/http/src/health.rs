@@ -98,8 +98,8 @@ async fn check_forever(state: &State, last_success: &watch::Sender<Option<Instan
         let next_check_at = Instant::now() + CHECK_INTERVAL;
         let result = check(state, failures).await;
         match &result {
-            Ok(()) if is_failing => tracing::info!("the readiness check succeeds again"),
-            Err(error) if !is_failing => tracing::warn!("the readiness check has failed: {error}"),
+            Ok(()) if is_failing => tracing::info!("the readiness check recovered"),
+            Err(error) if !is_failing => tracing::warn!("the readiness check failed: {error}"),
             _ => {}
         }
 

@@ -68,8 +68,8 @@ impl EndReason {
 
     fn detail(self) -> String {
         match self {
-            Self::Closed => "the caller has closed the session".to_owned(),
-            Self::CallerGone => "the caller has not kept the session alive".to_owned(),
+            Self::Closed => "the caller closed the session".to_owned(),
+            Self::CallerGone => "the caller did not keep the session alive".to_owned(),
             Self::ExpiredByCluster => "the cluster no longer knows the session".to_owned(),
             Self::Lost(LastError::Key(refusal)) => refusal.to_string(),
             Self::Lost(error) => format!("the server lost contact with the cluster: {error}"),

@@ -42,11 +42,11 @@ pub(crate) enum ParseError {
     #[error("line {line} has one word; write a token, a space, and the path of a key file")]
     MissingKey { line: usize },
     #[error(
-        "the token in line {line} has fewer than {TOKEN_LEN_MIN} characters; generate one with \
+        "the token on line {line} has fewer than {TOKEN_LEN_MIN} characters; generate one with \
          `openssl rand -hex 16`"
     )]
     ShortToken { line: usize },
-    #[error("the token in line {line} occurs twice; remove one of the lines")]
+    #[error("the token on line {line} occurs twice; remove one of the lines")]
     DuplicateToken { line: usize },
     #[error(
         "it names {keys} key files, but this server supports only {keys_max}; raise `ulimit -n`, \

@@ -297,10 +297,7 @@ fn check_disk_speed(node: &Activity) -> Option<Finding> {
 
     let what = match node.histogram("disk.sync_duration").quantile(0.5) {
         Some(median) if median > SYNC_LATENCY_MAX => {
-            format!(
-                "a sync takes {} on the disk of n{id}",
-                format_duration(median)
-            )
+            format!("a disk sync takes {} on n{id}", format_duration(median))
         }
         None if is_stuck && node.value("disk.batches_waiting") > 0 => {
             format!("the disk of n{id} has not completed any writes")
@@ -592,8 +589,8 @@ pub(crate) fn check_node_overload<'a>(
     lines.extend(
         reports.map(|report| format!("n{} waits: {}", report.node, describe_waits(report))),
     );
-    let todo = "Reduce the load, or add capacity where the waits are long. They exclude time in \
-                the network.";
+    let todo = "Reduce the load, or add capacity where the waits are long. The waits do not \
+                include network time.";
     Some(Advice.of(OVERLOADED, lines.join("\n")).todo(todo))
 }
 

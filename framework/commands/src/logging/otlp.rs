@@ -150,7 +150,7 @@ fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
                 dropped,
                 %uri,
                 %error,
-                "spans are lost; check the collector, or raise `telemetry.trace_one_in`"
+                "dropping spans; check the collector, or raise `telemetry.trace_one_in`"
             );
         }
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::output::{format_duration, format_size};
 
 /// Follows the name of a node whose migration failed.
-pub(crate) const UPGRADE_FAILED: &str = "executes nothing, because the service failed during its \
+pub(crate) const UPGRADE_FAILED: &str = "stopped executing because the service failed during its \
     upgrade; read its log, and restart it with a fixed binary of the same version";
 
 /// Name of the counter for replies sent.

@@ -76,7 +76,7 @@ impl Model {
         }
         for id in &old.silent {
             if new.node(*id).is_some() {
-                log(format!("n{id} answers again"));
+                log(format!("n{id} is reachable again"));
             }
         }
 

@@ -157,7 +157,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         for event in self.replica.take_events(session) {
             let Some(event) = event else {
                 panic!(
-                    "{} has missed an event that exceeds `limits.reply_max`",
+                    "{} missed an event that exceeds `limits.reply_max`",
                     session.id()
                 );
             };

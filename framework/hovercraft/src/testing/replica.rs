@@ -442,7 +442,7 @@ impl Replica {
             None => packets,
             Some(Mistake::KeyOrder(reason)) => panic!("{reason}"),
             Some(Mistake::NotUndone) => panic!(
-                "a failed transaction has changed a field that is not rolled back; change it \
+                "a failed transaction changed a field that is not rolled back; change it \
                  after the last step that can fail, or keep it in a table"
             ),
         }

@@ -186,7 +186,7 @@ fn an_incompatible_build_stops_and_every_waiter_gets_the_error() {
     cluster.until(|| {
         node.unready_reason()
             .unwrap()
-            .contains("waits until its cluster adds it")
+            .contains("waiting for its cluster to add it")
     });
 
     type Wait = fn(&Node<Ledger>) -> Result<(), NodeError>;

@@ -300,7 +300,7 @@ fn events_keep_arriving_beyond_the_buffer_of_a_client() {
 }
 
 #[test]
-#[should_panic(expected = "has missed an event")]
+#[should_panic(expected = "missed an event")]
 fn an_event_above_the_reply_limit_fails_the_test() {
     let mut probe = Harness::new(Probe::default);
     probe.set_reply_max(100);

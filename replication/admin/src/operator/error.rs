@@ -141,7 +141,7 @@ pub enum OperatorError {
     #[error(transparent)]
     Submit(#[from] SubmitError),
     /// The socket failed.
-    #[error("the client's socket has failed: {0}")]
+    #[error("the client's socket failed: {0}")]
     Socket(#[source] io::Error),
 }
 
@@ -234,7 +234,7 @@ pub enum BackupError {
     NoLeader(LeaderError),
     /// The node didn't take a snapshot in time.
     #[error(
-        "the node at {0} has not taken a snapshot in time; check its log, or wait longer with \
+        "the node at {0} did not take a snapshot in time; check its log, or wait longer with \
          --timeout SECONDS"
     )]
     NotTaken(Address),

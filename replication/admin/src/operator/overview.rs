@@ -244,8 +244,8 @@ impl Overview {
             && self.has_other_build(status)
         {
             return Some(format!(
-                "the service on {node} has panicked on entry {index}, and other nodes run another \
-                         build. Restart {node} with a build that can execute the entry"
+                "the service on {node} panicked on entry {index}, and other nodes run another \
+                 build. Restart {node} with a build that can execute the entry"
             ));
         }
         None

@@ -315,7 +315,7 @@ impl<'a> Start<'a> {
         let identity = identity_in(&report).ok_or(OperatorError::NotCommitted)?;
         tracing::info!(
             node = %config.node, member = ?identity.member,
-            "the group has added the node"
+            "the node was added to the group"
         );
         Ok(identity)
     }

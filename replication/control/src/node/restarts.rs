@@ -67,17 +67,17 @@ impl RestartPolicy {
 
         match error {
             RunError::Stopped(StopReason::StaleStore { .. }) => RestartDecision::Recover(
-                "the store is stale, so the node restarts and joins as a new member",
+                "the store is stale, so the node is restarting to join as a new member",
             ),
             RunError::Stopped(StopReason::OtherIncarnation { .. })
                 if self.durability != Durability::Memory =>
             {
                 RestartDecision::Recover(
-                    "this data directory is superseded, so the node asks to be admitted again",
+                    "this data directory is superseded, so the node is asking to rejoin",
                 )
             }
             RunError::Start(StartError::DataAppeared(_)) => RestartDecision::Recover(
-                "data has appeared in the data directory, so the node restarts with it",
+                "data appeared in the data directory; restarting the node to use it",
             ),
             // With `join`, restarting would undo the removal.
             RunError::Stopped(StopReason::Removed { .. }) => RestartDecision::Stop,
@@ -85,7 +85,7 @@ impl RestartPolicy {
             _ if error.is_incompatible() || self.is_only_copy => RestartDecision::Stop,
             _ if error.is_damage() && self.recent_repairs.len() < REPAIRS_MAX => {
                 self.recent_repairs.push(now);
-                RestartDecision::Recover("the node restarts to repair its data. Check the disk")
+                RestartDecision::Recover("restarting the node to repair its data. Check the disk")
             }
             _ => match self.on_failure {
                 OnFailure::Restart => RestartDecision::Retry(self.next_delay(now)),

@@ -219,7 +219,7 @@ impl Supervision {
                     tracing::warn!(
                         %node,
                         error = %format_args!("{error:#}"),
-                        "the node restarts in {delay:?}"
+                        "restarting the node in {delay:?}"
                     );
                     delay
                 }

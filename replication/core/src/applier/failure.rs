@@ -114,10 +114,10 @@ impl ApplyPanic {
         } = operation;
         let (context, quoted_body) = match cause {
             Cause::Write => ("", &body[..body.len().min(BODY_START_MAX)]),
-            Cause::Timer => (" (when it handled a timer)", &[][..]),
-            Cause::SessionStart => (" (when it handled a new session)", &[][..]),
-            Cause::SessionEnd => (" (when it handled the end of a session)", &[][..]),
-            Cause::Upgrade => (" (when it changed its state for the new version)", &[][..]),
+            Cause::Timer => (" (while handling a timer)", &[][..]),
+            Cause::SessionStart => (" (while handling a new session)", &[][..]),
+            Cause::SessionEnd => (" (while handling the end of a session)", &[][..]),
+            Cause::Upgrade => (" (while upgrading its state)", &[][..]),
         };
         let message = message + context;
 

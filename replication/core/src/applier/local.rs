@@ -109,7 +109,7 @@ pub enum Unavailable {
     #[error("its state differs from that of the other replicas")]
     Diverged,
     /// The service panicked on this entry.
-    #[error("the service has panicked on entry {0}")]
+    #[error("the service panicked on entry {0}")]
     Halted(LogIndex),
 }
 

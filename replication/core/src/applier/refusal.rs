@@ -7,8 +7,8 @@ use crate::reasons::{OVER_QUOTA, READ_ONLY_KEY};
 use crate::service::Descriptor;
 use crate::session::Compatibility;
 
-pub(super) const CLASSIFY_PANICKED: &str = "the service has panicked when it decoded or classified \
-    this request; the log of the leader has the message";
+pub(super) const CLASSIFY_PANICKED: &str =
+    "the service panicked while decoding or classifying this request; see the leader's log";
 
 const REJECTION_LEN_MAX: usize = 1024;
 
@@ -18,7 +18,9 @@ const REJECTION_EXCESS_MAX: usize = 256;
 
 pub(super) fn read_only_key(compatibility: Compatibility, active: &Descriptor) -> String {
     if !compatibility.is_ahead() {
-        return format!("{READ_ONLY_KEY}, and the service does not take this request for a read");
+        return format!(
+            "{READ_ONLY_KEY}, and the service does not classify this request as a read"
+        );
     }
     format!(
         "{}, which does not know this request as a read; if it is a newer read, repeat it after \

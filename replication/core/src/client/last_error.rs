@@ -19,14 +19,14 @@ pub enum LastError {
     /// ignoring it because they don't know its key.
     #[error(
         "no node answers; read the nodes' logs or `/readyz` for the reason, or run `hovercraft \
-         status`. If they run and report no fault, check that the key of this client belongs to \
+         status`. If they are running and report no fault, check that this client's key belongs to \
          this cluster and was not replaced"
     )]
     NoNode,
     /// The only nodes that respond have no data, and are waiting to join a cluster.
     #[error(
-        "the nodes that answer have no data, and wait for their cluster; `hovercraft status` says \
-         what to do"
+        "the nodes that answer have no data and are waiting for their cluster; `hovercraft status` \
+         says what to do"
     )]
     NoCluster,
     /// The only nodes that respond are in the given group, rather than the configured one.
@@ -37,8 +37,8 @@ pub enum LastError {
     OtherGroup(u32),
     /// Nodes respond, but none knows of a leader.
     #[error(
-        "the cluster has no leader; `hovercraft status` shows whether a majority runs, and what \
-         to do"
+        "the cluster has no leader; `hovercraft status` shows whether a majority is running, and \
+         what to do"
     )]
     NoLeader,
     /// Nodes are reachable, but requests time out for an unknown reason.

@@ -25,10 +25,12 @@ pub enum ChangeError {
     )]
     Elsewhere(MemberId, Address),
     /// A node applied to replace this member, which is still running.
-    #[error("the leader still hears {0:?} at {1}; stop that process if this one is to replace it")]
+    #[error(
+        "the leader still hears from {0:?} at {1}; stop that process if this one is to replace it"
+    )]
     StillRunning(MemberId, Address),
     /// The node was added or removed after the request was made.
-    #[error("the group has added or removed {0} meanwhile")]
+    #[error("the group has added or removed {0} in the meantime")]
     Outdated(NodeId),
     /// Another member has the same address.
     #[error("{0:?} already uses one of these addresses; choose other addresses")]

@@ -510,8 +510,8 @@ impl<S: Service> StateMachine for Typed<S> {
 #[cold]
 pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     reply.refuse(&format!(
-        "version {} of the service, which is in force, does not know this request. If an upgrade \
-         is under way, send it again afterwards",
+        "the active service version, {}, does not know this request. If an upgrade is in \
+         progress, retry when it completes",
         context.version()
     ));
 }

@@ -72,7 +72,7 @@ pub enum StorageError {
     Untrusted(String),
     /// The directory is not empty, but contains no node data.
     #[error(
-        "{} holds files and no node's data; choose an empty directory as `data_dir`. After an \
+        "{} contains files but no node data; choose an empty directory as `data_dir`. After an \
          interrupted restore, delete this one and restore again",
         .0.display()
     )]

@@ -143,7 +143,7 @@ impl<S: Interface> PipelinedClient<S> {
                     else {
                         continue;
                     };
-                    let reason = format!("the client's socket has failed: {error}");
+                    let reason = format!("the client's socket failed: {error}");
                     return self
                         .connection
                         .result_of_cancelled(outcome, &reason)

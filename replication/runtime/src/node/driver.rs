@@ -132,7 +132,7 @@ impl Driver {
         if let Err(error) = &result {
             tracing::error!(
                             node = %self.group.me().node(), %error,
-                            "the node stops because of an error"
+                            "the node is stopping because of an error"
             );
         }
         result.and(self.process.finish()).and(self.group.finish())

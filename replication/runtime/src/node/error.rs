@@ -137,8 +137,7 @@ pub enum RunError {
     Stopped(#[from] StopReason),
     /// The node can no longer send or receive.
     #[error(
-        "the node's sockets have failed: {0}; either the system is out of resources or this is a \
-         bug"
+        "the node's sockets failed: {0}; either the system is out of resources or this is a bug"
     )]
     Sockets(#[source] io::Error),
     /// A thread panicked, which is a bug.

@@ -22,7 +22,7 @@ use super::block_on::block_on;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unready {
     /// The node isn't a member of a cluster yet.
-    #[error("it waits until its cluster adds it, or until a new cluster is initialized")]
+    #[error("it is waiting for its cluster to add it, or for a new cluster to be initialized")]
     Waiting,
     /// The replication protocol reports a reason.
     #[error(transparent)]

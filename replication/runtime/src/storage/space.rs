@@ -41,7 +41,7 @@ pub fn describe_full_disk(directory: &Path) -> String {
             0 => " now; also check its inodes and the disk quota of this user.".to_owned(),
             missing => {
                 format!(
-                    ": {} bytes are missing to the floor, and {missing} to the reserve.",
+                    ": {} bytes short of the floor, and {missing} short of the reserve.",
                     space.shortfall_for(0)
                 )
             }

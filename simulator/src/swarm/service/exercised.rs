@@ -113,7 +113,7 @@ impl fmt::Display for Exercised {
             [] => write!(f, "every request variant and callback ran"),
             parts => write!(
                 f,
-                "never ran: {}; add runs, or generate requests that lead there",
+                "never ran: {}; add runs, or generate requests that reach them",
                 parts.join(", ")
             ),
         }

@@ -203,8 +203,7 @@ fn describe_results(
     };
 
     let [one, other] = by;
-    let mut what =
-        format!("{one} and {other} have executed the same log, but differ at index {index}");
+    let mut what = format!("{one} and {other} executed the same log, but differ at index {index}");
     _ = write!(what, "\n  {}", texts.call(call));
     _ = write!(what, "\n  {one}: {}", texts.output(known));
     _ = write!(what, "\n  {other}: {}", texts.output(found));
@@ -246,8 +245,7 @@ fn describe_states(
     let at = first.unwrap_or(at);
 
     let [one, other] = by;
-    let mut what =
-        format!("{one} and {other} have executed the same log, but differ in their state");
+    let mut what = format!("{one} and {other} executed the same log, but their states differ");
     if let Some(Record {
         call, output: done, ..
     }) = log.calls.get(&at)
@@ -284,7 +282,7 @@ fn describe_not_undone(plan: &Plan, log: &Executed, call: &Call, done: &CallOutp
     };
     let what = format!(
         "at index {}, a failed transaction changed a field that is not undone{}{}\n  Only table \
-         rows, timers and events are undone, and not the replacement of a whole table. Change \
+         rows, timers and events are undone; replacing a whole table is not. Change \
          other fields after the last step that can fail, or keep them in a table.",
         call.context.index(),
         describe_outcome(plan, call, done),

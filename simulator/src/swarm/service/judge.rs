@@ -169,8 +169,8 @@ fn find_wrong_reply(
 
     let received = plan.build(operation.age).formatters.answer(&received);
     Some(format!(
-        "client {} sent `{}` and received `{received}` for index {:?}, but no node has replied so \
-         there",
+        "client {} sent `{}` and received `{received}` for index {:?}, but no node gave that \
+         reply at that index",
         operation.client,
         request_text(plan, operation),
         operation.index
@@ -234,8 +234,8 @@ fn find_wrong_refusal(
         let version = versions.find(|version| *version != plan.build(operation.age).version())?;
         let request = request_text(plan, operation);
         Some(format!(
-            "version {version} has executed `{request}` of client {client}, which has another \
-             interface"
+            "version {version} executed `{request}` of client {client}, which uses a \
+             different interface"
         ))
     })
 }
@@ -282,7 +282,7 @@ fn find_excess_execution(plan: &Plan, log: &Executed, operations: &[Operation]) 
         {
             let request = plan.build_of(call.context.version()).request_text(request);
             return Some(format!(
-                "no client has submitted `{request}`, which was executed at index {index}"
+                "no client submitted `{request}`, which was executed at index {index}"
             ));
         }
     }
@@ -304,7 +304,7 @@ fn find_excess_execution(plan: &Plan, log: &Executed, operations: &[Operation]) 
         if indices.len() > submitted {
             let request = plan.build_of(version).request_text(request);
             return Some(format!(
-                "clients have submitted `{request}` {submitted} times, but it was executed at \
+                "clients submitted `{request}` {submitted} times, but it was executed at \
                      indices {indices:?}"
             ));
         }

@@ -96,7 +96,7 @@ fn a_front_end_names_itself_only_while_it_has_a_majority() {
     let mut late = connect(&address);
     late.expect(
         "AUTH secret\nGET a",
-        "LOADING this front end does not reach its cluster",
+        "LOADING this front end cannot reach its cluster",
     );
     assert_eq!(late.read(), CLOSED);
 

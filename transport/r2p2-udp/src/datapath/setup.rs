@@ -100,8 +100,8 @@ pub enum SetupError {
     Unknown(#[from] UnknownDatapath),
     /// A system call needed by the `linux` datapath is forbidden.
     #[error(
-        "this system does not permit the call {0}, which datapath = \"linux\" needs; allow it in \
-         the sandbox's seccomp profile, or set datapath = \"portable\""
+        "this system does not permit the system call {0}, which datapath = \"linux\" needs; allow \
+         it in the sandbox's seccomp profile, or set datapath = \"portable\""
     )]
     Forbidden(&'static str),
     /// [`SocketOptions::datagram_max`] is out of range.

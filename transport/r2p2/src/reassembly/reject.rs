@@ -15,7 +15,7 @@ pub enum Reject {
         limit: usize,
     },
     /// The packet's message was already rejected as too large.
-    #[error("the packet belongs to a message that was refused for its length")]
+    #[error("the packet belongs to a message that was rejected as too large")]
     RestOfTooLong,
     /// The message alone would exceed `bytes_max`. Reported once per reassembly attempt.
     #[error("the message needs {needed} bytes of memory, the limit is {limit}")]

@@ -73,7 +73,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .map_err(recovery_failure)?;
     let Some(report) = recovered else {
         return Err(Failure::new(format!(
-            "{node} has started to continue alone, but is not the leader yet"
+            "{node} is continuing alone, but is not the leader yet"
         ))
         .todo("Check its log, and wait for it with `hovercraft cluster wait`."));
     };

@@ -188,7 +188,7 @@ fn test_load(
         && catalog().apps_named(Some(name)).next().is_none()
     {
         return Err(Failure::new(format!(
-            "the backup is of the service {name:?}, which this binary does not include"
+            "the backup is for the service {name:?}, which this binary does not include"
         ))
         .todo("Restore it with the same binary as the nodes, or pass --unchecked."));
     }

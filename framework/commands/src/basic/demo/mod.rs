@@ -394,8 +394,8 @@ impl<'a> Run<'a> {
         let answered = group_digits(self.clients.total_answered() - answered_before);
         let timeouts = after.missed.saturating_sub(before.missed);
         self.progress.log(format_args!(
-            "{} more operations answered without an aggregator; timeouts of the leader waiting for \
-             it: {}",
+            "{} more operations answered without an aggregator; leader timeouts while waiting \
+             for it: {}",
             answered, timeouts
         ));
 
@@ -409,7 +409,7 @@ impl<'a> Run<'a> {
                 "the leader did not start using the new aggregator within {RECOVERY_TIMEOUT:?}"
             )));
         }
-        self.progress.log("the leader uses the new aggregator");
+        self.progress.log("the leader is using the new aggregator");
         Ok(())
     }
 
@@ -456,7 +456,7 @@ impl<'a> Run<'a> {
         progress.log(match self.clients.recovered_at() {
             Some(recovered) => {
                 let ms = recovered.since(signalled_at).as_secs_f64() * 1e3;
-                format!("the cluster answers again {ms:.0} ms after the kill")
+                format!("the cluster recovered {ms:.0} ms after the kill")
             }
             None => format!("the cluster did not answer within {RECOVERY_TIMEOUT:?} of the kill"),
         });

@@ -60,7 +60,7 @@ fn check_free_space(directory: &Path) -> io::Result<Finding> {
     );
     let space = DiskSpace { available, size };
     let low_space_advice = format!(
-        "A node exits below {}. Enlarge the disk, or delete other files on it.",
+        "A node exits if free space drops below {}. Enlarge the disk, or delete other files on it.",
         format_size(space.floor())
     );
 

@@ -167,7 +167,7 @@ fn check_keys(config: &ClusterConfig) -> Option<Finding> {
     };
 
     Some(match source.peek() {
-        Ok(None) => Severity::Ok.of("keys", format!("the first process creates {path}")),
+        Ok(None) => Severity::Ok.of("keys", format!("the first process will create {path}")),
         Ok(Some(keys)) => match (keys.check_expiry(), keys.expiry_warning()) {
             (Err(error), _) => Critical.of("keys", error),
             (Ok(()), Some(warning)) => Warning.of("keys", warning),

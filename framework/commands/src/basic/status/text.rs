@@ -180,7 +180,7 @@ fn describe_halt(report: &StatusReport) -> Option<String> {
         return Some(format!("n{} {UPGRADE_FAILED}", report.node));
     }
     Some(format!(
-        "n{} executes nothing, because the service panicked on entry {index}; see its log for \
+        "n{} stopped executing because the service panicked on entry {index}; see its log for \
          details, or skip the entry with `hovercraft cluster skip {index}`",
         report.node
     ))
@@ -312,7 +312,7 @@ fn describe_peer(survey: &Survey, peer: &PeerStatus) -> String {
     } else if !peer.in_step {
         "lags behind, "
     } else if peer_report.is_some_and(|report| report.unready().is_some()) {
-        "gets new entries but is not ready, "
+        "receives new entries but is not ready, "
     } else {
         "keeps up, "
     };

@@ -349,7 +349,7 @@ type InFourLevels<T> = Option<Option<Option<Option<T>>>>;
 pub enum PushError {
     /// The encoded event exceeds [`EVENT_BYTES_MAX`].
     #[error(
-        "the event has {bytes} bytes, but the limit is {EVENT_BYTES_MAX}; store the data in a \
+        "the event is {bytes} bytes, but the limit is {EVENT_BYTES_MAX}; store the data in a \
          table, and push its key"
     )]
     TooLarge {

@@ -348,7 +348,7 @@ fn a_timer_that_panics_can_be_skipped_with_its_entry() {
     assert!(
         panic
             .to_string()
-            .contains("13 brings bad luck (when it handled a timer)"),
+            .contains("13 brings bad luck (while handling a timer)"),
         "{panic}"
     );
     assert_eq!(node.applier.halted(), Some(2));

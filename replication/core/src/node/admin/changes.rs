@@ -120,7 +120,7 @@ impl ChangePlanner<'_> {
             }
             AdminCommand::Init(_) => Err(CommandError::refused(
                 RefusalReason::Conflict,
-                "this node belongs to another cluster already",
+                "this node already belongs to another cluster",
             )),
             AdminCommand::Remove(node) => {
                 let node = parse_node_id(node)?;
@@ -205,7 +205,7 @@ impl ChangePlanner<'_> {
             return Err(CommandError::refused(RefusalReason::NoSpace, why));
         }
         if self.execution.halted_at().is_some() {
-            let why = "the service has panicked on this node, so it cannot take a snapshot; find \
+            let why = "the service panicked on this node, so it cannot take a snapshot; find \
                        the entry in its log output and skip it with `hovercraft cluster skip`";
             return Err(CommandError::refused(RefusalReason::Conflict, why));
         }

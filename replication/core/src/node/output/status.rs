@@ -270,7 +270,7 @@ impl StatusReport {
 
         match self.behind_us {
             None => Some(format!(
-                "it has not caught up since its start, and is at entry {}",
+                "it has not caught up since it started, and is at entry {}",
                 self.applied
             )),
             Some(micros) if Duration::from_micros(micros) > LAG_MAX => Some(format!(
@@ -481,7 +481,7 @@ pub enum NotReady {
     #[error("its store is stale")]
     StaleStore,
     /// The node is repairing damaged data, starting at this entry.
-    #[error("it cannot read its data at entry {0}, and asks the other members for it")]
+    #[error("it cannot read its data at entry {0} and is requesting it from the other members")]
     Damaged(LogIndex),
     /// The replica has diverged and is being repaired.
     #[error("its state differs from that of the majority")]
@@ -492,7 +492,7 @@ pub enum NotReady {
     )]
     RepairHeld,
     /// The service has panicked on this entry.
-    #[error("its service has panicked on entry {0}")]
+    #[error("its service panicked on entry {0}")]
     Halted(LogIndex),
     /// There is no leader, or it is unreachable.
     #[error("it knows no leader")]

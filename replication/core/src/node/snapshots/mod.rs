@@ -685,8 +685,9 @@ impl Snapshots {
         if had_request || had_pin || self.disk.held_after().is_some() {
             tracing::warn!(
                 node = %self.config.me.node(), missing_bytes,
-                "disk space is below the reserve, so this node drops the log and the snapshots \
-                 that it kept for a transfer or a backup. Free some space or enlarge the disk"
+                "disk space is below the reserve, so this node is dropping the log and the \
+                 snapshots that it kept for a transfer or a backup. Free some space or enlarge the \
+                 disk"
             );
             out.counters_mut().holds_abandoned += 1;
             let until = now + self.config.limits.snapshots.retry_after;

@@ -269,7 +269,7 @@ impl Transfer {
         if chunks.info == info && !is_readable {
             tracing::warn!(
                 node = %me.node(), from = %from.node(),
-                "the snapshot has another version of the metadata"
+                "the snapshot uses a different metadata version"
             );
             receiver.chunks = None;
             cx.out.snapshot_store(SnapshotStoreWork::Abandon);
@@ -389,8 +389,8 @@ impl Transfer {
 
         tracing::warn!(
             node = %self.config.me.node(), index, len, missing_bytes,
-            "not enough disk space for a snapshot that this node needs, so it waits. Free some \
-             space or enlarge the disk.{}",
+            "not enough disk space for a snapshot that this node needs, so it is waiting. Free \
+             some space or enlarge the disk.{}",
             self.config.set_aside
         );
 

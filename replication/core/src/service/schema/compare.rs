@@ -52,8 +52,8 @@ pub(crate) enum SchemaMismatch {
         is: String,
     },
     #[error(
-        "the {kind} `{path}` is gone; keep it, or if it only has another name, add \
-         `#[serde(alias = \"{alias}\")]`"
+        "the {kind} `{path}` is gone; keep it, or if it was only renamed, add `#[serde(alias = \
+         \"{alias}\")]`"
     )]
     Removed {
         kind: &'static str,

@@ -152,7 +152,7 @@ impl Versions {
         if len > DESCRIPTOR_LEN_MAX {
             return Err(format!(
                 "the description of the service's types has {len} bytes, and at most \
-                 {DESCRIPTOR_LEN_MAX} fit a log entry; use fewer types, or implement \
+                 {DESCRIPTOR_LEN_MAX} fit in a log entry; use fewer types, or implement \
                  `StateMachine`"
             ));
         }

@@ -180,9 +180,9 @@ impl NetworkChanges {
                         tracing::warn!(
                             node = %id,
                             address = %candidates[0].peers,
-                            "this node's name resolves to another address than its sockets use; \
-                             restart the node, and set listen = \"0.0.0.0\" so that it can move \
-                             while running"
+                            "this node's name resolves to a different address than its sockets \
+                             use; restart the node, and set listen = \"0.0.0.0\" so that it can \
+                             move while running"
                         );
                     }
                     continue;

@@ -329,7 +329,7 @@ impl Divergence {
         };
         tracing::error!(
             node = %me.node(), index, equal_at = self.confirmed,
-            "the state of this replica differs from that of the majority; it answers no client \
+            "the state of this replica differs from that of the majority; it stops serving clients \
              {until}. {difference}"
         );
 
@@ -426,7 +426,7 @@ impl Divergence {
             DivergenceReport::before_restart(self.confirmed.max(self.installed_snapshot) + 1);
         tracing::error!(
             node = %self.config.me.node(), index,
-            "this replica answers no client, and keeps its state, which may be the right one. \
+            "this replica is not serving clients, and keeps its state, which may be the right one. \
              {difference}"
         );
 
@@ -445,7 +445,7 @@ impl Divergence {
     ) {
         tracing::error!(
             node = %self.config.me.node(),
-            "this replica tries to fetch a fresh state, because {changed}"
+            "this replica is trying to fetch a fresh state, because {changed}"
         );
 
         self.replay_mismatch = Some(ReplayMismatch {
@@ -516,7 +516,7 @@ impl Divergence {
         if self.diverged_at.take().is_some() {
             tracing::warn!(
                 node = %me.node(), index,
-                "this replica continues from the state of another member"
+                "this replica is continuing from another member's state"
             );
             out.counters_mut().states_repaired += 1;
             out.withhold_work(false);
@@ -529,7 +529,7 @@ impl Divergence {
         if let Some(index) = std::mem::replace(self, fresh).diverged_at {
             tracing::warn!(
                 node = %self.config.me.node(), index,
-                "continuing from a state that has differed from that of the majority"
+                "continuing from a state that differed from the majority's"
             );
             out.withhold_work(false);
         }

@@ -121,8 +121,8 @@ impl Replay {
 
         tracing::warn!(
             node = %self.config.me.node(), index, equal_at,
-            "the replay of the log gives other results than before; continuing with them, as \
-             commanded"
+            "replaying the log gave different results than before; continuing with them as \
+             requested"
         );
         self.is_accepted = true;
         Comparison::Accepted(self.last_index().unwrap_or(index))
