@@ -22,13 +22,14 @@ pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
     with_encoded_key(key, |key| key.clone())
 }
 
+#[inline]
 pub(super) fn with_encoded_key<K: Serialize + ?Sized, R>(
     key: &K,
     f: impl FnOnce(&mut Vec<u8>) -> R,
 ) -> R {
     const REUSED_CAPACITY_MAX: usize = 64 << 10;
     thread_local! {
-    static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+        static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
     }
 
     let mut buffer = BUFFER.take();
