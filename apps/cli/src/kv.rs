@@ -20,7 +20,8 @@ use serde_json::{Value, json};
 /// Read, write and watch keys in a key-value cluster.
 ///
 /// Keys and values are raw bytes, exactly as typed. A value of `-` is read from standard input.
-/// With --hex, keys and values are read and printed in hexadecimal.
+/// With --hex, keys and values are read and printed in hexadecimal. A key can have up to 1,024
+/// bytes, and a value up to 61,440.
 ///
 /// Every command is executed at most once, even if it's retransmitted. If no reply arrives in time,
 /// the command reports that the outcome is unknown.
@@ -529,9 +530,13 @@ fn missed_changes(count: u64) -> Failure {
 }
 
 fn too_long(error: CodecError) -> Failure {
+    let advice = match error {
+        CodecError::KeyTooLong(_) => "Use a shorter key.",
+        _ => "Split the value over several keys.",
+    };
     Failure::new(error)
         .means("The command was not sent.")
-        .todo("Use a shorter key, or split the value over several keys.")
+        .todo(advice)
 }
 
 fn unexpected_reply() -> Failure {

@@ -96,11 +96,11 @@ pub(crate) enum Problem {
     },
     #[error(
         "unknown key `{key}`{}; valid keys there are: {known}",
-        nearest.as_ref().map(|nearest| format!(" (did you mean `{nearest}`?)")).unwrap_or_default()
+        hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default()
     )]
     UnknownKey {
         key: String,
-        nearest: Option<String>,
+        hint: Option<String>,
         known: String,
     },
     #[error("unknown table `{0}` (did you mean `hovercraft`?)")]
@@ -252,11 +252,29 @@ pub(crate) enum Problem {
 }
 
 fn format_toml_error(error: &toml::de::Error) -> String {
+    let message = error.message();
+    let plain = without_rust_type(message).unwrap_or_else(|| message.to_owned());
     if error.span().is_some() {
-        format!("\n{error}")
+        format!("\n{error}").replace(message, &plain)
     } else {
-        format!(" {}", error.message())
+        format!(" {plain}")
     }
+}
+
+/// Rewords a serde message that ends in a Rust number type, such as "expected usize".
+fn without_rust_type(message: &str) -> Option<String> {
+    const INTEGERS: &[&str] = &[
+        "u8", "u16", "u32", "u64", "u128", "usize", "i8", "i16", "i32", "i64", "i128", "isize",
+    ];
+
+    let (found, rust_type) = message.rsplit_once(", expected ")?;
+    let expected = match rust_type {
+        "f32" | "f64" => "a number",
+        _ if !INTEGERS.contains(&rust_type) => return None,
+        _ if found.starts_with("invalid value") => "an integer within this key's range",
+        _ => "an integer",
+    };
+    Some(format!("{found}, expected {expected}"))
 }
 
 fn removed_keys_message(keys: &[String]) -> String {

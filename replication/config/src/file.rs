@@ -43,7 +43,11 @@ impl File {
             }
         }
 
-        unknown_fields::check(self.table(), schema)
+        let top_level = match self.hovercraft_table() {
+            Some(_) => "directly below `[hovercraft]`",
+            None => "above the first table",
+        };
+        unknown_fields::check(self.table(), schema, top_level)
     }
 
     /// Warns about keys that seem to belong in the `[hovercraft]` table, so that a half-converted
@@ -59,7 +63,7 @@ impl File {
             let is_set_in_section = section.contains_key(key)
                 || (key == "data_dir" && section.contains_key("durability"));
             let single_key = Table::from_iter([(key.clone(), value.clone())]);
-            if is_set_in_section || unknown_fields::check(&single_key, schema).is_err() {
+            if is_set_in_section || unknown_fields::check(&single_key, schema, "").is_err() {
                 continue;
             }
 

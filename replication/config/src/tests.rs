@@ -121,6 +121,15 @@ fn an_unknown_key_is_reported_with_the_nearest_valid_key() {
             "[timing]\ntick = 5",
             "`timing.tick` (did you mean `tick_ms`?)",
         ),
+        ("[[node]]\nid = 1", "`node` (did you mean `nodes`?)"),
+        (
+            "[[nodes]]\nid = 1\ndurability = \"sync\"",
+            "`nodes[0].durability` (this is a top-level key; move it above the first table)",
+        ),
+        (
+            "[hovercraft.limits]\ndurability = \"sync\"",
+            "move it directly below `[hovercraft]`",
+        ),
         ("[fault]\nloss = 0.1", "`fault` (did you mean `faults`?)"),
         (
             "[[nodes]]\nid = 1\nrequest = \"127.0.0.1:1\"",
@@ -134,6 +143,12 @@ fn an_unknown_key_is_reported_with_the_nearest_valid_key() {
     ] {
         assert_parse_error(text, expected);
     }
+}
+
+#[test]
+fn type_errors_do_not_name_rust_types() {
+    assert_parse_error("[limits]\nmemory_bytes = \"1GiB\"", "expected an integer");
+    assert_parse_error("ttl = -1", "expected an integer within this key's range");
 }
 
 #[test]

@@ -38,8 +38,9 @@ const REMOVED_KEYS: &[&str] = &[
     "router.worker_timeout_ms",
 ];
 
-/// Reports all removed fields in `file`, or else the first unknown one.
-pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
+/// Reports all removed fields in `file`, or else the first unknown one. `top_level` tells the user
+/// where top-level keys belong.
+pub(super) fn check(file: &Table, schema: &[Section], top_level: &str) -> Result<(), Problem> {
     let contains_path = |path: &str| match path.split_once('.') {
         None => file.contains_key(path),
         Some((section, name)) => tables(file, section)
@@ -72,13 +73,22 @@ pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
             let Some(name) = table.keys().find(|name| !known.contains(&name.as_str())) else {
                 continue;
             };
-            let nearest = known
-                .iter()
-                .min_by_key(|candidate| edit_distance(name, candidate))
-                .filter(|candidate| is_likely_typo(name, candidate));
+            let is_top_level = schema.iter().any(|root| {
+                root.name().is_empty() && root.field_names().any(|field| field == name.as_str())
+            });
+            let hint = if is_top_level {
+                Some(format!("this is a top-level key; move it {top_level}"))
+            } else {
+                // Break ties in favor of a completion, so that `node` suggests `nodes`, not `mode`.
+                known
+                    .iter()
+                    .min_by_key(|key| (edit_distance(name, key), !key.starts_with(name.as_str())))
+                    .filter(|key| is_likely_typo(name, key))
+                    .map(|key| format!("did you mean `{key}`?"))
+            };
             return Err(Problem::UnknownKey {
                 key: format!("{prefix}{name}"),
-                nearest: nearest.map(ToString::to_string),
+                hint,
                 known: known.join(", "),
             });
         }

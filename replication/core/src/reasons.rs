@@ -6,7 +6,7 @@
 //! Replicas cache and hash these texts like replies, so changing one makes builds diverge.
 
 /// Refusal prefix for a write with a read-only key.
-pub const READ_ONLY_KEY: &str = "the key of this client permits only reads";
+pub const READ_ONLY_KEY: &str = "this client's key is read-only";
 
 /// Refusal prefix for a write while over quota.
 pub const OVER_QUOTA: &str = "the cluster's data exceeds its quota";

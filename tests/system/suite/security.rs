@@ -388,7 +388,7 @@ fn a_key_gives_only_its_permissions() {
         "1"
     );
     let refused = run(["kv", "--timeout=30", "--config", &reader, "set", "a", "2"]);
-    assert!(refused.bad(1).contains("permits only reads"), "{refused:?}");
+    assert!(refused.bad(1).contains("key is read-only"), "{refused:?}");
     run(["kv", "--timeout=30", "--config", &writer, "set", "a", "3"]).good();
     assert_eq!(
         run(["kv", "--timeout=30", "--config", &reader, "get", "a"]).good(),

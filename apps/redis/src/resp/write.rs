@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 pub(crate) const OK: &[u8] = b"+OK\r\n";
 pub(crate) const DEBUG_DENIED: &str = "ERR DEBUG command not allowed. It needs a front end with \
-                                       --enable-debug-command, and a key that may operate";
+                                       --enable-debug-command, and an operator key";
 pub(crate) const TOO_LONG: &str =
     "ERR not executed: the reply would be too long; request less at a time";
 

@@ -66,7 +66,7 @@ impl Settings {
                 changes.0.insert(name, value.into());
             } else if !FIXED.iter().any(is_fixed) {
                 let reason = match &*name {
-                    "maxmemory-policy" => "the memory limit never evicts",
+                    "maxmemory-policy" => "eviction is not supported",
                     "appendonly" | "appendfsync" | "save" => {
                         "the nodes store the data; see `durability`"
                     }

@@ -179,8 +179,8 @@ fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String 
     };
     if voters.iter().any(is_missing) {
         return format!(
-            "Read the logs of the missing voters, and bring them back with their data. Only if it \
-             is lost for good, {last_resort}."
+            "Read the logs of the missing voters, and bring them back with their data. If their \
+             data is permanently lost, {last_resort}."
         );
     }
 

@@ -86,7 +86,7 @@ fn an_unknown_multicast_interface_is_reported() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("`request_group`")
+        error.contains("`interface`")
             && error.contains("nosuch0")
             && error.contains("its interfaces"),
         "{error}"

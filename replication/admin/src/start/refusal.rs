@@ -37,6 +37,8 @@ pub(super) enum WaitReason {
          set `join = true` in this node's entry in `nodes` and restart it"
     )]
     Successor(Address),
+    #[error("the cluster refused to add it: {0}")]
+    Refused(String),
     #[error("{0}")]
     NotAdded(OperatorError),
 }
@@ -47,6 +49,7 @@ impl From<OperatorError> for WaitReason {
             OperatorError::NoReply { .. } | OperatorError::Waiting(_) => Self::NoNode,
             OperatorError::NoLeader { .. } => Self::NoLeader,
             OperatorError::Undecided(cause) => (*cause).into(),
+            OperatorError::Refused(refusal) => Self::Refused(refusal.text),
             error => Self::NotAdded(error),
         }
     }

@@ -51,6 +51,9 @@ impl Launcher {
         if let Some(warning) = config.memory_warning() {
             tracing::warn!(%node, "{warning}");
         }
+        if let Some(warning) = preflight::ignored_data_warning(config, node) {
+            tracing::warn!(%node, "{warning}");
+        }
         if config.realtime && !may_be_realtime() {
             tracing::warn!(
                 %node,

@@ -24,6 +24,7 @@ pub use error::{NodeError, NodeErrorKind};
 pub use factory::ServiceFactory;
 pub use init::{InitError, InitErrorKind, init};
 pub use offline::{Offline, OfflineError};
+pub use preflight::ignored_data_warning;
 pub use restarts::OnFailure;
 pub use restore::{RestoreNodeError, check_restore, restore};
 pub use stored_state::{StoredState, TrialService};
@@ -52,6 +53,27 @@ mod tests {
         }
         fn apply(&mut self, (): (), _: &mut Context<'_>) {}
         fn query(&self, (): (), _: &QueryContext) {}
+    }
+
+    #[test]
+    fn data_that_an_in_memory_node_ignores_is_reported() {
+        let directory =
+            std::env::temp_dir().join(format!("hovercraft-ignored-{:016x}", entropy::random_u64()));
+        std::fs::create_dir_all(directory.join("node-1/wal")).unwrap();
+        let warning = |durability, id| {
+            let config = ClusterConfig {
+                durability: Some(durability),
+                data_dir: Some(directory.clone()),
+                ..ClusterConfig::default()
+            };
+            ignored_data_warning(&config, NodeId(id))
+        };
+
+        let ignored = warning(Durability::Memory, 1).unwrap();
+        assert!(ignored.contains("node-1 holds data"), "{ignored}");
+        assert_eq!(warning(Durability::Memory, 2), None);
+        assert_eq!(warning(Durability::Sync, 1), None);
+        std::fs::remove_dir_all(&directory).unwrap();
     }
 
     #[test]

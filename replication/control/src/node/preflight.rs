@@ -10,7 +10,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_config::{ClusterConfig, NodeEntry, trusted};
+use hovercraft_config::{ClusterConfig, Durability, NodeEntry, trusted};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{Machine, Versions};
 use hovercraft_core::storage::{StorageError, io_error_in};
@@ -30,6 +30,22 @@ pub(super) fn validated_entry(
         .entry(node)
         .ok_or_else(|| config.no_such_node(node))?;
     Ok(*entry)
+}
+
+/// Returns a warning if `node` runs in memory although its data directory holds data.
+pub fn ignored_data_warning(config: &ClusterConfig, node: NodeId) -> Option<String> {
+    if config.durability() != Durability::Memory {
+        return None;
+    }
+    let path = config.node_dir(node).ok()?;
+    if data_in(&path).ok()?.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "{} holds data, but `durability = \"memory\"` ignores it; remove that setting, or move \
+         the directory aside",
+        path.display()
+    ))
 }
 
 pub(super) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versions>, StartError> {

@@ -38,7 +38,7 @@ pub(super) fn over_quota(bytes: u64) -> String {
 
 pub(super) fn incompatible_client(active: &Descriptor) -> String {
     format!(
-        "{}; use a client that was built for that",
+        "{}; use a client built for it",
         describe_active_service(active)
     )
 }
@@ -49,10 +49,7 @@ pub(super) fn incompatible_client_hello(
     difference: &str,
     active: &Descriptor,
 ) -> String {
-    let mut reason = format!(
-        "{}. The difference: {difference}",
-        incompatible_client(active)
-    );
+    let mut reason = format!("{}. Difference: {difference}", incompatible_client(active));
 
     let len_max = (hello_len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);
     let end = (0..=len_max).rfind(|offset| reason.is_char_boundary(*offset));

@@ -282,9 +282,14 @@ impl Search {
         self.counters.found += 1;
         // Don't log the initial discovery: a front end creates a client per session.
         if previous_epoch != 0 {
+            let nodes: Vec<String> = directory
+                .nodes()
+                .iter()
+                .map(|(node, address)| format!("{node} at {address}"))
+                .collect();
             tracing::info!(
                 epoch = directory.epoch(),
-                nodes = ?directory.nodes(),
+                nodes = nodes.join(", "),
                 "membership changed"
             );
         }

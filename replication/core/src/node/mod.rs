@@ -726,7 +726,8 @@ impl Node {
                     .and_then(|change| self.apply_change(change));
                 let reply = self.changes(now).build_reply(result);
                 let node = self.me().node();
-                tracing::info!(%node, from = %request.from, ?command, ?reply, "admin");
+                let from = request.from;
+                tracing::info!(%node, %from, ?command, ?reply, "answered an admin command");
                 reply.encode()
             }
             Err(refusal) => refusal.encode(),

@@ -34,7 +34,7 @@ pub enum StartError {
     /// The node can't join a multicast group.
     #[error("`{field}`: {error}")]
     Join {
-        /// The configuration key of the multicast address.
+        /// The configuration key of the multicast address, or `interface` if that is unusable.
         field: &'static str,
         /// The underlying error.
         error: JoinError,
@@ -42,7 +42,7 @@ pub enum StartError {
     /// The node can't send to a multicast group.
     #[error("`{field}`: {error}")]
     Sender {
-        /// The configuration key of the multicast address.
+        /// The configuration key of the multicast address, or `interface` if that is unusable.
         field: &'static str,
         /// The underlying error.
         error: SenderError,

@@ -88,10 +88,7 @@ fn a_user_has_the_permissions_of_its_key() {
         "CONFIG SET busy-reply-threshold 1",
         "CONFIG RESETSTAT",
     ] {
-        client.expect(
-            write,
-            "ERR not executed: the key of this client permits only reads",
-        );
+        client.expect(write, "ERR not executed: this client's key is read-only");
     }
     client.expect("DEBUG SLEEP 0.9", "ERR DEBUG command not allowed");
 

@@ -107,7 +107,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::usage("all nodes have `join = true`"));
     };
     // Check every node before writing to any of them.
-    let error_for = |node: NodeId| move |error| Failure::new(format!("node {node}: {error}"));
+    let error_for = |node: NodeId| move |error| node_failure(node, error);
     for node in &nodes {
         node::check_restore(&config, *node).map_err(error_for(*node))?;
     }
@@ -142,6 +142,16 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         say(format_args!("used {}", describe(backup)));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Prefixes `error` with the node, unless it already starts with it.
+fn node_failure(node: NodeId, error: impl std::fmt::Display) -> Failure {
+    let text = error.to_string();
+    if text.starts_with(&format!("node {node} ")) {
+        Failure::new(text)
+    } else {
+        Failure::new(format!("node {node}: {text}"))
+    }
 }
 
 /// Chooses the latest backup.

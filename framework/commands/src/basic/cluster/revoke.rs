@@ -8,9 +8,9 @@ use crate::output::{Failure, say};
 
 /// Revoke a client's key and end its sessions.
 ///
-/// This applies to every key file issued under that name, so give the client's next key a different
-/// one. The cluster does not keep a list of names, so check that the printed number matches the one
-/// from `hovercraft key client`.
+/// This applies to every key file issued under that name from the same cluster key, so give the
+/// client's next key a different name. The cluster does not keep a list of names, so check that the
+/// printed number matches the one from `hovercraft key client`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
     hovercraft cluster revoke alice\n  \

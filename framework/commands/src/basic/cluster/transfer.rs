@@ -1,6 +1,6 @@
 use std::process::ExitCode;
 
-use hovercraft_control::admin::TransferError;
+use hovercraft_control::admin::{OperatorError, TransferError};
 use hovercraft_core::NodeId;
 use serde_json::json;
 
@@ -31,6 +31,14 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .operator
         .transfer(args.to, contact.timeout)
         .map_err(|error| match error {
+            TransferError::Operator(OperatorError::NotYet { .. }) => {
+                let what = match args.to {
+                    Some(to) => format!("{to} did not become the leader"),
+                    None => "no other node became the leader".to_owned(),
+                };
+                Failure::new(format!("{what} within {:?}", contact.timeout))
+                    .todo("Check `hovercraft status`, or try again. It is safe to retry.")
+            }
             TransferError::Operator(error) => error.into(),
             TransferError::NoLeader => no_leader_failure(),
             TransferError::Diverged(_) => {

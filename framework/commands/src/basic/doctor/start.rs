@@ -48,6 +48,9 @@ fn check_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Fi
         findings.push(Critical.of("service", format!("{node} cannot start: {error}")));
     }
 
+    if let Some(warning) = node::ignored_data_warning(&config, node) {
+        findings.push(Warning.of("disk", warning));
+    }
     if let Some(what) = state.lost_data() {
         let finding = Warning.of(
             "disk",

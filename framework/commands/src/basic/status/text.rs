@@ -333,8 +333,10 @@ fn describe_peer(survey: &Survey, peer: &PeerStatus) -> String {
         ""
     };
 
+    let replies = if peer.owed == 1 { "reply" } else { "replies" };
+
     format!(
-        "  n{}: matched {}, applied {}, {} replies pending, \
+        "  n{}: matched {}, applied {}, {} {replies} pending, \
          {progress}{last_contact}{unicast_note}{timeout_note}",
         peer.node, peer.matched, peer.applied, peer.owed
     )

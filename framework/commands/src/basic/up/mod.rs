@@ -314,13 +314,23 @@ fn ready_line(
     let arguments = builtin_app.map_or_else(|| "status".to_owned(), AnyApp::suggested_command);
     let suggestion = match front_end {
         Some(front_end) => front_end.client_command(),
-        None => format!("{} {arguments}{config_option}", binary_name()),
+        None => format!(
+            "{} {}",
+            binary_name(),
+            with_option(&arguments, &config_option)
+        ),
     };
 
     format!(
         "ready: {app} in mode {mode}, leader n{leader}; {}; try `{suggestion}`, stop with Ctrl-C",
         processes.join(", ")
     )
+}
+
+/// Adds `option`, which starts with a space, before any `--`, because that ends the options.
+fn with_option(arguments: &str, option: &str) -> String {
+    let (options, rest) = arguments.split_at(arguments.find(" -- ").unwrap_or(arguments.len()));
+    format!("{options}{option}{rest}")
 }
 
 fn restart_killed_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
@@ -369,4 +379,18 @@ fn stop(cluster: &mut LocalCluster, events: &Events) -> ExitCode {
         tell(format_args!("{role} did not stop in time and was killed"));
     }
     ExitCode::SUCCESS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::with_option;
+
+    #[test]
+    fn an_option_goes_before_the_separator() {
+        assert_eq!(with_option("status", " --config a"), "status --config a");
+        assert_eq!(
+            with_option("lock x -- echo", " --config a"),
+            "lock x --config a -- echo"
+        );
+    }
 }

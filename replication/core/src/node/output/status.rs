@@ -315,7 +315,10 @@ impl DiskShortage {
                 to_save,
                 "it cannot take a snapshot, so its WAL keeps growing",
             ),
-            (for_others, "it keeps nothing for backups and transfers"),
+            (
+                for_others,
+                "it cannot send its state to backups or other nodes",
+            ),
         ];
         let (bytes, effect) = shortages.into_iter().find(|(bytes, _)| *bytes > 0)?;
         Some(Self {

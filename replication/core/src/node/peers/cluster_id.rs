@@ -88,7 +88,7 @@ impl ClusterIdentity {
     }
 
     fn set_and_store_id(&mut self, cluster: ClusterId, replica: &mut Replica, out: &mut Outbox) {
-        tracing::info!(node = %self.config.me.node(), %cluster, "cluster");
+        tracing::info!(node = %self.config.me.node(), %cluster, "cluster id set");
         self.id = cluster;
         out.set_cluster(cluster);
         replica.store_boot_id(CLUSTER_ID_KEY, cluster.0);

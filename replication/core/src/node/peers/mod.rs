@@ -254,7 +254,7 @@ impl Peers {
         }
 
         let members = latest.members.keys();
-        tracing::info!(node = %me, epoch = latest.epoch, ?members, "members");
+        tracing::info!(node = %me, epoch = latest.epoch, ?members, "membership updated");
         cx.out
             .push(Output::Members(self.roster.with_verified_addresses(latest)));
         if raft.is_leader() {

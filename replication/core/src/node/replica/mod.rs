@@ -316,7 +316,7 @@ impl Replica {
         }
 
         let RoleInTerm { term, role } = current;
-        tracing::info!(node = %self.config.me.node(), term, ?role, "role");
+        tracing::info!(node = %self.config.me.node(), term, ?role, "role or term changed");
         out.counters_mut().role_changes += 1;
         if role == Role::Leader {
             out.counters_mut().elections_won += 1;

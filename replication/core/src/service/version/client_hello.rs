@@ -69,7 +69,7 @@ impl ClientHello {
         if let Some(name) = &self.name
             && name != active.name()
         {
-            return foreign(format!("the client is one of the service `{name}`"));
+            return foreign(format!("this client is for the service `{name}`"));
         }
 
         let (client_schemas, service_schemas) = match (&self.messages, active.schemas()) {

@@ -8,7 +8,7 @@ use hovercraft_config::bind::bind;
 use hovercraft_config::keys::{KeyError, Keys};
 use hovercraft_config::{ClusterConfig, FanOut, NodeEntry};
 use hovercraft_core::membership::Addresses;
-use hovercraft_multicast::fan_out::{Attachment, SenderError};
+use hovercraft_multicast::fan_out::{Attachment, JoinError, SenderError};
 use r2p2::{Address, Instant};
 use r2p2_seal::{PacketProtector, ProtectorConfig, SocketRole};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch, Wake};
@@ -96,8 +96,24 @@ pub fn open(
     clock: Clock,
     protector: Option<ProtectorConfig>,
 ) -> Result<(Sockets, Vec<Attachment>), StartError> {
-    let join_error = |field| move |error| StartError::Join { field, error };
-    let sender_error = |field| move |error: SenderError| StartError::Sender { field, error };
+    let join_error = |field: &'static str| {
+        move |error: JoinError| StartError::Join {
+            field: match error {
+                JoinError::Interface(_) => "interface",
+                _ => field,
+            },
+            error,
+        }
+    };
+    let sender_error = |field: &'static str| {
+        move |error: SenderError| StartError::Sender {
+            field: match error {
+                SenderError::Interface(_) => "interface",
+                _ => field,
+            },
+            error,
+        }
+    };
     let system_error = |source| {
         StartError::Setup(SetupError::System {
             what: "open a socket",
