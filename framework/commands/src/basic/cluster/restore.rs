@@ -107,7 +107,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::usage("all nodes have `join = true`"));
     };
     // Check every node before writing to any of them.
-    let error_for = |node: NodeId| move |error| node_failure(node, error);
+    let error_for = |node: NodeId| move |error| node_failure(node, &error);
     for node in &nodes {
         node::check_restore(&config, *node).map_err(error_for(*node))?;
     }
@@ -144,13 +144,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prefixes `error` with the node, unless it already starts with it.
-fn node_failure(node: NodeId, error: impl std::fmt::Display) -> Failure {
-    let text = error.to_string();
-    if text.starts_with(&format!("node {node} ")) {
-        Failure::new(text)
-    } else {
-        Failure::new(format!("node {node}: {text}"))
+fn node_failure(node: NodeId, error: &RestoreNodeError) -> Failure {
+    match error {
+        // These already name the node.
+        RestoreNodeError::Joins(_) | RestoreNodeError::HasData(_) => Failure::new(error),
+        _ => Failure::new(format!("node {node}: {error}")),
     }
 }
 
