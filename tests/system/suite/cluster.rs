@@ -169,7 +169,7 @@ fn keys_and_values_beyond_the_limit_are_refused() {
 fn incr_refuses_a_value_that_is_not_a_number() {
     let up = Up::start(&[]);
     up.set("word", "abc");
-    assert!(up.kv(&["incr", "word"]).bad(1).contains("number"));
+    assert!(up.kv(&["incr", "word"]).bad(1).contains("integer"));
     assert_eq!(up.get("word"), "abc");
 }
 
