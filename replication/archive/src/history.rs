@@ -285,7 +285,7 @@ impl History {
         newest_base.max(self.newest_entry_time())
     }
 
-    pub(crate) fn newest_entry_time(&self) -> Option<UnixTime> {
+    fn newest_entry_time(&self) -> Option<UnixTime> {
         self.segment_end_time(self.last_segment()?.last)
     }
 

@@ -67,14 +67,14 @@ fn time_of(index: LogIndex) -> UnixTime {
 }
 
 /// A log with one entry per second, and a disk to archive it to.
-struct Fixture {
+pub(crate) struct Fixture {
     disk: SimulatedDisk,
     cluster: ClusterId,
     log: Vec<(Entry, Bytes)>,
 }
 
 impl Fixture {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut fixture = Self {
             disk: SimulatedDisk::new(0),
             cluster: CLUSTER,
@@ -107,7 +107,7 @@ impl Fixture {
         self.set_clock(2, ZERO, false);
     }
 
-    fn set_clock(&mut self, index: LogIndex, zero: UnixTime, goes_back: bool) {
+    pub(crate) fn set_clock(&mut self, index: LogIndex, zero: UnixTime, goes_back: bool) {
         let (entry, body) = &mut self.log[index as usize - 1];
         *body = TickEntry {
             clock: Some(zero),
@@ -141,7 +141,7 @@ impl Fixture {
         applier
     }
 
-    fn clock_at(&self, index: LogIndex) -> LogClock {
+    pub(crate) fn clock_at(&self, index: LogIndex) -> LogClock {
         self.log[..index as usize]
             .iter()
             .fold(LogClock::default(), |clock, (entry, body)| {
@@ -177,7 +177,7 @@ impl Fixture {
         Ok(staging.publish_base(&info, time_of(index), signer)?.path)
     }
 
-    fn base(&self, index: LogIndex) -> PathBuf {
+    pub(crate) fn base(&self, index: LogIndex) -> PathBuf {
         self.try_base(index, &Unsigned).unwrap()
     }
 
@@ -204,16 +204,21 @@ impl Fixture {
         }
     }
 
+    pub(crate) fn record(&self, index: LogIndex) -> StoredRecord {
+        let (entry, body) = &self.log[index as usize - 1];
+        StoredRecord {
+            term: 1,
+            entry: entry.to_bytes(),
+            body: body.clone(),
+        }
+    }
+
     fn try_segment(&self, header: &Header) -> Result<PathBuf, ArchiveError> {
         let mut records = Vec::new();
-        for (entry, body) in &self.log[header.first as usize - 1..header.last as usize] {
-            let record = StoredRecord {
-                term: 1,
-                entry: entry.to_bytes(),
-                body: body.clone(),
-            };
+        for index in header.first..=header.last {
+            let record = self.record(index);
             records.extend(record.head());
-            records.extend(body);
+            records.extend(record.body);
         }
 
         let directory = Path::new(DIRECTORY).join(self.cluster.to_string());
@@ -225,7 +230,7 @@ impl Fixture {
         self.try_segment(&self.header(first, last)).unwrap()
     }
 
-    fn archive(&self) -> Archive {
+    pub(crate) fn archive(&self) -> Archive {
         Archive::list(&self.files(), DIRECTORY.as_ref()).unwrap()
     }
 

@@ -173,6 +173,8 @@ fn recent_seeds_are_clean() {
         18_442_242_866_964_857_929,
         // Each report of a growing gap caused the whole gap to be resent.
         665_511_959_508,
+        // A segment ended with estimated times that were too early, so a replay refused a time.
+        18_442_251_698_564_476_011,
         // False alarm: the followers first contacted the aggregator while traffic was being
         // measured.
         573_290_708_896,

@@ -7,7 +7,6 @@ use hovercraft_core::admin::{ConfirmedHash, LogStatus};
 use hovercraft_core::file_system::Files;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::log::entry::Entry;
-use hovercraft_core::service::AgreedClock;
 use hovercraft_core::storage::StoredRecord;
 use hovercraft_core::{ClusterId, Instant, LogIndex, Term, UnixTime};
 use hovercraft_storage::backups::Backup;
@@ -27,9 +26,6 @@ pub(super) struct Tail {
     last_term: Term,
     records: Vec<u8>,
     hashes: VecDeque<ConfirmedHash>,
-    /// The leader's clock at entry `header.exact_from - 1`. Set if the times before it are
-    /// estimates.
-    exact_clock: Option<LogClock>,
 }
 
 impl Tail {
@@ -56,16 +52,11 @@ impl Tail {
             return Self::new(history, base.info.index, base.info.term, status.clock);
         }
 
-        // Lower the clock's floor, which would otherwise hide the times of the older entries.
-        let floor = history.newest_entry_time().unwrap_or(UnixTime::EPOCH);
-        let agreed = AgreedClock {
-            floor,
-            ..status.clock.agreed()
-        };
-        let clock = LogClock::new(agreed, Instant::ZERO);
+        // Only the leader's current clock is known, so the older entries get estimated times. Its
+        // floor keeps them from being early, which would make a replay refuse times that it covers.
+        let clock = LogClock::new(status.clock.agreed(), Instant::ZERO);
         let mut tail = Self::new(history, base.info.index, base.info.term, clock);
         tail.header.exact_from = status.executed + 1;
-        tail.exact_clock = Some(status.clock);
         tail
     }
 
@@ -86,7 +77,6 @@ impl Tail {
             last_term: term,
             records: Vec::new(),
             hashes: VecDeque::new(),
-            exact_clock: None,
         }
     }
 
@@ -171,16 +161,38 @@ impl Tail {
     fn clock_after(&self, record: &StoredRecord) -> LogClock {
         // Entries from a newer release may not parse, but are archived anyway.
         let clock = self.header.clock;
-        let computed = Entry::parse(&record.entry)
-            .map_or(clock, |entry| clock.after_entry(&entry, &record.body));
+        Entry::parse(&record.entry).map_or(clock, |entry| clock.after_entry(&entry, &record.body))
+    }
+}
 
-        // Switch to the leader's exact clock once we reach its entry. The estimate is early if a
-        // correction before the base paused the clock.
-        let index = self.last_fetched() + 1;
-        let is_last_estimated = index + 1 == self.header.exact_from;
-        match self.exact_clock {
-            Some(exact) if is_last_estimated && exact.now() >= computed.now() => exact,
-            _ => computed,
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::Fixture;
+
+    #[test]
+    fn estimated_times_are_not_early_after_the_clock_was_paused() {
+        let mut fixture = Fixture::new();
+        let zero = fixture.clock_at(2).agreed().zero;
+        let earlier = UnixTime::from_nanos(zero.as_nanos() - 100_000_000_000);
+        fixture.set_clock(5, earlier, false);
+        fixture.base(2);
+
+        let archive = fixture.archive();
+        let history = &archive.histories()[0];
+        let status = LogStatus {
+            executed: 8,
+            clock: fixture.clock_at(8),
+            ..LogStatus::default()
+        };
+        let mut tail = Tail::after_base(history, &history.bases()[0], &status);
+        for index in 3..=8 {
+            tail.push(&fixture.record(index), &status);
+            assert!(
+                tail.time() >= fixture.clock_at(index).now(),
+                "entry {index}"
+            );
         }
+        assert_eq!(tail.time(), status.clock.now());
     }
 }
