@@ -94,8 +94,11 @@ impl Exchanges {
     }
 }
 
-/// Returns a number that changes whenever a node makes progress. Abandoned fetches count because a
-/// leader may abandon a long series of forwarded requests.
+/// Returns a number that changes whenever a node makes progress.
+///
+/// Abandoned fetches count because a leader may abandon a long series of forwarded requests. Read
+/// index queries and rounds count because, under a steady stream of direct reads, the reply to each
+/// one starts the next, for the reads that arrived meanwhile.
 fn progress(node: &Node) -> u64 {
     let consensus = node.consensus();
     let counters = node.counters();
@@ -104,6 +107,8 @@ fn progress(node: &Node) -> u64 {
         + node.applied()
         + counters.snapshot_chunks_received
         + counters.direct_reads_received
+        + counters.read_indexes_requested
+        + counters.read_rounds_started
         + counters.bodies_fetched
         + counters.forwarded_bodies_abandoned
 }

@@ -175,6 +175,8 @@ fn recent_seeds_are_clean() {
         665_511_959_508,
         // A segment ended with estimated times that were too early, so a replay refused a time.
         18_442_251_698_564_476_011,
+        // False alarm: back-to-back rounds for direct reads looked like an endless exchange.
+        388_098_976_100,
         // False alarm: the followers first contacted the aggregator while traffic was being
         // measured.
         573_290_708_896,

@@ -82,6 +82,28 @@ fn a_hundred_thousand_reads_need_no_write() {
     assert_eq!(s.total(|counters| counters.direct_reads_dropped_full), 0);
 }
 
+/// Each round's confirmation starts the next round, and each read index triggers the follower's next
+/// query. The endless exchange checker, which allows 76 datagrams here, must accept both chains.
+#[test]
+fn a_steady_stream_of_reads_is_no_endless_exchange() {
+    let setup = cluster(3).with(|config| {
+        config.client.congestion_control = false;
+        config.node.limits.request_max = 3_000;
+        config.node.limits.reply_max = 3_000;
+    });
+    let mut s = setup.registers();
+    let [leader, follower, _] = s.cast();
+    s.client(1).value(Set(1, 10));
+
+    for _ in 0..3000 {
+        s.client(1).begin(Get(1));
+        s.run_for(US);
+    }
+    assert_eq!(s.client(1).values(3000), [10; 3000]);
+    assert!(s.counters(leader).read_rounds_started > 50);
+    assert!(s.counters(follower).read_indexes_requested > 50);
+}
+
 /// A follower answers a write before the leader knows that it's committed. Later reads must still
 /// see it.
 #[test]
