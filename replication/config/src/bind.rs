@@ -1,9 +1,10 @@
-//! Binds UDP sockets to configured addresses.
+//! Binds UDP sockets to configured addresses, and traces socket errors to configuration keys.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use hovercraft_multicast::fan_out::{JoinError, SenderError};
 use r2p2::Address;
 use socket2::{Domain, Socket, Type};
 
@@ -90,4 +91,21 @@ pub(crate) fn open_socket(address: Address) -> io::Result<UdpSocket> {
     }
     socket.bind(&address.into())?;
     Ok(socket.into())
+}
+
+/// Returns the key to correct after failing to join the group configured by `group_key`.
+pub fn join_error_key(error: &JoinError, group_key: &'static str) -> &'static str {
+    match error {
+        JoinError::Interface(_) => "interface",
+        _ => group_key,
+    }
+}
+
+/// Returns the key to correct after failing to set up a sender to the group configured by
+/// `group_key`.
+pub fn sender_error_key(error: &SenderError, group_key: &'static str) -> &'static str {
+    match error {
+        SenderError::Interface(_) => "interface",
+        _ => group_key,
+    }
 }

@@ -2,7 +2,7 @@
 
 mod address;
 
-use hovercraft_config::bind::BindError;
+use hovercraft_config::bind::{BindError, join_error_key, sender_error_key};
 use hovercraft_config::keys::{KeyError, KeyWatch, Keys};
 use hovercraft_config::{ClusterConfig, ConfigError, FanOut};
 use hovercraft_multicast::aggregator::GroupConfig;
@@ -18,21 +18,6 @@ use r2p2_udp::SocketOptions;
 use self::address::RoleAddress;
 use crate::log_output;
 use crate::metrics::{MetricsServer, Subject};
-
-/// Returns the configuration key to correct: `interface`, or else the key of the `group`.
-fn sender_key(error: &SenderError, group: &'static str) -> &'static str {
-    match error {
-        SenderError::Interface(_) => "interface",
-        _ => group,
-    }
-}
-
-fn join_key(error: &JoinError) -> &'static str {
-    match error {
-        JoinError::Interface(_) => "interface",
-        _ => "peer_group",
-    }
-}
 
 /// A gateway, router or aggregator could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -53,13 +38,13 @@ pub enum RoleStartError {
     #[error(transparent)]
     Bind(#[from] BindError),
     /// The gateway can't send to `request_group`.
-    #[error("`{key}`: {0}", key = sender_key(.0, "request_group"))]
+    #[error("`{key}`: {0}", key = sender_error_key(.0, "request_group"))]
     Sender(#[from] SenderError),
     /// The aggregator can't send to `peer_group`.
-    #[error("`{key}`: {0}", key = sender_key(.0, "peer_group"))]
+    #[error("`{key}`: {0}", key = sender_error_key(.0, "peer_group"))]
     PeerSender(SenderError),
     /// The aggregator can't join `peer_group`.
-    #[error("`{key}`: {0}", key = join_key(.0))]
+    #[error("`{key}`: {0}", key = join_error_key(.0, "peer_group"))]
     Join(#[from] JoinError),
     /// The configured mode doesn't use an aggregator.
     #[error("mode = \"{mode}\" has no aggregator; set mode = \"hovercraft++\" to use one")]

@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use hovercraft_config::bind::bind;
+use hovercraft_config::bind::{bind, join_error_key, sender_error_key};
 use hovercraft_config::keys::{KeyError, Keys};
 use hovercraft_config::{ClusterConfig, FanOut, NodeEntry};
 use hovercraft_core::membership::Addresses;
@@ -98,19 +98,13 @@ pub fn open(
 ) -> Result<(Sockets, Vec<Attachment>), StartError> {
     let join_error = |field: &'static str| {
         move |error: JoinError| StartError::Join {
-            field: match error {
-                JoinError::Interface(_) => "interface",
-                _ => field,
-            },
+            field: join_error_key(&error, field),
             error,
         }
     };
     let sender_error = |field: &'static str| {
         move |error: SenderError| StartError::Sender {
-            field: match error {
-                SenderError::Interface(_) => "interface",
-                _ => field,
-            },
+            field: sender_error_key(&error, field),
             error,
         }
     };
