@@ -22,7 +22,6 @@ pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
     with_encoded_key(key, |key| key.clone())
 }
 
-#[inline]
 pub(super) fn with_encoded_key<K: Serialize + ?Sized, R>(
     key: &K,
     f: impl FnOnce(&mut Vec<u8>) -> R,
