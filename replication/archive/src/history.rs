@@ -4,7 +4,10 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hovercraft_core::applier::read_clock;
 use hovercraft_core::file_system::Files;
+use hovercraft_core::log::clock::LogClock;
+use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, UnixTime};
@@ -251,6 +254,16 @@ impl History {
         segment.read(&self.files, self.cluster, verifier)
     }
 
+    /// Returns the cluster's clock at `base`. This reads the base's tables, if it has any.
+    pub(crate) fn clock_of(&self, base: &Backup) -> Result<LogClock, ArchiveError> {
+        let mut opened = FileSnapshotStore::inspect(&self.files, &base.path)?
+            .open(base.info.id)?
+            .ok_or_else(|| StorageError::Damaged(format!("{} is missing", base.path.display())))?;
+        let meta = SnapshotMeta::parse(&opened.meta)
+            .ok_or_else(|| ArchiveError::Format(base.path.clone()))?;
+        Ok(LogClock::new(read_clock(&mut opened.state)?, meta.log_time))
+    }
+
     pub(crate) fn last_segment(&self) -> Option<&SegmentFile> {
         self.segments.iter().max_by_key(|segment| segment.last)
     }
@@ -282,11 +295,10 @@ impl History {
 
     pub(crate) fn newest_time(&self) -> Option<UnixTime> {
         let newest_base = self.bases.iter().filter_map(written_at).max();
-        newest_base.max(self.newest_entry_time())
-    }
-
-    fn newest_entry_time(&self) -> Option<UnixTime> {
-        self.segment_end_time(self.last_segment()?.last)
+        let newest_entry = self
+            .last_segment()
+            .and_then(|segment| self.segment_end_time(segment.last));
+        newest_base.max(newest_entry)
     }
 
     /// Syncs the directories, in case a previous archiver was killed right after a rename.

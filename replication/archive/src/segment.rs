@@ -63,10 +63,6 @@ pub(crate) struct Header {
     pub(crate) skips: BTreeMap<LogIndex, u64>,
     #[prost(fixed32, repeated, tag = "9")]
     pub(crate) revoked: Vec<u32>,
-    /// Times before this index are estimates that may be too late. The archiver only knew the
-    /// current clock offset, which grows whenever the cluster is down.
-    #[prost(uint64, tag = "10")]
-    pub(crate) exact_from: LogIndex,
 }
 
 impl Header {
@@ -81,7 +77,7 @@ impl Header {
     pub(crate) fn compare_with(&self, times: &RangeInclusive<UnixTime>) -> Ordering {
         if self.last_time() < *times.start() {
             Ordering::Less
-        } else if self.first_time() > *times.end() && self.first >= self.exact_from {
+        } else if self.first_time() > *times.end() {
             Ordering::Greater
         } else {
             Ordering::Equal

@@ -118,7 +118,12 @@ impl Fixture {
         *entry = Entry::tick(NodeId::NONE, body.len(), entry.time);
     }
 
-    fn files(&self) -> Files {
+    /// Replaces entry `index` with the first entry of a term, which has no timestamp.
+    pub(crate) fn start_term(&mut self, index: LogIndex) {
+        self.log[index as usize - 1] = (Entry::term_start(), Bytes::new());
+    }
+
+    pub(crate) fn files(&self) -> Files {
         self.disk.files()
     }
 
@@ -406,22 +411,15 @@ fn a_missing_segment_blocks_later_points_until_the_next_base() {
 }
 
 #[test]
-fn a_search_by_time_trusts_neither_estimates_nor_unchecked_headers() {
+fn a_search_by_time_verifies_the_headers_that_it_relies_on() {
     let fixture = Fixture::new();
     fixture.base(5);
-    let too_late = |header| Header {
+    fixture.segment(6, 10);
+    let too_late = Header {
         first_time_ns: time_of(99).as_nanos(),
-        ..header
+        ..fixture.header(11, 20)
     };
-    fixture
-        .try_segment(&Header {
-            exact_from: 11,
-            ..too_late(fixture.header(6, 10))
-        })
-        .unwrap();
-    let forged = fixture
-        .try_segment(&too_late(fixture.header(11, 20)))
-        .unwrap();
+    let forged = fixture.try_segment(&too_late).unwrap();
 
     let archive = fixture.archive();
     let during =

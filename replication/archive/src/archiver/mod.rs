@@ -217,6 +217,8 @@ impl Archiver {
 
     /// Fetches a batch, flushes a segment if one is due, and sleeps if idle, within a few seconds.
     /// Transient errors are retried on later calls; others are returned after a flush.
+    ///
+    /// A call that starts after a base with tables takes as long as reading that base.
     pub fn step<'a>(
         &'a mut self,
         operator: &'a mut Operator<dyn Transport>,
@@ -369,9 +371,12 @@ impl Archiver {
             None => find_members(operator).await?,
         };
         if self.following.is_none() {
+            // Reading a large base takes a while, which must not count toward a later outage.
             self.start_following(operator, members.leader, None).await?;
+            self.members = Some(members);
+            return Ok(Duration::ZERO);
         }
-        let tail = &self.following.as_ref().expect("it was just started").tail;
+        let tail = &self.following().tail;
         let cluster = tail.cluster();
         let fetched = tail.last_fetched();
         let next_index = fetched + 1;
@@ -406,7 +411,7 @@ impl Archiver {
         }
         self.members = Some(members);
 
-        let following = self.following.as_mut().expect("it was just started");
+        let following = self.following();
         following.tail.observe_status(&leader_status);
         following.schedule.raise_base_min(leader_status.base_min);
         self.append(asked_at, &batch)?;
@@ -456,24 +461,20 @@ impl Archiver {
             .map_err(ArchiveError::from)?;
         history.sync_directories().map_err(ArchiveError::from)?;
 
+        let after_segments = if has_gap {
+            None
+        } else {
+            Tail::after_segments(&history)?
+        };
+
         // The oldest base that connects to the leader's log gives the longest range. Failing that,
         // another member may still hold the entries after the newest base.
-        let connected_base = bases
-            .iter()
-            .find(|base| base.info.index + 1 >= status.oldest);
-        let (resumed, base) = if has_gap {
-            (None, connected_base)
-        } else {
-            (
-                Tail::after_segments(&history)?,
-                connected_base.or(bases.last()),
-            )
-        };
-        let tail = match (resumed, base) {
-            (Some(tail), _) => tail,
-            (None, Some(base)) => Tail::after_base(&history, base, &status),
-            (None, None) => Tail::new(&history, status.executed, term, status.clock),
-        };
+        let is_connected = |base: &&Backup| base.info.index + 1 >= status.oldest;
+        let unconnected = bases.last().filter(|base| !has_gap && !is_connected(base));
+        let candidates = bases.iter().filter(is_connected).chain(unconnected);
+        let tail = after_segments
+            .or_else(|| Tail::after_first_readable(&history, candidates))
+            .unwrap_or_else(|| Tail::new(&history, status.executed, term, status.clock));
 
         match &self.following {
             Some(previous) if has_gap => {

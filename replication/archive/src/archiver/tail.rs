@@ -8,7 +8,7 @@ use hovercraft_core::file_system::Files;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::storage::StoredRecord;
-use hovercraft_core::{ClusterId, Instant, LogIndex, Term, UnixTime};
+use hovercraft_core::{ClusterId, LogIndex, Term, UnixTime};
 use hovercraft_storage::backups::Backup;
 
 use crate::segment::{Header, SegmentFile};
@@ -36,28 +36,28 @@ impl Tail {
 
         // An archiver that only holds an operator key can't verify the signature.
         let segment = history.read(file, &Unsigned)?;
-        let mut tail = Self::new(
-            history,
-            file.last,
-            segment.term_at(file.last),
-            segment.header().clock,
-        );
-        tail.header.exact_from = segment.header().exact_from;
-        Ok(Some(tail))
+        let term = segment.term_at(file.last);
+        let clock = segment.header().clock;
+        Ok(Some(Self::new(history, file.last, term, clock)))
     }
 
-    /// Continues after `base`.
-    pub(super) fn after_base(history: &History, base: &Backup, status: &LogStatus) -> Self {
-        if base.info.index == status.executed {
-            return Self::new(history, base.info.index, base.info.term, status.clock);
+    /// Continues after the first of `bases` whose clock can be read.
+    pub(super) fn after_first_readable<'a>(
+        history: &History,
+        bases: impl IntoIterator<Item = &'a Backup>,
+    ) -> Option<Self> {
+        for base in bases {
+            match history.clock_of(base) {
+                Ok(clock) => {
+                    return Some(Self::new(history, base.info.index, base.info.term, clock));
+                }
+                Err(error) => {
+                    let file = base.path.display();
+                    tracing::warn!(%file, %error, "ignoring a base backup that cannot be read");
+                }
+            }
         }
-
-        // Only the leader's current clock is known, so the older entries get estimated times. Its
-        // floor keeps them from being early, which would make a replay refuse times that it covers.
-        let clock = LogClock::new(status.clock.agreed(), Instant::ZERO);
-        let mut tail = Self::new(history, base.info.index, base.info.term, clock);
-        tail.header.exact_from = status.executed + 1;
-        tail
+        None
     }
 
     /// Creates an empty tail that continues after the entry at `index`.
@@ -159,9 +159,11 @@ impl Tail {
 
     /// Returns the cluster's clock after `record`, which must be the next entry.
     fn clock_after(&self, record: &StoredRecord) -> LogClock {
-        // Entries from a newer release may not parse, but are archived anyway.
-        let clock = self.header.clock;
-        Entry::parse(&record.entry).map_or(clock, |entry| clock.after_entry(&entry, &record.body))
+        match Entry::parse(&record.entry) {
+            Some(entry) => self.header.clock.after_entry(&entry, &record.body),
+            // Entries from a newer release may not parse, but are archived anyway.
+            None => self.header.clock,
+        }
     }
 }
 
@@ -170,29 +172,49 @@ mod tests {
     use super::*;
     use crate::tests::Fixture;
 
-    #[test]
-    fn estimated_times_are_not_early_after_the_clock_was_paused() {
-        let mut fixture = Fixture::new();
-        let zero = fixture.clock_at(2).agreed().zero;
-        let earlier = UnixTime::from_nanos(zero.as_nanos() - 100_000_000_000);
-        fixture.set_clock(5, earlier, false);
-        fixture.base(2);
-
+    /// Resumes after the base at `base_index`, and checks the time of every later entry.
+    fn assert_exact_times_after(fixture: &Fixture, base_index: LogIndex) {
+        fixture.base(base_index);
         let archive = fixture.archive();
         let history = &archive.histories()[0];
-        let status = LogStatus {
-            executed: 8,
-            clock: fixture.clock_at(8),
-            ..LogStatus::default()
-        };
-        let mut tail = Tail::after_base(history, &history.bases()[0], &status);
-        for index in 3..=8 {
-            tail.push(&fixture.record(index), &status);
-            assert!(
-                tail.time() >= fixture.clock_at(index).now(),
-                "entry {index}"
-            );
+
+        let mut tail = Tail::after_first_readable(history, history.bases()).unwrap();
+        for index in base_index + 1..=10 {
+            tail.push(&fixture.record(index), &LogStatus::default());
+            assert_eq!(tail.time(), fixture.clock_at(index).now(), "entry {index}");
         }
-        assert_eq!(tail.time(), status.clock.now());
+    }
+
+    #[test]
+    fn times_are_exact_whenever_the_clock_was_paused_or_set_back() {
+        for may_go_back in [false, true] {
+            for base_index in [3, 7] {
+                let mut fixture = Fixture::new();
+                let zero = fixture.clock_at(2).agreed().zero;
+                let earlier = UnixTime::from_nanos(zero.as_nanos() - 100_000_000_000);
+                fixture.set_clock(5, earlier, may_go_back);
+                assert_exact_times_after(&fixture, base_index);
+            }
+        }
+    }
+
+    #[test]
+    fn a_term_that_starts_right_after_the_base_has_the_time_of_the_base() {
+        let mut fixture = Fixture::new();
+        fixture.start_term(6);
+        assert_exact_times_after(&fixture, 5);
+    }
+
+    #[test]
+    fn an_unreadable_base_is_passed_over_for_the_next() {
+        let fixture = Fixture::new();
+        let oldest = fixture.base(3);
+        fixture.base(7);
+        let archive = fixture.archive();
+        let history = &archive.histories()[0];
+
+        fixture.files().remove(&oldest).unwrap();
+        let tail = Tail::after_first_readable(history, history.bases()).unwrap();
+        assert_eq!(tail.last_fetched(), 7);
     }
 }

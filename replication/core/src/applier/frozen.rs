@@ -326,6 +326,21 @@ impl Sections {
     }
 }
 
+/// Reads the agreed clock from a snapshot's state, without needing its service.
+///
+/// The clock follows the tables and the sessions, so this skips over every row and briefly loads
+/// the sessions.
+pub fn read_clock(state: &mut dyn Read) -> Result<AgreedClock, RestoreError> {
+    let mut version = u16::from_be_bytes(read_array(state)?);
+    if version == stream::VERSION {
+        stream::skip(state)?;
+        version = u16::from_be_bytes(read_array(state)?);
+    }
+
+    let head = Head::read((version, state), 0, |_| Ok(()))?;
+    Ok(head.sections.clock)
+}
+
 pub(super) fn read_tables(
     from: &mut dyn Read,
     to: &Destination,

@@ -57,7 +57,7 @@ pub use direct_read::{DirectRead, ExecutedReads};
 pub use effect::{ApplierCounters, Effect};
 pub use failure::{ApplyPanic, Halt};
 use failure::{Cause, Panic};
-pub use frozen::Frozen;
+pub use frozen::{Frozen, read_clock};
 use frozen::{Head, StoreVersion};
 use health::Health;
 pub use local::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply, Unavailable};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 
 use super::{ByteTable, Store};
-use crate::restore::{RestoreError, read_array, read_exactly};
+use crate::restore::{RestoreError, read_array, read_error, read_exactly};
 use crate::service::table::layers::Totals;
 use crate::service::table::layout::ROWS_CHECKED;
 use crate::session::SnapshotError;
@@ -115,6 +115,27 @@ pub(crate) fn read(
         tables.push(read_table(from, destination)?);
     }
     Ok(tables)
+}
+
+/// Like [`read`], but discards the rows.
+pub(crate) fn skip(from: &mut dyn Read) -> Result<(), RestoreError> {
+    for _ in 0..u32::from_be_bytes(read_array(from)?) {
+        for _ in 0..u64::from_be_bytes(read_array(from)?) {
+            skip_field(from)?;
+            skip_field(from)?;
+        }
+    }
+    Ok(())
+}
+
+fn skip_field(from: &mut dyn Read) -> Result<(), RestoreError> {
+    let len = u32::from_be_bytes(read_array(from)?).into();
+    let skipped =
+        io::copy(&mut from.take(len), &mut io::sink()).map_err(|error| read_error(&error))?;
+    if skipped < len {
+        return Err(SnapshotError::Truncated.into());
+    }
+    Ok(())
 }
 
 fn read_table(from: &mut dyn Read, destination: &Destination) -> Result<ByteTable, RestoreError> {

@@ -14,12 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::NodeId;
-use crate::applier::{Applier, ApplierConfig, Frozen};
+use crate::applier::{Applier, ApplierConfig, Frozen, read_clock};
 use crate::panics::catch;
 use crate::service::schema::{Rules, Schema, compare};
 use crate::service::{
     BoxError, Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed,
 };
+use crate::session::SnapshotError;
 use crate::snapshot::{
     MemorySnapshotStore, Sealed, SnapshotInfo, SnapshotRequest, SnapshotStore, SnapshotStoreEvent,
     chunk_checksum,
@@ -574,6 +575,20 @@ fn a_table_that_a_view_encodes_later_is_restored_too() {
     assert_eq!(
         other.service().downcast::<Lazy>().0.get(b"key").unwrap(),
         "value"
+    );
+}
+
+#[test]
+fn the_clock_is_found_behind_the_tables() {
+    let mut applier = large_replica(&Disk::default()).applier;
+    let snapshot = applier.snapshot();
+    assert_eq!(
+        read_clock(&mut &snapshot[..]),
+        Ok(applier.apply_report().clock)
+    );
+    assert_eq!(
+        read_clock(&mut &snapshot[..snapshot.len() / 2]),
+        Err(SnapshotError::Truncated.into())
     );
 }
 

@@ -32,6 +32,8 @@ pub(super) fn check_samples(
     rng: &mut SmallRng,
 ) {
     for range in history.ranges().choose_multiple(rng, RANGES_MAX) {
+        check_end_time(world, history, range);
+
         for index in [range.last, rng.random_range(range.first..=range.last)] {
             // An old binary can only replay entries that it could have executed.
             let newest = world.programs().len() - 1;
@@ -66,6 +68,16 @@ pub(super) fn check_samples(
         {
             report_if_unexplained(world, history, range, target, &error);
         }
+    }
+}
+
+/// Checks the time that the archiver computed for the last entry of `range` without executing it.
+fn check_end_time(world: &mut World, history: &History, range: &Range) {
+    let archived = world.checkers().archived();
+    if let Some(actual) = archived.time_of_day(history.cluster(), range.last)
+        && range.until.is_some_and(|until| until != actual)
+    {
+        report_failure(world, format!("{range:?} should end at {actual:?}"));
     }
 }
 
