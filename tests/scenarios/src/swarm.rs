@@ -177,6 +177,8 @@ fn recent_seeds_are_clean() {
         18_442_251_698_564_476_011,
         // False alarm: back-to-back rounds for direct reads looked like an endless exchange.
         388_098_976_100,
+        // A backup kept waiting for its entry on a restored node that led the same term as before.
+        705_733_477_547,
         // False alarm: the followers first contacted the aggregator while traffic was being
         // measured.
         573_290_708_896,

@@ -1770,8 +1770,8 @@ impl Operator<dyn Transport + '_> {
 
     /// Returns a snapshot that includes entry `min_index`, asking the node to take one if needed.
     ///
-    /// Fails if the node's term or role changes from `initial_status` first, as the entry may then
-    /// be gone.
+    /// Fails if the node's cluster, term or role changes from `initial_status` first, as the entry
+    /// may then be gone.
     async fn take_snapshot(
         &mut self,
         address: Address,
@@ -1795,7 +1795,10 @@ impl Operator<dyn Transport + '_> {
                     self.command_to(address, &AdminCommand::Snapshot(min_index), SOURCE_TIMEOUT)
                         .await?;
                     last_requested_at = Some(self.now());
-                } else if status.term != initial_status.term || status.role != initial_status.role {
+                } else if status.cluster != initial_status.cluster
+                    || status.term != initial_status.term
+                    || status.role != initial_status.role
+                {
                     return Err(BackupError::NotTaken(address));
                 }
             }

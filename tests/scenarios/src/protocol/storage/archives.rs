@@ -13,7 +13,7 @@ use bytes::Bytes;
 use hovercraft_archive::{Archive, ArchiveError, ArchiverConfig, Range, Target, Unsigned};
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::SnapshotMeta;
-use hovercraft_core::snapshot::{CHUNK_LEN, Opened};
+use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore, Opened};
 use hovercraft_core::{Class, ClusterId, Context, LogIndex, Node, Reply, StateMachine};
 use hovercraft_simulated_disk::Trap;
 use lab::Scenario;
@@ -22,7 +22,7 @@ use r2p2::client::Outcome;
 use simulator::registers::Request::{self, Add, Get, Set};
 use simulator::registers::decode_reply;
 use simulator::swarm::operators::archives::{Archiving, DIRECTORY};
-use simulator::swarm::terminal::{Purpose, Terminal};
+use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 use simulator::world::{Program, Restoration};
 use simulator::{Party, Registers, World, WorldConfig};
 
@@ -110,6 +110,62 @@ fn a_restore_from_before_a_bad_write_starts_another_history_under_the_running_ar
     );
     assert_eq!(archive.histories()[0].last(), end);
     c.replay_every_entry();
+}
+
+/// The restored node leads the same term as before, but its log ends far short of the entry that the
+/// backup is waiting for.
+#[test]
+fn a_backup_stops_waiting_for_its_entry_when_a_restore_replaces_the_cluster() {
+    let mut c = Cluster::archived(durable);
+    let lost = c.id();
+    let good = c.write(1);
+    c.catch_up();
+    let backup = c.replay(Target::Entry(good)).unwrap();
+
+    let first_leader = c.s.elect();
+    c.s.node_mut(first_leader).kill();
+    let leader = c.s.until_another_leads(first_leader);
+    c.s.node_mut(first_leader).start();
+    let term = c.s.term(leader);
+    c.write(20);
+
+    // The backup must include this write, which the slow disks keep from being committed.
+    for id in c.s.all() {
+        c.s.set_sync_time(id, SECOND);
+    }
+    c.s.client(0).begin(Add(1, 1));
+    c.pass(MS);
+    let mut terminal = Terminal::new(Purpose::Members);
+    terminal.start(&mut c.s, "backup", None, async |operator| {
+        let mut store = MemorySnapshotStore::default();
+        let copied = operator
+            .backup(None, &mut store, UNLIMITED, &mut |_, _| {})
+            .await;
+        copied.map(drop)
+    });
+    let waiting_until = c.s.now() + 200 * MS;
+    c.until("the backup is waiting", |c| {
+        assert!(terminal.poll(&mut c.s).is_none());
+        c.s.now() >= waiting_until
+    });
+
+    let polls = c.s.lose("request").from(c.host_of(Purpose::Members));
+    for id in c.s.all() {
+        c.s.node_mut(id).kill();
+    }
+    c.s.cluster_mut().begin_restore(lost, good);
+    c.s.disk_mut(leader).discard_data();
+    c.s.set_sync_time(leader, MS);
+    c.s.disk_mut(leader).restore(&[leader], backup, false);
+    c.s.node_mut(leader).start();
+    c.until("the restored node leads", |c| c.leader().is_some());
+    c.pass(20 * MS);
+    assert_eq!(c.s.term(leader), term);
+    c.s.stop(&polls);
+
+    c.until("the backup ends", |c| {
+        terminal.poll(&mut c.s).map(Result::unwrap_err).is_some()
+    });
 }
 
 #[test]
