@@ -179,6 +179,8 @@ fn recent_seeds_are_clean() {
         388_098_976_100,
         // A backup kept waiting for its entry on a restored node that led the same term as before.
         705_733_477_547,
+        // False alarm: a deaf leader missed a read, and the check dropped its first `Fixed` copy.
+        73_210_573_861,
         // False alarm: the followers first contacted the aggregator while traffic was being
         // measured.
         573_290_708_896,

@@ -564,9 +564,9 @@ fn lose_retransmissions(world: &mut World) -> u64 {
             return false;
         }
 
-        // An unanswered direct read becomes an ordered one, with its own first copy.
-        let is_direct = matches!(header.policy, Policy::Fixed | Policy::LoadBalanced);
-        let copy = (flight.to, is_direct, header.first, header.order);
+        // An unanswered direct read is resent with the client's usual policy. Nodes handle that
+        // differently, so it has its own first copy.
+        let copy = (flight.to, header.policy, header.first, header.order);
         let is_first_copy = seen
             .entry((flight.from, header.rid))
             .or_default()
