@@ -48,7 +48,7 @@ struct Transfer {
     to: Uuid,
     amount: u64,
     /// The client key that requested the transfer, for auditing.
-    by: Option<u32>,
+    by: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]

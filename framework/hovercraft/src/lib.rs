@@ -137,6 +137,7 @@
 #[cfg(feature = "program")]
 mod app;
 pub mod client;
+mod client_key;
 #[cfg(feature = "program")]
 pub mod command;
 pub mod config;
@@ -177,6 +178,7 @@ pub use self::{
 pub use client::AsyncClient;
 #[doc(inline)]
 pub use client::{CallError, Client, Executed, Position};
+pub use client_key::{CLUSTER_KEY, client_key_of};
 #[doc(inline)]
 pub use config::ClusterConfig;
 #[doc(inline)]

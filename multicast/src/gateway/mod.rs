@@ -85,7 +85,7 @@ pub struct Gateway {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct OperationId {
     /// Clients with different keys may use the same session id.
-    key: u32,
+    key: u64,
     operation: Operation,
 }
 
@@ -144,7 +144,7 @@ struct UpdateBudget {
 impl UpdateBudget {
     /// Charges a session update or SACK of `len` bytes to `key`, or returns `false` if it's over
     /// budget.
-    fn try_charge(&mut self, now: Instant, key: u32, len: usize) -> bool {
+    fn try_charge(&mut self, now: Instant, key: u64, len: usize) -> bool {
         if now.since(self.window_start) >= UPDATES_WINDOW {
             *self = Self {
                 window_start: now,

@@ -149,7 +149,7 @@ fn a_greedy_key_leaves_credits_for_others() {
     for (number, seqs, in_flight) in [(2, 0..1, 1), (3, 0..200, 70), (2, 1..5, 74)] {
         for seq in seqs {
             let session = session(1, seq);
-            let key = Some(r2p2::wire::ClientKey { number, rights: 0 });
+            let key = r2p2::wire::ClientKey::of_reply(number, 1);
             let extensions = Extensions {
                 session,
                 key,

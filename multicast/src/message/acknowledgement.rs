@@ -1,10 +1,12 @@
+use r2p2::wire::KeyEpochs;
+
 use super::{MessageError, Reader, Writer};
 use crate::Format;
 use crate::id::{LogIndex, Term};
 
 // Lengths in bytes.
 const FIXED_LEN: usize = 54;
-const WAITS_LEN: usize = 2 * 4;
+const HEARTBEAT_LEN: usize = 2 * 4 + 2;
 const REJECT_LEN: usize = 3 * 8;
 
 // The first byte says what is being answered (1 is a Heartbeat), and may carry `HAS_DISK_SIZE`.
@@ -59,6 +61,8 @@ pub struct AppendAck {
     pub disk_wait_us: u32,
     /// Recent mean wait of entries for the service, in microseconds. Heartbeat replies only.
     pub service_wait_us: u32,
+    /// The epochs whose client keys the sender accepts. Heartbeat replies only.
+    pub key_epochs: KeyEpochs,
     /// File system size in bytes, for the default quota. Heartbeat replies from durable nodes only.
     pub disk_size: Option<u64>,
     /// The last index of a catch-up Append received since the previous acknowledgement, though
@@ -85,7 +89,7 @@ impl AppendAck {
     pub fn encoded_len(&self) -> usize {
         let mut len = FIXED_LEN;
         if self.heartbeat {
-            len += WAITS_LEN;
+            len += HEARTBEAT_LEN;
         }
         if self.reject.is_some() {
             len += REJECT_LEN;
@@ -131,6 +135,7 @@ impl AppendAck {
         if self.heartbeat {
             writer.u32(self.disk_wait_us);
             writer.u32(self.service_wait_us);
+            writer.u16(self.key_epochs.to_bits());
         }
         if let Some(reject) = self.reject {
             for number in [reject.index, reject.hint, reject.hint_term] {
@@ -188,6 +193,7 @@ impl AppendAck {
         if heartbeat {
             ack.disk_wait_us = reader.u32()?;
             ack.service_wait_us = reader.u32()?;
+            ack.key_epochs = KeyEpochs::from_bits(reader.u16()?);
         }
         if has_reject {
             ack.reject = Some(Reject {

@@ -2,6 +2,7 @@ use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
 use r2p2::Address;
+use r2p2::wire::KeyEpochs;
 
 use super::*;
 
@@ -346,6 +347,7 @@ fn any_seen() -> impl Strategy<Value = AggregatorInput> {
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
                 disk_size: (heartbeat && commit % 2 == 1).then_some(commit),
+                key_epochs: KeyEpochs::from_bits(if heartbeat { commit as u16 } else { u16::MAX }),
                 arrived: if heartbeat { applied } else { 0 },
                 reject,
             })

@@ -10,7 +10,7 @@ use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::{ClusterId, LogIndex, UnixTime};
+use hovercraft_core::{ClusterId, LogIndex, Revocation, UnixTime};
 use hovercraft_storage::backups::Backup;
 use hovercraft_storage::directory::{names_in, parent, remove_file};
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
@@ -204,7 +204,7 @@ impl History {
     }
 
     /// Returns the revoked client keys as of the newest segment, after verifying it.
-    pub fn revoked_keys(&self, verifier: &dyn Verifier) -> Result<Vec<u32>, ArchiveError> {
+    pub fn revoked_keys(&self, verifier: &dyn Verifier) -> Result<Vec<Revocation>, ArchiveError> {
         let Some(newest) = self.last_segment() else {
             return Ok(Vec::new());
         };

@@ -20,7 +20,7 @@ use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::storage::{StoredRecord, io_error_at};
-use hovercraft_core::{ClusterId, Instant, LogIndex, Term, UnixTime};
+use hovercraft_core::{ClusterId, Instant, LogIndex, Revocation, Term, UnixTime};
 use hovercraft_storage::Safety;
 use hovercraft_storage::directory::create_directory;
 use hovercraft_storage::space::check_reserve;
@@ -29,7 +29,7 @@ use prost::Message as _;
 use crate::{ArchiveError, Signature, Signer, Verifier};
 
 const MAGIC: &[u8; 8] = b"hcraftlg";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 const PREFIX_LEN: usize = MAGIC.len() + 2 + 4;
 const SUFFIX: &str = ".log";
 const TEMPORARY_NAME: &str = ".part";
@@ -61,8 +61,8 @@ pub(crate) struct Header {
     pub(crate) hashes: Vec<ConfirmedHash>,
     #[prost(btree_map = "uint64, uint64", tag = "8")]
     pub(crate) skips: BTreeMap<LogIndex, u64>,
-    #[prost(fixed32, repeated, tag = "9")]
-    pub(crate) revoked: Vec<u32>,
+    #[prost(message, repeated, tag = "9")]
+    pub(crate) revoked: Vec<Revocation>,
 }
 
 impl Header {

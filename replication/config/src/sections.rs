@@ -60,7 +60,7 @@ section! {
         pub log_bytes_max: usize = Retention::default().bytes_max,
             range Limits::default().window_bytes_max..=1 << 40;
         /// How much the log grows before a durable node takes a snapshot, in bytes. Each entry
-        /// counts as its request plus 80 bytes, and the value is capped at 1/8 of the disk. Expect
+        /// counts as its request plus 85 bytes, and the value is capped at 1/8 of the disk. Expect
         /// the log to use about twice this much disk space, plus up to three 64 MiB segments. A
         /// service with tables takes a checkpoint after 1/32 of this amount, and retains a quarter
         /// of it (at least one segment) for lagging peers.

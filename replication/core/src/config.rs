@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use r2p2::reassembly::ReassemblyLimits;
+use r2p2::wire::KeyEpochs;
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Serialize};
 
@@ -131,6 +132,8 @@ pub struct NodeConfig {
     pub seed: u64,
     /// Key for request identities, shared by all nodes and clients of the group.
     pub digest_key: DigestKey,
+    /// The epochs whose client keys this process accepts: all of them if it has no key file.
+    pub key_epochs: KeyEpochs,
     /// The aggregator's address. Without one, `hovercraft++` mode behaves like `hovercraft`.
     pub aggregator: Option<Address>,
     /// Whether IP multicast is unavailable. An aggregator then fans out the leader's Appends.
@@ -473,6 +476,7 @@ impl NodeConfig {
             accept_changed_replies: None,
             seed: me.raft(),
             digest_key: DigestKey::default(),
+            key_epochs: KeyEpochs::ALL,
             aggregator: None,
             unicast: false,
             timing: Timing::default(),

@@ -75,7 +75,7 @@ pub mod table;
 pub use config::{Limits, Mode, NodeConfig, Timing};
 pub use hovercraft_multicast::Format;
 pub use id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
-pub use log::settings::{Settings, Skip};
+pub use log::settings::{Revocation, Settings, Skip};
 pub use membership::{Addresses, Membership};
 pub use node::{Destination, Node, Output};
 pub use position::{ParsePositionError, Position};

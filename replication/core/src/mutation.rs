@@ -256,6 +256,8 @@ mutations! {
         "A client with a read-only key can write";
     RevocationIgnored "revocation-ignored" "docs/internals/protocol/keys.md"
         "Nodes serve a client whose key is revoked";
+    EpochsOfLeaderOnly "epochs-of-leader-only" "docs/internals/protocol/keys.md"
+        "Revocations cover only the key epochs that the leader accepts";
     AnyClientOperates "any-client-operates" "docs/internals/protocol/keys.md"
         "Any client can send operator commands";
 

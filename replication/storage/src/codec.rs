@@ -14,7 +14,7 @@
 //! | 16, 8, 4, 16 each | summary only: log base, last index, term count, then first index and term |
 //! | 16 each | boot ids: member, boot id |
 //! | 20 each | peers: member, process, last batch |
-//! | 8, 80, 4, n each | records: term, entry, body length, body |
+//! | 8, 85, 4, n each | records: term, entry, body length, body |
 
 use std::borrow::Cow;
 use std::hash::Hasher;

@@ -82,8 +82,7 @@ fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
         && operation.body[..] == record.body[item.body]
         && request.client == bundle.client
         && request.key == bundle.key
-        && request.key_is_read_only == bundle.key_is_read_only
-        && request.key_is_operator == bundle.key_is_operator
+        && request.credential == bundle.credential
         && entry.read_only == is_flagged(reads)
         && request.is_refused == is_flagged(refused)
         && entry.replier == record.entry.replier

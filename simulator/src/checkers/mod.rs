@@ -92,6 +92,7 @@ use hovercraft_core::{
     Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig,
     NodeId, Skip, Term,
 };
+use r2p2::wire::KeyEpochs;
 use r2p2::{Address, DigestKey};
 
 pub use violation::{Operation, Result, Violation};
@@ -638,7 +639,7 @@ impl Checkers {
             .check_applied(id, index, entry, effect, hash)?;
 
         quota::check_applied(node, operation, effect, applier)?;
-        if effect == Effect::Wrote && entry.request.key_is_read_only {
+        if effect == Effect::Wrote && entry.request.credential.is_read_only() {
             return Err(Violation::RightsExceeded {
                 index,
                 what: "an executed write from a read-only key",
@@ -1051,7 +1052,11 @@ impl Checkers {
         self.stated.record_appended(record.term, index);
 
         let settings = log.settings_at(index);
-        if entry.is_request() && settings.revoked.contains(&entry.request.key) {
+        let epoch = KeyEpochs::only(entry.request.credential.epoch());
+        let is_revoked = settings.revoked.iter().any(|revocation| {
+            revocation.key() == entry.request.key && revocation.epochs().contains(epoch)
+        });
+        if entry.is_request() && is_revoked {
             return Err(Violation::RightsExceeded {
                 index,
                 what: "a request from a revoked key",

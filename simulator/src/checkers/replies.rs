@@ -266,7 +266,7 @@ impl Replies {
             let status = if update.end.is_some() {
                 // The table no longer shows whether the session was open before this entry.
                 None
-            } else if owner.is_some_and(|(_, key)| key == update.key) {
+            } else if owner.is_some_and(|owner| owner.key() == update.key) {
                 Some(None)
             } else {
                 Some(Some(ReplyStatus::Expired))
@@ -439,10 +439,14 @@ fn check_request_call<'a>(
 
     if let Some(RecordedCall { call, .. }) = recorded {
         let is_operator =
-            request.key_is_operator || (request.key == 0 && request.session.is_some());
+            request.credential.is_operator() || (request.key == 0 && request.session.is_some());
         invariant!(
             call.context.is_operator() == is_operator,
             "the service must see the caller's permissions"
+        );
+        invariant!(
+            call.context.client_key().unwrap_or(0) == request.key,
+            "the service must see the caller's key number"
         );
         invariant!(
             call.context.now() == applier.sessions().time(),

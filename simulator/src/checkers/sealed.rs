@@ -33,9 +33,9 @@ const STEPS_PER_SECRET: u32 = 3;
 const PLAINTEXT_LEN_MIN: usize = 8;
 /// Type code of the *forwarded* header extension.
 const FORWARDED: u8 = 6;
-const PURPOSE_OFFSET: usize = 5;
-const FLAGS_OFFSET: usize = 7;
-const TOKEN_OFFSET: usize = 36;
+const PURPOSE_OFFSET: usize = 10;
+const FLAGS_OFFSET: usize = 11;
+const TOKEN_OFFSET: usize = 40;
 
 /// Identifies a packet protector (a process's encryption layer) within a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,7 +83,7 @@ struct PacketRecord {
 
 /// A packet's key name, salt and number: the start of its seal, with the flags cleared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct PacketName([u8; 28]);
+struct PacketName([u8; 32]);
 
 impl PacketName {
     fn of(wire: &[u8]) -> Option<Self> {
@@ -353,10 +353,10 @@ mod tests {
     /// Returns a packet with a seal of this purpose and number, and a tag.
     fn wire(purpose: Purpose, number: u8) -> Bytes {
         let mut seal = [0; SEALED_KEY_LEN];
-        seal[5] = purpose as u8;
-        seal[27] = number;
+        seal[PURPOSE_OFFSET] = purpose as u8;
+        seal[31] = number;
         [
-            &[0xcc, 62, 0, 0, 0, 0, 0, 0, 8, 52][..],
+            &[0xcc, 66, 0, 0, 0, 0, 0, 0, 8, 56][..],
             &seal,
             &[7; SEAL_TAG_LEN],
         ]

@@ -11,8 +11,8 @@ use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::service::{ClientHello, Descriptor, Fit};
-use hovercraft_core::session::{Lookup, SessionLimits, SessionTable};
-use hovercraft_core::{ClientId, LogIndex, SessionEnd, Settings};
+use hovercraft_core::session::{Lookup, Sender, SessionLimits, SessionTable};
+use hovercraft_core::{ClientId, LogIndex, Revocation, SessionEnd, Settings};
 use r2p2::wire::{self, SessionTerms};
 use r2p2::{Address, Instant};
 
@@ -41,13 +41,15 @@ pub struct SessionModel {
     callbacks: Vec<Action>,
     expired_count: usize,
     may_have_evicted: bool,
+    revoked: Vec<Revocation>,
 }
 
 #[derive(Debug)]
 struct Session {
     /// The client key that opened the session.
-    owner: u32,
+    owner: u64,
     address: Address,
+    key_epoch: u8,
     is_anonymous: bool,
     is_announced: bool,
     last_used_index: LogIndex,
@@ -80,10 +82,11 @@ impl Session {
         Some(Action::SessionClosed(ClientId(id), reason))
     }
 
-    fn touch(&mut self, index: LogIndex, time: Instant, address: Address) {
+    fn touch(&mut self, index: LogIndex, time: Instant, address: Address, key_epoch: u8) {
         self.last_used_index = index;
         self.last_used_time = time;
         self.address = address;
+        self.key_epoch = key_epoch;
     }
 }
 
@@ -242,6 +245,7 @@ impl SessionModel {
         let mut session = Session {
             owner,
             address: entry.request.client,
+            key_epoch: entry.request.credential.epoch(),
             is_anonymous: terms.is_anonymous,
             is_announced: false,
             last_used_index: index,
@@ -270,7 +274,8 @@ impl SessionModel {
             _ => return Effect::Expired,
         };
 
-        session.touch(index, self.time, entry.request.client);
+        let key_epoch = entry.request.credential.epoch();
+        session.touch(index, self.time, entry.request.client, key_epoch);
         session.first_unacked = session.first_unacked.max(request.first_unacked);
         session.written = session.written.split_off(&session.first_unacked);
 
@@ -293,7 +298,7 @@ impl SessionModel {
         }
 
         session.written.insert(seq);
-        if !entry.request.key_is_read_only && !entry.request.is_refused {
+        if !entry.request.credential.is_read_only() && !entry.request.is_refused {
             Effect::Wrote
         } else if entry.request.is_over_quota && actual == Effect::Duplicate {
             // The model doesn't track idempotency keys.
@@ -317,8 +322,15 @@ impl SessionModel {
         });
 
         let settings = Settings::parse(body).unwrap_or_default();
+        let before = std::mem::replace(&mut self.revoked, settings.revoked.clone());
+        let is_newly_revoked = |key| {
+            settings
+                .revoked
+                .iter()
+                .any(|revocation| revocation.key() == key && !revocation.is_covered_by(&before))
+        };
         self.end_sessions_if(SessionEnd::Evicted, |_, session| {
-            settings.revoked.contains(&session.owner) || settings.timeline.begins_at(index)
+            is_newly_revoked(session.owner) || settings.timeline.begins_at(index)
         });
         self.change_version(settings.service);
     }
@@ -330,7 +342,7 @@ impl SessionModel {
                 _ => continue,
             };
 
-            session.touch(index, self.time, update.address);
+            session.touch(index, self.time, update.address, update.key_epoch);
             if let Some(reason) = update.end {
                 self.end_sessions_if(reason, |id, _| id == update.client);
             }
@@ -372,6 +384,7 @@ impl SessionModel {
             let Session {
                 owner,
                 address,
+                key_epoch,
                 first_unacked,
                 ref written,
                 ..
@@ -387,7 +400,9 @@ impl SessionModel {
             let mut seqs = [first_unacked.saturating_sub(1), first_unacked]
                 .into_iter()
                 .chain(request_seq);
-            if table.owner(id) != Some((address, owner)) || !seqs.all(matches_model) {
+            if table.owner(id) != Some(Sender::new(address, owner, key_epoch))
+                || !seqs.all(matches_model)
+            {
                 return wrong(format!(
                     "session {id} in the table differs from {:.400}",
                     format!("{session:?}")
@@ -415,8 +430,8 @@ impl SessionModel {
     ///
     /// Evicts the least recently used session among the client keys with the most sessions. If
     /// `owner` is one of those keys, it loses one of its own.
-    fn evict(&mut self, owner: u32) {
-        let session_count = |key: u32| {
+    fn evict(&mut self, owner: u64) {
+        let session_count = |key: u64| {
             self.sessions
                 .values()
                 .filter(|session| session.owner == key)
@@ -428,7 +443,7 @@ impl SessionModel {
             .map(|session| session_count(session.owner))
             .max()
             .unwrap_or_default();
-        let is_victim_key = |key: u32| {
+        let is_victim_key = |key: u64| {
             if session_count(owner) >= max_count {
                 key == owner
             } else {
@@ -471,7 +486,7 @@ impl SessionModel {
         self.callbacks.split_at(self.expired_count)
     }
 
-    pub(super) fn owner(&self, id: u64) -> Option<u32> {
+    pub(super) fn owner(&self, id: u64) -> Option<u64> {
         self.sessions.get(&id).map(|session| session.owner)
     }
 

@@ -898,9 +898,9 @@ pub enum Violation {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Operation {
     /// An operation in a session: client id, seq and client key.
-    Session(u64, u64, u32),
+    Session(u64, u64, u64),
     /// A session request: client address, nonce and client key.
-    Opening(Address, u64, u32),
+    Opening(Address, u64, u64),
     /// A sessionless request.
     Plain(RpcId),
 }

@@ -65,7 +65,7 @@ pub use node::host::{Host, HostSettings, Packets};
 pub use node::hosts::Nodes;
 pub use node::starter::Launch;
 pub use program::{Program, SERVICE_NAME};
-pub use r2p2_seal::Rotation;
+pub use r2p2_seal::{Rotation, client_number};
 pub use record::observer::{Faults, Observer};
 pub use record::tally::{CounterTotals, Tally};
 pub use role::aggregator::AggregatorMut;

@@ -148,6 +148,57 @@ fn a_backup_of_commit_6e648bc2_is_restored() {
     assert_has_pairs(&Up::start(&["--config", &config]), "2");
 }
 
+fn unpack_commit_00f63028() -> Scratch {
+    unpack(&root().join("tests/fixtures/samples/00f63028.tar.gz"))
+}
+
+/// Like [`restore_earlier_backup`], for the `backup` or `archive` of commit 00f63028.
+pub(crate) fn restore_commit_00f63028(directory: &str) -> (Scratch, String) {
+    let scratch = unpack_commit_00f63028();
+    let config = configure(&scratch, 3, "restored");
+    run([
+        "cluster",
+        "restore",
+        &scratch.path(directory),
+        "--app=counter",
+        "--config",
+        &config,
+    ])
+    .good();
+    (scratch, config)
+}
+
+#[test]
+fn the_log_and_the_client_keys_of_commit_00f63028_are_refused() {
+    let scratch = unpack_commit_00f63028();
+    let config = configure(&scratch, 1, "data");
+    let node = run(["node", "--id=1", "--app=counter", "--config", &config]);
+    assert!(
+        node.bad(78).contains("take a backup with the old"),
+        "{node:?}"
+    );
+
+    let [archive, out] = ["archive", "out"].map(|name| scratch.path(name));
+    let replay = run([
+        "cluster",
+        "replay",
+        &archive,
+        "--until=end",
+        "--out",
+        &out,
+        "--app=counter",
+        "--config",
+        &config,
+    ]);
+    assert!(replay.bad(1).contains("another release"), "{replay:?}");
+
+    let error = KeySource::File(scratch.path("alice.key").into())
+        .load()
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("`hovercraft key client`"), "{error}");
+}
+
 /// Collects the paths of all fields in `jq` syntax.
 fn fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
     found.insert(path.to_owned());

@@ -161,7 +161,8 @@ fn an_unauthenticated_peer_changes_nothing_and_gets_no_reply() {
                 first_unacked: 1,
             });
             let key = Some(ClientKey {
-                number: 1 << 28 | 1,
+                number: ClientKey::OWNER,
+                epoch: 1,
                 rights: u8::MAX,
             });
             for extensions in [

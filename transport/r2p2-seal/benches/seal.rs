@@ -24,12 +24,9 @@ fn main() {
 
 fn protectors() -> (PacketProtector, PacketProtector) {
     let source = Source::new(&Secret::new([7; 32]));
-    let client = Some(ClientKey {
-        number: 1 << 28 | 1,
-        rights: 1,
-    });
     let name = KeyName {
-        client,
+        number: ClientKey::OWNER,
+        rights: ClientKey::WRITE,
         purpose: Purpose::Request,
         epoch: 1,
         expiry: 0,

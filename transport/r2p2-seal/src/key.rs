@@ -2,7 +2,7 @@ use std::fmt;
 use std::hash::Hasher as _;
 
 use r2p2::wire::{ClientKey, MessageType};
-use ring::{hkdf, hmac};
+use ring::{digest, hkdf, hmac};
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::{Hasher128 as _, SipHasher24 as SipHasher24Wide};
 
@@ -162,14 +162,27 @@ impl Purpose {
     }
 }
 
-pub(crate) const NAME_LEN: usize = 12;
+pub(crate) const NAME_LEN: usize = 16;
 
-/// A key's public attributes. The key is derived from them, so a client can't alter its permissions
-/// or expiry.
+/// Returns the [number](ClientKey::number) of the client `name`: the first eight bytes of the name's
+/// SHA-256 hash, big-endian.
+///
+/// Services store these numbers, so this function must never change.
+pub fn client_number(name: &str) -> u64 {
+    let hash = digest::digest(&digest::SHA256, name.as_bytes());
+    let number = u64::from_be_bytes(std::array::from_fn(|i| hash.as_ref()[i]));
+    // No name may stand for the owner, or for a client without a key.
+    number.max(ClientKey::OWNER + 1)
+}
+
+/// A key's public attributes. The key is derived from them, so a client can't alter its identity,
+/// permissions or expiry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeyName {
-    /// `None` for the keys of nodes and network roles.
-    pub client: Option<ClientKey>,
+    /// The client's [number](ClientKey::number), or 0 for the keys of nodes and network roles.
+    pub number: u64,
+    /// The client's [permissions](ClientKey::rights). Only keys for requests have any.
+    pub rights: u8,
     /// What the key protects.
     pub purpose: Purpose,
     /// Key rotation epoch.
@@ -182,7 +195,8 @@ impl KeyName {
     /// Names a key shared by nodes or network roles.
     pub const fn shared(purpose: Purpose, epoch: u8) -> Self {
         Self {
-            client: None,
+            number: 0,
+            rights: 0,
             purpose,
             epoch,
             expiry: 0,
@@ -190,51 +204,47 @@ impl KeyName {
     }
 
     /// Names the key for replies or refusals to client `number`.
-    pub const fn to_client(purpose: Purpose, epoch: u8, number: u32) -> Self {
+    pub const fn to_client(purpose: Purpose, epoch: u8, number: u64) -> Self {
         Self {
-            client: ClientKey::of_reply(number),
+            number,
+            rights: 0,
             purpose,
             epoch,
             expiry: 0,
         }
     }
 
+    /// Encodes the name, which starts like the *key* extension of an opened packet.
     pub(crate) fn emit(&self) -> [u8; NAME_LEN] {
-        let ClientKey { number, rights } = self.client.unwrap_or(ClientKey {
-            number: 0,
-            rights: 0,
-        });
-
         let mut bytes = [0; NAME_LEN];
-        bytes[..4].copy_from_slice(&number.to_be_bytes());
-        bytes[4] = rights;
-        bytes[5] = self.purpose as u8;
-        bytes[6] = self.epoch;
-        // Byte 7 is reserved for the seal's flags.
-        bytes[8..].copy_from_slice(&self.expiry.to_be_bytes());
+        bytes[..8].copy_from_slice(&self.number.to_be_bytes());
+        bytes[8] = self.rights;
+        bytes[9] = self.epoch;
+        bytes[10] = self.purpose as u8;
+        // Byte 11 is reserved for the seal's flags.
+        bytes[12..].copy_from_slice(&self.expiry.to_be_bytes());
         bytes
     }
 
     /// Decodes a name.
     pub(crate) fn parse(bytes: &[u8; NAME_LEN]) -> Option<Self> {
-        let [n0, n1, n2, n3, rights, purpose, epoch, _, expiry @ ..] = *bytes;
-        let client = match u32::from_be_bytes([n0, n1, n2, n3]) {
-            0 if rights != 0 => return None,
-            0 => None,
-            number => Some(ClientKey { number, rights }),
-        };
+        let [number @ .., rights, epoch, purpose, _, e0, e1, e2, e3] = *bytes;
+        let number = u64::from_be_bytes(number);
+        if number == 0 && rights != 0 {
+            return None;
+        }
 
         Some(Self {
-            client,
+            number,
+            rights,
             purpose: Purpose::from_wire(purpose)?,
             epoch,
-            expiry: u32::from_be_bytes(expiry),
+            expiry: u32::from_be_bytes([e0, e1, e2, e3]),
         })
     }
 
-    /// Returns the client's key number, or 0 for a shared key.
-    pub fn number(&self) -> u32 {
-        self.client.map_or(0, |client| client.number)
+    pub(crate) const fn has_client(&self) -> bool {
+        self.number != 0
     }
 }
 

@@ -44,7 +44,7 @@ mod tokens;
 mod window;
 mod windows;
 
-pub use key::{Gates, Key, KeyName, Purpose, Secret, Source, Tagger, is_equal};
+pub use key::{Gates, Key, KeyName, Purpose, Secret, Source, Tagger, client_number, is_equal};
 pub use protector::{
     Accepted, Aggregation, Outbound, PacketProtector, ProtectorConfig, ProtectorCounters,
     SocketRole,

@@ -13,14 +13,14 @@ const FORWARDED: u8 = 6;
 const FORWARDED_LEN: usize = r2p2::FORWARDED_LEN;
 
 // Field offsets within a `Seal`.
-const FLAGS: usize = 7;
+const FLAGS: usize = 11;
 const SALT: usize = NAME_LEN;
 const NUMBER: usize = SALT + Salt::LEN;
 const RANDOM: usize = NUMBER + 4;
 const TOKEN: usize = RANDOM + 8;
 const RECEIVER: usize = TOKEN + 8;
 const GATE: usize = RECEIVER + 4;
-const _: () = assert!(GATE + 4 == SEALED_KEY_LEN);
+const _: () = assert!(GATE + 4 == SEALED_KEY_LEN && FLAGS < NUMBER - 16);
 
 /// The client sent the packet to a gateway or router, which may forward it.
 pub(crate) const FORWARDABLE: u8 = 0x01;
@@ -33,10 +33,10 @@ pub(crate) const PROOF: u8 = 0x04;
 /// another client could claim it first.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct SaltId {
-    /// The first 16 bytes of the seal, with the flags cleared.
+    /// The key name, with the flags cleared.
     head: u128,
-    /// The next 8 bytes.
-    tail: u64,
+    /// The 16 bytes that end with the salt. They overlap `head`, so that one load reads them.
+    tail: u128,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,13 +83,13 @@ impl Seal {
             .expect("the fields lie within the seal")
     }
 
-    /// Returns the key name and the salt, which are the first 24 bytes, without the flags byte.
+    /// Returns the key name and the salt, which are the first 28 bytes, without the flags byte.
     #[inline]
     pub(crate) fn salt_id(&self) -> SaltId {
         let flags_mask: u128 = 0xff << (8 * FLAGS);
         SaltId {
             head: u128::from_le_bytes(self.field(0)) & !flags_mask,
-            tail: u64::from_le_bytes(self.field(16)),
+            tail: u128::from_le_bytes(self.field(NUMBER - 16)),
         }
     }
 
@@ -342,7 +342,12 @@ impl Sealed {
 
         // Shrink the seal to a plain *key* extension, or remove it if there is no client.
         header[key_at + 1] = KEY_LEN as u8;
-        let new_header_len = key_at + self.name.client.map_or(0, |_| PREFIX_LEN + KEY_LEN);
+        let key_len = if self.name.has_client() {
+            PREFIX_LEN + KEY_LEN
+        } else {
+            0
+        };
+        let new_header_len = key_at + key_len;
         header[1] = new_header_len as u8;
 
         let start = self.header_len - new_header_len;

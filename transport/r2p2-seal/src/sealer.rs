@@ -3,7 +3,7 @@ use std::collections::hash_map::Entry;
 
 use ahash::RandomState;
 use bytes::{Bytes, BytesMut};
-use r2p2::wire::{ClientKey, HEADER_LEN_MAX, SEAL_LEN};
+use r2p2::wire::{HEADER_LEN_MAX, SEAL_LEN};
 
 use crate::key::{Key, KeyName, Purpose, Source};
 use crate::packet::{Options, Seal, TrafficKey, seal};
@@ -157,7 +157,8 @@ pub(crate) struct ClientSealer {
     purpose: Purpose,
     sources: Vec<(u8, Source)>,
     sequence: Sequence,
-    clients: HashMap<u32, (Key, TrafficKey), RandomState>,
+    /// By key number and epoch.
+    clients: HashMap<(u64, u8), (Key, TrafficKey), RandomState>,
 }
 
 impl ClientSealer {
@@ -182,7 +183,7 @@ impl ClientSealer {
     pub(crate) fn seal(
         &mut self,
         batch: Batch,
-        client: u32,
+        (client, epoch): (u64, u8),
         packet: &[u8],
         options: Options,
     ) -> Option<Bytes> {
@@ -190,14 +191,11 @@ impl ClientSealer {
             self.clients.clear();
         }
 
-        let (key, traffic) = match self.clients.entry(client) {
+        let (key, traffic) = match self.clients.entry((client, epoch)) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let (epoch, source) = self
-                    .sources
-                    .iter()
-                    .find(|(epoch, _)| ClientKey::epoch(client) == *epoch)?;
-                let key = source.key(KeyName::to_client(self.purpose, *epoch, client));
+                let (_, source) = self.sources.iter().find(|(known, _)| *known == epoch)?;
+                let key = source.key(KeyName::to_client(self.purpose, epoch, client));
                 let traffic = TrafficKey::new(&key.root, self.sequence.salt);
                 entry.insert((key, traffic))
             }

@@ -1,7 +1,7 @@
 //! A cluster's secrets, and the keys derived from them. Only nodes and operators hold the
 //! [`ClusterSecrets`], which can't be recovered from derived keys.
 
-use r2p2::wire::ClientKey;
+use r2p2::wire::{ClientKey, KeyEpochs};
 use r2p2::{Address, DigestKey};
 
 use crate::key::{Gates, Key, KeyName, Purpose, Secret, Source};
@@ -71,6 +71,14 @@ impl ClusterSecrets {
         &self.clients
     }
 
+    /// Returns the epochs whose client keys are accepted.
+    pub fn client_epochs(&self) -> KeyEpochs {
+        self.clients
+            .iter()
+            .map(|(epoch, _)| KeyEpochs::only(*epoch))
+            .fold(KeyEpochs::NONE, KeyEpochs::union)
+    }
+
     /// Returns the secret for digests and address tokens, which is never rotated.
     pub const fn archive(&self) -> &Secret {
         &self.archive
@@ -84,9 +92,7 @@ impl ClusterSecrets {
         step: Rotation,
         mut random: impl FnMut() -> Secret,
     ) -> Result<(), Rotation> {
-        // Epochs cycle through 1..=15, because a key number has four bits for them and 0 is
-        // invalid.
-        let next_epoch = |epoch: u8| epoch % 15 + 1;
+        let next_epoch = |epoch: u8| epoch % KeyEpochs::LAST + 1;
         let expected = match self.members[..] {
             [_] => Rotation::Add,
             [(active, _), (other, _)] if other == next_epoch(active) => Rotation::Use,
@@ -113,17 +119,16 @@ impl ClusterSecrets {
         DigestKey::new(std::array::from_fn(|i| secret.bytes()[i]))
     }
 
-    /// Derives a client's keys in the current epoch. See [`ClientKey`] for `rights` and [`KeyName`]
-    /// for `expiry`.
-    pub fn client(&self, serial: u32, rights: u8, expiry: u32) -> ClientKeys {
+    /// Derives a client's keys in the current epoch. See [`ClientKey`] for `number` and `rights`,
+    /// and [`KeyName`] for `expiry`.
+    pub fn client(&self, number: u64, rights: u8, expiry: u32) -> ClientKeys {
         let (epoch, secret) = &self.clients[0];
-        let number = ClientKey::number(*epoch, serial);
         let source = Source::new(secret);
-        let client = Some(ClientKey { number, rights });
 
         ClientKeys {
             request: source.key(KeyName {
-                client,
+                number,
+                rights,
                 purpose: Purpose::Request,
                 epoch: *epoch,
                 expiry,

@@ -9,7 +9,7 @@ use crate::salt::{SECOND, WallTime};
 /// instant.
 const TOKEN_PERIOD: WallTime = 86_400 * SECOND;
 
-/// The cache has `1 << CACHE_BITS` slots of 40 bytes.
+/// The cache has `1 << CACHE_BITS` slots of 48 bytes.
 const CACHE_BITS: u32 = 10;
 
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct Tokens {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Subject {
-    client: u32,
+    client: u64,
     address: Address,
     period: u64,
 }
@@ -31,7 +31,7 @@ impl Subject {
     fn slot(&self) -> usize {
         const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-        let word = self.address.word() ^ (u64::from(self.client) << 32) ^ self.period;
+        let word = self.address.word() ^ self.client.rotate_left(32) ^ self.period;
         (word.wrapping_mul(FIBONACCI_MULTIPLIER) >> (u64::BITS - CACHE_BITS)) as usize
     }
 }
@@ -61,7 +61,7 @@ impl Tokens {
 
     /// `client` is a key number. Never returns 0.
     #[inline]
-    pub(crate) fn issue(&mut self, now: WallTime, client: u32, address: Address) -> u64 {
+    pub(crate) fn issue(&mut self, now: WallTime, client: u64, address: Address) -> u64 {
         // Ignore the port, which a NAT may vary per node, except on loopback where nothing else
         // tells users apart.
         let address = if address.ip().is_loopback() {
@@ -92,10 +92,10 @@ impl Tokens {
             address,
             period,
         } = subject;
-        let mut bytes = [0; 6 + Address::LEN];
-        bytes[..4].copy_from_slice(&client.to_be_bytes());
-        bytes[4..6].copy_from_slice(&(period as u16).to_be_bytes());
-        bytes[6..].copy_from_slice(&address.to_bytes());
+        let mut bytes = [0; 10 + Address::LEN];
+        bytes[..8].copy_from_slice(&client.to_be_bytes());
+        bytes[8..10].copy_from_slice(&(period as u16).to_be_bytes());
+        bytes[10..].copy_from_slice(&address.to_bytes());
 
         let token = self.key.tag(&bytes).max(1);
         self.cache[subject.slot()] = Cached { subject, token };
@@ -105,7 +105,7 @@ impl Tokens {
     pub(crate) fn is_valid(
         &mut self,
         now: WallTime,
-        client: u32,
+        client: u64,
         address: Address,
         token: u64,
     ) -> bool {

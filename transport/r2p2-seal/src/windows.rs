@@ -37,7 +37,7 @@ pub(crate) struct SaltState {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Quota {
     /// A client, by key number.
-    Client(u32),
+    Client(u64),
     Purpose(Purpose),
     Old,
 }
@@ -114,7 +114,7 @@ impl Windows {
         let is_client = name.purpose == Purpose::Request;
         let (quota, limit) = if is_client {
             let free = CLIENT_SALTS_MAX.saturating_sub(self.len());
-            (Quota::Client(name.number()), free)
+            (Quota::Client(name.number), free)
         } else if reject_earlier || seal.salt().is_recent(now) {
             (Quota::Purpose(name.purpose), OTHER_SALTS_MAX)
         } else {

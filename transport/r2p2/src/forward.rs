@@ -195,7 +195,7 @@ mod tests {
         );
 
         let request = Extensions {
-            key: ClientKey::of_reply(7),
+            key: ClientKey::of_reply(7, 1),
             entry_index: Some(9),
             ..Extensions::default()
         };

@@ -10,21 +10,21 @@ const HELD_PER_FREE: usize = 7;
 pub struct Shares {
     first: Option<Share>,
     /// Keys that hold nothing have no entry.
-    others: BTreeMap<u32, usize>,
+    others: BTreeMap<u64, usize>,
     others_total: usize,
     is_contended: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Share {
-    key: u32,
+    key: u64,
     held: usize,
 }
 
 impl Shares {
     /// Charges `amount` to `key`.
     #[inline]
-    pub fn add(&mut self, key: u32, amount: usize) {
+    pub fn add(&mut self, key: u64, amount: usize) {
         let first = self.first.get_or_insert(Share { key, held: 0 });
         if first.key == key {
             first.held += amount;
@@ -35,7 +35,7 @@ impl Shares {
 
     /// Releases `amount` previously charged to `key`.
     #[inline]
-    pub fn remove(&mut self, key: u32, amount: usize) {
+    pub fn remove(&mut self, key: u64, amount: usize) {
         match &mut self.first {
             Some(first) if first.key == key => first.held -= amount,
             _ => self.set_other(key, self.held(key) - amount),
@@ -44,7 +44,7 @@ impl Shares {
 
     /// Adjusts one of `key`'s charges from `before` to `after`.
     #[inline]
-    pub fn change(&mut self, key: u32, before: usize, after: usize) {
+    pub fn change(&mut self, key: u64, before: usize, after: usize) {
         match &mut self.first {
             Some(first) if first.key == key => first.held = first.held - before + after,
             _ => self.set_other(key, self.held(key) - before + after),
@@ -52,8 +52,8 @@ impl Shares {
     }
 
     /// Returns whether the shares equal the per-key sums of `amounts`.
-    pub fn matches(&self, amounts: impl Iterator<Item = (u32, usize)>) -> bool {
-        let mut sums = BTreeMap::<u32, usize>::new();
+    pub fn matches(&self, amounts: impl Iterator<Item = (u64, usize)>) -> bool {
+        let mut sums = BTreeMap::<u64, usize>::new();
         for (key, amount) in amounts {
             *sums.entry(key).or_default() += amount;
         }
@@ -61,7 +61,7 @@ impl Shares {
             && sums.iter().all(|(key, sum)| self.held(*key) == *sum)
     }
 
-    fn set_other(&mut self, key: u32, held: usize) {
+    fn set_other(&mut self, key: u64, held: usize) {
         let before = if held == 0 {
             self.others.remove(&key)
         } else {
@@ -70,7 +70,7 @@ impl Shares {
         self.others_total = self.others_total + held - before.unwrap_or(0);
     }
 
-    fn held(&self, key: u32) -> usize {
+    fn held(&self, key: u64) -> usize {
         match self.first {
             Some(first) if first.key == key => first.held,
             _ => self.others.get(&key).copied().unwrap_or(0),
@@ -89,7 +89,7 @@ impl Shares {
     /// would remain free. That leaves room for light users and equalizes greedy ones (the dynamic
     /// threshold of Choudhury and Hahne, 1998).
     #[inline]
-    pub fn admits(&mut self, key: u32, amount: usize, limit: usize) -> bool {
+    pub fn admits(&mut self, key: u64, amount: usize, limit: usize) -> bool {
         self.is_contended |= self.first.is_some_and(|first| first.key != key);
         let Some(free) = limit.checked_sub(self.total() + amount) else {
             return false;
@@ -98,7 +98,7 @@ impl Shares {
     }
 
     /// Returns whether `key` holds at least the average of all nonzero shares.
-    pub fn is_heavy(&self, key: u32) -> bool {
+    pub fn is_heavy(&self, key: u64) -> bool {
         let mut keys = self.others.len();
         if self.first.is_some_and(|first| first.held > 0) {
             keys += 1;
@@ -111,7 +111,7 @@ impl Shares {
 mod tests {
     use super::*;
 
-    fn fill(shares: &mut Shares, key: u32) -> usize {
+    fn fill(shares: &mut Shares, key: u64) -> usize {
         while shares.admits(key, 1, 800) {
             shares.add(key, 1);
         }

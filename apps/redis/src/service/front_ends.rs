@@ -22,7 +22,7 @@ const PEERS_MAX: usize = 24;
 struct Session {
     origin: Origin,
     /// The client key, or `None` in a cluster without keys.
-    key: Option<u32>,
+    key: Option<u64>,
     /// Only set for the session that carries the front end's own requests.
     listing: Option<Listing>,
 }
@@ -42,7 +42,7 @@ impl FrontEnds {
         &mut self,
         client: ClientId,
         origin: Origin,
-        key: Option<u32>,
+        key: Option<u64>,
     ) -> Vec<ClientId> {
         if self.by_session.contains_key(&client) {
             return Vec::new();

@@ -32,8 +32,8 @@ enum Command {
         #[arg(value_name = "FILE", default_value = DEFAULT_CLUSTER_KEY_FILE)]
         file: PathBuf,
     },
-    /// Create a key file for a client. A new key with the same name can continue the client's
-    /// sessions, unless `key replace` was run in between.
+    /// Create a key file for a client. All keys with the same name have the same number, and share
+    /// sessions and idempotency keys, even after `key replace`.
     Client {
         /// Name of the client.
         #[arg(value_name = "NAME")]
@@ -68,7 +68,8 @@ enum Command {
     ///
     /// Run `add`, `use` and `drop`, in that order. After each step, copy the key file to all
     /// machines, restart the nodes one at a time, and issue new files to gateways and aggregators.
-    /// Issue new files to all clients before `drop`, because their old ones stop working.
+    /// Between `use` and `drop`, issue new files to all clients and a new token to Prometheus,
+    /// because their old ones stop working.
     Replace {
         /// Step to perform.
         #[arg(value_enum, value_name = "STEP")]
@@ -161,7 +162,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 Step::Add => (Rotation::Add, "run `hovercraft key replace use`"),
                 Step::Use => (
                     Rotation::Use,
-                    "issue new files to clients and run `hovercraft key replace drop`",
+                    "issue new files to clients, give Prometheus the new token from `hovercraft \
+                     key metrics`, and run `hovercraft key replace drop`",
                 ),
                 Step::Drop => (
                     Rotation::Drop,

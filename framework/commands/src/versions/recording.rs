@@ -35,7 +35,7 @@ const FORMAT: &str = "1";
 
 const CLOCK_START: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS_PER_SECOND);
 
-const FIRST_CLIENT_KEY: u32 = 1000;
+const FIRST_CLIENT_KEY: u64 = 1000;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
@@ -97,7 +97,7 @@ impl Step {
 
         let context = context
             .with_client(client)
-            .with_client_key(FIRST_CLIENT_KEY + (client.0 % 4) as u32);
+            .with_client_key(FIRST_CLIENT_KEY + client.0 % 4);
         if client.0 % 2 == 1 {
             context.with_operator_rights()
         } else {

@@ -1,4 +1,5 @@
-use hovercraft_core::log::entry::RequestHead;
+use hovercraft_core::log::entry::{Credential, RequestHead};
+use r2p2::wire::ClientKey;
 
 /// The credentials of a [`Harness`](super::Harness) client, for testing access control.
 ///
@@ -6,15 +7,16 @@ use hovercraft_core::log::entry::RequestHead;
 /// and has a session that is visible to the service.
 ///
 /// ```
+/// use hovercraft::client_key_of;
 /// use hovercraft::testing::Caller;
 ///
-/// let auditor = Caller::default().key(7).read_only();
+/// let auditor = Caller::default().key(client_key_of("auditor")).read_only();
 /// let web_user = Caller::default().anonymous();
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[must_use]
 pub struct Caller {
-    key: u32,
+    key: u64,
     permission: Permission,
     is_anonymous: bool,
 }
@@ -38,10 +40,10 @@ impl Default for Caller {
 
 impl Caller {
     /// Sets the number that [`client_key`](crate::QueryContext::client_key) returns, which also
-    /// scopes idempotency keys.
+    /// scopes idempotency keys. [`client_key_of`](crate::client_key_of) computes it from a name.
     ///
     /// Use 0 to model a cluster without keys, where every client is an operator.
-    pub const fn key(self, number: u32) -> Self {
+    pub const fn key(self, number: u64) -> Self {
         Self {
             key: number,
             ..self
@@ -82,10 +84,14 @@ impl Caller {
     }
 
     pub(super) fn request_head(self) -> RequestHead {
+        let rights = match self.permission {
+            Permission::Read => 0,
+            Permission::Write => ClientKey::WRITE,
+            Permission::Operate => ClientKey::WRITE | ClientKey::OPERATE,
+        };
         RequestHead {
             key: self.key,
-            key_is_read_only: self.permission == Permission::Read,
-            key_is_operator: self.permission == Permission::Operate,
+            credential: Credential::new(0, rights),
             ..RequestHead::NONE
         }
     }

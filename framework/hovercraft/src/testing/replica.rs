@@ -396,12 +396,12 @@ impl Replica {
         }
 
         for (client, acknowledged) in last_seq_by_client {
-            let Some((_, key)) = self.applier.sessions().owner(client.0) else {
+            let Some(owner) = self.applier.sessions().owner(client.0) else {
                 continue;
             };
             let update = SessionUpdate {
                 acknowledged,
-                ..keep_alive(client, key)
+                ..keep_alive(client, owner.key())
             };
             let body = encode_update(update);
             self.execute(Entry::tick(NODE, body.len(), self.now()), body);
@@ -520,10 +520,11 @@ fn encode_update(update: SessionUpdate) -> Bytes {
     tick.emit()
 }
 
-fn keep_alive(client: ClientId, key: u32) -> SessionUpdate {
+fn keep_alive(client: ClientId, key: u64) -> SessionUpdate {
     SessionUpdate {
         client: client.0,
         key,
+        key_epoch: 0,
         acknowledged: 0,
         end: None,
         address: RequestHead::NONE.client,

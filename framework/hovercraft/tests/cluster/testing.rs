@@ -49,7 +49,7 @@ const PANICS: u64 = 102;
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
 struct Seen {
     client: Option<ClientId>,
-    key: Option<u32>,
+    key: Option<u64>,
     is_operator: bool,
     token: u64,
     seed: u64,
@@ -320,11 +320,12 @@ fn the_service_sees_the_credentials_of_each_caller() {
         (Some(probe.session().id()), Some(1000), false)
     );
 
-    let operator = probe.connect_as(Caller::default().key(7).operator().anonymous());
+    let key = hovercraft::client_key_of("admin");
+    let operator = probe.connect_as(Caller::default().key(key).operator().anonymous());
     let seen = probe.call_from(operator, &Request::Insert(2)).unwrap();
     assert_eq!(
         (seen.client, seen.key, seen.is_operator),
-        (None, Some(7), true)
+        (None, Some(key), true)
     );
     assert_eq!(probe.state().opened.len(), 1);
 

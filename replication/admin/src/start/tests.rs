@@ -236,6 +236,7 @@ fn init_counts_only_from_an_operator_for_this_process_and_the_configured_nodes()
     let writer = Some(ClientKey {
         number: 1,
         rights: ClientKey::WRITE,
+        epoch: 1,
     });
     let forbidden = request(&init_command(&all), writer);
     let (host, decision) = run(

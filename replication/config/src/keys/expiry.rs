@@ -45,8 +45,8 @@ impl Expiry {
 
     /// Returns `true` once a day for each key, because a process may have thousands of clients that
     /// share one.
-    pub(super) fn claim_daily_warning(self, key_id: u32) -> bool {
-        static LAST_WARNING_DAY: Mutex<BTreeMap<(u32, u64), i64>> = Mutex::new(BTreeMap::new());
+    pub(super) fn claim_daily_warning(self, key_id: u64) -> bool {
+        static LAST_WARNING_DAY: Mutex<BTreeMap<(u64, u64), i64>> = Mutex::new(BTreeMap::new());
 
         // Count days from the expiry, so that the expiry itself is reported immediately.
         let day = (self.now as i64 - self.expires_at as i64).div_euclid(MINUTES_PER_DAY as i64);

@@ -66,8 +66,8 @@ pub enum KeyError {
     },
     /// The file is malformed.
     #[error(
-        "{} is not a valid key file for this version: {why}; create one with `hovercraft key \
-         new`",
+        "{} is not a valid key file for this version: {why}; issue a client's file again with \
+         `hovercraft key client`, or create a new cluster's with `hovercraft key new`",
         path.display()
     )]
     Invalid {

@@ -2,7 +2,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hovercraft_platform::entropy;
-use r2p2_seal::{ClientKeys, ClusterSecrets, Key, Rotation, Secret};
+use r2p2_seal::{ClientKeys, ClusterSecrets, Key, Rotation, Secret, client_number};
 
 use super::Keys;
 use super::expiry::now_minutes;
@@ -15,7 +15,7 @@ pub fn create_cluster(path: &Path) -> Result<(), KeyError> {
 
 /// Performs one rotation `step` on the cluster key file at `path`.
 pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
-    let (_, mut secrets) = read_cluster(path)?;
+    let mut secrets = read_cluster(path)?;
     secrets.rotate(step, new_secret).map_err(|expected| {
         let next = match expected {
             Rotation::Add => "add",
@@ -30,7 +30,7 @@ pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
     cluster_file(&secrets).replace(path)
 }
 
-/// Derives a client key file from the `cluster` key file, and returns the new key's id. `rights`
+/// Derives a client key file from the `cluster` key file, and returns the key's number. `rights`
 /// are the permission bits of a [`ClientKey`](r2p2::wire::ClientKey).
 pub fn create_client(
     cluster: &Path,
@@ -38,10 +38,9 @@ pub fn create_client(
     name: &str,
     rights: u8,
     lifetime: Option<Duration>,
-) -> Result<u32, KeyError> {
-    let (keys, secrets) = read_cluster(cluster)?;
-    // Derive the id from the name, so that a reissued key still owns the client's sessions.
-    let key_id = keys.key_ids_of(name)[0];
+) -> Result<u64, KeyError> {
+    let secrets = read_cluster(cluster)?;
+    let number = client_number(name);
 
     // An expiry of 0 means never.
     let expiry = lifetime.map_or(0, |lifetime| {
@@ -51,7 +50,7 @@ pub fn create_client(
         request,
         answer,
         refusal,
-    } = secrets.client(key_id, rights, expiry);
+    } = secrets.client(number, rights, expiry);
 
     let hex = |key: Key| Some(Hex(key.emit()));
     let file = KeyFile {
@@ -62,12 +61,12 @@ pub fn create_client(
         ..KeyFile::new(Owner::Client)
     };
     file.write(path)?;
-    Ok(key_id)
+    Ok(number)
 }
 
 /// Derives a key file for gateways and routers from the `cluster` key file.
 pub fn create_gateway(cluster: &Path, path: &Path) -> Result<(), KeyError> {
-    let (_, secrets) = read_cluster(cluster)?;
+    let secrets = read_cluster(cluster)?;
     let keys = secrets.gateway();
     let gates = keys.gates.iter().map(|&(epoch, gates)| EpochGates {
         epoch,
@@ -86,7 +85,7 @@ pub fn create_gateway(cluster: &Path, path: &Path) -> Result<(), KeyError> {
 
 /// Derives a key file for aggregators from the `cluster` key file.
 pub fn create_aggregator(cluster: &Path, path: &Path) -> Result<(), KeyError> {
-    let (_, secrets) = read_cluster(cluster)?;
+    let secrets = read_cluster(cluster)?;
     let keys = secrets.aggregator();
     let file = KeyFile {
         roles: to_epoch_secrets(&keys.roles),
@@ -96,12 +95,12 @@ pub fn create_aggregator(cluster: &Path, path: &Path) -> Result<(), KeyError> {
     file.write(path)
 }
 
-fn read_cluster(path: &Path) -> Result<(Keys, ClusterSecrets), KeyError> {
+fn read_cluster(path: &Path) -> Result<ClusterSecrets, KeyError> {
     let keys = Keys::read(path)?;
     let Some(secrets) = keys.cluster.clone() else {
         return Err(keys.wrong_kind("key management command", "the cluster's key file"));
     };
-    Ok((keys, secrets))
+    Ok(secrets)
 }
 
 fn cluster_file(secrets: &ClusterSecrets) -> KeyFile {

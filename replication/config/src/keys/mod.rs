@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use hovercraft_core::snapshot::SnapshotInfo;
 use hovercraft_multicast::message::{is_for_aggregator, may_come_from_aggregator};
-use r2p2::wire::ClientKey;
+use r2p2::wire::KeyEpochs;
 use r2p2::{Address, DigestKey};
 use r2p2_seal::{
     AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, Gates, GatewayKeys,
@@ -33,7 +33,7 @@ use hovercraft_platform::entropy;
 pub use backup::BackupSignatureError;
 pub use file::KeyError;
 pub use issuing::{create_aggregator, create_client, create_cluster, create_gateway, rotate};
-pub use r2p2_seal::Rotation;
+pub use r2p2_seal::{Rotation, client_number};
 pub use source::KeySource;
 pub use watch::KeyWatch;
 
@@ -172,10 +172,10 @@ impl Keys {
 
     /// Returns the id of the client key, which owns the sessions opened with it. Network roles have
     /// none.
-    pub fn client_key_id(&self) -> Option<u32> {
+    pub fn client_key_id(&self) -> Option<u64> {
         self.client
             .as_ref()
-            .map(|client| client.request.name.number())
+            .map(|client| client.request.name.number)
     }
 
     fn expiry(&self) -> Option<Expiry> {
@@ -337,25 +337,24 @@ impl Keys {
             .map(|(_, secret)| secret.derive("backups"))
     }
 
-    /// Returns the key ids of the client `name`, one per accepted epoch. Empty unless this is the
-    /// cluster key file.
-    pub fn key_ids_of(&self, name: &str) -> Vec<u32> {
-        let key_id = |(epoch, secret): &(u8, Secret)| {
-            let [a, b, c, d, ..] = secret.tag(&[b"number", name.as_bytes()]);
-            // Setting this bit avoids a collision with the owner's serial.
-            ClientKey::number(*epoch, u32::from_be_bytes([a, b, c, d]) | 2)
-        };
-        self.cluster
-            .iter()
-            .flat_map(ClusterSecrets::clients)
-            .map(key_id)
-            .collect()
+    /// Returns the epochs whose client keys a node accepts, if this is the cluster key file.
+    pub fn client_epochs(&self) -> Option<KeyEpochs> {
+        self.cluster.as_ref().map(ClusterSecrets::client_epochs)
     }
 
-    /// Returns the bearer token for reading metrics, or `None` for a client's key file.
+    /// Returns the current bearer token for reading metrics, or `None` for a client's key file.
     pub fn metrics_token(&self) -> Option<String> {
-        let (_, secret) = self.role_secrets()?.first()?;
-        Some(file::to_hex(&secret.derive("metrics").bytes()[..16]))
+        self.accepted_metrics_tokens().into_iter().next()
+    }
+
+    /// Returns the bearer token of each accepted epoch, current first, so that a scraper has time
+    /// to switch during a rotation. A client's key file has none.
+    pub fn accepted_metrics_tokens(&self) -> Vec<String> {
+        self.role_secrets()
+            .into_iter()
+            .flatten()
+            .map(|(_, secret)| file::to_hex(&secret.derive("metrics").bytes()[..16]))
+            .collect()
     }
 }
 

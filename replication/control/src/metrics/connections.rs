@@ -3,7 +3,6 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 
 use hovercraft_config::keys::{KeyWatch, Keys};
-use hovercraft_platform::entropy;
 use hovercraft_platform::network::is_own_connection;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
@@ -25,7 +24,8 @@ pub(super) const STOP: Token = Token(1);
 pub(super) struct Connections {
     poll: Poll,
     listener: TcpListener,
-    bearer_token: Option<String>,
+    /// `None` if no token is required.
+    bearer_tokens: Option<Vec<String>>,
     key_watch: Option<KeyWatch>,
     /// Only loopback connections can be exempt from the token. Elsewhere, a local connection could
     /// be a proxy that forwards anyone's requests.
@@ -58,9 +58,9 @@ impl Connections {
             is_on_loopback: listener.local_addr()?.ip().is_loopback(),
             poll,
             listener,
-            bearer_token: keys
+            bearer_tokens: keys
                 .as_ref()
-                .map(|(_, keys)| keys.metrics_token().unwrap_or_else(unguessable_token)),
+                .map(|(_, keys)| keys.accepted_metrics_tokens()),
             key_watch: keys.map(|(watch, _)| watch),
             clock: Clock::new(),
             open: BTreeMap::new(),
@@ -109,11 +109,13 @@ impl Connections {
     /// Accepts all pending connections, first reloading the bearer token if the key file changed.
     fn accept(&mut self, handler: &mut impl FnMut(Request) -> Response) {
         self.resume_accept_at = None;
-        // Keep the old token if the new file has none, rather than opening the metrics to everyone.
+        // A file without tokens is of the wrong kind, so keep the old ones.
         if let Some(watch) = &mut self.key_watch
-            && let Some((_, Some(token))) = watch.reload_if_changed(|keys| Ok(keys.metrics_token()))
+            && let Some((_, tokens)) =
+                watch.reload_if_changed(|keys| Ok(keys.accepted_metrics_tokens()))
+            && !tokens.is_empty()
         {
-            self.bearer_token = Some(token);
+            self.bearer_tokens = Some(tokens);
         }
 
         loop {
@@ -182,17 +184,12 @@ impl Connections {
         let Some(connection) = self.open.get_mut(&token) else {
             return;
         };
-        match connection.advance(self.bearer_token.as_deref(), handler) {
+        match connection.advance(self.bearer_tokens.as_deref(), handler) {
             Ok(false) => {}
             // Finished, or the client hung up.
             Ok(true) | Err(_) => _ = self.open.remove(&token),
         }
     }
-}
-
-/// Generates a token that nobody knows, to deny access if the key file has no token.
-fn unguessable_token() -> String {
-    entropy::secret().map(|byte| format!("{byte:02x}")).concat()
 }
 
 impl Connection {
@@ -201,12 +198,12 @@ impl Connection {
     /// Returns whether the whole response has been sent.
     fn advance(
         &mut self,
-        bearer: Option<&str>,
+        tokens: Option<&[String]>,
         handler: impl FnOnce(Request) -> Response,
     ) -> io::Result<bool> {
         let mut unsent = match self.unsent_response.take() {
             Some(unsent) => unsent,
-            None => match self.receive(bearer)? {
+            None => match self.receive(tokens)? {
                 Some(request) => handler(request).emit(),
                 None => return Ok(false),
             },
@@ -228,10 +225,10 @@ impl Connection {
     }
 
     /// Reads until it would block, and returns the request once it's complete.
-    fn receive(&mut self, bearer: Option<&str>) -> io::Result<Option<Request>> {
+    fn receive(&mut self, tokens: Option<&[String]>) -> io::Result<Option<Request>> {
         let mut buffer = [0; REQUEST_MAX];
         loop {
-            if let Some(request) = Request::parse(&self.received, bearer, self.is_exempt) {
+            if let Some(request) = Request::parse(&self.received, tokens, self.is_exempt) {
                 return Ok(Some(request));
             }
             match self.stream.read(&mut buffer[self.received.len()..]) {

@@ -21,9 +21,13 @@ pub(super) enum Request {
 }
 
 impl Request {
-    /// Returns `None` until the request is complete. `/metrics` requires the bearer `token`, if
-    /// any, unless the client `is_exempt` and isn't a web page.
-    pub(super) fn parse(received: &[u8], token: Option<&str>, is_exempt: bool) -> Option<Self> {
+    /// Returns `None` until the request is complete. `/metrics` requires one of the bearer
+    /// `tokens`, if given, unless the client `is_exempt` and isn't a web page.
+    pub(super) fn parse(
+        received: &[u8],
+        tokens: Option<&[String]>,
+        is_exempt: bool,
+    ) -> Option<Self> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
         match request.parse(received) {
@@ -37,7 +41,7 @@ impl Request {
 
         let is_exempt = is_exempt && !request.headers.iter().any(is_from_web_page);
         let is_authorized =
-            is_exempt || token.is_none_or(|token| has_bearer(request.headers, token));
+            is_exempt || tokens.is_none_or(|tokens| has_bearer(request.headers, tokens));
 
         let path = request
             .path
@@ -73,12 +77,16 @@ impl Request {
     }
 }
 
-fn has_bearer(headers: &[httparse::Header<'_>], token: &str) -> bool {
+fn has_bearer(headers: &[httparse::Header<'_>], tokens: &[String]) -> bool {
     headers
         .iter()
         .find(|header| header.name.eq_ignore_ascii_case("authorization"))
         .and_then(|header| header.value.strip_prefix(b"Bearer "))
-        .is_some_and(|bearer| is_equal(bearer, token.as_bytes()))
+        .is_some_and(|bearer| {
+            tokens
+                .iter()
+                .any(|token| is_equal(bearer, token.as_bytes()))
+        })
 }
 
 /// Whether `header` suggests that a web page sent the request. Using DNS rebinding, such a page
@@ -136,7 +144,7 @@ mod tests {
         let parse = |field| {
             Request::parse(
                 format!("GET /metrics HTTP/1.1\r\n{field}\r\n\r\n").as_bytes(),
-                Some("t"),
+                Some(&["s".to_owned(), "t".to_owned()]),
                 true,
             )
         };

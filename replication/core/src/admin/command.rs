@@ -69,12 +69,12 @@ pub enum AdminCommand {
     /// Initializes a new cluster. The receiver must be a founder and have no data.
     #[prost(message, tag = "11")]
     Init(Founders),
-    /// Revokes a client key and closes its sessions.
-    #[prost(fixed32, tag = "12")]
-    Revoke(u32),
+    /// Revokes a client key in every epoch that a member accepts, and closes its sessions.
+    #[prost(fixed64, tag = "12")]
+    Revoke(u64),
     /// Reinstates a revoked client key.
-    #[prost(fixed32, tag = "13")]
-    Reinstate(u32),
+    #[prost(fixed64, tag = "13")]
+    Reinstate(u64),
     /// Sets the table size quota, in bytes.
     #[prost(uint64, tag = "14")]
     Quota(u64),
@@ -368,7 +368,7 @@ mod tests {
             AdminCommand::Init(Founders::new(
                 &[(NodeId(1), 9), (NodeId(4), UNCLAIMED)].into(),
             )),
-            AdminCommand::Revoke(u32::MAX),
+            AdminCommand::Revoke(u64::MAX),
             AdminCommand::Reinstate(1),
             AdminCommand::Quota(0),
             AdminCommand::DefaultQuota(()),

@@ -9,6 +9,7 @@ use prost::Message as _;
 use crate::applier::StateDigest;
 use crate::id::{BuildInfo, LogIndex, Term};
 use crate::log::clock::LogClock;
+use crate::log::settings::Revocation;
 use crate::storage::hashes::StateHash;
 
 /// Distinguishes a report from a refusal: no protobuf message starts with this byte.
@@ -80,8 +81,8 @@ pub struct LogStatus {
     #[prost(btree_map = "uint64, uint64", tag = "8")]
     pub skips: BTreeMap<LogIndex, u64>,
     /// Revoked client keys.
-    #[prost(fixed32, repeated, tag = "9")]
-    pub revoked: Vec<u32>,
+    #[prost(message, repeated, tag = "9")]
+    pub revoked: Vec<Revocation>,
 }
 
 /// A [`StateHash`] confirmed by a quorum.

@@ -37,7 +37,7 @@ use r2p2::{Address, Handle};
 
 pub use crate::applier::digests::StateDigest;
 use crate::id::{LogIndex, NodeId};
-use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
+use crate::log::entry::{Bundling, Credential, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
@@ -920,6 +920,7 @@ impl Applier {
                 client: update.address,
                 rid: update.rid,
                 key: update.key,
+                credential: Credential::new(update.key_epoch, 0),
                 session,
                 ..RequestHead::NONE
             };
@@ -1052,9 +1053,17 @@ impl Applier {
             return self.count_effect(Effect::NoCachedReply);
         };
 
-        let lookup = self
-            .sessions()
-            .lookup(session.client, request.key, session.seq);
+        // The node may have accepted the request before it had the revocation in its log, and the
+        // client may since have opened a session with a key of a later epoch.
+        let lookup = if self
+            .settings()
+            .is_revoked(request.key, request.credential.epoch())
+        {
+            Lookup::NoSession
+        } else {
+            self.sessions()
+                .lookup(session.client, request.key, session.seq)
+        };
         let reply = match &lookup {
             Lookup::Executed(remembered) => {
                 Response::for_duplicate(remembered, self.last_begun(), &mut self.counters)

@@ -27,13 +27,13 @@ use crate::service::{
     PartitionSet, PartitionTokens, Partitions, QueryContext, Reply, Seed, Timeline, Timers,
     UnixTime,
 };
-use crate::session::{Admission, Compatibility, SessionTable};
+use crate::session::{Admission, Compatibility, Sender, SessionTable};
 use crate::table::{ByteTable, Summary};
 
 const PROBES_PER_BATCH_MAX: usize = 256;
 
 /// The second argument is the client's address and key.
-pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
+pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, Sender) + 'a;
 
 /// The service and everything else that goes into a snapshot. It depends only on the log.
 #[derive(Debug)]
@@ -350,17 +350,11 @@ impl Replicated {
         entry: &Entry,
         compatibility: Compatibility,
     ) -> u64 {
-        let RequestHead {
-            client,
-            key,
-            session,
-            ..
-        } = entry.request;
         let id = self.sessions.open_with_terms(
             index,
             entry.time,
-            (client, key),
-            SessionTerms::of(session),
+            Sender::of(&entry.request),
+            SessionTerms::of(entry.request.session),
         );
         self.sessions.set_compatibility(id, compatibility);
         id
@@ -424,9 +418,8 @@ impl Replicated {
     ///
     /// Returns whether the session was open.
     pub(super) fn update_session(&mut self, index: LogIndex, update: &SessionUpdate) -> bool {
-        let is_open = self
-            .sessions
-            .keep_alive((update.client, update.key), index, update.address);
+        let sender = Sender::new(update.address, update.key, update.key_epoch);
+        let is_open = self.sessions.keep_alive(update.client, index, sender);
         if !is_open {
             return false;
         }
@@ -505,8 +498,11 @@ impl Replicated {
         if !mutated!(SettingsOfConfig) {
             self.sessions.set_limits(settings.sessions);
         }
-        for key in settings.revoked.iter() {
-            self.sessions.revoke(*key);
+        for revocation in &settings.revoked {
+            // After an earlier revocation, the client may have been given a key of a later epoch.
+            if !revocation.is_covered_by(&self.settings.revoked) {
+                self.sessions.revoke(revocation.key());
+            }
         }
         if settings.timeline.begins_at(index) && !mutated!(SessionsOutliveTimeline) {
             guard!("sessions-outlive-restore", !self.sessions.is_empty());
@@ -576,7 +572,7 @@ impl Replicated {
         request: &RequestHead,
     ) -> Option<Handle> {
         self.sessions
-            .enter(request.session?, index, (request.client, request.key))
+            .enter(request.session?, index, Sender::of(request))
     }
 
     /// Decides whether to execute the operation, and records its seq in the session.
@@ -750,7 +746,7 @@ impl Replicated {
         &mut self,
         now: Instant,
         client: u64,
-        key: u32,
+        key: u64,
         sack: (u32, &Sack),
         initial_round: Option<u64>,
         deliver: &mut Deliver<'_>,
@@ -758,8 +754,7 @@ impl Replicated {
         let Some(receiver) = self.sessions.owner(client) else {
             return;
         };
-        let (_, owner_key) = receiver;
-        if owner_key != key {
+        if receiver.key() != key {
             return;
         }
 
@@ -1138,7 +1133,7 @@ mod tests {
         };
         state
             .sessions
-            .open_with_terms(1, Instant::ZERO, (Address::NONE, 0), terms);
+            .open_with_terms(1, Instant::ZERO, Sender::of(&RequestHead::NONE), terms);
 
         state.effects.messages.push((ClientId(1), Bytes::new()));
         state.queue_events(2, &mut counters, None);

@@ -14,7 +14,7 @@ use crate::log::entry::{Bundling, RequestHead};
 use crate::log::settings::Settings;
 use crate::reasons::{REASON_EVICTED, REPLY_TOO_LARGE};
 use crate::service::Reply;
-use crate::session::{CachedReply, Remembered};
+use crate::session::{CachedReply, Remembered, Sender};
 
 const REPLY_FITS_MESSAGE: &str = "reply_max is at most what fits packets of packet_max bytes";
 
@@ -324,7 +324,7 @@ impl ReplyWriter {
         let reply_id = Extensions {
             session: request.session,
             entry_index: Some(index),
-            key: ClientKey::of_reply(request.key),
+            key: request.reply_key(),
             ..Extensions::default()
         };
 
@@ -345,10 +345,10 @@ impl ReplyWriter {
     pub(super) fn send_message(
         &self,
         message: &Outgoing<'_>,
-        (to, key): (Address, u32),
+        client: Sender,
         send: &mut Transmit<'_>,
     ) {
-        let to = self.responses.destination(to);
+        let to = self.responses.destination(client.address());
         let status = match message.body {
             Some(_) => None,
             None => Some(ReplyStatus::ReplyGone),
@@ -362,7 +362,7 @@ impl ReplyWriter {
             entry_index: Some(message.index),
             status,
             cluster: self.header_fields.cluster(),
-            key: ClientKey::of_reply(key),
+            key: ClientKey::of_reply(client.key(), client.key_epoch()),
             ..Extensions::default()
         };
         let head = MessageHead {
@@ -447,7 +447,7 @@ fn respond(
             status,
             epoch: Some(origin.epoch),
             cluster: origin.cluster(),
-            key: ClientKey::of_reply(request.key),
+            key: request.reply_key(),
             ..Extensions::default()
         },
     };

@@ -293,7 +293,7 @@ pub enum Work {
         /// The session id.
         client: u64,
         /// The client key that sent the SACK, which must own the session.
-        key: u32,
+        key: u64,
         /// The SACK's 31-bit sequence number.
         number: u32,
         /// The selective acknowledgement.

@@ -1,5 +1,5 @@
-//! A session is tied to its key, so a client drains its operations before switching keys, unless
-//! the new key owns the same session.
+//! A session belongs to a key number, so a client drains its operations before it switches to a key
+//! with another name.
 
 use std::time::Duration;
 

@@ -13,11 +13,11 @@ pub(crate) struct FairQueue<T> {
     /// is the entire queue.
     front: VecDeque<Queued<T>>,
     /// The key that all items share while the queue is on the fast path.
-    sole_key: Option<u32>,
+    sole_key: Option<u64>,
     /// Never contains empty lanes.
-    backlog: BTreeMap<u32, Lanes<T>>,
+    backlog: BTreeMap<u64, Lanes<T>>,
     backlog_len: usize,
-    key_order: VecDeque<u32>,
+    key_order: VecDeque<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -103,7 +103,7 @@ impl<T> FairQueue<T> {
     }
 
     #[inline]
-    pub(crate) fn push(&mut self, key: u32, item: T) {
+    pub(crate) fn push(&mut self, key: u64, item: T) {
         let size = Size {
             len: 0,
             operations: 1,
@@ -112,7 +112,7 @@ impl<T> FairQueue<T> {
     }
 
     #[inline]
-    pub(crate) fn push_sized(&mut self, key: u32, Size { len, operations }: Size, item: T) {
+    pub(crate) fn push_sized(&mut self, key: u64, Size { len, operations }: Size, item: T) {
         let queued = Queued { operations, item };
         let stays_on_fast_path = self.sole_key == Some(key) && len <= PAYLOAD_MAX;
         if stays_on_fast_path || self.is_empty() {
@@ -123,7 +123,7 @@ impl<T> FairQueue<T> {
         }
     }
 
-    fn push_backlog(&mut self, key: u32, packets: usize, queued: Queued<T>) {
+    fn push_backlog(&mut self, key: u64, packets: usize, queued: Queued<T>) {
         // When leaving the fast path, the items in `front` have to take turns too.
         if let Some(sole_key) = self.sole_key.take()
             && !self.front.is_empty()

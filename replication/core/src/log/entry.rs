@@ -5,6 +5,7 @@ use r2p2::wire::{BUNDLE_MAX, ClientKey, Extensions, Items, Mark, Session};
 use r2p2::{Address, Digest, DigestKey, Instant};
 
 use crate::id::NodeId;
+pub use crate::log::credential::Credential;
 use crate::log::settings::{SEQ_WINDOW_MAX, Settings};
 use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
@@ -62,13 +63,11 @@ pub struct RequestHead {
     pub identity: Digest,
     /// Length of the body in bytes.
     pub body_len: u32,
-    /// The client key, or 0 if unauthenticated. It owns the client's sessions and seals the reply.
-    pub key: u32,
-    /// Whether the client key is read-only. This is enforced on execution, because only the service
-    /// version active at that entry can tell whether the request is a write.
-    pub key_is_read_only: bool,
-    /// Whether the client key has operator permission, which services may check.
-    pub key_is_operator: bool,
+    /// The client's key number, or 0 if unauthenticated. It owns the client's sessions and
+    /// idempotency keys.
+    pub key: u64,
+    /// The epoch and permissions of the client's key.
+    pub credential: Credential,
     /// Whether all replicas refuse this operation, for the quota or because `classify` panicked.
     /// Only set in log entries; bundles use a mask.
     pub is_refused: bool,
@@ -109,8 +108,7 @@ impl RequestHead {
         identity: Digest(0),
         body_len: 0,
         key: 0,
-        key_is_read_only: false,
-        key_is_operator: false,
+        credential: Credential::NONE,
         is_refused: false,
         is_over_quota: false,
         bundling: Bundling::Single,
@@ -125,10 +123,10 @@ impl RequestHead {
             None => extensions.entry_index.unwrap_or(0),
         };
 
-        let client_key = extensions.key;
-        let key = client_key.map_or(0, |key| key.number);
-        let only_reads = client_key.is_some_and(|key| !key.may(ClientKey::WRITE));
-        let operates = client_key.is_some_and(|key| key.may(ClientKey::OPERATE));
+        let (key, credential) = match extensions.key {
+            Some(key) => (key.number, Credential::new(key.epoch, key.rights)),
+            None => (0, Credential::NONE),
+        };
 
         let bundling = match extensions.bundle {
             Some(count) => Bundling::Bundle {
@@ -144,8 +142,7 @@ impl RequestHead {
             session,
             nonce,
             key,
-            key_is_read_only: only_reads,
-            key_is_operator: operates,
+            credential,
             bundling,
             ..Self::NONE
         }
@@ -196,6 +193,12 @@ impl RequestHead {
         }
     }
 
+    /// The key that replies to this request are sealed for.
+    #[inline]
+    pub const fn reply_key(&self) -> Option<ClientKey> {
+        ClientKey::of_reply(self.key, self.credential.epoch())
+    }
+
     /// The header extensions that match a reply to this request.
     #[inline]
     pub fn reply_extensions(&self) -> Extensions {
@@ -206,7 +209,7 @@ impl RequestHead {
         Extensions {
             session: self.session,
             entry_index,
-            key: ClientKey::of_reply(self.key),
+            key: self.reply_key(),
             ..Extensions::default()
         }
     }
@@ -237,13 +240,14 @@ impl RequestHead {
 ///
 /// Within a session it covers the client id, sequence number and body; otherwise the address,
 /// [`RequestHead::nonce_or_rid`] and body. The client key `owner` is always included, so that a
-/// forgery can't get another client's operation dropped as a duplicate.
+/// forgery can't get another client's operation dropped as a duplicate. Its epoch isn't, because a
+/// request stays the same if the client retransmits it with a new key.
 pub fn identity(
     key: &DigestKey,
     client: Address,
     number: u64,
     session: Option<&Session>,
-    owner: u32,
+    owner: u64,
     body: &[u8],
 ) -> Digest {
     // Session ids are log indexes, far below 2^62, so these bits keep the three cases disjoint.
@@ -261,7 +265,7 @@ pub fn identity(
         Some(session) => (session.client, session.seq),
     };
 
-    let key_tag = 1 | u64::from(owner) << 8;
+    let key_tag = 1 ^ owner.rotate_left(8);
     r2p2::digest_of(key, [key_tag, scope, number], body)
 }
 
@@ -354,7 +358,7 @@ impl Entry {
     /// Whether this is a write from a read-only client.
     #[inline]
     pub fn is_forbidden(&self) -> bool {
-        self.request.key_is_read_only
+        self.request.credential.is_read_only()
             && !self.read_only
             && self.kind == EntryKind::Request
             && !mutated!(ReadersWrite)
@@ -421,8 +425,6 @@ const FLAG_SESSION: u8 = 0x02;
 const MARK_SHIFT: u8 = 2;
 
 // Flags stored in the high bits of the encoded body length, which no body is large enough to use.
-const READ_ONLY_KEY_BIT: u32 = 1 << 31;
-const OPERATOR_KEY_BIT: u32 = 1 << 29;
 const OVER_QUOTA_BIT: u32 = 1 << 27;
 
 /// Marks a bundle. Its length fits in the two low bytes, and the third holds the operation count.
@@ -444,7 +446,7 @@ const _: () = assert!(
 );
 
 /// The caller stores the has-session flag separately.
-pub(crate) const HEAD_LEN: usize = 68;
+pub(crate) const HEAD_LEN: usize = 73;
 
 const _: () = assert!(1 + 1 + 2 + HEAD_LEN + 8 == ENTRY_LEN);
 
@@ -483,12 +485,6 @@ pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
         }
     };
 
-    if head.key_is_read_only {
-        len_flags |= READ_ONLY_KEY_BIT;
-    }
-    if head.key_is_operator {
-        len_flags |= OPERATOR_KEY_BIT;
-    }
     if head.is_over_quota {
         len_flags |= OVER_QUOTA_BIT;
     }
@@ -498,11 +494,12 @@ pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
     bytes[4..20].copy_from_slice(&head.client.ipv6().octets());
     bytes[20..24].copy_from_slice(&(head.body_len | len_flags).to_be_bytes());
-    bytes[24..28].copy_from_slice(&head.key.to_be_bytes());
-    bytes[28..36].copy_from_slice(&session.client.to_be_bytes());
-    bytes[36..44].copy_from_slice(&session.seq.to_be_bytes());
-    bytes[44..52].copy_from_slice(&unacked_field.to_be_bytes());
-    bytes[52..].copy_from_slice(&head.identity.0.to_be_bytes());
+    bytes[24..32].copy_from_slice(&head.key.to_be_bytes());
+    bytes[32..40].copy_from_slice(&session.client.to_be_bytes());
+    bytes[40..48].copy_from_slice(&session.seq.to_be_bytes());
+    bytes[48..56].copy_from_slice(&unacked_field.to_be_bytes());
+    bytes[56..72].copy_from_slice(&head.identity.0.to_be_bytes());
+    bytes[72] = head.credential.to_bits();
     bytes
 }
 
@@ -514,16 +511,16 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
 
     let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
-    let flags = READ_ONLY_KEY_BIT | OPERATOR_KEY_BIT | REFUSED_BIT | OVER_QUOTA_BIT;
+    let flags = REFUSED_BIT | OVER_QUOTA_BIT;
     let (body_len, bundling, first_unacked) = match u32_at(20) & !flags {
-        len if len & BUNDLE_BIT == 0 => (len, Bundling::Single, u64_at(44)),
+        len if len & BUNDLE_BIT == 0 => (len, Bundling::Single, u64_at(48)),
         _ => {
-            let mut reads = u32_at(44);
+            let mut reads = u32_at(48);
             let mut refused = 0;
-            let mut distance = u64::from(u32_at(48));
+            let mut distance = u64::from(u32_at(52));
             if u32_at(20) & REFUSED_BIT != 0 {
                 reads = 0;
-                distance = u64_at(44);
+                distance = u64_at(48);
                 for bit in 0..BUNDLE_MAX {
                     reads |= u32::from(distance % 3 == 1) << bit;
                     refused |= u32::from(distance % 3 == 2) << bit;
@@ -539,14 +536,14 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
             (
                 u16_at(22).into(),
                 bundling,
-                u64_at(36).wrapping_sub(distance),
+                u64_at(40).wrapping_sub(distance),
             )
         }
     };
 
     let session = has_session.then(|| Session {
-        client: u64_at(28),
-        seq: u64_at(36),
+        client: u64_at(32),
+        seq: u64_at(40),
         first_unacked,
     });
     RequestHead {
@@ -554,14 +551,13 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         client: Address::v6(ip.into(), u16_at(2)),
         body_len,
         bundling,
-        key_is_read_only: u32_at(20) & READ_ONLY_KEY_BIT != 0,
-        key_is_operator: u32_at(20) & OPERATOR_KEY_BIT != 0,
+        credential: Credential::from_bits(bytes[72]),
         is_refused: u32_at(20) & (REFUSED_BIT | BUNDLE_BIT) == REFUSED_BIT,
         is_over_quota: u32_at(20) & OVER_QUOTA_BIT != 0,
         session,
-        nonce: if has_session { 0 } else { u64_at(36) },
-        identity: Digest(u128::from(u64_at(52)) << 64 | u128::from(u64_at(60))),
-        key: u32_at(24),
+        nonce: if has_session { 0 } else { u64_at(40) },
+        identity: Digest(u128::from(u64_at(56)) << 64 | u128::from(u64_at(64))),
+        key: u64_at(24),
     }
 }
 
@@ -589,9 +585,8 @@ mod tests {
                 nonce: 0,
                 identity: Digest(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff),
                 body_len: 24,
-                key: 0x0102_0304,
-                key_is_read_only: false,
-                key_is_operator: false,
+                key: 0x0102_0304_0a0b_0c0d,
+                credential: Credential::new(9, ClientKey::WRITE),
                 is_refused: false,
                 is_over_quota: false,
             },
@@ -605,10 +600,11 @@ mod tests {
         let expected: [u8; ENTRY_LEN] = [
             0x01, 0x87, 0x00, 0x03, 0xab, 0xcd, 0x12, 0x34, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
             0x00, 0x00, 0x00, 0x00, 0xff, 0xff, 0x7f, 0x00, 0x00, 0x09, 0x00, 0x00, 0x00, 0x18,
-            0x01, 0x02, 0x03, 0x04, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x07, 0x00, 0x00,
-            0x00, 0x00, 0x00, 0x00, 0x00, 0x09, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x08,
-            0x00, 0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x88, 0x99, 0xaa, 0xbb, 0xcc, 0xdd,
-            0xee, 0xff, 0x01, 0x02, 0x03, 0x04, 0x05, 0x06, 0x07, 0x08,
+            0x01, 0x02, 0x03, 0x04, 0x0a, 0x0b, 0x0c, 0x0d, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
+            0x00, 0x07, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x09, 0x00, 0x00, 0x00, 0x00,
+            0x00, 0x00, 0x00, 0x08, 0x00, 0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x88, 0x99,
+            0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0xff, 0x09, 0x01, 0x02, 0x03, 0x04, 0x05, 0x06, 0x07,
+            0x08,
         ];
         assert_eq!(bytes, expected);
         assert_eq!(Entry::parse(&bytes), Some(sample()));
@@ -622,7 +618,7 @@ mod tests {
         };
         let forbidden = Entry {
             request: RequestHead {
-                key_is_read_only: true,
+                credential: Credential::new(1, 0),
                 ..write.request
             },
             ..write
@@ -712,6 +708,10 @@ mod tests {
         assert_ne!(id(client(1), 1, None, b"x"), id(client(1), 2, None, b"x"));
         assert_eq!(id(client(1), 1, None, b"x"), id(client(1), 1, None, b"x"));
 
+        // Every bit of the key number counts.
+        let owned_by = |owner| identity(&key, client(1), 1, None, owner, b"x");
+        assert!((0..u64::BITS).all(|bit| owned_by(1 << bit) != owned_by(0)));
+
         // Two clients with the same nonce open two sessions.
         assert_ne!(
             id(client(1), 1, Some(session(0, 4, 0)), b""),
@@ -742,8 +742,7 @@ mod tests {
                 bundling,
                 body_len: 1400,
                 is_over_quota: refused > 2,
-                key_is_read_only: true,
-                key_is_operator: true,
+                credential: Credential::new(15, ClientKey::OPERATE),
                 ..RequestHead::NONE
             };
             assert_eq!(parse_head(&encode_head(&head), true), head);

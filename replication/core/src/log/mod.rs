@@ -13,10 +13,12 @@
 
 pub mod clock;
 mod config_history;
+mod credential;
 pub mod entry;
 pub mod quota;
 pub(crate) mod read_cache;
 pub(crate) mod request_index;
+mod revocation;
 pub mod settings;
 pub mod tick_entry;
 

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use r2p2::wire::{BUNDLE_MAX, ClientKey, SessionTerms};
+use r2p2::wire::{BUNDLE_MAX, ClientKey, KeyEpochs, SessionTerms};
 
 use crate::id::{ClusterId, LogIndex};
 use crate::log::quota::Quota;
+pub use crate::log::revocation::Revocation;
 use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, Timeline};
 pub use crate::storage::MESSAGE_LEN_MAX;
 
@@ -76,8 +77,11 @@ pub struct Settings {
     pub seed: u64,
     /// The parts of entries that all nodes skip, by log index.
     pub skipped: BTreeMap<LogIndex, Skip>,
-    /// Revoked client keys, in ascending order.
-    pub revoked: Vec<u32>,
+    /// Revoked client keys, ordered by number.
+    pub revoked: Vec<Revocation>,
+    /// The revocations in a backup from when key numbers had 32 bits. No such key works anymore,
+    /// but the backup's state hash covers the list, so it stays until the restored cluster starts.
+    pub obsolete_revoked: Vec<u32>,
     /// Where this cluster took over the log, by initialization, restore or recovery.
     pub timeline: Timeline,
     /// Limit on the size of the tables.
@@ -145,6 +149,7 @@ impl Default for Settings {
             seed: 0,
             skipped: BTreeMap::new(),
             revoked: Vec::new(),
+            obsolete_revoked: Vec::new(),
             timeline: Timeline::default(),
             quota: Quota::default(),
         }
@@ -214,6 +219,7 @@ impl Settings {
             spared: callbacks_only,
             skipped_parts,
             revoked: self.revoked.clone(),
+            obsolete_revoked: self.obsolete_revoked.clone(),
             first_index,
             first_token,
             began_ns,
@@ -273,6 +279,7 @@ impl Settings {
             seed: message.seed,
             skipped: skipped.collect(),
             revoked: message.revoked,
+            obsolete_revoked: message.obsolete_revoked,
             quota: Quota {
                 explicit: message.explicit_quota,
                 derived: message.derived_quota,
@@ -288,8 +295,8 @@ impl Settings {
 
         let is_valid = settings.sessions.sessions_max > 0
             && (1..=SEQ_WINDOW_MAX).contains(&settings.sessions.seq_window)
-            && settings.revoked.len() <= REVOKED_MAX
-            && settings.revoked.is_sorted_by(|a, b| a < b)
+            && settings.revoked.len() + settings.obsolete_revoked.len() <= REVOKED_MAX
+            && settings.revoked.is_sorted_by(|a, b| a.key() < b.key())
             && message.skipped.is_sorted_by(|a, b| a < b);
         if is_valid { Some(settings) } else { None }
     }
@@ -344,25 +351,46 @@ impl Settings {
         Some(next)
     }
 
-    /// Returns a copy with the client key `key` revoked, or reinstated if `undo` is set.
-    pub fn with_revocation(&self, key: u32, undo: bool) -> Result<Self, SettingError> {
-        if key == 0 || ClientKey::is_owner(key) {
+    /// Returns a copy in which the client key `key` is revoked in exactly these `epochs`, so
+    /// [`KeyEpochs::NONE`] reinstates it.
+    pub fn with_revocation(&self, key: u64, epochs: KeyEpochs) -> Result<Self, SettingError> {
+        if key == 0 || key == ClientKey::OWNER {
             return Err(SettingError::Irrevocable { key });
         }
 
         let mut next = self.clone();
-        match self.revoked.binary_search(&key) {
-            Ok(position) if undo => {
-                next.revoked.remove(position);
-            }
-            Err(position) if !undo => next.revoked.insert(position, key),
-            Ok(_) | Err(_) => {}
+        next.revoked.retain(|revocation| revocation.key() != key);
+        if epochs != KeyEpochs::NONE {
+            next.revoked.push(Revocation::new(key, epochs));
+            next.revoked.sort_by_key(Revocation::key);
         }
 
         if next.revoked.len() > REVOKED_MAX {
             return Err(SettingError::TooManyRevoked);
         }
         Ok(next)
+    }
+
+    /// Returns a copy whose revocations cover only `accepted` epochs, or `None` if they already do.
+    pub fn with_revocations_within(&self, accepted: KeyEpochs) -> Option<Self> {
+        if self
+            .revoked
+            .iter()
+            .all(|old| accepted.contains(old.epochs()))
+        {
+            return None;
+        }
+
+        let revoked = self
+            .revoked
+            .iter()
+            .map(|old| Revocation::new(old.key(), old.epochs().intersection(accepted)))
+            .filter(|new| new.epochs() != KeyEpochs::NONE)
+            .collect();
+        Some(Self {
+            revoked,
+            ..self.clone()
+        })
     }
 
     /// Whether any part of the entry at `index` is skipped.
@@ -375,10 +403,12 @@ impl Settings {
         self.skipped.get(&index).copied().unwrap_or_default()
     }
 
-    /// Whether the client key is revoked. 0 means no key.
+    /// Whether the client key `key` of `epoch` is revoked.
     #[inline]
-    pub fn is_revoked(&self, key: u32) -> bool {
-        key != 0 && self.revoked.binary_search(&key).is_ok() && !mutated!(RevocationIgnored)
+    pub fn is_revoked(&self, key: u64, epoch: u8) -> bool {
+        !self.revoked.is_empty()
+            && Revocation::new(key, KeyEpochs::only(epoch)).is_covered_by(&self.revoked)
+            && !mutated!(RevocationIgnored)
     }
 }
 
@@ -408,12 +438,12 @@ pub enum SettingError {
     )]
     Irrevocable {
         /// The client key.
-        key: u32,
+        key: u64,
     },
     /// The list of revoked keys is full.
     #[error(
-        "{REVOKED_MAX} keys are already revoked; remove expired or replaced ones from the list \
-         with --undo"
+        "{REVOKED_MAX} keys are already revoked; remove expired ones from the list with --undo, or \
+         empty it with `hovercraft key replace`"
     )]
     TooManyRevoked,
     /// The setting is fixed for the lifetime of the cluster.
@@ -522,7 +552,9 @@ struct SettingsMessage {
     #[prost(uint64, repeated, tag = "12")]
     skipped_parts: Vec<u64>,
     #[prost(fixed32, repeated, tag = "15")]
-    revoked: Vec<u32>,
+    obsolete_revoked: Vec<u32>,
+    #[prost(message, repeated, tag = "16")]
+    revoked: Vec<Revocation>,
     #[prost(uint64, tag = "20")]
     first_index: u64,
     #[prost(uint64, tag = "21")]
@@ -590,7 +622,9 @@ mod tests {
             .collect();
         skipped.insert(u64::MAX - 1, Skip::operation(BUNDLE_MAX - 1));
         let service = Arc::new(Descriptor::bytewise(&"x".repeat(DESCRIPTOR_LEN_MAX - 7), 1));
-        let revoked = (1..=REVOKED_MAX as u32).collect();
+        let revoked = (1..=REVOKED_MAX as u64)
+            .map(|key| Revocation::new(key, KeyEpochs::ALL))
+            .collect();
         let longest = Settings {
             service,
             skipped,
@@ -723,31 +757,50 @@ mod tests {
 
     #[test]
     fn revoked_keys_at_the_limit_and_one_past_it() {
-        let full = (2..REVOKED_MAX as u32 + 2)
-            .try_fold(sample(), |all, key| all.with_revocation(key, false))
+        let full = (2..REVOKED_MAX as u64 + 2)
+            .try_fold(sample(), |all, key| {
+                all.with_revocation(key, KeyEpochs::ALL)
+            })
             .unwrap();
         assert_eq!(
             (
                 Settings::parse(&full.emit()),
-                full.with_revocation(2, false)
+                full.with_revocation(2, KeyEpochs::ALL)
             ),
             (Some(full.clone()), Ok(full.clone()))
         );
         assert_eq!(
-            full.with_revocation(9999, false),
+            full.with_revocation(9999, KeyEpochs::ALL),
             Err(SettingError::TooManyRevoked)
         );
         assert!(
-            full.with_revocation(2, true)
+            full.with_revocation(2, KeyEpochs::NONE)
                 .unwrap()
-                .with_revocation(9999, false)
+                .with_revocation(9999, KeyEpochs::ALL)
                 .is_ok()
         );
         assert!(
             sample()
-                .with_revocation(ClientKey::number(3, ClientKey::OWNER), false)
+                .with_revocation(ClientKey::OWNER, KeyEpochs::ALL)
                 .is_err()
         );
+    }
+
+    #[test]
+    fn a_revocation_shrinks_with_the_accepted_epochs() {
+        let [old, new] = [15, 1].map(KeyEpochs::only);
+        let both = old.union(new);
+        let settings = sample().with_revocation(8, both).unwrap();
+        let settings = settings.with_revocation(7, old).unwrap();
+        let keys = [(7, 15), (7, 1), (8, 15), (8, 1), (7 | 1 << 32, 15)];
+        assert_eq!(
+            keys.map(|(key, epoch)| settings.is_revoked(key, epoch)),
+            [true, false, true, true, false]
+        );
+
+        assert_eq!(settings.with_revocations_within(both), None);
+        let dropped = settings.with_revocations_within(new).unwrap();
+        assert_eq!(dropped.revoked, [Revocation::new(8, new)]);
     }
 
     proptest! {

@@ -27,7 +27,9 @@ pub struct SessionUpdate {
     /// Id of the session.
     pub client: u64,
     /// The sender's client key, or 0. The update is ignored unless this key owns the session.
-    pub key: u32,
+    pub key: u64,
+    /// The epoch of that key, in which the reply and later events are sealed.
+    pub key_epoch: u8,
     /// The client has consumed all events up to this number.
     pub acknowledged: u64,
     /// Set if the update ends the session: `Expired` if the client abandons it, otherwise `Closed`.
@@ -47,7 +49,7 @@ pub(crate) const END_CODES: [Option<SessionEnd>; 3] =
 const GOES_BACK_BIT: u64 = 1 << 63;
 
 const HEAD_LEN: usize = 8;
-const UPDATE_LEN: usize = 45;
+const UPDATE_LEN: usize = 50;
 
 impl TickEntry {
     /// Encodes the contents, in network byte order.
@@ -67,7 +69,8 @@ impl TickEntry {
             buf.put_u16(update.address.port());
             buf.put_u16(update.rid);
             buf.put_u32(update.number);
-            buf.put_u32(update.key);
+            buf.put_u64(update.key);
+            buf.put_u8(update.key_epoch);
             buf.put_u8(end_code.unwrap_or_default() as u8);
         }
 
@@ -115,7 +118,8 @@ impl SessionUpdate {
         let address = Address::v6(ip, bytes.try_get_u16().ok()?);
         let rid = bytes.try_get_u16().ok()?;
         let number = bytes.try_get_u32().ok()?;
-        let key = bytes.try_get_u32().ok()?;
+        let key = bytes.try_get_u64().ok()?;
+        let key_epoch = bytes.try_get_u8().ok()?;
         let end = *END_CODES.get(usize::from(bytes.try_get_u8().ok()?))?;
         if client == 0 || client.max(acknowledged) >= NUMBER_MAX {
             return None;
@@ -124,6 +128,7 @@ impl SessionUpdate {
         Some(Self {
             client,
             key,
+            key_epoch,
             acknowledged,
             end,
             address,
@@ -145,7 +150,8 @@ mod tests {
         let address = Address::v4(Ipv4Addr::new(10, 0, 0, 7), 4000);
         SessionUpdate {
             client,
-            key: 7,
+            key: u64::MAX - 7,
+            key_epoch: 2,
             acknowledged: 3,
             end: END_CODES[client as usize % 3],
             address,

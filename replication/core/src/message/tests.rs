@@ -1,12 +1,12 @@
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
-use r2p2::wire::Session;
+use r2p2::wire::{KeyEpochs, Session};
 use r2p2::{Address, Digest, Instant};
 
 use super::*;
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
-use crate::log::entry::{Entry, EntryKind, RequestHead};
+use crate::log::entry::{Credential, Entry, EntryKind, RequestHead};
 use crate::membership::Addresses;
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
 
@@ -182,7 +182,7 @@ prop_compose! {
     fn any_head()(
         ip in any::<u32>(), port in any::<u16>(), rid in any::<u16>(), identity in any::<u128>(),
         session in prop::option::of((any::<u64>(), any::<u64>(), any::<u64>())),
-        key in any::<u32>(), nonce in any::<u64>(), (only_reads, operates) in any::<(bool, bool)>(),
+        key in any::<u64>(), nonce in any::<u64>(), credential in any::<u8>(),
     ) -> RequestHead {
         RequestHead {
             client: Address::v4(Ipv4Addr::from(ip), port),
@@ -193,8 +193,7 @@ prop_compose! {
             nonce: if session.is_none() { nonce } else { 0 },
             body_len: 0,
             key,
-            key_is_read_only: only_reads,
-            key_is_operator: operates,
+            credential: Credential::from_bits(credential),
             ..RequestHead::NONE
         }
     }
@@ -272,6 +271,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
                 disk_size: (heartbeat && commit % 2 == 1).then_some(commit),
+                key_epochs: KeyEpochs::from_bits(if heartbeat { commit as u16 } else { u16::MAX }),
                 arrived: if heartbeat { applied } else { 0 },
                 reject,
             })

@@ -796,6 +796,11 @@ impl Node {
         self.decide_and_apply(now, |changes| changes.change_setting(name, value))
     }
 
+    /// Revokes a client key in every epoch that a member accepts.
+    pub fn revoke_key(&mut self, now: Instant, key: u64) -> Result<(), CommandError> {
+        self.decide_and_apply(now, |changes| changes.revoke_key(key))
+    }
+
     /// Sets the cluster's quota in bytes. `None` restores the default.
     pub fn set_quota(&mut self, now: Instant, bytes: Option<u64>) -> Result<(), CommandError> {
         self.decide_and_apply(now, |changes| changes.set_quota(bytes))

@@ -36,7 +36,7 @@ pub(crate) struct Caller {
     /// `None` if the request has no session or an anonymous one.
     pub(crate) client: Option<ClientId>,
     /// The client key the sender authenticated with, or 0 if none.
-    pub(crate) key: u32,
+    pub(crate) key: u64,
     pub(crate) is_operator: bool,
 }
 
@@ -172,7 +172,7 @@ impl QueryContext {
 
     #[must_use]
     #[doc(hidden)]
-    pub const fn with_client_key(self, number: u32) -> Self {
+    pub const fn with_client_key(self, number: u64) -> Self {
         Self {
             caller: Caller {
                 key: number,
@@ -432,15 +432,16 @@ impl QueryContext {
         self.caller.client
     }
 
-    /// Returns the id of the client key that authenticated the request, for access control and
-    /// auditing.
+    /// Returns the identity of the client that sent the request, for access control and auditing.
     ///
-    /// This is the number that `hovercraft key client` printed when it created the key. Keys issued
-    /// for the same client name share an id until the secret they derive from is rotated. Requests
-    /// through a proxy, such as the Redis front end, carry the proxy's id.
+    /// This is the key number that `hovercraft key client NAME` prints, and that
+    /// `hovercraft::client_key_of(NAME)` returns. It depends only on the name, so it stays the same
+    /// when the client's key is renewed or the cluster key is rotated. Holders of the cluster's key
+    /// file have `hovercraft::CLUSTER_KEY`. Requests through a proxy, such as the Redis front end,
+    /// have the number of the key that the proxy uses for them.
     ///
     /// Returns `None` in timers and callbacks, and in a cluster without keys.
-    pub const fn client_key(&self) -> Option<u32> {
+    pub const fn client_key(&self) -> Option<u64> {
         if self.caller.key == 0 {
             None
         } else {
@@ -721,7 +722,7 @@ mod tests {
             seed: Seed::OfCluster(u64::MAX),
             caller: Caller {
                 client: Some(ClientId(u64::MAX)),
-                key: u32::MAX,
+                key: u64::MAX,
                 is_operator: true,
             },
             clock: AgreedClock {

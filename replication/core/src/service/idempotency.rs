@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::wire::ClientKey;
 use r2p2::{Digest, DigestKey, Instant, digest};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -80,7 +79,7 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
 pub(super) struct IdempotencyTable {
     /// Keyed by a serial number, oldest first.
     executed: BTreeMap<u64, Arc<CachedWrite>>,
-    owners: BTreeMap<u32, OwnerIndex>,
+    owners: BTreeMap<u64, OwnerIndex>,
     bytes: usize,
 }
 
@@ -95,7 +94,7 @@ struct OwnerIndex {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct CachedWrite {
-    owner: u32,
+    owner: u64,
     key: String,
     at: Instant,
     /// Digest of the request and its key, to detect reuse of the key for a different request.
@@ -132,7 +131,7 @@ impl IdempotencyTable {
         reply: &mut Reply,
     ) -> bool {
         let (key, request_digest) = key_and_digest(context, key, request);
-        let share = self.owners.get(&owner_of(context));
+        let share = self.owners.get(&context.caller.key);
         let Some(number) = share.and_then(|share| share.by_key.get(key)) else {
             return false;
         };
@@ -167,7 +166,7 @@ impl IdempotencyTable {
         };
         let (key, request_digest) = key_and_digest(context, key, request);
         self.push(CachedWrite {
-            owner: owner_of(context),
+            owner: context.caller.key,
             key: key.to_owned(),
             at: context.now(),
             request: request_digest,
@@ -236,7 +235,7 @@ impl IdempotencyTable {
         }
     }
 
-    fn evict_oldest_of(&mut self, owner: u32) {
+    fn evict_oldest_of(&mut self, owner: u64) {
         let Some(share) = self.owners.get_mut(&owner) else {
             return;
         };
@@ -254,12 +253,6 @@ impl IdempotencyTable {
             self.owners.remove(&owner);
         }
     }
-}
-
-/// Returns the caller's client key without the bits that change on secret rotation, so that users
-/// of the cluster's key file keep their idempotency keys.
-fn owner_of(context: &QueryContext) -> u32 {
-    ClientKey::number(0, context.caller.key)
 }
 
 /// Returns the key without its session prefix, and the digest that a retry must match.
@@ -305,7 +298,7 @@ mod tests {
     use super::*;
     use crate::service::{Caller, decode};
 
-    fn by(key: u32, now: Instant) -> QueryContext {
+    fn by(key: u64, now: Instant) -> QueryContext {
         QueryContext {
             caller: Caller {
                 key,
@@ -409,13 +402,8 @@ mod tests {
 
         assert_eq!(repeated(&mut table, now, "0", b"buy").unwrap(), b"bought");
         assert!(
-            table.repeat_reply(
-                &by(ClientKey::number(2, 7), now),
-                "0",
-                b"buy",
-                &mut reply(b"")
-            ),
-            "another epoch"
+            !table.repeat_reply(&by(7 | 1 << 63, now), "0", b"buy", &mut reply(b"")),
+            "every bit of the key number counts"
         );
     }
 

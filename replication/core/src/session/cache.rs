@@ -97,7 +97,7 @@ struct Run {
     base_seq: u64,
     hash_sum: u64,
     /// The session's client key.
-    owner: u32,
+    owner: u64,
     last_offset: u16,
     count: u16,
     replies: SmallBytes,
@@ -109,7 +109,7 @@ impl ReplyCache {
     pub(super) fn push(
         &mut self,
         write: ExecutedWrite,
-        owner: u32,
+        owner: u64,
         body: &[u8],
     ) -> (u64, Option<Handle>) {
         let hash = write.hash(self.hasher.hash(body));
@@ -144,7 +144,7 @@ impl ReplyCache {
     }
 
     #[inline(never)]
-    fn begin_run(&mut self, write: ExecutedWrite, owner: u32, sum: u64) -> Handle {
+    fn begin_run(&mut self, write: ExecutedWrite, owner: u64, sum: u64) -> Handle {
         self.close_run();
         let run = Run {
             client: write.client,
@@ -222,7 +222,7 @@ impl ReplyCache {
         first_remaining
     }
 
-    fn deduct_from_totals(&mut self, owner: u32, count: u16, len: usize, sum: u64) {
+    fn deduct_from_totals(&mut self, owner: u64, count: u16, len: usize, sum: u64) {
         let count = usize::from(count);
         self.bytes
             .remove(owner, len + count * (REPLY_OVERHEAD - HEAD_LEN));
@@ -284,7 +284,7 @@ impl ReplyCache {
         }
     }
 
-    pub(super) fn owner_of(&self, handle: Handle) -> u32 {
+    pub(super) fn owner_of(&self, handle: Handle) -> u64 {
         self.runs.get(handle).owner
     }
 
@@ -297,7 +297,7 @@ impl ReplyCache {
     ///
     /// So that no key can displace another, we prefer an old reply from a *heavy* key, which uses
     /// at least the average amount of memory (docs/internals/protocol/keys.md).
-    pub(super) fn eviction_victim(&self, owner: u32) -> Option<Handle> {
+    pub(super) fn eviction_victim(&self, owner: u64) -> Option<Handle> {
         let mut scanned_replies = 0;
         for handle in self.runs.handles() {
             if scanned_replies >= EVICTION_SCAN_MAX {
@@ -436,7 +436,7 @@ mod tests {
     use super::*;
 
     /// Consecutive replies for the same key share an entry.
-    fn push(cache: &mut ReplyCache, owner: u32, len: usize) -> Option<Handle> {
+    fn push(cache: &mut ReplyCache, owner: u64, len: usize) -> Option<Handle> {
         let write = ExecutedWrite {
             client: owner.into(),
             seq: cache.len() as u64,

@@ -10,6 +10,7 @@ mod compatibility;
 mod custom_expiries;
 pub(crate) mod fields;
 mod owners;
+mod sender;
 mod snapshot_error;
 #[cfg(test)]
 mod tests;
@@ -34,12 +35,15 @@ pub(crate) use compatibility::Compatibility;
 use custom_expiries::CustomExpiries;
 use fields::{FieldReader, write_u64s};
 use owners::Owners;
+pub use sender::Sender;
 pub use snapshot_error::SnapshotError;
 use window::{SeqPosition, Window};
 
 const EVICTION_SCAN_MAX: usize = 64;
 
-const FORMAT: u16 = 3;
+const FORMAT: u16 = 4;
+/// Found in backups. A session has a 32-bit key number and no epoch.
+const FORMAT_WITH_SHORT_KEYS: u16 = 3;
 
 const SESSION_HASH_TAG: u64 = 1;
 const EXECUTED_HASH_TAG: u64 = 2;
@@ -89,8 +93,10 @@ struct SessionState {
     client: u64,
     last_used_index: LogIndex,
     last_used_at: Instant,
-    /// The client key that opened the session.
-    owner: u32,
+    /// The key number of the client that opened the session.
+    owner: u64,
+    /// Like `address`, this follows the latest use, so that the session survives a key rotation.
+    key_epoch: u8,
     address: Address,
     opened_at: Instant,
     /// The client's own timeout, or zero to use the cluster's.
@@ -171,9 +177,10 @@ impl SessionTable {
         }
     }
 
-    /// Opens a session that only client key `owner` may use, and returns its id, which is `index`.
-    /// Panics if entries arrive out of order.
-    pub fn open(&mut self, index: LogIndex, time: Instant, address: Address, owner: u32) -> u64 {
+    /// Opens a session that only the key number of `sender` may use, and returns its id, which is
+    /// `index`. Panics if entries arrive out of order.
+    pub fn open(&mut self, index: LogIndex, time: Instant, sender: Sender) -> u64 {
+        let owner = sender.key();
         self.advance(time);
         let newest = self
             .by_client
@@ -197,7 +204,7 @@ impl SessionTable {
             index,
             time: self.time,
         };
-        let session = SessionState::new((index, owner), used, address, self.time, window);
+        let session = SessionState::new(index, sender, used, self.time, window);
         self.hash_sum = self.hash_sum.wrapping_add(session.hash);
         self.by_client
             .insert(index, self.sessions.push_back(session));
@@ -214,10 +221,10 @@ impl SessionTable {
         &mut self,
         index: LogIndex,
         time: Instant,
-        (address, owner): (Address, u32),
+        sender: Sender,
         terms: SessionTerms,
     ) -> u64 {
-        let client = self.open(index, time, address, owner);
+        let client = self.open(index, time, sender);
         if !terms.expiry.is_zero() && !mutated!(OwnExpiryIgnored) {
             self.set_custom_timeout(client, terms.expiry.max(SessionTerms::EXPIRY_MIN));
         }
@@ -287,7 +294,7 @@ impl SessionTable {
     /// The victim comes from a key with the most sessions, preferably `owner`, so that no key can
     /// push out one that has fewer. It is that key's least recently used session, or its oldest if
     /// the bounded search finds none.
-    fn eviction_victim(&self, owner: u32) -> Option<Handle> {
+    fn eviction_victim(&self, owner: u64) -> Option<Handle> {
         let (highest_count, fallback) = self.owners.busiest()?;
         let mut candidates = self.sessions.iter().take(EVICTION_SCAN_MAX);
 
@@ -308,7 +315,7 @@ impl SessionTable {
     /// Decides whether to execute the request in entry `index`, and updates its session.
     ///
     /// The session is kept alive and forgets the operations that the client has acknowledged.
-    /// `sender` is the client's address and key; another key's session is treated as unknown.
+    /// The session of another key number is treated as unknown.
     ///
     /// An admitted write is immediately recorded as executed. A read runs each time it appears in
     /// the log until it is acknowledged, because it has no effects and an old reply would be stale.
@@ -318,7 +325,7 @@ impl SessionTable {
         index: LogIndex,
         time: Instant,
         read_only: bool,
-        sender: (Address, u32),
+        sender: Sender,
     ) -> Admission {
         self.advance(time);
         match self.enter(request, index, sender) {
@@ -333,10 +340,10 @@ impl SessionTable {
         &mut self,
         request: Session,
         index: LogIndex,
-        (address, owner): (Address, u32),
+        sender: Sender,
     ) -> Option<Handle> {
-        let handle = self.find(request.client, owner)?;
-        self.touch(handle, index, request.first_unacked, address);
+        let handle = self.find(request.client, sender.key())?;
+        self.touch(handle, index, request.first_unacked, sender);
         Some(handle)
     }
 
@@ -449,7 +456,7 @@ impl SessionTable {
     ///
     /// Returns `false` if the new reply, of `cost` bytes, should be dropped instead.
     #[cold]
-    fn evict_for(&mut self, owner: u32, cost: usize) -> bool {
+    fn evict_for(&mut self, owner: u64, cost: usize) -> bool {
         while self.cache.bytes() + cost > self.limits.cache_bytes_max {
             self.counters.replies_evicted += 1;
             match self.cache.eviction_victim(owner) {
@@ -464,7 +471,7 @@ impl SessionTable {
     #[inline(always)]
     fn cache_reply(
         &mut self,
-        (session, owner): (Handle, u32),
+        (session, owner): (Handle, u64),
         write: ExecutedWrite,
         body: &[u8],
     ) -> u64 {
@@ -500,18 +507,13 @@ impl SessionTable {
     }
 
     /// Marks a session as used by the tick entry at `index`. Returns whether it is open.
-    pub fn keep_alive(
-        &mut self,
-        (client, owner): (u64, u32),
-        index: LogIndex,
-        address: Address,
-    ) -> bool {
-        let Some(handle) = self.find(client, owner) else {
+    pub fn keep_alive(&mut self, client: u64, index: LogIndex, sender: Sender) -> bool {
+        let Some(handle) = self.find(client, sender.key()) else {
             return false;
         };
         if !mutated!(KeepAliveIgnored) {
             // A `first_unacked` of 0 acknowledges nothing.
-            self.touch(handle, index, 0, address);
+            self.touch(handle, index, 0, sender);
         }
         true
     }
@@ -533,7 +535,7 @@ impl SessionTable {
     }
 
     /// Closes all sessions of client key `owner`, oldest first.
-    pub fn revoke(&mut self, owner: u32) {
+    pub fn revoke(&mut self, owner: u64) {
         while let Some(client) = self.owners.oldest_session(owner) {
             self.remove_session(self.by_client[&client], SessionEnd::Evicted);
         }
@@ -549,10 +551,14 @@ impl SessionTable {
         !self.ended.is_empty()
     }
 
-    /// An open session's most recent address, and its client key.
-    pub fn owner(&self, client: u64) -> Option<(Address, u32)> {
+    /// The client of an open session, with the address and epoch that it last used.
+    pub fn owner(&self, client: u64) -> Option<Sender> {
         let session = self.sessions.get(*self.by_client.get(&client)?);
-        Some((session.address, session.owner))
+        Some(Sender::new(
+            session.address,
+            session.owner,
+            session.key_epoch,
+        ))
     }
 
     /// The log time at which the next session expires, unless it is used again.
@@ -569,7 +575,7 @@ impl SessionTable {
 
     /// Looks up an operation on behalf of client key `owner`, without modifying the table.
     #[must_use]
-    pub fn lookup(&self, client: u64, owner: u32, seq: u64) -> Lookup {
+    pub fn lookup(&self, client: u64, owner: u64, seq: u64) -> Lookup {
         let Some(handle) = self.find(client, owner) else {
             return Lookup::NoSession;
         };
@@ -583,7 +589,7 @@ impl SessionTable {
         }
     }
 
-    pub(crate) fn would_admit(&self, request: Session, owner: u32) -> bool {
+    pub(crate) fn would_admit(&self, request: Session, owner: u64) -> bool {
         let Some(handle) = self.find(request.client, owner) else {
             return false;
         };
@@ -603,7 +609,7 @@ impl SessionTable {
             .filter(|client| !self.is_anonymous(*client));
         // A keyless client only gets a session in a cluster without keys.
         let is_operator =
-            request.key_is_operator || (request.key == 0 && request.session.is_some());
+            request.credential.is_operator() || (request.key == 0 && request.session.is_some());
         Caller {
             client: client.map(ClientId),
             key: request.key,
@@ -624,7 +630,10 @@ impl SessionTable {
         };
 
         let session = self.sessions.get(handle);
-        session.compatibility.is_compatible()
+        // A key of another epoch may be revoked in an entry that the node didn't have yet when it
+        // accepted the read. In the log, the leader checks that.
+        session.key_epoch == request.credential.epoch()
+            && session.compatibility.is_compatible()
             && !guard!("direct-read-of-executed-seq", session.window.contains(seq))
     }
 
@@ -730,7 +739,7 @@ impl SessionTable {
         &self.counters
     }
 
-    fn find(&self, client: u64, owner: u32) -> Option<Handle> {
+    fn find(&self, client: u64, owner: u64) -> Option<Handle> {
         let handle = *self.by_client.get(&client)?;
         let has_other_owner = self.sessions.get(handle).owner != owner;
         if guard!("session-of-other-key", has_other_owner) && !mutated!(SessionsOfOthersUsed) {
@@ -740,7 +749,7 @@ impl SessionTable {
     }
 
     /// Marks a session as used, and forgets its operations below `first_unacked`.
-    fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
+    fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, sender: Sender) {
         let session = self.sessions.get_mut(handle);
         verify!(
             session.last_used_index <= index,
@@ -751,7 +760,8 @@ impl SessionTable {
         let client = session.client;
         session.last_used_index = index;
         session.last_used_at = self.time;
-        session.address = address;
+        session.address = sender.address();
+        session.key_epoch = sender.key_epoch();
 
         session.window.advance(first_unacked, |seq| {
             self.hash_sum = self.hash_sum.wrapping_sub(executed_hash(client, seq));
@@ -799,8 +809,8 @@ impl SessionTable {
     /// unless noted. Each list is preceded by its length.
     ///
     /// 1. Format version (u16) and log time.
-    /// 2. Sessions in LRU order: id, client key (u32), address (16 bytes) and port (u16), opening
-    ///    time, last index, last time, [`SessionTerms`], compatibility verdict (u8) and
+    /// 2. Sessions in LRU order: id, key number, key epoch (u8), address (16 bytes) and port (u16),
+    ///    opening time, last index, last time, [`SessionTerms`], compatibility verdict (u8) and
     ///    fingerprint, first unacknowledged seq, executed seqs, refused seqs.
     /// 3. Replies in log order: session id, seq, index, status (u8), body length, body.
     /// 4. [`SessionTable::hash`].
@@ -817,8 +827,8 @@ impl SessionTable {
         write_u64s(to, [self.time.as_nanos(), self.sessions.len() as u64])?;
 
         for session in self.sessions.iter() {
-            write_u64s(to, [session.client])?;
-            to.write_all(&session.owner.to_be_bytes())?;
+            write_u64s(to, [session.client, session.owner])?;
+            to.write_all(&[session.key_epoch])?;
             to.write_all(&session.address.to_bytes())?;
 
             let terms = SessionTerms {
@@ -850,7 +860,7 @@ impl SessionTable {
         from: &mut FieldReader<'_>,
     ) -> Result<Self, SnapshotError> {
         let version = from.u16()?;
-        if version != FORMAT {
+        if version != FORMAT && version != FORMAT_WITH_SHORT_KEYS {
             return Err(SnapshotError::Version {
                 found: version,
                 expected: FORMAT,
@@ -864,7 +874,7 @@ impl SessionTable {
             time: Instant::ZERO,
         };
         for _ in 0..from.u64()? {
-            last_use = table.restore_session(from, last_use)?;
+            last_use = table.restore_session(from, version, last_use)?;
         }
 
         let mut last_index = 0;
@@ -893,11 +903,17 @@ impl SessionTable {
     fn restore_session(
         &mut self,
         from: &mut FieldReader<'_>,
+        version: u16,
         previous: LastUse,
     ) -> Result<LastUse, SnapshotError> {
         let client = from.u64()?;
-        let owner = from.u32()?;
+        let (owner, [key_epoch]) = match version {
+            // These values leave the hash as it was saved.
+            FORMAT_WITH_SHORT_KEYS => (from.u32()?.into(), [0]),
+            _ => (from.u64()?, from.array()?),
+        };
         let address = Address::v6(from.array()?.into(), from.u16()?);
+        let sender = Sender::new(address, owner, key_epoch);
         let opened = Instant::from_nanos(from.u64()?);
         let used = LastUse {
             index: from.u64()?,
@@ -930,7 +946,7 @@ impl SessionTable {
         let window = read_window(from, self.limits.seq_window)?;
         let mut session = SessionState {
             compatibility,
-            ..SessionState::new((client, owner), used, address, opened, window)
+            ..SessionState::new(client, sender, used, opened, window)
         };
         session.read_refused(from, self.limits.seq_window)?;
 
@@ -1103,19 +1119,14 @@ impl SessionTable {
 }
 
 impl SessionState {
-    fn new(
-        (client, owner): (u64, u32),
-        used: LastUse,
-        address: Address,
-        opened: Instant,
-        window: Window,
-    ) -> Self {
+    fn new(client: u64, sender: Sender, used: LastUse, opened: Instant, window: Window) -> Self {
         let mut session = Self {
             client,
             last_used_index: used.index,
             last_used_at: used.time,
-            owner,
-            address,
+            owner: sender.key(),
+            key_epoch: sender.key_epoch(),
+            address: sender.address(),
             opened_at: opened,
             custom_timeout: Duration::ZERO,
             window,
@@ -1229,7 +1240,7 @@ impl SessionState {
         let address = self.address.word();
         let lifetime = self.opened_at.as_nanos().rotate_left(16)
             ^ (self.custom_timeout.as_nanos() as u64).rotate_left(40);
-        let origin = address ^ lifetime ^ u64::from(self.owner).rotate_left(48);
+        let origin = address ^ lifetime ^ self.owner.rotate_left(48) ^ u64::from(self.key_epoch);
         mix(&[
             SESSION_HASH_TAG,
             self.client,

@@ -2,18 +2,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Owners {
-    sessions: BTreeMap<u32, BTreeSet<u64>>,
+    sessions: BTreeMap<u64, BTreeSet<u64>>,
     by_count: BTreeSet<SessionCount>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct SessionCount {
     count: usize,
-    owner: u32,
+    owner: u64,
 }
 
 impl SessionCount {
-    fn of(owner: u32, sessions: &BTreeSet<u64>) -> Self {
+    fn of(owner: u64, sessions: &BTreeSet<u64>) -> Self {
         Self {
             count: sessions.len(),
             owner,
@@ -22,14 +22,14 @@ impl SessionCount {
 }
 
 impl Owners {
-    pub(super) fn insert(&mut self, owner: u32, session: u64) {
+    pub(super) fn insert(&mut self, owner: u64, session: u64) {
         let sessions = self.sessions.entry(owner).or_default();
         self.by_count.remove(&SessionCount::of(owner, sessions));
         sessions.insert(session);
         self.by_count.insert(SessionCount::of(owner, sessions));
     }
 
-    pub(super) fn remove(&mut self, owner: u32, session: u64) {
+    pub(super) fn remove(&mut self, owner: u64, session: u64) {
         let Some(sessions) = self.sessions.get_mut(&owner) else {
             return;
         };
@@ -42,11 +42,11 @@ impl Owners {
         }
     }
 
-    pub(super) fn count(&self, owner: u32) -> usize {
+    pub(super) fn count(&self, owner: u64) -> usize {
         self.sessions.get(&owner).map_or(0, BTreeSet::len)
     }
 
-    pub(super) fn contains(&self, owner: u32, session: u64) -> bool {
+    pub(super) fn contains(&self, owner: u64, session: u64) -> bool {
         self.sessions
             .get(&owner)
             .is_some_and(|sessions| sessions.contains(&session))
@@ -66,7 +66,7 @@ impl Owners {
         Ok(())
     }
 
-    pub(super) fn oldest_session(&self, owner: u32) -> Option<u64> {
+    pub(super) fn oldest_session(&self, owner: u64) -> Option<u64> {
         self.sessions.get(&owner)?.first().copied()
     }
 

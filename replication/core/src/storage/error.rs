@@ -38,7 +38,8 @@ pub enum StorageError {
     /// The data is in an unsupported format.
     #[error(
         "the stored data has format {found}, and this version reads format {known}; start the \
-         version that wrote it"
+         version that wrote it. To move the data to a newer version, take a backup with the old \
+         one and restore it"
     )]
     Version {
         /// The format found.

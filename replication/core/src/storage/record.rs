@@ -3,7 +3,7 @@ use bytes::{Buf, Bytes};
 use crate::id::Term;
 
 /// Encoded size of an entry in bytes, excluding its body.
-pub const ENTRY_LEN: usize = 80;
+pub const ENTRY_LEN: usize = 85;
 
 /// Maximum size of a request or reply, in bytes.
 pub const MESSAGE_LEN_MAX: usize = 16 << 20;

@@ -24,8 +24,9 @@ use crate::swarm::options::Options;
 use crate::world::request_address;
 
 const KEY: ClientKey = ClientKey {
-    number: 777,
+    number: 777 << 40,
     rights: 0,
+    epoch: 1,
 };
 /// The value that the intruder tries to give `timing.lease_wait_s`. No operator uses it.
 const LEASE_WAIT_S: u64 = 777;
@@ -63,7 +64,7 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
         world
             .applier(leader)
             .and_then(|applier| applier.sessions().owner(*id))
-            .is_some_and(|(_, key)| key == KEY.number)
+            .is_some_and(|owner| owner.key() == KEY.number)
     };
     let own_session = (log.first()..=log.last()).rev().find(is_own_session);
     // 0: the operator revokes or reinstates the key. 1: an admin command. 2-3: a write in a stolen
@@ -74,7 +75,11 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
     let mut rid = None;
     let (extensions, body) = match choice {
         0 => {
-            let command = if log.settings().revoked.contains(&KEY.number) {
+            let revoked = &log.settings().revoked;
+            let command = if revoked
+                .iter()
+                .any(|revocation| revocation.key() == KEY.number)
+            {
                 AdminCommand::Reinstate(KEY.number)
             } else {
                 AdminCommand::Revoke(KEY.number)

@@ -3,7 +3,7 @@
 //!
 //! Each node has a real [`PacketProtector`] for its network thread. Half the time, it has a second
 //! protector for its apply thread. Operators and even-numbered clients hold the cluster's key file,
-//! while other clients have their own keys.
+//! while other clients have their own keys, named `client-1`, `client-3` and so on.
 //!
 //! A run is normally too short for a protector's salts to be renewed or to expire. The simulator
 //! therefore adds an offset to the time of day that protectors see, and shifts the offset to skip
@@ -16,11 +16,11 @@ use hovercraft_core::Addresses;
 use hovercraft_core::client::{Endpoint, KeyChange};
 use hovercraft_multicast::message::{MEMBERS_MAX, is_for_aggregator, may_come_from_aggregator};
 use r2p2::server::Via;
-use r2p2::wire::ClientKey;
+use r2p2::wire::{ClientKey, KeyEpochs};
 use r2p2::{Address, Instant};
 use r2p2_seal::{
     AggregatedMessages, Batch, ClientKeys, ClusterSecrets, Outbound, PacketProtector,
-    ProtectorConfig, ProtectorCounters, Rotation, Secret, SocketRole, WallTime,
+    ProtectorConfig, ProtectorCounters, Rotation, Secret, SocketRole, WallTime, client_number,
 };
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -80,8 +80,10 @@ struct Machine {
     /// The latest process's protectors, starting with the network thread's.
     protectors: Vec<Protector>,
     /// The key number that this machine's client seals requests with.
-    client_key: u32,
+    client_key: u64,
     key_change: Option<KeyChange>,
+    /// The name in this client's key file, if it was given another one.
+    client_name: Option<String>,
 }
 
 #[derive(Debug)]
@@ -142,6 +144,23 @@ impl Seals {
         self.machines
             .get(&party)
             .is_some_and(|machine| machine.loaded_rotation_steps == self.rotation_steps)
+    }
+
+    /// Issues a client's next key files under `name`.
+    pub fn rename_client(&mut self, client: usize, name: &str) {
+        self.machines
+            .entry(Party::Client(client))
+            .or_default()
+            .client_name = Some(name.to_owned());
+    }
+
+    /// The epochs that a node accepts if it starts with its current key file.
+    pub(crate) fn client_epochs(&self, node: u16) -> KeyEpochs {
+        self.machines
+            .get(&Party::Node(node))
+            .and_then(|machine| machine.file.as_ref())
+            .unwrap_or(&self.original_secrets)
+            .client_epochs()
     }
 
     /// Reverts a machine to the original key file.
@@ -226,8 +245,8 @@ impl Seals {
                     secrets.protector(base, vec![requests, requests, peers, peers], AGGREGATED)
                 }
                 (Party::Client(number), None) => {
-                    let keys = client_keys(secrets, number, self.first_operator);
-                    machine.client_key = keys.request.name.number();
+                    let keys = machine.client_keys(secrets, number, self.first_operator);
+                    machine.client_key = keys.request.name.number;
                     keys.protector(base, self.frontend)
                 }
                 // During startup, a node queries the members like an operator.
@@ -269,14 +288,15 @@ impl Seals {
         let Some(machine) = self.machines.get_mut(&Party::Client(number)) else {
             return Instant::FAR_FUTURE;
         };
-        let Some(change) = &mut machine.key_change else {
+        let Some(mut change) = machine.key_change else {
             return Instant::FAR_FUTURE;
         };
 
         let secrets = machine.file.as_ref().unwrap_or(&self.original_secrets);
-        let keys = client_keys(secrets, number, self.first_operator);
-        let is_same_key = keys.request.name.number() == machine.client_key;
+        let keys = machine.client_keys(secrets, number, self.first_operator);
+        let is_same_key = keys.request.name.number == machine.client_key;
         if !is_same_key && !change.poll_drained(now, client, false) {
+            machine.key_change = Some(change);
             return change.next_deadline();
         }
 
@@ -436,6 +456,20 @@ impl Seals {
 }
 
 impl Machine {
+    fn client_keys(
+        &self,
+        secrets: &ClusterSecrets,
+        number: usize,
+        first_operator: usize,
+    ) -> ClientKeys {
+        let key = match &self.client_name {
+            Some(name) => client_number(name),
+            None if number.is_multiple_of(2) || number >= first_operator => return secrets.owner(),
+            None => client_number(&format!("client-{number}")),
+        };
+        secrets.client(key, ClientKey::WRITE, 0)
+    }
+
     fn protector_time(&self, date: WallTime) -> WallTime {
         date.saturating_add_signed(self.clock_error)
     }
@@ -461,12 +495,4 @@ impl Outbound for Datagram {
 
 fn is_same_buffer(one: &[u8], other: &[u8]) -> bool {
     std::ptr::eq(one, other)
-}
-
-fn client_keys(secrets: &ClusterSecrets, number: usize, first_operator: usize) -> ClientKeys {
-    if number.is_multiple_of(2) || number >= first_operator {
-        secrets.owner()
-    } else {
-        secrets.client(ClientKey::OWNER + number as u32, ClientKey::WRITE, 0)
-    }
 }

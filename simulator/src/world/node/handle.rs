@@ -7,6 +7,7 @@ use hovercraft_core::storage::Identity;
 use hovercraft_core::{MemberId, Node, NodeId, Position};
 use r2p2::Instant;
 use r2p2::server::Via;
+use r2p2::wire::KeyEpochs;
 
 use super::driver::{Driver, Next};
 use super::hosts::Nodes;
@@ -97,8 +98,12 @@ impl<'a> NodeMut<'a> {
             self.cx.tally.count("starts_with_stale_store");
         }
 
+        let key_epochs = self
+            .fabric
+            .seals()
+            .map_or(KeyEpochs::ALL, |seals| seals.client_epochs(id));
         let host = &mut self.nodes[id];
-        let started = host.start(now, startup, &self.cx.config, &self.cx.programs);
+        let started = host.start(now, startup, key_epochs, &self.cx.config, &self.cx.programs);
         if started.has_data {
             self.cx.observer.faults_mut().restarts += 1;
         }

@@ -14,6 +14,7 @@ use hovercraft_core::{
     Position, Term, UnixTime,
 };
 use prost::Message as _;
+use r2p2::wire::KeyEpochs;
 use r2p2::{Address, Instant};
 use r2p2_seal::WallTime;
 use rand::Rng;
@@ -475,6 +476,7 @@ impl Host {
         &mut self,
         now: Instant,
         startup: Startup,
+        key_epochs: KeyEpochs,
         world: &WorldConfig,
         programs: &[Program],
     ) -> StartConditions {
@@ -505,6 +507,7 @@ impl Host {
             seed,
             feedback_epoch,
             cluster_seed: scramble(feedback_epoch),
+            key_epochs,
             ..self.node_config(&identity, &settings, world, program)
         };
         let checkers = if world.checks {

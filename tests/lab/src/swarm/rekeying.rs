@@ -5,21 +5,23 @@
 //! network roles get the file at some point during the step, and the clients at some point before
 //! `drop`. Faults hit the start of each step. We check that:
 //!
-//! - Every write is answered and takes effect once. Its outcome may only be unknown if it has
-//!   delayed its client's switch to the new key for a second.
+//! - Every write is answered and takes effect once.
+//! - Each client keeps its session, under the key number that follows from its name.
+//! - A revocation covers an epoch for as long as any member accepts it, and is then forgotten.
 //! - No node or network role is missing the key for an honest packet; see
 //!   [`sealed`](simulator::checkers::sealed).
 //! - After `drop`, a client or node with the original key file is locked out.
+//! - A client whose next key has another name gets a new session.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use hovercraft_core::Mode;
 use hovercraft_core::client::{Class, GATEWAY_BYPASS_TIMEOUTS, Outcome};
+use hovercraft_core::{LogIndex, Mode};
 use hovercraft_multicast::gateway::GatewayConfig;
-use r2p2::Instant;
 use r2p2::client::Route;
+use r2p2::wire::ClientKey;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -31,7 +33,7 @@ use simulator::swarm::operators::membership::Operator;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::UNLIMITED;
 use simulator::swarm::{Fault, FaultId, FaultKind, HEAL_BOUND, Options, POLL_INTERVAL, Verdict};
-use simulator::world::{Launch, Rotation};
+use simulator::world::{Launch, Rotation, client_number};
 use simulator::{NetworkConfig, Party, Registers, World, WorldConfig};
 
 /// Fraction of runs that include this phase.
@@ -44,8 +46,10 @@ const CLIENTS: usize = 3;
 const OUTDATED: usize = 2;
 /// How long the faults may last in each step, in milliseconds.
 const FAULT_TIME_MAX: u64 = 250;
-/// How long a client with a new key waits for its operations in flight.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The client that the operator revokes during one of the steps.
+const REVOKED: &str = "mallory";
+const OLD_EPOCH: u8 = 1;
+const NEW_EPOCH: u8 = 2;
 /// How long the client and node with dropped keys try to get in.
 const INTRUSION: Duration = Duration::from_millis(60);
 
@@ -114,9 +118,8 @@ impl Rekeying {
             world,
             rng,
             operator: Operator::default(),
-            renewed: BTreeMap::new(),
+            revoked_at: None,
             values: BTreeSet::new(),
-            unknown: 0,
             pending: [0; CLIENTS],
         };
         let stall = phase
@@ -144,12 +147,10 @@ struct Phase<'a> {
     world: &'a mut World,
     rng: SmallRng,
     operator: Operator,
-    /// When each client last got a key file.
-    renewed: BTreeMap<usize, Instant>,
+    /// A commit index at which the revocation was in effect.
+    revoked_at: Option<LogIndex>,
     /// The values that increments have returned.
     values: BTreeSet<u64>,
-    /// Increments with an unknown outcome.
-    unknown: usize,
     /// Increments in flight, per client.
     pending: [usize; CLIENTS],
 }
@@ -159,15 +160,95 @@ impl Phase<'_> {
     /// the error says what timed out.
     fn run(&mut self) -> Result<(), String> {
         self.write_once(CLIENTS)?;
-        for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
-            self.rotate(step)?;
+        let sessions = [0, 1].map(|client| self.world.client(client).session());
+
+        let steps = [Rotation::Add, Rotation::Use, Rotation::Drop];
+        let revoking_step = steps[self.rng.random_range(0..steps.len())];
+        for step in steps {
+            self.rotate(step, step == revoking_step)?;
             self.write_once(clients_with_keys(step))?;
         }
+
+        self.expect_owner(sessions[0], ClientKey::OWNER)?;
+        self.expect_owner(sessions[1], client_number("client-1"))?;
+        self.expect_revocation_to_shrink(revoking_step)?;
+        self.rename()?;
         self.intrude()
     }
 
+    /// Waits for the leader to show that `session` belongs to `key`, and is used in the new epoch.
+    fn expect_owner(&mut self, session: Option<u64>, key: u64) -> Result<(), String> {
+        let what = format!("session {session:?} does not continue with key number {key}");
+        self.until(&what, |phase| {
+            let world = &phase.world;
+            world
+                .leader()
+                .and_then(|leader| world.applier(leader)?.sessions().owner(session?))
+                .is_some_and(|owner| (owner.key(), owner.key_epoch()) == (key, NEW_EPOCH))
+        })
+    }
+
+    fn expect_revocation_to_shrink(&mut self, revoking_step: Rotation) -> Result<(), String> {
+        let key = client_number(REVOKED);
+        self.until(
+            "the revocation has the wrong epochs after `drop`",
+            |phase| {
+                let Some(leader) = phase.world.leader().and_then(|id| phase.world.node(id)) else {
+                    return false;
+                };
+                let settings = leader.consensus().log().settings();
+                // Early in `add`, no node accepts the new epoch yet.
+                !settings.is_revoked(key, OLD_EPOCH)
+                    && (settings.is_revoked(key, NEW_EPOCH) || revoking_step == Rotation::Add)
+            },
+        )
+    }
+
+    /// Gives a client a key with another name.
+    fn rename(&mut self) -> Result<(), String> {
+        let seals = self.world.seals_mut().expect("the world has seals");
+        seals.rename_client(1, "successor");
+        self.install(Party::Client(1));
+        self.write_once(OUTDATED)?;
+        self.expect_owner(self.world.client(1).session(), client_number("successor"))
+    }
+
+    /// Asks the leader for the revocation, or notes that it's committed.
+    fn revoke(&mut self) -> Option<()> {
+        let key = client_number(REVOKED);
+        let raft = self.world.node(self.world.leader()?)?.consensus();
+        if raft.log().settings_at(raft.commit()).revoked.is_empty() {
+            _ = self
+                .world
+                .cluster_mut()
+                .command(|node, now| node.revoke_key(now, key));
+        } else {
+            self.revoked_at = Some(raft.commit());
+        }
+        Some(())
+    }
+
+    /// Checks that no member which still opens the revoked client's packets would serve it.
+    fn check_revocation(&mut self, step: Rotation) {
+        let Some(revoked_at) = self.revoked_at else {
+            return;
+        };
+        let key = client_number(REVOKED);
+        let exposed = (1..=NODES).find(|id| {
+            let has_dropped = step == Rotation::Drop && self.have_current_keys(&[Party::Node(*id)]);
+            !has_dropped
+                && self.world.node(*id).is_some_and(|node| {
+                    let raft = node.consensus();
+                    raft.commit() >= revoked_at && !raft.log().settings().is_revoked(key, OLD_EPOCH)
+                })
+        });
+        if let Some(id) = exposed {
+            self.fail(format!("n{id} accepts a revoked key in the step {step:?}"));
+        }
+    }
+
     /// Applies one step to the operator's key file, and rolls the file out.
-    fn rotate(&mut self, step: Rotation) -> Result<(), String> {
+    fn rotate(&mut self, step: Rotation, revokes: bool) -> Result<(), String> {
         self.world.tally_mut().count("key_steps");
         let seals = self.world.seals_mut().expect("the world has seals");
         seals
@@ -221,7 +302,12 @@ impl Phase<'_> {
                 let party = waiting.swap_remove(phase.rng.random_range(0..waiting.len()));
                 phase.install(party);
             }
-            phase.restart(&nodes) && phase.have_current_keys(&others)
+            let is_revoking = revokes && phase.revoked_at.is_none();
+            if is_revoking && phase.rng.random_bool(0.05) {
+                phase.revoke();
+            }
+            phase.check_revocation(step);
+            phase.restart(&nodes) && phase.have_current_keys(&others) && !is_revoking
         })?;
         self.heal();
         Ok(())
@@ -262,7 +348,6 @@ impl Phase<'_> {
     fn install(&mut self, party: Party) {
         if let Party::Client(client) = party {
             self.write(client);
-            self.renewed.insert(client, self.world.now());
         }
         self.world.cluster_mut().install_keys(party);
     }
@@ -334,7 +419,7 @@ impl Phase<'_> {
 
         let answered = self.values.len();
         let value = self.values.last().map_or(0, |value| *value as usize);
-        if value > answered + self.unknown {
+        if value > answered {
             self.fail(format!(
                 "{answered} increments were answered, but the register has the value {value}"
             ));
@@ -365,18 +450,13 @@ impl Phase<'_> {
     }
 
     fn check_completions(&mut self, client: usize) {
-        for (at, completion) in self.world.client_mut(client).take_completions() {
-            let has_waited = self
-                .renewed
-                .get(&client)
-                .is_some_and(|since| at.since(*since) >= DRAIN_TIMEOUT);
+        for (_, completion) in self.world.client_mut(client).take_completions() {
             match completion.outcome {
                 _ if self.pending[client] == 0 => {
                     self.fail("a client with a dropped key gets a result".to_owned())
                 }
                 Outcome::Ok(reply)
                     if decode_reply(&reply).is_some_and(|value| self.values.insert(value)) => {}
-                Outcome::Unknown if has_waited => self.unknown += 1,
                 outcome => self.fail(format!(
                     "an increment of client {client} ends as {outcome:?}"
                 )),

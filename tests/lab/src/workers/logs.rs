@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Committed, DirectRead, Part, Work};
-use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
-use hovercraft_core::log::tick_entry::{SessionUpdate, TickEntry};
+use hovercraft_core::log::entry::{Bundling, Credential, Entry, EntryKind, RequestHead};
+use hovercraft_core::log::tick_entry::{Credential, SessionUpdate, TickEntry};
 use hovercraft_core::service::{
     BoxError, ClientHello, Needs, Parallel, ParallelService, Parts, Typed, encode, with_key,
 };
@@ -161,7 +161,11 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             client: address,
             rid,
             session: if has_session { Some(session) } else { None },
-            key_is_read_only: index % 29 == 0,
+            credential: if index % 29 == 0 {
+                Credential::new(0, 0)
+            } else {
+                Credential::NONE
+            },
             ..RequestHead::NONE
         };
 
@@ -196,6 +200,7 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
                 let update = SessionUpdate {
                     client,
                     key: 0,
+                    key_epoch: 0,
                     acknowledged: 1,
                     end,
                     address,

@@ -332,7 +332,10 @@ impl Incident {
                 &format!("--until {}", self.bad_entry.saturating_sub(1)),
             )
             .replace("--since 8812", &format!("--since {}", self.bad_entry))
-            .replace("--number 301989890", &format!("--number {}", self.revoked))
+            .replace(
+                "--number 3159282601090220207",
+                &format!("--number {}", self.revoked),
+            )
             .replace("2027-01-04T09:00:00Z", &self.since)
     }
 }

@@ -1,14 +1,21 @@
 //! Access control: tokens, permissions and TLS.
 
 use std::fs::{self, Permissions};
+use std::io::Write;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use hovercraft::{ClusterConfig, NodeId, client_key_of};
+use hovercraft_config::Durability;
+use hovercraft_control::metrics::{MetricsServer, Subject};
 use prerequisites::{holds, require, runs};
 use serde_json::json;
-use system_tests::{Scratch, Up, run};
+use system_tests::nodes::Nodes;
+use system_tests::{Scratch, Up, program, run, unicast_config, until};
 
 use super::server::{Server, parse};
+use crate::samples::restore_commit_00f63028;
 
 const TOKENS: [&str; 3] = [
     "token-of-alice-0123",
@@ -187,4 +194,129 @@ print(tls.recv(4096))"#;
     replace(&key, "half of a replacement", 0o600);
     assert!(is_served(&old));
     assert!(issue() && is_served(&chain) && !is_served(&old));
+}
+
+fn may_scrape(server: &MetricsServer, token: &str) -> bool {
+    let mut stream = TcpStream::connect(server.address()).expect("the server listens");
+    // With an `Origin`, even the server's own user needs a token.
+    let headers = format!("Origin: http://example.com\r\nAuthorization: Bearer {token}");
+    write!(stream, "GET /metrics HTTP/1.1\r\n{headers}\r\n\r\n").expect("the server reads");
+    let reply = std::io::read_to_string(stream).expect("the server replies");
+    !reply.starts_with("HTTP/1.1 401 ")
+}
+
+/// Follows docs/operations/keys.md#rotating-the-cluster-key.
+#[test]
+fn callers_keep_their_identity_through_a_key_rotation() {
+    let mut cluster = Nodes::new(ClusterConfig {
+        durability: Some(Durability::Os),
+        ..unicast_config(1)
+    });
+    let start = |cluster: &mut Nodes| {
+        cluster.start_with_options(1, "--app counter");
+        cluster.cluster(&["wait", "--timeout", "60"]).good();
+    };
+    start(&mut cluster);
+
+    let scratch = Scratch::new();
+    let key_file = cluster.config.key_file.clone().unwrap();
+    let key_file = key_file.to_str().unwrap();
+    let key = |arguments: &[&str]| {
+        run([&["key"], arguments, &["--cluster", key_file]].concat())
+            .good()
+            .to_owned()
+    };
+    let issue = |name: &str| {
+        let printed = key(&["client", name, "--out", &scratch.path("new")]);
+        let number = format!("(key number {})", client_key_of(name));
+        assert!(printed.contains(&number), "{printed}");
+        fs::rename(scratch.path("new"), scratch.path(name)).unwrap();
+    };
+    issue("alice");
+    issue("bob");
+
+    let [alice, bob, owner] = TOKENS;
+    let tokens = scratch.path("tokens");
+    let lines = format!("{alice} alice\n{bob} bob\n{owner} {key_file}\n");
+    replace(&tokens, &lines, 0o600);
+    let mut command = Command::new(program());
+    command.args([
+        "http",
+        "--listen=127.0.0.1:0",
+        "--app=counter",
+        "--timeout=60",
+    ]);
+    command
+        .args(["--tokens", &tokens, "--config"])
+        .arg(cluster.path());
+    let server = Server::run(command);
+    let head =
+        |token: &str, path: &str| format!("POST {path} HTTP/1.1\r\nauthorization: Bearer {token}");
+    let pay = |token| {
+        server.send(
+            &(head(token, "/call") + "\r\nidempotency-key: one"),
+            r#"{"Add": 1}"#,
+        )
+    };
+    let open = |token| {
+        let reply = parse(
+            &server
+                .send(&head(token, "/sessions"), r#"{"expiry": 120}"#)
+                .1,
+        );
+        let session = reply["session"].as_str().expect("the session is open");
+        head(token, &format!("/sessions/{session}/call"))
+    };
+    assert_eq!([alice, owner].map(|token| pay(token).1), ["1", "2"]);
+    let mut sessions = vec![open(alice), open(owner)];
+    cluster.cluster(&["revoke", "bob"]).good();
+
+    let any = "127.0.0.1:0".parse().unwrap();
+    let options = cluster.config.client_options();
+    let metrics = MetricsServer::start(any, Subject::Node(NodeId(1)), options).unwrap();
+    let old_token = key(&["metrics"]);
+
+    for step in ["add", "use", "drop"] {
+        key(&["replace", step]);
+        assert!(may_scrape(&metrics, &key(&["metrics"])), "{step}");
+        assert_eq!(may_scrape(&metrics, &old_token), step != "drop", "{step}");
+        cluster.stop(1);
+        start(&mut cluster);
+
+        if step == "use" {
+            assert_eq!(pay(bob).0, 403, "the old key is still revoked");
+            issue("alice");
+            issue("bob");
+            sessions.push(open(bob));
+            // Later settings still list the old key, which must not end the new one's session.
+            cluster.cluster(&["set", "seed=7"]).good();
+        }
+        assert_eq!(
+            [alice, owner].map(|token| pay(token).1),
+            ["1", "2"],
+            "{step}"
+        );
+        for session in &sessions {
+            assert_eq!(server.send(session, "Get"), (200, "2".into()), "{step}");
+        }
+    }
+
+    until("the revocation is forgotten", || {
+        let listed = cluster.cluster(&["revoke", "carol", "--json"]).json();
+        listed["revoked"] == json!([client_key_of("carol")])
+    });
+}
+
+/// Both have sessions, idempotency keys and a revocation, all with 32-bit key numbers.
+#[test]
+fn a_backup_and_a_base_of_commit_00f63028_are_restored() {
+    for directory in ["backup", "archive"] {
+        let (_scratch, config) = restore_commit_00f63028(directory);
+        let up = Up::start(&["--app", "counter", "--config", &config]);
+        let server = Server::start(&up, "counter");
+
+        let retry = "POST /call HTTP/1.1\r\nidempotency-key: one";
+        assert_eq!(server.send(retry, r#"{"Add": 100}"#), (200, "100".into()));
+        assert_eq!(server.send("POST /call HTTP/1.1", r#"{"Add": 1}"#).1, "121");
+    }
 }

@@ -364,7 +364,8 @@ impl PacketProtector {
         packet: &[u8],
         key_at: usize,
     ) -> Option<Bytes> {
-        let key_number = u32::from_be_bytes(*packet.get(key_at + 2..)?.first_chunk()?);
+        let [number @ .., _rights, epoch] = *packet.get(key_at + 2..)?.first_chunk::<KEY_LEN>()?;
+        let key_number = u64::from_be_bytes(number);
         let token = self
             .token_issuer
             .as_mut()
@@ -376,7 +377,7 @@ impl PacketProtector {
         };
         self.clients
             .as_mut()?
-            .seal(batch, key_number, packet, options)
+            .seal(batch, (key_number, epoch), packet, options)
     }
 
     /// Seals a Raft message, with the aggregator's key if its rules say so.
@@ -610,7 +611,7 @@ impl PacketProtector {
             name.purpose,
             Purpose::Request | Purpose::Reply | Purpose::Refusal
         );
-        if is_client_purpose != name.client.is_some()
+        if is_client_purpose != name.has_client()
             || (!seal.has_flag(CHALLENGE | PROOF) && !name.purpose.covers(*kind))
         {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
@@ -640,7 +641,7 @@ impl PacketProtector {
         };
 
         let reply_to = sealed.forwarded.unwrap_or(from);
-        issuer.is_valid(now, sealed.name.number(), reply_to, sealed.seal.token())
+        issuer.is_valid(now, sealed.name.number, reply_to, sealed.seal.token())
     }
 
     /// Rejects forgeries and replays, and decrypts `packet`.
@@ -1024,7 +1025,7 @@ impl PacketProtector {
         let token = self
             .token_issuer
             .as_mut()
-            .map_or(0, |issuer| issuer.issue(batch.now, name.number(), to));
+            .map_or(0, |issuer| issuer.issue(batch.now, name.number, to));
         let options = Options {
             flags: CHALLENGE,
             token,
@@ -1032,10 +1033,11 @@ impl PacketProtector {
         };
 
         let sealed = match name.purpose {
-            Purpose::Request => self
-                .clients
-                .as_mut()?
-                .seal(batch, name.number(), &packet, options),
+            Purpose::Request => {
+                self.clients
+                    .as_mut()?
+                    .seal(batch, (name.number, name.epoch), &packet, options)
+            }
             Purpose::Roles => self.answers.as_mut()?.seal(batch, &packet, options),
             purpose => self.sealer_towards(purpose)?.seal(batch, &packet, options),
         };

@@ -75,13 +75,10 @@ fn node(number: u8, thread: u64, started: WallTime) -> PacketProtector {
     })
 }
 
-const fn name(number: u32, rights: u8) -> KeyName {
-    let client = Some(ClientKey {
-        number: 1 << 28 | number,
-        rights,
-    });
+const fn name(number: u64, rights: u8) -> KeyName {
     KeyName {
-        client,
+        number,
+        rights,
         purpose: Purpose::Request,
         epoch: 1,
         expiry: 0,
@@ -89,7 +86,7 @@ const fn name(number: u32, rights: u8) -> KeyName {
 }
 
 fn client_with(name: KeyName, thread: u64) -> PacketProtector {
-    let number = name.client.expect("clients have a number").number;
+    let number = name.number;
     let accepted = |purpose| {
         Accepted::Key(Box::new(
             clients().key(KeyName::to_client(purpose, 1, number)),
@@ -103,18 +100,18 @@ fn client_with(name: KeyName, thread: u64) -> PacketProtector {
     })
 }
 
-fn client(number: u32) -> PacketProtector {
-    client_with(name(number, ALL), u64::from(number) + 1000)
+fn client(number: u64) -> PacketProtector {
+    client_with(name(number, ALL), number + 1000)
 }
 
 /// A client that already has an address token.
-fn settled_client(number: u32, node: &mut PacketProtector) -> PacketProtector {
+fn settled_client(number: u64, node: &mut PacketProtector) -> PacketProtector {
     let mut client = client(number);
     let opening = request(Some(0), b"");
     let (sealed, _) = carry(&mut client, CLIENT, node, &opening);
     assert!(sealed.is_some(), "a session can be opened without a token");
 
-    let answer = answer(1 << 28 | number, b"");
+    let answer = answer(number, b"");
     let sealed = node
         .seal(at(NOW), REQUESTS, CLIENT, &answer, false)
         .expect("the node can answer");
@@ -153,11 +150,11 @@ fn request(session: Option<u64>, body: &[u8]) -> Bytes {
     )
 }
 
-fn answer(key: u32, body: &[u8]) -> Bytes {
+fn answer(key: u64, body: &[u8]) -> Bytes {
     packet(
         MessageType::Response,
         Extensions {
-            key: ClientKey::of_reply(key),
+            key: ClientKey::of_reply(key, 1),
             ..Extensions::default()
         },
         body,

@@ -343,7 +343,7 @@ fn a_network_role_sends_its_status_only_to_a_proved_address() {
 fn recorded_replies_cost_a_client_neither_its_token_nor_later_replies() {
     let mut earlier = node(1, 2, START);
     let mut node = node(1, 1, START);
-    let answer = answer(1 << 28 | 5, b"");
+    let answer = answer(5, b"");
     let mut client = settled_client(5, &mut node);
     for minutes in 1..200 {
         let sealed = earlier

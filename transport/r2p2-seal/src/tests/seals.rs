@@ -22,8 +22,9 @@ fn the_core_receives_the_packet_with_the_proved_key() {
         assert_eq!(
             extensions.key,
             Some(ClientKey {
-                number: 1 << 28 | 5,
-                rights: ALL
+                number: 5,
+                rights: ALL,
+                epoch: 1
             })
         );
         assert_eq!(extensions.session.map(|session| session.client), Some(3));
@@ -38,7 +39,7 @@ fn a_reply_has_the_length_that_the_core_has_reserved() {
         policy: Policy::Fixed,
         rid: 1,
         extensions: Extensions {
-            key: ClientKey::of_reply(1 << 28 | 5),
+            key: ClientKey::of_reply(5, 1),
             ..Extensions::default()
         },
     };
@@ -173,10 +174,10 @@ fn the_name_of_a_key_cannot_be_changed() {
 
     let value = sealed
         .windows(2)
-        .position(|prefix| prefix == [8, 52])
+        .position(|prefix| prefix == [8, 56])
         .unwrap()
         + 2;
-    for at in (value..value + 12).filter(|at| *at != value + 7) {
+    for at in (value..value + 16).filter(|at| *at != value + 11) {
         let mut changed = sealed.to_vec();
         changed[at] ^= 1;
         assert_eq!(
@@ -261,12 +262,12 @@ fn random_salts_are_refused_by_the_gate_tag() {
         .unwrap();
     let value = sealed
         .windows(2)
-        .position(|prefix| prefix == [8, 52])
+        .position(|prefix| prefix == [8, 56])
         .unwrap()
         + 2;
     for salt in 0..10_000_u64 {
         let mut forged = sealed.to_vec();
-        forged[value + 16..value + 24].copy_from_slice(&salt.to_be_bytes());
+        forged[value + 20..value + 28].copy_from_slice(&salt.to_be_bytes());
         assert_eq!(open(&mut node, NOW, REQUESTS, CLIENT, &forged), None);
     }
     assert_eq!(
@@ -348,20 +349,16 @@ fn no_salt_and_number_occur_twice() {
             } else {
                 now + 31 * SECOND * (step % 2)
             };
-            let copies = [
-                message(b"same"),
-                message(b"same"),
-                answer(1 << 28 | 5, b"same"),
-            ];
+            let copies = [message(b"same"), message(b"same"), answer(5, b"same")];
             for packet in copies {
                 let sealed = sender.seal(at(now), PEERS, CLIENT, &packet, true).unwrap();
                 let value = sealed
                     .windows(2)
-                    .position(|prefix| prefix == [8, 52])
+                    .position(|prefix| prefix == [8, 56])
                     .unwrap()
                     + 2;
                 assert!(
-                    seen.insert(sealed[value + 12..value + 36].to_vec()),
+                    seen.insert(sealed[value + 16..value + 40].to_vec()),
                     "thread {thread} step {step}"
                 );
             }
@@ -400,7 +397,7 @@ fn a_client_with_a_wrong_clock_is_served() {
 
 #[test]
 fn a_gateway_passes_requests_on_that_it_cannot_read() {
-    let key = |purpose| clients().key(KeyName::to_client(purpose, 1, 1 << 28 | 5));
+    let key = |purpose| clients().key(KeyName::to_client(purpose, 1, 5));
     let mut gateway = gateway(START);
     let sealed = client(5)
         .seal(at(NOW), 0, GATEWAY, &request(Some(3), b"secret"), true)
@@ -421,7 +418,7 @@ fn a_gateway_passes_requests_on_that_it_cannot_read() {
 
     // A refusal can't pass for a node's reply.
     let refused = Extensions {
-        key: ClientKey::of_reply(1 << 28 | 5),
+        key: ClientKey::of_reply(5, 1),
         ..Default::default()
     };
     let refusal = r2p2::wire::write_drop_for(7, &refused);
@@ -457,7 +454,7 @@ fn a_resumed_snapshot_repeats_no_key_stream() {
 #[test]
 fn a_client_opens_events() {
     let extensions = Extensions {
-        key: ClientKey::of_reply(1 << 28 | 5),
+        key: ClientKey::of_reply(5, 1),
         ..Extensions::default()
     };
     let event = packet(MessageType::Event, extensions, b"changed");
@@ -549,6 +546,32 @@ fn the_key_of_the_aggregator_counts_only_for_its_messages() {
             .unwrap();
         assert_eq!(open(&mut node, NOW, 0, GATEWAY, &sealed).is_some(), counts);
     }
+}
+
+#[test]
+fn the_key_of_one_client_seals_nothing_in_the_name_of_another() {
+    let mut node = node(1, 1, START);
+    let own = crate::client_number("mallory");
+    let others = (0..u64::BITS).map(|bit| own ^ (1 << bit));
+    for claimed in others.chain([ClientKey::OWNER, own]) {
+        // A gateway can compute every gate key, so only the root protects the identity.
+        let key = Key {
+            root: clients().key(name(own, ALL)).root,
+            ..clients().key(name(claimed, ALL))
+        };
+        let mut client = PacketProtector::new(ProtectorConfig {
+            requests: Some(key),
+            ..ProtectorConfig::new(seed(claimed), START)
+        });
+        let (opened, _) = carry(&mut client, CLIENT, &mut node, &request(Some(0), b""));
+        assert_eq!(opened.is_some(), claimed == own, "{claimed:x}");
+    }
+}
+
+#[test]
+fn the_number_of_a_client_is_the_start_of_the_sha_256_hash_of_its_name() {
+    // The test vector of FIPS 180.
+    assert_eq!(crate::client_number("abc"), 0xba78_16bf_8f01_cfea);
 }
 
 #[test]

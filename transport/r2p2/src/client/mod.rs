@@ -358,7 +358,7 @@ impl Client {
 
     /// Prepares to replace the client's key, and returns `true` once nothing is in flight.
     ///
-    /// A session is tied to one key, so new operations are held until
+    /// A session is tied to one key number, so new operations are held until
     /// [`end_key_change`](Self::end_key_change).
     pub const fn begin_key_change(&mut self) -> bool {
         self.is_changing_key = true;
@@ -375,6 +375,10 @@ impl Client {
         if !owns_session && !mutated!(SessionOutlivesKey) {
             guard!("client-session-of-replaced-key", self.session().is_some());
             self.abandon_session();
+        } else if self.session().is_some() {
+            // The servers seal events for the key that last used the session, and a client that only
+            // listens wouldn't use the new one.
+            self.sessions.updates.request_acknowledgement();
         }
     }
 

@@ -13,7 +13,9 @@ pub(super) struct Key {
     session: Option<Operation>,
     entry_index: Option<u64>,
     /// Keeps other clients from injecting packets into the message. 0 if unauthenticated.
-    pub(super) client_key: u32,
+    pub(super) client_key: u64,
+    /// A client's key of an earlier epoch may be revoked, so it must not contribute packets either.
+    key_epoch: u8,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -37,6 +39,7 @@ impl Key {
             session,
             entry_index,
             client_key,
+            key_epoch: header.extensions.key.map_or(0, |key| key.epoch),
         }
     }
 

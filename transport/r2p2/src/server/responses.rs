@@ -37,7 +37,10 @@ pub struct Responses {
 /// The field order keeps a session's responses adjacent and sorted by `seq`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct ResponseId {
-    key: u32,
+    key: u64,
+    /// The retained packets are sealed in this epoch, so a client that has moved on to another one
+    /// can't open them, and has to retransmit its request.
+    key_epoch: u8,
     client: u64,
     seq: u64,
     index: u64,
@@ -49,6 +52,7 @@ impl ResponseId {
         let key = extensions.key.map_or(0, |key| key.number);
         Some(Self {
             key,
+            key_epoch: extensions.key.map_or(0, |key| key.epoch),
             client: session.client,
             seq: session.seq,
             index: extensions.entry_index?,
@@ -254,13 +258,13 @@ mod tests {
     use crate::server::write_response;
     use crate::wire::{ClientKey, Session};
 
-    fn named(key: u32, seq: u64, first_unacked: u64) -> Extensions {
+    fn named(key: u64, seq: u64, first_unacked: u64) -> Extensions {
         let session = Some(Session {
             client: 3,
             seq,
             first_unacked,
         });
-        let key = ClientKey::of_reply(key);
+        let key = ClientKey::of_reply(key, 1);
         Extensions {
             session,
             entry_index: Some(9),

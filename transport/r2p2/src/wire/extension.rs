@@ -1,7 +1,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Digest, HEADER_LEN, Mark, ParseError, Timing};
+use super::{ClientKey, Digest, HEADER_LEN, Mark, ParseError, Timing};
 use crate::Address;
 
 /// The optional fields between the fixed header and the body.
@@ -44,56 +44,6 @@ pub struct Extensions {
     /// Only trustworthy if set by the process that opens sealed packets. Without encryption, anyone
     /// can claim any key.
     pub key: Option<ClientKey>,
-}
-
-/// A client's identity and permissions.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct ClientKey {
-    /// Identifies the key, and isn't secret. Never 0, which means no key.
-    pub number: u32,
-    /// Bit set of [`ClientKey::WRITE`] and [`ClientKey::OPERATE`]. Every key may read.
-    pub rights: u8,
-}
-
-impl ClientKey {
-    /// Serial number used by clients that hold the cluster's key file.
-    pub const OWNER: u32 = 1;
-
-    /// Packs a 4-bit key rotation epoch and a 28-bit serial into a key number. The epoch is
-    /// included because log entries record only this number.
-    pub const fn number(epoch: u8, serial: u32) -> u32 {
-        (epoch as u32) << 28 | serial & 0x0fff_ffff
-    }
-
-    /// Extracts the key rotation epoch from a key number.
-    pub const fn epoch(number: u32) -> u8 {
-        (number >> 28) as u8
-    }
-
-    /// Returns whether `number` is the [owner](Self::OWNER)'s key, in any epoch.
-    pub const fn is_owner(number: u32) -> bool {
-        Self::number(0, number) == Self::OWNER
-    }
-
-    /// Permission to modify the service's state.
-    pub const WRITE: u8 = 1;
-    /// Permission to run operator commands.
-    pub const OPERATE: u8 = 2;
-
-    /// Returns the extension for a reply to key `number`, or `None` for 0. Replies carry no
-    /// permissions.
-    pub const fn of_reply(number: u32) -> Option<Self> {
-        if number == 0 {
-            None
-        } else {
-            Some(Self { number, rights: 0 })
-        }
-    }
-
-    /// Returns whether the client has all of these permissions.
-    pub const fn may(&self, rights: u8) -> bool {
-        self.rights & rights == rights
-    }
 }
 
 /// Identifies an operation across retransmissions.
@@ -212,10 +162,10 @@ const CLUSTER_LEN: usize = 8;
 const TIMING_LEN: usize = 5;
 const BUNDLE_LEN: usize = 1;
 /// Length of the *key* extension's value in an unsealed packet.
-pub const KEY_LEN: usize = 5;
+pub const KEY_LEN: usize = 10;
 /// Length of the *key* extension's value in a sealed packet. The first [`KEY_LEN`] bytes are
 /// unchanged.
-pub const SEALED_KEY_LEN: usize = 52;
+pub const SEALED_KEY_LEN: usize = 56;
 /// Length of the authentication tag that ends a sealed packet.
 pub const SEAL_TAG_LEN: usize = 16;
 /// Bytes that sealing adds to a packet without a *key* extension.
@@ -232,7 +182,9 @@ impl Extensions {
     /// For authenticated clients they identify the request, so that a replay can't affect another
     /// with the same request id.
     pub fn echo(&self) -> Self {
-        let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
+        let key = self
+            .key
+            .and_then(|key| ClientKey::of_reply(key.number, key.epoch));
         let session = match key {
             Some(_) => self.session,
             // Anyone can forge an unauthenticated DROP, so the session would only add bytes.
@@ -434,10 +386,16 @@ impl Extensions {
         if let Some(count) = self.bundle {
             put_extension(&mut rest, BUNDLE, BUNDLE_LEN)[0] = count;
         }
-        if let Some(ClientKey { number, rights }) = self.key {
+        if let Some(ClientKey {
+            number,
+            rights,
+            epoch,
+        }) = self.key
+        {
             let value = put_extension(&mut rest, KEY, KEY_LEN);
-            value[..4].copy_from_slice(&number.to_be_bytes());
-            value[4] = rights;
+            value[..8].copy_from_slice(&number.to_be_bytes());
+            value[8] = rights;
+            value[9] = epoch;
         }
 
         verify!(
@@ -493,9 +451,13 @@ fn decode_forwarded([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
 }
 
 /// Key number 0 yields `None`. Nodes and network roles use it to seal packets without a client key.
-fn decode_key([a, b, c, d, rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
-    let number = u32::from_be_bytes([a, b, c, d]);
-    (number != 0).then_some(ClientKey { number, rights })
+fn decode_key([number @ .., rights, epoch]: [u8; KEY_LEN]) -> Option<ClientKey> {
+    let number = u64::from_be_bytes(number);
+    (number != 0).then_some(ClientKey {
+        number,
+        rights,
+        epoch,
+    })
 }
 
 const fn decode_timing([a, b, c, d, mark]: [u8; TIMING_LEN]) -> Timing {

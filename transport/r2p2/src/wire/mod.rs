@@ -10,6 +10,7 @@ mod error;
 mod extension;
 mod header;
 mod inquiry;
+mod key;
 mod nodes;
 mod packet;
 mod pull;
@@ -26,11 +27,12 @@ pub use control::{Feedback, write_ack, write_ack_for, write_drop, write_drop_for
 pub use error::{ParseError, ParseErrors};
 pub(crate) use extension::SEAL_GROWTH;
 pub use extension::{
-    ClientKey, Extensions, Forwarded, KEY, KEY_LEN, RawExtension, RawExtensions, ReplyStatus,
-    SEAL_LEN, SEAL_TAG_LEN, SEALED_KEY_LEN, Session, SessionTerms,
+    Extensions, Forwarded, KEY, KEY_LEN, RawExtension, RawExtensions, ReplyStatus, SEAL_LEN,
+    SEAL_TAG_LEN, SEALED_KEY_LEN, Session, SessionTerms,
 };
 pub use header::{Header, MessageType, Policy};
 pub(crate) use inquiry::{MissingPackets, parse_inquiry, write_inquiry, write_missing_packets_ack};
+pub use key::{ClientKey, KeyEpochs};
 pub use nodes::{NODES_MAX, NodeAddresses, Nodes, write_nodes};
 pub use packet::Packet;
 pub use pull::{Pull, UNASKED_PACKETS};

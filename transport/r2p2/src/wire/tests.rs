@@ -41,8 +41,8 @@ const FIRST_HEADER: Header = Header {
 };
 
 /// A header with every extension, as bytes and as value. No real packet has all of them.
-const FULL: [u8; 127] = [
-    0xcc, 127, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
+const FULL: [u8; 132] = [
+    0xcc, 132, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
     0x01, 24, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23,
     24, // session
     0x0d, 5, 0, 0, 1, 2, 9, // timing
@@ -56,7 +56,7 @@ const FULL: [u8; 127] = [
     0x09, 8, 0, 0, 0, 0, 0, 4, 5, 6, // epoch
     0x0c, 8, 0, 0, 0, 0, 0, 0, 7, 8, // cluster
     0x0e, 1, 9, // bundle
-    0x08, 5, 0, 0, 1, 0, 3, // key
+    0x08, 10, 0, 0, 0, 0, 0, 0, 1, 0, 3, 2, // key
 ];
 const FULL_HEADER: Header = Header {
     kind: MessageType::Response,
@@ -90,6 +90,7 @@ const FULL_HEADER: Header = Header {
         key: Some(ClientKey {
             number: 256,
             rights: 3,
+            epoch: 2,
         }),
     },
 };
@@ -521,7 +522,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
     ]));
     let forwarded = prop::option::of(any::<(u32, u16, u8)>());
     let flags = any::<(bool, bool, Option<(u32, u8)>, Option<u8>)>();
-    let key = prop::option::of((1..=u32::MAX, any::<u8>()));
+    let key = prop::option::of((1..=u64::MAX, any::<u8>(), any::<u8>()));
     let numbers = (any::<(Option<u64>, Option<u64>, Option<u64>)>(), key);
     (
         session,
@@ -562,7 +563,11 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
                     epoch,
                     cluster,
                     bundle,
-                    key: key.map(|(number, rights)| ClientKey { number, rights }),
+                    key: key.map(|(number, rights, epoch)| ClientKey {
+                        number,
+                        rights,
+                        epoch,
+                    }),
                 }
             },
         )

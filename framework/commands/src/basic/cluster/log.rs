@@ -8,7 +8,7 @@ use hovercraft_archive::{ArchiveError, Executed, History, Observer, Target};
 use hovercraft_core::applier::{Committed, Effect};
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::service::Reply;
-use hovercraft_core::{ClusterId, LogIndex, Membership, Settings, UnixTime};
+use hovercraft_core::{ClusterId, LogIndex, Membership, Revocation, Settings, UnixTime};
 use serde_json::{Value, json};
 
 use super::archive::{ArchiveArgs, ArchiveReader, Point, range_table, replay_failure};
@@ -45,7 +45,7 @@ pub(super) struct Args {
     until: Option<Point>,
     /// Print only the writes made with this client key.
     #[arg(long, value_name = "NUMBER")]
-    client_key: Option<u32>,
+    client_key: Option<u64>,
     /// List the ranges as one JSON object.
     #[arg(long)]
     json: bool,
@@ -207,7 +207,7 @@ fn print_entries(
 struct Filter {
     entries: RangeInclusive<LogIndex>,
     times: RangeInclusive<UnixTime>,
-    client_key: Option<u32>,
+    client_key: Option<u64>,
     has_start: bool,
     has_end: bool,
 }
@@ -402,7 +402,7 @@ fn settings_json(settings: &Settings) -> Value {
         "version": settings.service_version(),
         "upgrade_held": settings.is_upgrade_held,
         "quota": settings.quota.bytes(),
-        "revoked": settings.revoked,
+        "revoked": Vec::from_iter(settings.revoked.iter().map(Revocation::key)),
         "skipped": settings.skipped.keys().collect::<Vec<_>>(),
     });
 
@@ -429,7 +429,7 @@ fn members_json(membership: &Membership) -> Value {
 #[cfg(test)]
 mod tests {
     use hovercraft_core::service::{Effects, IntoStateMachine as _, encode, with_key};
-    use hovercraft_core::{Class, Context, QueryContext, Service, StateMachine as _};
+    use hovercraft_core::{Class, Context, QueryContext, Revocation, Service, StateMachine as _};
     use serde::{Deserialize, Serialize};
 
     use super::*;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hovercraft_archive::{ArchiveError, History, Observer, Replay, Staging, Target, Unsigned};
-use hovercraft_core::{LogIndex, UnixTime};
+use hovercraft_core::{LogIndex, Revocation, UnixTime};
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::{data_in, files};
 use serde_json::json;
@@ -51,7 +51,7 @@ struct WrittenBackup {
     backup: Backup,
     time: Option<UnixTime>,
     verified: Option<LogIndex>,
-    revoked: Vec<u32>,
+    revoked: Vec<Revocation>,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
@@ -101,13 +101,17 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let written = result?;
 
     // A restore would reinstate the keys that were revoked after the target, so list them.
-    let mut revoked_later = history.revoked_keys(&reader.trust).unwrap_or_else(|error| {
+    let revoked = history.revoked_keys(&reader.trust).unwrap_or_else(|error| {
         tell(format_args!(
             "warning: cannot determine which keys were revoked later: {error}"
         ));
         Vec::new()
     });
-    revoked_later.retain(|key| !written.revoked.contains(key));
+    let revoked_later: Vec<_> = revoked
+        .iter()
+        .filter(|revocation| !revocation.is_covered_by(&written.revoked))
+        .map(Revocation::key)
+        .collect();
     print_result(args, &written, &revoked_later);
     Ok(ExitCode::SUCCESS)
 }
@@ -172,7 +176,7 @@ fn unreachable_target_failure(error: &ArchiveError, history: &History) -> Failur
     }
 }
 
-fn print_result(args: &Args, written: &WrittenBackup, revoked_later: &[u32]) {
+fn print_result(args: &Args, written: &WrittenBackup, revoked_later: &[u64]) {
     let WrittenBackup {
         backup,
         time,

@@ -1,6 +1,9 @@
 use std::process::ExitCode;
 
+use hovercraft_config::keys::client_number;
+use hovercraft_core::Revocation;
 use hovercraft_core::admin::AdminCommand;
+use r2p2::wire::KeyEpochs;
 use serde_json::json;
 
 use super::contact::{ClusterConnection, Options};
@@ -8,20 +11,21 @@ use crate::output::{Failure, say};
 
 /// Revoke a client's key and end its sessions.
 ///
-/// This applies to every key file issued under that name from the same cluster key, so give the
-/// client's next key a different name. The cluster does not keep a list of names, so check that the
-/// printed number matches the one from `hovercraft key client`.
+/// This applies to every key file with that name that the nodes accept, including ones issued later.
+/// Give the client's next key a different name, or first replace the cluster key, which also ends
+/// the revocation. The cluster does not keep a list of names, so check that the printed number
+/// matches the one from `hovercraft key client`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
     hovercraft cluster revoke alice\n  \
-    hovercraft cluster revoke --number 301989890 --undo")]
+    hovercraft cluster revoke --number 3159282601090220207 --undo")]
 pub(super) struct Args {
-    /// Name of the client. Requires the cluster's key file.
+    /// Name of the client.
     #[arg(value_name = "NAME", required_unless_present = "number")]
     name: Option<String>,
     /// Identify the key by its number instead of a name.
     #[arg(long, value_name = "NUMBER", conflicts_with = "name")]
-    number: Option<u32>,
+    number: Option<u64>,
     /// Reinstate a revoked key.
     #[arg(long)]
     undo: bool,
@@ -31,44 +35,35 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = ClusterConnection::new(&args.options)?;
-    let cluster_keys = contact.config.key_source().load().map_err(Failure::new)?;
-    let mut key_ids = Vec::new();
-    if let Some(cluster_keys) = &cluster_keys
-        && let Some(name) = &args.name
-    {
-        key_ids.extend(cluster_keys.key_ids_of(name));
-    }
-    key_ids.extend(args.number);
-    if key_ids.is_empty() {
-        return Err(Failure::usage(
-            "looking up a client's key by name requires the cluster's key file",
-        )
-        .todo("Set `key_file` to that file, or use --number."));
-    }
+    let key = args
+        .name
+        .as_deref()
+        .map(client_number)
+        .or(args.number)
+        .expect("clap requires a name or a number");
+    let (command, state) = if args.undo {
+        (AdminCommand::Reinstate(key), "accepted again")
+    } else {
+        (AdminCommand::Revoke(key), "revoked")
+    };
 
-    let undo = args.undo;
     let mut revoked = Vec::new();
-    for key in key_ids {
-        let command = if undo {
-            AdminCommand::Reinstate(key)
-        } else {
-            AdminCommand::Revoke(key)
-        };
-        contact
-            .operator
-            .command_until_status(&command, contact.timeout, |status| {
-                revoked.clone_from(&status.revoked);
-                // Done once the key is in the list, or with `--undo`, no longer in it.
-                revoked.contains(&key) != undo
-            })?;
-        if !args.options.json {
-            let state = if undo { "accepted again" } else { "revoked" };
-            say(format_args!("key number {key} is {state}"));
-        }
-    }
+    contact
+        .operator
+        .command_until_status(&command, contact.timeout, |status| {
+            revoked = status.revoked.iter().map(Revocation::key).collect();
+            if args.undo {
+                return !revoked.contains(&key);
+            }
+            // The key may already be listed for an earlier epoch only.
+            let accepted = KeyEpochs::from_bits(status.key_epochs as u16);
+            Revocation::new(key, accepted).is_covered_by(&status.revoked)
+        })?;
 
     if args.options.json {
         say(json!({ "revoked": revoked }));
+    } else {
+        say(format_args!("key number {key} is {state}"));
     }
     Ok(ExitCode::SUCCESS)
 }

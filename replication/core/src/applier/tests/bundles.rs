@@ -6,7 +6,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::log::entry::Bundling;
+use crate::log::entry::{Bundling, Credential};
 
 /// An operation's seq, status and reply.
 type Answered = (u64, Option<ReplyStatus>, String);
@@ -245,7 +245,7 @@ fn a_decision_skips_only_the_operation_that_has_panicked() {
 fn a_key_without_write_permission_gets_only_its_reads_executed() {
     let mut group = opened();
     let mut bundle = group.bundle(1, &[(1, "append a"), (2, "read")]);
-    bundle.entry.request.key_is_read_only = true;
+    bundle.entry.request.credential = Credential::new(1, 0);
     let replies = execute(&mut group.nodes[0], &bundle).concat();
     assert_eq!(
         (replies[0].1, &replies[1]),
@@ -286,7 +286,9 @@ fn random_log(group: &mut Group, rng: &mut SmallRng) -> Vec<Committed> {
         let named = entry.entry.request.session.as_mut().unwrap();
         named.client = 1 + session as u64;
         named.first_unacked = first_unacked[session];
-        entry.entry.request.key_is_read_only = rng.random_ratio(1, 20);
+        if rng.random_ratio(1, 20) {
+            entry.entry.request.credential = Credential::new(1, 0);
+        }
         if rng.random_ratio(1, 4) {
             let request = RequestHead {
                 bundling: Bundling::Single,

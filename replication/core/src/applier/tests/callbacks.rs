@@ -144,6 +144,7 @@ impl Node {
     fn tick_entry(&mut self, millis: u64, replier: u16, updates: &[(u64, u64, bool)]) {
         let update = |&(client, acknowledged, closes): &(u64, u64, bool)| SessionUpdate {
             key: 0,
+            key_epoch: 0,
             client,
             acknowledged,
             end: closes.then_some(SessionEnd::Closed),

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::*;
+use crate::log::entry::Credential;
 use crate::reasons::READ_ONLY_KEY;
 use crate::service::{ClientHello, Migration, Service, SessionEnd, Typed, decode, encode};
 
@@ -311,7 +312,7 @@ fn a_refusal_for_a_missing_permission_is_kept_as_the_reply() {
         let (write, body) = group.operation((session, 1), Class::Write, &first::Request::Tell);
         let forbidden = Entry {
             request: RequestHead {
-                key_is_read_only: true,
+                credential: Credential::new(1, 0),
                 ..write.request
             },
             ..write

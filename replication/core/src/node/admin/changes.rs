@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use r2p2::Instant;
+use r2p2::wire::KeyEpochs;
 
 use crate::admin::{
     AdminCommand, AdminReply, Applicant, InvalidCommand, LeaderHint, Operation, Precondition,
@@ -145,8 +146,8 @@ impl ChangePlanner<'_> {
                     release.without.iter().copied().map(parse_node_id).collect();
                 self.release_upgrade(&without?)
             }
-            AdminCommand::Revoke(key) => self.revoke_key(key, false),
-            AdminCommand::Reinstate(key) => self.revoke_key(key, true),
+            AdminCommand::Revoke(key) => self.revoke_key(key),
+            AdminCommand::Reinstate(key) => self.reinstate_key(key),
             AdminCommand::AcceptTime(()) => Ok(Change::AcceptTime),
             AdminCommand::AcceptState(node) if Some(node) == leader => Ok(Change::AcceptState),
             AdminCommand::AcceptState(_) => Err(CommandError::refused(
@@ -522,6 +523,7 @@ impl ChangePlanner<'_> {
 
         // A backup may come from a cluster with different disks.
         next.quota.derived = None;
+        next.obsolete_revoked.clear();
 
         // The operator may have raised the lease wait after the backup was taken.
         let configured_wait_s = self.config.settings.timeline.lease_wait_s();
@@ -651,10 +653,48 @@ impl ChangePlanner<'_> {
     }
 
     /// Nodes reject a key as soon as its revocation is in their log, but its sessions end only when
-    /// the entry is executed. `undo` reinstates the key.
-    fn revoke_key(&self, key: u32, undo: bool) -> Result<Change, CommandError> {
+    /// the entry is executed.
+    pub(crate) fn revoke_key(&self, key: u64) -> Result<Change, CommandError> {
+        let epochs = self.accepted_key_epochs()?;
+        self.propose_settings(&self.raft().settings().with_revocation(key, epochs)?)
+    }
+
+    fn reinstate_key(&self, key: u64) -> Result<Change, CommandError> {
         self.require_leader()?;
-        self.propose_settings(&self.raft().settings().with_revocation(key, undo)?)
+        let settings = self.raft().settings();
+        self.propose_settings(&settings.with_revocation(key, KeyEpochs::NONE)?)
+    }
+
+    /// Forgets the revocations in epochs that no member accepts anymore.
+    pub(crate) fn forget_revocations(&self) -> Result<Change, CommandError> {
+        let settings = self.raft().settings();
+        if settings.revoked.is_empty() {
+            return Ok(Change::None);
+        }
+        match settings.with_revocations_within(self.accepted_key_epochs()?) {
+            Some(next) => self.propose_settings(&next),
+            None => Ok(Change::None),
+        }
+    }
+
+    /// Returns the epochs whose client keys some member may accept.
+    ///
+    /// The leader's own key file doesn't tell, because during a rotation a follower may still
+    /// accept an epoch that the leader has dropped, and forward those requests.
+    fn accepted_key_epochs(&self) -> Result<KeyEpochs, CommandError> {
+        let followers = self.require_leader()?.followers();
+        let accepted_by = |id: &MemberId| {
+            if *id == self.config.me || mutated!(EpochsOfLeaderOnly) {
+                return self.config.key_epochs;
+            }
+            followers
+                .get(*id)
+                .map_or(KeyEpochs::ALL, |follower| follower.reported().key_epochs())
+        };
+        let members = self.raft().membership().members.keys();
+        Ok(members
+            .map(accepted_by)
+            .fold(self.config.key_epochs, KeyEpochs::union))
     }
 
     /// Makes all nodes skip an operation on which the service panics.

@@ -109,6 +109,7 @@ impl Report<'_> {
             },
             skipped: settings.skipped.keys().copied().collect(),
             revoked: settings.revoked.clone(),
+            key_epochs: self.config.key_epochs.to_bits().into(),
             quota: Some(QuotaStatus {
                 bytes: quota.bytes(),
                 used: self.intake.quota().used(),

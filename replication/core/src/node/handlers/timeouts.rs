@@ -202,4 +202,5 @@ fn tick_as_leader(parts: &mut Parts) {
 
     let disk_size = parts.intake.quota().disk_size();
     try_change(parts, |changes| changes.derive_quota(disk_size));
+    try_change(parts, |changes| changes.forget_revocations());
 }

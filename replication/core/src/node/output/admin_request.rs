@@ -63,7 +63,9 @@ impl AdminRequest {
         let extensions = Extensions {
             admin: true,
             epoch: Some(epoch),
-            key: self.key.and_then(|key| ClientKey::of_reply(key.number)),
+            key: self
+                .key
+                .and_then(|key| ClientKey::of_reply(key.number, key.epoch)),
             entry_index: self.nonce,
             ..Extensions::default()
         };

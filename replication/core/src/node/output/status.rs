@@ -11,6 +11,7 @@ use hovercraft_multicast::CounterValue;
 use super::histogram::Histogram;
 use crate::config::BuildInfo;
 use crate::id::{LogIndex, MemberId, NodeId};
+use crate::log::settings::Revocation;
 use crate::membership::{MemberRole, Membership};
 
 /// How far execution may lag behind the commit index on a ready node.
@@ -108,8 +109,11 @@ pub struct StatusReport {
     #[prost(uint64, repeated, tag = "34")]
     pub skipped: Vec<u64>,
     /// Revoked client keys.
-    #[prost(fixed32, repeated, tag = "80")]
-    pub revoked: Vec<u32>,
+    #[prost(message, repeated, tag = "80")]
+    pub revoked: Vec<Revocation>,
+    /// The epochs whose client keys this node accepts, as [bits](r2p2::wire::KeyEpochs::to_bits).
+    #[prost(uint32, tag = "81")]
+    pub key_epochs: u32,
     /// Index of the entry on which the service panicked, halting execution.
     #[prost(uint64, optional, tag = "35")]
     pub halted: Option<u64>,

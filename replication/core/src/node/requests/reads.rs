@@ -77,7 +77,7 @@ struct IndexedReads {
 
 #[derive(Debug)]
 struct DispatchedRead {
-    key: u32,
+    key: u64,
     bytes: usize,
 }
 

@@ -926,6 +926,7 @@ impl Follower {
             disk_wait_us: 0,
             service_wait_us: 0,
             disk_size: None,
+            key_epochs: self.config.key_epochs,
             arrived: std::mem::take(&mut self.term_state.highest_arrived),
             reject: None,
         }

@@ -129,7 +129,7 @@ struct UpdateId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct SessionKey {
     client: u64,
-    key: u32,
+    key: u64,
 }
 
 /// Whether a tick entry causes replies or events that some node has to send.
@@ -587,6 +587,7 @@ impl Timekeeper {
             Some(UpdateBody { acknowledged, end }) => Some(SessionRequest::Update(SessionUpdate {
                 client,
                 key: head.key,
+                key_epoch: head.credential.epoch(),
                 acknowledged,
                 end,
                 address: head.client,
@@ -1031,6 +1032,7 @@ mod tests {
         let update = |client| SessionUpdate {
             client,
             key: 0,
+            key_epoch: 0,
             acknowledged: 0,
             end: None,
             address: CLIENT,

@@ -186,8 +186,8 @@ fn recording_a_reply_to_a_read_panics() {
 #[should_panic(expected = "opened after session")]
 fn opening_a_session_at_an_earlier_index_panics() {
     let mut table = SessionTable::new(limits());
-    table.open(5, Instant::ZERO, CLIENT, OWNER);
-    table.open(5, Instant::ZERO, CLIENT, OWNER);
+    table.open(5, Instant::ZERO, Sender::new(CLIENT, OWNER, 1));
+    table.open(5, Instant::ZERO, Sender::new(CLIENT, OWNER, 1));
 }
 
 /// Session ids are log indices, so anyone can guess them.
@@ -209,7 +209,7 @@ fn a_session_is_unknown_to_clients_with_another_key() {
         };
         assert_eq!(
             log.table
-                .admit(request, index, time, false, (CLIENT, other)),
+                .admit(request, index, time, false, Sender::new(CLIENT, other, 1)),
             Admission::Expired
         );
         log.table.advance(time);

@@ -217,7 +217,7 @@ fn a_full_table_ends_sessions_of_the_key_that_has_the_most() {
     });
     let open = |log: &mut Log, owner| {
         let (index, time) = log.next();
-        log.table.open(index, time, CLIENT, owner)
+        log.table.open(index, time, Sender::new(CLIENT, owner, 1))
     };
     let own: Vec<u64> = (0..3).map(|_| log.open()).collect();
     let other = open(&mut log, 8);
@@ -242,8 +242,8 @@ fn a_full_table_ends_sessions_of_the_key_that_has_the_most() {
     let mut restored = SessionTable::restore(*log.table.limits(), &log.table.snapshot()).unwrap();
     for _ in 0..3 {
         let (index, time) = log.next();
-        log.table.open(index, time, CLIENT, 8);
-        restored.open(index, time, CLIENT, 8);
+        log.table.open(index, time, Sender::new(CLIENT, 8, 1));
+        restored.open(index, time, Sender::new(CLIENT, 8, 1));
         assert_eq!(restored.hash(), log.table.hash());
     }
 }
@@ -259,14 +259,24 @@ fn a_full_cache_evicts_replies_of_the_key_that_has_the_most() {
         });
         let mut indexes = 1..;
         for (owner, count) in [(2, modest), (3, 1000)] {
-            let client = table.open(indexes.next().unwrap(), Instant::ZERO, address, owner);
+            let client = table.open(
+                indexes.next().unwrap(),
+                Instant::ZERO,
+                Sender::new(address, owner, 1),
+            );
             for (seq, index) in (1..=count).zip(&mut indexes) {
                 let request = Session {
                     client,
                     seq,
                     first_unacked: 1,
                 };
-                table.admit(request, index, Instant::ZERO, false, (address, owner));
+                table.admit(
+                    request,
+                    index,
+                    Instant::ZERO,
+                    false,
+                    Sender::new(address, owner, 1),
+                );
                 table.record(client, seq, index, None, b"");
             }
         }

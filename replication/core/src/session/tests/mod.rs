@@ -34,7 +34,7 @@ struct Log {
 const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 4000);
 
 /// The client key used throughout.
-const OWNER: u32 = 7;
+const OWNER: u64 = 7;
 
 const TICK: Duration = Duration::from_millis(1);
 
@@ -73,7 +73,7 @@ impl Log {
 
     fn open(&mut self) -> u64 {
         let (index, time) = self.next();
-        self.table.open(index, time, CLIENT, OWNER)
+        self.table.open(index, time, Sender::new(CLIENT, OWNER, 1))
     }
 
     fn write(&mut self, client: u64, seq: u64, first_unacked: u64) -> Admission {
@@ -84,7 +84,7 @@ impl Log {
             first_unacked,
         };
         self.table
-            .admit(request, index, time, false, (CLIENT, OWNER))
+            .admit(request, index, time, false, Sender::new(CLIENT, OWNER, 1))
     }
 
     fn read(&mut self, client: u64, seq: u64, first_unacked: u64) -> Admission {
@@ -95,7 +95,7 @@ impl Log {
             first_unacked,
         };
         self.table
-            .admit(request, index, time, true, (CLIENT, OWNER))
+            .admit(request, index, time, true, Sender::new(CLIENT, OWNER, 1))
     }
 
     fn record(&mut self, client: u64, seq: u64, body: &[u8]) {

@@ -38,10 +38,10 @@ fn a_snapshot_of_another_version_is_refused() {
         let mut bytes = sample().snapshot();
         bytes[..2].copy_from_slice(&u16::to_be_bytes(found));
         let error = SessionTable::restore(limits(), &bytes).unwrap_err();
-        assert_eq!(error, SnapshotError::Version { found, expected: 3 });
+        assert_eq!(error, SnapshotError::Version { found, expected: 4 });
         assert!(
             error.to_string().contains(&format!(
-                "format version {found}, but this build reads version 3"
+                "format version {found}, but this build reads version 4"
             )),
             "{error}"
         );

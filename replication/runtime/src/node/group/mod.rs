@@ -115,6 +115,7 @@ impl Group {
             cluster_seed,
             feedback_epoch,
             digest_key: endpoint.digest_key(),
+            key_epochs: endpoint.key_epochs(),
             ..config.node_config(member, boot_id, membership)
         };
 

@@ -20,7 +20,7 @@ use hovercraft_core::membership::Membership;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::storage::{Persist, StorageError};
 use hovercraft_multicast::fan_out::Attachment;
-use r2p2::wire::Mark;
+use r2p2::wire::{KeyEpochs, Mark};
 use r2p2::{Address, DigestKey, Instant};
 use r2p2_seal::{ProtectorConfig, Secret};
 use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch, Wake};
@@ -113,6 +113,13 @@ impl Endpoint {
             .as_ref()
             .map(Keys::connection_secrets)
             .unwrap_or_default()
+    }
+
+    pub(super) fn key_epochs(&self) -> KeyEpochs {
+        self.keys
+            .as_ref()
+            .and_then(Keys::client_epochs)
+            .unwrap_or(KeyEpochs::ALL)
     }
 
     pub(super) fn digest_key(&self) -> DigestKey {

@@ -28,11 +28,19 @@ struct Client {
 }
 
 impl Client {
-    fn open(s: &mut Scenario, number: u32, rights: u8) -> Self {
+    fn open(s: &mut Scenario, number: u64, rights: u8) -> Self {
+        Self::open_in_epoch(s, number, rights, 1)
+    }
+
+    fn open_in_epoch(s: &mut Scenario, number: u64, rights: u8, epoch: u8) -> Self {
         let at = Address::new([10, 9, 9, number as u8], 900);
         let mut client = Self {
             at,
-            key: ClientKey { number, rights },
+            key: ClientKey {
+                number,
+                rights,
+                epoch,
+            },
             rid: 0,
             session: 0,
         };
@@ -118,10 +126,9 @@ impl Client {
                 let message = reassembler
                     .accept(Instant::ZERO, self.at, &packet)
                     .expect("nodes send valid packets")?;
-                let key = message.extensions.key.map(|key| key.number);
                 assert_eq!(
-                    key,
-                    Some(self.key.number),
+                    message.extensions.key,
+                    ClientKey::of_reply(self.key.number, self.key.epoch),
                     "every reply carries the key to seal it with"
                 );
                 if message.rid == self.rid && message.kind == MessageType::Response {
@@ -168,11 +175,27 @@ fn a_client_cannot_use_the_session_of_another() {
 }
 
 #[test]
+fn a_write_that_is_retransmitted_with_the_next_key_is_executed_once() {
+    let mut s = Scenario::cluster(3).registers();
+    s.elect();
+    let mut client = Client::open(&mut s, 2, ALL);
+    let add = Add(1, 5).encode();
+    assert_eq!(value(client.ask(&mut s, client.session, 1, &add)), Ok(5));
+
+    client.key.epoch = 2;
+    assert_eq!(value(client.ask(&mut s, client.session, 1, &add)), Ok(5));
+    assert_eq!(value(client.ask(&mut s, client.session, 2, &add)), Ok(10));
+    s.converge();
+}
+
+#[test]
 fn an_idempotency_key_belongs_to_its_client_key() {
     let mut s = Scenario::cluster(3).of(Typed::<Visitors>::default);
     s.elect();
-    let writes = [1, 2, 1, 2].map(|number| {
-        let mut client = Client::open(&mut s, number, ALL);
+    // The clients differ only in the highest bit, and retry with keys of the next epoch.
+    let other = 2 | 1 << 63;
+    let writes = [(2, 1), (other, 1), (2, 2), (other, 2)].map(|(number, epoch)| {
+        let mut client = Client::open_in_epoch(&mut s, number, ALL, epoch);
         let reply = client.ask(
             &mut s,
             client.session,

@@ -14,11 +14,12 @@ use hovercraft_archive::{Archive, ArchiveError, ArchiverConfig, Range, Target, U
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore, Opened};
-use hovercraft_core::{Class, ClusterId, Context, LogIndex, Node, Reply, StateMachine};
+use hovercraft_core::{Class, ClusterId, Context, LogIndex, Node, Reply, Revocation, StateMachine};
 use hovercraft_simulated_disk::Trap;
 use lab::Scenario;
 use lab::scenario::{Operation, TIMEOUT};
 use r2p2::client::Outcome;
+use r2p2::wire::KeyEpochs;
 use simulator::registers::Request::{self, Add, Get, Set};
 use simulator::registers::decode_reply;
 use simulator::swarm::operators::archives::{Archiving, DIRECTORY};
@@ -496,10 +497,14 @@ fn the_archive_names_a_key_that_was_revoked_after_the_target() {
             .settings
             .revoked
     };
-    assert_eq!([revoked_at(before), revoked_at(after)], [vec![], vec![7]]);
+    let revocation = Revocation::new(7, KeyEpochs::ALL);
+    assert_eq!(
+        [revoked_at(before), revoked_at(after)],
+        [vec![], vec![revocation]]
+    );
     assert_eq!(
         c.list().histories()[0].revoked_keys(&Unsigned).unwrap(),
-        [7]
+        [revocation]
     );
 }
 

@@ -49,8 +49,8 @@ pub(crate) struct SessionUpdates {
     in_flight: Option<InFlight>,
     /// Highest message whose acknowledgement the servers have confirmed.
     confirmed: u64,
-    /// Whether the servers probed for messages that were already polled, and so need another
-    /// acknowledgement.
+    /// Whether the servers need another acknowledgement, because they probed for messages that were
+    /// already polled, or haven't seen the client's new key.
     needs_reack: bool,
     /// When the application requested a keep-alive that is still unconfirmed.
     renewal: Option<Instant>,
@@ -136,6 +136,10 @@ impl SessionUpdates {
     pub(crate) fn is_closing(&self) -> bool {
         self.in_flight
             .is_some_and(|update| update.kind != UpdateKind::KeepAlive)
+    }
+
+    pub(crate) const fn request_acknowledgement(&mut self) {
+        self.needs_reack = true;
     }
 
     pub(crate) const fn should_acknowledge(&self) -> bool {

@@ -13,7 +13,7 @@ fn sealed(nonce_seed: u64) -> ClientConfig {
 /// The extensions of a request as a server sees them.
 fn opened(request: &Sent) -> Extensions {
     Extensions {
-        key: ClientKey::of_reply(5),
+        key: ClientKey::of_reply(5, 1),
         ..request.head.extensions
     }
 }

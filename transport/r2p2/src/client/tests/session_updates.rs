@@ -262,6 +262,14 @@ fn operations_wait_while_the_key_changes_and_then_get_another_session() {
 }
 
 #[test]
+fn an_idle_client_shows_the_servers_a_new_key_that_owns_its_session() {
+    let mut world = World::open(config());
+    world.client.end_key_change(true);
+    let update = world.only_sent().session();
+    assert_eq!((update.client, update.seq), (SESSION, 0));
+}
+
+#[test]
 fn a_renewal_counts_when_the_servers_have_answered_a_later_update() {
     let mut world = World::open(config());
     world.pass(ms(5));

@@ -286,7 +286,7 @@ fn few_long_messages_evict_no_short_ones_of_another_key() {
     let mut world = World::new(limits);
     let mut begin = |key, seq, len| {
         let mut head = session(1, seq);
-        head.extensions.key = crate::wire::ClientKey::of_reply(key);
+        head.extensions.key = crate::wire::ClientKey::of_reply(key, 1);
         let mut packets = cut(&head, &numbered(len), 300);
         let last = packets.pop().unwrap();
         for packet in &packets {

@@ -51,7 +51,7 @@ pub(crate) enum Duplicate {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Queued {
     /// The client key, by which the leader shares its capacity among clients.
-    pub(crate) key: u32,
+    pub(crate) key: u64,
     pub(crate) identity: Digest,
     pub(crate) serial: u64,
     pub(crate) size: Size,

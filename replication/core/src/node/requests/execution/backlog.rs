@@ -59,7 +59,7 @@ pub(crate) struct Backlog {
     queue: StandingQueue,
     has_caught_up: bool,
     /// Recent operations that met a standing queue, by client key.
-    shares: BTreeMap<u32, u32>,
+    shares: BTreeMap<u64, u32>,
     shares_total: u32,
 }
 
@@ -262,7 +262,7 @@ impl Backlog {
     ///
     /// Only such keys are marked, or one client could ignore its marks while the others back off to
     /// nothing.
-    fn charge_share(&mut self, key: u32, operations: u32) -> bool {
+    fn charge_share(&mut self, key: u64, operations: u32) -> bool {
         if self.shares_total >= SHARES_DECAY_TOTAL {
             self.shares.retain(|_, count| {
                 *count /= 2;

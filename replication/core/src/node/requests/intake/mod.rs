@@ -14,8 +14,8 @@ use r2p2::server::{
     Datagram, IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, TooLongRequest, Via,
 };
 use r2p2::wire::{
-    ClientKey, Extensions, Items, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus,
-    Session, write_drop_for,
+    Extensions, Items, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus, Session,
+    write_drop_for,
 };
 use r2p2::{Address, Instant};
 
@@ -276,8 +276,9 @@ impl Intake {
         }
 
         let session = extensions.session;
-        let key = extensions.key.map_or(0, |key| key.number);
-        if cx.raft.settings().is_revoked(key) {
+        if let Some(key) = extensions.key
+            && cx.raft.settings().is_revoked(key.number, key.epoch)
+        {
             guard!("request-with-revoked-key");
             cx.counters().requests_refused_revoked += 1;
             // Gateways don't know about revocations, so the request holds a credit.
@@ -419,7 +420,7 @@ impl Intake {
     #[cold]
     fn denied_over_quota(&self, head: &RequestHead, body: &[u8]) -> u32 {
         // A client without write permission should get that error instead.
-        if head.opens_session() || head.key_is_read_only {
+        if head.opens_session() || head.credential.is_read_only() {
             return 0;
         }
 
@@ -532,7 +533,7 @@ impl Intake {
         let settings = cx.raft.settings();
         if request
             .key
-            .is_some_and(|key| settings.is_revoked(key.number))
+            .is_some_and(|key| settings.is_revoked(key.number, key.epoch))
         {
             cx.counters().requests_refused_revoked += 1;
             return Err(AdminReply::refused(
@@ -855,7 +856,7 @@ fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], cx: &mut Con
     let epoch = Some(cx.raft.committed_membership().epoch);
     let extensions = Extensions {
         epoch,
-        key: ClientKey::of_reply(head.key),
+        key: head.reply_key(),
         ..extensions
     };
     cx.out.respond(head.client, head.rid, extensions, body);
@@ -863,6 +864,7 @@ fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], cx: &mut Con
 
 #[cfg(test)]
 mod tests {
+    use r2p2::wire::ClientKey;
     use r2p2::wire::{BundleWriter, Header, MessageType};
 
     use super::*;
@@ -882,7 +884,11 @@ mod tests {
             seq,
             first_unacked: 1,
         });
-        let key = rights.map(|rights| ClientKey { number: 5, rights });
+        let key = rights.map(|rights| ClientKey {
+            number: 5,
+            rights,
+            epoch: 1,
+        });
         let packet = packet(
             MessageType::Request,
             policy,
@@ -907,7 +913,7 @@ mod tests {
     fn the_head_of_a_request_states_whether_its_key_may_write() {
         let (mut parts, _) = Parts::leading(|_| {});
         let only_reads = |rights| match send(&mut parts, Policy::Replicated, 1, rights, b"write") {
-            Some(Incoming::Request(_, request)) => request.head.key_is_read_only,
+            Some(Incoming::Request(_, request)) => request.head.credential.is_read_only(),
             other => panic!("expected a request, got {other:?}"),
         };
         assert_eq!(

@@ -27,7 +27,7 @@ pub(super) struct Health {
     window_started_at: Option<Instant>,
     ordered: u64,
     /// Ordered requests that were known only from ForwardIds, by client key.
-    misses_by_key: BTreeMap<u32, u64>,
+    misses_by_key: BTreeMap<u64, u64>,
     losses: Losses,
     single_client_warning: Recurring,
     postponed_warning: Recurring,
@@ -281,7 +281,7 @@ impl Health {
         let worst_key_misses = self
             .misses_by_key
             .range(1..)
-            .filter(|(key, _)| !ClientKey::is_owner(**key))
+            .filter(|(key, _)| **key != ClientKey::OWNER)
             .map(|(_, count)| *count)
             .max();
         unauthenticated + worst_key_misses.unwrap_or(0)

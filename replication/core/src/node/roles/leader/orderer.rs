@@ -343,7 +343,11 @@ impl Orderer {
 
         if now + execution_delay >= waiting.arrival.deadline {
             Some(Unorderable::Late)
-        } else if cx.raft.settings().is_revoked(waiting.head.key) {
+        } else if cx
+            .raft
+            .settings()
+            .is_revoked(waiting.head.key, waiting.head.credential.epoch())
+        {
             guard!("order-with-revoked-key");
             Some(Unorderable::Revoked)
         } else if guard!(

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use r2p2::Instant;
+use r2p2::wire::KeyEpochs;
 
 use crate::id::LogIndex;
 use crate::message::AppendAck;
@@ -14,6 +15,7 @@ pub(crate) struct Reported {
     applied: LogIndex,
     service_wait: Duration,
     disk_size: Option<u64>,
+    key_epochs: KeyEpochs,
     clock: Option<Reading>,
     offer: Option<Offer>,
 }
@@ -26,6 +28,11 @@ impl Reported {
     /// Size of the follower's file system in bytes.
     pub(crate) fn disk_size(&self) -> Option<u64> {
         self.disk_size
+    }
+
+    /// The epochs whose client keys the follower accepts, or all until it answers a heartbeat.
+    pub(crate) fn key_epochs(&self) -> KeyEpochs {
+        self.key_epochs
     }
 
     pub(crate) fn clock(&self) -> Option<Reading> {
@@ -48,6 +55,7 @@ impl Reported {
         if ack.heartbeat {
             self.service_wait = Duration::from_micros(ack.service_wait_us.into());
             self.disk_size = ack.disk_size;
+            self.key_epochs = ack.key_epochs;
         }
 
         // This can regress: a restarted node replays its log, and makes a poor replier meanwhile.
