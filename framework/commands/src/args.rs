@@ -60,7 +60,7 @@ pub enum FanOutArg {
 pub enum DurabilityArg {
     /// Survives the failure of a minority of the nodes.
     Memory,
-    /// Also survives all node processes crashing, but not power loss.
+    /// Also survives all node processes crashing, but not power loss on a majority.
     Os,
     /// Also survives a power loss on all machines.
     Sync,

@@ -20,7 +20,7 @@ use crate::requests::unordered::UnorderedLimits;
 use crate::service::Versions;
 use crate::storage::DiskSpace;
 
-/// Evidence that a node's data directory is missing data that the node once stored.
+/// Evidence that a node's data directory may be missing data that the node once stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StaleStore {
     /// The directory was rolled back.
@@ -35,15 +35,8 @@ pub enum StaleStore {
         /// The witness.
         by: NodeId,
     },
-}
-
-impl StaleStore {
-    /// The member that supplied the evidence.
-    pub const fn witness(self) -> NodeId {
-        match self {
-            Self::RolledBack { by, .. } | Self::Superseded { by } => by,
-        }
-    }
+    /// The store itself reports [a possible loss](crate::storage::Stored::may_have_lost_writes).
+    Unsynced,
 }
 
 /// How requests are replicated.

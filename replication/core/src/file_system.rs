@@ -89,6 +89,12 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Opens a temporary copy of a directory's database, leaving the original untouched.
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
 
+    /// An id that changes whenever the machine boots, and thus whenever a power loss may have
+    /// dropped unsynced changes. `None` if the system has no such id.
+    fn kernel_boot_id(&self) -> Option<String> {
+        None
+    }
+
     /// Runs `job` in the background, at the latest when the caller waits for it.
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>>;
 }

@@ -72,6 +72,8 @@ mutations! {
         "A rejoined node answers requests assigned to its previous incarnation";
     StaleStoreAccepted "stale-store-accepted" "docs/internals/protocol/restart.md"
         "Members accept a process that restarted from a stale store";
+    PowerLossIgnored "power-loss-ignored" "docs/internals/protocol/restart.md"
+        "A node that has lost power with durability `os` votes as if its store were complete";
     PeerHelloAckBeforeDisk "peer-hello-ack-before-disk" "docs/internals/protocol/restart.md"
         "A node accepts a peer process before persisting that process's start";
     OtherClusterHeard "other-cluster-heard" "docs/internals/protocol/clusters.md#cluster-id"

@@ -158,6 +158,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         compacted: None,
         isolates_damage: false,
         follows_checkpoint: false,
+        is_by_sole_member: false,
         is_repair: false,
         first: 1,
         records: vec![record; per_batch as usize],

@@ -86,6 +86,7 @@ fn measure(directory: &Path, entries: u64) {
         compacted: None,
         isolates_damage: false,
         follows_checkpoint: false,
+        is_by_sole_member: false,
         is_repair: false,
         first: 1,
         records: vec![record; entries as usize],

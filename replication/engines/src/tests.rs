@@ -111,8 +111,7 @@ fn missing_directories_are_created_once() {
 #[test]
 fn an_open_snapshot_can_be_read_after_its_removal() {
     let directory = TempStore::new();
-    let mut snapshot_store =
-        FileSnapshotStore::open(&files(), &directory.0, Safety::Synced).unwrap();
+    let mut snapshot_store = FileSnapshotStore::open(&files(), &directory.0).unwrap();
     let info = snapshot_store
         .put(7, 3, b"meta", Box::new(vec![5; 100_000]))
         .unwrap();

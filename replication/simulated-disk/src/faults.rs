@@ -18,6 +18,8 @@ pub enum Fault {
     FullForAllWrites,
     /// Every change and every sync fails.
     Broken,
+    /// Like `Broken`, but a failed sync keeps its pages dirty, so a later one can write them.
+    Unavailable,
 }
 
 /// A one-shot fault that hits a single change or sync.

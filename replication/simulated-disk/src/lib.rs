@@ -78,7 +78,7 @@ impl SimulatedDisk {
         self.0.lock().end_process();
     }
 
-    /// Ends the current process and loses unsynced changes.
+    /// Ends the current process, loses unsynced changes, and changes the kernel's boot id.
     pub fn lose_power(&self, loss: Loss) {
         self.0.lock().lose_power(loss);
     }

@@ -17,7 +17,7 @@ pub(super) struct Shared(Arc<Mutex<Machine>>);
 
 impl Shared {
     pub(super) fn new(seed: u64) -> Self {
-        Machine::new_shared(Tree::new(), seed)
+        Machine::new_shared(Tree::new(), 0, seed)
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Machine> {
@@ -123,6 +123,7 @@ pub(super) struct Machine {
     captured_copy: Option<Tree>,
     process: u64,
     has_crashed: bool,
+    boots: u64,
     handle_counts: BTreeMap<Inode, usize>,
     locks: BTreeMap<Inode, Weak<()>>,
     /// Weak, because a job holds a handle to the machine.
@@ -132,7 +133,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    fn new_shared(tree: Tree, seed: u64) -> Shared {
+    fn new_shared(tree: Tree, boots: u64, seed: u64) -> Shared {
         Shared(Arc::new(Mutex::new(Self {
             tree,
             rng: SmallRng::seed_from_u64(seed),
@@ -143,6 +144,7 @@ impl Machine {
             captured_copy: None,
             process: 0,
             has_crashed: false,
+            boots,
             handle_counts: BTreeMap::new(),
             locks: BTreeMap::new(),
             jobs: VecDeque::new(),
@@ -151,7 +153,7 @@ impl Machine {
     }
 
     pub(super) fn copy(&self, seed: u64) -> Shared {
-        Self::new_shared(self.tree.clone(), seed)
+        Self::new_shared(self.tree.clone(), self.boots, seed)
     }
 
     pub(super) fn schedule_copy(&mut self, changes: u32) {
@@ -163,7 +165,7 @@ impl Machine {
         self.changes_until_copy = None;
         self.captured_copy
             .take()
-            .map(|tree| Self::new_shared(tree, seed))
+            .map(|tree| Self::new_shared(tree, self.boots, seed))
     }
 
     pub(super) fn tree(&mut self) -> &mut Tree {
@@ -172,6 +174,10 @@ impl Machine {
 
     pub(super) fn process(&self) -> u64 {
         self.process
+    }
+
+    pub(super) fn boots(&self) -> u64 {
+        self.boots
     }
 
     pub(super) fn set_fault(&mut self, fault: Option<Fault>) {
@@ -220,6 +226,7 @@ impl Machine {
 
     pub(super) fn lose_power(&mut self, loss: Loss) {
         self.end_process();
+        self.boots += 1;
         self.tree.lose_power(loss, &mut self.rng);
     }
 
@@ -264,7 +271,7 @@ impl Machine {
         }
 
         match (self.fault, change) {
-            (Some(Fault::Broken), _) => simulated_error(),
+            (Some(Fault::Broken | Fault::Unavailable), _) => simulated_error(),
             (Some(_), Change::Allocate) | (Some(Fault::FullForAllWrites), Change::Overwrite) => {
                 no_space()
             }
@@ -319,7 +326,7 @@ impl Machine {
         let contents = self.tree.contents(inode)?;
         if result.is_ok() {
             contents.sync();
-        } else if !self.has_crashed {
+        } else if !self.has_crashed && self.fault != Some(Fault::Unavailable) {
             contents.fail_sync(&mut self.rng);
         }
         result

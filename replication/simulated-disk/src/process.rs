@@ -164,6 +164,10 @@ impl FileSystem for Process {
         Ok(Arc::new(scratch.open_handle(inode)))
     }
 
+    fn kernel_boot_id(&self) -> Option<String> {
+        Some(self.shared.lock().boots().to_string())
+    }
+
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>> {
         Ok(self.shared.spawn(job))
     }

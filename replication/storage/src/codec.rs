@@ -416,6 +416,7 @@ pub(super) mod tests {
                     compacted,
                     isolates_damage: false,
                     follows_checkpoint: false,
+                    is_by_sole_member: false,
                     is_repair: false,
                     first,
                     records,

@@ -47,6 +47,7 @@ pub mod space;
 pub mod store;
 pub mod tables;
 mod task;
+mod unsynced;
 
 pub use config::{SEGMENT_BYTES, StoreConfig};
 pub use reader::DiskWal;

@@ -6,6 +6,11 @@
 //! | `first`, `last` | The first and last segment numbers |
 //! | `secret` | Source of the segment salts, so that losing a header loses no records |
 //! | `safe` | A [`SafePoint`] |
+//! | `writer` | The [`Writer`] of any unsynced batches |
+//! | `synced`, `synced-segment` | The [`SafePoint`] and last segment when `writer` was set |
+//! | `stale` | 1 if the store may have lost batches |
+//!
+//! The last four exist only once the store has been used without syncs. Every change is synced.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,16 +21,21 @@ use hovercraft_core::storage::{Identity, StorageError};
 
 use super::codec::Payload;
 use super::identity;
-use super::{Safety, codec, record};
+use super::unsynced::Writer;
+use super::{codec, record};
 
 const IDENTITY: &str = "identity";
 const SAFE: &str = "safe";
+const WRITER: &str = "writer";
+const SYNCED: &str = "synced";
+const STALE: &str = "stale";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ManifestKey {
     First,
     Last,
     Secret,
+    SyncedSegment,
 }
 
 impl ManifestKey {
@@ -34,6 +44,7 @@ impl ManifestKey {
             Self::First => "first",
             Self::Last => "last",
             Self::Secret => "secret",
+            Self::SyncedSegment => "synced-segment",
         }
     }
 }
@@ -49,7 +60,6 @@ pub(super) struct SafePoint {
 #[derive(Clone, Debug)]
 pub(super) struct Manifest {
     db: Arc<dyn Database>,
-    safety: Safety,
 }
 
 /// A manifest value: a number and any bytes stored after it.
@@ -59,17 +69,15 @@ struct Value {
 }
 
 impl Manifest {
-    pub(super) fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
+    pub(super) fn open(files: &Files, path: &Path) -> Result<Self, StorageError> {
         Ok(Self {
             db: files.open_database(path)?,
-            safety,
         })
     }
 
     pub(super) fn open_copy(files: &Files, path: &Path) -> Result<Self, StorageError> {
         Ok(Self {
             db: files.copy_database(path)?,
-            safety: Safety::Written,
         })
     }
 
@@ -95,7 +103,7 @@ impl Manifest {
             (ManifestKey::Secret.key(), encode_value(secret, None)),
             (SAFE, encode_value(safe.next, Some(&safe.summary))),
         ])?;
-        self.sync_if_required()
+        self.sync()
     }
 
     pub(super) fn number(&self, key: ManifestKey) -> Result<u64, StorageError> {
@@ -104,10 +112,19 @@ impl Manifest {
     }
 
     pub(super) fn safe_point(&self) -> Result<SafePoint, StorageError> {
+        self.point(SAFE)
+    }
+
+    /// Like the safe point, but never ahead of what a power loss leaves of the WAL.
+    pub(super) fn synced_point(&self) -> Result<SafePoint, StorageError> {
+        self.point(SYNCED)
+    }
+
+    fn point(&self, key: &str) -> Result<SafePoint, StorageError> {
         let Value {
             number: next,
             payload,
-        } = self.get(SAFE)?;
+        } = self.get(key)?;
         let (summary, _) = codec::parse(next, payload)?;
         Ok(SafePoint { next, summary })
     }
@@ -145,7 +162,7 @@ impl Manifest {
 
     pub(super) fn put(&self, key: ManifestKey, number: u64) -> Result<(), StorageError> {
         self.db.put(&[(key.key(), encode_value(number, None))])?;
-        self.sync_if_required()
+        self.sync()
     }
 
     pub(super) fn put_safe_point(
@@ -155,14 +172,50 @@ impl Manifest {
     ) -> Result<(), StorageError> {
         self.db
             .put(&[(SAFE, encode_value(number, Some(summary)))])?;
-        self.sync_if_required()
+        self.sync()
     }
 
-    pub(super) fn sync_if_required(&self) -> Result<(), StorageError> {
-        match self.safety {
-            Safety::Written => Ok(()),
-            Safety::Synced => self.sync(),
+    pub(super) fn writer(&self) -> Result<Writer, StorageError> {
+        self.number_or_zero(WRITER).map(Writer::from_number)
+    }
+
+    pub(super) fn is_stale(&self) -> Result<bool, StorageError> {
+        Ok(self.number_or_zero(STALE)? != 0)
+    }
+
+    fn number_or_zero(&self, key: &str) -> Result<u64, StorageError> {
+        match self.db.get(key)? {
+            Some(_) => Ok(self.get(key)?.number),
+            None => Ok(0),
         }
+    }
+
+    /// Records that batches after the [synced point](Self::synced_point) may be lost.
+    pub(super) fn put_lost(&self) -> Result<(), StorageError> {
+        self.db
+            .put(&[(WRITER, encode_value(Writer::LOST.number(), None))])?;
+        self.sync()
+    }
+
+    /// Atomically records that the WAL ends at `point` in segment `last` and is synced, and who
+    /// writes from there on.
+    pub(super) fn put_synced(
+        &self,
+        point: &SafePoint,
+        last: u64,
+        writer: Writer,
+        is_stale: bool,
+    ) -> Result<(), StorageError> {
+        let point = encode_value(point.next, Some(&point.summary));
+        self.db.put(&[
+            (SAFE, point.clone()),
+            (SYNCED, point),
+            (ManifestKey::Last.key(), encode_value(last, None)),
+            (ManifestKey::SyncedSegment.key(), encode_value(last, None)),
+            (WRITER, encode_value(writer.number(), None)),
+            (STALE, encode_value(is_stale.into(), None)),
+        ])?;
+        self.sync()
     }
 
     pub(super) fn sync(&self) -> Result<(), StorageError> {

@@ -100,8 +100,7 @@ fn write_files(
 
     // Write the snapshot first: after a crash, a node refuses a directory without a WAL, but would
     // start from an empty state given a WAL without a snapshot.
-    let mut snapshot_store =
-        FileSnapshotStore::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
+    let mut snapshot_store = FileSnapshotStore::open(config.files(), &path.join(SNAPSHOTS))?;
     let restored = if has_tables {
         let wanted = SnapshotRequest {
             index: info.index,
@@ -196,7 +195,7 @@ mod tests {
         let path = Path::new("/backups/monday");
         let back_up = |files: &Files| {
             let (mut source, info) = source();
-            let mut snapshot_store = FileSnapshotStore::open(files, path, Safety::Synced)?;
+            let mut snapshot_store = FileSnapshotStore::open(files, path)?;
             snapshot_store.begin(info)?;
             for number in 0..info.chunks() {
                 snapshot_store.receive(&source.read(info.id, number)?.unwrap())?;

@@ -27,9 +27,7 @@ pub struct ExpectedStore {
     /// The state as of the last [write-back](Self::mark_written_back), with all later batches
     /// pending.
     on_disk: Option<Box<Self>>,
-    /// Set when power was lost after an unsynced compaction. A segment's removal may have reached
-    /// the disk without its replacement, so the log may end early.
-    may_be_shorter: bool,
+    has_lost_unsynced: bool,
 }
 
 impl ExpectedStore {
@@ -83,22 +81,27 @@ impl ExpectedStore {
         }));
     }
 
-    /// Takes the expected contents of an unsynced store after a power loss: the last write-back,
-    /// plus possibly a prefix of the later batches.
-    pub fn take_on_disk(&mut self) -> Option<Self> {
-        let mut on_disk = *self.on_disk.take()?;
-        on_disk.pending.extend(self.pending.iter().cloned());
-        on_disk.may_be_shorter = on_disk
-            .pending
-            .iter()
-            .any(|batch| batch.compacted.is_some());
-        Some(on_disk)
+    /// Records that an unsynced store has lost power. It must report that, and still have the last
+    /// write-back, plus possibly a prefix of the later batches.
+    pub fn lose_unsynced(&mut self) {
+        if let Some(mut on_disk) = self.on_disk.take() {
+            on_disk.pending.append(&mut self.pending);
+            *self = *on_disk;
+        }
+        self.has_lost_unsynced = true;
     }
 
-    /// Records that only the pending batches up to `number` survived a crash.
-    pub fn crashed_after(&mut self, number: u64) {
+    /// Returns whether no process has loaded the store since [`Self::lose_unsynced`].
+    pub fn has_lost_unsynced(&self) -> bool {
+        self.has_lost_unsynced
+    }
+
+    /// Records that only the pending batches that were `found` survived a crash.
+    pub fn crashed_after(&mut self, found: &Stored) {
         let pending = std::mem::take(&mut self.pending).into_iter();
-        for batch in pending.take_while(|batch| batch.number <= number) {
+        for mut batch in pending.take_while(|batch| batch.number <= found.number) {
+            // The crash may have come between writing the batch and clearing the verdict.
+            batch.is_by_sole_member &= !found.may_have_lost_writes;
             self.apply(batch);
         }
     }
@@ -112,12 +115,8 @@ impl ExpectedStore {
         wal: &mut dyn Wal,
         is_damaged: bool,
     ) -> Result<(), String> {
-        self.crashed_after(found.number);
-        let may_be_shorter = std::mem::take(&mut self.may_be_shorter);
-        if may_be_shorter && found.number < self.stored.number {
-            self.stored = found.clone();
-            self.wal.truncate(found.log.last() + 1);
-        }
+        self.crashed_after(found);
+        self.stored.may_have_lost_writes |= std::mem::take(&mut self.has_lost_unsynced);
 
         if is_damaged {
             self.stored.peers = found.peers.clone();
@@ -210,6 +209,7 @@ impl ExpectedStore {
         let stored = &mut self.stored;
         let is_truncation = batch.is_truncation();
         stored.number = batch.number;
+        stored.may_have_lost_writes &= !batch.is_by_sole_member;
         stored.hard_state = batch.hard_state.unwrap_or(stored.hard_state);
         for boot_id in batch.boot_ids {
             if !stored.boot_ids.contains(&boot_id) {
@@ -265,7 +265,8 @@ fn summary(stored: &Stored) -> String {
     let start = stored.starts.iter().last();
     format!(
         "batch {number} ({hard_state:?}, {log:?}, {start:?}; boot ids, peers, starts and hashes: \
-         {counts:?})"
+         {counts:?}; may have lost writes: {})",
+        stored.may_have_lost_writes
     )
 }
 

@@ -58,6 +58,7 @@ pub use fabric::nat::Nat;
 pub use fabric::seals::Seals;
 pub use fabric::traffic::{Fates, Sent, Traffic};
 pub use fabric::transit::Transit;
+pub use hovercraft_simulated_disk::Loss;
 pub use node::disk::{DiskMut, Unmounted};
 pub use node::exits::ExitDetectionConfig;
 pub use node::handle::NodeMut;

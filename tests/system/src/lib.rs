@@ -21,7 +21,7 @@ use std::time::Duration;
 
 pub use hovercraft_commands::processes::Process;
 use hovercraft_commands::processes::Role;
-use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use hovercraft_multicast::fan_out::{Group, Interface, PROBE_TIMEOUT};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
@@ -301,6 +301,14 @@ pub fn multicast_works() -> bool {
 pub fn local_config(nodes: usize) -> ClusterConfig {
     let ports = LocalPorts::free(nodes).expect("there are free ports");
     ClusterConfig::local(nodes, &ports)
+}
+
+/// Returns `os`, or `sync` where nodes refuse that, for tests that also run with the fallbacks.
+pub fn cheapest_disk_durability() -> Durability {
+    match hovercraft_platform::machine::kernel_boot_id() {
+        Some(_) => Durability::Os,
+        None => Durability::Sync,
+    }
 }
 
 /// Like [`local_config`], but without multicast.

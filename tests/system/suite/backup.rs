@@ -2,15 +2,16 @@
 
 use std::path::Path;
 
-use hovercraft_config::Durability;
 use serde_json::json;
-use system_tests::{Scratch, Up, book, run, run_book, run_in, unicast_config};
+use system_tests::{
+    Scratch, Up, book, cheapest_disk_durability, run, run_book, run_in, unicast_config,
+};
 
 /// Writes the configuration for a durable cluster with fresh ports and its own data directory.
 fn write_config(nodes: usize, data: &str, to: &str) {
     let mut config = unicast_config(nodes);
     config.group = 77;
-    config.durability = Some(Durability::Os);
+    config.durability = Some(cheapest_disk_durability());
     config.data_dir = Some(data.into());
     std::fs::write(to, config.to_toml()).expect("the file can be written");
 }

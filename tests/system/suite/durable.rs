@@ -6,7 +6,9 @@ use std::path::Path;
 use hovercraft_config::{ClusterConfig, Durability};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
-use system_tests::{Process, Scratch, Up, items, run, signal, unicast_config, until};
+use system_tests::{
+    Process, Scratch, Up, cheapest_disk_durability, items, run, signal, unicast_config, until,
+};
 
 fn start(scratch: &Scratch, more: &[&str]) -> Up {
     Up::start(&[&["--data", &scratch.path("data")], more].concat())
@@ -19,7 +21,7 @@ fn count(up: &Up, expected: u64) {
 #[test]
 #[ignore = "second tier"]
 fn killing_all_nodes_simultaneously_loses_nothing() {
-    for durability in ["sync", "os"] {
+    for durability in ["sync", cheapest_disk_durability().name()] {
         let scratch = Scratch::new();
         let mut visits = 0;
         for _ in 0..3 {
@@ -58,14 +60,14 @@ fn killing_all_nodes_under_load_loses_nothing_with_sync() {
 #[test]
 #[ignore = "second tier"]
 fn killing_all_nodes_under_load_loses_nothing_with_os() {
-    kill_all_nodes_repeatedly(|config| config.durability = Some(Durability::Os));
+    kill_all_nodes_repeatedly(|config| config.durability = Some(cheapest_disk_durability()));
 }
 
 #[test]
 #[ignore = "second tier"]
 fn killing_all_nodes_between_snapshots_loses_nothing() {
     let mut cluster = kill_all_nodes_repeatedly(|config| {
-        config.durability = Some(Durability::Os);
+        config.durability = Some(cheapest_disk_durability());
         // At most 200 entries.
         config.limits.snapshot_bytes = 16_000;
         config.limits.log_entries_max = 4096;
@@ -108,7 +110,7 @@ fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
 /// Starts three nodes under load, and waits until node 1 has applied writes.
 fn written_under_load() -> (Nodes, Load) {
     let mut config = unicast_config(3);
-    config.durability = Some(Durability::Os);
+    config.durability = Some(cheapest_disk_durability());
     config.client.operation_timeout_ms = 600_000;
     let mut cluster = Nodes::new(config);
     cluster.start_each(1..=3);

@@ -160,7 +160,7 @@ fn trusted_backup(rng: &mut SmallRng, config: &ClusterConfig, backup: &Path, to:
 }
 
 fn is_restored(config: &ClusterConfig, (position, meta, state): Contents, to: &Path) -> bool {
-    let open = || FileSnapshotStore::open(&files(), &to.join("trusted"), Safety::Written);
+    let open = || FileSnapshotStore::open(&files(), &to.join("trusted"));
     open()
         .unwrap()
         .put(position.0, position.1, &meta, Box::new(state))
@@ -176,7 +176,7 @@ fn is_restored(config: &ClusterConfig, (position, meta, state): Contents, to: &P
 type Contents = ((u64, u64), Vec<u8>, Vec<u8>);
 
 fn contents(backup: &Path) -> Option<Contents> {
-    let mut snapshot_store = FileSnapshotStore::open(&files(), backup, Safety::Written).ok()?;
+    let mut snapshot_store = FileSnapshotStore::open(&files(), backup).ok()?;
     let mut opened = snapshot_store
         .open(snapshot_store.list().last()?.id)
         .ok()??;

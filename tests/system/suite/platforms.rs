@@ -114,8 +114,15 @@ fn without_linux_http_demands_tokens() {
 }
 
 #[test]
-fn commands_that_need_linux_say_so() {
+fn without_a_kernel_boot_id_durability_os_is_refused() {
     let nodes = three_nodes();
+    let refused = with_fallbacks(&format!("node --id 1 --config {}", nodes.path().display()));
+    assert!(refused.bad(2).contains("boot id"), "{refused:?}");
+}
+
+#[test]
+fn commands_that_need_linux_say_so() {
+    let nodes = Nodes::new(local_config(3));
     let node = format!(
         "node --app redis --id 1 --config {}",
         nodes.path().display()

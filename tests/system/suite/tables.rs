@@ -4,15 +4,14 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use hovercraft_config::Durability;
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
-use system_tests::{Finished, run, unicast_config, until};
+use system_tests::{Finished, cheapest_disk_durability, run, unicast_config, until};
 
 /// Starts three nodes that checkpoint about every 100 entries, under a checked load.
 fn start() -> (Nodes, Load) {
     let mut config = unicast_config(3);
-    config.durability = Some(Durability::Os);
+    config.durability = Some(cheapest_disk_durability());
     config.limits.snapshot_bytes = 320_000;
     config.client.operation_timeout_ms = 600_000;
     let mut cluster = Nodes::new(config);

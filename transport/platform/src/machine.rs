@@ -2,6 +2,7 @@
 
 use std::ffi::CStr;
 use std::io;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Returns the time since boot.
@@ -11,6 +12,25 @@ pub fn uptime() -> Duration {
     prefer_linux!(machine::uptime());
     // On macOS this clock keeps running during suspend.
     crate::read_clock(libc::CLOCK_MONOTONIC)
+}
+
+/// Returns the id that the kernel chose when it booted, or `None` if the system doesn't report one.
+pub fn kernel_boot_id() -> Option<&'static str> {
+    // Cached, so that a process that runs out of file descriptors still knows it.
+    static ID: OnceLock<String> = OnceLock::new();
+    if let Some(id) = ID.get() {
+        return Some(id);
+    }
+    let id = read_kernel_boot_id().filter(|id| !id.trim().is_empty())?;
+    Some(ID.get_or_init(|| id.trim().to_owned()))
+}
+
+fn read_kernel_boot_id() -> Option<String> {
+    prefer_linux!(machine::kernel_boot_id());
+    #[cfg(target_os = "macos")]
+    return crate::macos::kernel_boot_id();
+    #[cfg(not(target_os = "macos"))]
+    return None;
 }
 
 /// Reads the clock behind [`std::time::Instant`] in nanoseconds, at half the cost.

@@ -1,6 +1,6 @@
 //! Tests on Linux don't cover this module.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -35,6 +35,24 @@ pub(crate) fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io:
         })?;
     }
     Ok(())
+}
+
+pub(crate) fn kernel_boot_id() -> Option<String> {
+    let mut id = [0_u8; 64];
+    let mut len = id.len();
+    // SAFETY: the name is NUL-terminated, and the kernel writes at most `len` bytes to `id`.
+    let result = unsafe {
+        libc::sysctlbyname(
+            c"kern.bootsessionuuid".as_ptr(),
+            id.as_mut_ptr().cast(),
+            &raw mut len,
+            std::ptr::null_mut(),
+            0,
+        )
+    };
+    check(result).ok()?;
+    let id = CStr::from_bytes_until_nul(&id).ok()?;
+    Some(id.to_string_lossy().into_owned())
 }
 
 pub(crate) fn hidden_access(path: &Path, access: Access) -> Option<&'static str> {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use hovercraft::client::ClientOptions;
 use hovercraft_control::admin::{BackupError, Operator};
 use hovercraft_core::snapshot::{CHUNK_LEN, SnapshotStore as _};
+use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
-use hovercraft_runtime::storage::{Safety, files};
 
 use crate::service::skip_to_rdb;
 
@@ -42,7 +42,7 @@ impl Export {
             ))
         };
         let mut snapshot_store =
-            FileSnapshotStore::open(&files(), directory, Safety::Written).map_err(storage_error)?;
+            FileSnapshotStore::open(&files(), directory).map_err(storage_error)?;
 
         let report_bytes =
             |copied, total| progress(copied * CHUNK_LEN as u64, total * CHUNK_LEN as u64);

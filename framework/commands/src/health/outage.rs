@@ -143,7 +143,7 @@ pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {
 }
 
 fn can_vote(report: &StatusReport) -> bool {
-    !report.is_waiting() && report.damage.is_none()
+    !report.is_waiting() && report.damage.is_none() && !report.is_stale
 }
 
 /// Advises how to regain a majority of `voters`. The last resort is a backup, or recovery from the
@@ -171,6 +171,18 @@ fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String 
         ),
         None => RESTORE.to_owned(),
     };
+
+    // Stale voters need a leader to rejoin, so starting the missing ones may not help.
+    let is_stale_voter = |report: &&&StatusReport| report.is_stale && voters.contains(&report.node);
+    let stale = reports.iter().filter(is_stale_voter).count();
+    if 2 * stale >= voters.len() {
+        return format!(
+            "{stale} of {} voters have stale stores, so no leader can be elected. Start any node \
+             that is down, because it may have a longer log. Copy the data directories, and then \
+             {last_resort}.",
+            voters.len()
+        );
+    }
 
     let is_missing = |id: &u32| {
         reports
@@ -251,6 +263,20 @@ mod tests {
             one_down.todo.starts_with("Read the logs of the missing")
                 && one_down.what.contains("n3 does not answer")
         );
+    }
+
+    #[test]
+    fn recovery_is_the_only_remedy_once_half_of_the_voters_are_stale() {
+        let stale = |node, last| StatusReport {
+            is_stale: true,
+            ..intact(node, last)
+        };
+        let two = outage(&[&stale(1, 7), &stale(2, 9), &intact(3, 8)], &[]).unwrap();
+        assert!(two.what.contains("1 of 3 voters answer with their data"));
+        assert!(two.todo.contains("stale stores") && two.todo.contains("cluster recover 2"));
+
+        let one = outage(&[&stale(1, 7), &intact(3, 8)], &[2]).unwrap();
+        assert!(one.todo.starts_with("Read the logs of the missing"));
     }
 
     #[test]

@@ -177,7 +177,9 @@ impl fmt::Display for NodeErrorKind {
 
 fn kind_of_start(error: &StartError) -> NodeErrorKind {
     match error {
-        StartError::Config(_) | StartError::Setup(SetupError::Unknown(_)) => NodeErrorKind::Config,
+        StartError::Config(_)
+        | StartError::NoKernelBootId
+        | StartError::Setup(SetupError::Unknown(_)) => NodeErrorKind::Config,
         StartError::Types(_) | StartError::Incompatible(_) | StartError::Data(_) => {
             NodeErrorKind::Incompatible
         }

@@ -14,6 +14,7 @@ use hovercraft_config::{ClusterConfig, Durability, NodeEntry, trusted};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{Machine, Versions};
 use hovercraft_core::storage::{StorageError, io_error_in};
+use hovercraft_platform::machine::kernel_boot_id;
 use hovercraft_runtime::node::{Stamp, StartError};
 use hovercraft_runtime::storage::data_in;
 use hovercraft_storage::snapshot_store::SNAPSHOT_SUFFIX;
@@ -26,6 +27,9 @@ pub(super) fn validated_entry(
 ) -> Result<NodeEntry, StartError> {
     config.validate()?;
     config.check_node_host_name(node)?;
+    if config.durability() == Durability::Os && kernel_boot_id().is_none() {
+        return Err(StartError::NoKernelBootId);
+    }
     let entry = config
         .entry(node)
         .ok_or_else(|| config.no_such_node(node))?;

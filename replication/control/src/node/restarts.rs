@@ -66,9 +66,11 @@ impl RestartPolicy {
             .retain(|at| now.since(*at) < REPAIR_WINDOW);
 
         match error {
-            RunError::Stopped(StopReason::StaleStore { .. }) => RestartDecision::Recover(
-                "the store is stale, so the node is restarting to join as a new member",
-            ),
+            RunError::Stopped(StopReason::StaleStore { .. } | StopReason::Unsynced { .. }) => {
+                RestartDecision::Recover(
+                    "the store is stale, so the node is restarting to join as a new member",
+                )
+            }
             RunError::Stopped(StopReason::OtherIncarnation { .. })
                 if self.durability != Durability::Memory =>
             {

@@ -7,7 +7,7 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_storage::directory::SNAPSHOTS;
 use hovercraft_storage::restore::{RestoreError, has_data};
 
-use hovercraft_config::{ClusterConfig, ConfigError, Durability};
+use hovercraft_config::{ClusterConfig, ConfigError};
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{
     self, DiskTooSmall, NoEngines, Safety, Tables, check_disk_size, files, store_config,
@@ -103,11 +103,6 @@ pub fn restore(
 ) -> Result<SnapshotInfo, RestoreNodeError> {
     check_restore(config, node)?;
     let path = config.node_dir(node)?;
-    let safety = if config.durability() == Durability::Os {
-        Safety::Written
-    } else {
-        Safety::Synced
-    };
     let group = GroupId(config.group);
 
     if backup.list().len() > 1 {
@@ -121,7 +116,7 @@ pub fn restore(
     let backup = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
 
     let membership = config.initial_membership();
-    let store = store_config(safety);
+    let store = store_config(Safety::Synced);
     let engines = storage::engines()?;
     let tables = |directory: &Path| Tables::files(engines, directory, &Default::default(), false);
     let restored = hovercraft_storage::restore::restore(

@@ -129,6 +129,10 @@ impl Parts {
             out,
         };
 
+        // An incomplete log may be missing later members.
+        if is_log_complete {
+            parts.peers.continue_if_alone(&mut parts.replica);
+        }
         for info in &stored.damaged_snapshots {
             parts.snapshots.replace_damaged(*info, &mut parts.out);
         }

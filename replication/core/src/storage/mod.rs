@@ -103,6 +103,10 @@ pub struct Persist {
     /// Hints that a checkpoint was just taken, so the storage may index the earlier records to
     /// avoid reading them at startup. Not stored.
     pub follows_checkpoint: bool,
+    /// Set when the node becomes or stops being its group's only member, or continues as such after
+    /// a possible loss. The storage must sync everything up to this batch, whatever its policy, and
+    /// then clear [`Stored::may_have_lost_writes`]. Not stored.
+    pub is_by_sole_member: bool,
     /// Whether the batch rewrites lost records, without changing any term or removing any record. A
     /// repair without records instead truncates the log at `first`.
     pub is_repair: bool,
@@ -140,6 +144,10 @@ pub struct Stored {
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
     /// Newer snapshots that are unreadable.
     pub damaged_snapshots: Vec<SnapshotInfo>,
+    /// Whether batches that were reported as persisted may be missing, because they weren't synced
+    /// when the machine stopped or a sync failed. Stays set across restarts; see
+    /// [`Persist::is_by_sole_member`].
+    pub may_have_lost_writes: bool,
 }
 
 impl Stored {

@@ -40,7 +40,7 @@ pub(super) fn load(
     };
 
     let path = config.node_dir(node)?.join(SNAPSHOTS);
-    let mut snapshot_store = FileSnapshotStore::open(wal.files(), &path, wal.safety())?;
+    let mut snapshot_store = FileSnapshotStore::open(wal.files(), &path)?;
     let tables = Tables::open(&path, wal.identity().boot_id, config.limits.cache_bytes())?;
     load_newest(&mut snapshot_store, tables.store(), &mut stored)?;
     free_at_start(&mut wal, &mut snapshot_store, tables.store(), &mut stored)?;

@@ -25,6 +25,13 @@ pub enum StartError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
+    /// With durability `os`, the node couldn't tell a power loss from a crash of its process.
+    #[error(
+        "durability = \"os\" needs the kernel's boot id to detect a power loss, but this system \
+         reports none; set durability = \"sync\" or, on Linux, make \
+         /proc/sys/kernel/random/boot_id readable"
+    )]
+    NoKernelBootId,
     /// The key file is unusable.
     #[error(transparent)]
     Key(#[from] KeyError),

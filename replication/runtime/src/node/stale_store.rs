@@ -5,6 +5,9 @@
 //! proved. It's removed when the node rejoins as a new member, or when an operator accepts the
 //! stale data. See docs/internals/protocol/restart.md.
 //!
+//! A store that may have lost unsynced writes remembers that itself. The marker then only tells the
+//! next start to ask for a new identity.
+//!
 //! Damaged data is marked only while the node is moving it aside. If the node crashes halfway
 //! through, the marker keeps the next process from using the files that remain.
 
@@ -27,6 +30,7 @@ const MARKER_FILE: &str = ".old-copy";
 const DAMAGED: &str = "damaged";
 
 const SUPERSEDED: &str = "superseded";
+const UNSYNCED: &str = "unsynced";
 
 /// Keeps a running node's marker file in sync with what its core knows.
 pub(crate) struct StaleStoreMark {
@@ -70,17 +74,23 @@ impl StaleStoreMark {
 /// Marks the store in `directory` as stale, with a line for [`read`] and one for operators.
 fn mark_stale(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
     let (evidence, finding) = match proof {
-        StaleStore::RolledBack { stored, .. } => {
-            (stored.to_string(), format!("had stored batch {stored}"))
-        }
-        StaleStore::Superseded { .. } => (SUPERSEDED.to_owned(), "has a successor".to_owned()),
+        StaleStore::RolledBack { by, stored } => (
+            format!("{} {stored}", by.0),
+            format!("node {by} knows that {me:?} had stored batch {stored}"),
+        ),
+        StaleStore::Superseded { by } => (
+            format!("{} {SUPERSEDED}", by.0),
+            format!("node {by} knows that {me:?} has a successor"),
+        ),
+        StaleStore::Unsynced => (
+            UNSYNCED.to_owned(),
+            format!("{me:?} may have lost unsynced writes"),
+        ),
     };
-    let witness = proof.witness();
     let text = format!(
-        "{} {} {evidence}\nThe store in this directory is stale: node {witness} knows that {me:?} \
-         {finding}. The node joins its group as a new member, and keeps this data aside.",
+        "{} {evidence}\nThe store in this directory is stale: {finding}. The node joins its group \
+         as a new member, and keeps this data aside.",
         me.incarnation().0,
-        witness.0,
     );
     write_marker(directory, &text)
 }
@@ -121,13 +131,14 @@ pub fn read(directory: &Path) -> Result<Option<Mark>, StorageError> {
         .ok_or_else(damaged)
 }
 
-/// Parses the first line of a marker: `INCARNATION damaged`, `INCARNATION WITNESS superseded` or
-/// `INCARNATION WITNESS BATCH`.
+/// Parses the first line of a marker: `INCARNATION damaged`, `INCARNATION unsynced`,
+/// `INCARNATION WITNESS superseded` or `INCARNATION WITNESS BATCH`.
 fn parse_mark(text: &str) -> Option<Mark> {
     let mut fields = text.lines().next()?.split(' ');
     let incarnation = Incarnation(fields.next()?.parse().ok()?);
     let by = match fields.next()? {
         DAMAGED => return Some(Mark::damaged(incarnation)),
+        UNSYNCED => return Some(Mark::stale(incarnation, StaleStore::Unsynced)),
         witness => NodeId(witness.parse().ok()?),
     };
 
@@ -201,6 +212,7 @@ mod tests {
                 stored: 40,
             },
             StaleStore::Superseded { by: NodeId(3) },
+            StaleStore::Unsynced,
         ] {
             mark_stale(&directory, MemberId::new(NodeId(1), Incarnation(2)), proof).unwrap();
             assert_eq!(

@@ -128,6 +128,10 @@ impl FileSystem for OsFileSystem {
         engines()?.copy_database(directory)
     }
 
+    fn kernel_boot_id(&self) -> Option<String> {
+        hovercraft_platform::machine::kernel_boot_id().map(str::to_owned)
+    }
+
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>> {
         let thread = thread::Builder::new().name("wal".to_owned()).spawn(job)?;
         Ok(Box::new(Thread(thread)))

@@ -1,4 +1,6 @@
 //! A directory with one file per snapshot, each written as `*.part` and then renamed.
+//!
+//! Snapshots are synced with any durability, because the log that they cover gets deleted.
 
 pub(crate) mod format;
 #[cfg(test)]
@@ -40,7 +42,6 @@ pub const RECEIVING: &str = "receiving.part";
 pub struct FileSnapshotStore {
     files: Files,
     path: PathBuf,
-    safety: Safety,
     snapshots: Vec<SnapshotInfo>,
     /// Files with a bad name, header or trailer. Kept until the node has another state to rely on.
     damaged: Vec<String>,
@@ -69,8 +70,8 @@ impl FileSnapshotStore {
     /// Files with a bad name, header or trailer are logged and skipped, until the next snapshot or
     /// [`remove_before`](SnapshotStore::remove_before) deletes them. Chunks are verified only when
     /// read. A snapshot from a newer release is an error.
-    pub fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
-        Self::open_removing(&[TAKING_FILE, RECEIVING], files, path, safety)
+    pub fn open(files: &Files, path: &Path) -> Result<Self, StorageError> {
+        Self::open_removing(&[TAKING_FILE, RECEIVING], files, path)
     }
 
     /// Opens the store after deleting the temporary files named in `unfinished`.
@@ -78,9 +79,8 @@ impl FileSnapshotStore {
         unfinished: &[&str],
         files: &Files,
         path: &Path,
-        safety: Safety,
     ) -> Result<Self, StorageError> {
-        create_directory(files, path, safety)?;
+        create_directory(files, path, Safety::Synced)?;
         files.check_trusted(path)?;
 
         let mut kept = Vec::new();
@@ -102,7 +102,7 @@ impl FileSnapshotStore {
 
         let snapshot_store = Self {
             damaged,
-            ..Self::new(files, path, safety, kept)
+            ..Self::new(files, path, kept)
         };
         // A killed process may have renamed a snapshot without syncing the directory, and we are
         // about to rely on it when compacting the WAL.
@@ -129,7 +129,7 @@ impl FileSnapshotStore {
         } else {
             &[TAKING_FILE, RECEIVING]
         };
-        let snapshot_store = Self::open_removing(unfinished, files, path, Safety::Synced)?;
+        let snapshot_store = Self::open_removing(unfinished, files, path)?;
 
         Ok(Self {
             damaged: Vec::new(),
@@ -175,15 +175,14 @@ impl FileSnapshotStore {
         let kept = names
             .map(|name| identify_named(files, &directory.join(name)))
             .collect::<Result<_, _>>()?;
-        Ok(Self::new(files, directory, Safety::Written, kept))
+        Ok(Self::new(files, directory, kept))
     }
 
-    fn new(files: &Files, path: &Path, safety: Safety, mut kept: Vec<SnapshotInfo>) -> Self {
+    fn new(files: &Files, path: &Path, mut kept: Vec<SnapshotInfo>) -> Self {
         kept.sort_by_key(|info| (info.index, info.id));
         Self {
             files: Arc::clone(files),
             path: path.to_owned(),
-            safety,
             snapshots: kept,
             damaged: Vec::new(),
             last_read: None,
@@ -226,7 +225,7 @@ impl FileSnapshotStore {
         file: &dyn File,
         info: SnapshotInfo,
     ) -> Result<(), StorageError> {
-        if self.safety == Safety::Synced && !mutated!(SnapshotRenamedUnsynced) {
+        if !mutated!(SnapshotRenamedUnsynced) {
             file.sync_all().map_err(io_error)?;
         }
 
@@ -260,11 +259,7 @@ impl FileSnapshotStore {
     }
 
     fn sync_directory(&self) -> Result<(), StorageError> {
-        if self.safety == Safety::Synced {
-            self.files.sync_directory(&self.path)
-        } else {
-            Ok(())
-        }
+        self.files.sync_directory(&self.path)
     }
 
     fn create(&self, name: &str) -> Result<Box<dyn File>, StorageError> {

@@ -9,8 +9,8 @@ use hovercraft_core::storage::{StorageError, io_error};
 use super::format::SLOT_LEN;
 use crate::space::check_growth;
 
-/// Bytes between syncs, regardless of the sync policy. A sync waits for all dirty data on the file
-/// system, so the WAL would otherwise stall behind a whole snapshot.
+/// Bytes between syncs. A sync waits for all dirty data on the file system, so the WAL would
+/// otherwise stall behind a whole snapshot.
 pub(super) const SYNC_INTERVAL_BYTES: usize = 256 << 10;
 const BUFFER_LEN: usize = 64 << 10;
 

@@ -9,9 +9,9 @@
 //! has compacted all its entries. A batch marked `isolates_damage` opens a new segment, so that a
 //! corrupt segment can be deleted.
 //!
-//! A segment is synced before it is added to the manifest, and removed from the manifest before it
-//! is deleted. If a listed segment has no file, or there is a gap between batches, the store must
-//! therefore be corrupt.
+//! A segment is persisted before it is added to the manifest, and removed from the manifest before
+//! it is deleted. If a listed segment has no file, or there is a gap between batches, the store
+//! must therefore be corrupt.
 //!
 //! # Corruption
 //! When loading finds a corrupt batch, it skips the batch and learns from the next record which
@@ -29,6 +29,12 @@
 //!
 //! The safety marker isn't synced, so a power loss can lose it. In that case, corruption of the
 //! last batches looks like an interrupted write until the next startup or idle period.
+//!
+//! # Without syncs
+//! With [`Safety::Written`], the WAL is synced only when it is loaded or closed, before segments
+//! are removed, and for a batch that demands it. A power loss can leave gaps anywhere in the rest,
+//! whatever the markers say. Loading then ends the WAL at the first such gap, and reports
+//! [`Stored::may_have_lost_writes`].
 
 #[cfg(test)]
 mod tests;
@@ -60,6 +66,7 @@ use crate::record::{self, RECORD_HEADER_LEN, SAFETY_MARKER, SEGMENT_HEADER_LEN, 
 use crate::replay::{Replay, Replayed};
 use crate::segment::{self, Segment};
 use crate::task::Task;
+use crate::unsynced::{Writer, last_reached_segment, sync_segments};
 use crate::{DiskWal, Safety, StoreConfig, high_water, space};
 
 const FIRST_SEGMENT: u64 = 1;
@@ -95,6 +102,9 @@ pub struct DiskStorage {
     /// The value of `persisted_before` that the WAL records, which may lag.
     wal_persisted_before: u64,
     has_failed: bool,
+    /// As recorded in the manifest.
+    writer: Writer,
+    may_have_lost_writes: bool,
     contents: Contents,
     /// Offset at which a recent revision must be repeated in a summary.
     summary_due: Option<u64>,
@@ -123,7 +133,6 @@ struct WalEnd {
     manifest_persisted_before: u64,
     unlisted_segments: Vec<u64>,
     has_bookmark: bool,
-    has_gap: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -143,7 +152,7 @@ impl DiskStorage {
         Self::open_with(path, group, node, config, |manifest| {
             space::release_spare(config.files(), path, config.segment_bytes())?;
             space::release_ballast(config.files(), path)?;
-            Manifest::open(config.files(), manifest, config.safety())
+            Manifest::open(config.files(), manifest)
         })
     }
 
@@ -192,11 +201,7 @@ impl DiskStorage {
         };
 
         store.replay_wal()?;
-        Ok(Some((
-            store.identity.clone(),
-            store.contents.stored().clone(),
-            store.wal(),
-        )))
+        Ok(Some((store.identity.clone(), store.loaded(), store.wal())))
     }
 
     /// Opens the store, or returns `None` if the directory is unused or its creation was
@@ -286,12 +291,11 @@ impl DiskStorage {
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
         let files = config.files();
-        let safety = config.safety();
         // Sync regardless of the policy, or a power loss could take the whole directory.
         create_directory(files, path, Safety::Synced)?;
         let lock = lock(files, path)?;
 
-        let manifest = Manifest::open(files, &manifest_path(path), safety)?;
+        let manifest = Manifest::open(files, &manifest_path(path))?;
         // A segment without the manifest's directory would count as corruption.
         files.sync_directory(path)?;
 
@@ -305,7 +309,11 @@ impl DiskStorage {
         }
 
         store.new_segment(FIRST_SEGMENT)?;
-        files.sync_directory(path)?;
+        if config.safety() == Safety::Written {
+            sync_segments(files, path, &store.manifest, FIRST_SEGMENT..=FIRST_SEGMENT)?;
+        } else {
+            files.sync_directory(path)?;
+        }
 
         let safe_point = SafePoint {
             next: store.next_batch,
@@ -325,13 +333,31 @@ impl DiskStorage {
     fn replay_wal(&mut self) -> Result<WalEnd, StorageError> {
         assert!(self.current.is_none(), "a store is loaded only once");
         let first = self.manifest.number(ManifestKey::First)?;
-        let last = self.manifest.number(ManifestKey::Last)?;
-        let safe_point = self.manifest.safe_point()?;
+        let last_listed = self.manifest.number(ManifestKey::Last)?;
         self.salt_secret = self.manifest.number(ManifestKey::Secret)?;
+        self.writer = self.manifest.writer()?;
+
+        // The safe point, the bookmark and the markers may all have reached the disk without the
+        // batches that they vouch for, so a WAL that has lost its page cache ignores them.
+        let has_lost_cache = self.writer.is_gone(self.files());
+        self.may_have_lost_writes = has_lost_cache || self.manifest.is_stale()?;
+        let (last, safe_point) = if has_lost_cache {
+            let boot_id = self.identity.boot_id;
+            let listed = first..=last_listed;
+            let last =
+                last_reached_segment(self.files(), &self.path, &self.manifest, boot_id, listed)?;
+            (last, self.manifest.synced_point()?)
+        } else {
+            (last_listed, self.manifest.safe_point()?)
+        };
 
         let safe = safe_point.next;
         let mut replay = Replay::new(safe_point);
-        let bookmarked = self.resume_from_bookmark(first..=last, &mut replay);
+        let bookmarked = if has_lost_cache {
+            None
+        } else {
+            self.resume_from_bookmark(first..=last, &mut replay)
+        };
         for number in bookmarked.map_or(first, |extent| extent.header.number)..last {
             self.replay_sealed_segment(number, bookmarked, &mut replay)?;
         }
@@ -356,9 +382,10 @@ impl DiskStorage {
 
         // If the replay stopped short of a persisted batch, continue past the corruption. The first
         // batch always counts, because it is persisted before the segment is listed.
-        let known_safe = safe
-            .max(header.first_batch + 1)
-            .max(remainder.claimed_persisted_before);
+        let mut known_safe = safe.max(header.first_batch + 1);
+        if !has_lost_cache {
+            known_safe = known_safe.max(remainder.claimed_persisted_before);
+        }
         let has_gap = guard!(
             "wal-safe-batch-missing-at-end",
             known_safe > replay.next_batch()
@@ -374,7 +401,8 @@ impl DiskStorage {
         let has_record_header = tail.record_end(header.salt)? > end;
         let has_invalid_record =
             !tail.is_header_blank()? && tail.read_record_if(header.salt, |_| true)?.is_none();
-        let unlisted = self.find_unlisted_segments(first, last)?;
+        let mut unlisted = self.find_unlisted_segments(first, last_listed)?;
+        unlisted.extend(last + 1..=last_listed);
 
         let Replayed {
             contents,
@@ -396,7 +424,8 @@ impl DiskStorage {
             _ => end,
         };
         let has_dropped_batch = remainder.batches_end > self.next_batch;
-        let leftover = if guard!("wal-whole-batch-behind-end", has_dropped_batch) {
+        let leftover = if guard!("wal-whole-batch-behind-end", has_dropped_batch) || has_lost_cache
+        {
             u64::MAX
         } else {
             headers_end - end
@@ -410,7 +439,6 @@ impl DiskStorage {
             manifest_persisted_before: safe,
             unlisted_segments: unlisted,
             has_bookmark: bookmarked.is_some(),
-            has_gap,
         })
     }
 
@@ -463,7 +491,7 @@ impl DiskStorage {
             return None;
         }
 
-        // Without syncs, a power loss may keep the bookmark but lose the batches before it.
+        // The bookmark is of no use if the disk has lost the batch that it follows.
         let offsets = bookmark.last_batch_offset..end;
         let mut cursor = Cursor::open(self.files(), &self.path, header.number, offsets).ok()?;
         let is_bookmarked_batch =
@@ -509,7 +537,9 @@ impl DiskStorage {
             opened => opened?,
         };
 
-        if self.safety() == Safety::Synced && !mutated!(LoadedWalUnsynced) {
+        // If the last process didn't sync, the cache holds acknowledged batches, which `recover`
+        // takes care of.
+        if self.is_always_synced() && !mutated!(LoadedWalUnsynced) {
             // A killed process may have left batches only in the page cache, and we are about to
             // rely on them.
             cursor.file().sync_all().map_err(io_error)?;
@@ -572,6 +602,10 @@ impl DiskStorage {
             {
                 continue;
             }
+            // Skipping a corrupt batch must not also skip one that a power loss has taken.
+            if position > next.max(safe) && self.writer.is_gone(self.files()) {
+                return Ok(end);
+            }
             let payload = record.payload()?;
             let offsets = cursor.offset() - len..cursor.offset();
 
@@ -606,8 +640,21 @@ impl DiskStorage {
             manifest_persisted_before: safe,
             unlisted_segments: unlisted,
             has_bookmark,
-            has_gap,
         } = self.replay_wal()?;
+
+        if self.writer.is_gone(self.files()) {
+            // Store the verdict before changing the WAL, so that it holds under any boot id.
+            self.manifest.put_lost()?;
+            tracing::warn!(
+                last = self.log().last(),
+                "the store had unsynced writes (durability `os`) when its machine stopped or a \
+                 sync failed, so it is stale. Unless this node is its group's only member, it will \
+                 not vote, and will rejoin as a new member when it hears a leader"
+            );
+        }
+        if !self.is_always_synced() {
+            self.sync_segments()?;
+        }
 
         // A stale bookmark may cover lost batches, whose numbers and offsets we will reuse.
         if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
@@ -622,18 +669,8 @@ impl DiskStorage {
         }
 
         // Sync the manifest before overwriting the safety marker, which may be the only copy of a
-        // corrupt vote, and before removing segments that an older manifest lists. Without syncs,
-        // do so only after corruption, since the manifest refers to batches that may not be on
-        // disk.
-        if has_gap {
-            self.manifest.sync()?;
-        } else {
-            self.manifest.sync_if_required()?;
-        }
-        guard!(
-            "wal-recovery-unsynced",
-            has_gap && self.safety() == Safety::Written
-        );
+        // corrupt vote, and before removing segments that an older manifest lists.
+        self.manifest.sync()?;
         self.note_manifest_is_current();
 
         self.index.force_next_seek_point();
@@ -665,15 +702,27 @@ impl DiskStorage {
         // Without syncs, a power loss may undo the spare's rename but keep the batches written to
         // it, which would carry the salt of a future segment.
         remove_file(self.files(), &spare_path(&self.path))?;
-        if self.safety() == Safety::Synced {
-            self.files().sync_directory(&manifest_path(&self.path))?;
-        }
+        self.files().sync_directory(&manifest_path(&self.path))?;
         // A power loss must not bring back the removed files either.
         self.files().sync_directory(&self.path)?;
 
+        if !self.is_always_synced() {
+            self.record_synced(match self.safety() {
+                Safety::Written => Writer::current(self.files())?,
+                Safety::Synced => Writer::NONE,
+            })?;
+        }
+
         self.current = Some(current);
         space::restore_ballast(self.files(), &self.path);
-        Ok(self.contents.stored().clone())
+        Ok(self.loaded())
+    }
+
+    fn loaded(&self) -> Stored {
+        Stored {
+            may_have_lost_writes: self.may_have_lost_writes,
+            ..self.contents.stored().clone()
+        }
     }
 
     /// Whether the last segment holds a batch that we haven't loaded, at or after `at`.
@@ -738,6 +787,8 @@ impl DiskStorage {
             persisted_before: 0,
             wal_persisted_before: 0,
             has_failed: false,
+            writer: Writer::NONE,
+            may_have_lost_writes: false,
             contents: Contents::default(),
             summary_due: None,
             last_revision_end: 0,
@@ -808,6 +859,45 @@ impl DiskStorage {
             .put_safe_point(self.persisted_before, &self.contents.summary(false))
     }
 
+    /// Whether every persisted batch is synced, including those of earlier processes.
+    fn is_always_synced(&self) -> bool {
+        self.safety() == Safety::Synced && self.writer == Writer::NONE
+    }
+
+    fn segments(&self) -> RangeInclusive<u64> {
+        let last = self.current_segment_number;
+        self.sealed.front().map_or(last, |sealed| sealed.number)..=last
+    }
+
+    fn sync_segments(&mut self) -> Result<(), StorageError> {
+        // A removal syncs too, and the OS reports a failure only once.
+        await_removal(self.removal_task.take())?;
+        sync_segments(self.files(), &self.path, &self.manifest, self.segments())
+    }
+
+    /// Records who writes from now on. All batches must be synced.
+    fn record_synced(&mut self, writer: Writer) -> Result<(), StorageError> {
+        let point = SafePoint {
+            next: self.next_batch,
+            summary: self.contents.summary(false),
+        };
+        self.writer = writer;
+        self.note_manifest_is_current();
+        self.manifest.put_synced(
+            &point,
+            self.current_segment_number,
+            writer,
+            self.may_have_lost_writes,
+        )
+    }
+
+    /// Syncs all batches regardless of the policy, and records who writes from now on.
+    fn sync_to_disk(&mut self, writer: Writer) -> Result<(), StorageError> {
+        self.sync_all()?;
+        self.sync_segments()?;
+        self.record_synced(writer)
+    }
+
     fn note_manifest_is_current(&mut self) {
         self.manifest_revision = self.contents.position().revision;
         self.manifest_persisted_before = self.persisted_before;
@@ -854,8 +944,8 @@ impl DiskStorage {
     /// Records the end of the WAL in the manifest, where it survives the loss of the WAL's last
     /// page.
     ///
-    /// Without syncs, only revisions are recorded. The manifest then reaches the disk before the
-    /// WAL, so recording every batch would make each power loss look like corruption.
+    /// Without syncs, only revisions are recorded, so that an occasional write doesn't wait for the
+    /// manifest's sync.
     fn record_end(&mut self) -> Result<(), StorageError> {
         let has_new_revision = self.manifest_revision != self.contents.position().revision;
         let has_new_batches = self.safety() == Safety::Synced
@@ -1017,10 +1107,8 @@ impl DiskStorage {
             .map(|sealed| sealed.number)
             .collect();
         self.index.remove_segments(count);
-        let first = self
-            .sealed
-            .front()
-            .map_or(self.current_segment_number, |sealed| sealed.number);
+        let remaining = self.segments();
+        let first = *remaining.start();
         verify!(
             self.index
                 .index()
@@ -1036,6 +1124,10 @@ impl DiskStorage {
         let config = self.config.clone();
         let removal = move || {
             await_removal(previous_removal)?;
+            // Otherwise a power loss could leave no segment to load.
+            if config.safety() == Safety::Written {
+                sync_segments(config.files(), &path, &manifest, remaining)?;
+            }
             remove_segments(&path, &manifest, &numbers, &config)
         };
         self.removal_task = Some(Task::spawn(self.files(), removal)?);
@@ -1127,6 +1219,10 @@ impl DiskStorage {
         if batch.follows_checkpoint || self.bookmark_due.is_some() {
             self.bookmark_due = Some(offset);
         }
+        if batch.is_by_sole_member && (self.may_have_lost_writes || !self.is_always_synced()) {
+            self.may_have_lost_writes = false;
+            self.sync_to_disk(self.writer)?;
+        }
         self.preallocate_next_segment()
     }
 
@@ -1217,7 +1313,11 @@ impl Drop for DiskStorage {
             && !guard!("wal-close-after-failure", self.has_failed)
         {
             // Failure leaves the same state as a crash.
-            let closed = self.sync().and_then(|()| self.record_safe_point());
+            let closed = match self.safety() {
+                Safety::Synced => self.sync().and_then(|()| self.record_safe_point()),
+                // Snapshots and tables are always synced, so only the WAL is left.
+                Safety::Written => self.sync_to_disk(Writer::NONE),
+            };
             if let Err(error) = closed {
                 tracing::warn!(
                     %error,

@@ -25,15 +25,11 @@ use crate::World;
 use crate::checkers::Violation;
 use crate::swarm::options::{Fault, FaultKind, Options, REPLACEABLE_MIN};
 use crate::swarm::terminal::{Purpose, SHORT_TIMEOUT, Terminal, UNLIMITED};
-use crate::world::{DataCopy, Launch, Unmounted};
+use crate::world::{DataCopy, Launch, Loss, Unmounted};
 
 const STEP_INTERVAL: Duration = Duration::from_millis(2);
 
 const REJECTION_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// How long a power loss waits for all peers to record a later write batch from the node. Followers
-/// only report batches every 100 ms, so this often outlasts the fault phase.
-const WITNESS_TIMEOUT: Duration = Duration::from_millis(400);
 
 const ANNOUNCED_JOIN_SHARE: f64 = 0.5;
 
@@ -53,7 +49,7 @@ pub struct Operator {
     /// has arrived.
     pending_changes: BTreeMap<u16, Instant>,
     machine_failures: usize,
-    /// The old data for [`Task::KeepCopy`], or `None` if it simulates a power loss.
+    /// The old data for [`Task::KeepCopy`].
     saved_copy: Option<DataCopy>,
     unmounted: Option<Unmounted>,
     returns_volumes: bool,
@@ -76,9 +72,8 @@ enum Task {
         id: u16,
         batch: u64,
         epoch: u64,
-        until: Instant,
     },
-    /// Waits for the group to replace the member whose data was rolled back.
+    /// Waits for the group to replace the member whose store is stale.
     RollBack {
         id: u16,
         member: MemberId,
@@ -294,18 +289,12 @@ impl Operator {
     /// succeeded.
     fn advance(&mut self, world: &mut World, task: Task, outcome: Option<bool>) -> Option<Task> {
         match task {
-            Task::KeepCopy {
-                id,
-                batch,
-                epoch,
-                until,
-            } => match latest_witnessed_batch(world, id) {
+            Task::KeepCopy { id, batch, epoch } => match latest_witnessed_batch(world, id) {
                 Some(witnessed_batch) if witnessed_batch > batch => {
-                    self.restore_copy(world, id, epoch, witnessed_batch)
+                    let copy = self.saved_copy.take()?;
+                    self.roll_back(world, id, epoch, copy)
                 }
-                _ if !self.is_healed || (self.saved_copy.is_none() && world.now() < until) => {
-                    Some(task)
-                }
+                _ if !self.is_healed => Some(task),
                 _ => None,
             },
             Task::RollBack { id, member } if world.host(id).member() == Some(member) => {
@@ -361,25 +350,20 @@ impl Operator {
         }
     }
 
-    /// Rolls a node back to its saved copy, or simulates a power loss if there is none.
-    fn restore_copy(
-        &mut self,
-        world: &mut World,
-        id: u16,
-        epoch: u64,
-        witnessed_batch: u64,
-    ) -> Option<Task> {
-        if let Some(copy) = self.saved_copy.take() {
-            return self.roll_back(world, id, epoch, copy);
+    /// Cuts a machine's power and boots it again, unless the group needs its node.
+    fn cut_power(&self, world: &mut World, id: u16, rng: &mut SmallRng) -> Option<Task> {
+        let member = world.host(id).member()?;
+        if !self.is_alive(world, member) || !self.can_spare(world, id) {
+            return None;
         }
 
-        let copy = world
-            .host_mut(id)
-            .volume_mut()
-            .copy_after_power_loss(witnessed_batch)?;
-        let task = self.roll_back(world, id, epoch, copy)?;
-        world.tally_mut().count("power_losses");
-        Some(task)
+        // A kill gets through some of the work in progress, which may include closing the store.
+        if rng.random() {
+            world.node_mut(id).kill();
+        }
+        let is_stale = world.disk_mut(id).cut_power(Loss::Random);
+        world.node_mut(id).start();
+        is_stale.then_some(Task::RollBack { id, member })
     }
 
     fn finish_join(&mut self, world: &World) {
@@ -485,9 +469,8 @@ impl Operator {
                 world.tally_mut().count("votes_lost");
                 Some(task)
             }
-            FaultKind::Rollback | FaultKind::PowerLoss => {
-                self.keep_copy(world, &members, target, fault.id.kind)
-            }
+            FaultKind::Rollback => self.keep_copy(world, &members, target),
+            FaultKind::PowerLoss => self.cut_power(world, target, rng),
             _ => {
                 // The target may be a learner or cut off, so any failure is acceptable.
                 self.terminal
@@ -548,14 +531,8 @@ impl Operator {
         self.start_admit(world, id, true)
     }
 
-    /// Saves the data that a `Rollback` or `PowerLoss` will later take node `id` back to.
-    fn keep_copy(
-        &mut self,
-        world: &mut World,
-        members: &Membership,
-        id: u16,
-        kind: FaultKind,
-    ) -> Option<Task> {
+    /// Saves the data that a `Rollback` will later take node `id` back to.
+    fn keep_copy(&mut self, world: &mut World, members: &Membership, id: u16) -> Option<Task> {
         // A dead node's disk may hold batches that were never reported as safe.
         world.node(id)?;
         let batch = world.host(id).volume().stored()?.number;
@@ -564,18 +541,11 @@ impl Operator {
             return None;
         }
 
-        let until = world.now() + WITNESS_TIMEOUT;
-        if kind == FaultKind::Rollback {
-            self.saved_copy = Some(world.host(id).volume().copy());
-        } else {
-            self.saved_copy = None;
-            world.host_mut(id).volume_mut().write_back();
-        }
+        self.saved_copy = Some(world.host(id).volume().copy());
         Some(Task::KeepCopy {
             id,
             batch,
             epoch: members.epoch,
-            until,
         })
     }
 

@@ -432,7 +432,10 @@ impl Options {
             FaultKind::InstallCrash => {
                 unlimited_if(self.disks.install_crashes && self.disks.is_durable())
             }
-            FaultKind::FailedSync => unlimited_if(self.disks.failures && self.disks.is_durable()),
+            // With `os`, it makes a store stale like a power loss, even if the majority needs it.
+            FaultKind::FailedSync => unlimited_if(
+                self.disks.failures && self.disks.is_durable() && self.disks.storage.syncs,
+            ),
             FaultKind::Blackout => unlimited_if(self.disks.blackouts && self.disks.is_durable()),
             FaultKind::DiskFull => unlimited_if(self.disks.failures && self.disks.is_durable()),
             FaultKind::DiskFailure => unlimited_if(self.disks.failures && self.disks.is_durable()),

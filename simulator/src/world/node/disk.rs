@@ -2,6 +2,7 @@ use hovercraft_admin::start::Write;
 use hovercraft_core::Membership;
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::storage::Identity;
+use hovercraft_simulated_disk::Loss;
 
 use super::hosts::Nodes;
 use crate::addresses::{addresses, first_incarnation};
@@ -67,6 +68,22 @@ impl<'a> DiskMut<'a> {
             self.cx.checkers[0].identities().set_stale_store(me, false);
         }
         self.cx.observer.faults_mut().rollbacks += 1;
+    }
+
+    /// Cuts the machine's power, whether or not its node is running, and leaves the node stopped.
+    ///
+    /// Returns whether the store may have lost acknowledged writes, which takes durability `os`.
+    pub fn cut_power(&mut self, loss: Loss) -> bool {
+        // A kill may close the store.
+        self.nodes[self.id].volume_mut().freeze();
+        self.nodes.kill(self.id, self.cx);
+        self.cx.record(EventKind::Start(self.id, "loses power"));
+
+        let is_stale = self.nodes[self.id].volume_mut().cut_power(loss);
+        if is_stale {
+            self.cx.tally.count("power_losses");
+        }
+        is_stale
     }
 
     /// Kills a node that has stored data and removes its volume, as if the machine had booted

@@ -493,7 +493,11 @@ impl Host {
         let feedback_epoch = rng.random();
 
         let loaded = self.volume.load(&identity);
-        let has_kept_state = loaded.is_some() && !std::mem::take(&mut self.was_rolled_back);
+        let was_rolled_back = std::mem::take(&mut self.was_rolled_back);
+        let has_kept_state = !was_rolled_back
+            && loaded
+                .as_ref()
+                .is_some_and(|stored| !stored.may_have_lost_writes);
         let stored = loaded.unwrap_or_default();
         let has_data = stored != Stored::default();
 

@@ -50,6 +50,9 @@ const TRAILER_LEN: u64 = SnapshotInfo::LEN as u64 + 8;
 /// File offsets that lie in a snapshot's first chunk, however small it is.
 const FIRST_CHUNK: std::ops::Range<u64> = 40..48;
 
+/// Average number of group commits between the OS's write-backs, with durability `os`.
+const WRITE_BACK_INTERVAL: u32 = 128;
+
 /// How often to retry a random fault until it has the intended effect.
 const ATTEMPTS: u32 = 4;
 
@@ -59,7 +62,7 @@ pub struct StorageConfig {
     /// WAL segment size.
     pub segment_bytes: u64,
     /// Durability `sync` rather than `os`. With `os`, a process exit loses nothing, but see
-    /// [`Volume::copy_after_power_loss`](crate::world::Volume::copy_after_power_loss).
+    /// [`DiskMut::cut_power`](crate::world::DiskMut::cut_power).
     pub syncs: bool,
     /// Whether a full disk still allows overwriting existing pages.
     pub overwrites_in_place: bool,
@@ -143,8 +146,6 @@ pub(super) struct Drive {
     read_fault: ReadFault,
     /// Files with bit flips since the process started.
     damaged_files: Vec<PathBuf>,
-    /// Snapshots that a power loss may have torn, since durability `os` doesn't sync them.
-    torn_snapshots: Vec<String>,
     /// Whether there has ever been a bit flip, a read failure, or a rollback to a damaged copy.
     was_damaged: bool,
     is_broken: bool,
@@ -167,7 +168,6 @@ impl Drive {
             fault: None,
             read_fault: ReadFault::default(),
             damaged_files: Vec::new(),
-            torn_snapshots: Vec::new(),
             was_damaged: false,
             is_broken: false,
             next_start: NextStart::Unchanged,
@@ -189,10 +189,6 @@ impl Drive {
 
     pub(super) fn lost_records(&self) -> &BTreeSet<LogIndex> {
         self.acknowledged.lost()
-    }
-
-    pub(super) fn was_damaged(&self) -> bool {
-        self.was_damaged
     }
 
     pub(super) fn set_next_start(&mut self, next: NextStart) {
@@ -217,34 +213,25 @@ impl Drive {
         self.acknowledged.mark_written_back();
     }
 
-    /// Simulates power losses on copies of the disk, until one destroys batch `known` or makes the
-    /// store unloadable. Returns that copy, if any.
-    pub(super) fn copy_after_power_loss(&mut self, known: u64) -> Option<DataCopy> {
-        let acknowledged = self.acknowledged.take_on_disk()?;
-        for attempt in 0..=ATTEMPTS {
-            let seed = self.loss_rng.random();
-            let disk = self.undamaged_copy(seed);
-            // Use the worst case as a last resort.
-            let loss = if attempt < ATTEMPTS {
-                Loss::Random
-            } else {
-                Loss::Everything
-            };
-            disk.lose_power(loss);
-
-            let is_broken = match self.inspect(&disk) {
-                Ok((stored, _)) if stored.number >= known => continue,
-                Ok(_) => false,
-                Err(_) => true,
-            };
-            return Some(DataCopy {
-                disk,
-                acknowledged,
-                is_damaged: true,
-                is_broken,
-            });
+    pub(super) fn write_back_sometimes(&mut self) {
+        if !self.config.syncs && self.loss_rng.random_ratio(1, WRITE_BACK_INTERVAL) {
+            self.write_back();
         }
-        None
+    }
+
+    /// Cuts the power with any durability, and returns whether the store reports a possible loss.
+    /// If it doesn't, the next start must find every durable batch.
+    pub(super) fn cut_power(&mut self, loss: Loss) -> bool {
+        // A flipped bit would end the WAL like a lost write, but possibly before the write-back.
+        self.disk.undo_flips(None);
+        self.change_files(|drive| drive.disk.lose_power(loss));
+        let is_stale = self
+            .inspect(&self.disk)
+            .is_ok_and(|(stored, _)| stored.may_have_lost_writes);
+        if is_stale {
+            self.acknowledged.lose_unsynced();
+        }
+        is_stale
     }
 
     /// Tries to produce a copy in which bit flips have destroyed the term and vote.
@@ -272,11 +259,6 @@ impl Drive {
         self.change_files(|drive| drive.disk = copy.disk.copy(drive.rng.random()));
         self.was_damaged |= copy.is_damaged || !self.lost_records().is_empty();
         self.is_broken = copy.is_broken;
-
-        if copy.is_damaged && !self.config.syncs {
-            let snapshots = self.disk.files().list(&Path::new(DATA_DIR).join(SNAPSHOTS));
-            self.torn_snapshots.extend(snapshots.unwrap_or_default());
-        }
         self.set_fault(self.fault);
     }
 
@@ -312,7 +294,9 @@ impl Drive {
         self.disk.set_fault(fault.map(|fault| match fault {
             DiskFault::Full if self.config.overwrites_in_place => Fault::Full,
             DiskFault::Full => Fault::FullForAllWrites,
-            DiskFault::Broken => Fault::Broken,
+            DiskFault::Broken if self.config.syncs => Fault::Broken,
+            // Otherwise the disk would drop acknowledged writes, and the record of that too.
+            DiskFault::Broken => Fault::Unavailable,
         }));
         std::mem::replace(&mut self.fault, fault)
     }
@@ -406,10 +390,10 @@ impl Drive {
     }
 
     /// Cuts the power, losing some or all unsynced data. With durability `os`, this only ends the
-    /// process.
+    /// process, unless a [cut](Self::cut_power) has just made the store stale anyway.
     pub(super) fn lose_power(&mut self) {
         self.change_files(|drive| {
-            if !drive.config.syncs {
+            if !drive.config.syncs && !drive.acknowledged.has_lost_unsynced() {
                 drive.disk.end_process();
             } else if drive.rng.random_ratio(1, 4) {
                 drive.disk.lose_power(Loss::Everything);
@@ -711,6 +695,10 @@ impl Drive {
         let mut mounted = self.open(identity)?;
         if next_start == NextStart::Repaired {
             commit(&mut mounted.store, &self.acknowledged.repairs())?;
+            // These batches have no numbers of their own, so a power loss must not take them.
+            if !self.config.syncs {
+                self.disk.write_back();
+            }
         }
         self.set_fault(self.fault);
 
@@ -722,6 +710,21 @@ impl Drive {
             }
         }
         Ok((mounted, crashes))
+    }
+
+    /// Checks what a new process has loaded. That must now survive a power loss too.
+    pub(super) fn check_loaded(
+        &mut self,
+        stored: &Stored,
+        wal: &mut DiskWal,
+    ) -> Result<(), String> {
+        let verdict = self
+            .acknowledged
+            .check_loaded(stored, wal, self.was_damaged);
+        if !self.config.syncs {
+            self.acknowledged.mark_written_back();
+        }
+        verdict
     }
 
     /// Runs [`space::free_at_start`] without faults, like the last [mount](Self::mount) attempt.
@@ -761,7 +764,7 @@ impl Drive {
         };
         let stored = store.load()?;
 
-        let snapshot_store = FileSnapshotStore::open(store.files(), &path.join(SNAPSHOTS), safety)?;
+        let snapshot_store = FileSnapshotStore::open(store.files(), &path.join(SNAPSHOTS))?;
         let tables = table_files(store.files(), &path.join(SNAPSHOTS), &self.read_fault);
         Ok(OpenFiles {
             stored,
@@ -793,11 +796,31 @@ impl Drive {
         let choice: u64 = self.audit_rng.random();
         self.check_survivors(&copy, snapshots, checkpoint)
             .map_err(|what| format!("if it crashes now, {what}"))?;
+        if !self.config.syncs {
+            self.audit_unsynced(&copy, snapshots, checkpoint)
+                .map_err(|what| format!("if it loses power now, {what}"))?;
+        }
 
         match snapshots.last() {
             Some(newest) => self.audit_scrub(&copy, newest, choice),
             None => Ok(()),
         }
+    }
+
+    /// Checks that a power loss with durability `os` is noticed, and leaves a complete earlier
+    /// state, as `cluster recover` needs.
+    fn audit_unsynced(
+        &self,
+        copy: &SimulatedDisk,
+        snapshots: &[SnapshotInfo],
+        checkpoint: Option<SnapshotInfo>,
+    ) -> Result<(), String> {
+        copy.lose_power(Loss::Random);
+        let (stored, mut wal) = self.inspect(copy).map_err(|error| error.detail())?;
+        let mut expected = self.acknowledged.clone();
+        expected.lose_unsynced();
+        expected.check_loaded(&stored, &mut wal, self.was_damaged)?;
+        self.check_snapshots(copy, &stored, snapshots, checkpoint)
     }
 
     /// Checks that `copy` holds everything reported as durable, with no gap between its snapshots
@@ -811,7 +834,16 @@ impl Drive {
         let (mut stored, mut wal) = self.inspect(copy).map_err(|error| error.detail())?;
         self.exempt_damage(&mut stored, self.stored());
         self.acknowledged.check(&stored, &mut wal)?;
+        self.check_snapshots(copy, &stored, snapshots, checkpoint)
+    }
 
+    fn check_snapshots(
+        &self,
+        copy: &SimulatedDisk,
+        stored: &Stored,
+        snapshots: &[SnapshotInfo],
+        checkpoint: Option<SnapshotInfo>,
+    ) -> Result<(), String> {
         let (base, _) = stored.log.base();
         let covers_base = snapshots
             .iter()
@@ -827,9 +859,7 @@ impl Drive {
             self.check_checkpoint(copy, info)?;
         }
         for info in snapshots {
-            if !self.torn_snapshots.contains(&file_name(info)) {
-                scrub(copy, info)?;
-            }
+            scrub(copy, info)?;
         }
         Ok(())
     }
@@ -892,7 +922,7 @@ impl Drive {
         let inspected = self.inspect(&copy).map_err(|error| error.detail());
         let verdict = inspected.and_then(|(mut stored, mut wal)| {
             let mut expected = self.acknowledged.clone();
-            expected.crashed_after(stored.number);
+            expected.crashed_after(&stored);
             self.exempt_damage(&mut stored, expected.stored());
             expected.check_loaded(&stored, &mut wal, false)
         });

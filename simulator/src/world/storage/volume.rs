@@ -11,7 +11,7 @@ use hovercraft_core::storage::{
 use hovercraft_core::table::DurableSnapshotStore;
 use hovercraft_core::table::load_newest;
 use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};
-use hovercraft_simulated_disk::Trap;
+use hovercraft_simulated_disk::{Loss, Trap};
 use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -152,18 +152,16 @@ impl Volume {
     }
 
     /// Flushes the page cache, as the OS eventually does without syncs.
-    pub(crate) fn write_back(&mut self) {
+    pub fn write_back(&mut self) {
         if let Some(drive) = &mut self.drive {
             drive.write_back();
         }
     }
 
-    /// Simulates a power loss under durability `os`, which may destroy any change since the last
-    /// write-back.
-    ///
-    /// Returns a copy only if it's missing batch `known` or can't be loaded.
-    pub fn copy_after_power_loss(&mut self, known: u64) -> Option<DataCopy> {
-        self.drive.as_mut()?.copy_after_power_loss(known)
+    pub(crate) fn cut_power(&mut self, loss: Loss) -> bool {
+        self.drive
+            .as_mut()
+            .is_some_and(|drive| drive.cut_power(loss))
     }
 
     pub(crate) fn copy_with_lost_vote(&mut self) -> Option<DataCopy> {
@@ -262,6 +260,13 @@ impl Volume {
     /// Makes the next kill close the store cleanly, as in an orderly shutdown.
     pub fn close_at_next_kill(&mut self) {
         self.closes_at_kill = true;
+    }
+
+    /// Keeps the running process from changing any more files.
+    pub(crate) fn freeze(&mut self) {
+        if let Some(drive) = &self.drive {
+            drive.disk().end_process();
+        }
     }
 
     /// The term of the stored entry at `index`, if it's certain to be intact.
@@ -471,10 +476,7 @@ impl Volume {
             tables,
             mut stored,
         } = mounted;
-        let is_damaged = drive.was_damaged();
-        let verdict = drive
-            .acknowledged()
-            .check_loaded(&stored, &mut store.wal(), is_damaged);
+        let verdict = drive.check_loaded(&stored, &mut store.wal());
         load_newest(&mut snapshot_store, &tables, &mut stored)
             .unwrap_or_else(|error| cannot_start(error));
         drive
@@ -614,6 +616,7 @@ impl Volume {
         // A newly stored term or vote sometimes becomes a target for damage.
         let previous_hard_state = drive.stored().hard_state;
         drive.acknowledged().mark_synced();
+        drive.write_back_sometimes();
         let has_new_vote = drive.stored().hard_state != previous_hard_state;
         if has_new_vote && (self.should_corrupt_vote || self.vote_rng.random_ratio(1, 3)) {
             let syncs = self.vote_rng.random_range(0..VOTE_SYNCS_MAX);

@@ -27,8 +27,13 @@ const LOGS: usize = 8;
 /// A feature's name on the command line, and the function that disables it.
 type Feature = (&'static str, fn(&mut Phases));
 
-/// The first three also apply to the standard phases.
+/// The first four also apply to the standard phases.
 const FEATURES: &[Feature] = &[
+    ("power-losses", |phases| {
+        if let Some(starts) = &mut phases.starts {
+            starts.loses_power = false;
+        }
+    }),
     ("launch-crashes", |phases| {
         if let Some(starts) = &mut phases.starts {
             starts.crashes = 0.0;

@@ -33,13 +33,14 @@ use simulator::swarm::operators::membership::latest_witnessed_batch;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::swarm::{Options, POLL_INTERVAL, Verdict};
-use simulator::world::{Launch, StoreDamage, request_address};
+use simulator::world::{Launch, Loss, StoreDamage, request_address};
 use simulator::{Flight, NetworkConfig, Registers, World, WorldConfig};
 
 /// Fraction of runs that include this phase.
 const SHARE: f64 = 0.3;
-/// Episodes after the initial start, not counting the optional one for lost votes.
+/// Episodes after the initial start, not counting those for lost votes and power losses.
 const EPISODES: u32 = 3;
+const POWER_EPISODES: u32 = 3;
 /// Time limit for becoming healthy after a burst of faults.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a majority must be lost before the operator acts.
@@ -63,6 +64,9 @@ pub struct Starts {
     /// Whether stores may be rolled back, and an extra episode destroys their terms and votes.
     /// Requires disks.
     pub loses_votes: bool,
+    /// Whether the durability is `os`, and extra episodes cut the power of any machines. Requires
+    /// disks.
+    pub loses_power: bool,
     /// See [`Launch::crashes`].
     pub crashes: f64,
     /// Fraction of datagrams lost during the faults.
@@ -91,6 +95,7 @@ impl Starts {
             is_durable,
             wipes: is_durable,
             loses_votes: is_durable && nodes == 3,
+            loses_power: is_durable && draw.chance("starts lose power", 0.4),
             crashes: *draw.pick("crashing starts", &[0.0, 0.1, 0.25]),
             loss: draw.share("loss of starts", 0.1),
         })
@@ -113,6 +118,11 @@ impl Starts {
         config.unicast = options.network.unicast;
         config.loopback = false;
         config.node.durable = self.is_durable;
+        if self.loses_power {
+            config.storage.syncs = false;
+            // Lets the few unsynced batches span segments.
+            config.storage.segment_bytes = 2 << 10;
+        }
         config.node.mode = if options.cluster.mode == Mode::Raft {
             Mode::Raft
         } else {
@@ -137,6 +147,7 @@ impl Starts {
             rng,
             launches,
             rollback: None,
+            stale: BTreeSet::new(),
             pending: Vec::new(),
             value: None,
         };
@@ -157,13 +168,14 @@ impl fmt::Display for Starts {
             is_durable,
             wipes,
             loses_votes,
+            loses_power,
             crashes,
             loss,
         } = self;
         write!(
             f,
             "{nodes} nodes and {spares} spares, disks {is_durable}, wiped disks {wipes}, lost \
-             votes {loses_votes}, crashes {:.0}%, loss {:.1}%",
+             votes {loses_votes}, power losses {loses_power}, crashes {:.0}%, loss {:.1}%",
             crashes * 100.0,
             loss * 100.0
         )
@@ -177,6 +189,8 @@ struct Phase<'a> {
     /// Launch options of the cluster's nodes, which occupy the first hosts.
     launches: Vec<Launch>,
     rollback: Option<Rollback>,
+    /// Members that a power loss has made stale.
+    stale: BTreeSet<MemberId>,
     /// Increments in flight.
     pending: Vec<Ticket>,
     /// The register's expected value after all increments. `None` from `cluster init` or
@@ -231,7 +245,7 @@ impl Acceptances {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CopyWhile {
-    /// The copy misses the latest writes, like a disk after a power failure with `os` durability.
+    /// The copy misses the latest writes.
     Running,
     /// The copy may miss nothing but the node's next start.
     Stopped,
@@ -254,12 +268,19 @@ impl Phase<'_> {
         } else {
             EPISODES
         };
-        for episode in 0..=last {
+        let power_episodes = if options.loses_power {
+            POWER_EPISODES
+        } else {
+            0
+        };
+        for episode in 0..=last + power_episodes {
             self.world.network_mut().set_config(NetworkConfig {
                 loss: options.loss,
                 ..network
             });
-            if episode > EPISODES {
+            if episode > last {
+                self.lose_power();
+            } else if episode > EPISODES {
                 self.rng = stream(seed, "lost votes", 0);
                 self.lose_votes();
             } else if episode > 0 {
@@ -439,6 +460,67 @@ impl Phase<'_> {
         }
     }
 
+    /// Cuts the power of any machines, possibly several times, after writes that one node may have
+    /// missed. Another node may be cut off instead when they boot, so nobody need know their loss.
+    fn lose_power(&mut self) {
+        self.move_partition();
+        for _ in 0..self.rng.random_range(1..=6) {
+            self.write();
+            if self.rng.random_bool(0.2) {
+                let id = self.any_node();
+                self.world.node_mut(id).take_snapshot();
+            }
+            self.world
+                .run_for(Duration::from_millis(self.rng.random_range(0..10)));
+        }
+
+        let first = self.any_node();
+        let share = [0.0, 0.0, 0.5, 1.0][self.rng.random_range(0..4)];
+        for _ in 0..self.rng.random_range(1..=2) {
+            for id in self.nodes() {
+                if id == first || self.rng.random_bool(share) {
+                    self.cut_power(id);
+                    self.restart(id);
+                }
+            }
+            self.move_partition();
+            self.world
+                .run_for(Duration::from_millis(self.rng.random_range(0..200)));
+        }
+        if self.rng.random_bool(0.3) {
+            self.disturb(false);
+        }
+    }
+
+    fn move_partition(&mut self) {
+        self.world.network_mut().reconnect();
+        if self.rng.random_bool(0.8) {
+            let id = self.any_node();
+            self.world.network_mut().isolate(id, &[]);
+        }
+    }
+
+    fn cut_power(&mut self, id: u16) {
+        if self.rng.random_bool(0.2) {
+            self.world.host_mut(id).volume_mut().close_at_next_kill();
+            self.world.node_mut(id).kill();
+        }
+        // An only member continues without what it has lost, which the checkers would report.
+        let is_alone = self.launches.len() == 1;
+        if is_alone {
+            self.world.host_mut(id).volume_mut().write_back();
+        }
+
+        let loss = if self.rng.random() {
+            Loss::Random
+        } else {
+            Loss::Everything
+        };
+        if self.world.disk_mut(id).cut_power(loss) && !is_alone {
+            self.stale.extend(self.world.host(id).member());
+        }
+    }
+
     /// Rolls a random node back to an earlier copy of its data, after all other members have seen a
     /// later state.
     fn roll_back(&mut self, copy_while: CopyWhile) {
@@ -522,6 +604,7 @@ impl Phase<'_> {
         }
 
         self.rollback = None;
+        self.stale.clear();
         self.world.network_mut().heal();
         Ok(())
     }
@@ -534,7 +617,9 @@ impl Phase<'_> {
                 .rollback
                 .as_ref()
                 .is_some_and(|rollback| rollback.member == member);
-            stored.is_some_and(|stored| stored.member == member) && !is_rolled_back
+            stored.is_some_and(|stored| stored.member == member)
+                && !is_rolled_back
+                && !self.stale.contains(&member)
         };
         self.nodes()
             .filter_map(|id| self.world.node(id))
@@ -582,6 +667,7 @@ impl Phase<'_> {
                 self.world.cluster_mut().permit_founding();
                 self.value = None;
                 self.rollback = None;
+                self.stale.clear();
             }
             // The terminal has just sent its next queries, or the command itself.
             if let Some(id) = restart
@@ -641,6 +727,7 @@ impl Phase<'_> {
         }
         self.value = None;
         self.rollback = None;
+        self.stale.clear();
         // Datagrams still in flight from the others may let the survivor commit an entry.
         self.world.run_for(Duration::from_millis(20));
         let is_alone = |world: &mut World| {
@@ -747,12 +834,14 @@ impl Phase<'_> {
     }
 }
 
-/// Whether a node is running and in the leader's committed membership.
+/// Whether a node is running, not stale, and in the leader's committed membership.
 fn is_member(world: &World, id: u16) -> bool {
     world
         .node(id)
         .zip(world.nodes().members())
-        .is_some_and(|(node, members)| members.get(node.me()).is_some())
+        .is_some_and(|(node, members)| {
+            members.get(node.me()).is_some() && node.stale_store().is_none()
+        })
 }
 
 fn has_data(world: &World, id: u16) -> bool {

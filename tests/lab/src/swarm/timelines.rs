@@ -25,7 +25,6 @@ use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, Mode, Node, NodeId};
 use hovercraft_simulated_disk::{Loss, SimulatedDisk};
-use hovercraft_storage::Safety;
 use hovercraft_storage::backups::{Backup, choose};
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
 use r2p2::Address;
@@ -629,8 +628,7 @@ impl Phase<'_> {
             if !terminal.is_busy() {
                 let files = files.clone();
                 terminal.start(phase.world, "backup", None, async move |operator| {
-                    let mut snapshot_store =
-                        FileSnapshotStore::open(&files, Path::new(BACKUPS), Safety::Synced)?;
+                    let mut snapshot_store = FileSnapshotStore::open(&files, Path::new(BACKUPS))?;
                     let copied = operator
                         .backup(None, &mut snapshot_store, UNLIMITED, &mut |_, _| {})
                         .await?;

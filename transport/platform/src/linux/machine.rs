@@ -6,6 +6,10 @@ pub(crate) fn uptime() -> Duration {
     crate::read_clock(libc::CLOCK_BOOTTIME)
 }
 
+pub(crate) fn kernel_boot_id() -> Option<String> {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
+}
+
 pub(crate) fn is_clock_synchronised() -> Option<bool> {
     // SAFETY: the struct only contains integers. With `modes` = 0 the call changes no clock.
     match unsafe { libc::adjtimex(&mut std::mem::zeroed()) } {

@@ -91,7 +91,7 @@ fn check_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Fi
 fn error_finding(node: NodeId, error: &StartError) -> Finding {
     let check = match error {
         StartError::Key(error) => return Critical.of("keys", error),
-        StartError::Config(_) => "configuration",
+        StartError::Config(_) | StartError::NoKernelBootId => "configuration",
         StartError::Setup(SetupError::Attach { .. } | SetupError::Unknown(_)) => "datapath",
         StartError::Storage(_) => "disk",
         StartError::Bind(_) | StartError::Metrics(_) => "ports",

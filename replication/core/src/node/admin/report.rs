@@ -119,6 +119,7 @@ impl Report<'_> {
             diverged_at: divergence.diverged_at(),
             missing_space: self.missing_space.clone(),
             is_repair_held: divergence.is_repair_held(),
+            is_stale: self.peers.stale_store().is_some(),
             is_compared: divergence.has_confirmed_hash(),
             disputed_at: divergence.disputed_at(),
             confirmed: divergence.confirmed(),

@@ -48,6 +48,7 @@ pub(crate) fn apply_change(
 
 fn propose_change(parts: &mut Parts, entry: AppendEntry) -> Result<(), CommandError> {
     let is_membership = entry.entry.kind == EntryKind::Membership;
+    let was_alone = parts.replica.is_sole_member(parts.config.me);
     let old_version = parts.raft().settings().service_version();
     if !parts.propose(vec![entry]) {
         return Err(CommandError::NotNow);
@@ -55,6 +56,11 @@ fn propose_change(parts: &mut Parts, entry: AppendEntry) -> Result<(), CommandEr
 
     if is_membership {
         parts.out.counters_mut().memberships_proposed += 1;
+        // After a power loss, a node continues if its log says that it's alone. If it could lose
+        // this entry, it might lead a second cluster beside the members that it has added.
+        if was_alone != parts.replica.is_sole_member(parts.config.me) {
+            parts.replica.sync_as_sole_member();
+        }
     }
     let new_version = parts.raft().settings().service_version();
     if new_version > old_version {

@@ -129,6 +129,9 @@ pub struct StatusReport {
     /// No node is safe to stop while this is set.
     #[prost(bool, tag = "75")]
     pub is_repair_held: bool,
+    /// Whether the node's store is stale, so that it doesn't vote.
+    #[prost(bool, tag = "77")]
+    pub is_stale: bool,
     /// Whether a majority has confirmed this replica's state since startup.
     #[prost(bool, tag = "76")]
     pub is_compared: bool,
@@ -480,7 +483,7 @@ pub struct PeerStatus {
 /// Why a node isn't ready, other than execution lag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotReady {
-    /// The data directory has been rolled back.
+    /// The data directory has been rolled back, or may have lost unsynced writes.
     #[error("its store is stale")]
     StaleStore,
     /// The node is repairing damaged data, starting at this entry.

@@ -121,6 +121,17 @@ pub enum StopReason {
         /// The last batch that the peer knows this node had stored.
         stored: u64,
     },
+    /// Like [`Self::StaleStore`], but the store itself reported that it may have lost writes.
+    #[error(
+        "the store of {me:?} is stale: it had unsynced writes (durability `os`) when its machine \
+         stopped or a sync failed, so it may have lost votes and acknowledgements \
+         (docs/internals/protocol/restart.md). On its next start, the node sets its old data aside \
+         and joins the group as a new member"
+    )]
+    Unsynced {
+        /// This node.
+        me: MemberId,
+    },
     /// The node has since rejoined as a later incarnation, so this one is obsolete.
     #[error(
         "node {by} reports that {me:?} has been superseded: this node has since rejoined the group \

@@ -121,6 +121,10 @@ impl Peers {
             .iter()
             .copied()
             .filter(|(member, _)| member.node() != NodeId::NONE);
+        let is_unsynced = stored.may_have_lost_writes && !mutated!(PowerLossIgnored);
+        let evidence = config
+            .stale_store
+            .or(is_unsynced.then_some(StaleStore::Unsynced));
 
         Self {
             config: Arc::clone(config),
@@ -139,9 +143,20 @@ impl Peers {
             peer_hellos: PeerHellos::new(now, starts),
             moves: Moves::new(config),
             path_mtu: PathMtu::default(),
-            stale_stores: StaleStores::new(now, config.me, stored.number, config.stale_store),
+            stale_stores: StaleStores::new(now, config.me, stored.number, evidence),
             next_wal_exchange_at: now,
             reported_batch: stored.number,
+        }
+    }
+
+    /// Lets a group's only member continue after a power loss, because no other node can have what
+    /// it lost.
+    pub(super) fn continue_if_alone(&mut self, replica: &mut Replica) {
+        if self.stale_store() == Some(StaleStore::Unsynced)
+            && replica.is_sole_member(self.config.me)
+        {
+            self.stale_stores.overrule(replica.persisted_batch());
+            replica.sync_as_sole_member();
         }
     }
 

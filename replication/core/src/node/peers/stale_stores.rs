@@ -5,7 +5,10 @@
 //! members remember the last batch of writes that each peer stored, and which process wrote it
 //! (`roster`). They refuse a process whose data lacks that batch ([`crate::storage::starts`]).
 //!
-//! A refused process stays out of elections and stores nothing further. If the other members have a
+//! With durability `os`, a power loss has the same effect. That takes no witness, because the store
+//! reports it at startup.
+//!
+//! A stale process stays out of elections and stores nothing further. If the other members have a
 //! leader, the node stops so that it can rejoin as a new member. Otherwise it waits for an
 //! operator, because its data may be the newest that is left.
 
@@ -107,6 +110,8 @@ impl StaleStores {
             | Message::Members(_)
             | Message::MembersQuery(_)
             | Message::PeerHelloAck(_) => true,
+            // A machine that boots with a new address hears no leader until it has answered.
+            Message::Locate(_) => true,
             _ => {
                 guard!("stale-store-takes-part");
                 false
@@ -158,11 +163,12 @@ impl StaleStores {
                 stored,
             },
             StaleStore::Superseded { by } => StopReason::OtherIncarnation { by, me },
+            StaleStore::Unsynced => StopReason::Unsynced { me },
         });
     }
 
-    /// Discards the evidence because an operator chose to continue from this data. WAL batch
-    /// `batch` records that decision.
+    /// Discards the evidence because the node continues alone from this data. WAL batch `batch`
+    /// records that it's alone.
     pub(super) fn overrule(&mut self, batch: u64) {
         self.overruled = self
             .staleness
@@ -186,12 +192,12 @@ impl StaleStores {
             let node = self.me.node().0;
             tracing::error!(
                 node,
-                by = %outdated.proof.witness(),
+                evidence = ?outdated.proof,
                 ends_with = self.loaded_batch,
-                "this node's data is older than what it had acknowledged, and the other nodes have \
-                 no leader; start the missing nodes. If a power failure hit all of them, no \
-                 majority may have complete data: compare `last` across the nodes in `hovercraft \
-                 status`, and continue from the newest with `hovercraft cluster recover {node} \
+                "this node's store is stale, so it may be missing writes that it acknowledged, and \
+                 the other nodes have no leader; start the missing nodes. If no majority has \
+                 complete data, compare `last` across the nodes in `hovercraft status`, and \
+                 continue from the newest. For this node, run `hovercraft cluster recover {node} \
                  --lose-what-others-acknowledged`"
             );
         }

@@ -349,6 +349,7 @@ impl Replica {
         self.persistence
             .mark_changed_from(self.raft.log().last() + 1);
         self.raft.append_for_recovery(record);
+        self.persistence.sync_as_sole_member();
         self.has_new_membership = true;
     }
 }
@@ -462,6 +463,16 @@ impl Replica {
 
     pub(super) fn next_batch(&self) -> u64 {
         self.persistence.next_batch()
+    }
+
+    /// Whether the log's latest membership has no other member, not even a learner.
+    pub(super) fn is_sole_member(&self, me: MemberId) -> bool {
+        self.raft.membership().members.keys().eq([&me])
+    }
+
+    /// Sets [`Persist::is_by_sole_member`](crate::storage::Persist) in the next batch.
+    pub(super) fn sync_as_sole_member(&mut self) {
+        self.persistence.sync_as_sole_member();
     }
 
     pub(super) fn start_wal_segment(&mut self) {

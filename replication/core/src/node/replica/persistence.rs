@@ -50,6 +50,7 @@ pub(super) struct Persistence {
     /// Whether pending peer updates and hashes have waited too long to piggyback on another write.
     is_overdue: bool,
     needs_new_segment: bool,
+    is_by_sole_member: bool,
     pending_repair: Option<RepairedRecords>,
     in_flight: VecDeque<BatchRange>,
     held_messages: VecDeque<HeldMessage>,
@@ -109,6 +110,7 @@ impl Persistence {
             pending_hashes: ConfirmedHashes::default(),
             is_overdue: false,
             needs_new_segment: false,
+            is_by_sole_member: false,
             pending_repair: None,
             in_flight: VecDeque::new(),
             held_messages: VecDeque::new(),
@@ -172,6 +174,10 @@ impl Persistence {
 
     pub(super) fn flush_hashes(&mut self) {
         self.is_overdue |= !self.pending_hashes.is_empty();
+    }
+
+    pub(super) fn sync_as_sole_member(&mut self) {
+        self.is_by_sole_member = true;
     }
 
     pub(super) fn start_new_segment(&mut self) {
@@ -374,6 +380,7 @@ impl Persistence {
             compacted,
             isolates_damage: starts_afresh,
             follows_checkpoint,
+            is_by_sole_member: std::mem::take(&mut self.is_by_sole_member),
             is_repair,
             first,
             records,

@@ -27,7 +27,7 @@ impl TestSnapshotStore {
     }
 
     fn try_open(&self) -> Result<FileSnapshotStore, StorageError> {
-        FileSnapshotStore::open(&self.0.files(), Path::new("/"), Safety::Synced)
+        FileSnapshotStore::open(&self.0.files(), Path::new("/"))
     }
 
     fn open(&self) -> FileSnapshotStore {

@@ -362,7 +362,7 @@ fn a_segment_with_batches_that_is_not_in_the_manifest_is_damage() {
     let copy = directory.copy();
     drop(open);
     for directory in [directory, copy] {
-        Manifest::open(&directory.files(), &manifest_path(data()), Safety::Synced)
+        Manifest::open(&directory.files(), &manifest_path(data()))
             .unwrap()
             .put(ManifestKey::Last, 2)
             .unwrap();

@@ -250,6 +250,7 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
         compacted: None,
         isolates_damage: false,
         follows_checkpoint: false,
+        is_by_sole_member: false,
         is_repair: false,
         first,
         records,

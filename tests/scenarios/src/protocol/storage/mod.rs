@@ -3,6 +3,7 @@
 mod archives;
 mod disks;
 mod durability;
+mod power_losses;
 mod quota;
 mod repairs;
 mod restarts;

@@ -1,0 +1,119 @@
+//! Power loss under a store that doesn't sync its batches. See
+//! docs/internals/protocol/restart.md#power-loss-without-syncs.
+//!
+//! The page cache outlives a process, but not the kernel. So before a store writes unsynced
+//! batches, it records the kernel's boot id, and it removes the id once it has synced them all. If
+//! it finds another kernel's id, any part of those batches may be missing.
+
+use std::hash::Hasher;
+use std::io::{self, ErrorKind};
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use hovercraft_core::file_system::{Access, Files};
+use hovercraft_core::storage::{StorageError, io_error};
+use siphasher::sip::SipHasher13;
+
+use crate::config::derive;
+use crate::cursor::Cursor;
+use crate::directory::segment_path;
+use crate::manifest::{Manifest, ManifestKey};
+use crate::record::SegmentHeader;
+
+/// The kernel whose page cache may hold the only copy of persisted batches.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Writer(u64);
+
+impl Writer {
+    /// The *clean mark*: every persisted batch is on disk.
+    pub(crate) const NONE: Self = Self(0);
+    /// Matches no kernel, not even the one that wrote the batches.
+    pub(crate) const LOST: Self = Self(1);
+
+    /// The running kernel.
+    pub(crate) fn current(files: &Files) -> Result<Self, StorageError> {
+        let id = files
+            .kernel_boot_id()
+            .ok_or_else(|| io_error(io::Error::other("the system reports no kernel boot id")))?;
+        let mut hasher = SipHasher13::new();
+        hasher.write(id.as_bytes());
+        Ok(Self(hasher.finish().max(Self::LOST.0 + 1)))
+    }
+
+    pub(crate) fn from_number(number: u64) -> Self {
+        Self(number)
+    }
+
+    pub(crate) fn number(self) -> u64 {
+        self.0
+    }
+
+    /// Whether there was such a page cache, and it can't be relied on anymore.
+    pub(crate) fn is_gone(self, files: &Files) -> bool {
+        self != Self::NONE && Self::current(files) != Ok(self)
+    }
+}
+
+/// Syncs the contents and names of `segments`.
+pub(crate) fn sync_segments(
+    files: &Files,
+    path: &Path,
+    manifest: &Manifest,
+    segments: RangeInclusive<u64>,
+) -> Result<(), StorageError> {
+    for number in segments {
+        let file = match files.open(&segment_path(path, number), Access::Read) {
+            // Loading and scrubbing report that as damage.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            file => file.map_err(io_error)?,
+        };
+        if let Err(error) = file.sync_data() {
+            // The OS may have dropped acknowledged batches, and the next sync would succeed anyway.
+            if manifest.writer()? != Writer::NONE {
+                _ = manifest.put_lost();
+            }
+            return Err(io_error(error));
+        }
+    }
+    files.sync_directory(path)
+}
+
+/// Returns the last of the `listed` segments that the unsynced batches reach without a gap.
+pub(crate) fn last_reached_segment(
+    files: &Files,
+    path: &Path,
+    manifest: &Manifest,
+    boot_id: u64,
+    listed: RangeInclusive<u64>,
+) -> Result<u64, StorageError> {
+    let secret = manifest.number(ManifestKey::Secret)?;
+    // A segment is synced before it becomes the first.
+    let start = manifest
+        .number(ManifestKey::SyncedSegment)?
+        .max(*listed.start());
+    let mut next = manifest.synced_point()?.next;
+    let mut reached = start;
+
+    for number in start..=*listed.end() {
+        let mut cursor = match Cursor::open(files, path, number, 0..u64::MAX) {
+            Err(StorageError::Damaged(_)) => break,
+            cursor => cursor?,
+        };
+        let header = SegmentHeader::parse(&cursor.read_segment_header()?, number, boot_id);
+        let first_batch = header.map_or(0, |header| header.first_batch);
+        if number == start {
+            next = next.max(first_batch);
+        } else if first_batch != next {
+            break;
+        }
+
+        let salt = derive(secret, number);
+        while let Some(record) = cursor.find_next_record(salt)? {
+            if record.number == next {
+                next += 1;
+                reached = number;
+            }
+        }
+    }
+    Ok(reached)
+}
