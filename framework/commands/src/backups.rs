@@ -9,11 +9,10 @@ use hovercraft_config::ClusterConfig;
 use hovercraft_config::keys::{KeySource, Keys};
 use hovercraft_control::node::OfflineError;
 use hovercraft_core::UnixTime;
-use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo};
 use hovercraft_core::storage::StorageError;
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::files;
-use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 
 use crate::output::{Failure, tell};
 use crate::progress::ProgressBar;
@@ -197,9 +196,7 @@ pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
 
 /// Opens a backup with a reader that shows a progress bar and fails once `stop` is set.
 pub(crate) fn open(backup: &Backup, stop: &Arc<AtomicBool>) -> Result<Opened, OfflineError> {
-    let opened = FileSnapshotStore::inspect(&files(), &backup.path)?.open(backup.info.id)?;
-    let opened =
-        opened.ok_or_else(|| StorageError::Damaged("the file has disappeared".to_owned()))?;
+    let opened = backup.read(&files())?;
 
     let bar = ProgressBar::new("loading", opened.info.len);
     let state = Box::new(ProgressReader {

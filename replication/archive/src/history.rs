@@ -256,9 +256,7 @@ impl History {
 
     /// Returns the cluster's clock at `base`. This reads the base's tables, if it has any.
     pub(crate) fn clock_of(&self, base: &Backup) -> Result<LogClock, ArchiveError> {
-        let mut opened = FileSnapshotStore::inspect(&self.files, &base.path)?
-            .open(base.info.id)?
-            .ok_or_else(|| StorageError::Damaged(format!("{} is missing", base.path.display())))?;
+        let mut opened = base.read(&self.files)?;
         let meta = SnapshotMeta::parse(&opened.meta)
             .ok_or_else(|| ArchiveError::Format(base.path.clone()))?;
         Ok(LogClock::new(read_clock(&mut opened.state)?, meta.log_time))

@@ -20,7 +20,6 @@ use hovercraft_core::{
     NodeId, QueryContext, Service, Settings, UnixTime,
 };
 use hovercraft_simulated_disk::{Fault, Loss, SimulatedDisk, Trap};
-use hovercraft_storage::snapshot_store::FileSnapshotStore;
 use proptest::prelude::*;
 
 use crate::segment::{Header, SegmentFile};
@@ -252,9 +251,7 @@ impl Fixture {
         let archive = self.archive();
         let history = archive.history(self.cluster).unwrap();
         let base = history.base_for(target)?;
-        let opened = FileSnapshotStore::inspect(&self.files(), &base.path)?
-            .open(base.info.id)?
-            .unwrap();
+        let opened = base.read(&self.files())?;
 
         let (applier, versions) = new_applier();
         let mut replay = Replay::load(applier, versions, &base.path, opened, None)?;

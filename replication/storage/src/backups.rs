@@ -7,7 +7,7 @@ use hovercraft_core::backup::{self, BackupMetadata};
 use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::id::ClusterId;
 use hovercraft_core::node::cluster_of_snapshot;
-use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::{StorageError, io_error};
 use serde::{Deserialize, Serialize};
 
@@ -62,9 +62,14 @@ impl Backup {
 
     /// Reads the backup in the snapshot file `path`.
     pub fn open(files: &Files, path: &Path) -> Result<Self, StorageError> {
-        Self::list(files, path)?
-            .pop()
-            .ok_or_else(|| StorageError::Damaged(format!("{} is missing", path.display())))
+        Self::list(files, path)?.pop().ok_or_else(|| missing(path))
+    }
+
+    /// Opens the snapshot's metadata and state for reading.
+    pub fn read(&self, files: &Files) -> Result<Opened, StorageError> {
+        FileSnapshotStore::inspect(files, &self.path)?
+            .open(self.info.id)?
+            .ok_or_else(|| missing(&self.path))
     }
 
     /// Deletes the snapshot, then its label and signatures.
@@ -123,6 +128,10 @@ impl Backup {
             written_us: self.written_us(),
         }
     }
+}
+
+fn missing(snapshot: &Path) -> StorageError {
+    StorageError::Damaged(format!("{} is missing", snapshot.display()))
 }
 
 /// Path of a snapshot's label.

@@ -7,12 +7,10 @@ use hovercraft_archive::{
 };
 use hovercraft_core::file_system::Files;
 use hovercraft_core::node::SnapshotMeta;
-use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::snapshot::Opened;
 use hovercraft_core::{NodeId, UnixTime};
 use hovercraft_simulated_disk::SimulatedDisk;
 use hovercraft_storage::backups::Backup;
-use hovercraft_storage::snapshot_store::FileSnapshotStore;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -102,7 +100,7 @@ pub(super) fn replay(
     let info = replay.save(staging.store())?;
     let backup = staging.publish(&info, world.true_time_of_day(), &Unsigned)?;
 
-    let opened = open(&scratch, &backup)?;
+    let opened = backup.read(&scratch)?;
     let meta = SnapshotMeta::parse(&opened.meta)
         .ok_or_else(|| ArchiveError::Format(backup.path.clone()))?;
     let mut applier = load(program, &scratch, &backup, None)?.into_applier();
@@ -210,12 +208,7 @@ fn load(
         program.offline_applier(NodeId(1)),
         versions,
         &backup.path,
-        open(files, backup)?,
+        backup.read(files)?,
         tables,
     )
-}
-
-fn open(files: &Files, backup: &Backup) -> Result<Opened, StorageError> {
-    let opened = FileSnapshotStore::inspect(files, &backup.path)?.open(backup.info.id)?;
-    opened.ok_or_else(|| StorageError::Damaged(format!("{} is missing", backup.path.display())))
 }
