@@ -331,12 +331,7 @@ impl Sections {
 /// The clock follows the tables and the sessions, so this skips over every row and briefly loads
 /// the sessions.
 pub fn read_clock(state: &mut dyn Read) -> Result<AgreedClock, RestoreError> {
-    let mut version = u16::from_be_bytes(read_array(state)?);
-    if version == stream::VERSION {
-        stream::skip(state)?;
-        version = u16::from_be_bytes(read_array(state)?);
-    }
-
+    let ((), version) = read_up_to_head(state, stream::skip)?;
     let head = Head::read((version, state), 0, |_| Ok(()))?;
     Ok(head.sections.clock)
 }
@@ -345,13 +340,21 @@ pub(super) fn read_tables(
     from: &mut dyn Read,
     to: &Destination,
 ) -> Result<(Vec<ByteTable>, u16), RestoreError> {
+    read_up_to_head(from, |from| stream::read(from, to))
+}
+
+/// Passes a snapshot's tables, if it has any, to `consume`, and reads the version that follows.
+fn read_up_to_head<T: Default>(
+    from: &mut dyn Read,
+    consume: impl FnOnce(&mut dyn Read) -> Result<T, RestoreError>,
+) -> Result<(T, u16), RestoreError> {
     match u16::from_be_bytes(read_array(from)?) {
         stream::VERSION => {
-            let tables = stream::read(from, to)?;
+            let tables = consume(from)?;
             let version = u16::from_be_bytes(read_array(from)?);
             Ok((tables, version))
         }
-        version => Ok((Vec::new(), version)),
+        version => Ok((T::default(), version)),
     }
 }
 

@@ -13,8 +13,9 @@ use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::NodeId;
-use crate::applier::{Applier, ApplierConfig, Frozen, read_clock};
+use crate::applier::{Applier, ApplierConfig, Committed, Frozen, Part, Work, read_clock};
+use crate::log::entry::Entry;
+use crate::log::tick_entry::TickEntry;
 use crate::panics::catch;
 use crate::service::schema::{Rules, Schema, compare};
 use crate::service::{
@@ -26,6 +27,7 @@ use crate::snapshot::{
     chunk_checksum,
 };
 use crate::storage::StorageError;
+use crate::{Instant, NodeId, UnixTime};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 type Failed = Result<(), StorageError>;
@@ -581,11 +583,25 @@ fn a_table_that_a_view_encodes_later_is_restored_too() {
 #[test]
 fn the_clock_is_found_behind_the_tables() {
     let mut applier = large_replica(&Disk::default()).applier;
+    let zero = UnixTime::from_nanos(1_800_000_000_000_000_000);
+    let body = TickEntry {
+        clock: Some(zero),
+        may_go_back: false,
+        updates: Vec::new(),
+    }
+    .emit();
+    let tick = Committed {
+        index: 1,
+        entry: Entry::tick(NodeId::NONE, body.len(), Instant::ZERO),
+        body,
+        received: Instant::ZERO,
+        replayed: true,
+        part: Part::WHOLE,
+    };
+    applier.handle(Work::Apply(tick), &mut |_, _| {}).unwrap();
+
     let snapshot = applier.snapshot();
-    assert_eq!(
-        read_clock(&mut &snapshot[..]),
-        Ok(applier.apply_report().clock)
-    );
+    assert_eq!(read_clock(&mut &snapshot[..]).unwrap().zero, zero);
     assert_eq!(
         read_clock(&mut &snapshot[..snapshot.len() / 2]),
         Err(SnapshotError::Truncated.into())
