@@ -39,9 +39,12 @@ impl EntrySource<'_> {
         let executed = self.execution.applied();
         let is_state_of_this_cluster =
             self.cluster.is_complete() && log.settings_at(executed).cluster == self.cluster;
-        // The applier reports the clock along with executed entries, so we may not know it after
-        // only loading a snapshot. A new cluster has no clock until its first request.
-        let knows_clock = self.clock.is_set() || log.term_at(executed) == Some(self.raft.term());
+        // The applier reports the clock along with executed entries, so after only loading a
+        // snapshot ours is unset or outdated. An archiver uses only the leader's clock. A new
+        // cluster has no clock until its first request.
+        let may_mislead = self.raft.is_leader() && !self.execution.has_executed_since_snapshot();
+        let knows_clock = (self.clock.is_set() && !may_mislead)
+            || log.term_at(executed) == Some(self.raft.term());
         if !is_state_of_this_cluster || !knows_clock || log.term_at(executed).is_none() {
             return Err(AdminReply::refused(
                 RefusalReason::Busy,

@@ -51,6 +51,8 @@ pub(crate) struct Execution {
     config: Arc<NodeConfig>,
     dispatched: LogIndex,
     applied: LogIndex,
+    /// The last index that `applied` reached by loading a snapshot.
+    loaded: LogIndex,
     /// Entries up to here are executed without replying, because they were loaded at startup or are
     /// being re-executed after a panic.
     replay_up_to: LogIndex,
@@ -111,6 +113,7 @@ impl Execution {
             config: Arc::clone(config),
             dispatched: log.map_or(0, |log| log.oldest() - 1),
             applied: 0,
+            loaded: 0,
             replay_up_to: log.map_or(0, Log::last),
             max_dispatched: 0,
             halt: None,
@@ -137,6 +140,10 @@ impl Execution {
 
     pub(crate) fn applied(&self) -> LogIndex {
         self.applied
+    }
+
+    pub(crate) fn has_executed_since_snapshot(&self) -> bool {
+        self.applied > self.loaded
     }
 
     /// Counts the unapplied operations up to `last`. A bundle counts as one until it's dispatched.
@@ -291,6 +298,9 @@ impl Execution {
     }
 
     pub(crate) fn handle_installed(&mut self, index: LogIndex) {
+        if index > self.applied {
+            self.loaded = index;
+        }
         self.installing.take_if(|installing| *installing <= index);
     }
 
