@@ -421,6 +421,30 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftArchiveStale"}', value: 1}
 
+  - name: ArchiveBaseOverdue
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_archive_is_base_overdue{job="hovercraft", component="archiver"}'
+        values: 0x4 1x4 0x9 1x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftArchiveBaseOverdue"}', value: 1}
+
+  - name: ArchiveBaseOverdue across restarts
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_archive_is_base_overdue{job="hovercraft", component="archiver"}'
+        values: 0x19 1x4 stale 0 1x4 stale 0 1x4 stale 0
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftArchiveBaseOverdue"}', value: 1}
+
   - name: ArchiveGap
     interval: 1m
     input_series:

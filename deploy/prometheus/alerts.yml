@@ -233,6 +233,17 @@ groups:
           summary: 'The archive has been behind the cluster for at least 10 minutes.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#archivestale'
 
+      # Look back, because a restart clears the gauge until the next attempt has failed.
+      - alert: HovercraftArchiveBaseOverdue
+        expr: |
+          max by (job) (max_over_time(hovercraft_archive_is_base_overdue[5m])) == 1
+          unless on (job) hovercraft:serving == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The archiver cannot complete a base backup, so the archive keeps growing and a recovery takes longer.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#archivebaseoverdue'
+
       # An archiver usually finds a gap right after it starts, before Prometheus has seen a 0.
       - alert: HovercraftArchiveGap
         expr: |

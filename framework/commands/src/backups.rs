@@ -139,15 +139,16 @@ impl Verifier for Trust {
 pub(crate) struct CurrentKeys(pub(crate) KeySource);
 
 impl CurrentKeys {
-    pub(crate) fn trust(&self) -> Result<Trust, ArchiveError> {
-        let keys = self.0.load().map_err(key_error)?;
-        let Some(keys) = keys.filter(Keys::can_sign_backups) else {
-            return Ok(Trust::Everything);
-        };
-        Ok(Trust::SignedWith(vec![TrustedKey {
-            source: self.0.clone(),
-            keys,
-        }]))
+    /// Returns the verifier that decides whether files are still usable. Without the cluster's key
+    /// only checksums count, because an unreadable key file says nothing about the backups.
+    pub(crate) fn upkeep_verifier(&self) -> Trust {
+        match self.0.load() {
+            Ok(Some(keys)) if keys.can_sign_backups() => Trust::SignedWith(vec![TrustedKey {
+                source: self.0.clone(),
+                keys,
+            }]),
+            _ => Trust::Everything,
+        }
     }
 }
 

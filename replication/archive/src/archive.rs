@@ -1,23 +1,25 @@
-//! Listing and pruning an archive directory.
+//! Listing an archive directory.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use hovercraft_core::file_system::{Files, Kind};
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, UnixTime};
 use hovercraft_storage::backups::Backup;
-use hovercraft_storage::directory::{names_in, remove_file};
+use hovercraft_storage::directory::names_in;
 use hovercraft_storage::snapshot_store::SNAPSHOT_SUFFIX;
 
-use crate::History;
-use crate::history::written_at;
+use crate::pruner::{Findings, Pruner};
+use crate::{History, Verifier};
 
 /// A listing of an archive. A directory of ordinary backups is an archive without segments.
 #[derive(Debug)]
 pub struct Archive {
     files: Files,
+    directory: PathBuf,
     histories: Vec<History>,
     unreadable: Vec<StorageError>,
 }
@@ -52,6 +54,7 @@ impl Archive {
 
         Ok(Self {
             files: Arc::clone(files),
+            directory: directory.to_owned(),
             histories,
             unreadable,
         })
@@ -74,28 +77,54 @@ impl Archive {
         &self.unreadable
     }
 
-    /// Deletes the files not needed to recover to `cutoff` or later. The caller must hold the
-    /// directory lock.
+    /// Deletes the files not needed to recover to any time within `keep` before `now`. `current` is
+    /// the cluster being backed up, if known. The caller must hold the directory lock, and must not
+    /// be writing a backup.
     ///
-    /// A retired cluster's files are removed entirely only once the `current` cluster has a base
-    /// older than `cutoff`. An idle cluster writes no files, so their age alone doesn't say when it
-    /// was retired.
-    pub fn prune(&self, cutoff: UnixTime, current: Option<ClusterId>) -> Result<(), StorageError> {
-        let is_old = |base: &Backup| written_at(base).is_some_and(|written| written <= cutoff);
-        let successor = current.and_then(|current| self.history(current));
-        let is_replaced = successor.is_some_and(|successor| successor.bases().iter().any(is_old));
+    /// A base is read in full before anything that it replaces is deleted.
+    ///
+    /// # Errors
+    /// Returns the first failure to delete a file, after trying the others.
+    pub fn prune(
+        &self,
+        now: UnixTime,
+        keep: Duration,
+        current: Option<ClusterId>,
+        verifier: &dyn Verifier,
+    ) -> Result<(), StorageError> {
+        let mut findings = Findings::default();
+        let mut pruner = Pruner::new(self, now, keep, verifier, &mut findings);
+        pruner.remove_expired(current);
+        pruner.remove_unusable(current);
+        pruner.finish()
+    }
 
-        for history in &self.histories {
-            let is_expired = history.newest_time().is_some_and(|time| time <= cutoff)
-                && history.bases().iter().all(|base| base.label.is_some());
+    pub(crate) fn files(&self) -> &Files {
+        &self.files
+    }
 
-            if Some(history.cluster()) != current && is_replaced && is_expired {
-                history.remove_before(LogIndex::MAX)?;
-                remove_file(&self.files, history.directory())?;
-            } else if let Some(oldest_needed) = history.bases().iter().rfind(|base| is_old(base)) {
-                history.remove_before(oldest_needed.info.index)?;
-            }
-        }
-        Ok(())
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Returns the index and path of each snapshot that is unreadable, or of which only the label
+    /// is left.
+    pub(crate) fn strays(&self) -> Result<BTreeSet<(LogIndex, PathBuf)>, StorageError> {
+        let bases = self.histories.iter().flat_map(History::bases);
+        let listed: BTreeSet<_> = bases.map(|base| &base.path).collect();
+        let stray = |name: &String| {
+            let stem = name
+                .strip_suffix(SNAPSHOT_SUFFIX)
+                .or(name.strip_suffix(".label"))?;
+            let (index, id) = stem.split_once('-')?;
+            // A file that somebody has renamed isn't ours to delete.
+            let is_ours = index.len() == 20 && u64::from_str_radix(id, 16).is_ok();
+            let path = self.directory.join(format!("{stem}{SNAPSHOT_SUFFIX}"));
+            (is_ours && !listed.contains(&path)).then_some((index.parse().ok()?, path))
+        };
+        Ok(names_in(&self.files, &self.directory)?
+            .iter()
+            .filter_map(stray)
+            .collect())
     }
 }

@@ -68,6 +68,9 @@ pub enum ArchiveError {
     /// The target precedes all bases.
     #[error("the archive has no base backup from that point or earlier")]
     NoBase,
+    /// The base that an archiver relied on is no longer listed.
+    #[error("the base backup at entry {0} is missing or cannot be read")]
+    BaseLost(LogIndex),
     /// The target is after the last archived entry.
     #[error(
             "the archive ends with entry {last}{}",

@@ -8,15 +8,13 @@ use hovercraft_core::applier::read_clock;
 use hovercraft_core::file_system::Files;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::node::SnapshotMeta;
-use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, UnixTime};
 use hovercraft_storage::backups::Backup;
-use hovercraft_storage::directory::{names_in, parent, remove_file};
-use hovercraft_storage::snapshot_store::FileSnapshotStore;
+use hovercraft_storage::directory::{names_in, parent};
 
 use crate::segment::{Header, Segment, SegmentFile};
-use crate::{ArchiveError, Verifier};
+use crate::{ArchiveError, Unsigned, Verifier};
 
 /// A point in a [`History`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,6 +48,7 @@ pub struct History {
     bases: Vec<Backup>,
     /// Sorted by first index. May overlap, e.g. after merging the output of two archivers.
     segments: Vec<SegmentFile>,
+    set_aside: Vec<SegmentFile>,
 }
 
 impl History {
@@ -66,13 +65,18 @@ impl History {
             .filter_map(|name| SegmentFile::from_name(&directory, name))
             .collect();
         segments.sort();
+        let set_aside = names
+            .iter()
+            .filter_map(|name| SegmentFile::from_set_aside_name(&directory, name))
+            .collect();
 
         let mut bases: Vec<_> = bases
             .iter()
             .filter(|base| base.cluster == cluster)
             .cloned()
             .collect();
-        bases.sort_by_key(|base| base.info.index);
+        // In an idle cluster, the replacement for an unusable base has the same index.
+        bases.sort_by_key(|base| (base.info.index, base.written_us()));
 
         Ok(Self {
             files: Arc::clone(files),
@@ -80,6 +84,7 @@ impl History {
             directory,
             bases,
             segments,
+            set_aside,
         })
     }
 
@@ -150,23 +155,52 @@ impl History {
         self.bases
             .iter()
             .find(|base| candidates.contains(&base.info.index))
-            .ok_or_else(|| match reached {
-                Some(reached) => self.gap_error(reached),
-                None => ArchiveError::NoBase,
-            })
+            .ok_or_else(|| self.missing_before_error(target, candidates.start() + 1))
     }
 
-    /// Verifies the checksums and signatures of every file needed to replay to the last entry.
-    pub fn verify_newest(&self, verifier: &dyn Verifier) -> Result<(), ArchiveError> {
-        let base = self.base_for(Target::Entry(self.last()))?;
+    /// Returns `base`, unless it is unusable and a replay from an earlier base leads to it.
+    pub fn base_or_fallback<'a>(&'a self, base: &'a Backup, verifier: &dyn Verifier) -> &'a Backup {
+        let index = base.info.index;
+        let leads_to_base = |other: &&Backup| {
+            let first = other.info.index;
+            *other != base && first <= index && self.last_reachable_from(first) >= index
+        };
+        let mut earlier = self.bases.iter().rev().filter(leads_to_base).peekable();
+        if earlier.peek().is_some()
+            && let Err(error) = self.verify_base(base, verifier)
+            && let Some(fallback) = earlier.find(|other| self.verify_base(other, verifier).is_ok())
+        {
+            tracing::warn!(%error, "starting from an earlier base backup");
+            return fallback;
+        }
+        base
+    }
+
+    pub(crate) fn verify_base(
+        &self,
+        base: &Backup,
+        verifier: &dyn Verifier,
+    ) -> Result<(), ArchiveError> {
         verifier.verify_backup(&base.path)?;
+        Ok(base.scrub(&self.files)?)
+    }
 
-        let mut store = FileSnapshotStore::inspect(&self.files, &base.path)?;
-        store.scrub(base.info.id, 0, base.info.chunks())?;
-        drop(store);
-
-        for segment in self.segments_after(base.info.index) {
-            self.read(segment, verifier)?;
+    /// Checks that segments lead from the state at `start` to entry `last`. Without a `verifier`,
+    /// only their names are checked.
+    pub(crate) fn verify_segments(
+        &self,
+        start: LogIndex,
+        last: LogIndex,
+        verifier: Option<&dyn Verifier>,
+    ) -> Result<(), ArchiveError> {
+        let reached = self.last_reachable_from(start);
+        if reached < last {
+            return Err(self.gap_error(reached));
+        }
+        if let Some(verifier) = verifier {
+            for segment in self.segments_after(start).filter(|file| file.first <= last) {
+                self.read(segment, verifier)?;
+            }
         }
         Ok(())
     }
@@ -227,8 +261,20 @@ impl History {
         }
     }
 
-    pub(crate) fn missing_before_error(&self, index: LogIndex) -> ArchiveError {
-        let earlier = self.bases.iter().rfind(|base| base.info.index < index);
+    /// Builds the error for a `target` that precedes `index`, and that no base reaches.
+    pub(crate) fn missing_before_error(&self, target: Target, index: LogIndex) -> ArchiveError {
+        // Operators fall back to the entry before the gap, so it must not be after the target.
+        let ends_before_target = |base: &Backup| match target {
+            Target::Entry(_) => true,
+            Target::Time(time) => self
+                .segment_end_time(self.last_reachable_from(base.info.index))
+                .or(written_at(base))
+                .is_some_and(|end| end <= time),
+        };
+        let earlier = self
+            .bases
+            .iter()
+            .rfind(|base| base.info.index < index && ends_before_target(base));
         let reached = earlier
             .map(|base| self.last_reachable_from(base.info.index))
             .filter(|reached| *reached < index);
@@ -262,7 +308,38 @@ impl History {
         Ok(LogClock::new(read_clock(&mut opened.state)?, meta.log_time))
     }
 
-    pub(crate) fn last_segment(&self) -> Option<&SegmentFile> {
+    /// Reads the segment that an archiver continues from. If the newest one is unusable, it is set
+    /// aside, so that its entries are fetched again.
+    pub(crate) fn read_last_usable(&mut self) -> Result<Option<Segment>, ArchiveError> {
+        let error = match self.read_last() {
+            Ok(segment) => return Ok(segment),
+            Err(error) => error,
+        };
+        let unusable = self.last_segment().expect("reading it failed").clone();
+        self.segments.retain(|segment| *segment != unusable);
+
+        // With wrong permissions or another release, we would set aside one file after another.
+        let Ok(previous) = self.read_last() else {
+            return Err(error);
+        };
+        let path = unusable.set_aside(&self.files)?;
+        tracing::error!(%error, file = %path.display(), "set aside an unusable file");
+        Ok(previous)
+    }
+
+    fn read_last(&self) -> Result<Option<Segment>, ArchiveError> {
+        let Some(file) = self.last_segment() else {
+            return Ok(None);
+        };
+        // An archiver that only holds an operator key can't verify the signature.
+        match self.read(file, &Unsigned) {
+            // It has been pruned since we listed it.
+            Err(_) if self.files.kind(&file.path).is_none() => Ok(None),
+            segment => segment.map(Some),
+        }
+    }
+
+    fn last_segment(&self) -> Option<&SegmentFile> {
         self.segments.iter().max_by_key(|segment| segment.last)
     }
 
@@ -309,16 +386,29 @@ impl History {
         Ok(())
     }
 
-    pub(crate) fn remove_before(&self, index: LogIndex) -> Result<(), StorageError> {
-        // Bases go first, so that a crash can't leave one without its entries.
-        for base in self.bases.iter().filter(|base| base.info.index < index) {
-            base.remove(&self.files)?;
-            tracing::info!(file = %base.path.display(), "removed an expired backup");
-        }
-        for segment in self.segments.iter().filter(|segment| segment.last <= index) {
-            remove_file(&self.files, &segment.path)?;
-        }
-        Ok(())
+    pub(crate) fn has_files_before(&self, index: LogIndex) -> bool {
+        self.bases.iter().any(|base| base.info.index < index)
+            || self.segment_paths_up_to(index).next().is_some()
+    }
+
+    pub(crate) fn segment_paths_up_to(&self, index: LogIndex) -> impl Iterator<Item = &Path> {
+        let all = self.segments.iter().chain(&self.set_aside);
+        all.filter(move |segment| segment.last <= index)
+            .map(|segment| segment.path.as_path())
+    }
+
+    /// Returns the end of the segments that precede both `cutoff` and every base. The newest
+    /// segment doesn't count, because the archiver resumes from it.
+    pub(crate) fn last_without_base(&self, cutoff: UnixTime) -> Option<LogIndex> {
+        let oldest_base = self
+            .bases
+            .first()
+            .map_or(LogIndex::MAX, |base| base.info.index);
+        let end = oldest_base.min(self.last_segment()?.last - 1);
+        self.headers()
+            .take_while(|(_, header)| header.last <= end && header.last_time() <= cutoff)
+            .map(|(_, header)| header.last)
+            .max()
     }
 
     /// Returns a range of indexes that contains the last entry at or before `time`.
@@ -329,6 +419,14 @@ impl History {
             let last = self.last();
             return match self.segment_end_time(last) {
                 Some(end) if end == time => Ok(last..=last),
+                // A base may follow a gap, and only a replay can tell whether the time is in it.
+                None if self
+                    .bases
+                    .last()
+                    .is_some_and(|base| base.info.index == last) =>
+                {
+                    Ok(last..=last)
+                }
                 _ => Err(self.after_end_error()),
             };
         };

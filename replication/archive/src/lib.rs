@@ -21,6 +21,7 @@ mod archive;
 mod archiver;
 mod error;
 mod history;
+mod pruner;
 mod replay;
 mod segment;
 mod signature;
@@ -29,7 +30,7 @@ mod staging;
 mod tests;
 
 pub use archive::Archive;
-pub use archiver::{Archiver, ArchiverConfig, ArchiverError, Status};
+pub use archiver::{Archiver, ArchiverConfig, ArchiverError, Status, Upkeep, UpkeepReport};
 pub use error::ArchiveError;
 pub use history::{History, Range, Target};
 pub use replay::{Executed, Observer, Replay, TableFiles};

@@ -166,7 +166,7 @@ impl Replay {
         observer: &mut dyn Observer,
     ) -> Result<(), ArchiveError> {
         if is_past_target(target, self.index(), self.clock.now()) {
-            return Err(history.missing_before_error(self.base_index));
+            return Err(history.missing_before_error(target, self.base_index));
         }
 
         let mut files = history.segments_after(self.index());

@@ -32,6 +32,7 @@ const MAGIC: &[u8; 8] = b"hcraftlg";
 const VERSION: u16 = 1;
 const PREFIX_LEN: usize = MAGIC.len() + 2 + 4;
 const SUFFIX: &str = ".log";
+const SET_ASIDE_SUFFIX: &str = ".unusable";
 const TEMPORARY_NAME: &str = ".part";
 
 /// Soft limit on a segment's records; the last one may overshoot it.
@@ -108,6 +109,24 @@ impl SegmentFile {
         Some(file)
     }
 
+    pub(crate) fn from_set_aside_name(directory: &Path, name: &str) -> Option<Self> {
+        let original = Self::from_name(directory, name.strip_suffix(SET_ASIDE_SUFFIX)?)?;
+        Some(Self {
+            path: directory.join(name),
+            ..original
+        })
+    }
+
+    /// Renames the file so that replays ignore it, and returns its new path.
+    pub(crate) fn set_aside(&self, files: &Files) -> Result<PathBuf, ArchiveError> {
+        let mut path = self.path.clone();
+        path.as_mut_os_string().push(SET_ASIDE_SUFFIX);
+        files
+            .rename(&self.path, &path)
+            .map_err(|error| io_error_at(&self.path, error))?;
+        Ok(path)
+    }
+
     pub(crate) fn write(
         files: &Files,
         directory: &Path,
@@ -127,9 +146,11 @@ impl SegmentFile {
         if files.kind(directory).is_none() {
             create_directory(files, directory, Safety::Synced)?;
         }
-        check_reserve(files, directory, bytes.len() as u64)?;
-
         let unfinished = directory.join(TEMPORARY_NAME);
+        // What a killed archiver has left behind may be all that stands in the way of a retry.
+        check_reserve(files, directory, bytes.len() as u64)
+            .inspect_err(|_| _ = files.remove(&unfinished))?;
+
         let path = directory.join(format!("{:020}-{:020}{SUFFIX}", header.first, header.last));
         let write = || {
             let file = files.open(&unfinished, Access::Replace)?;

@@ -48,7 +48,19 @@ impl Staging {
 
     /// Deletes any unfinished backup. The caller must hold the directory lock.
     pub fn discard(files: &Files, destination: &Path) -> Result<(), StorageError> {
-        remove_file(files, &destination.join(STAGING_DIRECTORY))
+        // A one-off backup downloads straight into the destination.
+        for name in [STAGING_DIRECTORY, RECEIVING] {
+            let path = destination.join(name);
+            if files.kind(&path).is_some() {
+                remove_file(files, &path)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn can_resume(files: &Files, destination: &Path) -> bool {
+        let partial = destination.join(STAGING_DIRECTORY).join(RECEIVING);
+        files.kind(&partial).is_some()
     }
 
     /// The store that receives the snapshot.

@@ -247,6 +247,33 @@ impl Fixture {
             .collect()
     }
 
+    /// Writes bases at 5, 15 and 25, each followed by one segment.
+    fn three_bases(&self) -> [PathBuf; 3] {
+        [5, 15, 25].map(|index| {
+            self.segment(index + 1, index + 10);
+            self.base(index)
+        })
+    }
+
+    fn prune(&self, cutoff: LogIndex) {
+        self.prune_with(&self.archive(), cutoff, &Unsigned);
+    }
+
+    fn prune_with(&self, archive: &Archive, cutoff: LogIndex, verifier: &dyn Verifier) {
+        let keep = Duration::from_secs(100);
+        archive
+            .prune(time_of(cutoff) + keep, keep, Some(self.cluster), verifier)
+            .unwrap();
+    }
+
+    fn damage(&self, path: &Path) {
+        assert!(self.disk.flip(path, 60, 0x80));
+    }
+
+    fn has(&self, path: &Path) -> bool {
+        self.files().kind(path).is_some()
+    }
+
     fn replay_with(&self, target: Target, verifier: &dyn Verifier) -> Result<Replay, ArchiveError> {
         let archive = self.archive();
         let history = archive.history(self.cluster).unwrap();
@@ -514,16 +541,11 @@ fn an_unsigned_segment_is_refused() {
 #[test]
 fn pruning_keeps_what_a_recovery_to_the_cutoff_needs() {
     let fixture = Fixture::new();
-    for base in [5, 15, 25] {
-        fixture.base(base);
-        fixture.segment(base + 1, base + 10);
-    }
+    fixture.three_bases();
+    fixture.disk.set_fault(Some(Fault::Full));
 
     for (cutoff, first) in [(14, 5), (24, 15), (99, 25)] {
-        fixture
-            .archive()
-            .prune(time_of(cutoff), Some(CLUSTER))
-            .unwrap();
+        fixture.prune(cutoff);
         assert_eq!(fixture.ranges(), [(first, 35)]);
         assert_eq!(fixture.replay(Target::Entry(first + 1)).unwrap(), first + 1);
     }
@@ -532,6 +554,125 @@ fn pruning_keeps_what_a_recovery_to_the_cutoff_needs() {
         .disk
         .sizes(|name| name.ends_with(".log") || name.ends_with(".label"));
     assert_eq!(remaining.len(), 2);
+}
+
+#[test]
+fn a_damaged_base_replaces_nothing_and_goes_once_it_is_redundant() {
+    // A listing notices damage only in the first chunk of a base.
+    for is_listed in [false, true] {
+        for is_redundant in [false, true] {
+            let fixture = Fixture::new();
+            let [_, _, newest] = fixture.three_bases();
+            let before = fixture.archive();
+            fixture.damage(&newest);
+            if !is_redundant {
+                fixture.damage(&fixture.segment(16, 25));
+            }
+
+            let archive = if is_listed { before } else { fixture.archive() };
+            fixture.prune_with(&archive, 99, &Unsigned);
+            assert_eq!(fixture.ranges(), [(15, 35)]);
+            assert_eq!(fixture.has(&newest), !is_redundant);
+        }
+    }
+}
+
+/// Rejects the signatures of these bases.
+struct Rejecting<'a>(&'a [PathBuf]);
+
+impl Verifier for Rejecting<'_> {
+    fn accepts_segment(&self, _: &[u8], _: &Signature) -> bool {
+        true
+    }
+
+    fn verify_backup(&self, path: &Path) -> Result<(), ArchiveError> {
+        if self.0.iter().any(|rejected| rejected == path) {
+            return Err(ArchiveError::Unsigned(path.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn pruning_prefers_a_signed_base_but_continues_after_the_key_is_dropped() {
+    let fixture = Fixture::new();
+    let bases = fixture.three_bases();
+    for (rejected, first) in [(&bases[2..], 15), (&bases[..], 25)] {
+        fixture.prune_with(&fixture.archive(), 99, &Rejecting(rejected));
+        assert_eq!(fixture.ranges(), [(first, 35)]);
+    }
+}
+
+#[test]
+fn a_forged_label_does_not_make_earlier_bases_expire() {
+    let fixture = Fixture::new();
+    let bases = fixture.three_bases();
+    let mut newest = fixture.archive().histories()[0].bases()[2].clone();
+    newest.write_label(&fixture.files(), "counter", 1).unwrap();
+    fixture.prune_with(&fixture.archive(), 1, &Rejecting(&bases[2..]));
+    assert_eq!(fixture.ranges(), [(5, 35)]);
+}
+
+#[test]
+fn segments_without_a_base_expire_unless_it_is_only_unreadable() {
+    let fixture = Fixture::new();
+    let base = fixture.base(5);
+    let segments = [6, 16, 26].map(|first| fixture.segment(first, first + 9));
+    let left_after = |cutoff| {
+        fixture.prune(cutoff);
+        segments.each_ref().map(|path| fixture.has(path))
+    };
+
+    fixture.damage(&base);
+    assert_eq!(left_after(99), [true; 3]);
+    fixture.files().remove(&base).unwrap();
+    assert_eq!(left_after(24), [false, true, true]);
+    assert_eq!(left_after(99), [false, false, true]);
+
+    fixture.base(35);
+    assert_eq!(left_after(99), [false; 3]);
+    assert!(!fixture.has(&base.with_extension("label")));
+}
+
+#[test]
+fn a_replay_falls_back_to_an_earlier_base_that_leads_to_the_unusable_one() {
+    let fixture = Fixture::new();
+    let bases = fixture.three_bases();
+    let chosen = |rejected| {
+        let archive = fixture.archive();
+        let history = &archive.histories()[0];
+        history
+            .base_or_fallback(&history.bases()[2], &Rejecting(rejected))
+            .info
+            .index
+    };
+    assert_eq!(
+        [&bases[3..], &bases[2..], &bases[1..]].map(chosen),
+        [25, 15, 5]
+    );
+    fixture.files().remove(&fixture.segment(16, 25)).unwrap();
+    assert_eq!(chosen(&bases[2..]), 25);
+}
+
+#[test]
+fn a_time_in_a_gap_names_that_gap_whatever_follows_it() {
+    let fixture = Fixture::new();
+    fixture.base(5);
+    fixture.segment(6, 10);
+    let assert_first_gap = || {
+        let error = fixture.replay(Target::Time(time_of(15))).unwrap_err();
+        assert!(
+            matches!(error, ArchiveError::Gap { first: 11, .. }),
+            "{error}"
+        );
+    };
+
+    fixture.base(20);
+    assert_first_gap();
+    fixture.segment(31, LAST);
+    assert_first_gap();
+    fixture.base(30);
+    assert_first_gap();
 }
 
 #[test]
@@ -544,10 +685,7 @@ fn an_earlier_cluster_expires_only_when_its_successor_has_run_for_the_whole_peri
     fixture.segment(21, 30);
 
     let prune = |cutoff| {
-        fixture
-            .archive()
-            .prune(time_of(cutoff), Some(fixture.cluster))
-            .unwrap();
+        fixture.prune(cutoff);
         fixture.ranges()
     };
     assert_eq!(prune(99), [(5, 10)]);

@@ -72,17 +72,18 @@ impl Backup {
             .ok_or_else(|| missing(&self.path))
     }
 
+    /// Reads the whole snapshot from the disk, and verifies its checksums.
+    pub fn scrub(&self, files: &Files) -> Result<(), StorageError> {
+        let mut store = FileSnapshotStore::inspect(files, &self.path)?;
+        if store.list().is_empty() {
+            return Err(missing(&self.path));
+        }
+        store.scrub(self.info.id, 0, self.info.chunks())
+    }
+
     /// Deletes the snapshot, then its label and signatures.
     pub fn remove(&self, files: &Files) -> Result<(), StorageError> {
-        remove_file(files, &self.path)?;
-        // Sync first, or a crash could leave a snapshot without its signature, which looks forged.
-        files.sync_directory(parent(&self.path))?;
-
-        let label = label_path(&self.path);
-        for path in [signature_path(&self.path), signature_path(&label), label] {
-            remove_file(files, &path)?;
-        }
-        Ok(())
+        remove_backup(files, &self.path)
     }
 
     /// Atomically writes the backup's [`Label`].
@@ -130,6 +131,19 @@ impl Backup {
     }
 }
 
+/// Like [`Backup::remove`], for a snapshot that may be unreadable or missing.
+pub fn remove_backup(files: &Files, snapshot: &Path) -> Result<(), StorageError> {
+    remove_file(files, snapshot)?;
+    // Sync first, or a crash could leave a snapshot without its signature, which looks forged.
+    files.sync_directory(parent(snapshot))?;
+
+    let label = label_path(snapshot);
+    for path in [signature_path(snapshot), signature_path(&label), label] {
+        remove_file(files, &path)?;
+    }
+    Ok(())
+}
+
 fn missing(snapshot: &Path) -> StorageError {
     StorageError::Damaged(format!("{} is missing", snapshot.display()))
 }
@@ -146,7 +160,8 @@ pub fn signature_path(signed: &Path) -> PathBuf {
     name.into()
 }
 
-fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageError> {
+/// Reads a snapshot's label, if it has one.
+pub fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageError> {
     let path = label_path(snapshot);
     let mut bytes = Vec::new();
     files.check_trusted(&path)?;

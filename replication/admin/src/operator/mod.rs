@@ -219,6 +219,15 @@ impl Operator<dyn Transport + '_> {
         self.target.choose(ClusterId::UNKNOWN);
     }
 
+    /// Also looks for the cluster at these `requests` addresses, until a node reports the members.
+    pub fn add_member_addresses(&mut self, members: &[Address]) {
+        for member in members {
+            if !self.member_addresses.contains(member) {
+                self.member_addresses.push(*member);
+            }
+        }
+    }
+
     pub(crate) fn set_member_addresses(&mut self, members: Vec<Address>) {
         if !members.is_empty() {
             self.member_addresses = members;

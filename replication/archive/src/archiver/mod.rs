@@ -1,7 +1,9 @@
 //! Tails a cluster's log into an archive.
 
+mod roster;
 mod schedule;
 mod tail;
+mod upkeep;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,12 +14,17 @@ use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::{Batch, Operator, OperatorError, Transport};
 use hovercraft_core::admin::RefusalReason;
 use hovercraft_core::file_system::Files;
+use hovercraft_core::log::entry::{Entry, EntryKind};
+use hovercraft_core::storage::{StorageError, StoredRecord};
 use hovercraft_core::{ClusterId, Instant, LogIndex};
 use hovercraft_storage::backups::Backup;
 use r2p2::Address;
 
+use self::roster::Roster;
 use self::schedule::Schedule;
 use self::tail::Tail;
+use self::upkeep::{Situation, UpkeepSchedule};
+pub use self::upkeep::{Upkeep, UpkeepReport};
 use crate::segment::RECORDS_LEN_MAX;
 use crate::{Archive, ArchiveError, History, Signer};
 
@@ -36,14 +43,35 @@ pub struct ArchiverConfig {
     pub segment_interval: Duration,
     /// Buffered bytes that trigger an early flush; at most 16 MiB.
     pub segment_bytes: usize,
-    /// Time span of entries after which a new base is taken.
+    /// Age of a base at which the next one is taken, if any entries follow it.
     pub base_interval: Duration,
     /// A new base is also taken once the entries outgrow both the last base and this size.
     pub base_bytes_min: u64,
     /// Initial backoff after a failed base; doubles with each failure.
     pub base_backoff: Duration,
-    /// Time without a usable leader before the archiver fails, so that its supervisor notices.
+    /// Time without a usable leader, disk space or key before the archiver fails, so that its
+    /// supervisor notices.
     pub outage_max: Duration,
+    /// Pause between two rounds of [`Upkeep`].
+    pub upkeep_interval: Duration,
+    /// How far back the archive must reach. With `None`, nothing expires.
+    pub keep: Option<Duration>,
+}
+
+impl ArchiverConfig {
+    /// Returns the defaults for an archive that reaches back by `keep`.
+    pub fn keeping(keep: Duration) -> Self {
+        let defaults = Self::default();
+        let fraction = (keep / 8).max(Duration::from_secs(1));
+        Self {
+            // Entries are only deleted along with their base.
+            base_interval: defaults.base_interval.min(keep),
+            base_backoff: defaults.base_backoff.min(fraction),
+            upkeep_interval: defaults.upkeep_interval.min(fraction),
+            keep: Some(keep),
+            ..defaults
+        }
+    }
 }
 
 impl Default for ArchiverConfig {
@@ -56,6 +84,8 @@ impl Default for ArchiverConfig {
             base_bytes_min: 1 << 30,
             base_backoff: Duration::from_secs(30),
             outage_max: Duration::from_secs(60),
+            upkeep_interval: Duration::from_secs(60),
+            keep: None,
         }
     }
 }
@@ -93,6 +123,10 @@ impl ArchiverError {
             Self::Operator(OperatorError::Refused(refusal)) => {
                 refusal.reason != RefusalReason::Unsupported
             }
+            // Pruning may free some space, and the key file may be in the middle of a renewal.
+            Self::Archive(ArchiveError::Storage(StorageError::Full(_)) | ArchiveError::Key(_)) => {
+                true
+            }
             Self::Operator(OperatorError::Socket(_)) | Self::Archive(_) | Self::OtherHistory(_) => {
                 false
             }
@@ -119,6 +153,8 @@ pub struct Status {
     pub bases: u64,
     /// Failed attempts to take a base.
     pub base_failures: u64,
+    /// Whether a base is due, and has failed or is taking too long.
+    pub is_base_overdue: bool,
     /// Bytes of entries written.
     pub bytes: u64,
 }
@@ -128,7 +164,8 @@ pub struct Status {
 /// The driver locks the directory and calls [`step`](Self::step) in a loop. When
 /// [`start_base`](Self::start_base) returns `true`, the driver takes a backup through a
 /// [`Staging`](crate::Staging) area. It must keep calling `step` meanwhile, using a second operator
-/// for the backup, or the nodes could discard entries before they are fetched.
+/// for the backup, or the nodes could discard entries before they are fetched. Likewise, it runs
+/// whatever [`start_upkeep`](Self::start_upkeep) returns in the background, even during a base.
 pub struct Archiver {
     files: Files,
     directory: PathBuf,
@@ -137,7 +174,11 @@ pub struct Archiver {
     members: Option<Members>,
     following: Option<Following>,
     is_taking_base: bool,
+    roster: Roster,
+    upkeep: UpkeepSchedule,
     failing_since: Option<Instant>,
+    /// Whether the last step failed to write a segment.
+    is_write_failing: bool,
     last_recoverable_at: Instant,
     status: Status,
 }
@@ -198,7 +239,10 @@ impl Archiver {
             members: None,
             following: None,
             is_taking_base: false,
+            roster: Roster::load(files, directory),
+            upkeep: UpkeepSchedule::default(),
             failing_since: None,
+            is_write_failing: false,
             last_recoverable_at: now,
             status: Status::default(),
         }
@@ -211,6 +255,10 @@ impl Archiver {
             cluster: tail.map(Tail::cluster),
             archived: tail.map_or(self.status.archived, Tail::last_written),
             age: now.since(self.last_recoverable_at),
+            is_base_overdue: self
+                .following
+                .as_ref()
+                .is_some_and(|following| following.schedule.is_overdue(now, &self.config)),
             ..self.status
         }
     }
@@ -225,40 +273,21 @@ impl Archiver {
     ) -> BoxFuture<'a, Result<(), ArchiverError>> {
         Box::pin(async move {
             let started_at = operator.now();
-            let pause = match self.fetch_batch(operator).await {
+            let pause = match self.fetch_and_flush(operator).await {
                 Ok(pause) => {
-                    if self.failing_since.take().is_some() {
+                    let was_failing = self.failing_since.take().is_some();
+                    if mem::take(&mut self.is_write_failing) {
+                        tracing::info!("the archive can be written again");
+                    } else if was_failing {
                         tracing::info!("the leader is reachable again");
                     }
                     pause
                 }
                 Err(error) => {
-                    // If the key has never worked, this isn't a key rotation.
-                    let is_forbidden =
-                        matches!(error, ArchiverError::Operator(OperatorError::Forbidden(_)));
-                    let is_wrong_key = is_forbidden && self.following.is_none();
-                    let is_transient = error.is_transient() && !is_wrong_key;
-                    if self.failing_since.is_none() && is_transient {
-                        tracing::warn!(%error, "cannot fetch entries; retrying");
-                    }
-
-                    let failing_since = *self.failing_since.get_or_insert(started_at);
-                    let failing_for = operator.now().since(failing_since);
-                    if !is_transient || failing_for >= self.config.outage_max {
-                        self.flush()?;
-                        return Err(error);
-                    }
+                    self.tolerate(error, started_at, operator.now())?;
                     self.config.poll_interval
                 }
             };
-
-            let now = operator.now();
-            if let Some(following) = &self.following
-                && following.should_flush(now, &self.config)
-            {
-                self.flush()?;
-            }
-
             Ok(operator.sleep(pause).await?)
         })
     }
@@ -284,36 +313,93 @@ impl Archiver {
         if self.is_taking_base || self.failing_since.is_some() {
             return false;
         }
-        let Some(Following { schedule, tail, .. }) = &self.following else {
+        let Some(Following { schedule, tail, .. }) = &mut self.following else {
             return false;
         };
         let Some(reason) = schedule.reason_for_new_base(now, tail, &self.config) else {
             return false;
         };
 
+        // The base may need the space of one that has just expired. Also, an upkeep that started
+        // earlier would take the new files for leftovers.
+        self.upkeep
+            .request_unless_started_since(schedule.mark_due(now));
+        if self.upkeep.is_busy() || schedule.is_backing_off(now) {
+            return false;
+        }
+
         tracing::info!(reason, "taking a base backup");
         self.is_taking_base = true;
         true
     }
 
-    /// Returns the cluster whose latest entries are recoverable, assuming that its files are
-    /// intact. The driver should verify them periodically.
-    pub fn recoverable_cluster(&self) -> Option<ClusterId> {
-        let following = self.following.as_ref()?;
-        if !following.schedule.has_base() {
-            return None;
-        }
-        Some(following.tail.cluster())
+    /// The members' last known addresses. The operator that takes a base needs them, because all
+    /// configured nodes may have been replaced.
+    pub fn member_addresses(&self) -> &[Address] {
+        self.roster.addresses()
     }
 
-    /// Schedules a new base because the newest one, or a later segment, is unusable.
-    pub fn discard_base(&mut self) {
-        if let Some(following) = &mut self.following {
+    /// Returns an upkeep if one is due. The driver must pass its result to
+    /// [`finish_upkeep`](Self::finish_upkeep).
+    pub fn start_upkeep(&mut self, now: Instant) -> Option<Upkeep> {
+        let status = self.status(now);
+        let following = self.following.as_ref();
+        // Right after a start, we haven't seen the entries that make a base due.
+        let may_need_base = following.is_none_or(
+            |Following {
+                 schedule,
+                 tail,
+                 caught_up_at,
+                 ..
+             }| {
+                caught_up_at.is_none()
+                    || schedule
+                        .reason_for_new_base(now, tail, &self.config)
+                        .is_some()
+            },
+        );
+        let situation = Situation {
+            cluster: status.cluster,
+            base: following.and_then(|following| following.schedule.base_index()),
+            last_written: status.archived,
+            is_taking_base: self.is_taking_base,
+            should_keep_partial_base: may_need_base && !self.is_write_failing,
+        };
+        self.upkeep.start(
+            now,
+            &self.files,
+            &self.directory,
+            self.config.keep,
+            situation,
+        )
+    }
+
+    /// Schedules a new base if the upkeep found the newest one, or a later segment, unusable.
+    pub fn finish_upkeep(&mut self, now: Instant, report: UpkeepReport) {
+        let has_freed_space = report.has_removed_base();
+        let damage = self.upkeep.finish(now, self.config.upkeep_interval, report);
+        let Some(following) = &mut self.following else {
+            return;
+        };
+
+        if has_freed_space {
+            following.schedule.end_backoff();
+        }
+        if let Some(error) = damage {
+            tracing::error!(
+                %error,
+                "the newest entries cannot be recovered without a new base backup"
+            );
             following
                 .schedule
                 .discard_base(following.tail.last_written());
             following.has_logged_up_to_date = false;
         }
+    }
+
+    /// Has the newest files verified soon, because the key that signed them may have been dropped.
+    pub fn handle_key_change(&mut self) {
+        self.upkeep.request_verification();
     }
 
     /// Records a finished base, or a failure if `base` is `None`.
@@ -327,17 +413,85 @@ impl Archiver {
                     "base backup written"
                 );
                 self.status.bases += 1;
+                self.upkeep.mark_outdated();
             }
-            None => self.status.base_failures += 1,
+            None => {
+                self.status.base_failures += 1;
+                // What it has left behind may be in the way of the segments.
+                self.upkeep.request();
+            }
         }
 
         let Some(Following { schedule, tail, .. }) = &mut self.following else {
             return;
         };
         match base.filter(|base| base.cluster == tail.cluster()) {
-            Some(base) => schedule.record_success(base, tail),
+            Some(base) => schedule.record_success(now, base, tail),
             None => schedule.record_failure(now, self.config.base_backoff),
         }
+    }
+
+    /// Returns how long to pause before the next step.
+    async fn fetch_and_flush(
+        &mut self,
+        operator: &mut Operator<dyn Transport>,
+    ) -> Result<Duration, ArchiverError> {
+        if self.is_write_failing {
+            self.flush()?;
+        }
+        let fetched = self.fetch_batch(operator).await;
+        if let Some(following) = &self.following
+            && following.should_flush(operator.now(), &self.config)
+        {
+            self.flush()?;
+        }
+        fetched
+    }
+
+    /// Returns the `error` of the step that began at `started_at`, unless it's worth retrying.
+    fn tolerate(
+        &mut self,
+        error: ArchiverError,
+        started_at: Instant,
+        now: Instant,
+    ) -> Result<(), ArchiverError> {
+        // If the key has never worked, this isn't a key rotation.
+        let is_forbidden = matches!(error, ArchiverError::Operator(OperatorError::Forbidden(_)));
+        let is_wrong_key = is_forbidden && self.following.is_none();
+        let is_transient = error.is_transient() && !is_wrong_key;
+
+        let is_write = matches!(error, ArchiverError::Archive(_));
+        let was_write = mem::replace(&mut self.is_write_failing, is_write);
+        if is_transient && is_write && !was_write {
+            tracing::error!(%error, "cannot write to the archive; retrying");
+            self.upkeep.request();
+        } else if is_transient && self.failing_since.is_none() {
+            tracing::warn!(%error, "cannot fetch entries; retrying");
+        }
+
+        let failing_for = now.since(*self.failing_since.get_or_insert(started_at));
+        // Pruning reads a base first, so it might never finish if each process exited on time.
+        let awaits_pruning = is_write && self.upkeep.is_busy();
+        if is_transient && (failing_for < self.config.outage_max || awaits_pruning) {
+            return Ok(());
+        }
+        self.flush()?;
+        Err(error)
+    }
+
+    async fn refresh_members(
+        &mut self,
+        operator: &mut Operator<dyn Transport>,
+    ) -> Result<Members, OperatorError> {
+        let found = find_members(operator).await;
+        match &found {
+            Ok(Members { leader, others }) => {
+                self.roster.update([&[*leader], &others[..]].concat())
+            }
+            // The configured nodes get the first try, since they may form a new cluster.
+            Err(_) => operator.add_member_addresses(self.roster.addresses()),
+        }
+        found
     }
 
     /// Fetches everything executed before this call.
@@ -368,11 +522,11 @@ impl Archiver {
         // The members are put back only on success, so an error forces a new leader search.
         let mut members = match self.members.take() {
             Some(members) => members,
-            None => find_members(operator).await?,
+            None => self.refresh_members(operator).await?,
         };
         if self.following.is_none() {
             // Reading a large base takes a while, which must not count toward a later outage.
-            self.start_following(operator, members.leader, None).await?;
+            self.start_following(operator, &mut members, None).await?;
             self.members = Some(members);
             return Ok(Duration::ZERO);
         }
@@ -403,13 +557,16 @@ impl Archiver {
                 fetch_from_others(operator, &mut members.others, cluster, next_index).await;
             let Some(fallback) = fallback else {
                 self.flush()?;
-                self.start_following(operator, members.leader, Some(cluster))
+                self.start_following(operator, &mut members, Some(cluster))
                     .await?;
                 return Ok(Duration::ZERO);
             };
             batch = fallback;
         }
-        self.members = Some(members);
+        // Once this leader is gone, none of the members that we know may be left to ask.
+        if !batch.records.iter().any(changes_membership) {
+            self.members = Some(members);
+        }
 
         let following = self.following();
         following.tail.observe_status(&leader_status);
@@ -428,9 +585,10 @@ impl Archiver {
     async fn start_following(
         &mut self,
         operator: &mut Operator<dyn Transport>,
-        leader: Address,
+        members: &mut Members,
         cluster_with_gap: Option<ClusterId>,
     ) -> Result<(), ArchiverError> {
+        let leader = members.leader;
         let Batch {
             cluster, status, ..
         // No entry has this index, so the leader returns only its status.
@@ -457,39 +615,50 @@ impl Archiver {
         }
 
         let bases = archive.history(cluster).map_or(&[][..], History::bases);
-        let history = History::list(&self.files, &self.directory, cluster, bases)
+        let mut history = History::list(&self.files, &self.directory, cluster, bases)
             .map_err(ArchiveError::from)?;
-        history.sync_directories().map_err(ArchiveError::from)?;
-
         let after_segments = if has_gap {
             None
         } else {
-            Tail::after_segments(&history)?
+            Tail::after_segments(&mut history)?
         };
+        history.sync_directories().map_err(ArchiveError::from)?;
 
-        // The oldest base that connects to the leader's log gives the longest range. Failing that,
-        // another member may still hold the entries after the newest base.
+        // The oldest base that connects to the leader's log gives the longest range.
         let is_connected = |base: &&Backup| base.info.index + 1 >= status.oldest;
-        let unconnected = bases.last().filter(|base| !has_gap && !is_connected(base));
-        let candidates = bases.iter().filter(is_connected).chain(unconnected);
-        let tail = after_segments
-            .or_else(|| Tail::after_first_readable(&history, candidates))
-            .unwrap_or_else(|| Tail::new(&history, status.executed, term, status.clock));
+        let mut tail = after_segments
+            .or_else(|| Tail::after_first_readable(&history, bases.iter().filter(is_connected)));
+        let previous = self.following.as_ref().filter(|_| has_gap);
+        let mut first_missing = previous.map(|previous| previous.tail.last_fetched() + 1);
 
-        match &self.following {
-            Some(previous) if has_gap => {
-                let first = previous.tail.last_fetched() + 1;
-                tracing::warn!(
-                    first,
-                    last = tail.last_fetched(),
-                    "gap in the archive: no node has these entries any more"
-                );
-                self.status.gaps += 1;
+        // Failing that, another member may still hold the entries after the newest base. Ask first,
+        // because reading the base can take long.
+        if tail.is_none()
+            && let Some(base) = bases.last().filter(|base| !has_gap && !is_connected(base))
+        {
+            let next = base.info.index + 1;
+            match fetch_from_others(operator, &mut members.others, cluster, next).await {
+                Some(_) => tail = Tail::after_first_readable(&history, [base]),
+                None => first_missing = Some(next),
             }
-            _ => tracing::info!(%cluster, first = tail.last_fetched() + 1, "archiving"),
+        }
+        let tail = tail.unwrap_or_else(|| Tail::new(&history, status.executed, term, status.clock));
+
+        if let Some(first) = first_missing {
+            tracing::warn!(
+                first,
+                last = tail.last_fetched(),
+                "gap in the archive: no node has these entries any more"
+            );
+            self.status.gaps += 1;
+        }
+        if !has_gap {
+            tracing::info!(%cluster, first = tail.last_fetched() + 1, "archiving");
         }
 
-        let schedule = Schedule::new(&history, tail.last_fetched());
+        self.upkeep.mark_outdated();
+        self.upkeep.request_verification();
+        let schedule = Schedule::new(operator.now(), &history, tail.last_fetched());
         self.following = Some(Following {
             tail,
             schedule,
@@ -587,6 +756,10 @@ impl fmt::Debug for Archiver {
             .field("status", &self.status)
             .finish_non_exhaustive()
     }
+}
+
+fn changes_membership(record: &StoredRecord) -> bool {
+    Entry::parse(&record.entry).is_some_and(|entry| entry.kind == EntryKind::Membership)
 }
 
 async fn find_members(operator: &mut Operator<dyn Transport>) -> Result<Members, OperatorError> {

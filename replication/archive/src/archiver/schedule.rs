@@ -11,6 +11,9 @@ use crate::History;
 use crate::history::written_at;
 
 const BACKOFF_FACTOR_MAX: u32 = 64;
+/// A base that hangs is overdue after one base interval, but within these limits.
+const OVERDUE_AFTER_MIN: Duration = Duration::from_secs(10);
+const OVERDUE_AFTER_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Debug)]
 pub(super) struct Schedule {
@@ -20,6 +23,7 @@ pub(super) struct Schedule {
     start: LogIndex,
     bytes_since_base: u64,
     base_min: LogIndex,
+    due_since: Option<Instant>,
     failures: u32,
     retry_at: Instant,
 }
@@ -29,10 +33,11 @@ struct Base {
     index: LogIndex,
     len: u64,
     time: UnixTime,
+    known_since: Instant,
 }
 
 impl Schedule {
-    pub(super) fn new(history: &History, start: LogIndex) -> Self {
+    pub(super) fn new(now: Instant, history: &History, start: LogIndex) -> Self {
         let newest = history
             .bases()
             .last()
@@ -41,6 +46,7 @@ impl Schedule {
             index: base.info.index,
             len: base.info.len,
             time: written_at(base).unwrap_or(UnixTime::EPOCH),
+            known_since: now,
         });
         let bytes_since_base = base.map_or(0, |base| history.bytes_after(base.index));
 
@@ -49,6 +55,7 @@ impl Schedule {
             start,
             bytes_since_base,
             base_min: 0,
+            due_since: None,
             failures: 0,
             retry_at: Instant::ZERO,
         }
@@ -56,6 +63,10 @@ impl Schedule {
 
     pub(super) fn has_base(&self) -> bool {
         self.base.is_some()
+    }
+
+    pub(super) fn base_index(&self) -> Option<LogIndex> {
+        self.base.map(|base| base.index)
     }
 
     pub(super) fn discard_base(&mut self, start: LogIndex) {
@@ -71,25 +82,49 @@ impl Schedule {
         self.base_min = self.base_min.max(index);
     }
 
+    /// Records that a base is due, and returns since when.
+    pub(super) fn mark_due(&mut self, now: Instant) -> Instant {
+        *self.due_since.get_or_insert(now)
+    }
+
+    pub(super) fn is_overdue(&self, now: Instant, config: &ArchiverConfig) -> bool {
+        let limit = config
+            .base_interval
+            .clamp(OVERDUE_AFTER_MIN, OVERDUE_AFTER_MAX);
+        self.due_since
+            .is_some_and(|since| self.failures > 0 || now.since(since) >= limit)
+    }
+
+    pub(super) fn is_backing_off(&self, now: Instant) -> bool {
+        now < self.retry_at
+    }
+
+    pub(super) fn end_backoff(&mut self) {
+        self.retry_at = Instant::ZERO;
+    }
+
     pub(super) fn reason_for_new_base(
         &self,
         now: Instant,
         tail: &Tail,
         config: &ArchiverConfig,
     ) -> Option<&'static str> {
-        if now < self.retry_at {
-            return None;
-        }
         let Some(base) = self.base else {
             return Some("the newest entries have no base");
         };
 
+        // The entries' times survive our restarts, but they stand still in an idle cluster, and may
+        // be set back.
+        let age = tail
+            .time()
+            .since(base.time)
+            .max(now.since(base.known_since));
         if base.index < self.base_min {
             Some("the version has changed, or the replicas have diverged")
         } else if self.bytes_since_base > base.len.max(config.base_bytes_min) {
             Some("the entries since the last base have outgrown it")
         } else if tail.last_fetched() > base.index
-            && tail.time().since(base.time) >= config.base_interval
+            && (age >= config.base_interval || self.due_since.is_some())
         {
             Some("the last base is old")
         } else {
@@ -98,7 +133,7 @@ impl Schedule {
     }
 
     /// Records a new base, unless it predates the tail, which can happen with a resumed download.
-    pub(super) fn record_success(&mut self, backup: &Backup, tail: &Tail) {
+    pub(super) fn record_success(&mut self, now: Instant, backup: &Backup, tail: &Tail) {
         self.failures = 0;
         if backup.info.index < self.start {
             return;
@@ -110,7 +145,9 @@ impl Schedule {
             index: backup.info.index,
             len: backup.info.len,
             time: written.max(tail.time()),
+            known_since: now,
         });
+        self.due_since = None;
         self.bytes_since_base = 0;
     }
 

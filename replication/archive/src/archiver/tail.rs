@@ -3,16 +3,18 @@
 use std::collections::VecDeque;
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use hovercraft_core::admin::{ConfirmedHash, LogStatus};
 use hovercraft_core::file_system::Files;
 use hovercraft_core::log::clock::LogClock;
-use hovercraft_core::log::entry::Entry;
+use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::storage::StoredRecord;
 use hovercraft_core::{ClusterId, LogIndex, Term, UnixTime};
 use hovercraft_storage::backups::Backup;
+use r2p2::wire::BundleWriter;
 
 use crate::segment::{Header, SegmentFile};
-use crate::{ArchiveError, History, Signer, Unsigned};
+use crate::{ArchiveError, History, Signer};
 
 /// Limits the hashes waiting for their entries. Dropping the excess is safe, because each hash also
 /// covers the replies to all earlier entries.
@@ -29,16 +31,12 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    pub(super) fn after_segments(history: &History) -> Result<Option<Self>, ArchiveError> {
-        let Some(file) = history.last_segment() else {
+    pub(super) fn after_segments(history: &mut History) -> Result<Option<Self>, ArchiveError> {
+        let Some(segment) = history.read_last_usable()? else {
             return Ok(None);
         };
-
-        // An archiver that only holds an operator key can't verify the signature.
-        let segment = history.read(file, &Unsigned)?;
-        let term = segment.term_at(file.last);
-        let clock = segment.header().clock;
-        Ok(Some(Self::new(history, file.last, term, clock)))
+        let Header { last, clock, .. } = *segment.header();
+        Ok(Some(Self::new(history, last, segment.term_at(last), clock)))
     }
 
     /// Continues after the first of `bases` whose clock can be read.
@@ -134,6 +132,8 @@ impl Tail {
             self.header.skips.insert(self.header.last, *skip_bits);
         }
 
+        let stripped = strip_reads(record);
+        let record = stripped.as_ref().unwrap_or(record);
         self.records.extend_from_slice(&record.head());
         self.records.extend_from_slice(&record.body);
     }
@@ -165,6 +165,30 @@ impl Tail {
             None => self.header.clock,
         }
     }
+}
+
+/// Returns `record` without the service's request bytes, if it has only reads.
+///
+/// A replay never passes a read to the service. But each read still updates its session and takes
+/// an operation number, from which tokens derive, so a bundle keeps its items' headers.
+fn strip_reads(record: &StoredRecord) -> Option<StoredRecord> {
+    let mut entry = Entry::parse(&record.entry)?;
+    if entry.kind != EntryKind::Request || !entry.read_only {
+        return None;
+    }
+
+    // A malformed bundle counts as one operation, and so does the empty body that it gets here.
+    let mut headers = BundleWriter::default();
+    for item in entry.request.items(&record.body).into_iter().flatten() {
+        headers.push((item.rid, item.offset.into()), item.status, &[], usize::MAX);
+    }
+    let body = Bytes::copy_from_slice(headers.as_bytes());
+    entry.request.body_len = body.len() as u32;
+    Some(StoredRecord {
+        term: record.term,
+        entry: entry.to_bytes(),
+        body,
+    })
 }
 
 #[cfg(test)]

@@ -46,6 +46,11 @@ impl Operator {
         self.core.forget_cluster();
     }
 
+    /// Also looks for the cluster at these addresses.
+    pub fn add_member_addresses(&mut self, members: &[Address]) {
+        self.core.add_member_addresses(members);
+    }
+
     /// Returns a different cluster that also answered for this group, if any.
     pub const fn ignored_cluster(&self) -> Option<(hovercraft_core::ClusterId, Address)> {
         self.core.ignored_cluster()

@@ -83,6 +83,9 @@ fn respond(request: Request, group: u32, progress: Status, uptime: Duration) -> 
             "the archive is {} s behind",
             progress.age.as_secs()
         )),
+        Request::Ready if progress.is_base_overdue => {
+            Response::not_ready("a base backup is overdue")
+        }
         _ => Response::new("200 OK", "ok\n"),
     }
 }
@@ -91,6 +94,7 @@ fn render(group: u32, progress: Status, uptime: Duration) -> String {
     let gauges = ArchiveGauges {
         age_us: progress.age.as_micros() as u64,
         has_caught_up: progress.has_caught_up.into(),
+        is_base_overdue: progress.is_base_overdue.into(),
         last_index: progress.archived,
     };
     let counters = ArchiveCounters {
@@ -145,6 +149,21 @@ mod tests {
             text.contains("\nhovercraft_archive_age_seconds{group=\"7\",role=\"archiver\"} 60\n"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn an_overdue_base_shows_although_the_archive_is_up_to_date() {
+        let progress = Status {
+            has_caught_up: true,
+            is_base_overdue: true,
+            ..Status::default()
+        };
+        assert_eq!(
+            ask(Request::Ready, progress).body,
+            "not ready: a base backup is overdue\n"
+        );
+        let sample = "\nhovercraft_archive_is_base_overdue{group=\"7\",role=\"archiver\"} 1\n";
+        assert!(ask(Request::Metrics, progress).body.contains(sample));
     }
 
     #[test]

@@ -97,6 +97,8 @@ r2p2::counters! {
     age_us,
     /// 1 if the archive has been up to date at least once since the archiver started, otherwise 0.
     has_caught_up,
+    /// 1 if a base backup is due, and has failed or is taking too long, otherwise 0.
+    is_base_overdue,
     /// Index of the last entry in the archive.
     last_index,
 }

@@ -83,6 +83,7 @@ const EXPORTED: &[&str] = &[
     "hovercraft_archive_age_seconds",
     "hovercraft_archive_gaps_total",
     "hovercraft_archive_has_caught_up",
+    "hovercraft_archive_is_base_overdue",
     "hovercraft_disk_available_bytes",
     "hovercraft_disk_batches_waiting",
     "hovercraft_disk_batches_written_total",

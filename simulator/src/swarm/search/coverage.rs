@@ -26,6 +26,8 @@ pub const STATES: &[(&str, &str)] = &[
     ("nodes stopped by a recipe", "nodes_stopped_by_recipes"),
     ("backups checked", "backups_checked"),
     ("bases archived", "archive_bases"),
+    ("archives pruned", "archive_prunings"),
+    ("replays over stripped reads", "archive_stripped_reads"),
     ("gaps in archives", "archive_gaps"),
     (
         "archiver crashes between two file operations",

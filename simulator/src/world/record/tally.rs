@@ -23,8 +23,10 @@ const OPERATOR_COUNTERS: [&str; 7] = [
     "key_steps",
 ];
 
-const ARCHIVE_COUNTERS: [&str; 5] = [
+const ARCHIVE_COUNTERS: [&str; 7] = [
     "archive_bases",
+    "archive_prunings",
+    "archive_stripped_reads",
     "archive_gaps",
     "archiver_crashes",
     "archive_replays",

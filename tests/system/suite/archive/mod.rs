@@ -410,6 +410,12 @@ fn the_archiver_follows_a_membership_change_and_an_upgrade() {
         jobs,
         json!(["1 new version", "5 old members", "5 new members"])
     );
+    until("the old version is needed only for the archive", || {
+        site.nodes
+            .cluster(&["upgrade"])
+            .good()
+            .contains("expired from the archive")
+    });
     site.stop_archiver();
 
     assert_eq!(site.ranges().len(), 1);
@@ -466,6 +472,94 @@ fn the_age_of_the_archive_grows_while_the_cluster_is_unreachable() {
     until("the archive has caught up again", || {
         metric("age_seconds") < 2.0
     });
+}
+
+#[test]
+#[ignore = "second tier"]
+fn bases_are_taken_after_every_configured_node_is_replaced() {
+    let mut config = unicast_config(2);
+    config.nodes[1].join = true;
+    let mut site = Site::with_config(Build::Kv, config);
+    let mut outdated = site.nodes.config.clone();
+    outdated.nodes.truncate(1);
+    let path = site.path("outdated.toml");
+    fs::write(&path, outdated.to_toml()).unwrap();
+    site.start_archiver_with(&path, &["--keep", "1s"]);
+
+    site.start_node(2);
+    until("node 2 votes", || {
+        site.nodes.role(2).as_deref() == Some("voter")
+    });
+    site.nodes.cluster(&["wait", "2"]).good();
+    await_next_base(&mut site);
+    site.nodes.remove(1);
+    // The first may have started before the removal.
+    await_next_base(&mut site);
+    await_next_base(&mut site);
+
+    site.kill_archiver();
+    site.start_archiver_with(&path, &["--keep", "1s"]);
+    await_next_base(&mut site);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_running_archiver_replaces_the_base_that_a_dropped_key_has_signed() {
+    let mut site = Site::start(Build::Kv, 1);
+    let key = site.nodes.config.key_file.clone().unwrap();
+    site.start_archiver();
+    for step in ["add", "use", "drop"] {
+        run(["key", "replace", step, "--cluster", key.to_str().unwrap()]).good();
+        site.nodes.stop(1);
+        site.start_node(1);
+        increment(&site);
+    }
+    site.await_archiver("the archive is up to date", 2);
+    site.stop_archiver();
+
+    site.replay("end", "end", &[]).good();
+    assert_eq!(site.read("end", get("visits")), json!({ "Value": "3" }));
+}
+
+#[test]
+fn expired_backups_are_deleted_although_the_new_one_fails() {
+    let mut site = Site::start(Build::Kv, 1);
+    let backups = [(); 2].map(|()| take_backup(&site));
+    site.nodes.kill_all();
+    site.run(&["cluster", "backup", "archive", "--keep=1ms", "--timeout=1"])
+        .bad(1);
+
+    let exists = |backup: Value| site.path(backup["file"].as_str().unwrap()).exists();
+    assert_eq!(backups.map(exists), [false, true]);
+}
+
+#[test]
+fn a_time_in_a_gap_is_answered_with_the_entry_before_it() {
+    let site = Site::start(Build::Kv, 1);
+    let before = take_backup(&site)["index"].clone();
+    take_backup(&site);
+    take_backup(&site);
+    let time = site.ranges()[0]["from"].clone();
+
+    let error = failed_replay(&site, time.as_str().unwrap(), &[]);
+    assert!(
+        error.contains(&format!("The last reachable entry is {before}.")),
+        "{error}"
+    );
+}
+
+/// Writes, and then takes a one-off backup into the archive.
+#[track_caller]
+fn take_backup(site: &Site) -> Value {
+    increment(site);
+    site.run(&["cluster", "backup", "archive", "--json"]).json()
+}
+
+#[track_caller]
+fn await_next_base(site: &mut Site) {
+    let bases = site.archiver_log().matches("base backup written").count();
+    increment(site);
+    site.await_archiver("base backup written", bases + 1);
 }
 
 /// Increments the `visits` counter of `kv`, and returns its new value.

@@ -173,10 +173,14 @@ pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
     match error {
         ArchiveError::Interrupted => Failure::interrupted(),
         ArchiveError::Storage(StorageError::Full(_)) => failure.todo(TMPDIR_ADVICE),
-        ArchiveError::NoBase => failure.means(format!(
-            "The nearest state is the one after entry {}.",
-            format_entry(replay.index(), replay.time())
-        )),
+        // In these two cases, the base has turned out to be later than the target. Its state may
+        // include the very write that the operator wants to undo.
+        ArchiveError::NoBase => {
+            failure.todo("`hovercraft cluster log` lists what can be recovered.")
+        }
+        ArchiveError::Gap { first, .. } if *first <= replay.index() => {
+            failure.means(format!("The last reachable entry is {}.", first - 1))
+        }
         ArchiveError::HashMismatch { .. } => failure.means(format!(
             "The last reachable entry with a verified state is {}.",
             replay.last_confirmed()
@@ -223,17 +227,6 @@ pub(super) fn lock(directory: &Path) -> Result<Box<dyn Debug + Send>, Failure> {
         }
         error => Failure::new(error.detail()),
     })
-}
-
-/// Deletes the files that aren't needed to recover to a point within the last `retention`.
-/// `cluster` is the one being backed up, if known.
-pub(super) fn prune(
-    directory: &Path,
-    retention: Duration,
-    cluster: Option<ClusterId>,
-) -> Result<(), StorageError> {
-    let cutoff = UnixTime::EPOCH + now().since(UnixTime::EPOCH).saturating_sub(retention);
-    Archive::list(&files(), directory)?.prune(cutoff, cluster)
 }
 
 pub(super) fn now() -> UnixTime {

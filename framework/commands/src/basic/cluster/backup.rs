@@ -2,10 +2,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hovercraft_archive::Archive;
 use hovercraft_control::admin::{BackupError, Copied};
-use hovercraft_core::NodeId;
 use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::StorageError;
+use hovercraft_core::{ClusterId, NodeId};
 use hovercraft_runtime::storage::backups::{Backup, latest};
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
@@ -15,8 +16,11 @@ use serde_json::json;
 
 use super::contact::{ClusterConnection, Options, parse_node};
 use super::{archive, follow};
+use crate::backups::CurrentKeys;
 use crate::output::{Failure, say, tell};
 use crate::progress::ProgressBar;
+
+const CLUSTER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Back up a running cluster to a directory.
 ///
@@ -33,7 +37,7 @@ use crate::progress::ProgressBar;
 #[command(
     after_help = "Exit code 1 on timeout, or after 10 seconds without a node to copy from. \
     With --follow, the timeout applies to each base backup, and the exit code is 1 after a minute \
-    without a leader, or 75 if the disk is full.\n\n\
+    without a leader, or 75 after a minute with a full disk.\n\n\
     Examples:\n  \
     hovercraft cluster backup ./backup-monday\n  \
     hovercraft cluster backup ./backup --from 2      read from n2 to spare the leader\n  \
@@ -55,7 +59,7 @@ pub(super) struct Args {
     #[arg(long, conflicts_with_all = ["from", "resume", "json"])]
     follow: bool,
     /// Delete files that are not needed to recover to a point within this period, such as 14d or
-    /// 12h. The newest backup is always kept.
+    /// 12h. The newest usable backup is always kept.
     #[arg(long, value_name = "DURATION", value_parser = parse_period)]
     keep: Option<Duration>,
     /// Serve metrics, /livez and /readyz over HTTP at this address, such as 0.0.0.0:7408.
@@ -81,6 +85,22 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let _lock = archive::lock(&args.directory)?;
     if args.follow {
         return follow::run(&mut contact, &args.directory, args.keep, args.metrics);
+    }
+
+    if let Some(keep) = args.keep {
+        // The new backup may need the space of the expired ones. If this fails, we still want the
+        // backup, and the second attempt reports the error.
+        let report = contact
+            .operator
+            .members(contact.timeout.min(CLUSTER_SEARCH_TIMEOUT));
+        let serving = report.ok().filter(|report| report.leader.is_some());
+        contact.operator.forget_cluster();
+        _ = prune(
+            &contact,
+            &args.directory,
+            keep,
+            serving.map(|report| report.cluster),
+        );
     }
 
     let mut snapshot_store =
@@ -144,7 +164,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let prune_failure = |error: StorageError| {
             Failure::new(format!("cannot delete old backups: {}", error.detail()))
         };
-        archive::prune(&args.directory, keep, Some(backup.cluster)).map_err(prune_failure)?;
+        prune(&contact, &args.directory, keep, Some(backup.cluster)).map_err(prune_failure)?;
     }
     warn_about_other_backups(&args.directory);
 
@@ -167,6 +187,16 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn prune(
+    contact: &ClusterConnection,
+    directory: &Path,
+    keep: Duration,
+    cluster: Option<ClusterId>,
+) -> Result<(), StorageError> {
+    let verifier = CurrentKeys(contact.config.key_source()).upkeep_verifier();
+    Archive::list(&files(), directory)?.prune(archive::now(), keep, cluster, &verifier)
 }
 
 fn warn_about_other_backups(directory: &Path) {

@@ -1,5 +1,4 @@
-//! Base backups and checks of the archive are slow, so they run on a background thread, one at a
-//! time.
+//! Base backups and the archive's upkeep are slow, so each runs on a background thread.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -7,13 +6,11 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use hovercraft_archive::{
-    Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Target,
-};
+use hovercraft_archive::{ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging};
 use hovercraft_config::ClusterConfig;
+use hovercraft_config::file_watch::FileWatch;
 use hovercraft_control::admin::{BackupError, Operator};
 use hovercraft_control::metrics::ArchiverMetrics;
-use hovercraft_core::ClusterId;
 use hovercraft_core::storage::StorageError;
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::files;
@@ -24,9 +21,6 @@ use super::contact::ClusterConnection;
 use crate::backups::CurrentKeys;
 use crate::output::Failure;
 use crate::signals::StopSignals;
-
-/// How often to check that no file after the newest base has been deleted.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Archives into `directory` until a signal stops the process. The caller must hold the directory's
 /// lock.
@@ -53,16 +47,9 @@ pub(super) fn run(
         config: contact.config.clone(),
         directory: directory.to_owned(),
         timeout: contact.timeout,
-        retention: keep,
     };
-    // Prune first, in case the disk is too full for a segment. The current cluster isn't known yet,
-    // so every cluster keeps its newest base.
-    bases.prune(None);
-
-    let mut config = ArchiverConfig::default();
-    // Entries are only deleted along with their base, so `--keep` needs a new base at least that
-    // often.
-    config.base_interval = config.base_interval.min(keep.unwrap_or(Duration::MAX));
+    let mut key_file = key_source.path().map(FileWatch::new);
+    let config = keep.map_or_else(ArchiverConfig::default, ArchiverConfig::keeping);
     let operator = &mut contact.operator;
     let mut archiver = Archiver::new(
         operator.now(),
@@ -72,43 +59,33 @@ pub(super) fn run(
         config,
     );
 
-    let mut running_job: Option<JoinHandle<JobResult>> = None;
-    let mut last_check_at = None;
+    let mut base_thread = None;
+    let mut upkeep_thread = None;
     while !stop.load(Ordering::Relaxed) {
         operator
             .step_archiver(&mut archiver)
             .map_err(archiver_failure)?;
 
         let now = operator.now();
-        let finished_job = running_job.take_if(|thread| thread.is_finished());
-        match finished_job.map(JoinHandle::join) {
-            Some(Ok(JobResult::Base(base))) => archiver.finish_base(now, base.as_ref()),
-            Some(Ok(JobResult::Check(Err(error)))) => {
-                tracing::error!(
-                    %error,
-                    "the newest entries cannot be recovered without a new base backup"
-                );
-                archiver.discard_base();
-            }
-            Some(Ok(JobResult::Check(Ok(())))) | None => {}
-            Some(Err(panic)) => std::panic::resume_unwind(panic),
+        if let Some(base) = take_result::<Option<Backup>>(&mut base_thread) {
+            archiver.finish_base(now, base.as_ref());
+        }
+        if let Some(report) = take_result(&mut upkeep_thread) {
+            archiver.finish_upkeep(now, report);
+        }
+        if key_file.as_mut().is_some_and(FileWatch::has_changed) {
+            archiver.handle_key_change();
         }
 
-        if running_job.is_none() {
-            let is_check_due = last_check_at.is_none_or(|at| now.since(at) >= CHECK_INTERVAL);
-            if archiver.start_base(now) {
-                running_job = Some(bases.spawn(BaseBackups::take_and_prune)?);
-            } else if is_check_due && let Some(cluster) = archiver.recoverable_cluster() {
-                let depth = match last_check_at {
-                    None => CheckDepth::Contents,
-                    Some(_) => CheckDepth::Names,
-                };
-                last_check_at = Some(now);
-                let check = move |bases: &BaseBackups| {
-                    JobResult::Check(bases.check_recoverable(cluster, depth))
-                };
-                running_job = Some(bases.spawn(check)?);
-            }
+        if archiver.start_base(now) {
+            let bases = bases.clone();
+            let members = archiver.member_addresses().to_vec();
+            base_thread = Some(spawn("base backup", move || bases.take(&members))?);
+        }
+        if let Some(upkeep) = archiver.start_upkeep(now) {
+            let keys = CurrentKeys(bases.config.key_source());
+            let run = move || upkeep.run(archive::now(), &keys.upkeep_verifier());
+            upkeep_thread = Some(spawn("upkeep", run)?);
         }
 
         if let Some(metrics) = &metrics {
@@ -127,19 +104,17 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-enum JobResult {
-    /// The new base, or `None` if the backup failed.
-    Base(Option<Backup>),
-    Check(Result<(), ArchiveError>),
+fn spawn<T: Send + 'static>(
+    name: &str,
+    job: impl FnOnce() -> T + Send + 'static,
+) -> Result<JoinHandle<T>, Failure> {
+    let spawned = thread::Builder::new().name(name.to_owned()).spawn(job);
+    spawned.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
 }
 
-#[derive(Clone, Copy)]
-enum CheckDepth {
-    Names,
-    /// Verifies checksums and signatures, not just that no file is missing. This is expensive, so
-    /// it runs only once per start. A key rotation restarts the archiver, so each of its steps is
-    /// checked too.
-    Contents,
+fn take_result<T>(thread: &mut Option<JoinHandle<T>>) -> Option<T> {
+    let joined = thread.take_if(|thread| thread.is_finished())?.join();
+    Some(joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
 }
 
 #[derive(Clone)]
@@ -147,51 +122,24 @@ struct BaseBackups {
     config: ClusterConfig,
     directory: PathBuf,
     timeout: Duration,
-    retention: Option<Duration>,
 }
 
 impl BaseBackups {
-    fn spawn(
-        &self,
-        job: impl FnOnce(&Self) -> JobResult + Send + 'static,
-    ) -> Result<JoinHandle<JobResult>, Failure> {
-        let bases = self.clone();
-        let spawned = thread::Builder::new()
-            .name("base backup".to_owned())
-            .spawn(move || job(&bases));
-        spawned.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
-    }
-
-    fn check_recoverable(&self, cluster: ClusterId, depth: CheckDepth) -> Result<(), ArchiveError> {
-        let archive = Archive::list(&files(), &self.directory)?;
-        let history = archive.history(cluster).ok_or(ArchiveError::NoBase)?;
-        match depth {
-            CheckDepth::Names => history.base_for(Target::Entry(history.last())).map(drop),
-            CheckDepth::Contents => {
-                history.verify_newest(&CurrentKeys(self.config.key_source()).trust()?)
-            }
+    fn take(&self, members: &[Address]) -> Option<Backup> {
+        let taken = self.try_take(members);
+        if let Err(failure) = &taken {
+            tracing::error!(
+                error = failure.what(),
+                "the base backup failed and will be retried"
+            );
         }
-    }
-
-    fn take_and_prune(&self) -> JobResult {
-        match self.take_backup() {
-            Ok(base) => {
-                self.prune(Some(base.cluster));
-                JobResult::Base(Some(base))
-            }
-            Err(failure) => {
-                tracing::error!(
-                    error = failure.what(),
-                    "the base backup failed and will be retried"
-                );
-                JobResult::Base(None)
-            }
-        }
+        taken.ok()
     }
 
     /// Copies a snapshot from the leader and adds it to the archive as a signed base.
-    fn take_backup(&self) -> Result<Backup, Failure> {
+    fn try_take(&self, members: &[Address]) -> Result<Backup, Failure> {
         let mut operator = Operator::connect(&self.config.client_options())?;
+        operator.add_member_addresses(members);
         let mut staging = Staging::open(&files(), &self.directory)
             .map_err(|error| Failure::new(error.detail()))?;
 
@@ -209,14 +157,6 @@ impl BaseBackups {
                 &CurrentKeys(self.config.key_source()),
             )
             .map_err(Failure::new)
-    }
-
-    fn prune(&self, cluster: Option<ClusterId>) {
-        if let Some(keep) = self.retention
-            && let Err(error) = archive::prune(&self.directory, keep, cluster)
-        {
-            tracing::error!(error = error.detail(), "cannot delete expired files");
-        }
     }
 }
 

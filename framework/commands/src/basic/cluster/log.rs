@@ -177,6 +177,7 @@ fn print_entries(
     let base = history
         .base_for(Target::Entry(entries.start() - 1))
         .map_err(Failure::new)?;
+    let base = history.base_or_fallback(base, &reader.trust);
     reader.with_base(base, |app, mut replay| {
         let auditor = app.auditor(&replay.applier().settings().service);
         let mut printer = Printer {

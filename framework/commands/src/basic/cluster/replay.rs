@@ -89,6 +89,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let is_new_directory = !args.out.exists();
     let _lock = archive::lock(&args.out)?;
 
+    let base = history.base_or_fallback(base, &reader.trust);
     let result = reader.with_base(base, |_, replay| {
         replay_and_save(replay, history, target, &reader, &args.out)
     });

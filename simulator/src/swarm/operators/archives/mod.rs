@@ -4,12 +4,14 @@
 //! - replaying the archive to any entry or time in a range that it lists reproduces the replicas'
 //!   state,
 //! - anything that [`Status::age`] reported as recoverable can be recovered, even after a power
-//!   loss, and
+//!   loss,
+//! - pruning deletes what has expired and nothing else, even on a full disk, and
 //! - the archive catches up once the faults end.
 
 mod leaders;
 mod process;
 mod replays;
+mod retention;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +20,7 @@ use std::time::Duration;
 #[cfg(doc)]
 use hovercraft_archive::Archiver;
 use hovercraft_archive::{
-    Archive, ArchiveError, ArchiverConfig, ArchiverError, History, Status, Target,
+    Archive, ArchiveError, ArchiverConfig, ArchiverError, History, Status, Target, Unsigned,
 };
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::{ClusterId, LogIndex};
@@ -45,18 +47,16 @@ const CLAIM_CHECK_RATE: f64 = 0.25;
 #[derive(Debug)]
 pub struct Archiving {
     config: ArchiverConfig,
-    /// `--keep`, in world time.
-    keep: Option<Duration>,
     rng: SmallRng,
     disk: SimulatedDisk,
     is_disk_full: bool,
+    has_damaged_files: bool,
     process: Option<Process>,
     status: Status,
     leaders: LeaderHistory,
     /// The highest index reported as recoverable, per cluster.
     claimed: BTreeMap<ClusterId, LogIndex>,
-    /// Defers the check to the end of the poll, since a later event may report that a replaced
-    /// cluster was pruned.
+    /// Defers the check to the end of the poll, so that the archive is listed only once.
     are_claims_due: bool,
 }
 
@@ -67,15 +67,15 @@ impl Archiving {
         config.records_states = true;
     }
 
-    /// Creates a machine with a stopped archiver that never prunes.
+    /// Creates a machine with a stopped archiver. `config.keep` is in world time.
     pub fn new(seed: u64, config: ArchiverConfig) -> Self {
         let mut rng = stream(seed, "archiver", 0);
         Self {
             config,
-            keep: None,
             disk: SimulatedDisk::new(rng.random()),
             rng,
             is_disk_full: false,
+            has_damaged_files: false,
             process: None,
             status: Status::default(),
             leaders: LeaderHistory::default(),
@@ -92,22 +92,28 @@ impl Archiving {
             poll_interval: Duration::from_millis(pick(&[10, 30, 100])),
             segment_interval: Duration::from_millis(pick(&[0, 40, 300])),
             segment_bytes: pick(&[600, 8 << 10, 16 << 20]) as usize,
-            base_interval: Duration::from_millis(pick(&[100, 500, 86_400_000])),
+            base_interval: Duration::from_millis(pick(&[100, 500, 2000, 86_400_000])),
             base_bytes_min: pick(&[4 << 10, 32 << 10, 1 << 30]),
             base_backoff: Duration::from_millis(pick(&[10, 100])),
             outage_max: Duration::from_millis(pick(&[500, 60_000])),
+            upkeep_interval: Duration::from_millis(pick(&[200, 1000, 60_000])),
+            keep: Some(Duration::from_millis(pick(&[0, 30, 200]))),
         };
 
-        let keep = Duration::from_millis(pick(&[0, 30, 200]));
-        let keep = if rng.random_bool(0.4) {
-            Some(keep)
-        } else {
-            None
-        };
-        Self {
-            keep,
-            ..Self::new(seed, config)
-        }
+        let keep = config.keep.filter(|_| rng.random_bool(0.4));
+        Self::new(seed, ArchiverConfig { keep, ..config })
+    }
+
+    /// Limits the disk to what its files use now, plus `free` bytes.
+    pub fn limit_disk(&mut self, free: u64) {
+        // A disk of size 0 has no reserve.
+        self.disk.set_size(0, self.disk.used_bytes() + free);
+        self.is_disk_full = true;
+    }
+
+    /// Announces that a scenario damages or deletes files, so that the archiver may report that.
+    pub fn expect_damage(&mut self) {
+        self.has_damaged_files = true;
     }
 
     /// Returns the machine's disk.
@@ -155,12 +161,7 @@ impl Archiving {
         }
         if self.process.is_none() {
             self.status = Status::default();
-            self.process = Some(Process::start(
-                world,
-                self.disk.files(),
-                self.config,
-                self.keep,
-            ));
+            self.process = Some(Process::start(world, self.disk.files(), self.config));
         }
     }
 
@@ -201,6 +202,7 @@ impl Archiving {
     /// [`POLL_INTERVAL`](crate::swarm::POLL_INTERVAL).
     pub fn act(&mut self, world: &mut World) {
         self.leaders.sample(world);
+        self.run_upkeep(world);
         let Some(process) = &mut self.process else {
             return;
         };
@@ -208,14 +210,8 @@ impl Archiving {
 
         if self.disk.has_crashed() {
             world.tally_mut().count("archiver_crashes");
-            // Files pruned before the crash stay deleted.
-            for event in events {
-                if matches!(event, Event::Pruned { .. }) {
-                    self.handle(world, event);
-                }
-            }
             // The archiver may have reacted to the failed disk calls. A crashed process couldn't
-            // have, so ignore its other events.
+            // have, so ignore its events.
             if self.rng.random() {
                 self.lose_power(world);
             } else {
@@ -273,10 +269,39 @@ impl Archiving {
         self.check(world);
     }
 
+    /// Runs the upkeep that the archiver has asked for, if any, and checks what it did.
+    fn run_upkeep(&mut self, world: &mut World) {
+        let Some(process) = &self.process else {
+            return;
+        };
+        let Some(upkeep) = process.take_upkeep() else {
+            return;
+        };
+
+        let current = upkeep.cluster();
+        let before = self.config.keep.map(|keep| (keep, self.list()));
+        let report = upkeep.run(world.true_time_of_day(), &Unsigned);
+        if report.has_removed_base() {
+            world.tally_mut().count("archive_prunings");
+        }
+        if let Some(current) = current.filter(|_| before.is_some()) {
+            self.claimed.retain(|claimed, _| *claimed == current);
+        }
+
+        if !self.disk.has_crashed() && !self.has_damaged_files {
+            if let Some(error) = report.damage() {
+                report_failure(world, format!("the upkeep found damage: {error}"));
+            }
+            if let Some((keep, before)) = before {
+                retention::check(world, keep, current, &before, &self.list());
+            }
+        }
+        process.finish_upkeep(report);
+    }
+
     fn handle(&mut self, world: &mut World, event: Event) {
         match event {
             Event::Stepped { now, status } => self.observe(world, now, status),
-            Event::Pruned { cluster } => self.claimed.retain(|claimed, _| *claimed == cluster),
             Event::DiskFailed(_) if self.is_disk_full => {}
             Event::DiskFailed(error) | Event::BaseFailed(error) => {
                 report_failure(world, format!("a base backup failed: {error}"))

@@ -4,17 +4,16 @@
 use std::cell::RefCell;
 use std::path::Path;
 use std::rc::Rc;
-use std::time::Duration;
 
 use hovercraft_admin::operator::{BackupError, Operator, OperatorError};
 use hovercraft_archive::{
-    Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Unsigned,
+    ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Unsigned, Upkeep,
+    UpkeepReport,
 };
 use hovercraft_core::file_system::Files;
 use hovercraft_core::snapshot::SnapshotInfo;
-use hovercraft_core::{ClusterId, UnixTime};
 use hovercraft_storage::backups::Backup;
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 use super::DIRECTORY;
 use crate::World;
@@ -28,10 +27,6 @@ pub(super) enum Event {
         now: Instant,
         status: Status,
     },
-    /// Expired files were deleted, possibly including everything from other clusters.
-    Pruned {
-        cluster: ClusterId,
-    },
     DiskFailed(String),
     /// A base failed for a reason that no cluster fault explains.
     BaseFailed(String),
@@ -41,7 +36,6 @@ pub(super) enum Event {
 #[derive(Debug)]
 pub(super) struct Process {
     files: Files,
-    keep: Option<Duration>,
     log_terminal: Terminal<Result<(), ArchiverError>>,
     base_terminal: Terminal<Result<(Staging, SnapshotInfo), BackupError>>,
     shared: Rc<RefCell<Shared>>,
@@ -50,6 +44,9 @@ pub(super) struct Process {
 #[derive(Debug, Default)]
 struct Shared {
     base: Base,
+    members: Vec<Address>,
+    upkeep: Option<Upkeep>,
+    upkeep_report: Option<UpkeepReport>,
     is_stopping: bool,
     events: Vec<Event>,
 }
@@ -63,12 +60,7 @@ enum Base {
 }
 
 impl Process {
-    pub(super) fn start(
-        world: &mut World,
-        files: Files,
-        config: ArchiverConfig,
-        keep: Option<Duration>,
-    ) -> Self {
+    pub(super) fn start(world: &mut World, files: Files, config: ArchiverConfig) -> Self {
         let now = command_time(world.now());
         let archiver = Archiver::new(
             now,
@@ -87,7 +79,6 @@ impl Process {
 
         Self {
             files,
-            keep,
             log_terminal: follower,
             base_terminal: Terminal::new(Purpose::Bases),
             shared,
@@ -102,6 +93,14 @@ impl Process {
         self.shared.borrow().is_stopping
     }
 
+    pub(super) fn take_upkeep(&self) -> Option<Upkeep> {
+        self.shared.borrow_mut().upkeep.take()
+    }
+
+    pub(super) fn finish_upkeep(&self, report: UpkeepReport) {
+        self.shared.borrow_mut().upkeep_report = Some(report);
+    }
+
     pub(super) fn kill(mut self, world: &mut World) {
         self.log_terminal.interrupt(world);
         self.base_terminal.interrupt(world);
@@ -114,8 +113,10 @@ impl Process {
         if matches!(self.shared.borrow().base, Base::Wanted) {
             self.shared.borrow_mut().base = Base::NoChange;
             let files = self.files.clone();
+            let members = self.shared.borrow().members.clone();
             self.base_terminal
                 .start(world, "backup", None, async move |operator| {
+                    operator.add_member_addresses(&members);
                     let mut staging = Staging::open(&files, Path::new(DIRECTORY))?;
                     let copied = operator
                         .backup(None, staging.store(), UNLIMITED, &mut |_, _| {})
@@ -133,7 +134,7 @@ impl Process {
         events
     }
 
-    /// Moves a copied base backup into the archive, then prunes.
+    /// Moves a copied base backup into the archive.
     fn publish(
         &self,
         world: &mut World,
@@ -169,18 +170,6 @@ impl Process {
             }
         };
         world.tally_mut().count("archive_bases");
-
-        if let Some(keep) = self.keep {
-            let cutoff = UnixTime::EPOCH + now.since(UnixTime::EPOCH).saturating_sub(keep);
-            let archive = Archive::list(&self.files, Path::new(DIRECTORY));
-            let pruned = archive.and_then(|archive| archive.prune(cutoff, Some(base.cluster)));
-            events.push(Event::Pruned {
-                cluster: base.cluster,
-            });
-            if let Err(error) = pruned {
-                events.push(Event::DiskFailed(error.detail()));
-            }
-        }
         Some(base)
     }
 }
@@ -200,8 +189,15 @@ async fn run_archiver(
             archiver.finish_base(now, base.as_ref());
             shared.base = Base::NoChange;
         }
+        if let Some(report) = shared.upkeep_report.take() {
+            archiver.finish_upkeep(now, report);
+        }
         if archiver.start_base(now) {
             shared.base = Base::Wanted;
+            shared.members = archiver.member_addresses().to_vec();
+        }
+        if let Some(upkeep) = archiver.start_upkeep(now) {
+            shared.upkeep = Some(upkeep);
         }
         shared.events.push(Event::Stepped {
             now,

@@ -1,14 +1,16 @@
 //! Runs `cluster replay` on an archive and checks the resulting backup.
 
+use std::mem::take;
 use std::path::Path;
 
 use hovercraft_archive::{
-    ArchiveError, History, Range, Replay, Staging, TableFiles, Target, Unsigned,
+    ArchiveError, Executed, History, Observer, Range, Replay, Staging, TableFiles, Target, Unsigned,
 };
 use hovercraft_core::file_system::Files;
+use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::snapshot::Opened;
-use hovercraft_core::{NodeId, UnixTime};
+use hovercraft_core::{LogIndex, NodeId, UnixTime};
 use hovercraft_simulated_disk::SimulatedDisk;
 use hovercraft_storage::backups::Backup;
 use rand::Rng;
@@ -95,7 +97,8 @@ pub(super) fn replay(
     let tables: Option<&TableFiles<'_>> = if rng.random() { Some(&on_disk) } else { None };
 
     let mut replay = load(program, files, history.base_for(target)?, tables)?;
-    replay.run(history, target, &Unsigned, &mut ())?;
+    let mut reads = Reads::default();
+    replay.run(history, target, &Unsigned, &mut reads)?;
     let mut staging = Staging::open(&scratch, Path::new("/out"))?;
     let info = replay.save(staging.store())?;
     let backup = staging.publish(&info, world.true_time_of_day(), &Unsigned)?;
@@ -133,7 +136,40 @@ pub(super) fn replay(
     if replay.verified().is_some() {
         world.tally_mut().count("archive_hashes_matched");
     }
+    if let Some(index) = reads.first_unstripped {
+        report_failure(world, format!("entry {index} has the bytes of its reads"));
+    }
+    if reads.has_stripped {
+        world.tally_mut().count("archive_stripped_reads");
+    }
     Ok(opened)
+}
+
+/// Watches the entries that have only reads.
+#[derive(Default)]
+struct Reads {
+    has_stripped: bool,
+    first_unstripped: Option<LogIndex>,
+    entry_has_write: bool,
+    entry_has_bytes: bool,
+}
+
+impl Observer for Reads {
+    fn executed(&mut self, Executed { operation, .. }: &Executed<'_>) {
+        let entry = &operation.entry;
+        self.entry_has_write |= entry.kind != EntryKind::Request || !entry.read_only;
+        self.entry_has_bytes |= !operation.body.is_empty();
+        if operation.part.is_last {
+            match (
+                take(&mut self.entry_has_write),
+                take(&mut self.entry_has_bytes),
+            ) {
+                (true, _) => {}
+                (false, true) => _ = self.first_unstripped.get_or_insert(operation.index),
+                (false, false) => self.has_stripped = true,
+            }
+        }
+    }
 }
 
 /// Picks the time of an entry in `range`, or 1 ns earlier. Excludes the last entry's time, which

@@ -10,11 +10,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::operator::{BackupError, OperatorError};
 use hovercraft_archive::{Archive, ArchiveError, ArchiverConfig, Range, Target, Unsigned};
-use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::admin::{AdminCommand, RefusalReason};
+use hovercraft_core::applier::read_clock;
+use hovercraft_core::file_system::Access;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore, Opened};
-use hovercraft_core::{Class, ClusterId, Context, LogIndex, Node, Reply, StateMachine};
+use hovercraft_core::{Class, ClusterId, Context, LogIndex, Node, NodeId, Reply, StateMachine};
 use hovercraft_simulated_disk::Trap;
 use lab::Scenario;
 use lab::scenario::{Operation, TIMEOUT};
@@ -163,9 +166,15 @@ fn a_backup_stops_waiting_for_its_entry_when_a_restore_replaces_the_cluster() {
     assert_eq!(c.s.term(leader), term);
     c.s.stop(&polls);
 
-    c.until("the backup ends", |c| {
-        terminal.poll(&mut c.s).map(Result::unwrap_err).is_some()
-    });
+    let error = c.result_of(&mut terminal).unwrap_err();
+    assert!(
+        matches!(
+            error,
+            BackupError::Operator(OperatorError::OtherCluster { found, chosen, .. })
+                if (found, chosen) == (c.id(), lost)
+        ),
+        "{error:?}"
+    );
 }
 
 #[test]
@@ -544,6 +553,194 @@ fn what_a_restarted_archiver_reports_as_archived_survives_a_power_loss() {
     assert_eq!(c.s.counter_totals()["archiver_crashes"], 40);
 }
 
+#[test]
+fn a_base_that_does_not_fit_is_overdue_until_an_earlier_one_has_expired() {
+    let mut c = Cluster::with_upkeep(ArchiverConfig {
+        base_interval: 500 * MS,
+        keep: Some(SECOND),
+        ..ArchiverConfig::default()
+    });
+    c.write_large(4 * CHUNK_LEN);
+    c.await_bases(2);
+    c.write(1);
+    c.catch_up();
+    assert!(!c.archiving.status().is_base_overdue);
+
+    c.archiving.limit_disk(0);
+    c.until("the base is overdue", |c| {
+        c.archiving.status().is_base_overdue
+    });
+    assert_eq!(c.list().histories()[0].bases().len(), 2);
+    c.await_bases(3);
+    assert!(!c.archiving.status().is_base_overdue);
+    c.replay_to_the_end();
+}
+
+#[test]
+fn files_expire_while_a_base_hangs() {
+    let mut c = Cluster::with_upkeep(ArchiverConfig {
+        base_interval: 500 * MS,
+        keep: Some(500 * MS),
+        ..ArchiverConfig::default()
+    });
+    c.write(1);
+    c.await_bases(2);
+    let replies = c.s.lose("response").to(c.host_of(Purpose::Bases));
+    c.write(1);
+
+    c.until("the first base has expired", |c| {
+        c.list().histories()[0].bases().len() == 1
+    });
+    assert!(replies.hits() > 0 && c.archiving.status().base_failures == 0);
+    c.replay_to_the_end();
+}
+
+#[test]
+fn the_leftovers_of_a_base_make_way_for_segments() {
+    let mut c = Cluster::archived(|_| {});
+    let files = c.archiving.disk().files();
+    let staging = Path::new(DIRECTORY).join(".staging");
+    files.create_directory(&staging).unwrap();
+    let partial = files.open(&staging.join("receiving.part"), Access::Replace);
+    partial.unwrap().write_all_at(&[1; CHUNK_LEN], 0).unwrap();
+
+    c.archiving.limit_disk(0);
+    c.write(1);
+    c.catch_up();
+    c.replay_to_the_end();
+}
+
+#[test]
+fn a_running_archiver_takes_a_base_whichever_file_it_loses() {
+    let mut c = Cluster::with_upkeep(ArchiverConfig::default());
+    c.archiving.expect_damage();
+    let faults: [fn(&Cluster, &Path); 4] = [
+        |c, path| assert!(c.archiving.disk().flip(path, 60, 1)),
+        |c, path| c.archiving.disk().make_unreadable(path, 0),
+        |c, path| drop(c.archiving.disk().files().open(path, Access::Replace)),
+        |c, path| c.archiving.disk().files().remove(path).unwrap(),
+    ];
+
+    for fault in faults {
+        let bases = c.archiving.status().bases;
+        let last = c.write(2);
+        c.catch_up();
+        fault(&c, &c.segment(last));
+        c.await_bases(bases + 1);
+        c.replay(Target::Entry(last)).unwrap();
+
+        let archive = c.list();
+        fault(&c, &archive.histories()[0].bases().last().unwrap().path);
+        c.await_bases(bases + 2);
+        c.replay(Target::Entry(last)).unwrap();
+    }
+}
+
+#[test]
+fn a_restarted_archiver_fetches_a_damaged_last_segment_again() {
+    let mut c = Cluster::archived(|_| {});
+    let last = c.write(3);
+    c.catch_up();
+    c.archiving.kill(&mut c.s);
+    assert!(c.archiving.disk().flip(&c.segment(last), 60, 1));
+
+    c.write(1);
+    c.archiving.start(&mut c.s);
+    c.catch_up();
+    assert_eq!(c.archiving.status().bases, 0);
+    assert_eq!(c.replay_every_entry().len(), 1);
+}
+
+#[test]
+fn a_base_whose_entries_no_member_has_is_followed_by_a_gap() {
+    let mut c = Cluster::archived(short_log);
+    c.archiving.kill(&mut c.s);
+    c.write(3 * SHORT_LOG);
+    c.s.converge();
+
+    c.archiving.start(&mut c.s);
+    c.catch_up();
+    assert_eq!(c.archiving.status().gaps, 1);
+    assert_eq!(c.replay_every_entry().len(), 2);
+}
+
+#[test]
+fn a_leader_that_has_only_installed_a_snapshot_does_not_report_its_earlier_clock() {
+    let mut c = Cluster::new(short_log);
+    let [old, other, lagging] = c.s.cast();
+    let clock_of =
+        |c: &Cluster, id| read_clock(&mut &c.s.applier(id).unwrap().snapshot()[..]).unwrap();
+    c.write(1);
+    c.s.converge();
+    let earlier = clock_of(&c, lagging);
+
+    c.s.network_mut().isolate(lagging, &[]);
+    for id in c.s.all() {
+        c.s.host_mut(id).settings_mut().time_of_day_error = 5_000_000_000;
+    }
+    c.pass(2 * SECOND);
+    c.write(3 * SHORT_LOG);
+    c.s.network_mut().heal();
+    c.s.converge();
+    assert!(earlier.is_set() && clock_of(&c, lagging) != earlier);
+
+    c.s.lose("pre_vote").from(other);
+    c.s.lose("vote").from(other);
+    let appends = c.s.lose("append").from(lagging);
+    c.s.node_mut(old).kill();
+    c.until("the lagging node leads", |c| {
+        c.node(lagging).consensus().is_leader()
+    });
+
+    let ask = |c: &mut Cluster| {
+        let membership = c.node(lagging).consensus().log().membership();
+        let address = membership
+            .member_of(NodeId(lagging))
+            .unwrap()
+            .1
+            .addresses
+            .requests;
+        let mut terminal = Terminal::new(Purpose::Members);
+        terminal.start(&mut c.s, "entries", None, async move |operator| {
+            operator.entries(address, LogIndex::MAX).await
+        });
+        c.result_of(&mut terminal)
+    };
+    let error = ask(&mut c).unwrap_err();
+    assert!(
+        matches!(error, OperatorError::Refused(refusal) if refusal.reason == RefusalReason::Busy)
+    );
+
+    c.s.stop(&appends);
+    c.s.converge();
+    assert_eq!(
+        ask(&mut c).unwrap().status.clock.agreed(),
+        clock_of(&c, lagging)
+    );
+}
+
+#[test]
+fn reads_are_replayed_without_their_bytes() {
+    let mut c = Cluster::archived(|_| {});
+    c.write(1);
+    for reads in [1, 5] {
+        c.s.client(0).begin_together([Add(1, 1), Get(1)]);
+        c.s.client(0).begin_together(vec![Get(1); reads]);
+        c.s.client(0).end(2 + reads);
+    }
+    let last = c.write(1);
+    c.catch_up();
+
+    let log = c.leader().unwrap().consensus().log();
+    let entries = (1..=last).map(|index| log.get(index).unwrap().entry);
+    let reads = entries
+        .filter(|entry| entry.read_only)
+        .map(|entry| entry.read_count());
+    assert_eq!(Vec::from_iter(reads), [1, 5]);
+    c.replay_every_entry();
+    assert!(c.s.counter_totals()["archive_stripped_reads"] > 0);
+}
+
 fn durable(config: &mut WorldConfig) {
     config.node.durable = true;
 }
@@ -566,6 +763,23 @@ struct Cluster {
 
 impl Cluster {
     fn new(change: impl FnOnce(&mut WorldConfig)) -> Self {
+        Self::with_archiver(ArchiverConfig::default(), change)
+    }
+
+    /// Returns an archived cluster whose archiver has frequent upkeeps.
+    fn with_upkeep(archiver: ArchiverConfig) -> Self {
+        let archiver = ArchiverConfig {
+            upkeep_interval: 50 * MS,
+            ..archiver
+        };
+        let mut cluster = Self::with_archiver(archiver, |_| {});
+        cluster.write(1);
+        cluster.archiving.start(&mut cluster.s);
+        cluster.catch_up();
+        cluster
+    }
+
+    fn with_archiver(archiver: ArchiverConfig, change: impl FnOnce(&mut WorldConfig)) -> Self {
         let bonus = Rc::new(Cell::new(0));
         let setup = Scenario::cluster(3)
             .clients(2)
@@ -580,7 +794,7 @@ impl Cluster {
             segment_interval: Duration::ZERO,
             segment_bytes: 1,
             base_backoff: 10 * MS,
-            ..ArchiverConfig::default()
+            ..archiver
         };
         Self {
             s,
@@ -635,6 +849,23 @@ impl Cluster {
             self.s.step(next);
             self.archiving.act(&mut self.s);
         }
+    }
+
+    #[track_caller]
+    fn result_of<R: 'static>(&mut self, terminal: &mut Terminal<R>) -> R {
+        let mut result = None;
+        self.until("the command ends", |c| {
+            result = terminal.poll(&mut c.s);
+            result.is_some()
+        });
+        result.unwrap()
+    }
+
+    #[track_caller]
+    fn await_bases(&mut self, count: u64) {
+        self.until("the base is written", |c| {
+            c.archiving.status().bases >= count
+        });
     }
 
     fn pass(&mut self, duration: Duration) {
@@ -741,9 +972,13 @@ impl Cluster {
         ranges
     }
 
-    fn remove_segment(&self, index: LogIndex) {
+    fn segment(&self, index: LogIndex) -> PathBuf {
         let name = format!("{index:020}-{index:020}.log");
-        let path: PathBuf = Path::new(DIRECTORY).join(self.id().to_string()).join(name);
+        Path::new(DIRECTORY).join(self.id().to_string()).join(name)
+    }
+
+    fn remove_segment(&self, index: LogIndex) {
+        let path = self.segment(index);
         self.archiving.disk().files().remove(&path).unwrap();
     }
 }

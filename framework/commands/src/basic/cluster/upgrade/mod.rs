@@ -158,7 +158,9 @@ fn to_text(overview: &Overview) -> String {
             .collect();
         lines.push(if behind.is_empty() {
             "all members restart from a snapshot of this version, so the next binary can drop the \
-             previous one"
+             previous one\n\
+             backups and archived entries from before the switch still need the previous version, \
+             so keep a binary that supports it until they have expired from the archive"
                 .into()
         } else {
             format!(

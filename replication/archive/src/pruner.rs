@@ -1,0 +1,254 @@
+//! Deletes the files that a recovery no longer needs. Nothing here needs free disk space.
+//!
+//! A cluster's *anchor* is its newest usable base that was written before the cutoff. Every later
+//! time is reached from the anchor or a later base, so the files before it can go. See
+//! docs/internals/protocol/archive.md#upkeep.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::{ClusterId, LogIndex, UnixTime};
+use hovercraft_storage::backups::{Backup, read_label, remove_backup};
+use hovercraft_storage::directory::remove_file;
+
+use crate::history::written_at;
+use crate::{Archive, History, Staging, Unsigned, Verifier};
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Check {
+    Checksums,
+    Signatures,
+    /// Intact segments lead from the anchor to the base.
+    Redundant,
+}
+
+/// The results of checking bases. Failures outlive a [`Pruner`], so that one bad base doesn't make
+/// every run read the same files. Successes don't, because they justify deletions.
+#[derive(Debug, Default)]
+pub(crate) struct Findings(BTreeMap<(PathBuf, Check), bool>);
+
+impl Findings {
+    fn passes(&mut self, path: &Path, check: Check, run: impl FnOnce() -> bool) -> bool {
+        *self.0.entry((path.to_owned(), check)).or_insert_with(run)
+    }
+
+    fn has_failed(&self, path: &Path, check: Check) -> bool {
+        self.0.get(&(path.to_owned(), check)) == Some(&false)
+    }
+}
+
+pub(crate) struct Pruner<'a> {
+    archive: &'a Archive,
+    cutoff: UnixTime,
+    verifier: &'a dyn Verifier,
+    findings: &'a mut Findings,
+    has_removed_base: bool,
+    first_error: Option<StorageError>,
+}
+
+impl<'a> Pruner<'a> {
+    pub(crate) fn new(
+        archive: &'a Archive,
+        now: UnixTime,
+        keep: Duration,
+        verifier: &'a dyn Verifier,
+        findings: &'a mut Findings,
+    ) -> Self {
+        findings.0.retain(|_, has_passed| !*has_passed);
+        Self {
+            archive,
+            cutoff: UnixTime::EPOCH + now.since(UnixTime::EPOCH).saturating_sub(keep),
+            verifier,
+            findings,
+            has_removed_base: false,
+            first_error: None,
+        }
+    }
+
+    /// Deletes the files before each cluster's anchor, and clusters that ended before the cutoff.
+    pub(crate) fn remove_expired(&mut self, current: Option<ClusterId>) {
+        let successor = current.and_then(|current| self.archive.history(current));
+        for history in self.archive.histories() {
+            // An idle cluster writes no files, so their age alone doesn't say when it was retired.
+            let is_retired = Some(history.cluster()) != current
+                && history
+                    .newest_time()
+                    .is_some_and(|time| time <= self.cutoff)
+                && history.bases().iter().all(|base| base.label.is_some())
+                && successor.is_some_and(|successor| self.anchor(successor).is_some());
+
+            if is_retired {
+                self.remove_before(history, LogIndex::MAX);
+                self.record(remove_file(self.archive.files(), history.directory()));
+            } else if self.may_have_expired_files(history)
+                && let Some(anchor) = self.anchor(history)
+            {
+                self.remove_before(history, anchor.info.index);
+            }
+        }
+    }
+
+    /// Deletes expired files that no replay can use, because they may take up the space that the
+    /// next base needs. No base may be in progress, since its label and segments would look unused.
+    pub(crate) fn remove_unusable(&mut self, current: Option<ClusterId>) {
+        let archive = self.archive;
+        let Some(history) = current.and_then(|current| archive.history(current)) else {
+            return;
+        };
+
+        for base in self.old_bases(history) {
+            if self.findings.has_failed(&base.path, Check::Checksums)
+                && archive.files().kind(&base.path).is_some()
+            {
+                self.remove_if_redundant(history, base.info.index, &base.path);
+            }
+        }
+        for (index, path) in self.record(archive.strays()) {
+            self.remove_stray(history, index, &path);
+        }
+
+        // An unreadable or partly copied base may yet become usable, and would need its segments.
+        if archive.unreadable().is_empty()
+            && !Staging::can_resume(archive.files(), archive.directory())
+            && let Some(last) = history.last_without_base(self.cutoff)
+        {
+            self.remove_before(history, last);
+        }
+    }
+
+    pub(crate) fn has_removed_base(&self) -> bool {
+        self.has_removed_base
+    }
+
+    pub(crate) fn finish(self) -> Result<(), StorageError> {
+        self.first_error.map_or(Ok(()), Err)
+    }
+
+    /// Returns the bases that were written before the cutoff, newest first.
+    fn old_bases(&self, history: &'a History) -> Vec<&'a Backup> {
+        let is_old = |base: &&Backup| written_at(base).is_some_and(|time| time <= self.cutoff);
+        history.bases().iter().rev().filter(is_old).collect()
+    }
+
+    /// Judges by names alone, because finding the anchor is expensive.
+    fn may_have_expired_files(&self, history: &'a History) -> bool {
+        self.old_bases(history).into_iter().any(|base| {
+            history.has_files_before(base.info.index)
+                && !self.findings.has_failed(&base.path, Check::Checksums)
+                && !self.findings.has_failed(&base.path, Check::Signatures)
+        })
+    }
+
+    fn anchor(&mut self, history: &'a History) -> Option<&'a Backup> {
+        let old = self.old_bases(history);
+        let signed = old
+            .iter()
+            .find(|base| self.is_intact(base) && self.is_signed(base));
+        // After a key rotation we can verify none of the old bases, but the old key file still can.
+        // Their labels may be wrong too, so they must not displace a base that hasn't expired.
+        let is_recent = |base: &&Backup| written_at(base) > Some(self.cutoff);
+        let first_recent = history.bases().iter().find(is_recent);
+        let index_max = first_recent.map_or(LogIndex::MAX, |base| base.info.index);
+        let unverified = || {
+            old.iter()
+                .find(|base| base.info.index <= index_max && self.is_intact(base))
+        };
+        signed.or_else(unverified).copied()
+    }
+
+    fn is_intact(&mut self, base: &Backup) -> bool {
+        self.findings.passes(&base.path, Check::Checksums, || {
+            let scrubbed = base.scrub(self.archive.files());
+            if let Err(error) = &scrubbed {
+                tracing::warn!(
+                    error = error.detail(),
+                    "ignoring a base backup that cannot be read"
+                );
+            }
+            scrubbed.is_ok()
+        })
+    }
+
+    fn is_signed(&mut self, base: &Backup) -> bool {
+        let verify = || self.verifier.verify_backup(&base.path).is_ok();
+        self.findings.passes(&base.path, Check::Signatures, verify)
+    }
+
+    fn remove_stray(&mut self, current: &'a History, index: LogIndex, path: &Path) {
+        let histories = self.archive.histories();
+        let Ok(Some(label)) = read_label(self.archive.files(), path) else {
+            // Its index means nothing unless we know its cluster.
+            if histories.len() == 1 {
+                self.remove_if_redundant(current, index, path);
+            }
+            return;
+        };
+        if label.written_us > self.cutoff.as_nanos() / 1000 {
+            return;
+        }
+
+        match histories
+            .iter()
+            .find(|history| history.cluster().to_string() == label.cluster)
+        {
+            Some(history) => self.remove_if_redundant(history, index, path),
+            None if self.anchor(current).is_some() => self.remove_base(path),
+            None => {}
+        }
+    }
+
+    /// A read error may be temporary, so an unusable base stays while nothing else has its state.
+    fn remove_if_redundant(&mut self, history: &'a History, index: LogIndex, path: &Path) {
+        let old = self.old_bases(history);
+        let is_superseded = old.first().is_some_and(|newest| newest.info.index > index);
+        if self.findings.has_failed(path, Check::Redundant) && !is_superseded {
+            return;
+        }
+
+        let Some(anchor) = self.anchor(history) else {
+            return;
+        };
+        let first = anchor.info.index;
+        let is_reached = || {
+            history
+                .verify_segments(first, index, Some(&Unsigned))
+                .is_ok()
+        };
+        if index <= first || self.findings.passes(path, Check::Redundant, is_reached) {
+            self.remove_base(path);
+        }
+    }
+
+    fn remove_before(&mut self, history: &History, index: LogIndex) {
+        // Bases go first, so that a crash can't leave one without its entries.
+        for base in history
+            .bases()
+            .iter()
+            .filter(|base| base.info.index < index)
+        {
+            self.remove_base(&base.path);
+        }
+        for path in history.segment_paths_up_to(index) {
+            self.record(remove_file(self.archive.files(), path));
+        }
+    }
+
+    fn remove_base(&mut self, path: &Path) {
+        let removed = remove_backup(self.archive.files(), path);
+        if removed.is_ok() {
+            tracing::info!(file = %path.display(), "removed an expired backup");
+            self.has_removed_base = true;
+        }
+        self.record(removed);
+    }
+
+    /// Saves an error for later, so that one file can't keep all the others from being deleted.
+    fn record<T: Default>(&mut self, result: Result<T, StorageError>) -> T {
+        result.unwrap_or_else(|error| {
+            self.first_error.get_or_insert(error);
+            T::default()
+        })
+    }
+}
