@@ -9,11 +9,10 @@ use hovercraft_config::ClusterConfig;
 use hovercraft_config::keys::{KeySource, Keys};
 use hovercraft_control::node::OfflineError;
 use hovercraft_core::UnixTime;
-use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo};
 use hovercraft_core::storage::StorageError;
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::files;
-use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 
 use crate::output::{Failure, tell};
 use crate::progress::ProgressBar;
@@ -140,15 +139,16 @@ impl Verifier for Trust {
 pub(crate) struct CurrentKeys(pub(crate) KeySource);
 
 impl CurrentKeys {
-    pub(crate) fn trust(&self) -> Result<Trust, ArchiveError> {
-        let keys = self.0.load().map_err(key_error)?;
-        let Some(keys) = keys.filter(Keys::can_sign_backups) else {
-            return Ok(Trust::Everything);
-        };
-        Ok(Trust::SignedWith(vec![TrustedKey {
-            source: self.0.clone(),
-            keys,
-        }]))
+    /// Returns the verifier that decides whether files are still usable. Without the cluster's key
+    /// only checksums count, because an unreadable key file says nothing about the backups.
+    pub(crate) fn upkeep_verifier(&self) -> Trust {
+        match self.0.load() {
+            Ok(Some(keys)) if keys.can_sign_backups() => Trust::SignedWith(vec![TrustedKey {
+                source: self.0.clone(),
+                keys,
+            }]),
+            _ => Trust::Everything,
+        }
     }
 }
 
@@ -197,9 +197,7 @@ pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
 
 /// Opens a backup with a reader that shows a progress bar and fails once `stop` is set.
 pub(crate) fn open(backup: &Backup, stop: &Arc<AtomicBool>) -> Result<Opened, OfflineError> {
-    let opened = FileSnapshotStore::inspect(&files(), &backup.path)?.open(backup.info.id)?;
-    let opened =
-        opened.ok_or_else(|| StorageError::Damaged("the file has disappeared".to_owned()))?;
+    let opened = backup.read(&files())?;
 
     let bar = ProgressBar::new("loading", opened.info.len);
     let state = Box::new(ProgressReader {

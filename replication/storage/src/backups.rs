@@ -7,7 +7,7 @@ use hovercraft_core::backup::{self, BackupMetadata};
 use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::id::ClusterId;
 use hovercraft_core::node::cluster_of_snapshot;
-use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::{StorageError, io_error};
 use serde::{Deserialize, Serialize};
 
@@ -62,22 +62,28 @@ impl Backup {
 
     /// Reads the backup in the snapshot file `path`.
     pub fn open(files: &Files, path: &Path) -> Result<Self, StorageError> {
-        Self::list(files, path)?
-            .pop()
-            .ok_or_else(|| StorageError::Damaged(format!("{} is missing", path.display())))
+        Self::list(files, path)?.pop().ok_or_else(|| missing(path))
+    }
+
+    /// Opens the snapshot's metadata and state for reading.
+    pub fn read(&self, files: &Files) -> Result<Opened, StorageError> {
+        FileSnapshotStore::inspect(files, &self.path)?
+            .open(self.info.id)?
+            .ok_or_else(|| missing(&self.path))
+    }
+
+    /// Reads the whole snapshot from the disk, and verifies its checksums.
+    pub fn scrub(&self, files: &Files) -> Result<(), StorageError> {
+        let mut store = FileSnapshotStore::inspect(files, &self.path)?;
+        if store.list().is_empty() {
+            return Err(missing(&self.path));
+        }
+        store.scrub(self.info.id, 0, self.info.chunks())
     }
 
     /// Deletes the snapshot, then its label and signatures.
     pub fn remove(&self, files: &Files) -> Result<(), StorageError> {
-        remove_file(files, &self.path)?;
-        // Sync first, or a crash could leave a snapshot without its signature, which looks forged.
-        files.sync_directory(parent(&self.path))?;
-
-        let label = label_path(&self.path);
-        for path in [signature_path(&self.path), signature_path(&label), label] {
-            remove_file(files, &path)?;
-        }
-        Ok(())
+        remove_backup(files, &self.path)
     }
 
     /// Atomically writes the backup's [`Label`].
@@ -125,6 +131,23 @@ impl Backup {
     }
 }
 
+/// Like [`Backup::remove`], for a snapshot that may be unreadable or missing.
+pub fn remove_backup(files: &Files, snapshot: &Path) -> Result<(), StorageError> {
+    remove_file(files, snapshot)?;
+    // Sync first, or a crash could leave a snapshot without its signature, which looks forged.
+    files.sync_directory(parent(snapshot))?;
+
+    let label = label_path(snapshot);
+    for path in [signature_path(snapshot), signature_path(&label), label] {
+        remove_file(files, &path)?;
+    }
+    Ok(())
+}
+
+fn missing(snapshot: &Path) -> StorageError {
+    StorageError::Damaged(format!("{} is missing", snapshot.display()))
+}
+
 /// Path of a snapshot's label.
 pub fn label_path(snapshot: &Path) -> PathBuf {
     snapshot.with_extension("label")
@@ -137,7 +160,8 @@ pub fn signature_path(signed: &Path) -> PathBuf {
     name.into()
 }
 
-fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageError> {
+/// Reads a snapshot's label, if it has one.
+pub fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageError> {
     let path = label_path(snapshot);
     let mut bytes = Vec::new();
     files.check_trusted(&path)?;
