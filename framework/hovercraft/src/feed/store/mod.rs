@@ -35,9 +35,6 @@ const PAGE_HEADER_BYTES: usize = 1 + 2 + Cursor::ENCODED_BYTES_MAX;
 /// Rows deleted per call, which is enough to fully trim one page.
 const DELETES_MAX: u64 = PAGE_EVENTS_MAX as u64;
 
-/// More than 1, so that trimmed rows are deleted faster than new ones arrive.
-const DELETES_PER_PUSH: u64 = 4;
-
 const ENDS_KEY: u8 = 0;
 
 /// An ordered log of events in a service's state, which consumers read by [`Cursor`].
@@ -55,8 +52,8 @@ const ENDS_KEY: u8 = 0;
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "T: Message")]
 pub struct Feed<T> {
-    /// Events by number, contiguous up to the head. May start with trimmed ones that haven't been
-    /// deleted yet.
+    /// Events by number, contiguous up to the head. A feed from the backup of a pre-release
+    /// build may start with *hidden* rows, which that build had trimmed but not yet deleted.
     rows: Table<u64, Row<T>>,
     /// A table rather than a plain field, so that a failed transaction rolls it back with `rows`.
     ends: Table<u8, Ends>,
@@ -124,8 +121,6 @@ impl<T: Message> Feed<T> {
         };
         self.rows.put(&ends.head.cursor.number(), &row);
         self.ends.put(&ENDS_KEY, &ends);
-
-        self.delete_trimmed(ends, DELETES_PER_PUSH);
         Ok(ends.head.cursor)
     }
 
@@ -160,23 +155,23 @@ impl<T: Message> Feed<T> {
         }
     }
 
-    /// Removes all events up to and including `to`, and returns the new [`oldest`](Self::oldest)
-    /// cursor.
+    /// Deletes the events up to and including `to`, at most 256 at a time, and returns the cursor
+    /// of the last event that has been deleted so far.
     ///
-    /// This is a no-op for a cursor that is already trimmed or from another history.
+    /// One call is enough for a [`Page`]. To trim a larger backlog, repeat the request until it
+    /// returns `to`, or the same cursor twice. The limit keeps each write short.
+    ///
+    /// A cursor that is already trimmed or from another history removes no event.
     /// Acknowledgements can therefore be duplicated or late, and one from before a restore can't
     /// remove unread events.
-    ///
-    /// However many events are trimmed, readers stop seeing them immediately. Their disk space is
-    /// [reclaimed](Self::reclaim) a page at a time.
     pub fn trim(&mut self, to: Cursor) -> Cursor {
         let ends = self.ends();
-        let oldest = self.find_mark(ends, to).unwrap_or(ends.oldest);
-        self.trim_to(ends, oldest)
+        let target = self.find_mark(ends, to).unwrap_or(ends.oldest);
+        self.trim_to(ends, target)
     }
 
     /// Removes the oldest events, read or not, until the feed's [`size`](Self::size) is at most
-    /// `bytes`. Returns the new [`oldest`](Self::oldest) cursor.
+    /// `bytes`. Returns the same cursor as [`trim`](Self::trim).
     ///
     /// Call this after each push. It removes at most 256 events at a time, so a feed that is far
     /// over the limit shrinks over several calls.
@@ -190,20 +185,9 @@ impl<T: Message> Feed<T> {
             if oldest.offset >= first_offset {
                 break;
             }
-            let next = oldest.cursor.number() + 1;
-            oldest = self.rows.get(&next).expect("events have no gaps").mark;
+            oldest = self.mark_of(oldest.cursor.number() + 1);
         }
         self.trim_to(ends, oldest)
-    }
-
-    /// Frees the space of up to 256 trimmed events, and returns `true` if more remain.
-    ///
-    /// [`trim`](Self::trim), [`keep`](Self::keep) and each push already free some. To get the space
-    /// back quickly after trimming a large backlog, call this from a timer until it returns
-    /// `false`.
-    pub fn reclaim(&mut self) -> bool {
-        self.delete_trimmed(self.ends(), DELETES_MAX);
-        self.rows.len() > self.len()
     }
 
     /// Returns the cursor of the newest event, even if it has been trimmed. Reading from here
@@ -217,13 +201,12 @@ impl<T: Message> Feed<T> {
         self.ends().oldest.cursor
     }
 
-    /// Returns the number of untrimmed events. For an outbox, this is the backlog.
+    /// Returns the number of stored events. For an outbox, this is the backlog.
     pub fn len(&self) -> u64 {
-        let ends = self.ends();
-        ends.head.cursor.number() - ends.oldest.cursor.number()
+        self.rows.len()
     }
 
-    /// Returns `true` if there are no untrimmed events.
+    /// Returns `true` if there are no stored events.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -281,24 +264,29 @@ impl<T: Message> Feed<T> {
             .map(|(_, row)| row)
     }
 
-    fn trim_to(&mut self, mut ends: Ends, oldest: Mark) -> Cursor {
-        if oldest.cursor != ends.oldest.cursor {
-            ends.oldest = oldest;
-            self.ends.put(&ENDS_KEY, &ends);
-        }
-        self.delete_trimmed(ends, DELETES_MAX);
-        oldest.cursor
+    fn mark_of(&self, number: u64) -> Mark {
+        self.rows.get(&number).expect("events have no gaps").mark
     }
 
-    /// Deletes up to `count` trimmed rows by key, because scanning from the start would step over
-    /// the tombstones of all earlier ones.
-    fn delete_trimmed(&mut self, ends: Ends, count: u64) {
+    /// Deletes up to `DELETES_MAX` rows on the way to `target`, starting with any hidden ones.
+    fn trim_to(&mut self, mut ends: Ends, target: Mark) -> Cursor {
         let deleted_up_to = ends.head.cursor.number() - self.rows.len();
-        let trimmed_up_to = ends.oldest.cursor.number();
-        let last = trimmed_up_to.min(deleted_up_to + count);
-        for number in deleted_up_to + 1..=last {
+        let last_allowed = deleted_up_to + DELETES_MAX;
+        let reached = if target.cursor.number() > last_allowed {
+            self.mark_of(last_allowed)
+        } else {
+            target
+        };
+
+        // Delete by key, because a scan would step over the tombstones of all earlier rows.
+        for number in deleted_up_to + 1..=reached.cursor.number() {
             self.rows.delete(&number);
         }
+        if reached.cursor.number() > ends.oldest.cursor.number() {
+            ends.oldest = reached;
+            self.ends.put(&ENDS_KEY, &ends);
+        }
+        reached.cursor
     }
 }
 

@@ -159,25 +159,36 @@ fn acknowledging_a_page_frees_all_of_it() {
 }
 
 #[test]
-fn a_large_trim_takes_effect_immediately_and_frees_its_rows_in_steps() {
-    let early = feed_of(0..400).head();
+fn a_large_trim_advances_only_as_far_as_it_has_deleted() {
     let mut feed = feed_of(0..600);
     let head = feed.head();
+    for deleted in [256, 512] {
+        let reached = feed.trim(head);
+        assert_eq!(reached, feed_of(0..deleted).head());
+        assert_eq!(feed.oldest(), reached);
+        assert_eq!(feed.len(), 600 - u64::from(deleted));
+        assert_eq!(entries(&feed, reached)[0].event, deleted);
+    }
+
     assert_eq!(feed.trim(head), head);
-    assert_eq!(
-        (feed.len(), feed.size(), feed.rows.len()),
-        (0, 0, 600 - 256)
-    );
+    assert_eq!((feed.size(), feed.rows.len()), (0, 0));
+}
 
-    // This cursor's row still exists.
-    assert_eq!(feed.read(early), Page::Trimmed { oldest: head });
-    feed.push(0, &WRITE).unwrap();
-    assert_eq!(feed.rows.len(), 600 - 256 + 1 - DELETES_PER_PUSH);
+#[test]
+fn trim_deletes_the_rows_that_an_earlier_build_left_hidden() {
+    let mut feed = feed_of(0..600);
+    let mut ends = feed.ends();
+    ends.oldest = ends.head;
+    feed.ends.put(&ENDS_KEY, &ends);
 
-    assert!(feed.reclaim());
-    assert!(!feed.reclaim());
-    assert_eq!(feed.rows.len(), 1);
-    assert_eq!(feed.trim(early), head);
+    let head = feed.head();
+    for deleted in [256, 512] {
+        let reached = feed.trim(head);
+        assert_eq!((reached.number(), feed.len()), (deleted, 600 - deleted));
+        assert_eq!(feed.read(reached), Page::Trimmed { oldest: head });
+    }
+    assert_eq!(feed.trim(head), head);
+    assert!(feed.rows.is_empty());
 }
 
 #[test]
@@ -359,7 +370,6 @@ proptest! {
             }
 
             prop_assert_eq!(feed.len(), (model.history.len() - model.trimmed) as u64);
-            prop_assert_eq!(feed.rows.len(), feed.len());
             prop_assert_eq!(feed.size(), model.size());
             let (cursor, seen) = reader.get(&issued);
             check_read(&feed, &model, *cursor, seen);
