@@ -192,6 +192,10 @@ mutations! {
         "The leader does not retransmit events that a client is missing";
     TimeOfDayGoesBack "time-of-day-goes-back" "docs/internals/protocol/clusters.md#time-of-day"
         "The agreed time of day goes backwards when corrected";
+    ClockCorrectedOnlyForRequests "clock-corrected-only-for-requests" "docs/internals/protocol/clusters.md#time-of-day"
+        "The leader corrects the time of day before an ordered request, but not before a direct read";
+    CallbacksBeforeCorrection "callbacks-before-correction" "docs/internals/protocol/clusters.md#time-of-day"
+        "The timers of an entry that corrects the time of day see the uncorrected time";
     RecoveredTailAnswered "recovered-tail-answered" "docs/internals/protocol/clusters.md#timelines"
         "A node recovered on its own replies to uncommitted entries";
     EarlierLeasesForgotten "earlier-leases-forgotten" "docs/internals/protocol/clusters.md#timelines"

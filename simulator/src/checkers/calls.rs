@@ -15,7 +15,7 @@ use hovercraft_core::applier::{
 };
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::log::tick_entry::TickEntry;
-use hovercraft_core::service::AgreedClock;
+use hovercraft_core::service::{AgreedClock, CLOCK_JUMP_MAX};
 use hovercraft_core::{LogIndex, QueryContext, UnixTime};
 use r2p2::{Instant, invariant};
 
@@ -134,6 +134,12 @@ impl Calls {
             sessions.callbacks()
         };
 
+        let tick_entry = match entry.kind {
+            EntryKind::Tick => TickEntry::parse(body).unwrap_or_default(),
+            _ => TickEntry::default(),
+        };
+        self.correct_clock(&tick_entry, now);
+
         let expired = calls.split_off(..before.len()).unwrap_or_default();
         invariant!(
             calls_match(expired, before),
@@ -154,9 +160,7 @@ impl Calls {
             self.check_call(fired, execution, sessions)?;
         }
 
-        if entry.kind == EntryKind::Tick {
-            self.apply_tick(&TickEntry::parse(body).unwrap_or_default(), sessions);
-        }
+        self.acknowledge_events(&tick_entry, sessions);
 
         // The request's own call is checked on every node by `replies`.
         let request_calls = match effect {
@@ -185,18 +189,20 @@ impl Calls {
         Ok(())
     }
 
-    /// Applies a tick entry's clock correction and event acknowledgements to the model.
-    fn apply_tick(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
-        if let Some(zero) = tick_entry.clock {
-            let is_monotonic = self.clock.zero != UnixTime::EPOCH && !tick_entry.may_go_back;
-            let floor = if is_monotonic {
-                self.time_of_day(sessions.time())
-            } else {
-                UnixTime::EPOCH
-            };
+    fn correct_clock(&mut self, tick_entry: &TickEntry, now: Instant) {
+        let Some(zero) = tick_entry.clock else { return };
+        let is_monotonic = self.clock.zero != UnixTime::EPOCH && !tick_entry.may_go_back;
+        let floor = if is_monotonic {
+            self.time_of_day(now)
+        } else {
+            UnixTime::EPOCH
+        };
+        if floor <= zero + now.since(Instant::ZERO) + CLOCK_JUMP_MAX {
             self.clock = AgreedClock { zero, floor };
         }
+    }
 
+    fn acknowledge_events(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
         for update in &tick_entry.updates {
             if sessions.owner(update.client) == Some(update.key)
                 && let Some(events) = self.events.get_mut(&update.client)

@@ -608,18 +608,18 @@ impl Applier {
         if entry.kind == EntryKind::Settings {
             return self.change_settings(entry_context, body);
         }
+        if entry.kind == EntryKind::Tick {
+            return self.execute_tick(entry_context, is_replier, body, send);
+        }
 
         self.replicated
             .run_callbacks(entry_context, &mut self.counters)?;
         Ok(match entry.kind {
-            EntryKind::Request | EntryKind::Settings => {
-                unreachable!("requests and settings are handled earlier")
+            EntryKind::Request | EntryKind::Settings | EntryKind::Tick => {
+                unreachable!("requests, settings and ticks are handled earlier")
             }
             EntryKind::SessionOpen => {
                 self.open_session(entry_context, is_replier, entry, body, send)?
-            }
-            EntryKind::Tick => {
-                self.update_clock_and_sessions(entry_context, is_replier, body, send)?
             }
             EntryKind::TermStart => Effect::TermStart,
             EntryKind::Membership => {
@@ -892,7 +892,7 @@ impl Applier {
     }
 
     /// Applies a tick entry's clock correction and session updates, such as keep-alives.
-    fn update_clock_and_sessions(
+    fn execute_tick(
         &mut self,
         entry_context: EntryContext,
         is_replier: bool,
@@ -900,10 +900,17 @@ impl Applier {
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
         let tick_entry = TickEntry::parse(body).expect("the node core has parsed the tick entry");
+        if mutated!(CallbacksBeforeCorrection) {
+            self.replicated
+                .run_callbacks(entry_context, &mut self.counters)?;
+        }
+        // The first entry after an outage may both correct the clock and fire timers.
         if let Some(zero) = tick_entry.clock {
             self.replicated
                 .correct_clock(entry_context, zero, tick_entry.may_go_back);
         }
+        self.replicated
+            .run_callbacks(entry_context, &mut self.counters)?;
 
         for update in tick_entry.updates {
             let was_open = self.replicated.update_session(entry_context.index, &update);

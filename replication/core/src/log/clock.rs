@@ -45,7 +45,7 @@ impl LogClock {
         self.agreed().at(self.log_time())
     }
 
-    /// Like [`now`](Self::now), but `None` until the cluster's first request has set the clock.
+    /// Like [`now`](Self::now), but `None` until the cluster's first leader has set the clock.
     pub fn time_of_day(&self) -> Option<UnixTime> {
         if self.agreed().is_set() {
             Some(self.now())

@@ -144,7 +144,6 @@ pub use output::{
     AdminRequest, ChangedReplies, CommandError, Counters, Destination, Output, StopReason,
 };
 pub use requests::local_reads::{LOCAL_READS_MAX, LocalRead};
-pub use roles::clocks::CLOCK_JUMP_MAX;
 pub use snapshots::{
     Meta as SnapshotMeta, SessionlessWrite, cluster_of_snapshot, for_new_group, service_of_snapshot,
 };

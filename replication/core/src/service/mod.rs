@@ -70,7 +70,7 @@ pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
 pub use version::{
     ClientHello, DESCRIPTOR_LEN_MAX, Descriptor, Fit, Incompatibility, Migration, Versions,
 };
-pub use wall_clock::{AgreedClock, UnixTime, UnixTimeError};
+pub use wall_clock::{AgreedClock, CLOCK_JUMP_MAX, UnixTime, UnixTimeError};
 
 /// A service's type-erased error. Create one from any error with `?`, or from a string with
 /// `.into()`.

@@ -8,6 +8,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use r2p2::Instant;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
+/// Largest clock jump accepted without an operator's confirmation.
+///
+/// An erroneous jump of this size freezes the agreed time for just as long.
+pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(30);
+
 /// A wall-clock time, in nanoseconds since the Unix epoch and ignoring leap seconds.
 ///
 /// It covers the years 1970 to 2554, and converting any other time is an error, so it suits
@@ -229,8 +234,18 @@ impl AgreedClock {
 
     /// Moves `zero` at the log time `now`.
     ///
-    /// A clock that is set back pauses until it catches up, unless `may_go_back`.
+    /// A clock that is set back pauses until it catches up, unless `may_go_back`. A correction that
+    /// would pause it for longer than [`CLOCK_JUMP_MAX`] is ignored.
     pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, may_go_back: bool) {
+        // A new leader may propose its first correction before it knows the agreed time.
+        let pause = self.at(now).since(zero + now.since(Instant::ZERO));
+        if guard!(
+            "correction-freezes-clock",
+            pause > CLOCK_JUMP_MAX && !may_go_back
+        ) {
+            return;
+        }
+
         self.floor = if may_go_back || mutated!(TimeOfDayGoesBack) || !self.is_set() {
             UnixTime::EPOCH
         } else {

@@ -96,8 +96,8 @@ impl LeaderTime {
 
     /// Checks the log time in a proposed entry.
     pub fn check_proposal(&self, now: Instant, node: &Node, entry: &Entry) -> Result {
-        let has_no_time = entry.kind == EntryKind::TermStart && entry.time == Instant::ZERO;
-        if has_no_time {
+        // The first entry of a term has no timestamp.
+        if entry.kind == EntryKind::TermStart {
             Ok(())
         } else {
             self.check_time(now, node, entry.time)

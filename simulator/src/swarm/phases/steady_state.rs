@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hovercraft_admin::operator::Overview;
-use hovercraft_core::node::CLOCK_JUMP_MAX;
+use hovercraft_core::service::CLOCK_JUMP_MAX;
 use hovercraft_core::{LogIndex, MemberId, Mode, Node};
 use r2p2::client::{Class, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
@@ -18,6 +18,7 @@ use rand::Rng;
 use super::budget::{ANNOUNCE_INTERVAL, Meter};
 use crate::streams::stream;
 use crate::swarm::options::{LastingFault, Options};
+use crate::swarm::service::executed::lock;
 use crate::swarm::service::operation::Operation;
 use crate::swarm::workload::Workload;
 use crate::world::ExitDetectionConfig;
@@ -28,6 +29,9 @@ const IDLE_TIME: Duration = Duration::from_millis(60);
 
 /// Tolerance between the replicated wall clock and the median of the voters' clocks.
 const DATE_ERROR_MAX: Duration = Duration::from_millis(200);
+
+/// How far the check sets the clocks ahead: more than the tolerance, but too little to be refused.
+const CLOCK_STEP: Duration = Duration::from_secs(1);
 
 /// Deadline for an operation. Generous, because a read may first go to a node that's gone.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -223,7 +227,7 @@ impl<'a> SteadyStateCheck<'a> {
         if self.options.cluster.mode == Mode::Unreplicated || !self.is_healthy {
             return Ok(());
         }
-        self.check_date(world)?;
+        self.check_dates(world)?;
         // Timers and keep-alives create new work now and then.
         if !world.run_until(REPLY_TIMEOUT, |world| check_no_leaks(world).is_ok()) {
             return check_no_leaks(world);
@@ -288,26 +292,36 @@ impl<'a> SteadyStateCheck<'a> {
         }
     }
 
-    /// Checks that the wall-clock time that a write observes is close to the median of the voters'
-    /// clocks.
-    fn check_date(&mut self, world: &mut World) -> Result {
-        self.workload.check_sessions(self.options, world);
-        let previous_context = self.workload.sessions.last_context();
+    /// Lets the clocks run ahead of log time, as they do in an outage, and checks the time of day
+    /// that a read and a write see.
+    fn check_dates(&mut self, world: &mut World) -> Result {
+        for id in 1..=world.hosts() {
+            world.host_mut(id).settings_mut().time_of_day_error += CLOCK_STEP.as_nanos() as i64;
+        }
+        world.run_for(IDLE_TIME);
+
+        // The read goes first, so that it can't benefit from a correction made for the write.
+        self.check_date(world, Class::Read)?;
+        self.check_date(world, Class::Write)
+    }
+
+    /// Checks that the wall-clock time that an operation observes is close to the median of the
+    /// voters' clocks.
+    fn check_date(&mut self, world: &mut World, class: Class) -> Result {
         let first_operation = self.workload.operations.len();
-        self.check_operation(world, world.clients().count() - 1, Class::Write)?;
+        self.check_operation(world, world.clients().count() - 1, class)?;
         self.workload.check_sessions(self.options, world);
 
-        // The service never sees a write from a client with another interface, or one answered by
-        // its idempotency key while over quota.
-        let is_executed = self.workload.operations[first_operation..]
-            .last()
-            .is_some_and(|write| !write.is_refused());
-        let Some(context) = self.workload.sessions.last_context() else {
+        // The service never sees a request from a client with another interface, or a write
+        // answered by its idempotency key while over quota.
+        let operation = self.workload.operations[first_operation..].last();
+        let context = operation.and_then(|operation| {
+            let log = self.workload.logs.all().pop()?;
+            lock(&log).timed_context(operation.index?, &operation.request)
+        });
+        let Some(context) = context else {
             return Ok(());
         };
-        if !is_executed || Some(context) == previous_context {
-            return Ok(());
-        }
         let Some(members) = world.nodes().members() else {
             return Ok(());
         };
@@ -339,7 +353,8 @@ impl<'a> SteadyStateCheck<'a> {
         let error = behind_median.max(ahead_of_median);
         if error > DATE_ERROR_MAX {
             return Err(format!(
-                "the time of day differs from the median of the clocks by {error:?}"
+                "a {} saw a time of day that is {error:?} from the median of the clocks",
+                class_name(class)
             ));
         }
         Ok(())

@@ -162,6 +162,8 @@ pub(crate) struct Record {
     pub(crate) call: Call,
     pub(crate) output: CallOutput,
     pub(super) first_replica: Replica,
+    /// Whether the context must have the current time. A read gets that only if it asks.
+    needs_current_time: bool,
 }
 
 /// The calls that the replicas of one log have executed.
@@ -267,6 +269,7 @@ impl Executed {
                 call: call.clone(),
                 output: done.clone(),
                 first_replica: replica,
+                needs_current_time: true,
             };
             self.calls.insert(position, record);
             self.keep_state(position, replica, state);
@@ -363,7 +366,13 @@ impl Executed {
         })
     }
 
-    pub(super) fn record_read(&mut self, progress: &Progress, call: Call, done: CallOutput) {
+    pub(super) fn record_read(
+        &mut self,
+        progress: &Progress,
+        call: Call,
+        done: CallOutput,
+        uses_time: bool,
+    ) {
         let index = call.context.index();
         self.track_request(&call, &done);
         if progress.has_other_log {
@@ -383,6 +392,7 @@ impl Executed {
                 call,
                 output: done,
                 first_replica: progress.replica,
+                needs_current_time: uses_time,
             }),
         }
     }
@@ -466,6 +476,18 @@ impl Executed {
         index: LogIndex,
         request: &Bytes,
     ) -> impl Iterator<Item = (&Call, &CallResult)> {
+        self.executions(index, request)
+            .map(|record| (&record.call, &record.output.result))
+    }
+
+    /// Returns the context of `request` at `index`, unless it's a read that ignored the time.
+    pub(crate) fn timed_context(&self, index: LogIndex, request: &Bytes) -> Option<QueryContext> {
+        self.executions(index, request)
+            .find(|record| record.needs_current_time)
+            .map(|record| record.call.context)
+    }
+
+    fn executions(&self, index: LogIndex, request: &Bytes) -> impl Iterator<Item = &Record> {
         let writes = self
             .calls
             .range((index, 0)..=(index, u32::MAX))
@@ -477,7 +499,6 @@ impl Executed {
                 Action::Write(other) | Action::Read(other) => other == request,
                 _ => false,
             })
-            .map(|record| (&record.call, &record.output.result))
     }
 }
 

@@ -252,7 +252,8 @@ impl Machine for Observed {
             has_partitions: false,
             expiry,
         });
-        lock(log).record_read(&self.progress, call, done);
+        let uses_time = expiry == Some(r2p2::Instant::ZERO);
+        lock(log).record_read(&self.progress, call, done, uses_time);
     }
 
     fn prefetch(&self, request: &Bytes) {

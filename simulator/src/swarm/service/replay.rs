@@ -171,6 +171,7 @@ impl<'a> ServiceCopy<'a> {
             call,
             output: known,
             first_replica: by,
+            ..
         } = record;
         self.advance(call, log)?;
         let (found, mistake) = audited(|| self.call(call));

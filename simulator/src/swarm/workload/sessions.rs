@@ -156,10 +156,6 @@ impl Sessions {
         Ok(())
     }
 
-    pub(crate) fn last_context(&self) -> Option<QueryContext> {
-        self.last_checked_call.map(|(_, context)| context)
-    }
-
     pub(crate) fn sent(&self, id: u64) -> usize {
         self.all.get(&id).map_or(0, |session| session.sent.len())
     }

@@ -2,7 +2,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hovercraft_core::admin::AdminCommand;
-use hovercraft_core::node::{CLOCK_JUMP_MAX, StatusReport};
+use hovercraft_core::node::StatusReport;
+use hovercraft_core::service::CLOCK_JUMP_MAX;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 

@@ -6,12 +6,13 @@ use crate::applier::Work;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::LogRecord;
-use crate::log::entry::{Entry, EntryKind};
+use crate::log::entry::EntryKind;
 use crate::message::AppendEntry;
 use crate::node::admin::changes::{Change, ChangePlanner};
 use crate::node::context::context;
 use crate::node::output::CommandError;
 use crate::node::parts::Parts;
+use crate::node::roles::time::TickDemand;
 
 /// Applies `change`.
 pub(crate) fn apply_change(
@@ -79,32 +80,14 @@ pub(super) fn try_change(
     _ = decide(parts.changes()).and_then(|change| apply_change(parts, change));
 }
 
-/// Proposes a timestamp-only entry for direct reads or a snapshot. Returns whether Raft accepted
-/// it.
-pub(super) fn propose_empty_entry(parts: &mut Parts) -> bool {
-    let Some(leader) = &parts.leader else {
-        return false;
-    };
-    if !leader.may_propose_entry(parts.now, &parts.replica, parts.execution.applied()) {
-        return false;
-    }
-    // The entry would advance log time and fire timers with tokens from the previous timeline.
-    if !parts.peers.has_own_settings(parts.replica.raft()) {
-        return false;
-    }
-
-    let entry = Entry {
-        time: leader.time(parts.now),
-        ..Entry::term_start()
-    };
-    parts.propose(vec![AppendEntry { entry, body: None }])
-}
-
 /// Proposes the leader's own entries: initial settings, the next step of a membership change, and
 /// tick entries.
 pub(super) fn propose_leader_entries(parts: &mut Parts) {
     if let Some(change) = parts.changes().propose_initial_settings(&parts.time) {
         _ = apply_change(parts, change);
+    }
+    if !parts.time.knows_time_of_day() {
+        check_time_of_day(parts);
     }
     if let Some(change) = parts.changes().next_membership_change() {
         _ = apply_change(parts, change);
@@ -113,31 +96,36 @@ pub(super) fn propose_leader_entries(parts: &mut Parts) {
     parts
         .time
         .probe_clients(parts.now, parts.execution.applied(), &mut parts.out);
-    if !parts.time.knows_time_of_day() {
-        check_time_of_day(parts);
-    }
+    propose_tick_entry(parts, TickDemand::IfDue);
+}
 
+/// Returns whether a tick entry was appended.
+pub(super) fn propose_tick_entry(parts: &mut Parts, demand: TickDemand) -> bool {
     let Some(leader) = &mut parts.leader else {
-        return;
+        return false;
     };
     let Some(entry) = parts.time.next_tick_entry(
         parts.now,
+        demand,
         leader,
         &parts.replica,
         &parts.peers,
         &parts.execution,
     ) else {
-        return;
+        return false;
     };
 
-    if parts.propose(vec![entry]) {
+    let is_accepted = parts.propose(vec![entry]);
+    if is_accepted {
         parts.out.counters_mut().tick_entries_proposed += 1;
     } else if let Some(leader) = &mut parts.leader {
         let entry_index = parts.replica.raft().log().last() + 1;
         leader.orderer_mut().retract(entry_index);
     }
+    is_accepted
 }
 
+/// Compares the agreed time of day with the members' clocks, and corrects it if necessary.
 pub(super) fn check_time_of_day(parts: &mut Parts) {
     let Some(leader) = &parts.leader else { return };
     let applied = parts.execution.applied();
@@ -147,6 +135,8 @@ pub(super) fn check_time_of_day(parts: &mut Parts) {
     {
         try_change(parts, |changes| changes.propose_settings(&next));
     }
+    // Any entry can fire timers or release reads, so the correction goes ahead of the next one.
+    propose_tick_entry(parts, TickDemand::IfDue);
 }
 
 /// Requests a snapshot. Returns `false` if the newest one already covers `min_index` or all

@@ -25,6 +25,7 @@ use crate::node::context::context;
 use crate::node::parts::Parts;
 use crate::node::requests::intake::ClientRequest;
 use crate::node::requests::reads;
+use crate::node::roles::time::TickDemand;
 
 /// Queues a request's reads, with a congestion mark based on the local backlog.
 pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
@@ -73,7 +74,7 @@ pub(super) fn advance_as_leader(parts: &mut Parts) {
         .leader
         .as_ref()
         .is_some_and(|leader| leader.read_indexes().is_entry_due(parts.raft()));
-    let has_proposed = is_entry_due && commands::propose_empty_entry(parts);
+    let has_proposed = is_entry_due && commands::propose_tick_entry(parts, TickDemand::Now);
 
     let Some(leader) = &mut parts.leader else {
         return;

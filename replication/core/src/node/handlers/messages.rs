@@ -10,6 +10,7 @@ use crate::node::context::context;
 use crate::node::parts::Parts;
 use crate::node::requests::intake::ClientRequest;
 use crate::node::roles::election::SuspicionReason;
+use crate::node::roles::time::TickDemand;
 
 #[inline]
 pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
@@ -115,7 +116,7 @@ pub(super) fn handle_snapshot_transfer(parts: &mut Parts, from: MemberId, messag
     match message {
         Message::SnapshotFetch(fetch) => {
             if parts.snapshots.needs_entry(&fetch, cx.raft, execution) {
-                commands::propose_empty_entry(parts);
+                commands::propose_tick_entry(parts, TickDemand::Now);
             }
             parts
                 .snapshots

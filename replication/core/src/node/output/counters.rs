@@ -40,7 +40,7 @@ r2p2::counters! {
     read_queries_dropped_full,
     /// Rounds in which the leader confirmed its term for direct reads.
     read_rounds_started,
-    /// Empty entries proposed to give postponed direct reads the current time.
+    /// Tick entries proposed to give postponed direct reads the current time.
     entries_proposed_for_reads,
     /// Requests refused for exceeding the maximum request size.
     requests_refused_too_long,

@@ -6,12 +6,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use crate::service::{AgreedClock, UnixTime};
-
-/// Largest clock jump accepted without an operator's confirmation.
-///
-/// An erroneous jump of this size freezes the agreed time for just as long.
-pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(30);
+use crate::service::{AgreedClock, CLOCK_JUMP_MAX, UnixTime};
 
 /// How far the agreed time may drift from the median clock before the leader corrects it.
 const CLOCK_ERROR_MAX: Duration = Duration::from_millis(100);
@@ -181,6 +176,16 @@ impl Readings {
     pub(crate) fn is_tied(&self) -> bool {
         let [lower, upper] = self.medians();
         exceeds_jump_limit(lower.zero, upper.zero)
+    }
+
+    /// The median's time of day at log time zero, unless judging it takes the agreed time: to break
+    /// a tie, or to weigh the word of a member that has witnessed a jump.
+    pub(crate) fn undisputed_zero(&self) -> Option<UnixTime> {
+        let has_witness = self.sorted.iter().any(|reading| reading.is_ignoring_jump);
+        if has_witness || self.is_tied() {
+            return None;
+        }
+        Some(self.medians()[0].zero)
     }
 
     /// Decides whether to correct the agreed time.

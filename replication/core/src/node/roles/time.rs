@@ -8,7 +8,8 @@
 //! - The agreed time of day follows the median of the members' clocks, ignoring large jumps.
 //! - An idle durable cluster records log time periodically, so that a restart loses little of it.
 //! - If a timer or session expires while there are no requests, the leader orders a tick entry.
-//!   Tick entries also carry session updates.
+//!   So it does for a direct read that asks for the time. Tick entries also carry session updates
+//!   and corrections of the agreed time.
 //! - The leader retransmits the events that a client's selective acknowledgement (SACK) shows to
 //!   be missing, and probes silent clients.
 //!
@@ -87,8 +88,8 @@ pub(crate) struct Timekeeper {
     elected_at: Instant,
     /// The index that the leader must have applied to know the agreed time.
     agreed_clock_index: LogIndex,
-    /// The agreed clock after the last correction proposed by this leader, if any.
-    proposed_clock: Option<AgreedClock>,
+    /// `unreplicated` mode only: the agreed clock after the last dispatched correction.
+    unreplicated_clock: AgreedClock,
     /// Whether the agreed time, which stops while there is no leader, has been checked against a
     /// real clock in this term.
     is_clock_checked: bool,
@@ -130,6 +131,15 @@ struct UpdateId {
 struct SessionKey {
     client: u64,
     key: u32,
+}
+
+/// When the leader wants a tick entry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TickDemand {
+    /// Only if a timer, a session or the clock needs one.
+    IfDue,
+    /// In any case, because a direct read or a snapshot is waiting for the next entry.
+    Now,
 }
 
 /// Whether a tick entry causes replies or events that some node has to send.
@@ -231,7 +241,7 @@ impl Timekeeper {
             seen_updates: BTreeSet::new(),
             elected_at: Instant::ZERO,
             agreed_clock_index: 0,
-            proposed_clock: None,
+            unreplicated_clock: AgreedClock::default(),
             is_clock_checked: false,
             correction: None,
             refusing_since: None,
@@ -258,7 +268,6 @@ impl Timekeeper {
     pub(crate) fn become_leader(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
         let last = log.last();
         self.is_clock_checked = false;
-        self.proposed_clock = None;
         self.correction = None;
         self.pending_updates = PendingUpdates::default();
         self.next_wake_at = None;
@@ -412,9 +421,9 @@ impl Timekeeper {
     }
 
     /// Whether the leader has checked or corrected the agreed time in this term. It orders no
-    /// requests until then.
+    /// requests and fires no timers until then.
     pub(crate) fn knows_time_of_day(&self) -> bool {
-        self.proposed_clock.is_some() || self.is_clock_checked
+        self.is_clock_checked
     }
 
     /// The initial log time and time of day for a new, restored or recovered cluster. Returns
@@ -447,7 +456,7 @@ impl Timekeeper {
     ) -> Option<Settings> {
         let now = cx.now;
         let raft = cx.raft;
-        let agreed = self.latest_agreed_clock();
+        let agreed = self.agreed_clock();
         let Some(readings) = self.quorum_clock_readings(now, leader, raft) else {
             // Our own clock is enough, so that a failover doesn't have to wait for the others.
             let own_reading = self.member_clock_reading(now, self.config.me, leader);
@@ -461,6 +470,15 @@ impl Timekeeper {
         let is_current = applied >= self.agreed_clock_index;
         if verdict != Verdict::Keep && !is_current {
             guard!("clock-verdict-before-applied");
+            // After an outage, the replay can take longer than a session lasts. Keep-alives must be
+            // ordered meanwhile, and their entries fire timers, which need the right time. So the
+            // first correction of a term doesn't wait. Replicas ignore it if it's far behind.
+            if !self.is_clock_checked {
+                self.correction = readings.undisputed_zero().map(|zero| ClockCorrection {
+                    zero,
+                    goes_back: false,
+                });
+            }
             return None;
         }
 
@@ -486,10 +504,6 @@ impl Timekeeper {
             timeline,
             ..raft.settings().clone()
         })
-    }
-
-    fn latest_agreed_clock(&self) -> AgreedClock {
-        self.proposed_clock.unwrap_or(self.apply_report.clock)
     }
 
     /// The current agreed time of day.
@@ -730,25 +744,29 @@ impl Timekeeper {
                 .is_none_or(|record| record.entry.time < next_expiry);
         let are_updates_due = updates_due_at.is_some_and(|at| at <= now)
             || self.pending_updates.updates.len() >= UPDATES_MAX;
-        let must_correct = self.correction.is_some()
-            && (leader.pending_requests() > 0 || now < self.confirmed_until);
 
         if must_fire || are_updates_due {
             Some(TickKind::NeedsReplier)
-        } else if must_correct || must_record {
+        } else if self.has_correction(leader) || must_record {
             Some(TickKind::Silent)
         } else {
             None
         }
     }
 
-    /// Returns a tick entry, if one is due and may be proposed.
+    fn has_correction(&self, leader: &Leader) -> bool {
+        let is_withheld = mutated!(ClockCorrectedOnlyForRequests) && leader.pending_requests() == 0;
+        self.correction.is_some() && !is_withheld
+    }
+
+    /// Returns a tick entry, if `demand` calls for one and it may be proposed.
     ///
     /// An entry that causes replies or events waits for a free replier. Once a session update has
     /// waited for `UPDATE_DELAY_MAX`, the leader assigns itself.
     pub(crate) fn next_tick_entry(
         &mut self,
         now: Instant,
+        demand: TickDemand,
         leader: &mut Leader,
         replica: &Replica,
         peers: &Peers,
@@ -757,7 +775,11 @@ impl Timekeeper {
         let me = self.config.me.node();
         let raft = replica.raft();
         let applied = execution.applied();
-        let kind = self.poll_tick_entry(now, leader, raft, execution)?;
+        let kind = match (self.poll_tick_entry(now, leader, raft, execution), demand) {
+            (Some(kind), _) => kind,
+            (None, TickDemand::Now) => TickKind::Silent,
+            (None, TickDemand::IfDue) => return None,
+        };
         if !leader.may_order(replica, peers)
             || raft.is_transferring()
             || !leader.may_propose_entry(now, replica, applied)
@@ -765,35 +787,45 @@ impl Timekeeper {
             return None;
         }
 
+        // Sessions keep expiring while the service is paused, so keep-alives can't wait for it.
+        let has_overdue_updates = self
+            .pending_updates
+            .since
+            .is_some_and(|since| now.since(since) >= UPDATE_DELAY_MAX);
+        // The entry's timers and reads would see the time of day from before an outage.
+        let is_clock_unknown = !self.is_clock_checked && self.correction.is_none();
+        if guard!(
+            "tick-before-clock-check",
+            is_clock_unknown && !has_overdue_updates
+        ) {
+            return None;
+        }
+
+        let has_correction = self.has_correction(leader);
         let replier = match kind {
             TickKind::NeedsReplier => leader.assign_tick_replier(now, raft, applied),
             TickKind::Silent => Some(me),
         };
-        // Sessions keep expiring while the service is paused, so keep-alives can't wait for it.
-        let is_overdue = |since| now.since(since) >= UPDATE_DELAY_MAX;
         let replier = match replier {
             Some(replier) => replier,
-            None if self.pending_updates.since.is_some_and(is_overdue) => me,
+            None if has_overdue_updates => me,
             None => return None,
         };
 
-        let time = leader.time(now);
-        let body = self.build_tick_entry(now, time).emit();
+        let correction = self.correction.take_if(|_| has_correction);
+        if correction.is_some() {
+            self.is_clock_checked = true;
+            self.agreed_clock_index = raft.log().last() + 1;
+        }
+        let body = self.build_tick_entry(now, correction).emit();
         Some(AppendEntry {
-            entry: Entry::tick(replier, body.len(), time),
+            entry: Entry::tick(replier, body.len(), leader.time(now)),
             body: Some(body),
         })
     }
 
-    /// Drains the pending correction and session updates into a tick entry.
-    fn build_tick_entry(&mut self, now: Instant, log_time: Instant) -> TickEntry {
-        let correction = self.correction.take();
-        if let Some(ClockCorrection { zero, goes_back }) = correction {
-            let mut agreed = self.latest_agreed_clock();
-            agreed.correct(log_time, zero, goes_back);
-            self.proposed_clock = Some(agreed);
-        }
-
+    /// Drains the pending session updates into a tick entry.
+    fn build_tick_entry(&mut self, now: Instant, correction: Option<ClockCorrection>) -> TickEntry {
         TickEntry {
             clock: correction.map(|correction| correction.zero),
             may_go_back: correction.is_some_and(|correction| correction.goes_back),
@@ -830,6 +862,7 @@ impl Timekeeper {
 
         // If a request or tick entry is in progress, wait for the applier's next report.
         if due <= now && execution.dispatched() == execution.applied() {
+            self.sync_time_unreplicated(now, execution, out);
             self.execute_unreplicated(now, &TickEntry::default(), execution, out);
         }
 
@@ -854,7 +887,7 @@ impl Timekeeper {
         out: &mut Outbox,
     ) {
         let own_reading = Reading::new(self.local_clock.encode(now), now);
-        if !own_reading.agrees_with(self.latest_agreed_clock()) {
+        if !own_reading.agrees_with(self.unreplicated_clock) {
             self.correct_time_unreplicated(now, own_reading, execution, out);
         }
     }
@@ -871,18 +904,20 @@ impl Timekeeper {
             return;
         };
         let verdict =
-            readings.decide_correction(self.latest_agreed_clock(), now < self.confirmed_until);
+            readings.decide_correction(self.unreplicated_clock, now < self.confirmed_until);
         self.apply_verdict(now, verdict);
 
-        if self.correction.is_some() {
-            let tick_entry = self.build_tick_entry(now, now);
+        if let Some(correction) = self.correction.take() {
+            self.unreplicated_clock
+                .correct(now, correction.zero, correction.goes_back);
+            let tick_entry = self.build_tick_entry(now, Some(correction));
             self.execute_unreplicated(now, &tick_entry, execution, out);
         }
     }
 
     /// Executes a session update immediately, or retransmits the events missing from a SACK.
     pub(crate) fn handle_update_unreplicated(
-        &self,
+        &mut self,
         now: Instant,
         head: &RequestHead,
         body: &[u8],
@@ -891,6 +926,7 @@ impl Timekeeper {
     ) {
         match Self::parse_session_request(now, head, body, out) {
             Some((_, SessionRequest::Update(update))) => {
+                self.sync_time_unreplicated(now, execution, out);
                 let tick_entry = TickEntry {
                     updates: vec![update],
                     ..TickEntry::default()
@@ -957,8 +993,10 @@ mod tests {
         time: &mut Timekeeper,
         millis: u64,
     ) -> Option<TickEntry> {
+        time.is_clock_checked = true;
         let entry = time.next_tick_entry(
             at(millis),
+            TickDemand::IfDue,
             leader,
             &parts.replica,
             &parts.peers,

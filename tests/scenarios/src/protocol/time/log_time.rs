@@ -241,6 +241,54 @@ fn time_during_which_the_cluster_was_down_needs_no_confirmation() {
     assert_eq!(refusing(&world), 0);
 }
 
+/// Log time stands still during an outage, and no write follows that would correct the time of day.
+#[test]
+fn a_direct_read_sees_the_right_time_of_day_after_an_outage() {
+    let mut world = office(7, |config| {
+        config.node.durable = true;
+        config.client.direct_reads = true;
+    });
+    assert_agreed(&mut world, 0);
+    restart_all(&mut world, 12 * SECOND);
+    world.run_for(100 * MS);
+
+    let asked_at = world.true_time_of_day();
+    let DeskReply::Time(seen) = call(&mut world, 0, &Request::ReadTime) else {
+        panic!("the reply is not a time")
+    };
+    assert!(asked_at.since(seen) < 200 * MS, "{seen} at {asked_at}");
+    let leader = world.elect();
+    let counters = world.node(leader).unwrap().counters();
+    assert_eq!(counters.entries_proposed_for_reads, 1);
+    assert_eq!(counters.requests_ordered, 0);
+}
+
+/// The timer is due right after the election, or later. With a slow service, the leader has to order
+/// keep-alives before it has replayed its log and knows the agreed time.
+#[test]
+fn a_timer_sees_the_right_time_of_day_after_an_outage() {
+    for (delay, service_delay) in [(2, 0), (500, 0), (2, 400), (500, 400)] {
+        let mut world = office(7, |config| {
+            config.node.durable = true;
+            config.client.session_expiry = Some(SECOND);
+        });
+        call(&mut world, 0, &Request::Remind(delay * MS));
+        for id in 1..=3 {
+            world.host_mut(id).settings_mut().service_delay = service_delay * MS;
+        }
+        restart_all(&mut world, 12 * SECOND);
+        let elected_at = world.true_time_of_day();
+
+        assert!(world.run_until(20 * SECOND, |world| !desk(world).fired.is_empty()));
+        let seen = desk(&world).fired_on;
+        assert!(
+            elected_at.since(seen) < 200 * MS,
+            "{seen} after {elected_at}"
+        );
+        assert!(desk(&world).ended.is_empty(), "the session has expired");
+    }
+}
+
 /// All nodes once started with clocks a year ahead. After the clocks are corrected, the agreed time
 /// must not stand still.
 #[test]

@@ -25,6 +25,8 @@ pub(super) struct Desk {
     pub(super) reminders: BTreeMap<u64, (Instant, ClientId)>,
     /// Timers that have fired, with their id, deadline and actual log time.
     pub(super) fired: Vec<(u64, Instant, Instant)>,
+    /// The time of day at which the last of them fired.
+    pub(super) fired_on: UnixTime,
     /// Everything that was sent to each session.
     pub(super) sent: BTreeMap<ClientId, Vec<Note>>,
     /// The log time at which each session ended, and whether it expired.
@@ -45,6 +47,8 @@ pub(super) enum Request {
     /// Acquires the lock for this long, if it's free.
     Acquire(Duration),
     Time,
+    /// Like `Time`, but a read.
+    ReadTime,
     /// Returns a token, and how long until earlier leases of this length have expired.
     Token(Duration),
 }
@@ -80,8 +84,11 @@ impl Service for Desk {
     type Reply = DeskReply;
     type Event = Note;
 
-    fn classify(_: &Request) -> Class {
-        Class::Write
+    fn classify(request: &Request) -> Class {
+        match request {
+            Request::ReadTime => Class::Read,
+            _ => Class::Write,
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_, Note>) -> DeskReply {
@@ -117,7 +124,7 @@ impl Service for Desk {
                 }
                 return DeskReply::Acquired(is_free);
             }
-            Request::Time => return DeskReply::Time(context.wall_clock()),
+            Request::Time | Request::ReadTime => return DeskReply::Time(context.wall_clock()),
             Request::Token(lease) => {
                 return DeskReply::Token(
                     context.token(),
@@ -131,8 +138,8 @@ impl Service for Desk {
         DeskReply::Done
     }
 
-    fn query(&self, _: Request, _: &QueryContext) -> DeskReply {
-        DeskReply::Done
+    fn query(&self, _: Request, context: &QueryContext) -> DeskReply {
+        DeskReply::Time(context.wall_clock())
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, Note>) {
@@ -142,6 +149,7 @@ impl Service for Desk {
             self.crowd += 1;
         } else if let Some((at, client)) = self.reminders.remove(&id) {
             self.fired.push((id, at, context.now()));
+            self.fired_on = context.wall_clock();
             self.send(client, Note::Rang(id), context);
         }
     }
@@ -199,6 +207,7 @@ impl StateMachine for Hashed {
         let Desk {
             reminders,
             fired,
+            fired_on,
             sent,
             ended,
             holder,
@@ -213,6 +222,7 @@ impl StateMachine for Hashed {
         hasher.write(&encode(&(
             reminders,
             end(fired),
+            fired_on,
             sent,
             ended,
             holder,
@@ -245,7 +255,7 @@ pub(super) fn office(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Office
 pub(super) fn submit(world: &mut Office, client: usize, request: &Request) {
     world
         .client_mut(client)
-        .submit(Class::Write, encode(request));
+        .submit(Desk::classify(request), encode(request));
 }
 
 pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> DeskReply {

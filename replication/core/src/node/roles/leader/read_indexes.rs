@@ -245,7 +245,7 @@ impl ReadIndexes {
         self.highest_read_index > raft.log().last()
     }
 
-    /// Whether to propose an empty entry for reads. Only one is in flight at a time, so that many
+    /// Whether to propose a tick entry for reads. Only one is in flight at a time, so that many
     /// reads share the next.
     pub(crate) fn is_entry_due(&self, raft: &Consensus) -> bool {
         self.awaits_entry(raft) && self.last_proposed_entry <= raft.commit()
