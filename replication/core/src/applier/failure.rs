@@ -74,21 +74,19 @@ pub struct Halt {
     pub index: LogIndex,
     /// Position of the operation within its bundle, or 0.
     pub position: u8,
-    /// Whether the panic was in a timer that fired with this entry.
-    pub is_in_timer: bool,
+    /// The call that panicked.
+    pub cause: Cause,
 }
 
 impl Halt {
     /// Returns the parts of the entry to skip to get past this panic.
-    ///
-    /// Timers and callbacks are skipped along with the first operation. If a partitioned service
-    /// panicked in a timer, only they are skipped, because the operations may already have been
-    /// answered.
     pub fn skip(self, has_partitions: bool) -> Skip {
-        match self.position {
-            0 if self.is_in_timer && has_partitions => Skip::CALLBACKS,
-            0 => Skip::FIRST,
-            position => Skip::operation(position),
+        match self.cause {
+            // The entry's callbacks have succeeded. Without them, a lease might never end.
+            Cause::Write => Skip::operation(self.position),
+            // A worker may already have answered the operation.
+            Cause::Timer if has_partitions => Skip::CALLBACKS,
+            Cause::Timer | Cause::SessionStart | Cause::SessionEnd | Cause::Upgrade => Skip::FIRST,
         }
     }
 }
@@ -138,11 +136,17 @@ pub(super) struct Panic {
     pub(super) message: String,
 }
 
+/// The kind of call in which the service panicked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Cause {
+pub enum Cause {
+    /// A client's operation.
     Write,
+    /// A timer that fired with the entry.
     Timer,
+    /// The callback for a new session.
     SessionStart,
+    /// The callback for the end of a session.
     SessionEnd,
+    /// The change to a new version.
     Upgrade,
 }

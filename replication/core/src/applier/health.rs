@@ -77,6 +77,7 @@ impl Health {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::applier::Cause;
 
     #[test]
     fn a_restore_ends_a_halt_and_keeps_the_decision_to_skip() {
@@ -84,7 +85,7 @@ mod tests {
         let halt = Halt {
             index: 5,
             position: 0,
-            is_in_timer: true,
+            cause: Cause::Timer,
         };
 
         health.record_panic(halt);

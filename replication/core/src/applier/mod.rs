@@ -55,8 +55,8 @@ use crate::table::{ByteTable, Store};
 pub use config::ApplierConfig;
 pub use direct_read::{DirectRead, ExecutedReads};
 pub use effect::{ApplierCounters, Effect};
-pub use failure::{ApplyPanic, Halt};
-use failure::{Cause, Panic};
+use failure::Panic;
+pub use failure::{ApplyPanic, Cause, Halt};
 pub use frozen::{Frozen, read_clock};
 use frozen::{Head, StoreVersion};
 use health::Health;
@@ -588,11 +588,10 @@ impl Applier {
 
     #[cold]
     fn halt_at(&mut self, operation: &Committed, panic: Panic) -> ApplyPanic {
-        let is_in_timer = panic.cause == Cause::Timer;
         self.health.record_panic(Halt {
             index: operation.index,
             position: operation.part.position,
-            is_in_timer,
+            cause: panic.cause,
         });
         ApplyPanic::new(operation, panic)
     }

@@ -110,14 +110,10 @@ impl Skip {
         Self(2 << (position % BUNDLE_MAX))
     }
 
-    /// The least that can be skipped at `position`: the callbacks for position 0, otherwise that
-    /// operation.
-    pub const fn smallest_at(position: u8) -> Self {
-        if position == 0 {
-            Self::CALLBACKS
-        } else {
-            Self::operation(position)
-        }
+    /// Whether anything is skipped at `position`. The callbacks count as position 0.
+    pub const fn affects(self, position: u8) -> bool {
+        self.contains(Self::operation(position))
+            || (position == 0 && self.contains(Self::CALLBACKS))
     }
 
     /// Whether `self` is a superset of `other`.

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use hovercraft_core::service::audit::Mistake;
 use hovercraft_core::service::{PartitionTokens, Timers};
 use hovercraft_core::{LogIndex, QueryContext};
-use r2p2::Instant;
 
 use super::age::Age;
 use crate::probe::{Action, Call, CallOutput, CallResult};
@@ -172,9 +171,6 @@ pub struct Executed {
     /// Keyed by the last index that each read could see.
     pub(crate) reads: BTreeMap<LogIndex, Vec<Record>>,
     pub(crate) states: BTreeMap<CallPosition, State>,
-    /// Index and log time of the entries that panicked on purpose. They get skipped, along with
-    /// their timers and session callbacks.
-    pub(crate) skipped: BTreeMap<LogIndex, Instant>,
     /// The first state seen right after the version change, and its replica.
     migrated: Option<(Bytes, Replica)>,
     pub(crate) upgrade: Option<QueryContext>,
@@ -237,11 +233,6 @@ impl Executed {
     ) -> bool {
         let index = call.context.index();
         let replica = progress.replica;
-
-        // This replica doesn't know about the skip yet, and is about to panic.
-        if self.skipped.contains_key(&index) {
-            return false;
-        }
 
         self.track_request(call, done);
         let position = match progress.last {
@@ -317,17 +308,11 @@ impl Executed {
         false
     }
 
-    /// Records a deliberate panic, and discards the entry's earlier calls because they never take
-    /// effect.
+    /// Records that a write panicked on purpose, and has to be skipped.
     pub(super) fn record_halt(&mut self, call: &Call) {
         if let Action::Write(request) = &call.action {
             self.refused.insert(request.clone());
         }
-
-        let index = call.context.index();
-        self.skipped.insert(index, call.context.now());
-        self.calls.retain(|(at, _), _| *at != index);
-        self.states.retain(|(at, _), _| *at != index);
     }
 
     pub(super) fn record_migration(

@@ -27,7 +27,6 @@ pub(super) struct ServiceCopy<'a> {
     machine: Box<dyn Machine>,
     effects: Effects,
     active_version: u32,
-    last_index: LogIndex,
 }
 
 impl<'a> ServiceCopy<'a> {
@@ -44,7 +43,6 @@ impl<'a> ServiceCopy<'a> {
             machine,
             effects: Effects::default(),
             active_version: version,
-            last_index: 0,
         }
     }
 
@@ -112,31 +110,12 @@ impl<'a> ServiceCopy<'a> {
                 .map_err(|error| Finding::Unrestorable { from, by, error })?;
         }
 
-        *self = Self {
-            last_index: self.last_index,
-            ..copy
-        };
+        *self = copy;
         Ok(())
     }
 
-    /// Drops the timers that were due in skipped entries.
-    fn skip_to(&mut self, index: LogIndex, log: &Executed) {
-        let last = std::mem::replace(&mut self.last_index, index);
-        for (skipped, &time) in &log.skipped {
-            if !(last + 1..=index).contains(skipped) {
-                continue;
-            }
-            while let Some(id) = self.effects.timers.take_due(time) {
-                if let Some(partitions) = self.machine.partitions() {
-                    partitions.drop_timer(id, &mut self.effects.timers);
-                }
-            }
-        }
-    }
-
-    /// Prepares for `call` by passing skipped entries, and migrating if it has a later version.
+    /// Prepares for `call` by migrating if it has a later version.
     pub(super) fn advance(&mut self, call: &Call, log: &Executed) -> Result<(), Box<Finding>> {
-        self.skip_to(call.context.index(), log);
         if call.context.version() <= self.active_version {
             return Ok(());
         }

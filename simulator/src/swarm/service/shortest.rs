@@ -29,7 +29,7 @@ pub(super) fn shortest_reproduction(
     log: &Executed,
     finding: &Finding,
 ) -> Option<String> {
-    if !plan.new.is_typed() || !log.skipped.is_empty() {
+    if !plan.new.is_typed() {
         return None;
     }
 

@@ -113,7 +113,7 @@ impl Sessions {
             }
         }
 
-        self.compare_with_table(world, !lock(log).skipped.is_empty())?;
+        self.compare_with_table(world)?;
         for client in 0..options.clients.count() {
             for consumed in world.client_mut(client).take_events_with_sessions() {
                 let is_outdated = self.outdated_clients.contains(&client);
@@ -124,9 +124,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Checks that the service knows of every session that has ended, unless a skipped entry
-    /// swallowed the callback.
-    fn compare_with_table(&mut self, world: &World, was_skipped: bool) -> Result {
+    /// Checks that the service knows of every session that has ended.
+    fn compare_with_table(&mut self, world: &World) -> Result {
         let last = self.last_checked_call.map_or(0, |((index, _), _)| index);
         let is_ahead = |applied| {
             applied > self.compared_index
@@ -145,7 +144,7 @@ impl Sessions {
                 continue;
             }
             session.has_ended = applier.sessions().owner(*id).is_none();
-            if session.has_ended && !was_skipped {
+            if session.has_ended {
                 let what = format!(
                     "session {id} has ended before index {}, unknown to the service",
                     self.compared_index

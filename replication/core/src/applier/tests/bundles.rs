@@ -224,7 +224,7 @@ fn a_decision_skips_only_the_operation_that_has_panicked() {
             Some(Halt {
                 index: 2,
                 position,
-                is_in_timer: false
+                cause: Cause::Write
             })
         );
         skip = skip.union(node.halt().unwrap().skip(false));

@@ -365,6 +365,24 @@ fn a_timer_that_panics_can_be_skipped_with_its_entry() {
     );
 }
 
+#[test]
+fn a_skipped_write_leaves_the_timers_and_session_ends_of_its_entry() {
+    let mut node = Node::new();
+    node.open(1, 100);
+    node.write(1, "timer 5 150").unwrap();
+    let snapshot = node.applier.snapshot();
+
+    node.write(200, "boom 0").unwrap_err();
+    let skip = node.applier.halt().unwrap().skip(false);
+    node.applier.restore(&mut &snapshot[..]).unwrap();
+    node.applier
+        .handle(Work::Skip(3, skip), &mut |_, _| ())
+        .unwrap();
+
+    assert_eq!(node.write(200, "boom 0"), Ok(Effect::Skipped));
+    assert_eq!(node.diary(), "+1@1 Expired1@3 5@3 ");
+}
+
 /// Generates two ids per call. Each write sets two timers, which fire before the next entry.
 #[derive(Default)]
 struct IdTaker(Vec<u128>);

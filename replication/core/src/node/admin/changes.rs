@@ -670,7 +670,11 @@ impl ChangePlanner<'_> {
             .filter(|halt| (halt.index, halt.position) == (index, position));
         let required_skip = halt.map(|halt| halt.skip(self.config.has_partitions));
         let existing_skip = self.raft().settings().skip_at(index);
-        if existing_skip.contains(required_skip.unwrap_or(Skip::smallest_at(position))) {
+        let is_decided = match required_skip {
+            Some(required) => existing_skip.contains(required),
+            None => existing_skip.affects(position),
+        };
+        if is_decided {
             return Ok(Change::None);
         }
 
@@ -700,7 +704,7 @@ impl ChangePlanner<'_> {
         }
         self.check_no_follower_executed(leader, index)?;
 
-        let skip = required_skip.unwrap_or(Skip::FIRST);
+        let skip = required_skip.unwrap_or(Skip::operation(position));
         match self.raft().settings().with_skip(index, skip) {
             Some(next) => self.propose_settings(&next),
             None => Err(cannot_skip(index, "too many entries are already skipped")),
@@ -871,7 +875,7 @@ fn refusal_reason(error: &CommandError) -> RefusalReason {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::applier::Halt;
+    use crate::applier::{Cause, Halt};
     use crate::id::{ClusterId, Incarnation};
     use crate::node::fixture::*;
 
@@ -1143,7 +1147,7 @@ mod tests {
             Some(Halt {
                 index: 2,
                 position: 0,
-                is_in_timer: false,
+                cause: Cause::Write,
             }),
             &mut parts.out,
         );

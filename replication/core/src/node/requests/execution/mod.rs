@@ -936,6 +936,7 @@ fn stop_if_incompatible(compatibility: Result<(), Incompatibility>, out: &mut Ou
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::applier::Cause;
     use crate::config::BuildInfo;
     use crate::log::settings::Settings;
     use crate::message::AppendEntry;
@@ -1097,7 +1098,7 @@ mod tests {
             Some(Halt {
                 index: 1,
                 position: 0,
-                is_in_timer: false,
+                cause: Cause::Write,
             }),
             &mut parts.out,
         );
@@ -1127,7 +1128,7 @@ mod tests {
             Some(Halt {
                 index: 2,
                 position: 0,
-                is_in_timer: false,
+                cause: Cause::Write,
             }),
             &mut parts.out,
         );
