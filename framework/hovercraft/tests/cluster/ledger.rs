@@ -14,6 +14,8 @@ use crate::harness::GUARD;
 pub(crate) struct Ledger {
     pub(crate) numbers: BTreeMap<Bytes, u64>,
     pub(crate) gate: Option<Arc<Gate>>,
+    /// Stands for a build that no longer panics on `panic unfixed`.
+    pub(crate) is_fixed: bool,
 }
 
 impl Ledger {
@@ -58,6 +60,7 @@ impl StateMachine for Ledger {
             }
             [b"fail"] => reply.fail("requested by the test"),
             [b"doom", ..] => context.set_timer(0, context.now()).unwrap(),
+            [b"panic", b"unfixed"] if self.is_fixed => reply.write(b"1"),
             [b"panic", ..] => panic!("requested by the test"),
             _ => reply.write(b"?"),
         }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hovercraft::node::NodeErrorKind;
 use hovercraft_config::{ClientOptions, FanOut, Threads};
 use hovercraft_control::admin::Operator;
-use hovercraft_core::{Mode, Position};
+use hovercraft_core::{Mode, NodeId, Position};
 use hovercraft_runtime::client::{CallErrorKind, Class, Client, Executed};
 
 use crate::harness::{Cluster, GUARD, counter, failure, number};
@@ -314,6 +314,47 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
         assert_eq!(number(client.call(b"add a 1")), 6);
         cluster.converge();
     }
+}
+
+#[test]
+fn an_operation_is_not_skipped_if_a_follower_got_further_into_its_bundle() {
+    let has_started = AtomicBool::new(false);
+    let service = move || Ledger {
+        is_fixed: !has_started.swap(true, Ordering::Relaxed),
+        ..Ledger::default()
+    };
+    let cluster = Cluster::with_service(
+        3,
+        |config| {
+            config.fan_out = FanOut::Unicast;
+            // Node 1 must not become the leader.
+            config.timing.tolerate_stalls();
+        },
+        service,
+    );
+    let mut operator = Operator::connect(&cluster.options()).unwrap();
+    operator.transfer(Some(NodeId(2)), GUARD).unwrap();
+
+    let mut client = cluster.pipelined();
+    client.submit(b"panic unfixed").unwrap();
+    client.submit(b"panic now").unwrap();
+    cluster.until(|| {
+        client.wait(Duration::from_millis(10)).unwrap();
+        cluster
+            .statuses()
+            .iter()
+            .all(|status| status.halted.is_some())
+    });
+    let positions = [0, 1, 2].map(|node| cluster.status(node).halted_position);
+    assert_eq!(positions, [1, 0, 0]);
+
+    let index = cluster.status(1).halted.unwrap();
+    let refused = operator.skip(index, GUARD).unwrap_err().to_string();
+    assert!(
+        refused.contains("n1 has executed the operation"),
+        "{refused}"
+    );
+    assert!(cluster.status(1).skipped.is_empty());
 }
 
 #[test]

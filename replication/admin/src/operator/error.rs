@@ -99,6 +99,18 @@ pub enum OperatorError {
          retrying"
     )]
     OtherIncarnation(NodeId),
+    /// A skip was refused because a member halted later in the bundle than the leader.
+    #[error(
+        "nothing was skipped: n{node} has executed the operation of entry {index} on which the \
+         leader panicked, so its client may have a reply. Restart the other nodes one at a time \
+         with the build that n{node} runs, then try again"
+    )]
+    PartlyExecuted {
+        /// The member's node id.
+        node: u32,
+        /// Index of the entry.
+        index: u64,
+    },
     /// Recovery was refused because a node reports a leader.
     #[error(
         "the node at {address} reports that {leader} leads, so there is nothing to recover and \

@@ -802,7 +802,8 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// As for [`Operator::members_by_leader`] and [`Operator::command_until`], plus
-    /// [`OperatorError::Unready`] if the leader is still replaying its log after an earlier skip.
+    /// [`OperatorError::Unready`] if the leader is still replaying its log after an earlier skip,
+    /// and [`OperatorError::PartlyExecuted`] if another member has executed the operation.
     pub async fn skip(&mut self, index: LogIndex, timeout: Duration) -> Result<(), OperatorError> {
         let deadline = self.now() + timeout;
         let halted_position = |status: &StatusReport| {
@@ -829,7 +830,23 @@ impl Operator<dyn Transport + '_> {
                 .await?;
 
             match halted_position(&status) {
-                Some(position) => break position,
+                Some(position) => {
+                    // The leader only knows which whole entries its followers have executed. One
+                    // that got further into a bundle may have answered the operation.
+                    let members = self
+                        .statuses(&request_addresses(&report), SETTLE_TIME)
+                        .await?;
+                    let is_further = |member: &&StatusReport| {
+                        member.cluster == status.cluster && halted_position(member) > Some(position)
+                    };
+                    if let Some(member) = members.iter().find(is_further) {
+                        return Err(OperatorError::PartlyExecuted {
+                            node: member.node,
+                            index,
+                        });
+                    }
+                    break position;
+                }
                 None if !status.skipped.contains(&index) => break 0,
                 None if status.applied >= index => return Ok(()),
                 // The leader is replaying its log after an earlier skip, and may panic on another
