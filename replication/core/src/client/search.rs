@@ -390,12 +390,15 @@ impl Search {
             return false;
         };
 
-        // Nothing can proceed without the cluster id, so even a late reply is worth waiting for.
-        let timeout = if core.waits_for_cluster() {
-            QUERY_TIMEOUT.max(self.backoff)
+        let wanted = if core.waits_for_cluster() {
+            // Nothing can proceed without the cluster id, so even a late reply is worth waiting
+            // for.
+            self.backoff
         } else {
-            QUERY_TIMEOUT
+            // With a fixed timeout, a distant client would cancel every query before its reply.
+            core.smoothed_rtt().unwrap_or_default() * 2
         };
+        let timeout = wanted.clamp(QUERY_TIMEOUT, BACKOFF_MAX);
         self.in_flight.insert(ticket, now + timeout);
         true
     }

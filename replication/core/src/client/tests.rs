@@ -128,6 +128,26 @@ fn other_nodes_are_asked_if_the_first_does_not_answer() {
 }
 
 #[test]
+fn a_distant_client_waits_long_enough_to_learn_of_new_members() {
+    let round_trip = 150 * MS;
+    let mut world = World::new(&[1, 2, 3], 1);
+    world.submit();
+    world.open(1, 1);
+    for epoch in [1; 20].into_iter().chain([2]) {
+        world.submit();
+        world.run_for(round_trip, |_| ());
+        world.answer_all(3, epoch);
+    }
+
+    // Answer the first query, not one that the client sends after giving up on it.
+    assert_eq!(world.queries(), [at(3)]);
+    world.run_for(round_trip, |_| ());
+    world.sent.clear();
+    world.report(3, 2, &[1, 2, 4]);
+    assert_eq!(ids(&world), [1, 2, 4]);
+}
+
+#[test]
 fn a_pause_follows_a_useless_answer_of_a_distant_node() {
     let mut world = World::new(&[1, 2, 3], 1);
     world.submit();

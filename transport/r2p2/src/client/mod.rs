@@ -681,6 +681,11 @@ impl Client {
         self.sender.rtt().timeout()
     }
 
+    /// Returns the smoothed RTT of operations, or `None` before it has been measured.
+    pub fn smoothed_rtt(&self) -> Option<Duration> {
+        self.sender.rtt().smoothed()
+    }
+
     /// Returns the configuration, with all values clamped to their ranges.
     pub const fn config(&self) -> &ClientConfig {
         &self.cx.config
