@@ -15,6 +15,7 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 
 use crate::any_app::AnyApp;
+pub use crate::basic::bypass::drop_granted_capabilities;
 use crate::cluster_files::find_config;
 pub use crate::logging::start as start_logging;
 pub use crate::output::{

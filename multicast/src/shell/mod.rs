@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use hovercraft_platform::capabilities;
 use hovercraft_platform::network::raw_socket;
 use prost::Message as _;
 use r2p2::server::write_response;
@@ -40,7 +41,8 @@ pub struct RoleOptions {
     pub spin: Duration,
     /// Socket options.
     pub socket: SocketOptions,
-    /// Enables [`Output::SendAs`], which needs permission to open a raw socket.
+    /// Enables [`Output::SendAs`], which needs permission to open a raw socket. Unless it runs as
+    /// root, the thread that calls [`start`] then loses its network capabilities.
     pub send_as_clients: bool,
     /// Authenticates and encrypts packets, if set. Must list the role's own socket first, then the
     /// `joined` ones.
@@ -97,6 +99,8 @@ pub fn start<R: Role>(
             role: R::NAME,
             source,
         })?;
+        // Only opening the socket needs them, and the role's thread would inherit them.
+        capabilities::drop_if_granted().map_err(RoleStartError::Capabilities)?;
         let socket_options = SocketOptions {
             runs: false,
             ..options.socket
@@ -284,6 +288,9 @@ pub enum RoleStartError {
         /// The OS error.
         source: io::Error,
     },
+    /// The capabilities could not be dropped after opening the raw socket.
+    #[error("cannot drop the network capabilities: {0}; allow capset and prctl in the sandbox")]
+    Capabilities(#[source] io::Error),
     /// The thread could not be created.
     #[error("cannot start a thread: {0}; check the limit on processes (`ulimit -u`)")]
     Thread(#[from] io::Error),

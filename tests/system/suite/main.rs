@@ -4,6 +4,8 @@ mod aging;
 mod archive;
 mod backup;
 mod bootstrap;
+#[cfg(target_os = "linux")]
+mod capabilities;
 mod chaos;
 mod cluster;
 mod commands;

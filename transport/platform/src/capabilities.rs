@@ -1,4 +1,4 @@
-//! Dropping the capabilities that kernel bypass only needs at startup.
+//! Dropping the capabilities that kernel bypass and raw sockets only need at startup.
 
 use std::io;
 
@@ -24,11 +24,14 @@ pub fn drop_in_helper_thread() {
     _ = drop_capabilities();
 }
 
-/// Returns whether this thread has `CAP_BPF` without being root, which suggests that its
-/// capabilities were granted for kernel bypass.
-pub fn were_granted_for_bypass() -> bool {
+/// Calls [`drop_capabilities`] if this thread has `CAP_BPF` or `CAP_NET_RAW` without being root.
+///
+/// Operators grant those for kernel bypass or a router's raw socket, but a systemd drop-in or file
+/// capabilities also give them to processes that need neither.
+pub fn drop_if_granted() -> io::Result<()> {
     #[cfg(target_os = "linux")]
-    return crate::linux::capabilities::has_bpf_without_root();
-    #[cfg(not(target_os = "linux"))]
-    false
+    if crate::linux::capabilities::were_granted() {
+        return drop_capabilities();
+    }
+    Ok(())
 }

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use hovercraft::client::ClientOptions;
 use hovercraft::command::{ClusterArgs, Failure, StopSignals, say};
-use hovercraft_commands::command::start_logging;
+use hovercraft_commands::command::{drop_granted_capabilities, start_logging};
 use hovercraft_redis::{
     AnnouncedAddress, FrontEnd, Options, TlsFiles, UserFile, configure, password,
 };
@@ -103,6 +103,7 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
 }
 
 fn serve(args: Args) -> Result<(), Failure> {
+    drop_granted_capabilities()?;
     start_logging();
     let mut config = args.cluster.load()?;
     configure(&mut config);

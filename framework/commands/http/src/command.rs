@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use hovercraft_commands::Command;
 use hovercraft_commands::args::ServiceArgs;
-use hovercraft_commands::command::ClientArgs;
+use hovercraft_commands::command::{ClientArgs, drop_granted_capabilities};
 use hovercraft_commands::logging;
 use hovercraft_commands::output::{Failure, say};
 use hovercraft_commands::signals::StopSignals;
@@ -126,6 +126,7 @@ pub fn command() -> Command {
 /// Runs the server on its own thread. The caller may already be in a Tokio runtime, as under
 /// `#[tokio::main]`, where blocking on or dropping another runtime panics.
 fn run_on_new_thread(args: &Args) -> Result<ExitCode, Failure> {
+    drop_granted_capabilities()?;
     std::thread::scope(|scope| {
         std::thread::Builder::new()
             .name("http".to_owned())

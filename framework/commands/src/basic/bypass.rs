@@ -1,5 +1,7 @@
+use std::io;
+
 use hovercraft_config::ClusterConfig;
-use hovercraft_platform::capabilities::{self, were_granted_for_bypass};
+use hovercraft_platform::capabilities;
 use r2p2::Address;
 use r2p2_udp::{Provider, SetupError};
 
@@ -20,28 +22,29 @@ pub(super) fn attach_and_drop_capabilities(
     config: &ClusterConfig,
     advertised: &[Address],
 ) -> Result<(), Failure> {
-    if Provider::is_bypassing(&config.datapath) {
-        config
-            .attach_datapath(advertised)
-            .map_err(|error| match error {
-                SetupError::Unknown(_) => Failure::usage(error),
-                // Like a port that's in use, this may succeed on the next attempt.
-                _ => Failure::new(error),
-            })?;
-    } else if !were_granted_for_bypass() {
-        return Ok(());
+    if !Provider::is_bypassing(&config.datapath) {
+        return drop_granted_capabilities();
     }
-    drop_capabilities()
+
+    config
+        .attach_datapath(advertised)
+        .map_err(|error| match error {
+            SetupError::Unknown(_) => Failure::usage(error),
+            // Like a port that's in use, this may succeed on the next attempt.
+            _ => Failure::new(error),
+        })?;
+    capabilities::drop_capabilities().map_err(cannot_drop)
 }
 
-fn drop_capabilities() -> Result<(), Failure> {
-    capabilities::drop_capabilities().map_err(|error| {
-        Failure::new(format!(
-            "cannot drop the capabilities for kernel bypass: {error}"
-        ))
-        .todo(
-            "Allow capget, capset and prctl in the sandbox, as the `xdp.conf` systemd drop-in \
-             does.",
-        )
-    })
+/// Drops the network capabilities that the binary was granted for its other commands.
+///
+/// A server calls this before it spawns any thread.
+pub fn drop_granted_capabilities() -> Result<(), Failure> {
+    capabilities::drop_if_granted().map_err(cannot_drop)
+}
+
+fn cannot_drop(error: io::Error) -> Failure {
+    Failure::new(format!("cannot drop the network capabilities: {error}")).todo(
+        "Allow capget, capset and prctl in the sandbox, as the `xdp.conf` systemd drop-in does.",
+    )
 }

@@ -1,4 +1,4 @@
-mod bypass;
+pub(crate) mod bypass;
 pub(crate) mod call;
 pub(crate) mod cluster;
 pub(crate) mod demo;

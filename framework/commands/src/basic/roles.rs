@@ -115,8 +115,8 @@ fn run(kind: NetworkRole, config_paths: &[PathBuf]) -> Result<ExitCode, Failure>
         .map_err(Failure::usage)?;
 
     let signals = StopSignals::listen()?;
-    // A role with a raw socket must keep `CAP_NET_RAW`. Validation rules out kernel bypass for it,
-    // so there is no datapath to attach either.
+    // A role with a raw socket drops its capabilities once it has opened that. Validation rules out
+    // kernel bypass for it, so there is no datapath to attach.
     if let Some(address) = kind.address(&configs[0])
         && !kind.needs_raw_socket(&configs[0])
     {

@@ -70,10 +70,11 @@ pub(crate) fn drop_for_bypass() -> io::Result<()> {
     capset(&after)
 }
 
-pub(crate) fn has_bpf_without_root() -> bool {
-    let has_bpf = capget()
-        .is_ok_and(|words| words[CAP_BPF as usize / 32].permitted & (1 << (CAP_BPF % 32)) != 0);
-    has_bpf && crate::process::own_uid() != 0
+pub(crate) fn were_granted() -> bool {
+    let words = capget().unwrap_or_default();
+    let has =
+        |capability: u32| words[capability as usize / 32].permitted & (1 << (capability % 32)) != 0;
+    (has(CAP_BPF) || has(CAP_NET_RAW)) && crate::process::own_uid() != 0
 }
 
 fn capget() -> io::Result<[Word; 2]> {

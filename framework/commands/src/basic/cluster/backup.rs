@@ -75,6 +75,7 @@ fn parse_period(text: &str) -> Result<Duration, &'static str> {
 /// Copies one node's snapshot into the directory, labels and signs it, and deletes expired backups.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.follow {
+        crate::command::drop_granted_capabilities()?;
         crate::logging::start();
     }
     let mut contact = ClusterConnection::new(&args.options)?;
