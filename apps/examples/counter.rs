@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use hovercraft::client::Client;
 use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
-use hovercraft::{Class, Context, NodeId, QueryContext, Service};
-use hovercraft_control::admin::status;
+use hovercraft::{Class, Context, Node, NodeId, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -66,7 +65,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn run(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let mut nodes = (1..=3)
-        .map(|id| hovercraft::Node::spawn(config, NodeId(id), "counter", Counter::default))
+        .map(|id| Node::spawn(config, NodeId(id), "counter", Counter::default))
         .collect::<Result<Vec<_>, _>>()?;
     hovercraft::init(config, Duration::from_secs(10))?;
 
@@ -77,9 +76,10 @@ fn run(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     }
     println!("read: {}", client.call(&Request::Get)?);
 
-    let leader = NodeId(status(&options, nodes[0].id())?.leader.try_into()?);
-    println!("stopping the leader, {leader}");
-    nodes.retain(|node| node.id() != leader); // Dropping a node stops it.
+    if let Some(leader) = nodes.iter().position(Node::is_leader) {
+        println!("stopping the leader, {}", nodes[leader].id());
+        nodes.remove(leader).blocking_shutdown()?;
+    }
 
     println!("increment: {}", client.call(&Request::Add(1))?);
     println!("read: {}", client.call(&Request::Get)?);

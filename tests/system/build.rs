@@ -2,6 +2,8 @@
 //!
 //! Each page becomes one function returning a `Result`. Every block is nested in the previous one,
 //! so it can use or shadow earlier definitions on the page.
+//!
+//! Paths in the text of the guide, such as `service::stop_node`, become imports.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -22,7 +24,14 @@ fn main() -> io::Result<()> {
 
     let mut code = String::new();
     for (number, page) in pages.iter().enumerate() {
-        let blocks = rust_blocks(&fs::read_to_string(page)?);
+        let text = fs::read_to_string(page)?;
+        if page.starts_with(root.join("docs/guide")) {
+            for path in crate_paths(&text) {
+                _ = writeln!(code, "use hovercraft::{path} as _; // {}", page.display());
+            }
+        }
+
+        let blocks = rust_blocks(&text);
         if blocks.is_empty() {
             continue;
         }
@@ -52,6 +61,31 @@ fn find_pages(directory: &Path, pages: &mut Vec<PathBuf>) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the items of `hovercraft` that code spans name, as paths from the crate's root.
+fn crate_paths(page: &str) -> Vec<&str> {
+    const FOREIGN: [&str; 4] = ["ordered_float", "serde_json", "std", "u64"];
+
+    let prose = page.split("```").step_by(2);
+    let mut paths = Vec::new();
+    for span in prose.flat_map(|text| text.split('`').skip(1).step_by(2)) {
+        let end = span.find(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
+        let mut path = span[..end.unwrap_or(span.len())].trim_end_matches(':');
+        // A type's members can't be imported, so a test looks them up in the API listing.
+        if let Some(type_start) = path.find(char::is_uppercase)
+            && let Some(type_len) = path[type_start..].find("::")
+        {
+            path = &path[..type_start + type_len];
+        }
+
+        match path.split_once("::") {
+            Some(("hovercraft", rest)) => paths.push(rest),
+            Some((first, _)) if !FOREIGN.contains(&first) => paths.push(path),
+            _ => {}
+        }
+    }
+    paths
 }
 
 struct Block {

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use hdrhistogram::Histogram;
+use hovercraft::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use hovercraft::{CallError, Class, Client, Context, NodeId, QueryContext, Service, Table};
-use hovercraft_config::{ClusterConfig, Durability, FanOut, LocalPorts, keys};
+use hovercraft_config::keys;
 use serde::{Deserialize, Serialize};
 
 const ROUNDS: usize = 10;

@@ -18,13 +18,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
-use hovercraft::NodeId;
-use hovercraft_config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft::client::PipelinedClient;
+use hovercraft::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft::{Class, NodeId};
 use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
 use hovercraft_kv::{Kv, Request};
-use hovercraft_runtime::client::{Class, PipelinedClient};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

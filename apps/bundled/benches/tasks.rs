@@ -12,13 +12,12 @@ use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use bytes::Bytes;
-use hovercraft::client::AsyncClient;
+use hovercraft::client::{AsyncClient, CallError, ClientOptions};
+use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft::service::{Interface, IntoStateMachine};
 use hovercraft::{Class, Context, NodeId, QueryContext, Service, Table};
-use hovercraft_config::{ClientOptions, ClusterConfig, FanOut, LocalPorts, keys};
-use hovercraft_core::IntoStateMachine;
-use hovercraft_core::service::Interface;
+use hovercraft_config::keys;
 use hovercraft_kv::{Kv, Request};
-use hovercraft_runtime::client::CallError;
 use serde::{Deserialize, Serialize};
 
 const ROUNDS: usize = 5;

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::table::ByteTable;
-use hovercraft_core::{Context, Instant, QueryContext};
+use hovercraft::service::ByteTable;
+use hovercraft::{Context, Instant, QueryContext};
 use serde::{Deserialize, Serialize};
 
 /// Each partition has a single timer rather than one per key, because timers are kept in memory.

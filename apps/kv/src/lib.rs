@@ -5,6 +5,11 @@
 
 #![forbid(unsafe_code)]
 
+// The demo must build without the storage engines that `hovercraft` depends on, so we take the same
+// items from the core. The tests use the real crate, which proves that they are all public.
+#[cfg(not(test))]
+extern crate hovercraft_core as hovercraft;
+
 pub mod checked;
 mod codec;
 mod expiries;
@@ -16,12 +21,11 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::{
-    BoxError, Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, StateMachine, decode,
-    encode, partition_of,
+use hovercraft::service::{
+    BoxError, ByteTable, Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, StateMachine,
+    decode, encode, partition_of,
 };
-use hovercraft_core::table::ByteTable;
-use hovercraft_core::{Class, ClientId, Context, QueryContext, SessionEnd};
+use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
 use serde::{Deserialize, Serialize};
 
 pub use codec::{Change, CodecError, KEY_MAX, PAGE_MAX, Page, Request, Response, VALUE_MAX};

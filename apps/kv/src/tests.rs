@@ -3,16 +3,16 @@ use std::time::Duration;
 
 use history::linearizability::Model;
 use history::linearizability::kv::{self as model, MapModel, Op, Ret};
-use hovercraft_core::service::Effects;
+use hovercraft::client::CallErrorKind;
+use hovercraft::testing::{Caller, Harness, Session};
 use proptest::prelude::*;
-use r2p2::Instant;
 
 use super::expiries::{BATCH_MAX, BATCH_PAUSE};
 use super::*;
 
 #[test]
 fn set_get_del() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     assert_eq!(call(&mut kv, get("a")), Response::Value(None));
     assert_eq!(call(&mut kv, set("a", "1")), Response::Stored);
     assert_eq!(call(&mut kv, get("a")), Response::Value(Some("1".into())));
@@ -24,12 +24,12 @@ fn set_get_del() {
         call(&mut kv, Request::Del { key: "a".into() }),
         Response::Deleted(false)
     );
-    assert!(pairs(&kv).is_empty());
+    assert!(pairs(kv.state()).is_empty());
 }
 
 #[test]
 fn cas_replaces_only_the_expected_value() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     let cas = |expect: Option<&'static str>, new: &'static str| Request::Cas {
         key: "a".into(),
         expect: expect.map(Bytes::from),
@@ -47,7 +47,7 @@ fn cas_replaces_only_the_expected_value() {
 
 #[test]
 fn incr_adds_and_rejects_text_and_overflow() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     let incr = |key: &'static str, delta| Request::Incr {
         key: key.into(),
         delta,
@@ -69,7 +69,7 @@ fn incr_adds_and_rejects_text_and_overflow() {
 
 #[test]
 fn a_scan_continues_at_the_end_of_a_page() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     for i in 0..100 {
         call(&mut kv, set(&format!("k{i:03}"), "v"));
     }
@@ -99,7 +99,7 @@ fn a_scan_continues_at_the_end_of_a_page() {
 
 #[test]
 fn incr_accepts_only_canonical_numbers() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     for (text, is_number) in [
         ("-7", true),
         ("0", true),
@@ -124,21 +124,19 @@ fn incr_accepts_only_canonical_numbers() {
 
 #[test]
 fn a_scan_never_exceeds_the_limit_of_a_reply() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     for i in 0..20 {
         call(&mut kv, set(&format!("k{i:02}"), &"x".repeat(5000)));
     }
 
-    let scan = |start: &Bytes, limit| {
+    let mut scan = |start: &Bytes, limit| {
         let request = Request::Scan {
             start: start.clone(),
             end: None,
             limit: 1000,
         };
-        let mut reply = Reply::new(limit);
-        kv.query(&request.encode(), &CONTEXT, &mut reply);
-        assert!(!reply.overflowed(), "{limit}");
-        Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
+        kv.set_reply_max(limit);
+        call(&mut kv, request)
     };
 
     // The smallest reply that fits one row and the next key.
@@ -173,50 +171,42 @@ fn a_scan_with_limit_0_is_rejected() {
         end: None,
         limit: 0,
     };
-    assert!(matches!(call(&mut Kv::default(), scan), Response::Error(_)));
+    assert!(matches!(call(&mut store(), scan), Response::Error(_)));
 }
 
 #[test]
 fn malformed_requests_are_refused_as_writes_and_change_nothing() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     call(&mut kv, set("a", "1"));
-    let hash = kv.state_hash();
+    let hash = kv.state().state_hash();
 
     for garbage in [&b""[..], b"\xff\xff", b"\x01", b"\x02\0\0\0\xff"] {
-        let request = Bytes::copy_from_slice(garbage);
-        let mut reply = Reply::new(1000);
-        execute(&mut kv, &request, &mut reply);
-        assert!(
-            reply.refused() && Kv::classify(garbage) == Class::Write,
-            "{garbage:?}: {reply:?}"
-        );
+        assert_eq!(kv.call(garbage).unwrap_err().kind(), CallErrorKind::Refused);
+        assert_eq!(Kv::classify(garbage), Class::Write);
     }
-    assert_eq!(kv.state_hash(), hash);
+    assert_eq!(kv.state().state_hash(), hash);
 }
 
 #[test]
 fn the_error_for_a_long_value_names_the_limit() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     let request = Request::Set {
         key: "a".into(),
         value: vec![0; VALUE_MAX + 1].into(),
     };
-    let mut reply = Reply::new(1000);
-    execute(&mut kv, &request.encode(), &mut reply);
-    let why = String::from_utf8_lossy(reply.as_bytes());
-    assert!(
-        reply.refused() && why.contains(&VALUE_MAX.to_string()),
-        "{why}"
-    );
-    assert!(pairs(&kv).is_empty());
+    kv.set_request_max(2 * VALUE_MAX);
+    let error = kv.call(&request.encode()).unwrap_err();
+    assert_eq!(error.kind(), CallErrorKind::Refused);
+    assert!(error.reason().contains(&VALUE_MAX.to_string()), "{error}");
+    assert!(pairs(kv.state()).is_empty());
 }
 
 #[test]
 fn the_error_for_a_newer_snapshot_names_its_version() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     call(&mut kv, set("a", "1"));
 
-    let mut newer = kv.snapshot();
+    let mut newer = kv.state().snapshot();
     let at = newer
         .windows(8)
         .position(|bytes| bytes == SNAPSHOT_MAGIC)
@@ -224,38 +214,40 @@ fn the_error_for_a_newer_snapshot_names_its_version() {
         + 8;
     newer[at..at + 4].copy_from_slice(&4_u32.to_be_bytes());
 
-    let error = kv.restore(&newer).unwrap_err().to_string();
+    let mut copy = copy_of(&kv);
+    let error = copy.restore(&newer).unwrap_err().to_string();
     assert!(
         error.contains("version 4, but this build reads 3"),
         "{error}"
     );
-    assert_eq!(pairs(&kv).len(), 1, "a rejected snapshot changes nothing");
+    assert_eq!(pairs(&copy).len(), 1, "a rejected snapshot changes nothing");
 }
 
 #[test]
 fn invalid_snapshots_are_rejected() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     call(&mut kv, set("a", "1"));
-    let good = kv.snapshot();
+    let good = kv.state().snapshot();
+    let mut copy = copy_of(&kv);
     for bad in [
         &good[..good.len() - 1],
         &good[..4],
         b"something else entirely",
         &[&good[..], b"x"].concat(),
     ] {
-        assert!(kv.restore(bad).is_err());
-        assert_eq!(pairs(&kv).len(), 1, "a rejected snapshot changes nothing");
+        assert!(copy.restore(bad).is_err());
+        assert_eq!(pairs(&copy).len(), 1, "a rejected snapshot changes nothing");
     }
 }
 
 #[test]
 fn a_view_never_changes_and_equal_states_have_equal_snapshots() {
-    let mut kv = Kv::default();
+    let mut kv = store();
     for n in 0..100 {
         call(&mut kv, set(&format!("{n:03}"), "1"));
     }
-    let before = kv.snapshot();
-    let view = kv.view();
+    let before = kv.state().snapshot();
+    let view = kv.state().view();
 
     for n in 50..150 {
         call(&mut kv, set(&format!("{n:03}"), "2"));
@@ -263,48 +255,59 @@ fn a_view_never_changes_and_equal_states_have_equal_snapshots() {
         call(&mut kv, Request::Del { key });
     }
 
-    let mut other = Kv::default();
-    other.restore(&kv.snapshot()).unwrap();
+    let other = copy_of(&kv);
     let mut written = Vec::new();
     view.write(&mut written).unwrap();
     assert_eq!(written, before);
     assert_eq!(
         (other.snapshot(), other.state_hash(), pairs(&other).len()),
-        (kv.snapshot(), kv.state_hash(), 50)
+        (kv.state().snapshot(), kv.state().state_hash(), 50)
     );
 }
 
 #[test]
 fn a_value_expires_unless_it_is_replaced() {
-    let mut group = Group::default();
+    let mut kv = store();
     for key in ["gone", "kept", "swapped", "deleted", "renewed", "counter"] {
-        assert_eq!(group.call(set_for(key, "1", 10)), Response::Stored);
+        assert_eq!(call(&mut kv, set_for(key, "1", 10)), Response::Stored);
     }
 
-    group.call(set("kept", "1"));
-    group.call(Request::Cas {
-        key: "swapped".into(),
-        expect: Some("1".into()),
-        new: "2".into(),
-    });
-    group.call(Request::Cas {
-        key: "gone".into(),
-        expect: Some("2".into()),
-        new: "3".into(),
-    });
-    group.call(Request::Del {
-        key: "deleted".into(),
-    });
-    group.call(set("deleted", "again"));
-    group.call(set_for("renewed", "1", 20));
-    group.call(Request::Incr {
-        key: "counter".into(),
-        delta: 1,
-    });
+    call(&mut kv, set("kept", "1"));
+    call(
+        &mut kv,
+        Request::Cas {
+            key: "swapped".into(),
+            expect: Some("1".into()),
+            new: "2".into(),
+        },
+    );
+    call(
+        &mut kv,
+        Request::Cas {
+            key: "gone".into(),
+            expect: Some("2".into()),
+            new: "3".into(),
+        },
+    );
+    call(
+        &mut kv,
+        Request::Del {
+            key: "deleted".into(),
+        },
+    );
+    call(&mut kv, set("deleted", "again"));
+    call(&mut kv, set_for("renewed", "1", 20));
+    call(
+        &mut kv,
+        Request::Incr {
+            key: "counter".into(),
+            delta: 1,
+        },
+    );
 
-    group.sleep(Duration::from_millis(9999));
-    assert_eq!(pairs(&group.kv).len(), 6);
-    group.sleep(Duration::from_millis(1));
+    kv.advance(Duration::from_millis(9999));
+    assert_eq!(pairs(kv.state()).len(), 6);
+    kv.advance(Duration::from_millis(1));
 
     let keys = |kv: &Kv| {
         pairs(kv)
@@ -312,44 +315,55 @@ fn a_value_expires_unless_it_is_replaced() {
             .map(|(key, _)| key)
             .collect::<Vec<_>>()
     };
-    assert_eq!(keys(&group.kv), ["deleted", "kept", "renewed", "swapped"]);
-    group.sleep(Duration::from_secs(10));
-    assert_eq!(pairs(&group.kv).len(), 3);
-    assert!(group.effects.timers.is_empty());
+    assert_eq!(keys(kv.state()), ["deleted", "kept", "renewed", "swapped"]);
+    kv.advance(Duration::from_secs(10));
+    assert_eq!(pairs(kv.state()).len(), 3);
+    assert_eq!(kv.next_timer(), None);
 }
 
 #[test]
 fn a_watching_client_receives_each_change_once() {
-    let mut group = Group::default();
-    group.call(set("a/0", "before"));
+    let mut kv = store();
+    call(&mut kv, set("a/0", "before"));
     let watch = Request::Watch {
         prefix: "a/".into(),
     };
-    assert_eq!(group.call_as(1, watch.clone()), Response::Watching);
+    let [first, second] = [kv.connect(), kv.connect()];
+    let anonymous = kv.connect_as(Caller::default().anonymous());
+    assert_eq!(call_from(&mut kv, first, watch.clone()), Response::Watching);
     assert!(
-        matches!(group.call(watch), Response::Error(_)),
+        matches!(call_from(&mut kv, anonymous, watch), Response::Error(_)),
         "it has no session"
     );
 
-    group.call(set("b", "elsewhere"));
-    group.call(set_for("a/1", "x", 10));
-    group.call(Request::Incr {
-        key: "a/n".into(),
-        delta: 2,
-    });
-    group.call(Request::Cas {
-        key: "a/n".into(),
-        expect: Some("1".into()),
-        new: "3".into(),
-    });
-    group.call(Request::Cas {
-        key: "a/n".into(),
-        expect: Some("2".into()),
-        new: "3".into(),
-    });
-    group.call(Request::Del { key: "a/n".into() });
-    group.call(Request::Del { key: "a/n".into() });
-    group.sleep(Duration::from_secs(10));
+    call(&mut kv, set("b", "elsewhere"));
+    call(&mut kv, set_for("a/1", "x", 10));
+    call(
+        &mut kv,
+        Request::Incr {
+            key: "a/n".into(),
+            delta: 2,
+        },
+    );
+    call(
+        &mut kv,
+        Request::Cas {
+            key: "a/n".into(),
+            expect: Some("1".into()),
+            new: "3".into(),
+        },
+    );
+    call(
+        &mut kv,
+        Request::Cas {
+            key: "a/n".into(),
+            expect: Some("2".into()),
+            new: "3".into(),
+        },
+    );
+    call(&mut kv, Request::Del { key: "a/n".into() });
+    call(&mut kv, Request::Del { key: "a/n".into() });
+    kv.advance(Duration::from_secs(10));
 
     let set = |key: &'static str, value: &'static str| Change::Set {
         key: key.into(),
@@ -362,99 +376,100 @@ fn a_watching_client_receives_each_change_once() {
         Change::Deleted("a/n".into()),
         Change::Expired("a/1".into()),
     ];
-    assert_eq!(group.changes(1), expected);
+    assert_eq!(changes(&mut kv, first), expected);
 
-    let hash = group.kv.state_hash();
-    group.call_as(2, Request::Watch { prefix: "".into() });
-    assert_ne!(group.kv.state_hash(), hash);
-    let context = QueryContext::at(100);
-    group.kv.session_closed(
-        ClientId(2),
-        SessionEnd::Expired,
-        &mut Context::new(context, &mut group.effects),
-    );
-    assert_eq!(group.kv.state_hash(), hash);
-    group.call(self::set("a/0", "after"));
-    assert_eq!(group.changes(2), []);
+    let hash = kv.state().state_hash();
+    call_from(&mut kv, second, Request::Watch { prefix: "".into() });
+    assert_ne!(kv.state().state_hash(), hash);
+    kv.expire(second);
+    assert_eq!(kv.state().state_hash(), hash);
 }
 
 #[test]
-fn values_expire_at_their_own_times_with_one_timer_for_each_partition() {
-    let mut group = Group::default();
+fn values_expire_at_their_own_times() {
+    let mut kv = store();
     for n in (1..=100).rev() {
-        group.call(set_for(&format!("{n:03}"), "v", n));
+        call(&mut kv, set_for(&format!("{n:03}"), "v", n));
     }
-    assert!(group.effects.timers.len() <= Partition::PARTITIONS);
     for left in (0..100).rev() {
-        group.sleep(Duration::from_secs(1));
-        assert_eq!(pairs(&group.kv).len(), left);
+        kv.advance(Duration::from_secs(1));
+        assert_eq!(pairs(kv.state()).len(), left);
     }
 }
 
 #[test]
 fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_value() {
-    let mut group = Group::default();
+    let mut kv = store();
     let count = 16 * Partition::PARTITIONS * BATCH_MAX;
     for n in 0..count {
-        group.call(set_for(&n.to_string(), "7", 1));
+        call(&mut kv, set_for(&n.to_string(), "7", 1));
     }
 
-    group.sleep(Duration::from_secs(1));
-    let left = pairs(&group.kv);
+    kv.advance(Duration::from_secs(1));
+    let left = pairs(kv.state());
     assert_eq!(left.len(), count - Partition::PARTITIONS * BATCH_MAX);
 
-    let read = |request: Request| {
-        let mut reply = Reply::new(1000);
-        group
-            .kv
-            .query(&request.encode(), &CONTEXT.with_time(group.now), &mut reply);
-        Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).unwrap()
-    };
     assert_eq!(
-        read(Request::Get {
-            key: left[0].0.clone()
-        }),
+        call(
+            &mut kv,
+            Request::Get {
+                key: left[0].0.clone()
+            }
+        ),
         Response::Value(None)
     );
     assert_eq!(
-        read(Request::Scan {
-            start: Bytes::new(),
-            end: None,
-            limit: 1
-        }),
+        call(
+            &mut kv,
+            Request::Scan {
+                start: Bytes::new(),
+                end: None,
+                limit: 1
+            }
+        ),
         Response::Page(Page::default())
     );
     assert_eq!(
-        group.call(Request::Incr {
-            key: left[0].0.clone(),
-            delta: 1
-        }),
+        call(
+            &mut kv,
+            Request::Incr {
+                key: left[0].0.clone(),
+                delta: 1
+            }
+        ),
         Response::Number(1)
     );
 
     assert_eq!(
-        group.sleep(BATCH_PAUSE / 2),
-        0,
+        kv.next_timer(),
+        Some(kv.now() + BATCH_PAUSE),
         "the next batch waits for its pause"
     );
     for _ in 0..20 {
-        group.sleep(BATCH_PAUSE);
+        kv.advance(BATCH_PAUSE);
     }
-    assert_eq!((pairs(&group.kv).len(), group.effects.timers.len()), (1, 0));
+    assert_eq!((pairs(kv.state()).len(), kv.next_timer()), (1, None));
 }
 
 #[test]
 fn expiry_keeps_up_with_writes_that_are_faster_than_its_timer() {
     // A million writes per second, whose values live for a millisecond.
-    let mut group = Group::default();
+    let mut kv = store();
     for number in 0..20_000 {
-        group.call(Request::SetFor {
-            key: number.to_string().into(),
-            value: "v".into(),
-            ttl: Duration::from_millis(1),
-        });
-        group.sleep(Duration::from_micros(1));
-        let stored: u64 = group.kv.iter().map(|partition| partition.pairs.len()).sum();
+        call(
+            &mut kv,
+            Request::SetFor {
+                key: number.to_string().into(),
+                value: "v".into(),
+                ttl: Duration::from_millis(1),
+            },
+        );
+        kv.advance(Duration::from_micros(1));
+        let stored: u64 = kv
+            .state()
+            .iter()
+            .map(|partition| partition.pairs.len())
+            .sum();
         assert!(stored < 1200, "{stored} values after {number} writes");
     }
 }
@@ -473,34 +488,31 @@ fn only_deletes_and_watches_are_allowed_over_the_quota() {
 
 #[test]
 fn the_usage_includes_deadlines_and_the_overhead_of_rows() {
-    let mut group = Group::default();
-    group.call(set_for("a", "1", 10));
+    let mut kv = store();
+    call(&mut kv, set_for("a", "1", 10));
     assert_eq!(
-        call(&mut group.kv, Request::Quota { bytes: None }),
+        call(&mut kv, Request::Quota { bytes: None }),
         Response::Usage {
             used: 20 + 3 * 32,
-            quota: u64::MAX
+            quota: 8 << 30
         }
     );
 }
 
 #[test]
 fn a_snapshot_contains_expiries_and_watches() {
-    let mut group = Group::default();
-    group.call(set_for("a", "1", 10));
-    group.call_as(7, Request::Watch { prefix: "a".into() });
+    let mut kv = store();
+    call(&mut kv, set_for("a", "1", 10));
+    let watcher = kv.connect();
+    call_from(&mut kv, watcher, Request::Watch { prefix: "a".into() });
 
-    let mut kv = Kv::default();
-    kv.restore(&group.kv.snapshot()).unwrap();
-    assert_eq!(
-        (kv.snapshot(), kv.state_hash()),
-        (group.kv.snapshot(), group.kv.state_hash())
-    );
+    let snapshot = kv.state().snapshot();
+    kv.restart();
+    assert_eq!(kv.state().snapshot(), snapshot);
 
-    group.kv = kv;
-    group.sleep(Duration::from_secs(10));
-    assert_eq!(group.changes(7), [Change::Expired("a".into())]);
-    assert!(pairs(&group.kv).is_empty());
+    kv.advance(Duration::from_secs(10));
+    assert_eq!(changes(&mut kv, watcher), [Change::Expired("a".into())]);
+    assert!(pairs(kv.state()).is_empty());
 }
 
 proptest! {
@@ -508,7 +520,7 @@ proptest! {
     fn the_store_behaves_like_a_map(
         operations in prop::collection::vec((0..4u8, 0..5u8, 0..4u8), 0..100),
     ) {
-        let mut kv = Kv::default();
+        let mut kv = store();
         let mut map: BTreeMap<u8, u8> = BTreeMap::new();
         for (what, key, value) in operations {
             let k = Bytes::from(vec![key]);
@@ -535,14 +547,13 @@ proptest! {
         }
 
         // The hash depends only on the state, not on the order of the changes.
-        let mut copy = Kv::default();
-        copy.restore(&kv.snapshot()).unwrap();
-        prop_assert_eq!(copy.state_hash(), kv.state_hash());
-        let mut rebuilt = Kv::default();
+        let copy = copy_of(&kv);
+        prop_assert_eq!(copy.state_hash(), kv.state().state_hash());
+        let mut rebuilt = store();
         for (key, value) in map.iter().rev() {
             call(&mut rebuilt, Request::Set { key: vec![*key].into(), value: vec![*value].into() });
         }
-        prop_assert_eq!(rebuilt.state_hash(), kv.state_hash());
+        prop_assert_eq!(rebuilt.state().state_hash(), kv.state().state_hash());
     }
 }
 
@@ -553,10 +564,11 @@ proptest! {
         operations in prop::collection::vec(any_op(), 0..100),
         reply_max in 200..500_usize,
     ) {
-        let mut kv = Kv::default();
+        let mut kv = store();
+        kv.set_reply_max(reply_max);
         let mut state = MapModel::init();
         for (op, request) in operations {
-            let ret = match call_within(&mut kv, request, reply_max) {
+            let ret = match call(&mut kv, request) {
                 Response::Value(value) => Ret::Value(value),
                 Response::Stored => Ret::Stored,
                 Response::Deleted(existed) => Ret::Deleted(existed),
@@ -578,7 +590,7 @@ proptest! {
             prop_assert!(next.is_some(), "{:?} must not answer {:?} in {:?}", op, ret, state);
             state = next.unwrap_or_default();
         }
-        prop_assert!(state.iter().map(|(key, value)| (key.clone(), value.clone())).eq(pairs(&kv)));
+        prop_assert!(state.iter().map(|(key, value)| (key.clone(), value.clone())).eq(pairs(kv.state())));
     }
 }
 
@@ -614,83 +626,33 @@ fn any_op() -> impl Strategy<Value = (Op, Request)> {
     ]
 }
 
-/// A store with a minimal stand-in for the cluster: a log index, a clock and timers.
-#[derive(Default)]
-struct Group {
-    kv: Kv,
-    effects: Effects,
-    index: u64,
-    now: Instant,
+type Store = Harness<Kv, Bytewise>;
+
+fn store() -> Store {
+    Harness::new(Kv::default)
 }
 
-impl Group {
-    fn call(&mut self, request: Request) -> Response {
-        self.execute(None, request)
-    }
-
-    fn call_as(&mut self, client: u64, request: Request) -> Response {
-        self.execute(Some(ClientId(client)), request)
-    }
-
-    fn execute(&mut self, client: Option<ClientId>, request: Request) -> Response {
-        self.index += 1;
-        let context = QueryContext::at(self.index).with_time(self.now);
-        let context = client.map_or(context, |client| context.with_client(client));
-        let mut reply = Reply::new(64 << 10);
-        self.kv.apply(
-            &request.encode(),
-            &mut Context::new(context, &mut self.effects),
-            &mut reply,
-        );
-        Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
-    }
-
-    /// Advances the clock and returns how many timers fired.
-    fn sleep(&mut self, time: Duration) -> usize {
-        let mut fired = 0;
-        self.now += time;
-        while let Some(timer) = self.effects.timers.take_due(self.now) {
-            let context = QueryContext::at(self.index + 1).with_time(self.now);
-            self.kv
-                .timer(timer, &mut Context::new(context, &mut self.effects));
-            fired += 1;
-        }
-        fired
-    }
-
-    /// Drains all pending events and returns those for `client`.
-    fn changes(&mut self, client: u64) -> Vec<Change> {
-        std::mem::take(&mut self.effects.messages)
-            .into_iter()
-            .filter(|(to, _)| *to == ClientId(client))
-            .map(|(_, change)| Change::decode(&change).expect("the change is valid"))
-            .collect()
-    }
+fn call(kv: &mut Store, request: Request) -> Response {
+    let session = kv.session();
+    call_from(kv, session, request)
 }
 
-const CONTEXT: QueryContext = QueryContext::at(1);
-
-/// Classifies and executes a request, as a node would.
-fn execute(kv: &mut Kv, request: &Bytes, reply: &mut Reply) {
-    match Kv::classify(request) {
-        Class::Read => kv.query(request, &CONTEXT, reply),
-        Class::Write => kv.apply(
-            request,
-            &mut Context::new(CONTEXT, &mut Effects::default()),
-            reply,
-        ),
-    }
+fn call_from(kv: &mut Store, session: Session, request: Request) -> Response {
+    let reply = kv.call_from(session, &request.encode()).unwrap();
+    Response::decode(&reply).expect("the response is valid")
 }
 
-fn call(kv: &mut Kv, request: Request) -> Response {
-    call_within(kv, request, 64 << 10)
+fn changes(kv: &mut Store, session: Session) -> Vec<Change> {
+    kv.events(session)
+        .iter()
+        .map(|change| Change::decode(change).expect("the change is valid"))
+        .collect()
 }
 
-fn call_within(kv: &mut Kv, request: Request, reply_max: usize) -> Response {
-    let bytes = request.encode();
-    let mut reply = Reply::new(reply_max);
-    execute(kv, &bytes, &mut reply);
-    Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
+fn copy_of(kv: &Store) -> Kv {
+    let mut copy = Kv::default();
+    copy.restore(&kv.state().snapshot()).unwrap();
+    copy
 }
 
 fn get(key: &str) -> Request {

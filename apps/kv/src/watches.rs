@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use hovercraft_core::ClientId;
+use hovercraft::ClientId;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 

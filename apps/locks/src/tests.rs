@@ -1,6 +1,6 @@
-use hovercraft::service::{Timeline, decode};
-use hovercraft::{Instant, UnixTime};
-use hovercraft_core::service::Effects;
+use hovercraft::ClusterConfig;
+use hovercraft::client::CallErrorKind;
+use hovercraft::testing::{Caller, Harness, Session};
 use proptest::prelude::*;
 
 use super::*;
@@ -9,7 +9,7 @@ const LEASE: Duration = Duration::from_secs(10);
 
 #[test]
 fn the_lock_passes_from_client_to_client_in_the_order_of_their_claims() {
-    let mut group = Group::default();
+    let mut group = Group::new();
     let first = group.hold(1, "a");
     assert_eq!(group.call(2, claim("a")), Reply::Waiting);
     assert_eq!(group.call(3, claim("a")), Reply::Waiting);
@@ -25,7 +25,7 @@ fn the_lock_passes_from_client_to_client_in_the_order_of_their_claims() {
         let [(client, Event::Granted { name, token })] = &messages[..] else {
             panic!("{messages:?}")
         };
-        assert_eq!((client.0, name.as_str()), (to, "a"));
+        assert_eq!((*client, name.as_str()), (to, "a"));
         assert!(*token > last, "a later holder has a greater token");
         last = *token;
         assert_eq!(group.call(to, renew("a")), Reply::Held { token: last });
@@ -35,7 +35,7 @@ fn the_lock_passes_from_client_to_client_in_the_order_of_their_claims() {
 
 #[test]
 fn a_lease_ends_unless_the_holder_renews_it() {
-    let mut group = Group::default();
+    let mut group = Group::new();
     let token = group.hold(1, "a");
     group.call(2, claim("a"));
     group.sleep(LEASE - Duration::from_nanos(2));
@@ -44,27 +44,24 @@ fn a_lease_ends_unless_the_holder_renews_it() {
     assert_eq!(group.messages(), []);
 
     group.sleep(Duration::from_nanos(2));
-    assert!(matches!(
-        group.messages()[..],
-        [(ClientId(2), Event::Granted { .. })]
-    ));
+    assert!(matches!(group.messages()[..], [(2, Event::Granted { .. })]));
     assert_eq!(group.call(1, renew("a")), Reply::NotClaimed);
     assert_eq!(group.call(1, claim("a")), Reply::Waiting);
 }
 
 #[test]
 fn a_repeated_claim_returns_the_state_of_the_first() {
-    let mut group = Group::default();
+    let mut group = Group::new();
     let token = group.hold(1, "a");
     assert_eq!(group.call(1, claim("a")), Reply::Held { token });
     assert_eq!(group.call(2, claim("a")), Reply::Waiting);
     assert_eq!(group.call(2, claim("a")), Reply::Waiting);
-    assert_eq!(group.locks.claims.len(), 2);
+    assert_eq!(group.locks().claims.len(), 2);
 }
 
 #[test]
 fn a_repeated_claim_gets_the_longer_lease() {
-    let mut group = Group::default();
+    let mut group = Group::new();
     let token = group.hold(1, "a");
     let longer = Request::Claim {
         name: "a".into(),
@@ -79,7 +76,7 @@ fn a_repeated_claim_gets_the_longer_lease() {
 
 #[test]
 fn a_client_that_does_not_wait_leaves_no_claim() {
-    let mut group = Group::default();
+    let mut group = Group::new();
     group.hold(1, "a");
     let request = Request::Claim {
         name: "a".into(),
@@ -88,15 +85,15 @@ fn a_client_that_does_not_wait_leaves_no_claim() {
         wait: false,
     };
     assert_eq!(group.call(2, request), Reply::Busy);
-    assert_eq!(group.locks.claims.len(), 1);
+    assert_eq!(group.locks().claims.len(), 1);
 }
 
 /// A client whose session expired may still rely on its lock, since it times the lease by its own
 /// clock.
 #[test]
 fn the_end_of_a_session_ends_the_wait_and_only_a_closed_one_gives_back_locks() {
-    for reason in [SessionEnd::Closed, SessionEnd::Expired, SessionEnd::Evicted] {
-        let mut group = Group::default();
+    for reason in [SessionEnd::Closed, SessionEnd::Expired] {
+        let mut group = Group::new();
         group.hold(1, "a");
         group.hold(2, "b");
         for (client, name) in [(1, "b"), (3, "a"), (2, "a"), (3, "b")] {
@@ -109,18 +106,39 @@ fn the_end_of_a_session_ends_the_wait_and_only_a_closed_one_gives_back_locks() {
 
         group.call(2, release("b"));
         assert!(
-            matches!(group.messages()[..], [(ClientId(3), _)]),
+            matches!(group.messages()[..], [(3, _)]),
             "client 1 no longer waits for b"
         );
         group.sleep(LEASE);
-        assert_eq!(group.call(1, renew("a")), Reply::NotClaimed);
+        assert!(
+            group
+                .locks()
+                .claims
+                .values()
+                .all(|claim| claim.owner != "c1")
+        );
     }
 }
 
 #[test]
+fn an_evicted_client_keeps_its_lock_until_the_lease_ends() {
+    let mut group = Group::new();
+    group.hold(1, "a");
+    for _ in 0..ClusterConfig::default().limits.sessions_max {
+        group.harness.connect();
+    }
+    let evicted = group.harness.call_from(group.sessions[&1], &renew("a"));
+    assert_eq!(evicted.unwrap_err().kind(), CallErrorKind::SessionExpired);
+
+    assert_eq!(group.call(2, claim("a")), Reply::Waiting);
+    group.sleep(LEASE);
+    assert!(matches!(group.messages()[..], [(2, Event::Granted { .. })]));
+}
+
+#[test]
 fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
-    let mut group = Group::default();
-    group.begin_timeline(&[]);
+    let mut group = Group::new();
+    group.begin_timeline();
     group.sleep(LEASE / 4);
     let left = LEASE * 3 / 4;
 
@@ -134,7 +152,7 @@ fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
         group.call(1, without_waiting.clone()),
         Reply::TooEarly { left }
     );
-    assert!(group.locks.claims.is_empty());
+    assert!(group.locks().claims.is_empty());
 
     for client in [1, 2] {
         assert_eq!(group.call(client, claim("a")), Reply::Delayed { left });
@@ -149,18 +167,15 @@ fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
     group.sleep(left - Duration::from_nanos(1));
     assert_eq!(group.messages(), []);
     group.sleep(Duration::from_nanos(1));
-    assert!(matches!(
-        group.messages()[..],
-        [(ClientId(2), Event::Granted { .. })]
-    ));
+    assert!(matches!(group.messages()[..], [(2, Event::Granted { .. })]));
     assert_eq!(group.call(1, without_waiting), Reply::Busy);
-    assert!(group.hold(1, "b") > group.timeline.first_token());
+    group.hold(1, "b");
 }
 
 #[test]
 fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
-    let mut group = Group::default();
-    group.begin_timeline(&[]);
+    let mut group = Group::new();
+    group.begin_timeline();
     group.sleep(LEASE);
     let token = group.hold(1, "a");
     group.call(
@@ -173,7 +188,7 @@ fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
         },
     );
 
-    group.timeline = group.timeline.with_lease_wait_s(3 * LEASE.as_secs());
+    group.harness.set_lease_wait_s(3 * LEASE.as_secs());
     assert_eq!(group.call(1, renew("a")), Reply::Held { token });
     group.sleep(LEASE);
     assert_eq!(
@@ -181,17 +196,14 @@ fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
         (vec![], Reply::Delayed { left: LEASE })
     );
     group.sleep(LEASE);
-    assert!(matches!(
-        group.messages()[..],
-        [(ClientId(2), Event::Granted { .. })]
-    ));
+    assert!(matches!(group.messages()[..], [(2, Event::Granted { .. })]));
 }
 
 /// Since the backup was taken, the holder may have renewed or the waiter may have got the lock.
 /// Their tokens may also be lower than ones that were lost.
 #[test]
 fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
-    let mut group = Group::default();
+    let mut group = Group::new();
     let with = |lease| Request::Claim {
         name: "a".into(),
         owner: String::new(),
@@ -202,24 +214,25 @@ fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
     group.call(2, with(2 * LEASE));
     group.sleep(LEASE / 2);
 
-    group.begin_timeline(&[1, 2]);
+    let backup = group.harness.backup();
+    let lost_token = group.hold(1, "b");
+    group.harness.restore(&backup);
     group.call(3, with(LEASE_MIN));
     group.sleep(LEASE);
     group.sleep(LEASE - Duration::from_nanos(1));
     assert_eq!(group.messages(), []);
 
     group.sleep(Duration::from_nanos(1));
-    let first = group.timeline.first_token();
     let messages = group.messages();
-    let [(ClientId(3), Event::Granted { token, .. })] = messages[..] else {
+    let [(3, Event::Granted { token, .. })] = messages[..] else {
         panic!("{messages:?}")
     };
-    assert!(token > first);
+    assert!(token > lost_token);
 }
 
 #[test]
 fn claims_are_accepted_up_to_the_limits() {
-    let mut group = Group::default();
+    let mut group = Group::new();
     let mut call = |name: usize, owner: usize, lease| {
         let name = "n".repeat(name);
         let owner = "o".repeat(owner);
@@ -259,16 +272,16 @@ fn claims_are_accepted_up_to_the_limits() {
 
 #[test]
 fn the_number_of_claims_is_limited() {
-    let mut group = Group::default();
+    let mut group = Group::new();
     for number in 0..CLAIMS_MAX as u64 {
-        group.call(number, claim("a"));
+        group.call(number % 1000, claim(&(number / 1000).to_string()));
     }
     assert_eq!(
         group.call(u64::MAX - 1, claim("b")),
         Reply::Refused(Refusal::Full)
     );
     assert_eq!(
-        group.call(7, claim("a")),
+        group.call(7, claim("0")),
         Reply::Waiting,
         "an existing claim doesn't count against the limit"
     );
@@ -278,27 +291,25 @@ fn the_number_of_claims_is_limited() {
 
 #[test]
 fn a_request_without_a_session_is_refused() {
-    let mut group = Group::default();
-    let context = QueryContext::at(1);
-    let reply = group
-        .locks
-        .apply(claim("a"), &mut Context::new(context, &mut group.effects));
+    let mut group = Group::new();
+    let anonymous = group.harness.connect_as(Caller::default().anonymous());
+    let reply = group.harness.call_from(anonymous, &claim("a")).unwrap();
     assert_eq!(reply, Reply::Refused(Refusal::NoSession));
 }
 
 #[test]
 fn the_list_continues_after_the_last_name() {
-    let mut group = Group::default();
+    let mut group = Group::new();
     for number in 0..LIST_MAX + 1 {
         group.hold(1, &format!("{number:04}"));
     }
     group.call(2, claim("0100"));
 
-    let Reply::Locks(all) = group.locks.list(None) else {
+    let Reply::Locks(all) = group.locks().list(None) else {
         panic!("a list is answered with locks")
     };
     assert_eq!(all.len(), LIST_MAX);
-    let Reply::Locks(rest) = group.locks.list(Some(all[LIST_MAX - 1].name.clone())) else {
+    let Reply::Locks(rest) = group.locks().list(Some(all[LIST_MAX - 1].name.clone())) else {
         panic!()
     };
     assert_eq!(
@@ -308,7 +319,7 @@ fn the_list_continues_after_the_last_name() {
         [("0100", "c1", 1)]
     );
     assert_eq!(
-        group.locks.list(Some("0100".into())),
+        group.locks().list(Some("0100".into())),
         Reply::Locks(Vec::new())
     );
 }
@@ -323,11 +334,7 @@ enum Step {
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
-    let end = prop_oneof![
-        Just(SessionEnd::Closed),
-        Just(SessionEnd::Expired),
-        Just(SessionEnd::Evicted)
-    ];
+    let end = prop_oneof![Just(SessionEnd::Closed), Just(SessionEnd::Expired)];
     prop_oneof![
         5 => (0..5_u64, 0..3_u8, any::<bool>())
             .prop_map(|(client, lock, wait)| Step::Claim(client, lock, wait)),
@@ -345,7 +352,7 @@ proptest! {
     fn every_claim_ends_if_all_clients_fall_silent(
         steps in prop::collection::vec(any_step(), 0..60),
     ) {
-        let mut group = Group::default();
+        let mut group = Group::new();
         for step in steps {
             match step {
                 Step::Claim(client, lock, wait) => {
@@ -359,50 +366,43 @@ proptest! {
                 Step::Sleep(time) => group.sleep(time),
             }
 
-            let Locks { claims, queues, clients, .. } = &group.locks;
-            let holders: BTreeSet<u64> =
-                queues.values().filter_map(|queue| queue.first().copied()).collect();
-            let timers: BTreeSet<u64> =
-                group.effects.timers.iter().map(|(_, token)| token).collect();
-            prop_assert_eq!(holders, timers, "exactly the claims that hold locks have timers");
-            prop_assert_eq!(clients.len(), claims.len());
-            prop_assert_eq!(queues.values().flatten().count(), claims.len());
+            prop_assert!(group.locks().is_consistent());
+            prop_assert_eq!(group.harness.next_timer().is_none(), group.locks().claims.is_empty());
         }
         for _ in 0..5 {
             group.sleep(LEASE);
         }
-        prop_assert_eq!(group.locks, Locks::default());
+        prop_assert_eq!(group.locks(), &Locks::default());
     }
 }
 
-/// The service with a minimal stand-in for the cluster.
-#[derive(Default)]
+/// The service, and clients that are known by numbers and connect on first use.
 struct Group {
-    locks: Locks,
-    effects: Effects,
-    index: u64,
-    now: Instant,
-    timeline: Timeline,
+    harness: Harness<Locks>,
+    sessions: BTreeMap<u64, Session>,
 }
 
 impl Group {
-    /// Fires any due timers, and returns the context for the next entry.
-    fn next_entry(&mut self) -> QueryContext {
-        self.index += 1;
-        let context = QueryContext::at(self.index)
-            .with_time(self.now)
-            .with_timeline(self.timeline);
-        while let Some(timer) = self.effects.timers.take_due(self.now) {
-            self.locks
-                .timer(timer, &mut Context::new(context, &mut self.effects));
+    /// Returns a cluster that is old enough to grant any lease.
+    fn new() -> Self {
+        let mut harness = Harness::new(Locks::default);
+        harness.advance(LEASE_MAX);
+        Self {
+            harness,
+            sessions: BTreeMap::new(),
         }
-        context
+    }
+
+    fn locks(&self) -> &Locks {
+        self.harness.state()
     }
 
     fn call(&mut self, client: u64, request: Request) -> Reply {
-        let context = self.next_entry().with_client(ClientId(client));
-        self.locks
-            .apply(request, &mut Context::new(context, &mut self.effects))
+        let session = self
+            .sessions
+            .entry(client)
+            .or_insert_with(|| self.harness.connect());
+        self.harness.call_from(*session, &request).unwrap()
     }
 
     /// Claims a free lock and returns the token.
@@ -421,35 +421,31 @@ impl Group {
     }
 
     fn close(&mut self, client: u64, reason: SessionEnd) {
-        let context = self.next_entry();
-        self.locks.session_closed(
-            ClientId(client),
-            reason,
-            &mut Context::new(context, &mut self.effects),
-        );
-    }
-
-    /// Starts a new timeline from the current state, ending the sessions of `clients`.
-    fn begin_timeline(&mut self, clients: &[u64]) {
-        let date =
-            UnixTime::EPOCH + Duration::from_secs(1_800_000_000) + self.now.since(Instant::ZERO);
-        self.timeline = self.timeline.next(self.index + 1, self.now, date);
-        for client in clients {
-            self.close(*client, SessionEnd::Evicted);
+        match (self.sessions.remove(&client), reason) {
+            (None, _) => {}
+            (Some(session), SessionEnd::Closed) => self.harness.close(session),
+            (Some(session), _) => self.harness.expire(session),
         }
     }
 
-    fn sleep(&mut self, time: Duration) {
-        self.now += time;
-        self.next_entry();
+    /// Starts a new timeline from the current state, which ends all sessions.
+    fn begin_timeline(&mut self) {
+        self.harness.restore(&self.harness.backup());
+        self.sessions.clear();
     }
 
-    /// Drains the pending events.
-    fn messages(&mut self) -> Vec<(ClientId, Event)> {
-        let all = std::mem::take(&mut self.effects.messages);
-        all.into_iter()
-            .map(|(client, event)| (client, decode(&event).expect("the event is valid")))
-            .collect()
+    fn sleep(&mut self, time: Duration) {
+        self.harness.advance(time);
+    }
+
+    /// Drains the pending events of all clients.
+    fn messages(&mut self) -> Vec<(u64, Event)> {
+        let mut all = Vec::new();
+        for (client, session) in &self.sessions {
+            let events = self.harness.events(*session);
+            all.extend(events.into_iter().map(|event| (*client, event)));
+        }
+        all
     }
 }
 

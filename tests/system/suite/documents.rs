@@ -8,10 +8,56 @@ use std::path::{Path, PathBuf};
 use hovercraft::ClusterConfig;
 use system_tests::root;
 
-/// The Rust blocks that the build script extracts from the docs. They are compiled but never run.
+/// The Rust blocks and paths that the build script extracts from the docs. They are compiled but
+/// never run.
 #[allow(warnings, clippy::all, clippy::pedantic, clippy::disallowed_methods)]
 mod pages {
     include!(concat!(env!("OUT_DIR"), "/pages.rs"));
+}
+
+/// Checks names like `Reply::refuse` in the text. The listing has no internal or hidden items.
+#[test]
+fn every_member_that_the_pages_for_users_name_is_public() {
+    const FOREIGN: [&str; 4] = ["Counter", "LogSync", "Queue", "Uuid"];
+    let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+
+    let listing = read(&root().join("deploy/release/api.txt"));
+    let mut public = BTreeSet::new();
+    let mut item = "";
+    for line in listing.lines() {
+        if line.starts_with("hovercraft::") {
+            item = line.rsplit("::").next().unwrap();
+        } else if line.contains(" Default for ") {
+            public.insert((item, "default"));
+        } else {
+            public.extend(line.split(is_separator).map(|word| (item, word)));
+        }
+    }
+
+    let mut pages = vec![root().join("README.md")];
+    for folder in ["guide", "operations", "reference"] {
+        find_files(&root().join("docs").join(folder), "md", &mut pages);
+    }
+    let mut checked = 0;
+    for page in pages {
+        let text = without_code_blocks(&read(&page)).join("\n");
+        for (at, _) in text.match_indices("::") {
+            let owner = text[..at].rsplit(is_separator).next().unwrap();
+            let member = text[at + 2..].split(is_separator).next().unwrap();
+            if !owner.starts_with(char::is_uppercase) || FOREIGN.contains(&owner) {
+                continue;
+            }
+
+            checked += 1;
+            let is_inherited = owner == "Context" && public.contains(&("QueryContext", member));
+            assert!(
+                is_inherited || public.contains(&(owner, member)),
+                "{} names {owner}::{member}, which is not in the public API",
+                page.display()
+            );
+        }
+    }
+    assert!(checked > 40, "found only {checked} names");
 }
 
 #[test]

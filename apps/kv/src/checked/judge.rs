@@ -6,8 +6,8 @@ use history::History;
 use history::linearizability::increments::Totals;
 use history::linearizability::kv::{self, KeyOp, Op, Ret};
 use history::linearizability::{BUDGET_DEFAULT, Verdict};
+use hovercraft::Class;
 use hovercraft_commands::checked::Judgement;
-use hovercraft_runtime::client::Class;
 
 use super::wire;
 
@@ -225,7 +225,7 @@ fn make_finding(key: &Bytes, what: &str, key_history: &KvHistory) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use r2p2::Instant;
+    use hovercraft::Instant;
 
     use super::*;
 

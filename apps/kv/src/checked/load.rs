@@ -3,9 +3,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use history::linearizability::kv::Op;
+use hovercraft::Class;
 use hovercraft_commands::checked::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use hovercraft_commands::command::Failure;
-use hovercraft_runtime::client::Class;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use history::linearizability::kv::{KeyOp, Op, Ret};
-use hovercraft_runtime::client::Class;
+use hovercraft::Class;
 
 use crate::{CodecError, Request, Response};
 

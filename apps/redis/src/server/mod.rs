@@ -34,8 +34,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hovercraft::Class;
+use hovercraft::service::stop_node;
 use hovercraft_control::log_output;
-use hovercraft_core::service::stop_node;
 
 pub(crate) use batch::{Batch, Replies};
 use child::{Installation, StopReason};

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{ControlFlow, RangeInclusive};
 use std::time::Duration;
 
-use hovercraft::service::{Reply, decode, encode};
+use hovercraft::service::{Reply, decode, encode, stop_node};
 use hovercraft::{Class, ClientId, Context, QueryContext};
-use hovercraft_core::service::stop_node;
 
 use super::expiries::{self, Expiries, Key};
 use super::import::{NOT_OPERATOR, REPLACED, Replicated, Staged, StreamError};

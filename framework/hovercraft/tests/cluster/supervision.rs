@@ -14,13 +14,12 @@ use std::thread;
 use bytes::Bytes;
 use hovercraft::config::{Durability, FanOut};
 use hovercraft::node::{NodeErrorKind, Role};
-use hovercraft::service::{BoxError, Reply, StateMachine};
+use hovercraft::service::{BoxError, Reply, StateMachine, stop_node};
 use hovercraft::{
     Class, Client, ClusterConfig, Context, Node, NodeError, NodeId, QueryContext, Service, Table,
 };
 use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
-use hovercraft_core::service::stop_node;
 use hovercraft_runtime::node::block_on;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Builder, Runtime};

@@ -39,6 +39,7 @@ use bytes::Bytes;
 
 pub use crate::snapshot::SnapshotView;
 pub use r2p2::client::Class;
+pub use table::ByteTable;
 use table::Summary;
 
 pub use adapter::Typed;
@@ -363,6 +364,8 @@ pub(crate) const LOCAL_FAILURE: &str = "the service cannot continue on this node
 /// Use this for failures local to one node, such as a child process that won't start. The other
 /// nodes keep running, and this one retries the entry when it restarts. A panic, by contrast, tells
 /// the operator to skip the entry.
+///
+/// In any other method, this acts like a panic. In `query`, for example, it only fails the read.
 pub fn stop_node(reason: &str) -> ! {
     std::panic::resume_unwind(Box::new(format!("{LOCAL_FAILURE}: {reason}")))
 }
