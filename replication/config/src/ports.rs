@@ -25,7 +25,7 @@ impl LocalPorts {
     /// The number of consecutive ports reserved for a group.
     pub const SPAN: u16 = 10 * NODES_MAX as u16;
 
-    /// Allocates ports starting at `base`, for up to [`NODES_MAX`] nodes.
+    /// Allocates ports starting at `base`, for up to 9 nodes.
     ///
     /// Node *i* (counting from 1) uses three ports starting at `base + 10 * (i - 1)`. The
     /// aggregator uses `base + 5`, and the gateway `base + 6`. Groups whose bases are

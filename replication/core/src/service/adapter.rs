@@ -37,8 +37,7 @@ use crate::service::table::{self, LayoutsGuard, Summary, scope};
 /// Adapts a [`Service`] to a [`StateMachine`] by decoding requests and encoding replies.
 ///
 /// Requests unknown to the active version are [refused](Reply::refuse). A write with an
-/// [idempotency key](super::with_key) runs only once, even if several clients with the same client
-/// key send it.
+/// idempotency key runs only once, even if several clients with the same client key send it.
 #[derive(Debug, Default)]
 pub struct Typed<S> {
     /// The wrapped service. Use [`current`](Self::current) if a migration may still be pending.

@@ -337,11 +337,15 @@ impl QueryContext {
     ///
     /// Use it for durations such as leases. It follows the leaders' monotonic clocks and is
     /// unrelated to wall-clock time. It never decreases along the log, and keeps advancing while
-    /// the group is idle or leaderless (docs/internals/protocol/sessions.md).
+    /// the group is idle (docs/internals/protocol/sessions.md).
     ///
-    /// Log time pauses while the whole cluster is down. Idle time just before such an outage counts
-    /// only while a timer is pending or a session is open, so set a timer for every deadline that
-    /// matters.
+    /// A period without a leader counts for at most a second, and log time pauses while the whole
+    /// cluster is down. Idle time just before such an outage counts only while a timer is pending
+    /// or a session is open, so set a timer for every deadline that matters.
+    ///
+    /// A local read on an embedded node sees the time of the node's last entry, however old that
+    /// is. The same goes for its [`wall_clock`](Self::wall_clock) and
+    /// [`has_passed`](Self::has_passed).
     ///
     /// # Cost in a read
     /// Only log entries advance the time, so a read that calls this is executed again after a new
@@ -427,7 +431,7 @@ impl QueryContext {
     ///
     /// This is `None` for callers without a session of their own: HTTP calls outside a session,
     /// anonymous sessions and plain R2P2 clients. Don't grant them anything that needs an owner,
-    /// such as a lock.
+    /// such as a lock. It is also `None` in timers, callbacks and local reads.
     pub const fn client(&self) -> Option<ClientId> {
         self.caller.client
     }
@@ -633,6 +637,10 @@ impl<'a, E> Context<'a, E> {
     /// If `at` has already passed, the timer fires once before the next log entry, and never during
     /// this call or along with timers that are already firing.
     ///
+    /// If a timer or session callback panics and an operator skips its entry, all timers that were
+    /// due with that entry are dropped. In a [parallel service](super::Parallel), each partition
+    /// has its own timer ids.
+    ///
     /// # Errors
     /// Returns [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending, or
     /// if `id` is the reserved [`MIGRATION_TIMER`].
@@ -667,7 +675,8 @@ impl<'a, E> Context<'a, E> {
     ///
     /// The client receives each event once and in order, or is told how many it missed. It misses
     /// the oldest events if too many are unacknowledged, and any event larger than
-    /// `limits.reply_max`. Sending to a closed session is a no-op.
+    /// `limits.reply_max`. Events that it hasn't received when its session ends are lost without a
+    /// count, and sending to a closed session is a no-op.
     pub fn send_bytes(&mut self, client: ClientId, message: impl Into<Bytes>) {
         self.effects.messages.push((client, message.into()));
     }
@@ -701,8 +710,9 @@ pub enum SessionEnd {
     /// The client was silent for too long, or the proxy holding its session lost contact with it.
     /// The client may still be running and relying on its leases.
     Expired,
-    /// The cluster ended it, because there were too many sessions, the client's key was revoked, or
-    /// the session predates the current [`Timeline`] (as after a restore or recovery).
+    /// The cluster ended it, because there were too many sessions, the client's key was revoked, an
+    /// upgrade required a new session, or the session predates the current [`Timeline`] (as after a
+    /// restore or recovery). The client may still be relying on its leases.
     Evicted,
 }
 

@@ -136,8 +136,7 @@ pub trait StateMachine: Send + 'static {
     /// every node then [applies](Self::apply) the request.
     ///
     /// # Panics
-    /// This method must not panic. A panic stops the node, and the same request may then stop the
-    /// next leader too.
+    /// If this panics on the leader, every replica refuses the request.
     fn classify(request: &[u8]) -> Class;
 
     /// Like [`classify`](Self::classify), while `version` is active. Only migrations need this.

@@ -63,7 +63,7 @@ impl<S: Interface> Client<S> {
         self.pipelined.close(timeout)
     }
 
-    /// Returns the time until which the session is guaranteed to exist. See
+    /// Returns the time until which the session can't expire. See
     /// [`PipelinedClient::session_until`].
     pub fn session_until(&self) -> Option<Instant> {
         self.pipelined.session_until()

@@ -206,8 +206,10 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.close(timeout)
     }
 
-    /// Returns the time until which the session is guaranteed to exist, even if the client loses
-    /// contact with all nodes.
+    /// Returns the time until which the session can't expire, even if the client loses contact with
+    /// all nodes.
+    ///
+    /// The cluster may still [evict](hovercraft_core::SessionEnd::Evicted) the session earlier.
     ///
     /// The time is on the clock of [`now`](Self::now). Returns `None` if there is no session or no
     /// [`session_expiry`](ClientOptions::session_expiry).
