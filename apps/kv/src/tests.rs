@@ -590,7 +590,8 @@ proptest! {
             prop_assert!(next.is_some(), "{:?} must not answer {:?} in {:?}", op, ret, state);
             state = next.unwrap_or_default();
         }
-        prop_assert!(state.iter().map(|(key, value)| (key.clone(), value.clone())).eq(pairs(kv.state())));
+        let expected = state.iter().map(|(key, value)| (key.clone(), value.clone()));
+        prop_assert!(expected.eq(pairs(kv.state())));
     }
 }
 
