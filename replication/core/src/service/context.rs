@@ -385,6 +385,9 @@ impl QueryContext {
     /// of the median of the members' clocks unless those jump
     /// (docs/internals/protocol/clusters.md#time-of-day). It never goes backwards along the log,
     /// except when an operator corrects it with `hovercraft cluster accept-time`.
+    ///
+    /// The exception is the first entry after a restore or recovery, which ends the old sessions.
+    /// Its callbacks still see the old cluster's time.
     pub fn wall_clock(&self) -> UnixTime {
         self.clock.at(self.now())
     }

@@ -237,7 +237,7 @@ impl AgreedClock {
     /// A clock that is set back pauses until it catches up, unless `may_go_back`. A correction that
     /// would pause it for longer than [`CLOCK_JUMP_MAX`] is ignored.
     pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, may_go_back: bool) {
-        // A new leader may propose its first correction before it knows the agreed time.
+        // A leader may propose a correction before it knows the agreed time.
         let pause = self.at(now).since(zero + now.since(Instant::ZERO));
         if guard!(
             "correction-freezes-clock",

@@ -36,7 +36,7 @@ use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::tick_entry::{END_CODES, SessionUpdate, TickEntry, UPDATES_MAX};
-use crate::message::{AppendEntry, Bodies, Message, NUMBER_MAX, Piece};
+use crate::message::{AppendEntry, Bodies, Message, NUMBER_MAX, Piece, ReadQuery};
 use crate::node::context::Context;
 use crate::node::output::Outbox;
 use crate::node::output::status::Queue;
@@ -88,6 +88,8 @@ pub(crate) struct Timekeeper {
     elected_at: Instant,
     /// The index that the leader must have applied to know the agreed time.
     agreed_clock_index: LogIndex,
+    /// The `zero` of the last correction that this leader has proposed, if any.
+    proposed_zero: Option<UnixTime>,
     /// `unreplicated` mode only: the agreed clock after the last dispatched correction.
     unreplicated_clock: AgreedClock,
     /// Whether the agreed time, which stops while there is no leader, has been checked against a
@@ -241,6 +243,7 @@ impl Timekeeper {
             seen_updates: BTreeSet::new(),
             elected_at: Instant::ZERO,
             agreed_clock_index: 0,
+            proposed_zero: None,
             unreplicated_clock: AgreedClock::default(),
             is_clock_checked: false,
             correction: None,
@@ -268,6 +271,7 @@ impl Timekeeper {
     pub(crate) fn become_leader(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
         let last = log.last();
         self.is_clock_checked = false;
+        self.proposed_zero = None;
         self.correction = None;
         self.pending_updates = PendingUpdates::default();
         self.next_wake_at = None;
@@ -426,6 +430,14 @@ impl Timekeeper {
         self.is_clock_checked
     }
 
+    /// Whether the leader may answer `query` yet. If not, its sender repeats it.
+    ///
+    /// A read that asks for the time gets the next entry, whatever its kind. Like a write, it must
+    /// therefore wait until the time of day has been checked.
+    pub(crate) fn admits_read_query(&self, query: ReadQuery) -> bool {
+        !query.needs_entry || self.is_clock_checked
+    }
+
     /// The initial log time and time of day for a new, restored or recovered cluster. Returns
     /// `None` while more clock readings are needed.
     pub(crate) fn initial_time(
@@ -456,7 +468,15 @@ impl Timekeeper {
     ) -> Option<Settings> {
         let now = cx.now;
         let raft = cx.raft;
-        let agreed = self.agreed_clock();
+        // An unapplied entry may have changed the agreed time.
+        let is_current = applied >= self.agreed_clock_index;
+        let agreed = match self.proposed_zero {
+            Some(zero) if !is_current => AgreedClock {
+                zero,
+                floor: UnixTime::EPOCH,
+            },
+            _ => self.agreed_clock(),
+        };
         let Some(readings) = self.quorum_clock_readings(now, leader, raft) else {
             // Our own clock is enough, so that a failover doesn't have to wait for the others.
             let own_reading = self.member_clock_reading(now, self.config.me, leader);
@@ -466,19 +486,15 @@ impl Timekeeper {
 
         let is_confirmed = now < self.confirmed_until;
         let verdict = readings.decide_correction(agreed, is_confirmed);
-        // An unapplied entry may have changed the agreed time.
-        let is_current = applied >= self.agreed_clock_index;
         if verdict != Verdict::Keep && !is_current {
             guard!("clock-verdict-before-applied");
             // After an outage, the replay can take longer than a session lasts. Keep-alives must be
             // ordered meanwhile, and their entries fire timers, which need the right time. So the
-            // first correction of a term doesn't wait. Replicas ignore it if it's far behind.
-            if !self.is_clock_checked {
-                self.correction = readings.undisputed_zero().map(|zero| ClockCorrection {
-                    zero,
-                    goes_back: false,
-                });
-            }
+            // correction doesn't wait. Replicas ignore it if it turns out to be far behind.
+            self.correction = readings.undisputed_zero().map(|zero| ClockCorrection {
+                zero,
+                goes_back: false,
+            });
             return None;
         }
 
@@ -814,7 +830,8 @@ impl Timekeeper {
         };
 
         let correction = self.correction.take_if(|_| has_correction);
-        if correction.is_some() {
+        if let Some(correction) = correction {
+            self.proposed_zero = Some(correction.zero);
             self.is_clock_checked = true;
             self.agreed_clock_index = raft.log().last() + 1;
         }

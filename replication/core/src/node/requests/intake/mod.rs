@@ -289,7 +289,7 @@ impl Intake {
             });
             return None;
         }
-        if session.is_none() && key != 0 && !self.config.sessionless_clients {
+        if session.is_none() && extensions.key.is_some() && !self.config.sessionless_clients {
             cx.counters().requests_forbidden += 1;
             return None;
         }
