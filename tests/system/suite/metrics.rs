@@ -100,9 +100,9 @@ fn exported(values: &Value) -> usize {
 }
 
 /// Returns addresses whose ports were free a moment ago.
-pub(crate) fn free_tcp_ports() -> [Address; 3] {
+pub(crate) fn free_tcp_ports<const N: usize>() -> [Address; N] {
     let listeners =
-        [(); 3].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free"));
+        [(); N].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free"));
     listeners.map(|listener| {
         let port = listener
             .local_addr()

@@ -1,6 +1,8 @@
 //! Continuous backup, the audit trail and point-in-time recovery. Recoveries run the commands in
 //! docs/operations/undo.md.
 
+#[cfg(target_os = "linux")]
+mod lifetime;
 mod object_storage;
 pub(crate) mod site;
 
@@ -439,7 +441,7 @@ fn the_archiver_follows_a_membership_change_and_an_upgrade() {
 #[test]
 #[ignore = "second tier"]
 fn the_age_of_the_archive_grows_while_the_cluster_is_unreachable() {
-    let [address, ..] = free_tcp_ports();
+    let [address] = free_tcp_ports();
     let mut site = Site::start(Build::Kv, 1);
     site.start_archiver_with(&site.nodes.path(), &["--metrics", &address.to_string()]);
     let metric = |name: &str| -> f64 {

@@ -71,7 +71,7 @@ impl MonitoredCluster {
             Some(PathBuf::from("/dev/shm").join(fresh_directory().file_name().unwrap()));
         config.timing.tick_ms = 20;
         config.telemetry.slow_operation_ms = 500;
-        for (entry, address) in config.nodes.iter_mut().zip(free_tcp_ports()) {
+        for (entry, address) in config.nodes.iter_mut().zip(free_tcp_ports::<3>()) {
             entry.metrics = Some(address);
         }
         let nodes = Nodes::new(config);

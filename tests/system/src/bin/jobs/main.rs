@@ -14,7 +14,7 @@
 //! | `tagged` | 1 | has requests that the encoding cannot represent |
 //! | `rows-1` to `rows-3` | 1 to 3 | a table whose rows gain a field in each version |
 //! | `blobs` | 1 | a table of strings |
-//! | `shop` | 1 | a feed of orders |
+//! | `shop`, `shop-2`, `shop-3` | 1 to 3 | a feed of orders |
 //! | `bank` | 1 | a parallel service with accounts |
 //! | `host` | 1 | nests the commands in its own clap parser |
 
@@ -334,7 +334,9 @@ fn main() -> ExitCode {
         "other" => run::<Other>(),
         "tagged" => run::<tagged::Jobs>(),
         "blobs" => run::<lab::blobs::Blobs>(),
-        "shop" => run::<shop::Shop>(),
+        "shop" => run::<shop::Shop<1>>(),
+        "shop-2" => run::<shop::Shop<2>>(),
+        "shop-3" => run::<shop::Shop<3>>(),
         "bank" => run::<hovercraft::service::Parallel<bank::Accounts>>(),
         "rows-1" => run::<rows::Rows<rows::First>>(),
         "rows-2" => run::<rows::Rows<rows::Second>>(),

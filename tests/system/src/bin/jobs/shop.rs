@@ -1,11 +1,11 @@
 //! The shop from docs/guide/feeds.md, used by the Python consumer in docs/guide/http.md.
 
 use hovercraft::feed::{Cursor, Page};
-use hovercraft::{Class, Context, Feed, QueryContext, Service};
+use hovercraft::{CLUSTER_KEY, Class, Context, Feed, QueryContext, Service, client_key_of};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Shop {
+pub(super) struct Shop<const VERSION: u32> {
     changes: Feed<Change>,
 }
 
@@ -27,10 +27,12 @@ pub(super) enum Reply {
     Page(Page<Change>),
 }
 
-impl Service for Shop {
+impl<const VERSION: u32> Service for Shop<VERSION> {
     type Request = Request;
     type Reply = Reply;
     type Event = ();
+
+    const VERSION: u32 = VERSION;
 
     fn classify(request: &Request) -> Class {
         if matches!(request, Request::Events(_)) {
@@ -43,7 +45,15 @@ impl Service for Shop {
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
         match request {
             Request::Order { item } => _ = self.changes.push(Change::Ordered { item }, context),
-            Request::Ack(cursor) => _ = self.changes.trim(cursor),
+            Request::Ack(cursor) => {
+                let workers = [CLUSTER_KEY, client_key_of("mailer")];
+                if context
+                    .client_key()
+                    .is_some_and(|key| workers.contains(&key))
+                {
+                    self.changes.trim(cursor);
+                }
+            }
             Request::Events(_) => return self.query(request, context),
         }
         Reply::Done
