@@ -274,7 +274,11 @@ impl SessionModel {
             _ => return Effect::Expired,
         };
 
-        let key_epoch = entry.request.credential.epoch();
+        // A request never takes its session back to the previous epoch.
+        let key_epoch = match entry.request.credential.epoch() {
+            epoch if epoch % wire::KeyEpochs::LAST + 1 == session.key_epoch => session.key_epoch,
+            epoch => epoch,
+        };
         session.touch(index, self.time, entry.request.client, key_epoch);
         session.first_unacked = session.first_unacked.max(request.first_unacked);
         session.written = session.written.split_off(&session.first_unacked);

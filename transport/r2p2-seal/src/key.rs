@@ -164,8 +164,8 @@ impl Purpose {
 
 pub(crate) const NAME_LEN: usize = 16;
 
-/// Returns the [number](ClientKey::number) of the client `name`: the first eight bytes of the name's
-/// SHA-256 hash, big-endian.
+/// Returns the [number](ClientKey::number) of the client `name`: the first eight bytes of the
+/// name's SHA-256 hash, big-endian.
 ///
 /// Services store these numbers, so this function must never change.
 pub fn client_number(name: &str) -> u64 {

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write};
 use std::time::Duration;
 
-use r2p2::wire::{ReplyStatus, Session, SessionTerms};
+use r2p2::wire::{KeyEpochs, ReplyStatus, Session, SessionTerms};
 use r2p2::{Address, Handle, Instant, OrderedSlab};
 
 use crate::id::LogIndex;
@@ -512,6 +512,9 @@ impl SessionTable {
             return false;
         };
         if !mutated!(KeepAliveIgnored) {
+            // Unlike a request, an update can take the session back to the previous epoch, in case
+            // the client was given its old key file again.
+            self.sessions.get_mut(handle).key_epoch = sender.key_epoch();
             // A `first_unacked` of 0 acknowledges nothing.
             self.touch(handle, index, 0, sender);
         }
@@ -761,7 +764,12 @@ impl SessionTable {
         session.last_used_index = index;
         session.last_used_at = self.time;
         session.address = sender.address();
-        session.key_epoch = sender.key_epoch();
+        // A request can reach the log after the client has moved on to its next key. Going back
+        // would leave the client unable to open its events.
+        let epoch = sender.key_epoch();
+        if epoch != session.key_epoch && epoch % KeyEpochs::LAST + 1 != session.key_epoch {
+            session.key_epoch = epoch;
+        }
 
         session.window.advance(first_unacked, |seq| {
             self.hash_sum = self.hash_sum.wrapping_sub(executed_hash(client, seq));

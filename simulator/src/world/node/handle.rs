@@ -1,14 +1,5 @@
 use std::time::Duration;
 
-use hovercraft_admin::start::{Socket, Startup, Write};
-use hovercraft_core::applier::{LocalQuery, LocalReadId};
-use hovercraft_core::node::{CommandError, LocalRead};
-use hovercraft_core::storage::Identity;
-use hovercraft_core::{MemberId, Node, NodeId, Position};
-use r2p2::Instant;
-use r2p2::server::Via;
-use r2p2::wire::KeyEpochs;
-
 use super::driver::{Driver, Next};
 use super::hosts::Nodes;
 use super::launcher::Launcher;
@@ -22,6 +13,13 @@ use crate::world::context::Context;
 use crate::world::datagram::Datagram;
 use crate::world::fabric::path::Fabric;
 use crate::world::time::event_queue::{ScheduledEvent, StorageCompletion};
+use hovercraft_admin::start::{Socket, Startup, Write};
+use hovercraft_core::applier::{LocalQuery, LocalReadId};
+use hovercraft_core::node::{CommandError, LocalRead};
+use hovercraft_core::storage::Identity;
+use hovercraft_core::{MemberId, Node, NodeId, Position};
+use r2p2::Instant;
+use r2p2::server::Via;
 
 /// Starts, kills, pauses or commands a node. Its outputs are handled before each method returns.
 pub struct NodeMut<'a> {
@@ -101,7 +99,9 @@ impl<'a> NodeMut<'a> {
         let key_epochs = self
             .fabric
             .seals()
-            .map_or(KeyEpochs::ALL, |seals| seals.client_epochs(id));
+            .map_or(self.cx.config.node.key_epochs, |seals| {
+                seals.client_epochs(id)
+            });
         let host = &mut self.nodes[id];
         let started = host.start(now, startup, key_epochs, &self.cx.config, &self.cx.programs);
         if started.has_data {

@@ -376,8 +376,8 @@ impl Client {
             guard!("client-session-of-replaced-key", self.session().is_some());
             self.abandon_session();
         } else if self.session().is_some() {
-            // The servers seal events for the key that last used the session, and a client that only
-            // listens wouldn't use the new one.
+            // The servers seal events for the key that last used the session, and a client that
+            // only listens wouldn't use the new one.
             self.sessions.updates.request_acknowledgement();
         }
     }

@@ -11,7 +11,7 @@ use crate::output::{Failure, say};
 
 /// Revoke a client's key and end its sessions.
 ///
-/// This applies to every key file with that name that the nodes accept, including ones issued later.
+/// This applies to every key file with that name that the nodes accept, even ones issued later.
 /// Give the client's next key a different name, or first replace the cluster key, which also ends
 /// the revocation. The cluster does not keep a list of names, so check that the printed number
 /// matches the one from `hovercraft key client`.

@@ -665,6 +665,17 @@ impl Timekeeper {
             return;
         }
 
+        // A follower that forwards the update may not have the revocation yet, and the client may
+        // have a new session under a key of a later epoch.
+        if cx
+            .raft
+            .settings()
+            .is_revoked(head.key, head.credential.epoch())
+        {
+            cx.counters().requests_refused_revoked += 1;
+            return;
+        }
+
         match request {
             SessionRequest::Sack(work) => Self::retransmit_events(work, cx.out),
             SessionRequest::Update(update) => {

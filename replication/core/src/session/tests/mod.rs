@@ -35,6 +35,7 @@ const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 4000);
 
 /// The client key used throughout.
 const OWNER: u64 = 7;
+const SENDER: Sender = Sender::new(CLIENT, OWNER, 1);
 
 const TICK: Duration = Duration::from_millis(1);
 
@@ -73,7 +74,7 @@ impl Log {
 
     fn open(&mut self) -> u64 {
         let (index, time) = self.next();
-        self.table.open(index, time, Sender::new(CLIENT, OWNER, 1))
+        self.table.open(index, time, SENDER)
     }
 
     fn write(&mut self, client: u64, seq: u64, first_unacked: u64) -> Admission {
@@ -83,8 +84,7 @@ impl Log {
             seq,
             first_unacked,
         };
-        self.table
-            .admit(request, index, time, false, Sender::new(CLIENT, OWNER, 1))
+        self.table.admit(request, index, time, false, SENDER)
     }
 
     fn read(&mut self, client: u64, seq: u64, first_unacked: u64) -> Admission {
@@ -94,8 +94,7 @@ impl Log {
             seq,
             first_unacked,
         };
-        self.table
-            .admit(request, index, time, true, Sender::new(CLIENT, OWNER, 1))
+        self.table.admit(request, index, time, true, SENDER)
     }
 
     fn record(&mut self, client: u64, seq: u64, body: &[u8]) {

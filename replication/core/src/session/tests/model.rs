@@ -38,7 +38,7 @@ proptest! {
                     model.open(index, time);
                     opened.push(index);
                     for table in &mut tables {
-                        prop_assert_eq!(table.open(index, time, Sender::new(CLIENT, OWNER, 1)), index);
+                        prop_assert_eq!(table.open(index, time, SENDER), index);
                     }
                 }
                 Event::Request { client, seq, first_unacked, read_only, reply } => {
@@ -50,7 +50,7 @@ proptest! {
                     let request = Session { client, seq, first_unacked };
                     let expected = model.admit(request, index, time, read_only);
                     for table in &mut tables {
-                        let actual = table.admit(request, index, time, read_only, Sender::new(CLIENT, OWNER, 1));
+                        let actual = table.admit(request, index, time, read_only, SENDER);
                         prop_assert_eq!(actual, expected.clone());
                     }
 

@@ -8,7 +8,7 @@ use hovercraft_core::service::{Typed, decode, encode, with_key};
 use lab::Scenario;
 use r2p2::message::{Message, MessageHead};
 use r2p2::reassembly::{Reassembler, ReassemblyLimits};
-use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, ReplyStatus, Session};
+use r2p2::wire::{ClientKey, Extensions, KeyEpochs, MessageType, Policy, ReplyStatus, Session};
 use r2p2::{Address, DigestKey, Instant};
 use simulator::registers::Request::{Add, Get};
 use simulator::registers::decode_reply;
@@ -185,7 +185,44 @@ fn a_write_that_is_retransmitted_with_the_next_key_is_executed_once() {
     client.key.epoch = 2;
     assert_eq!(value(client.ask(&mut s, client.session, 1, &add)), Ok(5));
     assert_eq!(value(client.ask(&mut s, client.session, 2, &add)), Ok(10));
+
+    // A delayed request must not make the nodes seal events for the old key again.
+    client.key.epoch = 1;
+    assert_eq!(value(client.ask(&mut s, client.session, 3, &add)), Ok(15));
     s.converge();
+    let owner = s.applier(1).unwrap().sessions().owner(client.session);
+    assert_eq!(owner.map(|owner| owner.key_epoch()), Some(2));
+}
+
+#[test]
+fn a_revoked_key_cannot_close_the_session_of_its_successor_through_a_lagging_follower() {
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.node.key_epochs = KeyEpochs::only(1))
+        .registers();
+    let [leader, lagging, _] = s.cast();
+    let [mut operator, mut thief] = [1, 2].map(|number| Client::open(&mut s, number, ALL));
+    s.run_for(100 * MS);
+
+    let _held = s.hold("append").to(lagging);
+    operator.command(&mut s, leader, &AdminCommand::Revoke(2));
+    // The lagging follower may be the replier, so take the session id from the log.
+    thief.key.epoch = 2;
+    thief.ask(&mut s, 0, 77, b"");
+    let session = s.last(leader);
+
+    thief.key.epoch = 1;
+    let close = thief.request(session, 0, &[0, 0, 0, 0, 0, 0, 0, 0, 1]);
+    s.network_mut()
+        .send_raw(thief.at, request_address(lagging), close);
+    s.run_for(50 * MS);
+    assert!(
+        s.applier(leader)
+            .unwrap()
+            .sessions()
+            .owner(session)
+            .is_some()
+    );
+    assert_eq!(s.counters(leader).requests_refused_revoked, 1);
 }
 
 #[test]
