@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use hovercraft_core::file_system::{Access, Files};
+use hovercraft_core::file_system::{Access, File, Files};
 use hovercraft_core::storage::{StorageError, io_error};
 use siphasher::sip::SipHasher13;
 
@@ -61,21 +61,52 @@ pub(crate) fn sync_segments(
     manifest: &Manifest,
     segments: RangeInclusive<u64>,
 ) -> Result<(), StorageError> {
+    let result = for_each_segment(files, path, segments, |file| file.sync_data())
+        .and_then(|()| files.sync_directory(path));
+
+    // The OS may have dropped acknowledged batches, and the next sync would succeed anyway.
+    let has_failed = !matches!(result, Ok(()) | Err(StorageError::OpenFiles(_)));
+    if has_failed
+        && manifest.writer() != Ok(Writer::NONE)
+        && let Err(error) = manifest.put_lost()
+    {
+        tracing::warn!(
+            %error,
+            "cannot record that a sync of the WAL has failed; reboot the machine before you start \
+             this node again, so that it treats its store as stale"
+        );
+    }
+    result
+}
+
+/// Syncs `segments` and evicts them from the page cache, which after a failed sync may hold batches
+/// that will never be written.
+pub(crate) fn evict_segments(
+    files: &Files,
+    path: &Path,
+    segments: RangeInclusive<u64>,
+) -> Result<(), StorageError> {
+    for_each_segment(files, path, segments, |file| {
+        file.sync_data()?;
+        file.bypass_cache(0..file.size()?);
+        Ok(())
+    })
+}
+
+fn for_each_segment(
+    files: &Files,
+    path: &Path,
+    segments: RangeInclusive<u64>,
+    action: impl Fn(&dyn File) -> io::Result<()>,
+) -> Result<(), StorageError> {
     for number in segments {
-        let file = match files.open(&segment_path(path, number), Access::Read) {
+        match files.open(&segment_path(path, number), Access::Read) {
             // Loading and scrubbing report that as damage.
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            file => file.map_err(io_error)?,
-        };
-        if let Err(error) = file.sync_data() {
-            // The OS may have dropped acknowledged batches, and the next sync would succeed anyway.
-            if manifest.writer()? != Writer::NONE {
-                _ = manifest.put_lost();
-            }
-            return Err(io_error(error));
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            file => file.and_then(|file| action(&*file)).map_err(io_error)?,
         }
     }
-    files.sync_directory(path)
+    Ok(())
 }
 
 /// Returns the last of the `listed` segments that the unsynced batches reach without a gap.

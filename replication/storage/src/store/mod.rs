@@ -66,7 +66,7 @@ use crate::record::{self, RECORD_HEADER_LEN, SAFETY_MARKER, SEGMENT_HEADER_LEN, 
 use crate::replay::{Replay, Replayed};
 use crate::segment::{self, Segment};
 use crate::task::Task;
-use crate::unsynced::{Writer, last_reached_segment, sync_segments};
+use crate::unsynced::{Writer, evict_segments, last_reached_segment, sync_segments};
 use crate::{DiskWal, Safety, StoreConfig, high_water, space};
 
 const FIRST_SEGMENT: u64 = 1;
@@ -631,7 +631,21 @@ impl DiskStorage {
         }
     }
 
+    /// Keeps the replay from seeing what a failed sync has left only in the page cache, in the
+    /// cases that `open_segment` doesn't cover.
+    fn evict_unwritten(&self) -> Result<(), StorageError> {
+        let last = self.manifest.number(ManifestKey::Last)?;
+        let first = match self.manifest.writer()? {
+            Writer::LOST => self.manifest.number(ManifestKey::First)?,
+            // The last process may have run with syncs.
+            Writer::NONE if self.safety() == Safety::Written => last,
+            _ => return Ok(()),
+        };
+        evict_segments(self.files(), &self.path, first..=last)
+    }
+
     fn recover(&mut self) -> Result<Stored, StorageError> {
+        self.evict_unwritten()?;
         let WalEnd {
             salt,
             offset: at,
@@ -1306,7 +1320,8 @@ impl Drop for DiskStorage {
     fn drop(&mut self) {
         // Wait for background jobs, so that the next process finds no half-written files.
         _ = self.preallocation_task.take().map(Task::join);
-        _ = self.removal_task.take().map(Task::join);
+        // If the removal's sync has failed, ours would succeed and mark the store as clean.
+        self.has_failed |= await_removal(self.removal_task.take()).is_err();
 
         if self.current.is_some()
             && !std::thread::panicking()

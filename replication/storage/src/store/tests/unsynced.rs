@@ -251,3 +251,22 @@ fn a_failed_sync_of_acknowledged_batches_counts_as_a_power_loss() {
     assert!(load(&directory).is_err());
     assert!(is_stale(&directory, Safety::Written));
 }
+
+#[test]
+fn neither_a_stop_nor_a_start_vouches_for_what_a_background_sync_has_dropped() {
+    for seed in 0..8 {
+        let directory = TestStore::with_seed(seed);
+        let (mut store, _) = load(&directory).unwrap();
+        write(&mut store, &batch(1, &[1], 4200));
+        write(&mut store, &batch(2, &[1], 2000));
+        directory.0.set_trap(Some((Trap::FailedSync, 0)));
+        write(&mut store, &compaction(1, 1));
+        drop(store);
+
+        let (store, found) = load(&directory).unwrap();
+        assert!(found.may_have_lost_writes, "seed {seed}");
+        drop(store);
+        directory.0.lose_power(Loss::Everything);
+        assert_eq!(directory.try_load(), Ok(found), "seed {seed}");
+    }
+}
