@@ -311,7 +311,8 @@ impl History {
     /// Reads the segment that an archiver continues from. If the newest one is unusable, it is set
     /// aside, so that its entries are fetched again.
     pub(crate) fn read_last_usable(&mut self) -> Result<Option<Segment>, ArchiveError> {
-        let error = match self.read_last() {
+        // A single read error may be temporary.
+        let error = match self.read_last().or_else(|_| self.read_last()) {
             Ok(segment) => return Ok(segment),
             Err(error) => error,
         };
@@ -322,6 +323,9 @@ impl History {
         let Ok(previous) = self.read_last() else {
             return Err(error);
         };
+        if previous.is_none() && matches!(error, ArchiveError::Format(_)) {
+            return Err(error);
+        }
         let path = unusable.set_aside(&self.files)?;
         tracing::error!(%error, file = %path.display(), "set aside an unusable file");
         Ok(previous)

@@ -8,10 +8,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hovercraft_core::node::cluster_of_snapshot;
+use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, UnixTime};
 use hovercraft_storage::backups::{Backup, read_label, remove_backup};
 use hovercraft_storage::directory::remove_file;
+use hovercraft_storage::snapshot_store::FileSnapshotStore;
 
 use crate::history::written_at;
 use crate::{Archive, History, Staging, Unsigned, Verifier};
@@ -20,8 +23,10 @@ use crate::{Archive, History, Staging, Unsigned, Verifier};
 enum Check {
     Checksums,
     Signatures,
-    /// Intact segments lead from the anchor to the base.
+    /// The base is damaged, and intact segments lead from the anchor to it.
     Redundant,
+    /// The files before the base could be deleted.
+    Removal,
 }
 
 /// The results of checking bases. Failures outlive a [`Pruner`], so that one bad base doesn't make
@@ -41,6 +46,7 @@ impl Findings {
 
 pub(crate) struct Pruner<'a> {
     archive: &'a Archive,
+    now: UnixTime,
     cutoff: UnixTime,
     verifier: &'a dyn Verifier,
     findings: &'a mut Findings,
@@ -59,6 +65,7 @@ impl<'a> Pruner<'a> {
         findings.0.retain(|_, has_passed| !*has_passed);
         Self {
             archive,
+            now,
             cutoff: UnixTime::EPOCH + now.since(UnixTime::EPOCH).saturating_sub(keep),
             verifier,
             findings,
@@ -86,6 +93,8 @@ impl<'a> Pruner<'a> {
                 && let Some(anchor) = self.anchor(history)
             {
                 self.remove_before(history, anchor.info.index);
+                self.findings
+                    .passes(&anchor.path, Check::Removal, || self.first_error.is_none());
             }
         }
     }
@@ -110,7 +119,9 @@ impl<'a> Pruner<'a> {
         }
 
         // An unreadable or partly copied base may yet become usable, and would need its segments.
+        // So would one whose cluster only another release can read.
         if archive.unreadable().is_empty()
+            && archive.history(ClusterId::UNKNOWN).is_none()
             && !Staging::can_resume(archive.files(), archive.directory())
             && let Some(last) = history.last_without_base(self.cutoff)
         {
@@ -128,8 +139,16 @@ impl<'a> Pruner<'a> {
 
     /// Returns the bases that were written before the cutoff, newest first.
     fn old_bases(&self, history: &'a History) -> Vec<&'a Backup> {
-        let is_old = |base: &&Backup| written_at(base).is_some_and(|time| time <= self.cutoff);
-        history.bases().iter().rev().filter(is_old).collect()
+        // A base that follows a recent one isn't old, whatever a wrong clock has put on its label.
+        let is_recent = |time| self.cutoff < time && time <= self.now;
+        let mut old: Vec<_> = history
+            .bases()
+            .iter()
+            .take_while(|base| !written_at(base).is_some_and(is_recent))
+            .filter(|base| written_at(base).is_some_and(|time| time <= self.cutoff))
+            .collect();
+        old.reverse();
+        old
     }
 
     /// Judges by names alone, because finding the anchor is expensive.
@@ -138,6 +157,7 @@ impl<'a> Pruner<'a> {
             history.has_files_before(base.info.index)
                 && !self.findings.has_failed(&base.path, Check::Checksums)
                 && !self.findings.has_failed(&base.path, Check::Signatures)
+                && !self.findings.has_failed(&base.path, Check::Removal)
         })
     }
 
@@ -147,15 +167,9 @@ impl<'a> Pruner<'a> {
             .iter()
             .find(|base| self.is_intact(base) && self.is_signed(base));
         // After a key rotation we can verify none of the old bases, but the old key file still can.
-        // Their labels may be wrong too, so they must not displace a base that hasn't expired.
-        let is_recent = |base: &&Backup| written_at(base) > Some(self.cutoff);
-        let first_recent = history.bases().iter().find(is_recent);
-        let index_max = first_recent.map_or(LogIndex::MAX, |base| base.info.index);
-        let unverified = || {
-            old.iter()
-                .find(|base| base.info.index <= index_max && self.is_intact(base))
-        };
-        signed.or_else(unverified).copied()
+        signed
+            .or_else(|| old.iter().find(|base| self.is_intact(base)))
+            .copied()
     }
 
     fn is_intact(&mut self, base: &Backup) -> bool {
@@ -179,9 +193,11 @@ impl<'a> Pruner<'a> {
     fn remove_stray(&mut self, current: &'a History, index: LogIndex, path: &Path) {
         let histories = self.archive.histories();
         let Ok(Some(label)) = read_label(self.archive.files(), path) else {
-            // Its index means nothing unless we know its cluster.
-            if histories.len() == 1 {
-                self.remove_if_redundant(current, index, path);
+            // Its age is unknown, so only a later anchor of the same cluster makes it unnecessary.
+            if let Some(history) = self.history_of_snapshot(path)
+                && self.has_old_base_after(history, index)
+            {
+                self.remove_if_redundant(history, index, path);
             }
             return;
         };
@@ -199,10 +215,23 @@ impl<'a> Pruner<'a> {
         }
     }
 
-    /// A read error may be temporary, so an unusable base stays while nothing else has its state.
+    fn history_of_snapshot(&self, path: &Path) -> Option<&'a History> {
+        let mut store = FileSnapshotStore::inspect(self.archive.files(), path).ok()?;
+        let id = store.list().first()?.id;
+        let opened = store.open(id).ok()??;
+        self.archive.history(cluster_of_snapshot(&opened.meta)?)
+    }
+
+    fn has_old_base_after(&self, history: &'a History, index: LogIndex) -> bool {
+        self.old_bases(history)
+            .iter()
+            .any(|base| base.info.index > index)
+    }
+
+    /// A read error may be temporary, so a base after the anchor stays unless a second reading finds
+    /// damage, and other files lead to its state.
     fn remove_if_redundant(&mut self, history: &'a History, index: LogIndex, path: &Path) {
-        let old = self.old_bases(history);
-        let is_superseded = old.first().is_some_and(|newest| newest.info.index > index);
+        let is_superseded = self.has_old_base_after(history, index);
         if self.findings.has_failed(path, Check::Redundant) && !is_superseded {
             return;
         }
@@ -211,12 +240,16 @@ impl<'a> Pruner<'a> {
             return;
         };
         let first = anchor.info.index;
-        let is_reached = || {
-            history
-                .verify_segments(first, index, Some(&Unsigned))
-                .is_ok()
+        let files = self.archive.files();
+        let is_redundant = || {
+            let scrubbed = Backup::open(files, path).and_then(|base| base.scrub(files));
+            matches!(scrubbed, Err(StorageError::Damaged(_)))
+                && read_label(files, path).is_ok()
+                && history
+                    .verify_segments(first, index, Some(&Unsigned))
+                    .is_ok()
         };
-        if index <= first || self.findings.passes(path, Check::Redundant, is_reached) {
+        if index <= first || self.findings.passes(path, Check::Redundant, is_redundant) {
             self.remove_base(path);
         }
     }

@@ -230,7 +230,7 @@ impl Fixture {
         Ok(directory.join(format!("{:020}-{:020}.log", header.first, header.last)))
     }
 
-    fn segment(&self, first: LogIndex, last: LogIndex) -> PathBuf {
+    pub(crate) fn segment(&self, first: LogIndex, last: LogIndex) -> PathBuf {
         self.try_segment(&self.header(first, last)).unwrap()
     }
 
@@ -604,12 +604,23 @@ fn pruning_prefers_a_signed_base_but_continues_after_the_key_is_dropped() {
 }
 
 #[test]
-fn a_forged_label_does_not_make_earlier_bases_expire() {
+fn a_base_with_a_damaged_label_stays_until_a_later_one_has_expired() {
     let fixture = Fixture::new();
-    let bases = fixture.three_bases();
+    let [_, middle, _] = fixture.three_bases();
+    fixture.damage(&middle.with_extension("label"));
+    for (cutoff, is_kept) in [(24, true), (25, false)] {
+        fixture.prune(cutoff);
+        assert_eq!(fixture.has(&middle), is_kept);
+    }
+}
+
+#[test]
+fn a_backdated_label_does_not_make_earlier_bases_expire() {
+    let fixture = Fixture::new();
+    fixture.three_bases();
     let mut newest = fixture.archive().histories()[0].bases()[2].clone();
     newest.write_label(&fixture.files(), "counter", 1).unwrap();
-    fixture.prune_with(&fixture.archive(), 1, &Rejecting(&bases[2..]));
+    fixture.prune(1);
     assert_eq!(fixture.ranges(), [(5, 35)]);
 }
 

@@ -658,7 +658,7 @@ impl Archiver {
 
         self.upkeep.mark_outdated();
         self.upkeep.request_verification();
-        let schedule = Schedule::new(operator.now(), &history, tail.last_fetched());
+        let schedule = Schedule::new(operator.now(), &history, &tail);
         self.following = Some(Following {
             tail,
             schedule,

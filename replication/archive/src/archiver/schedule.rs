@@ -34,10 +34,13 @@ struct Base {
     len: u64,
     time: UnixTime,
     known_since: Instant,
+    /// The time that earlier processes have archived after this base without replacing it.
+    inherited_span: Duration,
 }
 
 impl Schedule {
-    pub(super) fn new(now: Instant, history: &History, start: LogIndex) -> Self {
+    pub(super) fn new(now: Instant, history: &History, tail: &Tail) -> Self {
+        let start = tail.last_fetched();
         let newest = history
             .bases()
             .last()
@@ -46,6 +49,7 @@ impl Schedule {
             index: base.info.index,
             len: base.info.len,
             time: written_at(base).unwrap_or(UnixTime::EPOCH),
+            inherited_span: written_at(base).map_or(Duration::ZERO, |time| tail.time().since(time)),
             known_since: now,
         });
         let bytes_since_base = base.map_or(0, |base| history.bytes_after(base.index));
@@ -91,8 +95,12 @@ impl Schedule {
         let limit = config
             .base_interval
             .clamp(OVERDUE_AFTER_MIN, OVERDUE_AFTER_MAX);
+        // A process that dies during every base never records a failure.
+        let was_overdue = self
+            .base
+            .is_some_and(|base| base.inherited_span >= config.base_interval + limit);
         self.due_since
-            .is_some_and(|since| self.failures > 0 || now.since(since) >= limit)
+            .is_some_and(|since| was_overdue || self.failures > 0 || now.since(since) >= limit)
     }
 
     pub(super) fn is_backing_off(&self, now: Instant) -> bool {
@@ -145,6 +153,7 @@ impl Schedule {
             index: backup.info.index,
             len: backup.info.len,
             time: written.max(tail.time()),
+            inherited_span: Duration::ZERO,
             known_since: now,
         });
         self.due_since = None;
@@ -156,5 +165,29 @@ impl Schedule {
         let factor = 2u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
         self.retry_at = now + first_backoff * factor;
         self.failures = self.failures.saturating_add(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::Fixture;
+
+    #[test]
+    fn a_base_is_overdue_if_it_hangs_or_earlier_processes_have_not_finished_it() {
+        let fixture = Fixture::new();
+        fixture.base(5);
+        let config = ArchiverConfig::keeping(Duration::from_secs(10));
+        for (last, is_overdue_at_start) in [(24, false), (25, true)] {
+            fixture.segment(6, last);
+            let archive = fixture.archive();
+            let history = &archive.histories()[0];
+            let tail = Tail::new(history, last, 1, fixture.clock_at(last));
+
+            let mut schedule = Schedule::new(Instant::ZERO, history, &tail);
+            let due = schedule.mark_due(Instant::ZERO);
+            assert_eq!(schedule.is_overdue(due, &config), is_overdue_at_start);
+            assert!(schedule.is_overdue(due + config.base_interval, &config));
+        }
     }
 }

@@ -20,7 +20,7 @@ pub(super) fn check(
     let cutoff_us = (world.true_time_of_day().as_nanos() - keep.as_nanos() as u64) / 1000;
     let oldest_needed = |history: &History| {
         let bases = history.bases().iter();
-        let old = bases.filter(|base| base.written_us() <= Some(cutoff_us));
+        let old = bases.take_while(|base| base.written_us() <= Some(cutoff_us));
         old.map(|base| base.info.index).max()
     };
     let successor = current.and_then(|current| before.history(current));
