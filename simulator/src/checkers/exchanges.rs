@@ -26,9 +26,26 @@ pub struct Exchanges {
     len_max: u32,
     /// Length of the chain of datagrams that led to the current step.
     len: u32,
-    progress: Vec<u64>,
+    nodes: Vec<Watched>,
+    /// Steps in which any node has received a direct read.
+    read_arrivals: u64,
     /// Exchange lengths of the requests queued in the router, oldest first.
     waiting: VecDeque<u32>,
+}
+
+/// A node's running totals after a step.
+#[derive(Clone, Copy, Debug, Default)]
+struct Totals {
+    progress: u64,
+    reads: u64,
+    /// Read index queries and rounds.
+    queries: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Watched {
+    totals: Totals,
+    read_arrivals_at_last_query: u64,
 }
 
 impl Exchanges {
@@ -39,7 +56,8 @@ impl Exchanges {
         Self {
             len_max,
             len: 0,
-            progress: Vec::new(),
+            nodes: Vec::new(),
+            read_arrivals: 0,
             waiting: VecDeque::new(),
         }
     }
@@ -56,14 +74,33 @@ impl Exchanges {
 
     /// Ends the current exchange if the node has made progress since its last step.
     pub fn on_step(&mut self, node: &Node) {
-        let id = usize::from(node.me().node().0);
-        let current = progress(node);
-        if self.progress.len() <= id {
-            self.progress.resize(id + 1, 0);
+        let counters = node.counters();
+        let totals = Totals {
+            progress: progress(node),
+            reads: counters.direct_reads_received,
+            queries: counters.read_indexes_requested + counters.read_rounds_started,
+        };
+        self.record_totals(usize::from(node.me().node().0), totals);
+    }
+
+    fn record_totals(&mut self, id: usize, totals: Totals) {
+        if self.nodes.len() <= id {
+            self.nodes.resize(id + 1, Watched::default());
+        }
+        let node = &mut self.nodes[id];
+        let previous = std::mem::replace(&mut node.totals, totals);
+        self.read_arrivals += u64::from(totals.reads != previous.reads);
+
+        // Under a steady stream of direct reads, the reply to each query or round starts the next.
+        // That's progress only if reads have arrived meanwhile. They may have arrived at any node,
+        // because the leader's rounds also serve its followers.
+        let mut serves_new_reads = false;
+        if totals.queries != previous.queries {
+            serves_new_reads = node.read_arrivals_at_last_query < self.read_arrivals;
+            node.read_arrivals_at_last_query = self.read_arrivals;
         }
 
-        let previous = std::mem::replace(&mut self.progress[id], current);
-        if previous != current {
+        if serves_new_reads || totals.progress != previous.progress {
             self.end();
         }
     }
@@ -96,9 +133,7 @@ impl Exchanges {
 
 /// Returns a number that changes whenever a node makes progress.
 ///
-/// Abandoned fetches count because a leader may abandon a long series of forwarded requests. Read
-/// index queries and rounds count because, under a steady stream of direct reads, the reply to each
-/// one starts the next, for the reads that arrived meanwhile.
+/// Abandoned fetches count because a leader may abandon a long series of forwarded requests.
 fn progress(node: &Node) -> u64 {
     let consensus = node.consensus();
     let counters = node.counters();
@@ -107,8 +142,6 @@ fn progress(node: &Node) -> u64 {
         + node.applied()
         + counters.snapshot_chunks_received
         + counters.direct_reads_received
-        + counters.read_indexes_requested
-        + counters.read_rounds_started
         + counters.bodies_fetched
         + counters.forwarded_bodies_abandoned
 }
@@ -129,6 +162,30 @@ mod tests {
         assert!(exchanges.check_sent(Party::Gateway, "ack").is_err());
         exchanges.end();
         assert_eq!(exchanges.check_sent(Party::Gateway, "ack"), Ok(()));
+    }
+
+    #[test]
+    fn a_read_round_is_progress_only_if_a_read_has_arrived_since_the_last_one() {
+        let mut exchanges = Exchanges::new(3);
+        let round = |(reads, queries)| {
+            exchanges.record_totals(
+                2,
+                Totals {
+                    reads,
+                    ..Totals::default()
+                },
+            );
+            exchanges.on_receive(9);
+            exchanges.record_totals(
+                1,
+                Totals {
+                    queries,
+                    ..Totals::default()
+                },
+            );
+            exchanges.position()
+        };
+        assert_eq!([(1, 1), (1, 2), (2, 2), (2, 3)].map(round), [1, 10, 10, 1]);
     }
 
     #[test]
