@@ -36,6 +36,8 @@ pub struct Network {
     randomness: Randomness,
     uplinks: Vec<Link>,
     downlinks: Vec<Link>,
+    /// Overrides the configured bandwidth for the traffic to some hosts.
+    downlink_bandwidths: BTreeMap<usize, u64>,
     /// Extra one-way delay between each host and the switch.
     distances: Vec<Duration>,
     /// Latest in-order arrival time for each (sender, receiver) pair.
@@ -77,6 +79,7 @@ impl Network {
             },
             uplinks: vec![Link::default(); hosts],
             downlinks: vec![Link::default(); hosts],
+            downlink_bandwidths: BTreeMap::new(),
             distances: vec![Duration::ZERO; hosts],
             last_arrival: BTreeMap::new(),
         }
@@ -100,6 +103,11 @@ impl Network {
     /// Adds a one-way delay to all traffic to and from `host`.
     pub fn set_distance(&mut self, host: usize, one_way: Duration) {
         self.distances[host] = one_way;
+    }
+
+    /// Limits the traffic to `host` to `bandwidth` bits per second.
+    pub(crate) fn limit_downlink(&mut self, host: usize, bandwidth: u64) {
+        self.downlink_bandwidths.insert(host, bandwidth);
     }
 
     /// Queues `len` bytes on the sender's link, once for all receivers of the datagram.
@@ -138,14 +146,19 @@ impl Network {
     /// Whether bandwidth is limited, in which case every datagram that crosses must be passed to
     /// [`Network::arrive`].
     pub fn has_links(&self) -> bool {
-        self.config.bandwidth.is_some()
+        self.config.bandwidth.is_some() || !self.downlink_bandwidths.is_empty()
     }
 
     /// Queues a datagram on the receiver's link. Must be called in arrival order.
     ///
     /// Returns when it's fully received, or `None` if the queue is full.
     pub fn arrive(&mut self, now: Instant, to: usize, len: usize) -> Option<Instant> {
-        let Some(bandwidth) = self.config.bandwidth else {
+        let Some(bandwidth) = self
+            .downlink_bandwidths
+            .get(&to)
+            .copied()
+            .or(self.config.bandwidth)
+        else {
             return Some(now);
         };
         self.downlinks[to].enqueue(now, len, bandwidth, self.config.queue_max)

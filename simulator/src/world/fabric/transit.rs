@@ -108,6 +108,14 @@ impl Transit {
         }
     }
 
+    /// Limits the traffic to one party to `bandwidth` bits per second, behind a queue of
+    /// [`NetworkConfig::queue_max`] bytes.
+    pub fn limit_downlink(&mut self, party: Party, bandwidth: u64) {
+        if let Some(link) = self.link_of(party) {
+            self.network.limit_downlink(link, bandwidth);
+        }
+    }
+
     pub(super) fn block(&mut self, from: Party, to: Party) -> bool {
         self.blocked.insert((from, to))
     }

@@ -3,6 +3,8 @@
 //! See docs/internals/protocol/loss.md#lost-or-reordered-append and
 //! docs/internals/protocol/loss.md#missing-body.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -318,6 +320,220 @@ fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls(
     );
     assert_eq!(experiment.elections(), 0);
 }
+
+/// A follower that restarts behind a narrow link.
+#[derive(Clone, Copy, Debug)]
+struct NarrowCatchUp {
+    mode: Mode,
+    kilobits: u64,
+    queue_max: usize,
+    one_way: Duration,
+    missed_bytes: usize,
+    /// The missed writes take turns at these sizes.
+    lens: &'static [usize],
+    needs_snapshot: bool,
+    /// Whether a client keeps writing, at a tenth of the link's rate.
+    has_writer: bool,
+    is_lossy: bool,
+    reaches_only_leader: bool,
+}
+
+impl NarrowCatchUp {
+    /// The queue holds half a minute of traffic.
+    const DEEP_QUEUE: Self = Self {
+        mode: Mode::Hovercraft,
+        kilobits: 2000,
+        queue_max: 8 << 20,
+        one_way: Duration::ZERO,
+        missed_bytes: 1_200_000,
+        lens: &[10_000],
+        needs_snapshot: false,
+        has_writer: false,
+        is_lossy: false,
+        reaches_only_leader: false,
+    };
+
+    fn time_on_link(self, bytes: usize) -> Duration {
+        Duration::from_micros(bytes as u64 * 8000 / self.kilobits)
+    }
+
+    /// Returns the bytes that other nodes send to the follower, as a multiple of those it missed,
+    /// and the time until it has them, as a multiple of their time on the link.
+    fn run(self) -> (f64, f64) {
+        let state_len = if self.needs_snapshot {
+            self.missed_bytes
+        } else {
+            0
+        };
+        let (mut s, [leader, other, away]) = cluster(state_len, |config| {
+            config.node.mode = self.mode;
+            config.aggregators = u16::from(self.mode == Mode::HovercraftPlusPlus);
+            config.network.queue_max = self.queue_max;
+            if self.needs_snapshot {
+                config.node.limits.retention.entries_max = 20;
+            }
+        });
+
+        if self.needs_snapshot {
+            miss_a_snapshot(&mut s, leader, away, 50, self.one_way);
+        } else {
+            s.node_mut(away).kill();
+            for _ in 0..self.missed_bytes / self.lens.iter().sum::<usize>() {
+                for len in self.lens {
+                    write(&mut s, 1, *len);
+                }
+            }
+            miss(&mut s, away, 0, 0, self.one_way);
+        }
+        s.network_mut()
+            .limit_downlink(Party::Node(away), self.kilobits * 1000);
+
+        let sent = Rc::new(Cell::new(0));
+        let counter = Rc::clone(&sent);
+        s.watch("append|bodies|snapshot_chunk|fragment")
+            .to(away)
+            .which(move |flight| {
+                counter.set(counter.get() + flight.wire.len());
+                true
+            });
+        if std::env::var("TRACE").is_ok() {
+            s.watch("*").which(move |f| {
+                if f.to == Party::Node(away) || f.from == Party::Node(away) {
+                    let m = match f.message() {
+                        Some(Message::Append(a)) => format!("{}..{}", a.prev, a.last()),
+                        Some(Message::AppendAck(a)) => {
+                            format!("m{} a{} {:?}", a.matched, a.arrived, a.reject)
+                        }
+                        Some(Message::Fetch(x)) => format!(
+                            "{:?}",
+                            x.items
+                                .iter()
+                                .map(|i| (i.index, i.piece))
+                                .collect::<Vec<_>>()
+                        ),
+                        _ => String::new(),
+                    };
+                    println!(
+                        "{} {} {} {} {} {m}",
+                        f.at.as_nanos() / 100_000,
+                        f.from,
+                        f.to,
+                        f.what,
+                        f.wire.len()
+                    );
+                }
+                true
+            });
+        } // TMP
+        if self.is_lossy {
+            lose_some(&mut s, away);
+        }
+        if self.reaches_only_leader {
+            s.network_mut().block(Party::Node(away), Party::Node(other));
+        }
+
+        let goal = s.last(leader);
+        let begun = s.now();
+        let ideal = self.time_on_link(self.missed_bytes);
+        while s.last(away) < goal && s.now().since(begun) < 4 * ideal {
+            if self.has_writer {
+                s.client(0).begin((Class::Write, body(500)));
+            }
+            s.run_for(self.time_on_link(5000));
+        }
+        (
+            sent.get() as f64 / self.missed_bytes as f64,
+            s.now().since(begun).div_duration_f64(ideal),
+        )
+    }
+
+    /// Runs with bodies that are fetched, that come with their entries, and both.
+    fn assert_costs_at_most(self, bytes_max: f64, time_max: f64) {
+        let sizes: [&[usize]; 5] = [
+            &[10_000],
+            &[4000],
+            &[60_000],
+            &[1000],
+            &[3000, 3000, 14_000],
+        ];
+        for lens in sample(sizes, 2) {
+            let case = Self { lens, ..self };
+            let (bytes, time) = case.run();
+            println!("{lens:?}: {bytes:.2} times the bytes, {time:.2} times the time");
+            assert!(bytes <= bytes_max && time <= time_max, "{case:?}");
+        }
+    }
+}
+
+/// Timeouts must not fill the queue with copies of what it already holds. See
+/// docs/internals/protocol/loss.md#late-or-lost.
+#[test]
+fn a_catch_up_does_not_flood_a_narrow_link() {
+    let deep = NarrowCatchUp::DEEP_QUEUE;
+    for case in [
+        deep,
+        NarrowCatchUp {
+            kilobits: 20_000,
+            ..deep
+        },
+        NarrowCatchUp {
+            queue_max: 100_000,
+            ..deep
+        },
+        NarrowCatchUp {
+            one_way: 30 * MS,
+            ..deep
+        },
+        NarrowCatchUp {
+            mode: Mode::Raft,
+            ..deep
+        },
+        NarrowCatchUp {
+            mode: Mode::HovercraftPlusPlus,
+            ..deep
+        },
+        NarrowCatchUp {
+            reaches_only_leader: true,
+            ..deep
+        },
+    ] {
+        case.assert_costs_at_most(1.3, 1.5);
+    }
+}
+
+#[test] // TMP
+fn tmp_table() {
+    for row in std::env::var("ROWS").unwrap_or_default().split_whitespace() {
+        print!("{row:22}");
+        for l in std::env::var("LENS").unwrap().split(' ') {
+            let mut c = NarrowCatchUp::DEEP_QUEUE;
+            c.lens = l
+                .split(',')
+                .map(|x| x.parse().unwrap())
+                .collect::<Vec<usize>>()
+                .leak();
+            for o in row.split(',') {
+                let n: usize = o[1..].parse().unwrap_or(0);
+                match &o[..1] {
+                    "k" => c.kilobits = n as u64,
+                    "q" => c.queue_max = n * 1000,
+                    "d" => c.one_way = n as u32 * MS,
+                    "b" => c.missed_bytes = n * 1000,
+                    "s" => c.needs_snapshot = true,
+                    "w" => c.has_writer = true,
+                    "l" => c.is_lossy = true,
+                    "o" => c.reaches_only_leader = true,
+                    "r" => c.mode = Mode::Raft,
+                    "p" => c.mode = Mode::HovercraftPlusPlus,
+                    _ => {}
+                }
+            }
+            let (b, t) = c.run();
+            print!(" | {b:6.2} {t:4.2}");
+        }
+        println!();
+    }
+} // TMP
 
 /// A single 50 kB write must not permanently stall a follower whose link queues only 30 kB.
 #[test]
