@@ -20,7 +20,7 @@ use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::storage::{StoredRecord, io_error_at};
-use hovercraft_core::{ClusterId, Instant, LogIndex, Term, UnixTime};
+use hovercraft_core::{ClusterId, Instant, LogIndex, Revocation, Term, UnixTime};
 use hovercraft_storage::Safety;
 use hovercraft_storage::directory::create_directory;
 use hovercraft_storage::space::check_reserve;
@@ -29,9 +29,10 @@ use prost::Message as _;
 use crate::{ArchiveError, Signature, Signer, Verifier};
 
 const MAGIC: &[u8; 8] = b"hcraftlg";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 const PREFIX_LEN: usize = MAGIC.len() + 2 + 4;
 const SUFFIX: &str = ".log";
+const SET_ASIDE_SUFFIX: &str = ".unusable";
 const TEMPORARY_NAME: &str = ".part";
 
 /// Soft limit on a segment's records; the last one may overshoot it.
@@ -61,8 +62,8 @@ pub(crate) struct Header {
     pub(crate) hashes: Vec<ConfirmedHash>,
     #[prost(btree_map = "uint64, uint64", tag = "8")]
     pub(crate) skips: BTreeMap<LogIndex, u64>,
-    #[prost(fixed32, repeated, tag = "9")]
-    pub(crate) revoked: Vec<u32>,
+    #[prost(message, repeated, tag = "9")]
+    pub(crate) revoked: Vec<Revocation>,
 }
 
 impl Header {
@@ -108,6 +109,24 @@ impl SegmentFile {
         Some(file)
     }
 
+    pub(crate) fn from_set_aside_name(directory: &Path, name: &str) -> Option<Self> {
+        let original = Self::from_name(directory, name.strip_suffix(SET_ASIDE_SUFFIX)?)?;
+        Some(Self {
+            path: directory.join(name),
+            ..original
+        })
+    }
+
+    /// Renames the file so that replays ignore it, and returns its new path.
+    pub(crate) fn set_aside(&self, files: &Files) -> Result<PathBuf, ArchiveError> {
+        let mut path = self.path.clone();
+        path.as_mut_os_string().push(SET_ASIDE_SUFFIX);
+        files
+            .rename(&self.path, &path)
+            .map_err(|error| io_error_at(&self.path, error))?;
+        Ok(path)
+    }
+
     pub(crate) fn write(
         files: &Files,
         directory: &Path,
@@ -127,9 +146,11 @@ impl SegmentFile {
         if files.kind(directory).is_none() {
             create_directory(files, directory, Safety::Synced)?;
         }
-        check_reserve(files, directory, bytes.len() as u64)?;
-
         let unfinished = directory.join(TEMPORARY_NAME);
+        // What a killed archiver has left behind may be all that stands in the way of a retry.
+        check_reserve(files, directory, bytes.len() as u64)
+            .inspect_err(|_| _ = files.remove(&unfinished))?;
+
         let path = directory.join(format!("{:020}-{:020}{SUFFIX}", header.first, header.last));
         let write = || {
             let file = files.open(&unfinished, Access::Replace)?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use r2p2::reassembly::ReassemblyLimits;
+use r2p2::wire::KeyEpochs;
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,7 @@ use crate::requests::unordered::UnorderedLimits;
 use crate::service::Versions;
 use crate::storage::DiskSpace;
 
-/// Evidence that a node's data directory is missing data that the node once stored.
+/// Evidence that a node's data directory may be missing data that the node once stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StaleStore {
     /// The directory was rolled back.
@@ -35,15 +36,8 @@ pub enum StaleStore {
         /// The witness.
         by: NodeId,
     },
-}
-
-impl StaleStore {
-    /// The member that supplied the evidence.
-    pub const fn witness(self) -> NodeId {
-        match self {
-            Self::RolledBack { by, .. } | Self::Superseded { by } => by,
-        }
-    }
+    /// The store itself reports [a possible loss](crate::storage::Stored::may_have_lost_writes).
+    Unsynced,
 }
 
 /// How requests are replicated.
@@ -131,6 +125,8 @@ pub struct NodeConfig {
     pub seed: u64,
     /// Key for request identities, shared by all nodes and clients of the group.
     pub digest_key: DigestKey,
+    /// The epochs whose client keys this process accepts: all of them if it has no key file.
+    pub key_epochs: KeyEpochs,
     /// The aggregator's address. Without one, `hovercraft++` mode behaves like `hovercraft`.
     pub aggregator: Option<Address>,
     /// Whether IP multicast is unavailable. An aggregator then fans out the leader's Appends.
@@ -473,6 +469,7 @@ impl NodeConfig {
             accept_changed_replies: None,
             seed: me.raft(),
             digest_key: DigestKey::default(),
+            key_epochs: KeyEpochs::ALL,
             aggregator: None,
             unicast: false,
             timing: Timing::default(),

@@ -72,6 +72,8 @@ mutations! {
         "A rejoined node answers requests assigned to its previous incarnation";
     StaleStoreAccepted "stale-store-accepted" "docs/internals/protocol/restart.md"
         "Members accept a process that restarted from a stale store";
+    PowerLossIgnored "power-loss-ignored" "docs/internals/protocol/restart.md"
+        "A node that has lost power with durability `os` votes as if its store were complete";
     PeerHelloAckBeforeDisk "peer-hello-ack-before-disk" "docs/internals/protocol/restart.md"
         "A node accepts a peer process before persisting that process's start";
     OtherClusterHeard "other-cluster-heard" "docs/internals/protocol/clusters.md#cluster-id"
@@ -192,6 +194,10 @@ mutations! {
         "The leader does not retransmit events that a client is missing";
     TimeOfDayGoesBack "time-of-day-goes-back" "docs/internals/protocol/clusters.md#time-of-day"
         "The agreed time of day goes backwards when corrected";
+    ClockCorrectedOnlyForRequests "clock-corrected-only-for-requests" "docs/internals/protocol/clusters.md#time-of-day"
+        "The leader corrects the time of day before an ordered request, but not before a direct read";
+    CallbacksBeforeCorrection "callbacks-before-correction" "docs/internals/protocol/clusters.md#time-of-day"
+        "The timers of an entry that corrects the time of day see the uncorrected time";
     RecoveredTailAnswered "recovered-tail-answered" "docs/internals/protocol/clusters.md#timelines"
         "A node recovered on its own replies to uncommitted entries";
     EarlierLeasesForgotten "earlier-leases-forgotten" "docs/internals/protocol/clusters.md#timelines"
@@ -256,6 +262,8 @@ mutations! {
         "A client with a read-only key can write";
     RevocationIgnored "revocation-ignored" "docs/internals/protocol/keys.md"
         "Nodes serve a client whose key is revoked";
+    EpochsOfLeaderOnly "epochs-of-leader-only" "docs/internals/protocol/keys.md"
+        "Revocations cover only the key epochs that the leader accepts";
     AnyClientOperates "any-client-operates" "docs/internals/protocol/keys.md"
         "Any client can send operator commands";
 

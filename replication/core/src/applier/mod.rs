@@ -37,7 +37,7 @@ use r2p2::{Address, Handle};
 
 pub use crate::applier::digests::StateDigest;
 use crate::id::{LogIndex, NodeId};
-use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
+use crate::log::entry::{Bundling, Credential, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
@@ -55,8 +55,8 @@ use crate::table::{ByteTable, Store};
 pub use config::ApplierConfig;
 pub use direct_read::{DirectRead, ExecutedReads};
 pub use effect::{ApplierCounters, Effect};
-pub use failure::{ApplyPanic, Halt};
-use failure::{Cause, Panic};
+use failure::Panic;
+pub use failure::{ApplyPanic, Cause, Halt};
 pub use frozen::{Frozen, read_clock};
 use frozen::{Head, StoreVersion};
 use health::Health;
@@ -588,11 +588,10 @@ impl Applier {
 
     #[cold]
     fn halt_at(&mut self, operation: &Committed, panic: Panic) -> ApplyPanic {
-        let is_in_timer = panic.cause == Cause::Timer;
         self.health.record_panic(Halt {
             index: operation.index,
             position: operation.part.position,
-            is_in_timer,
+            cause: panic.cause,
         });
         ApplyPanic::new(operation, panic)
     }
@@ -608,18 +607,18 @@ impl Applier {
         if entry.kind == EntryKind::Settings {
             return self.change_settings(entry_context, body);
         }
+        if entry.kind == EntryKind::Tick {
+            return self.execute_tick(entry_context, is_replier, body, send);
+        }
 
         self.replicated
             .run_callbacks(entry_context, &mut self.counters)?;
         Ok(match entry.kind {
-            EntryKind::Request | EntryKind::Settings => {
-                unreachable!("requests and settings are handled earlier")
+            EntryKind::Request | EntryKind::Settings | EntryKind::Tick => {
+                unreachable!("requests, settings and ticks are handled earlier")
             }
             EntryKind::SessionOpen => {
                 self.open_session(entry_context, is_replier, entry, body, send)?
-            }
-            EntryKind::Tick => {
-                self.update_clock_and_sessions(entry_context, is_replier, body, send)?
             }
             EntryKind::TermStart => Effect::TermStart,
             EntryKind::Membership => {
@@ -892,7 +891,7 @@ impl Applier {
     }
 
     /// Applies a tick entry's clock correction and session updates, such as keep-alives.
-    fn update_clock_and_sessions(
+    fn execute_tick(
         &mut self,
         entry_context: EntryContext,
         is_replier: bool,
@@ -900,10 +899,17 @@ impl Applier {
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
         let tick_entry = TickEntry::parse(body).expect("the node core has parsed the tick entry");
+        if mutated!(CallbacksBeforeCorrection) {
+            self.replicated
+                .run_callbacks(entry_context, &mut self.counters)?;
+        }
+        // The first entry after an outage may both correct the clock and fire timers.
         if let Some(zero) = tick_entry.clock {
             self.replicated
                 .correct_clock(entry_context, zero, tick_entry.may_go_back);
         }
+        self.replicated
+            .run_callbacks(entry_context, &mut self.counters)?;
 
         for update in tick_entry.updates {
             let was_open = self.replicated.update_session(entry_context.index, &update);
@@ -920,6 +926,7 @@ impl Applier {
                 client: update.address,
                 rid: update.rid,
                 key: update.key,
+                credential: Credential::new(update.key_epoch, 0),
                 session,
                 ..RequestHead::NONE
             };
@@ -1052,9 +1059,17 @@ impl Applier {
             return self.count_effect(Effect::NoCachedReply);
         };
 
-        let lookup = self
-            .sessions()
-            .lookup(session.client, request.key, session.seq);
+        // The node may have accepted the request before it had the revocation in its log, and the
+        // client may since have opened a session with a key of a later epoch.
+        let lookup = if self
+            .settings()
+            .is_revoked(request.key, request.credential.epoch())
+        {
+            Lookup::NoSession
+        } else {
+            self.sessions()
+                .lookup(session.client, request.key, session.seq)
+        };
         let reply = match &lookup {
             Lookup::Executed(remembered) => {
                 Response::for_duplicate(remembered, self.last_begun(), &mut self.counters)

@@ -144,7 +144,6 @@ pub use output::{
     AdminRequest, ChangedReplies, CommandError, Counters, Destination, Output, StopReason,
 };
 pub use requests::local_reads::{LOCAL_READS_MAX, LocalRead};
-pub use roles::clocks::CLOCK_JUMP_MAX;
 pub use snapshots::{
     Meta as SnapshotMeta, SessionlessWrite, cluster_of_snapshot, for_new_group, service_of_snapshot,
 };
@@ -794,6 +793,11 @@ impl Node {
         value: u64,
     ) -> Result<(), CommandError> {
         self.decide_and_apply(now, |changes| changes.change_setting(name, value))
+    }
+
+    /// Revokes a client key in every epoch that a member accepts.
+    pub fn revoke_key(&mut self, now: Instant, key: u64) -> Result<(), CommandError> {
+        self.decide_and_apply(now, |changes| changes.revoke_key(key))
     }
 
     /// Sets the cluster's quota in bytes. `None` restores the default.

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use hovercraft_core::service::audit::Mistake;
 use hovercraft_core::service::{PartitionTokens, Timers};
 use hovercraft_core::{LogIndex, QueryContext};
-use r2p2::Instant;
 
 use super::age::Age;
 use crate::probe::{Action, Call, CallOutput, CallResult};
@@ -162,6 +161,8 @@ pub(crate) struct Record {
     pub(crate) call: Call,
     pub(crate) output: CallOutput,
     pub(super) first_replica: Replica,
+    /// Whether the context must have the current time. A read gets that only if it asks.
+    needs_current_time: bool,
 }
 
 /// The calls that the replicas of one log have executed.
@@ -172,9 +173,6 @@ pub struct Executed {
     /// Keyed by the last index that each read could see.
     pub(crate) reads: BTreeMap<LogIndex, Vec<Record>>,
     pub(crate) states: BTreeMap<CallPosition, State>,
-    /// Index and log time of the entries that panicked on purpose. They get skipped, along with
-    /// their timers and session callbacks.
-    pub(crate) skipped: BTreeMap<LogIndex, Instant>,
     /// The first state seen right after the version change, and its replica.
     migrated: Option<(Bytes, Replica)>,
     pub(crate) upgrade: Option<QueryContext>,
@@ -238,11 +236,6 @@ impl Executed {
         let index = call.context.index();
         let replica = progress.replica;
 
-        // This replica doesn't know about the skip yet, and is about to panic.
-        if self.skipped.contains_key(&index) {
-            return false;
-        }
-
         self.track_request(call, done);
         let position = match progress.last {
             Some((last, number)) if last == index => (index, number + 1),
@@ -267,6 +260,7 @@ impl Executed {
                 call: call.clone(),
                 output: done.clone(),
                 first_replica: replica,
+                needs_current_time: true,
             };
             self.calls.insert(position, record);
             self.keep_state(position, replica, state);
@@ -317,17 +311,11 @@ impl Executed {
         false
     }
 
-    /// Records a deliberate panic, and discards the entry's earlier calls because they never take
-    /// effect.
+    /// Records that a write panicked on purpose, and has to be skipped.
     pub(super) fn record_halt(&mut self, call: &Call) {
         if let Action::Write(request) = &call.action {
             self.refused.insert(request.clone());
         }
-
-        let index = call.context.index();
-        self.skipped.insert(index, call.context.now());
-        self.calls.retain(|(at, _), _| *at != index);
-        self.states.retain(|(at, _), _| *at != index);
     }
 
     pub(super) fn record_migration(
@@ -363,7 +351,13 @@ impl Executed {
         })
     }
 
-    pub(super) fn record_read(&mut self, progress: &Progress, call: Call, done: CallOutput) {
+    pub(super) fn record_read(
+        &mut self,
+        progress: &Progress,
+        call: Call,
+        done: CallOutput,
+        uses_time: bool,
+    ) {
         let index = call.context.index();
         self.track_request(&call, &done);
         if progress.has_other_log {
@@ -383,6 +377,7 @@ impl Executed {
                 call,
                 output: done,
                 first_replica: progress.replica,
+                needs_current_time: uses_time,
             }),
         }
     }
@@ -466,6 +461,18 @@ impl Executed {
         index: LogIndex,
         request: &Bytes,
     ) -> impl Iterator<Item = (&Call, &CallResult)> {
+        self.executions(index, request)
+            .map(|record| (&record.call, &record.output.result))
+    }
+
+    /// Returns the context of `request` at `index`, unless it's a read that ignored the time.
+    pub(crate) fn timed_context(&self, index: LogIndex, request: &Bytes) -> Option<QueryContext> {
+        self.executions(index, request)
+            .find(|record| record.needs_current_time)
+            .map(|record| record.call.context)
+    }
+
+    fn executions(&self, index: LogIndex, request: &Bytes) -> impl Iterator<Item = &Record> {
         let writes = self
             .calls
             .range((index, 0)..=(index, u32::MAX))
@@ -477,7 +484,6 @@ impl Executed {
                 Action::Write(other) | Action::Read(other) => other == request,
                 _ => false,
             })
-            .map(|record| (&record.call, &record.output.result))
     }
 }
 

@@ -14,6 +14,7 @@ use hovercraft_core::{
     Position, Term, UnixTime,
 };
 use prost::Message as _;
+use r2p2::wire::KeyEpochs;
 use r2p2::{Address, Instant};
 use r2p2_seal::WallTime;
 use rand::Rng;
@@ -475,6 +476,7 @@ impl Host {
         &mut self,
         now: Instant,
         startup: Startup,
+        key_epochs: KeyEpochs,
         world: &WorldConfig,
         programs: &[Program],
     ) -> StartConditions {
@@ -493,7 +495,11 @@ impl Host {
         let feedback_epoch = rng.random();
 
         let loaded = self.volume.load(&identity);
-        let has_kept_state = loaded.is_some() && !std::mem::take(&mut self.was_rolled_back);
+        let was_rolled_back = std::mem::take(&mut self.was_rolled_back);
+        let has_kept_state = !was_rolled_back
+            && loaded
+                .as_ref()
+                .is_some_and(|stored| !stored.may_have_lost_writes);
         let stored = loaded.unwrap_or_default();
         let has_data = stored != Stored::default();
 
@@ -505,6 +511,7 @@ impl Host {
             seed,
             feedback_epoch,
             cluster_seed: scramble(feedback_epoch),
+            key_epochs,
             ..self.node_config(&identity, &settings, world, program)
         };
         let checkers = if world.checks {

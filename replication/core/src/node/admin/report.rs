@@ -109,6 +109,7 @@ impl Report<'_> {
             },
             skipped: settings.skipped.keys().copied().collect(),
             revoked: settings.revoked.clone(),
+            key_epochs: self.config.key_epochs.to_bits().into(),
             quota: Some(QuotaStatus {
                 bytes: quota.bytes(),
                 used: self.intake.quota().used(),
@@ -119,6 +120,7 @@ impl Report<'_> {
             diverged_at: divergence.diverged_at(),
             missing_space: self.missing_space.clone(),
             is_repair_held: divergence.is_repair_held(),
+            is_stale: self.peers.stale_store().is_some(),
             is_compared: divergence.has_confirmed_hash(),
             disputed_at: divergence.disputed_at(),
             confirmed: divergence.confirmed(),
