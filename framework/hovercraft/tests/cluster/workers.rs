@@ -29,6 +29,7 @@ impl ParallelMachine for Ledger {
         Some(Self {
             numbers: self.numbers.clone(),
             gate: None,
+            is_fixed: self.is_fixed,
         })
     }
 }

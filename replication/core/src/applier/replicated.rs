@@ -2,7 +2,7 @@ use std::io::Read;
 
 use bytes::Bytes;
 use r2p2::wire::{Sack, Session, SessionTerms};
-use r2p2::{Address, Handle, Instant};
+use r2p2::{Handle, Instant};
 
 use super::digests::StateDigest;
 use super::failure::{Cause, Panic};

@@ -1069,6 +1069,7 @@ mod tests {
         host.start(
             Instant::ZERO,
             startup,
+            KeyEpochs::default(),
             world,
             &[Program::new(Registers::default)],
         )

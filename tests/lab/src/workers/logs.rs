@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Committed, DirectRead, Part, Work};
 use hovercraft_core::log::entry::{Bundling, Credential, Entry, EntryKind, RequestHead};
-use hovercraft_core::log::tick_entry::{Credential, SessionUpdate, TickEntry};
+use hovercraft_core::log::tick_entry::{SessionUpdate, TickEntry};
 use hovercraft_core::service::{
     BoxError, ClientHello, Needs, Parallel, ParallelService, Parts, Typed, encode, with_key,
 };

@@ -288,9 +288,12 @@ fn one_key_gets_only_its_share_of_the_salts() {
     let opening = request(Some(0), b"");
     // Each key gets half of what is left, until nothing is.
     let keys = CLIENT_SALTS_MAX.ilog2() + 1;
-    for (number, share) in
-        (0..keys).map(|taken| (taken + 5, (CLIENT_SALTS_MAX >> (taken + 1)).max(1)))
-    {
+    for (number, share) in (0..keys).map(|taken| {
+        (
+            u64::from(taken) + 5,
+            (CLIENT_SALTS_MAX >> (taken + 1)).max(1),
+        )
+    }) {
         let mut sealer = crate::sealer::Sealer::new(clients().key(name(number, ALL)), 0, u32::MAX);
         let accepted = (0..=share).filter(|_| {
             sealer.retire_salt();

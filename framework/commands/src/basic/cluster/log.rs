@@ -430,7 +430,7 @@ fn members_json(membership: &Membership) -> Value {
 #[cfg(test)]
 mod tests {
     use hovercraft_core::service::{Effects, IntoStateMachine as _, encode, with_key};
-    use hovercraft_core::{Class, Context, QueryContext, Revocation, Service, StateMachine as _};
+    use hovercraft_core::{Class, Context, QueryContext, Service, StateMachine as _};
     use serde::{Deserialize, Serialize};
 
     use super::*;
