@@ -1069,7 +1069,7 @@ mod tests {
         host.start(
             Instant::ZERO,
             startup,
-            KeyEpochs::default(),
+            KeyEpochs::ALL,
             world,
             &[Program::new(Registers::default)],
         )

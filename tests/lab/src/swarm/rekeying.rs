@@ -160,7 +160,7 @@ impl Phase<'_> {
     /// the error says what timed out.
     fn run(&mut self) -> Result<(), String> {
         self.write_once(CLIENTS)?;
-        let sessions = [0, 1].map(|client| self.world.client(client).core().());
+        let sessions = [0, 1].map(|client| self.world.client(client).core().session());
 
         let steps = [Rotation::Add, Rotation::Use, Rotation::Drop];
         let revoking_step = steps[self.rng.random_range(0..steps.len())];
@@ -210,7 +210,10 @@ impl Phase<'_> {
         seals.rename_client(1, "successor");
         self.install(Party::Client(1));
         self.write_once(OUTDATED)?;
-        self.expect_owner(self.world.client(1).core().(), client_number("successor"))
+        self.expect_owner(
+            self.world.client(1).core().session(),
+            client_number("successor"),
+        )
     }
 
     /// Asks the leader for the revocation, or notes that it's committed.
