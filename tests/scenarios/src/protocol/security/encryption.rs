@@ -114,7 +114,11 @@ fn a_revocation_covers_an_epoch_that_only_a_follower_accepts() {
 #[test]
 fn the_session_of_an_idle_client_moves_to_its_new_key() {
     let mut world = sealed();
-    let session = world.client(1).session().expect("the client has written");
+    let session = world
+        .client(1)
+        .core()
+        .session()
+        .expect("the client has written");
     rotate(&mut world, Rotation::Add);
     rotate(&mut world, Rotation::Use);
     world.cluster_mut().install_keys(Party::Client(1));
