@@ -155,8 +155,8 @@ fn a_leader_that_did_not_run_keeps_its_aggregator() {
         s.client(0).end(2);
     }
 
-    // The simulator can fire a timeout between two queued datagrams. After one miss, the leader is
-    // lenient enough.
+    // The simulator can fire a timeout before a queued datagram. Each such miss doubles the
+    // leader's timeout, so three take it from 2 ms to more than the pause.
     let missed = s.counters(leader).agg_commits_missed;
-    assert!(missed <= 1, "the aggregator was abandoned {missed} times");
+    assert!(missed <= 3, "the aggregator was abandoned {missed} times");
 }

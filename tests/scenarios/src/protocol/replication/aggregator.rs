@@ -213,8 +213,15 @@ fn doing_without_a_dead_aggregator_begins_within_three_deadlines() {
         let leader = s.elect();
         until_armed(&mut s, 0);
         for client in 0..8 {
-            s.client(client).value(Add(1, 1));
+            s.client(client).begin(Add(1, 1));
         }
+        for client in 0..8 {
+            s.client(client).end(1);
+        }
+        assert!(
+            s.counters(leader).agg_commits_received > 0,
+            "the group is idle"
+        );
 
         let began = s.now();
         s.aggregator_mut(0).kill();

@@ -263,8 +263,8 @@ fn a_direct_read_sees_the_right_time_of_day_after_an_outage() {
     assert_eq!(counters.requests_ordered, 0);
 }
 
-/// The timer is due right after the election, or later. With a slow service, the leader has to order
-/// keep-alives before it has replayed its log and knows the agreed time.
+/// The timer is due right after the election, or later. With a slow service, the leader has to
+/// order keep-alives before it has replayed its log and knows the agreed time.
 #[test]
 fn a_timer_sees_the_right_time_of_day_after_an_outage() {
     for (delay, service_delay) in [(2, 0), (500, 0), (2, 400), (500, 400)] {
@@ -276,14 +276,14 @@ fn a_timer_sees_the_right_time_of_day_after_an_outage() {
         for id in 1..=3 {
             world.host_mut(id).settings_mut().service_delay = service_delay * MS;
         }
+        let restarted_at = world.true_time_of_day() + 12 * SECOND;
         restart_all(&mut world, 12 * SECOND);
-        let elected_at = world.true_time_of_day();
 
         assert!(world.run_until(20 * SECOND, |world| !desk(world).fired.is_empty()));
         let seen = desk(&world).fired_on;
         assert!(
-            elected_at.since(seen) < 200 * MS,
-            "{seen} after {elected_at}"
+            restarted_at.since(seen) < 200 * MS,
+            "{seen} after {restarted_at}"
         );
         assert!(desk(&world).ended.is_empty(), "the session has expired");
     }
