@@ -186,7 +186,6 @@ fn the_log_and_the_client_keys_of_commit_00f63028_are_refused() {
         "--until=end",
         "--out",
         &out,
-        "--app=counter",
         "--config",
         &config,
     ]);
