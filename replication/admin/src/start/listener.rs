@@ -91,6 +91,15 @@ impl<'a> Listener<'a> {
         self.initial_identity.take()
     }
 
+    /// Asks the next peer that contacts this node for the members.
+    pub(super) fn query_next_peer(&mut self) {
+        self.should_query_peer = true;
+    }
+
+    pub(super) fn has_new_members(&self) -> bool {
+        !self.member_addresses.is_empty()
+    }
+
     pub(super) fn take_members(&mut self) -> Vec<Address> {
         std::mem::take(&mut self.member_addresses)
     }

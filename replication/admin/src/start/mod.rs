@@ -197,6 +197,9 @@ impl<'a> Start<'a> {
             "its store is stale"
         };
         self.listener().set_unusable_data(problem.to_owned());
+        // The configuration may list no other current member. The node would then find no leader,
+        // run on its stale store, hear the leader and restart, forever.
+        self.listener().query_next_peer();
 
         let wait = loop {
             match self.try_join(Some(old)).await {
@@ -211,6 +214,7 @@ impl<'a> Start<'a> {
                 {
                     self.listener().set_wait_reason(&wait);
                 }
+                Err(JoinError::Wait(WaitReason::NoNode)) if self.listener().has_new_members() => {}
                 Err(JoinError::Wait(wait)) => break wait,
             }
             _ = self.operator().sleep(JOIN_RETRY_DELAY).await;

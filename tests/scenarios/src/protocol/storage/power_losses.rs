@@ -6,7 +6,7 @@ use hovercraft_core::node::StopReason;
 use lab::Scenario;
 use r2p2::client::Outcome;
 use simulator::registers::Request::Get;
-use simulator::world::Loss;
+use simulator::world::{Launch, Loss};
 
 use crate::common::{MS, SECOND};
 
@@ -21,7 +21,7 @@ fn seeded_cluster(nodes: u16, seed: u64) -> Scenario {
         .durable()
         .with(|config| {
             config.storage.syncs = false;
-            config.spares = 1;
+            config.spares = 2;
         })
         .registers()
 }
@@ -47,7 +47,10 @@ fn rejoin(s: &mut Scenario, id: u16) {
     s.until("the stale node hears a leader", |world| {
         matches!(world.host(id).stopped(), Some(StopReason::Unsynced { .. }))
     });
-    s.node_mut(id).start();
+    s.node_mut(id).start_with(Launch {
+        knows_first_only: true,
+        ..Launch::default()
+    });
     s.until("it is admitted", |world| world.node(id).is_some());
     assert_eq!(s.node(id).unwrap().me().incarnation().0, 2);
 }
@@ -209,4 +212,20 @@ fn the_first_member_does_not_forget_that_it_is_no_longer_alone() {
     reboot(&mut s, 1);
     s.run_for(SECOND);
     assert!(is_stale(&s, 1) && s.leader().is_none());
+}
+
+#[test]
+fn a_node_rejoins_although_its_configuration_lists_no_other_member() {
+    let mut s = cluster(1);
+    s.elect();
+    for id in [2, 3] {
+        s.repeat("a node is admitted", |world| {
+            world.cluster_mut().admit(id, true)
+        });
+        s.until("it votes", |world| world.nodes().members_settled());
+    }
+    s.converge();
+    s.host_mut(1).volume_mut().write_back();
+    reboot(&mut s, 1);
+    rejoin(&mut s, 1);
 }
