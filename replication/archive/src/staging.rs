@@ -53,6 +53,8 @@ impl Staging {
             let path = destination.join(name);
             if files.kind(&path).is_some() {
                 remove_file(files, &path)?;
+                // A file system may not reuse the space until the removal is durable.
+                files.sync_directory(destination)?;
             }
         }
         Ok(())

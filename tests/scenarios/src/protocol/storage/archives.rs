@@ -169,12 +169,12 @@ fn a_backup_stops_waiting_for_its_entry_when_a_restore_replaces_the_cluster() {
     assert_eq!(c.s.term(leader), term);
     c.s.stop(&polls);
 
+    // The backup looks for another leader of its own cluster, and none of those nodes is left.
     let error = c.result_of(&mut terminal).unwrap_err();
     assert!(
         matches!(
-            error,
-            BackupError::Operator(OperatorError::OtherCluster { found, chosen, .. })
-                if (found, chosen) == (c.id(), lost)
+            &error,
+            BackupError::Operator(OperatorError::NoReply { asked }) if asked.len() == 3
         ),
         "{error:?}"
     );
