@@ -384,7 +384,8 @@ impl Group {
             .consensus()
             .leader()
             .map(|_| self.node.counters().bodies_fetched);
-        process.report_silent_addresses(now, bodies_fetched, self.is_leader());
+        let is_ready = self.ready_until.is_some_and(|until| now <= until);
+        process.report_silent_addresses(now, bodies_fetched, self.is_leader(), is_ready);
         if self.node.probe_paths(now) {
             self.flush_outputs(now, process)?;
         }

@@ -51,14 +51,19 @@ impl SilenceDetector {
     /// Warns about persistently silent addresses, checking at most once per [`CHECK_INTERVAL`].
     ///
     /// `bodies_fetched` counts the bodies that this node had to fetch from peers. It's `None`
-    /// without a leader, because nodes then use only unicast.
+    /// without a leader, because nodes then use only unicast. `is_ready` is false during a catch-up.
     pub(super) fn warn_if_silent(
         &mut self,
         now: Instant,
         sockets: &Sockets,
         bodies_fetched: Option<u64>,
         is_leader: bool,
+        is_ready: bool,
     ) {
+        if !is_ready {
+            // A node that is catching up fetches bodies even on a healthy network.
+            self.requests.skip_interval();
+        }
         if is_leader {
             // Followers only unicast to the leader, which may not receive its own multicast.
             self.messages.skip_interval();
@@ -86,8 +91,7 @@ impl SilenceDetector {
             tracing::warn!(
                 address = %address(GROUP_REQUESTS),
                 "client requests reach other nodes but not this one, which has to fetch each of \
-                 them; check firewalls and, with multicast, `interface` and the switches (IGMP \
-                 snooping)"
+                 them; see NodeDeaf in the runbook"
             );
         }
 

@@ -420,9 +420,10 @@ impl Process {
         now: Instant,
         bodies_fetched: Option<u64>,
         is_leader: bool,
+        is_ready: bool,
     ) {
         self.arrivals
-            .warn_if_silent(now, &self.sockets, bodies_fetched, is_leader);
+            .warn_if_silent(now, &self.sockets, bodies_fetched, is_leader, is_ready);
     }
 
     pub(super) fn counters(&mut self, now: Instant) -> Vec<(String, u64)> {
