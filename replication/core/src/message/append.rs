@@ -50,7 +50,8 @@ impl Append {
     /// whether followers normally get bodies from clients.
     pub(crate) fn is_catch_up(&self, is_spread: bool) -> bool {
         let Some(first) = self.entries.0.first() else {
-            return false;
+            // The leader is asking whether the earlier Appends have left the network.
+            return true;
         };
 
         let is_fully_committed = self.commit >= self.last();

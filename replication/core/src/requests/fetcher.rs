@@ -1,6 +1,9 @@
 //! Decides when to fetch missing request bodies, and from which peer.
 //!
-//! Bodies are fetched in separately requested pieces, which share one congestion window. See
+//! Bodies are fetched in separately requested pieces, which share one congestion window. A reply
+//! that is merely late may be in a link's queue, where a second copy would make all others later
+//! still. So a piece counts as lost only once a later request has been answered, and a timeout
+//! repeats a single piece, the *probe*, to get such an answer. See
 //! docs/internals/protocol/loss.md#missing-body.
 
 use std::collections::BTreeMap;
@@ -32,7 +35,7 @@ pub struct FetchLimits {
     pub timeout: Duration,
     /// Initial retry interval, which doubles with each attempt.
     pub retry_min: Duration,
-    /// Maximum retry interval for a small body, unless two round trips take longer.
+    /// Maximum retry interval, unless two round trips take longer.
     pub retry_max: Duration,
 }
 
@@ -58,9 +61,9 @@ impl Default for FetchLimits {
 /// may have failed. The leader's retransmitted Append restarts the fetch if necessary.
 const ATTEMPTS_MAX: usize = 8;
 
-/// Attempts after which a piece's backoff is put down to an outage. Fewer are normal if the nearest
-/// peer is missing the body or the round trip is long.
-const OUTAGE_ATTEMPTS: usize = 5;
+/// Minimum time before we give up on a small body. The first timeouts may be far shorter than the
+/// round trip, so attempts alone prove little.
+const ABANDON_AFTER: Duration = Duration::from_millis(200);
 
 /// Attempts after which a negative reply moves on to the next peer without delay. Beyond that,
 /// probably no peer has the body.
@@ -68,8 +71,8 @@ const IMMEDIATE_RETRIES_MAX: usize = 3;
 
 const TIMEOUT_FACTOR_MAX: usize = 16;
 
-/// How long to deprioritize a peer that was missing a body, as it's often missing the next ones
-/// too.
+/// How long to deprioritize a peer that was silent or missing a body, as it often won't deliver the
+/// next ones either.
 const DEPRIORITIZE_DURATION: Duration = Duration::from_millis(500);
 
 /// Bytes charged to the congestion window for a body known only from ForwardIds.
@@ -140,8 +143,8 @@ pub struct Fetcher {
     /// entries and peers only keep bodies for a limited time.
     waiting: BTreeMap<Priority, Digest>,
     in_flight: BTreeMap<PieceId, PieceRequest>,
-    /// Retry deadlines for `in_flight`. Retries bypass the window, or a lost reply could occupy a
-    /// slot forever.
+    /// Pieces that were overtaken, refused or chosen as a probe. They keep their place in the
+    /// window. Every other piece in `in_flight` is in the queue of a [`PeerPath`].
     retries: BTreeMap<Deadline, PieceId>,
     flow: Flow,
     paths: BTreeMap<MemberId, PeerPath>,
@@ -171,14 +174,21 @@ struct Deadline {
     ticket: u64,
 }
 
-/// Makes deadlines unique, so that they can serve as map keys.
+/// Orders attempts, and makes deadlines unique so that they can serve as map keys.
 #[derive(Debug, Default)]
 struct Tickets(u64);
 
 impl Tickets {
-    fn deadline(&mut self, at: Instant) -> Deadline {
+    fn take(&mut self) -> u64 {
         self.0 += 1;
-        Deadline { at, ticket: self.0 }
+        self.0
+    }
+
+    fn deadline(&mut self, at: Instant) -> Deadline {
+        Deadline {
+            at,
+            ticket: self.take(),
+        }
     }
 }
 
@@ -211,17 +221,18 @@ struct Holder {
 struct Attempt {
     peer: MemberId,
     sent_at: Instant,
+    ticket: u64,
 }
 
 #[derive(Debug)]
 struct PieceRequest {
-    retry_due: Deadline,
+    /// `None` while we wait for the reply to the last attempt.
+    retry_due: Option<Deadline>,
     /// Bytes charged to the congestion window.
     len: usize,
     attempts: Vec<Attempt>,
-    /// Round-trip timeout of the last peer asked. Cleared once that peer shows it's alive, by
-    /// sending a later piece or a negative reply.
-    timeout: Option<Duration>,
+    /// Whether the last attempt got a negative reply, which is no sign of congestion.
+    is_refused: bool,
 }
 
 #[derive(Debug)]
@@ -229,6 +240,41 @@ struct PeerPath {
     round_trip: RoundTrip,
     delay: PathDelay,
     deprioritized_until: Instant,
+    /// The pieces that we expect from this peer, by ticket, which is the order of its replies.
+    queue: BTreeMap<u64, PieceId>,
+    timer_started_at: Instant,
+    /// Scaled to the size of the body that was requested last.
+    timeout_min: Duration,
+    /// The newest attempt that this peer has certainly answered.
+    answered: u64,
+    /// Earlier attempts had been overtaken before the last timeout, so no reply is theirs.
+    lost_before: u64,
+    /// Earlier attempts have timed out, and the peer has been silent since.
+    overdue_before: u64,
+}
+
+impl PeerPath {
+    fn new(limits: &FetchLimits) -> Self {
+        Self {
+            round_trip: RoundTrip::new(limits.retry_min, limits.retry_min, limits.retry_max),
+            delay: PathDelay::default(),
+            deprioritized_until: Instant::ZERO,
+            queue: BTreeMap::new(),
+            timer_started_at: Instant::ZERO,
+            timeout_min: limits.retry_min,
+            answered: 0,
+            lost_before: 0,
+            overdue_before: 0,
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        self.round_trip.timeout().max(self.timeout_min)
+    }
+
+    fn probe_due(&self) -> Option<Instant> {
+        (!self.queue.is_empty()).then(|| self.timer_started_at + self.timeout())
+    }
 }
 
 impl Fetcher {
@@ -301,24 +347,50 @@ impl Fetcher {
         self.delayed.remove(&wanted.first_attempt_due);
         self.waiting.remove(&wanted.priority());
         for number in 0..wanted.next_piece {
-            if let Some(request) = self.in_flight.remove(&PieceId::new(*identity, number)) {
-                self.retries.remove(&request.retry_due);
+            if let Some(request) = self.take_request(PieceId::new(*identity, number)) {
                 self.flow.release(request.len);
             }
         }
         true
     }
 
+    /// Removes a request with its retry or its place in a queue. It still occupies the window.
+    fn take_request(&mut self, id: PieceId) -> Option<PieceRequest> {
+        let request = self.in_flight.remove(&id)?;
+        if let Some(due) = request.retry_due {
+            self.retries.remove(&due);
+        } else if let Some(last) = request.attempts.last()
+            && let Some(path) = self.paths.get_mut(&last.peer)
+        {
+            path.queue.remove(&last.ticket);
+        }
+        Some(request)
+    }
+
+    fn schedule_retry(&mut self, id: PieceId, at: Instant) {
+        if let Some(mut request) = self.take_request(id) {
+            let due = self.tickets.deadline(at);
+            request.retry_due = Some(due);
+            self.retries.insert(due, id);
+            self.in_flight.insert(id, request);
+        }
+    }
+
     /// Handles a piece from a peer, updating the congestion window and the peer's timeout.
     pub fn handle_piece(&mut self, now: Instant, from: MemberId, piece: Piece) -> Fetched {
         let identity = piece.head.identity;
         let len = piece.head.body_len as usize;
+        let id = PieceId::new(identity, piece.number);
+        if !self.in_flight.contains_key(&id) {
+            // The link is busy with replies to earlier requests, so ours may be queued behind them.
+            self.restart_timers_after(now, 0);
+        }
         let Some(wanted) = self.pending.get(&identity) else {
             return Fetched::Unwanted;
         };
 
         if piece.is_whole() {
-            self.complete_request(now, from, PieceId::new(identity, 0));
+            self.complete_request(now, from, id);
             self.remove(&identity);
             return Fetched::Whole(piece.bytes);
         }
@@ -327,7 +399,6 @@ impl Fetcher {
             Some(expected_len) => len == expected_len,
             None => len <= MESSAGE_LEN_MAX,
         };
-        let id = PieceId::new(identity, piece.number);
         if !is_len_valid || !self.complete_request(now, from, id) {
             return Fetched::Unwanted;
         }
@@ -360,15 +431,17 @@ impl Fetcher {
     ///
     /// Returns `false` if `piece` wasn't in flight.
     fn complete_request(&mut self, now: Instant, from: MemberId, piece: PieceId) -> bool {
-        let Some(request) = self.in_flight.remove(&piece) else {
+        let Some(request) = self.take_request(piece) else {
             return false;
         };
-        self.retries.remove(&request.retry_due);
 
+        // The reply doesn't say which attempt it answers, so assume the earliest possible one. A
+        // later one would make the pieces that are still queued look overtaken.
+        let lost_before = self.paths.get(&from).map_or(0, |path| path.lost_before);
         let mut attempts = request
             .attempts
             .iter()
-            .filter(|attempt| attempt.peer == from);
+            .filter(|attempt| attempt.peer == from && attempt.ticket >= lost_before);
         let (Some(&attempt), Some(source)) = (attempts.next(), self.paths.get_mut(&from)) else {
             self.flow.release(request.len);
             return true;
@@ -385,59 +458,68 @@ impl Fetcher {
         self.flow
             .on_delivered(now, attempt.sent_at, request.len, queueing);
 
-        let peer_timeout = source.round_trip.timeout();
-        self.detect_losses(now, piece, attempt);
-        self.reset_backoff(piece.identity, peer_timeout);
+        // As in RACK (RFC 8985), allow a quarter of a round trip for reordering.
+        let reordering = rtt.min(source.round_trip.smoothed().unwrap_or(source.timeout())) / 4;
+        self.retry_overtaken(attempt, now + reordering.max(self.limits.timeout));
+        self.restart_timers_after(now, attempt.ticket);
         true
     }
 
-    /// Retries the pieces that `piece` has overtaken early. Peers answer in order, so one that's
-    /// still missing a quarter of a round trip later is lost, as in RACK (RFC 8985).
-    fn detect_losses(&mut self, now: Instant, piece: PieceId, answered: Attempt) {
-        let due = now + now.since(answered.sent_at) / 4;
-        let first = PieceId::new(piece.identity, 0);
+    /// Schedules retries for the pieces that the reply to `answered` has overtaken.
+    fn retry_overtaken(&mut self, answered: Attempt, at: Instant) {
+        let mut overtaken = Vec::new();
+        for (peer, path) in &mut self.paths {
+            let end = if *peer == answered.peer {
+                path.answered = path.answered.max(answered.ticket);
+                path.overdue_before = 0;
+                answered.ticket
+            } else {
+                // Another peer may just be further away, so it must have timed out as well.
+                answered.ticket.min(path.overdue_before)
+            };
+            overtaken.extend(path.queue.range(..end).map(|(_, id)| *id));
+        }
 
-        for (id, request) in self.in_flight.range_mut(first..piece) {
-            let is_overtaken = request
-                .attempts
-                .last()
-                .is_some_and(|last| last.peer == answered.peer && last.sent_at <= answered.sent_at);
-            if !is_overtaken || due >= request.retry_due.at {
-                continue;
-            }
-
-            self.retries.remove(&request.retry_due);
-            request.retry_due = self.tickets.deadline(due);
-            // The peer is responsive, so don't back off its timeout.
-            request.timeout = None;
-            self.retries.insert(request.retry_due, *id);
-            self.flow.on_lost(now, answered.sent_at, request.len);
+        for id in overtaken {
+            self.schedule_retry(id, at);
         }
     }
 
-    /// Cuts short the backoff that a body's pieces built up during an outage.
-    fn reset_backoff(&mut self, identity: Digest, peer_timeout: Duration) {
-        let timeout_factor = self
-            .pending
-            .get(&identity)
-            .map_or(1, PendingBody::timeout_factor);
-        let backoff = self.limits.backoff(1).saturating_mul(timeout_factor);
-        let timeout = backoff.max(peer_timeout);
-
-        for (id, request) in self.in_flight.range_mut(PieceId::all_of(identity)) {
-            let count = request.attempts.len();
-            if count < OUTAGE_ATTEMPTS {
-                continue;
+    /// Restarts the timeout of each peer whose replies may have been queued behind the one for
+    /// `ticket`. All peers share our link.
+    fn restart_timers_after(&mut self, now: Instant, ticket: u64) {
+        for path in self.paths.values_mut() {
+            if path.queue.range(..ticket).next().is_none() {
+                path.timer_started_at = now;
             }
+        }
+    }
 
-            // Keep two attempts, so that a reply is still recognized as ambiguous.
-            let last_sent = request.attempts[count - 1].sent_at;
-            request.attempts.drain(..count - 2);
+    /// Schedules a probe for each peer that has timed out. The probe is the piece that it was asked
+    /// for last, because a reply to any request for that piece overtakes all the others.
+    fn schedule_probes(&mut self, now: Instant) {
+        let mut probes = Vec::new();
+        for path in self.paths.values_mut() {
+            if path.probe_due().is_some_and(|due| due <= now)
+                && let Some((&ticket, &id)) = path.queue.last_key_value()
+            {
+                let waited = path.timeout();
+                path.round_trip.on_timeout(waited);
+                path.timer_started_at = now;
+                path.overdue_before = ticket;
+                // The backoff is capped, so a dead peer could look nearer than a live one.
+                if waited >= self.limits.retry_max {
+                    path.deprioritized_until = now + DEPRIORITIZE_DURATION;
+                }
+                probes.push(id);
+            }
+        }
 
-            let due = request.retry_due.at.min(last_sent + timeout);
-            self.retries.remove(&request.retry_due);
-            request.retry_due = self.tickets.deadline(due);
-            self.retries.insert(request.retry_due, *id);
+        for id in probes {
+            self.schedule_retry(id, now);
+            for path in self.paths.values_mut() {
+                path.lost_before = path.answered;
+            }
         }
     }
 
@@ -458,32 +540,28 @@ impl Fetcher {
             source.deprioritized_until = now + DEPRIORITIZE_DURATION;
         }
 
-        let is_large = wanted.timeout_factor() > 1;
+        let mut refused = Vec::new();
         for (id, request) in self.in_flight.range_mut(PieceId::all_of(*identity)) {
-            let was_asked_last = request
-                .attempts
-                .last()
-                .is_some_and(|last| last.peer == from);
-            if !was_asked_last {
-                continue;
+            if let Some(&last) = request.attempts.last()
+                && last.peer == from
+                && !request.is_refused
+            {
+                request.is_refused = true;
+                refused.push((*id, last, request.attempts.len()));
             }
-            // Without a timeout, the peer has already responded to this attempt.
-            if request.timeout.take().is_none() {
-                continue;
-            }
+        }
 
-            let due = match request.attempts.len() {
+        // Peers report missing bodies ahead of the pieces in the same message, so wait for those.
+        let attempts = refused.iter().map(|(_, last, _)| *last);
+        if let Some(earliest) = attempts.min_by_key(|attempt| attempt.ticket) {
+            self.retry_overtaken(earliest, now + self.limits.retry_min);
+        }
+        for (id, _, attempts) in refused {
+            let due = match attempts {
                 1..=IMMEDIATE_RETRIES_MAX => now,
-                // No large reply is in flight, so the backoff for a small body is enough.
-                attempts if is_large => request
-                    .retry_due
-                    .at
-                    .min(now + self.limits.backoff(attempts - 1)),
-                _ => continue,
+                _ => now + self.limits.backoff(attempts - 1),
             };
-            self.retries.remove(&request.retry_due);
-            request.retry_due = self.tickets.deadline(due);
-            self.retries.insert(request.retry_due, *id);
+            self.schedule_retry(id, due);
         }
         false
     }
@@ -503,11 +581,20 @@ impl Fetcher {
         self.waiting.clear();
         self.in_flight.clear();
         self.retries.clear();
+        for path in self.paths.values_mut() {
+            path.queue.clear();
+        }
     }
 
     /// When to call [`Fetcher::poll_fetches`] next.
     pub fn next_due(&self) -> Option<Instant> {
+        if self.pending.is_empty() {
+            return None;
+        }
+
         let retry = self.retries.first_key_value().map(|(due, _)| due.at);
+        let probes = self.paths.values().filter_map(PeerPath::probe_due);
+        let retry = probes.chain(retry).min();
         let delayed = self.delayed.first_key_value().map(|(due, _)| due.at);
         let waiting = self
             .waiting
@@ -515,7 +602,7 @@ impl Fetcher {
             .and_then(|(_, identity)| self.pending.get(identity))
             .map(|wanted| wanted.first_attempt_due.at);
 
-        // First attempts need space in the window, but retries don't.
+        // First attempts need space in the window, but retries already have theirs.
         let first_attempt = delayed.into_iter().chain(waiting).min();
         match first_attempt {
             Some(due) if self.can_request() => Some(retry.map_or(due, |retry| retry.min(due))),
@@ -533,6 +620,9 @@ impl Fetcher {
         if self.pending.is_empty() {
             return Vec::new();
         }
+
+        self.forget_former_peers(now, peers);
+        self.schedule_probes(now);
 
         // Send all first attempts to the same peer, so they share one Fetch and one reply.
         let preferred = self.pick_nearby_peer(now, peers);
@@ -563,6 +653,20 @@ impl Fetcher {
         fetches
     }
 
+    fn forget_former_peers(&mut self, now: Instant, peers: &[MemberId]) {
+        let mut orphans = Vec::new();
+        self.paths.retain(|member, path| {
+            let is_peer = peers.contains(member);
+            if !is_peer {
+                orphans.extend(path.queue.values().copied());
+            }
+            is_peer
+        });
+        for id in orphans {
+            self.schedule_retry(id, now);
+        }
+    }
+
     /// Abandons the whole body and returns `None` if the piece has run out of attempts.
     fn start_attempt(
         &mut self,
@@ -576,10 +680,9 @@ impl Fetcher {
         let last = request.attempts.last().copied();
 
         if let Some(last) = last
-            && let Some(timeout) = request.timeout
-            && let Some(source) = self.paths.get_mut(&last.peer)
+            && !request.is_refused
+            && let Some(source) = self.paths.get(&last.peer)
         {
-            source.round_trip.on_timeout(timeout);
             // Before the first reply, the timeout may be shorter than the round trip. Treating that
             // as a loss would end slow start.
             let base_rtt = source.delay.base();
@@ -588,7 +691,9 @@ impl Fetcher {
             }
         }
 
-        if request.attempts.len() >= wanted.attempts_max(peers.len()) {
+        if request.attempts.len() >= wanted.attempts_max(peers.len())
+            && now.since(request.attempts[0].sent_at) >= ABANDON_AFTER * wanted.timeout_factor()
+        {
             self.remove(&id.identity);
             return None;
         }
@@ -606,18 +711,24 @@ impl Fetcher {
             _ => next_peer(peers, preferred, last.map(|last| last.peer)),
         };
 
-        let timeout = match self.paths.get(&peer) {
-            Some(source) => source.round_trip.timeout(),
-            None => self.limits.retry_min,
-        };
-        let backoff = self.limits.backoff(request.attempts.len());
-        let interval = backoff.saturating_mul(wanted.timeout_factor()).max(timeout);
-        let jitter = interval.mul_f64(self.rng.random_range(0.0..0.5));
+        let ticket = self.tickets.take();
+        request.attempts.push(Attempt {
+            peer,
+            sent_at: now,
+            ticket,
+        });
+        request.retry_due = None;
+        request.is_refused = false;
 
-        request.attempts.push(Attempt { peer, sent_at: now });
-        request.timeout = Some(timeout);
-        request.retry_due = self.tickets.deadline(now + interval + jitter);
-        self.retries.insert(request.retry_due, id);
+        let path = self
+            .paths
+            .entry(peer)
+            .or_insert_with(|| PeerPath::new(&self.limits));
+        if path.queue.is_empty() {
+            path.timer_started_at = now;
+        }
+        path.timeout_min = self.limits.retry_min * wanted.timeout_factor();
+        path.queue.insert(ticket, id);
 
         let item = FetchItem {
             index: wanted.index,
@@ -628,20 +739,9 @@ impl Fetcher {
     }
 
     /// Returns the position in `peers` of a random nearby peer, avoiding any that were recently
-    /// missing a body.
+    /// missing a body or silent.
     fn pick_nearby_peer(&mut self, now: Instant, peers: &[MemberId]) -> usize {
-        let FetchLimits {
-            retry_min,
-            retry_max,
-            ..
-        } = self.limits;
-        self.paths.retain(|member, _| peers.contains(member));
-
-        let new_source = || PeerPath {
-            round_trip: RoundTrip::new(retry_min, retry_min, retry_max),
-            delay: PathDelay::default(),
-            deprioritized_until: Instant::ZERO,
-        };
+        let new_source = || PeerPath::new(&self.limits);
         let rank = |peer: &MemberId| {
             let source = self.paths.entry(*peer).or_insert_with(new_source);
             (
@@ -675,12 +775,23 @@ impl Fetcher {
 
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_sound = |(id, request): (&PieceId, &PieceRequest)| {
-            self.pending.contains_key(&id.identity)
-                && self.retries.get(&request.retry_due) == Some(id)
+            let timed = match request.retry_due {
+                Some(due) => self.retries.get(&due),
+                None => request
+                    .attempts
+                    .last()
+                    .and_then(|last| self.paths.get(&last.peer)?.queue.get(&last.ticket)),
+            };
+            self.pending.contains_key(&id.identity) && timed == Some(id)
         };
         invariant!(
             self.in_flight.iter().all(is_sound),
             "a piece in flight is not missing, or has no timeout"
+        );
+        let queued: usize = self.paths.values().map(|path| path.queue.len()).sum();
+        invariant!(
+            queued + self.retries.len() == self.in_flight.len(),
+            "a piece that is not in flight has a timeout"
         );
         Ok(())
     }
@@ -713,10 +824,10 @@ impl Fetcher {
         }
 
         let request = PieceRequest {
-            retry_due: Deadline { at: now, ticket: 0 },
+            retry_due: None,
             len: HEAD_LEN + len,
             attempts: Vec::new(),
-            timeout: None,
+            is_refused: false,
         };
         self.flow.on_sent(now, request.len);
         self.in_flight.insert(id, request);
@@ -891,7 +1002,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_piece_after_an_outage_ends_the_backoff_of_the_others() {
+    fn timeouts_repeat_one_piece_and_its_arrival_repeats_the_others() {
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
         let peer = &peers()[..1];
         let body = Bytes::from(vec![0; 16 * PIECE_LEN]);
@@ -902,25 +1013,22 @@ mod tests {
         };
         fetcher.schedule(Instant::ZERO, Missing::from_entry(&head, 1));
 
-        let mut asked = Instant::ZERO;
-        while fetcher.in_flight.is_empty()
-            || fetcher
-                .in_flight
-                .values()
-                .any(|request| request.attempts.len() < 6)
-        {
-            asked = fetcher.next_due().unwrap();
-            fetcher.poll_fetches(asked, peer);
-        }
-
-        fetcher.handle_piece(
-            asked + Duration::from_millis(1),
-            peer[0],
-            Piece::from_body(head, &body, 0),
+        let poll = |fetcher: &mut Fetcher| {
+            let now = fetcher.next_due().unwrap();
+            let fetches = fetcher.poll_fetches(now, peer);
+            let pieces: Vec<u32> = fetches[0].1.items.iter().map(|item| item.piece).collect();
+            (now, pieces)
+        };
+        assert_eq!(poll(&mut fetcher).1, Vec::from_iter(0..16));
+        let probes = [(); 6].map(|()| poll(&mut fetcher));
+        assert!(
+            probes.iter().all(|(_, pieces)| pieces == &[15]),
+            "{probes:?}"
         );
-        let is_soon =
-            |request: &PieceRequest| request.retry_due.at < asked + Duration::from_millis(150);
-        assert!(fetcher.in_flight() > 0 && fetcher.in_flight.values().all(is_soon));
+
+        fetcher.handle_piece(probes[5].0, peer[0], Piece::from_body(head, &body, 15));
+        assert_eq!(poll(&mut fetcher).1, Vec::from_iter(0..15));
+        assert_eq!(fetcher.check(), Ok(()));
     }
 
     #[test]
@@ -1040,7 +1148,10 @@ mod tests {
                 .iter()
                 .filter(|item| item.identity == Digest(id))
                 .count();
-            assert_eq!(rounds, ATTEMPTS_MAX);
+            assert!(
+                (ATTEMPTS_MAX..2 * ATTEMPTS_MAX).contains(&rounds),
+                "{rounds}"
+            );
         }
     }
 

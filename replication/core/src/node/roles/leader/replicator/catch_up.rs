@@ -4,7 +4,11 @@
 //! An Append counts as *in flight* until the follower reports that this Append, or a later one, has
 //! arrived. The follower reports an arrival without waiting for its disk or for missing earlier
 //! entries, so the reports measure only the network path. Missing entries are reported and
-//! retransmitted separately. See docs/internals/protocol/loss.md#lost-or-reordered-append.
+//! retransmitted separately.
+//!
+//! A timeout declares nothing lost, because the Appends may be in a link's queue. The leader sends
+//! an empty Append after them instead, whose arrival report takes them all out of the window. See
+//! docs/internals/protocol/loss.md#lost-or-reordered-append.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,8 +23,7 @@ use crate::message::Append;
 /// Minimum loss timeout. A large body can occupy a slow link for several milliseconds.
 const LOSS_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 
-/// Loss timeout before the first round-trip sample. A spurious timeout would suspend the doubling
-/// of the window for a second.
+/// Loss timeout before the first round-trip sample.
 const INITIAL_LOSS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Consecutive acknowledgements that must overtake the Appends in flight before those count as
@@ -41,6 +44,7 @@ pub(super) struct CatchUp {
     last_arrival_sent_at: Instant,
     /// Round-trip time of that Append.
     round_trip: Option<Duration>,
+    timed_out_at: Instant,
     /// When each gap was last repaired, keyed by the gap's last index.
     repairs: BTreeMap<LogIndex, Instant>,
     last_acked_repair_sent_at: Instant,
@@ -80,6 +84,7 @@ impl CatchUp {
             highest_sent: 0,
             last_arrival_sent_at: Instant::ZERO,
             round_trip: None,
+            timed_out_at: Instant::ZERO,
             repairs: BTreeMap::new(),
             last_acked_repair_sent_at: Instant::ZERO,
             restarted_at: None,
@@ -98,7 +103,7 @@ impl CatchUp {
             .min(buffer_len.saturating_sub(self.unacknowledged_len))
     }
 
-    /// Time without an arrival report after which the Appends in flight count as lost.
+    /// Time without an arrival report after which the leader asks for one.
     pub(super) fn timeout(&self) -> Duration {
         self.round_trip.map_or(INITIAL_LOSS_TIMEOUT, |round_trip| {
             LOSS_TIMEOUT_MIN.max(round_trip * 2)
@@ -107,6 +112,10 @@ impl CatchUp {
 
     pub(super) fn has_unacknowledged(&self) -> bool {
         !self.unacknowledged.is_empty()
+    }
+
+    pub(super) fn last_unacknowledged(&self) -> Option<LogIndex> {
+        self.unacknowledged.back().map(|sent| sent.last)
     }
 
     pub(super) fn round_trip(&self) -> Duration {
@@ -187,9 +196,10 @@ impl CatchUp {
                 .on_delivered(now, sent.sent_at, sent.len, queueing);
             self.last_arrival_sent_at = sent.sent_at;
 
-            // The report may be for an earlier copy, which would make the path look too short.
-            let mut round_trip = now.since(sent.sent_at);
-            if sent.is_retransmitted
+            // The report may be for an earlier copy, which would make the path look too short. After
+            // a timeout it may also be for a later Append, and an outage is no round trip.
+            let mut round_trip = now.since(sent.sent_at.max(self.timed_out_at));
+            if (sent.is_retransmitted || sent.sent_at < self.timed_out_at)
                 && let Some(previous) = self.round_trip
             {
                 round_trip = round_trip.max(previous);
@@ -281,15 +291,10 @@ impl CatchUp {
             .on_lost(now, self.last_arrival_sent_at, append.encoded_len());
     }
 
-    /// Declares all Appends in flight lost, and returns the index just before them.
+    /// Records a timeout, and returns the last index in flight.
     pub(super) fn handle_timeout(&mut self, now: Instant) -> Option<LogIndex> {
-        let prev = self.in_flight_after()?;
-
-        for sent in &self.in_flight {
-            self.flow.on_lost(now, sent.sent_at, sent.len);
-        }
-        self.rewind_to(prev);
-        Some(prev)
+        self.timed_out_at = now;
+        self.in_flight.back().map(|sent| sent.last)
     }
 
     /// Forgets the Appends in flight and any unacknowledged ones after `index`, before resending
@@ -364,18 +369,18 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_loses_only_the_appends_in_flight() {
+    fn a_timeout_frees_no_space_in_the_window_and_is_no_round_trip() {
         let (mut catch_up, len) = sending();
         let before = catch_up.window_bytes();
         catch_up.record_ack(at(1), 10, 10);
-        assert_eq!(
-            [
-                catch_up.handle_timeout(at(9)),
-                catch_up.handle_timeout(at(9))
-            ],
-            [Some(10), None]
-        );
+        assert_eq!(catch_up.handle_timeout(at(900)), Some(30));
         assert_eq!(catch_up.available_bytes(usize::MAX), before - 2 * len);
+
+        catch_up.record_ack(at(902), 10, 30);
+        assert_eq!(
+            (catch_up.in_flight_after(), catch_up.round_trip()),
+            (None, Duration::from_millis(2))
+        );
     }
 
     #[test]

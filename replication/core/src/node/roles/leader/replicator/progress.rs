@@ -27,6 +27,10 @@ const ALWAYS_INLINE_BODY_MAX: usize = 128;
 /// A byte limit that allows exactly one Append, because the limit is only checked between Appends.
 const SINGLE_APPEND: usize = 1;
 
+/// Silence after which a catch-up starts over. Heartbeats queue behind entries and fetched bodies,
+/// and the initial window alone takes a second at 500 kbit/s.
+const CATCH_UP_SILENCE_MAX: Duration = Duration::from_secs(2);
+
 #[derive(Debug)]
 pub(crate) struct Progress {
     member: MemberId,
@@ -118,6 +122,15 @@ impl Progress {
         self.in_step && self.was_heard_within(now, timeout)
     }
 
+    /// Silence after which everything that the follower hasn't acknowledged counts as lost.
+    fn silence_max(&self, config: &NodeConfig) -> Duration {
+        if self.catch_up.has_unacknowledged() {
+            CATCH_UP_SILENCE_MAX
+        } else {
+            config.timing.fresh
+        }
+    }
+
     fn is_fetching_bodies(&self) -> bool {
         self.highest_to_fetch > self.matched
     }
@@ -160,17 +173,7 @@ impl Progress {
         ack: &AppendAck,
         config: &NodeConfig,
     ) {
-        let fresh = config.timing.fresh;
-
-        // On a slow link, one large Append delays heartbeats and hence their replies.
-        let is_receiving = !self.in_step && self.catch_up.in_flight_after().is_some();
-        let silence_max = if is_receiving {
-            fresh.max(self.catch_up.timeout())
-        } else {
-            fresh
-        };
-
-        let was_silent = now.since(self.heard.unwrap_or(elected_at)) > silence_max;
+        let was_silent = now.since(self.heard.unwrap_or(elected_at)) > self.silence_max(config);
         let had_exited = self.present_since > now;
         if was_silent || had_exited {
             self.present_since = now;
@@ -313,7 +316,14 @@ impl Progress {
 
         let is_silent = !self.was_heard_within(now, config.timing.fresh);
         if is_silent || last - self.matched > config.limits.in_step_entries_max {
-            self.fall_out_of_step();
+            match self.catch_up.last_unacknowledged() {
+                // The end of the last catch-up may still be on its way, so continue after it.
+                Some(sent) => {
+                    self.in_step = false;
+                    self.sent = sent;
+                }
+                None => self.fall_out_of_step(),
+            }
         }
     }
 
@@ -321,7 +331,7 @@ impl Progress {
         self.timer.expire(now);
     }
 
-    /// Returns the entries to retransmit, if the timer has expired.
+    /// Handles the timer if it has expired, and returns any entries to retransmit.
     pub(super) fn take_overdue(
         &mut self,
         config: &NodeConfig,
@@ -335,7 +345,7 @@ impl Progress {
         // Timeouts retransmit only from memory. Older entries are left to catch-up.
         let log = cx.raft.log();
         let needs_wal = self.in_step && log.is_only_in_wal(self.matched + 1);
-        let is_silent = !self.was_heard_within(now, config.timing.fresh);
+        let is_silent = !self.was_heard_within(now, self.silence_max(config));
         if is_silent || self.matched + 1 < log.oldest() || needs_wal {
             // Catch-up resumes once a silent follower is heard again.
             self.fall_out_of_step();
@@ -343,34 +353,39 @@ impl Progress {
         }
 
         cx.counters().appends_retransmitted += 1;
-        let bytes_max = self.handle_timeout(now);
+        self.timer.back_off(now, self.retransmit_timeout());
+        if self.catch_up.has_unacknowledged() {
+            self.ask_for_arrival_report(config, cx);
+            return None;
+        }
+
         let end = self
             .sent
             .min(self.matched + config.limits.catch_up_entries_max);
         Some(EntryRange {
             range: self.matched + 1..=end,
-            bytes_max,
+            bytes_max: flow::INITIAL_WINDOW,
         })
     }
 
-    /// Returns how many bytes to retransmit.
-    fn handle_timeout(&mut self, now: Instant) -> usize {
-        self.timer.back_off(now);
-        let is_catching_up = !self.in_step && self.catch_up.has_unacknowledged();
-
-        // The catch-up window resends the Appends in flight.
-        if let Some(prev) = self.catch_up.handle_timeout(now)
-            && !self.in_step
-        {
-            self.sent = prev.max(self.matched);
+    /// Sends an empty Append after those of a catch-up that has timed out. It makes the follower
+    /// report any gaps, and fetch again the bodies that it has abandoned.
+    fn ask_for_arrival_report(&mut self, config: &NodeConfig, cx: &mut Context<'_>) {
+        // A follower with a full log reports no arrivals, but may accept the very next entries.
+        let is_next_in_flight = self
+            .catch_up
+            .in_flight_after()
+            .is_some_and(|prev| prev <= self.matched);
+        if is_next_in_flight && self.was_heard_within(cx.now, config.timing.fresh) {
+            let next = EntryRange {
+                range: self.matched + 1..=self.sent,
+                bytes_max: SINGLE_APPEND,
+            };
+            self.retransmit(next, config, cx);
         }
 
-        // Resending one Append that did arrive makes the follower request its missing bodies again.
-        if is_catching_up {
-            SINGLE_APPEND
-        } else {
-            flow::INITIAL_WINDOW
-        }
+        let last = self.catch_up.handle_timeout(cx.now).unwrap_or(self.sent);
+        self.send(empty_append_after(last, cx.raft), cx);
     }
 
     /// Switches the follower to catch-up, starting from its last acknowledged entry because later

@@ -83,7 +83,7 @@ fn answer(
 
 #[test]
 fn a_silence_that_the_appends_in_flight_explain_repeats_nothing() {
-    for (millis, is_retransmitted) in [(250, false), (251, true)] {
+    for (millis, is_retransmitted) in [(2000, false), (2001, true)] {
         let (mut parts, mut leader, sent) = catching_up(100);
         let again = answer(&mut parts, &mut leader, at(millis), AppendAck::default());
         assert_eq!(again, if is_retransmitted { sent } else { Vec::new() });
@@ -106,8 +106,8 @@ fn a_gap_among_uncommitted_entries_in_flight_is_repaired_immediately() {
 }
 
 #[test]
-fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
-    let (mut parts, mut leader, sent) = catching_up(100);
+fn a_timeout_repeats_no_entry_if_all_have_arrived_and_wait_for_the_disk() {
+    let (mut parts, mut leader, _) = catching_up(100);
     let ack = AppendAck {
         arrived: 101,
         ..AppendAck::default()
@@ -116,7 +116,7 @@ fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
 
     let due = leader.followers().next_retransmission().unwrap();
     leader.retransmit_unacknowledged(context!(parts, due));
-    assert_eq!(appends(parts.sent()), sent[..1]);
+    assert_eq!(appends(parts.sent()), [(To::Member(3), 101, 101)]);
 }
 
 #[test]

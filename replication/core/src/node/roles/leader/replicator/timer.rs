@@ -67,10 +67,10 @@ impl RetransmitTimer {
         }
     }
 
-    pub(super) fn back_off(&mut self, now: Instant) {
+    pub(super) fn back_off(&mut self, now: Instant, wait_min: Duration) {
         self.record_retransmission();
         let wait = self.round_trip.on_timeout(self.timeout);
-        self.start(now, wait);
+        self.start(now, wait.max(wait_min));
     }
 
     /// Keeps the current sample out of the round-trip estimate (Karn's algorithm).
