@@ -189,6 +189,8 @@ fn outbox_streams_take_over_from_each_other_through_a_leader_stop() {
     assert_eq!(next(&mut second), unacknowledged);
     let last = next(&mut second);
     assert_eq!(numbers(&last), Vec::from_iter(513..=600));
+    // This acknowledgement covers two pages, so it has to be repeated.
+    assert_eq!(call(Request::Ack(last.cursor)), Reply::Backlog(88));
     assert_eq!(call(Request::Ack(last.cursor)), Reply::Backlog(0));
 
     // The first worker finds its events trimmed, and waits for the next one in a task.
