@@ -133,7 +133,7 @@ struct ClockFields {
 
 impl RecordedContext {
     /// Upper bound on the encoded length, in bytes.
-    pub const LEN_MAX: usize = 160;
+    pub const LEN_MAX: usize = 164;
 }
 
 impl QueryContext {
