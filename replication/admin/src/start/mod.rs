@@ -214,7 +214,7 @@ impl<'a> Start<'a> {
                 {
                     self.listener().set_wait_reason(&wait);
                 }
-                Err(JoinError::Wait(WaitReason::NoNode)) if self.listener().has_new_members() => {}
+                Err(JoinError::Wait(_)) if self.listener().has_new_members() => {}
                 Err(JoinError::Wait(wait)) => break wait,
             }
             _ = self.operator().sleep(JOIN_RETRY_DELAY).await;
