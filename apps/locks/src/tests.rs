@@ -369,7 +369,8 @@ proptest! {
             prop_assert!(group.locks().is_consistent());
             prop_assert_eq!(group.harness.next_timer().is_none(), group.locks().claims.is_empty());
         }
-        for _ in 0..5 {
+        // A lock can have an expired holder and five waiting clients.
+        for _ in 0..6 {
             group.sleep(LEASE);
         }
         prop_assert_eq!(group.locks(), &Locks::default());
