@@ -323,7 +323,7 @@ fn an_operation_is_not_skipped_if_a_follower_got_further_into_its_bundle() {
         is_fixed: !has_started.swap(true, Ordering::Relaxed),
         ..Ledger::default()
     };
-    let cluster = Cluster::with_service(
+    let mut cluster = Cluster::with_service(
         3,
         |config| {
             config.fan_out = FanOut::Unicast;
@@ -354,6 +354,14 @@ fn an_operation_is_not_skipped_if_a_follower_got_further_into_its_bundle() {
         refused.contains("n1 has executed the operation"),
         "{refused}"
     );
+
+    // Silence is no proof that it hasn't.
+    cluster.nodes[0] = None;
+    let refused = operator
+        .skip(index, Duration::from_secs(3))
+        .unwrap_err()
+        .to_string();
+    assert!(refused.contains("n1 may have executed it"), "{refused}");
     assert!(cluster.status(1).skipped.is_empty());
 }
 

@@ -99,7 +99,7 @@ pub enum OperatorError {
          retrying"
     )]
     OtherIncarnation(NodeId),
-    /// A skip was refused because a member halted later in the bundle than the leader.
+    /// A skip was refused because a member got further than the leader.
     #[error(
         "nothing was skipped: n{node} has executed the operation of entry {index} on which the \
          leader panicked, so its client may have a reply. Restart the other nodes one at a time \

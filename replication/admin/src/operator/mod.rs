@@ -811,8 +811,9 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// As for [`Operator::members_by_leader`] and [`Operator::command_until`], plus
-    /// [`OperatorError::Unready`] if the leader is still replaying its log after an earlier skip,
-    /// and [`OperatorError::PartlyExecuted`] if another member has executed the operation.
+    /// [`OperatorError::Unready`] if the leader is still replaying its log after an earlier skip or
+    /// another member may have executed the operation, and [`OperatorError::PartlyExecuted`] if one
+    /// has.
     pub async fn skip(&mut self, index: LogIndex, timeout: Duration) -> Result<(), OperatorError> {
         let deadline = self.now() + timeout;
         let halted_position = |status: &StatusReport| {
@@ -840,21 +841,14 @@ impl Operator<dyn Transport + '_> {
 
             match halted_position(&status) {
                 Some(position) => {
-                    // The leader only knows which whole entries its followers have executed. One
-                    // that got further into a bundle may have answered the operation.
-                    let members = self
-                        .statuses(&request_addresses(&report), SETTLE_TIME)
-                        .await?;
-                    let is_further = |member: &&StatusReport| {
-                        member.cluster == status.cluster && halted_position(member) > Some(position)
-                    };
-                    if let Some(member) = members.iter().find(is_further) {
-                        return Err(OperatorError::PartlyExecuted {
-                            node: member.node,
-                            index,
-                        });
+                    let reasons = self.doubts_about_skip(index, &report, &status).await?;
+                    if reasons.is_empty() {
+                        break position;
                     }
-                    break position;
+                    if self.now() >= deadline {
+                        return Err(OperatorError::Unready { timeout, reasons });
+                    }
+                    self.pause().await?;
                 }
                 None if !status.skipped.contains(&index) => break 0,
                 None if status.applied >= index => return Ok(()),
@@ -877,6 +871,52 @@ impl Operator<dyn Transport + '_> {
         });
         self.command_until_status(&command, deadline.since(self.now()), is_done)
             .await
+    }
+
+    /// Describes the members that may have executed the operation on which `leader` has halted, and
+    /// fails if one certainly has.
+    ///
+    /// The leader only knows which whole entries its followers have executed, but one that got
+    /// further into a bundle may have answered the operation.
+    async fn doubts_about_skip(
+        &mut self,
+        index: LogIndex,
+        report: &MembersReport,
+        leader: &StatusReport,
+    ) -> Result<Vec<String>, OperatorError> {
+        let statuses = self
+            .statuses(&request_addresses(report), SETTLE_TIME)
+            .await?;
+        let overview = Overview::new(report.clone(), statuses);
+
+        let mut doubts = Vec::new();
+        for node in report.membership.members.keys().map(|id| id.node()) {
+            let Some(member) = overview.status(node) else {
+                doubts.push(format!(
+                    "{node} may have executed it, and does not answer; start or remove {node}"
+                ));
+                continue;
+            };
+
+            let is_further = member.applied >= index
+                || (member.halted == Some(index)
+                    && member.halted_position > leader.halted_position);
+            // After an earlier skip, a member may just be replaying faster than the leader.
+            if is_further && !member.skipped.contains(&index) {
+                return Err(OperatorError::PartlyExecuted {
+                    node: member.node,
+                    index,
+                });
+            }
+            // The leader's build will panic at the same place. We can't wait for that, because a
+            // diverged replica never gets there.
+            if is_further || (member.halted.is_none() && member.build != leader.build) {
+                doubts.push(format!(
+                    "{node} has not halted at the leader's operation, and may execute it"
+                ));
+            }
+        }
+        Ok(doubts)
     }
 
     /// Releases held upgrades, and waits until the active version has changed.
