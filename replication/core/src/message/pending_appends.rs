@@ -77,9 +77,11 @@ impl PendingAppends {
         }
 
         let prev = append.prev;
+        let size = |append: &Append| (append.entries.0.len(), append.encoded_len());
         let arrived = match self.appends.get(&prev) {
-            // With the same start, the longer Append contains the shorter.
-            Some(old) if old.append.entries.0.len() >= append.entries.0.len() => return true,
+            // With the same start, the longer Append contains the shorter. Of two equally long
+            // ones, keep the one with the bodies, or those would have to be sent again.
+            Some(old) if size(&old.append) >= size(&append) => return true,
             Some(old) => old.arrived_at,
             None => now,
         };

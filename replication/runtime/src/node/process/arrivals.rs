@@ -51,7 +51,7 @@ impl SilenceDetector {
     /// Warns about persistently silent addresses, checking at most once per [`CHECK_INTERVAL`].
     ///
     /// `bodies_fetched` counts the bodies that this node had to fetch from peers. It's `None`
-    /// without a leader, because nodes then use only unicast. `is_ready` is false during a catch-up.
+    /// without a leader, because nodes then use only unicast. `is_ready` is false in a catch-up.
     pub(super) fn warn_if_silent(
         &mut self,
         now: Instant,

@@ -196,8 +196,8 @@ impl CatchUp {
                 .on_delivered(now, sent.sent_at, sent.len, queueing);
             self.last_arrival_sent_at = sent.sent_at;
 
-            // The report may be for an earlier copy, which would make the path look too short. After
-            // a timeout it may also be for a later Append, and an outage is no round trip.
+            // The report may be for an earlier copy, which would make the path look too short.
+            // After a timeout it may also be for a later Append, and an outage is no round trip.
             let mut round_trip = now.since(sent.sent_at.max(self.timed_out_at));
             if (sent.is_retransmitted || sent.sent_at < self.timed_out_at)
                 && let Some(previous) = self.round_trip
