@@ -287,6 +287,11 @@ impl Transfer {
         let was_requested =
             chunks.window.is_in_flight(number) || chunks.retry_queue.remove(&number);
         if !was_requested {
+            // The chunks that we're waiting for may be queued behind this copy, and a timeout would
+            // only add more copies.
+            if !receiver.is_paused {
+                receiver.start_timeout(now);
+            }
             cx.counters().snapshot_chunks_ignored_unexpected += 1;
             return;
         }
