@@ -289,11 +289,17 @@ impl Parts {
 
         self.election.on_role_change(previous, context!(self));
         self.follower.reset();
-        self.bodies.cancel_fetches();
+        // A follower asks for pre-votes if heartbeats are queued behind the pieces that it fetches.
+        // If it forgot those, it would request them again.
+        let keeps_fetches =
+            previous.term == raft.term() && self.leader.is_none() && !raft.is_leader();
+        if !keeps_fetches {
+            self.bodies.cancel_fetches();
+        }
         self.reads.restart_queries();
         verify!(
             self.follower.is_reset()
-                && self.bodies.missing_count() == 0
+                && (keeps_fetches || self.bodies.missing_count() == 0)
                 && !self.reads.depends_on_leader(),
             "no state from the previous leader, nor any query to it, outlives its term"
         );

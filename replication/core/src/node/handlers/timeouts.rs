@@ -18,7 +18,10 @@ pub(crate) fn slow_path_deadline(parts: &Parts) -> Deadline {
         .or_earlier(parts.time.wake_at(), "fire timers, or keep sessions alive")
         .or_earlier(Some(parts.next_tick), "tick")
         .or_earlier(parts.election.next_due(), "suspect the leader, or campaign")
-        .or_earlier(parts.bodies.next_fetch_at(), "ask for missing bodies")
+        .or_earlier(
+            parts.bodies.next_fetch_at(parts.raft()),
+            "ask for missing bodies",
+        )
         .or_earlier(
             parts.follower.next_overdue(parts.raft()),
             "time out a missing Append",

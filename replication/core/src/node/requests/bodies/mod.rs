@@ -16,6 +16,7 @@ use r2p2::{Address, Digest, Instant};
 use self::return_paths::ReturnPaths;
 use crate::collections::fair_queue::Size;
 use crate::config::NodeConfig;
+use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::{RequestHead, identity};
 use crate::log::{Log, LogRecord};
@@ -417,7 +418,7 @@ impl Bodies {
         self.fetcher.remove(identity)
     }
 
-    /// Cancels all fetches after a change of term or role, since the old leader's bodies may no
+    /// Cancels all fetches after a change of term or leader, since the old leader's bodies may no
     /// longer exist anywhere. The next leader's entries show which are still needed.
     pub(crate) fn cancel_fetches(&mut self) {
         self.fetcher.clear();
@@ -427,11 +428,15 @@ impl Bodies {
         self.fetcher.len()
     }
 
-    pub(crate) fn next_fetch_at(&self) -> Option<Instant> {
-        self.fetcher.next_due()
+    pub(crate) fn next_fetch_at(&self, raft: &Consensus) -> Option<Instant> {
+        self.fetcher.next_due().filter(|_| raft.leader().is_some())
     }
 
     pub(crate) fn send_due_fetches(&mut self, sources: &[MemberId], cx: &mut Context<'_>) {
+        // Entries can't be appended without a leader, and the next one may not need their bodies.
+        if cx.raft.leader().is_none() {
+            return;
+        }
         for (peer, fetch) in self.fetcher.poll_fetches(cx.now, sources) {
             cx.counters().fetches_sent += 1;
             cx.send(peer.node(), &Message::Fetch(fetch));
@@ -738,7 +743,7 @@ mod tests {
     #[test]
     fn a_long_body_with_a_damaged_piece_is_dropped_when_it_is_complete() {
         for (last, is_taken) in [(7, true), (8, false)] {
-            let mut parts = Parts::new(|_| {});
+            let mut parts = Parts::following(|_| {});
             let mut body = vec![7; message::PIECE_LEN + 1];
             let mut head = RequestHead {
                 body_len: body.len() as u32,
