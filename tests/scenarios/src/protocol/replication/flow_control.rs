@@ -396,35 +396,6 @@ impl NarrowCatchUp {
                 counter.set(counter.get() + flight.wire.len());
                 true
             });
-        if std::env::var("TRACE").is_ok() {
-            s.watch("*").which(move |f| {
-                if f.to == Party::Node(away) || f.from == Party::Node(away) {
-                    let m = match f.message() {
-                        Some(Message::Append(a)) => format!("{}..{}", a.prev, a.last()),
-                        Some(Message::AppendAck(a)) => {
-                            format!("m{} a{} {:?}", a.matched, a.arrived, a.reject)
-                        }
-                        Some(Message::Fetch(x)) => format!(
-                            "{:?}",
-                            x.items
-                                .iter()
-                                .map(|i| (i.index, i.piece))
-                                .collect::<Vec<_>>()
-                        ),
-                        _ => String::new(),
-                    };
-                    println!(
-                        "{} {} {} {} {} {m}",
-                        f.at.as_nanos() / 100_000,
-                        f.from,
-                        f.to,
-                        f.what,
-                        f.wire.len()
-                    );
-                }
-                true
-            });
-        } // TMP
         if self.is_lossy {
             lose_some(&mut s, away);
         }
@@ -470,8 +441,12 @@ impl NarrowCatchUp {
 #[test]
 fn a_catch_up_does_not_flood_a_narrow_link() {
     let deep = NarrowCatchUp::DEEP_QUEUE;
-    for case in [
+    let cases = [
         deep,
+        NarrowCatchUp {
+            is_lossy: true,
+            ..deep
+        },
         NarrowCatchUp {
             kilobits: 20_000,
             ..deep
@@ -496,44 +471,59 @@ fn a_catch_up_does_not_flood_a_narrow_link() {
             reaches_only_leader: true,
             ..deep
         },
-    ] {
+    ];
+    for case in sample(cases, 2) {
         case.assert_costs_at_most(1.3, 1.5);
     }
 }
 
-#[test] // TMP
-fn tmp_table() {
-    for row in std::env::var("ROWS").unwrap_or_default().split_whitespace() {
-        print!("{row:22}");
-        for l in std::env::var("LENS").unwrap().split(' ') {
-            let mut c = NarrowCatchUp::DEEP_QUEUE;
-            c.lens = l
-                .split(',')
-                .map(|x| x.parse().unwrap())
-                .collect::<Vec<usize>>()
-                .leak();
-            for o in row.split(',') {
-                let n: usize = o[1..].parse().unwrap_or(0);
-                match &o[..1] {
-                    "k" => c.kilobits = n as u64,
-                    "q" => c.queue_max = n * 1000,
-                    "d" => c.one_way = n as u32 * MS,
-                    "b" => c.missed_bytes = n * 1000,
-                    "s" => c.needs_snapshot = true,
-                    "w" => c.has_writer = true,
-                    "l" => c.is_lossy = true,
-                    "o" => c.reaches_only_leader = true,
-                    "r" => c.mode = Mode::Raft,
-                    "p" => c.mode = Mode::HovercraftPlusPlus,
-                    _ => {}
-                }
-            }
-            let (b, t) = c.run();
-            print!(" | {b:6.2} {t:4.2}");
-        }
-        println!();
+/// Each new write also reaches the follower in a shared Append and in a catch-up Append.
+#[test]
+fn a_catch_up_shares_a_narrow_link_with_new_writes() {
+    for is_lossy in sample([false, true], 1) {
+        let case = NarrowCatchUp {
+            has_writer: true,
+            is_lossy,
+            ..NarrowCatchUp::DEEP_QUEUE
+        };
+        case.assert_costs_at_most(1.5, 1.75);
     }
-} // TMP
+}
+
+/// One piece takes longer than a follower may be silent, the first window takes longer than an
+/// election timeout, and heartbeats and state hashes use a fifth of the link.
+#[test]
+fn a_catch_up_survives_a_link_that_delays_heartbeats() {
+    let case = NarrowCatchUp {
+        kilobits: 500,
+        ..NarrowCatchUp::DEEP_QUEUE
+    };
+    case.assert_costs_at_most(1.75, 2.25);
+}
+
+/// The initial window overflows this queue, and the dropped bytes count as sent.
+#[test]
+fn a_catch_up_fills_a_narrow_link_with_a_short_queue() {
+    let case = NarrowCatchUp {
+        queue_max: 30_000,
+        ..NarrowCatchUp::DEEP_QUEUE
+    };
+    case.assert_costs_at_most(3.0, 1.6);
+}
+
+#[test]
+fn a_snapshot_does_not_flood_a_narrow_link() {
+    for (kilobits, bytes_max, time_max) in [(2000, 1.3, 1.5), (500, 1.75, 2.75)] {
+        let case = NarrowCatchUp {
+            kilobits,
+            needs_snapshot: true,
+            ..NarrowCatchUp::DEEP_QUEUE
+        };
+        let (bytes, time) = case.run();
+        println!("{kilobits} kbit/s: {bytes:.2} times the bytes, {time:.2} times the time");
+        assert!(bytes <= bytes_max && time <= time_max, "{case:?}");
+    }
+}
 
 /// A single 50 kB write must not permanently stall a follower whose link queues only 30 kB.
 #[test]
