@@ -156,8 +156,11 @@ impl PendingAppends {
     }
 
     fn last_before(&self, prev: LogIndex) -> Option<&Append> {
-        let (_, held) = self.appends.range(..prev).next_back()?;
-        Some(&held.append)
+        // An empty Append would hide an earlier one that extends beyond it.
+        self.appends
+            .range(..prev)
+            .map(|(_, held)| &held.append)
+            .rfind(|append| !append.entries.0.is_empty())
     }
 
     /// The Append containing the entry after `index`.
