@@ -463,7 +463,7 @@ impl Archiver {
         let is_write = matches!(error, ArchiverError::Archive(_));
         let was_write = mem::replace(&mut self.is_write_failing, is_write);
         if is_transient && is_write && !was_write {
-            tracing::error!(%error, "cannot write to the archive; retrying");
+            tracing::warn!(%error, "cannot write to the archive; retrying");
             self.upkeep.request();
         } else if is_transient && self.failing_since.is_none() {
             tracing::warn!(%error, "cannot fetch entries; retrying");

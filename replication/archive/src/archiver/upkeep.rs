@@ -73,10 +73,10 @@ impl Upkeep {
             ..UpkeepReport::default()
         };
         if let Err(error) = self.discard_partial_base() {
-            tracing::error!(error = error.detail(), "cannot delete an unfinished backup");
+            tracing::warn!(error = error.detail(), "cannot delete an unfinished backup");
         }
         if let Err(error) = self.prune(now, verifier, &mut report) {
-            tracing::error!(error = error.detail(), "cannot delete expired files");
+            tracing::warn!(error = error.detail(), "cannot delete expired files");
         }
         report.damage = self.check(verifier, &mut report).err();
         report

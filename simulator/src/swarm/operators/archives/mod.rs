@@ -288,7 +288,11 @@ impl Archiving {
             self.claimed.retain(|claimed, _| *claimed == current);
         }
 
-        if !self.disk.has_crashed() && !self.has_damaged_files {
+        // A crashed process can't react to its failed disk calls.
+        if self.disk.has_crashed() {
+            return;
+        }
+        if !self.has_damaged_files {
             if let Some(error) = report.damage() {
                 report_failure(world, format!("the upkeep found damage: {error}"));
             }
