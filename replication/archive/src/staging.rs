@@ -48,13 +48,14 @@ impl Staging {
 
     /// Deletes any unfinished backup. The caller must hold the directory lock.
     pub fn discard(files: &Files, destination: &Path) -> Result<(), StorageError> {
+        let staging = destination.join(STAGING_DIRECTORY);
+        for name in &names_in(files, &staging)? {
+            remove_file(files, &staging.join(name))?;
+        }
         // A one-off backup downloads straight into the destination.
-        for name in [STAGING_DIRECTORY, RECEIVING] {
-            let path = destination.join(name);
+        for path in [staging, destination.join(RECEIVING)] {
             if files.kind(&path).is_some() {
                 remove_file(files, &path)?;
-                // A file system may not reuse the space until the removal is durable.
-                files.sync_directory(destination)?;
             }
         }
         Ok(())
