@@ -310,7 +310,9 @@ impl Archiver {
     /// Returns whether the driver must start a base now and report its result to
     /// [`finish_base`](Self::finish_base).
     pub fn start_base(&mut self, now: Instant) -> bool {
-        if self.is_taking_base || self.failing_since.is_some() {
+        // A base may fit where a segment doesn't, and only a new base lets the segments expire.
+        let is_fetch_failing = self.failing_since.is_some() && !self.is_write_failing;
+        if self.is_taking_base || is_fetch_failing {
             return false;
         }
         let Some(Following { schedule, tail, .. }) = &mut self.following else {
@@ -470,8 +472,9 @@ impl Archiver {
         }
 
         let failing_for = now.since(*self.failing_since.get_or_insert(started_at));
-        // Pruning reads a base first, so it might never finish if each process exited on time.
-        let awaits_pruning = is_write && self.upkeep.is_busy();
+        // Pruning needs a base to be copied and read, so it might never happen if each process
+        // exited on time.
+        let awaits_pruning = is_write && (self.is_taking_base || self.upkeep.is_busy());
         if is_transient && (failing_for < self.config.outage_max || awaits_pruning) {
             return Ok(());
         }

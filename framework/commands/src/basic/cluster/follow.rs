@@ -169,7 +169,8 @@ fn archiver_failure(error: ArchiverError) -> Failure {
             Failure::disk_full(format!("the archive's disk is full: {fault}"))
                 .means("The existing files are intact, and the cluster is not affected.")
                 .todo(format!(
-                    "Enlarge the disk, shorten --keep, or delete the oldest .log files. {RESTART}"
+                    "Enlarge the disk, shorten --keep, or delete .log files that precede the \
+                     newest base. {RESTART}"
                 ))
         }
         ArchiverError::Archive(ArchiveError::Damaged { .. } | ArchiveError::Foreign { .. }) => {

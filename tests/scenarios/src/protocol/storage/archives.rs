@@ -584,6 +584,43 @@ fn a_base_that_does_not_fit_is_overdue_until_an_earlier_one_has_expired() {
 }
 
 #[test]
+fn a_base_makes_way_for_a_segment_that_does_not_fit() {
+    let mut c = Cluster::with_upkeep(ArchiverConfig {
+        base_interval: 500 * MS,
+        keep: Some(500 * MS),
+        ..ArchiverConfig::default()
+    });
+    c.write_large(4 * CHUNK_LEN);
+    c.catch_up();
+    let archived = c.archiving.status().archived;
+
+    c.archiving.limit_disk(0);
+    c.write_large(4 * CHUNK_LEN);
+    c.until("the base is overdue", |c| {
+        c.archiving.status().is_base_overdue
+    });
+
+    c.archiving.limit_disk(3 * CHUNK_LEN as u64);
+    c.await_bases(2);
+    assert!(
+        c.archiving
+            .disk()
+            .files()
+            .kind(&c.segment(archived))
+            .is_some()
+    );
+    c.catch_up();
+    assert!(
+        c.archiving
+            .disk()
+            .files()
+            .kind(&c.segment(archived))
+            .is_none()
+    );
+    c.replay_to_the_end();
+}
+
+#[test]
 fn files_expire_while_a_base_hangs() {
     let mut c = Cluster::with_upkeep(ArchiverConfig {
         base_interval: 500 * MS,
