@@ -141,7 +141,9 @@ fn with_durability_os_a_store_is_stale_only_after_a_reboot_without_a_clean_stop(
     start_all(&mut cluster, "fourth");
     until("the log and `doctor` name the remedy", || {
         let config = cluster.path().display().to_string();
-        cluster.log(2).contains("cluster recover 2")
+        cluster
+            .log(2)
+            .contains("cluster recover` for the node that")
             && run(["doctor", "--config", &config])
                 .stdout
                 .contains("3 of 3 voters have stale")

@@ -147,7 +147,7 @@ fn can_vote(report: &StatusReport) -> bool {
 }
 
 /// Advises how to regain a majority of `voters`. The last resort is a backup, or recovery from the
-/// node with the longest readable log.
+/// node with the newest readable log.
 fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String {
     const RESTORE: &str = "restore a backup with `hovercraft cluster restore`";
     let has_state = |report: &StatusReport| {
@@ -160,12 +160,16 @@ fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String 
             .map_or(report.last, |lost| lost.index.saturating_sub(1))
     };
 
-    let best_survivor =
-        survivors().max_by_key(|report| (last_readable(report), voters.contains(&report.node)));
+    // The term comes first, as in an election: a deposed leader's log may be longer only because
+    // it ends in entries that never committed.
+    let best_survivor = survivors().max_by_key(|report| {
+        let is_voter = voters.contains(&report.node);
+        (report.last_term, last_readable(report), is_voter)
+    });
     let last_resort = match best_survivor {
         Some(best) => format!(
-            "{RESTORE}, or run `hovercraft cluster recover {}`, which loses all writes after entry \
-     {}",
+            "{RESTORE}, or run `hovercraft cluster recover {} --lose-what-others-acknowledged`, \
+             which keeps only that node's log, up to entry {}",
             best.node,
             last_readable(best)
         ),
@@ -178,7 +182,7 @@ fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String 
     if 2 * stale >= voters.len() {
         return format!(
             "{stale} of {} voters have stale stores, so no leader can be elected. Start any node \
-             that is down, because it may have a longer log. Copy the data directories, and then \
+             that is down, because it may have a newer log. Copy the data directories, and then \
              {last_resort}.",
             voters.len()
         );
@@ -277,6 +281,23 @@ mod tests {
 
         let one = outage(&[&stale(1, 7), &intact(3, 8)], &[2]).unwrap();
         assert!(one.todo.starts_with("Read the logs of the missing"));
+    }
+
+    #[test]
+    fn a_log_that_ends_in_a_later_term_is_recovered_instead_of_a_longer_one() {
+        let stale = |node, last_term, last| StatusReport {
+            is_stale: true,
+            term: 3,
+            last_term,
+            ..intact(node, last)
+        };
+        let remedy = outage(&[&stale(1, 2, 12), &stale(2, 3, 11), &stale(3, 3, 10)], &[])
+            .unwrap()
+            .todo;
+        assert!(
+            remedy.contains("cluster recover 2 --lose-what-others-acknowledged`"),
+            "{remedy}"
+        );
     }
 
     #[test]

@@ -16,9 +16,9 @@ const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(50);
 /// LAST RESORT: continue with a single node after permanently losing the majority.
 ///
 /// Writes that other nodes acknowledged but this node does not have are LOST, and its own
-/// unacknowledged entries become part of the state. Choose the node with the longest log (the
-/// `last` column in `hovercraft status`), and copy its data directory first. The node must be
-/// running.
+/// unacknowledged entries become part of the state. Start all nodes that still have data, and
+/// choose the one that `hovercraft status` names: it has the newest log, which is not always the
+/// longest. Copy its data directory first. The node must be running.
 ///
 /// The node starts a new cluster on its own. Keep the other nodes off, because a majority of them
 /// could carry on as the old cluster, and keep their data directories until you are sure that

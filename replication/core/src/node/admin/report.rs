@@ -137,6 +137,9 @@ impl Report<'_> {
             leader: raft.leader().map_or(0, |leader| u32::from(leader.node().0)),
             first: log.first(),
             last: self.repair.map_or(log.last(), Repair::last_restored_index),
+            last_term: self
+                .repair
+                .map_or(log.last_term(), Repair::last_restored_term),
             commit: raft.commit(),
             applied: self.execution.applied(),
             unordered: self.bodies.unordered().len() as u64,

@@ -54,6 +54,9 @@ pub struct StatusReport {
     /// Last index in the log.
     #[prost(uint64, tag = "8")]
     pub last: u64,
+    /// Term of the entry at `last`.
+    #[prost(uint64, tag = "78")]
+    pub last_term: u64,
     /// Commit index.
     #[prost(uint64, tag = "9")]
     pub commit: u64,

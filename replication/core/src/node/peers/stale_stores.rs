@@ -136,8 +136,8 @@ impl StaleStores {
         tracing::warn!(
             node = %self.me.node(),
             %by,
-            ends_with = self.loaded_batch,
-            stored,
+            loaded_batch = self.loaded_batch,
+            stored_batch = stored,
             "this node's store is stale or was truncated by a power failure; it will not vote, and \
              will rejoin as a new member when it hears a leader"
         );
@@ -193,12 +193,11 @@ impl StaleStores {
             tracing::error!(
                 node,
                 evidence = ?outdated.proof,
-                ends_with = self.loaded_batch,
+                loaded_batch = self.loaded_batch,
                 "this node's store is stale, so it may be missing writes that it acknowledged, and \
                  the other nodes have no leader; start the missing nodes. If no majority has \
-                 complete data, compare `last` across the nodes in `hovercraft status`, and \
-                 continue from the newest. For this node, run `hovercraft cluster recover {node} \
-                 --lose-what-others-acknowledged`"
+                 complete data, run `hovercraft cluster recover` for the node that \
+                 `hovercraft status` names"
             );
         }
         false

@@ -24,7 +24,7 @@ use r2p2::Instant;
 use self::search::{LastSource, Outcome, Search};
 use super::restore::{Needed, Restoration, Restored};
 use crate::config::NodeConfig;
-use crate::id::{LogIndex, MemberId};
+use crate::id::{LogIndex, MemberId, Term};
 use crate::log::read_cache;
 use crate::message::{RepairOffer, RepairReply};
 use crate::node::output::status::Damage;
@@ -290,6 +290,10 @@ impl Repair {
         self.restoration.log().last()
     }
 
+    pub(crate) fn last_restored_term(&self) -> Term {
+        self.restoration.log().last_term()
+    }
+
     /// Whether a member's reply proves that no leader has counted the lost entry toward a quorum,
     /// or ever will.
     ///
@@ -370,7 +374,6 @@ impl Repair {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::Term;
     use crate::membership::{MemberRole, Membership};
     use crate::message::{Message, StateHash};
     use crate::node::fixture::*;

@@ -295,8 +295,8 @@ impl Search {
                 %node, replies,
                 "{what} is damaged on this node, and no other member has it. It may have been \
                  committed, so the node cannot vote without it. If the cluster has no leader, \
-                 restore a backup, or run `hovercraft cluster recover` for the node with the \
-                 highest `last` in `hovercraft status`"
+                 restore a backup, or run `hovercraft cluster recover` for the node that \
+                 `hovercraft status` names"
             );
         }
     }
