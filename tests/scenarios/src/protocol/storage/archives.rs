@@ -586,7 +586,7 @@ fn a_base_that_does_not_fit_is_overdue_until_an_earlier_one_has_expired() {
 #[test]
 fn a_base_makes_way_for_a_segment_that_does_not_fit() {
     let mut c = Cluster::with_upkeep(ArchiverConfig {
-        base_interval: 500 * MS,
+        base_interval: 5 * SECOND,
         keep: Some(500 * MS),
         ..ArchiverConfig::default()
     });
