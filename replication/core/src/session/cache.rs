@@ -438,7 +438,7 @@ mod tests {
     /// Consecutive replies for the same key share an entry.
     fn push(cache: &mut ReplyCache, owner: u64, len: usize) -> Option<Handle> {
         let write = ExecutedWrite {
-            client: owner.into(),
+            client: owner,
             seq: cache.len() as u64,
             index: 1,
             status: None,
