@@ -228,8 +228,8 @@ impl<'a> Pruner<'a> {
             .any(|base| base.info.index > index)
     }
 
-    /// A read error may be temporary, so a base after the anchor stays unless a second reading finds
-    /// damage, and other files lead to its state.
+    /// A read error may be temporary, so a base after the anchor stays unless a second reading
+    /// finds damage, and other files lead to its state.
     fn remove_if_redundant(&mut self, history: &'a History, index: LogIndex, path: &Path) {
         let is_superseded = self.has_old_base_after(history, index);
         if self.findings.has_failed(path, Check::Redundant) && !is_superseded {

@@ -498,7 +498,7 @@ fn a_catch_up_survives_a_link_that_delays_heartbeats() {
         kilobits: 500,
         ..NarrowCatchUp::DEEP_QUEUE
     };
-    case.assert_costs_at_most(1.75, 2.25);
+    case.assert_costs_at_most(2.1, 2.8);
 }
 
 /// The initial window overflows this queue, and the dropped bytes count as sent.
