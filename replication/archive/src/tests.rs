@@ -25,7 +25,7 @@ use proptest::prelude::*;
 use crate::segment::{Header, SegmentFile};
 use crate::*;
 
-const DIRECTORY: &str = "/archive";
+pub(crate) const DIRECTORY: &str = "/archive";
 const CLUSTER: ClusterId = ClusterId(7 << 32 | 7);
 const ZERO: UnixTime = UnixTime::from_nanos(1_800_000_000_000_000_000);
 const LAST: LogIndex = 40;
@@ -61,7 +61,7 @@ fn new_applier() -> (Applier, Versions) {
 }
 
 /// Time of entry `index`, assuming the clock was never set back.
-fn time_of(index: LogIndex) -> UnixTime {
+pub(crate) fn time_of(index: LogIndex) -> UnixTime {
     ZERO + Duration::from_secs(index)
 }
 
@@ -248,7 +248,7 @@ impl Fixture {
     }
 
     /// Writes bases at 5, 15 and 25, each followed by one segment.
-    fn three_bases(&self) -> [PathBuf; 3] {
+    pub(crate) fn three_bases(&self) -> [PathBuf; 3] {
         [5, 15, 25].map(|index| {
             self.segment(index + 1, index + 10);
             self.base(index)
@@ -270,7 +270,7 @@ impl Fixture {
         assert!(self.disk.flip(path, 60, 0x80));
     }
 
-    fn has(&self, path: &Path) -> bool {
+    pub(crate) fn has(&self, path: &Path) -> bool {
         self.files().kind(path).is_some()
     }
 
@@ -578,7 +578,7 @@ fn a_damaged_base_replaces_nothing_and_goes_once_it_is_redundant() {
 }
 
 /// Rejects the signatures of these bases.
-struct Rejecting<'a>(&'a [PathBuf]);
+pub(crate) struct Rejecting<'a>(pub(crate) &'a [PathBuf]);
 
 impl Verifier for Rejecting<'_> {
     fn accepts_segment(&self, _: &[u8], _: &Signature) -> bool {

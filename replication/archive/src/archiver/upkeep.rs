@@ -78,6 +78,11 @@ impl Upkeep {
         if let Err(error) = self.prune(now, verifier, &mut report) {
             tracing::warn!(error = error.detail(), "cannot delete expired files");
         }
+        // A failure may be temporary, so pruning retries whenever a verification is due. That must
+        // not depend on having a base to verify, because the next base may need the space.
+        if self.verifies_contents {
+            report.findings = Findings::default();
+        }
         report.damage = self.check(verifier, &mut report).err();
         report
     }
@@ -127,8 +132,6 @@ impl Upkeep {
 
         let verifier = self.verifies_contents.then_some(verifier);
         if let Some(verifier) = verifier {
-            // Give the bases that pruning has rejected another chance, at the same pace.
-            report.findings = Findings::default();
             report.verified_bytes = Some(base.info.len + history.bytes_after(base.info.index));
             history.verify_base(base, verifier)?;
         }
@@ -221,5 +224,36 @@ impl UpkeepSchedule {
             return None;
         }
         report.damage
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{DIRECTORY, Fixture, Rejecting, time_of};
+
+    #[test]
+    fn pruning_retries_a_rejected_base_although_the_newest_entries_have_none() {
+        let fixture = Fixture::new();
+        let files = fixture.files();
+        let bases = fixture.three_bases();
+        let situation = Situation {
+            cluster: Some(fixture.archive().histories()[0].cluster()),
+            base: None,
+            last_written: 35,
+            is_taking_base: false,
+            should_keep_partial_base: false,
+        };
+        let interval = Duration::from_secs(1);
+        let keep = Some(Duration::from_secs(10));
+
+        let mut schedule = UpkeepSchedule::default();
+        for (round, rejected, is_kept) in [(0, &bases[2..], true), (1, &bases[3..], false)] {
+            let now = Instant::ZERO + Duration::from_secs(round);
+            let upkeep = schedule.start(now, &files, Path::new(DIRECTORY), keep, situation);
+            let report = upkeep.unwrap().run(time_of(99), &Rejecting(rejected));
+            assert!(schedule.finish(now, interval, report).is_none());
+            assert_eq!(fixture.has(&bases[1]), is_kept);
+        }
     }
 }
