@@ -181,8 +181,9 @@ impl History {
         base: &Backup,
         verifier: &dyn Verifier,
     ) -> Result<(), ArchiveError> {
-        verifier.verify_backup(&base.path)?;
-        Ok(base.scrub(&self.files)?)
+        // Checksums go first, so that damage isn't reported as a wrong key.
+        base.scrub(&self.files)?;
+        verifier.verify_backup(&base.path)
     }
 
     /// Checks that segments lead from the state at `start` to entry `last`. Without a `verifier`,

@@ -147,7 +147,7 @@ pub struct Status {
     pub age: Duration,
     /// Whether the archive has been up to date since startup, making `age` a real bound.
     pub has_caught_up: bool,
-    /// Times that the next entry was no longer on any node.
+    /// Times that the next entry was no longer on any node, or a segment was missing or damaged.
     pub gaps: u64,
     /// Bases written.
     pub bases: u64,
@@ -388,10 +388,28 @@ impl Archiver {
             following.schedule.end_backoff();
         }
         if let Some(error) = damage {
-            tracing::error!(
-                %error,
-                "the newest entries cannot be recovered without a new base backup"
-            );
+            if matches!(error, ArchiveError::Key(_) | ArchiveError::Unsigned(_)) {
+                // Every key rotation ends this way, and the files have passed their checksums.
+                tracing::warn!(
+                    reason = %error,
+                    "the current key needs a new base backup; if you have rotated the key, keep \
+                     the old key file until the files that it signed have expired"
+                );
+            } else {
+                tracing::error!(
+                    %error,
+                    "the newest entries cannot be recovered without a new base backup"
+                );
+            }
+            // The new base doesn't bring back the entries of a lost segment.
+            if matches!(
+                error,
+                ArchiveError::Gap { .. }
+                    | ArchiveError::Damaged { .. }
+                    | ArchiveError::Foreign { .. }
+            ) {
+                self.status.gaps += 1;
+            }
             following
                 .schedule
                 .discard_base(following.tail.last_written());
@@ -654,6 +672,16 @@ impl Archiver {
                 "gap in the archive: no node has these entries any more"
             );
             self.status.gaps += 1;
+        } else if let Some(base) = bases.last()
+            && let Err(error) = history.verify_segments(base.info.index, tail.last_fetched(), None)
+        {
+            // The schedule won't rely on this base, so no upkeep will check it.
+            tracing::error!(%error, "gap in the archive after the newest base backup");
+            self.status.gaps += 1;
+        } else if let [.., earlier, _] = history.ranges()[..] {
+            // An earlier process may have counted this gap, and restarts must not repeat the alert.
+            let error = history.gap_error(earlier.last);
+            tracing::warn!(%error, "some points before the newest base backup cannot be recovered");
         }
         if !has_gap {
             tracing::info!(%cluster, first = tail.last_fetched() + 1, "archiving");

@@ -106,7 +106,7 @@ r2p2::counters! {
 r2p2::counters! {
     pub(super) struct ArchiveCounters;
 
-    /// Gaps in the archive, where the nodes deleted entries before the archiver fetched them.
+    /// Gaps in the archive, where the nodes deleted unarchived entries or a log file was lost.
     gaps,
     /// Base backups written to the archive.
     bases,

@@ -518,6 +518,9 @@ fn a_running_archiver_replaces_the_base_that_a_dropped_key_has_signed() {
     }
     site.await_archiver("the archive is up to date", 2);
     site.stop_archiver();
+    let log = site.archiver_log();
+    assert!(log.contains("keep the old key file"), "{log}");
+    assert!(!log.contains("cannot be recovered"), "{log}");
 
     site.replay("end", "end", &[]).good();
     assert_eq!(site.read("end", get("visits")), json!({ "Value": "3" }));

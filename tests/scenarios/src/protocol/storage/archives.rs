@@ -681,6 +681,29 @@ fn a_running_archiver_takes_a_base_whichever_file_it_loses() {
 }
 
 #[test]
+fn a_deleted_segment_is_one_gap_whether_or_not_the_archiver_was_running() {
+    for is_running in [true, false] {
+        let mut c = Cluster::with_upkeep(ArchiverConfig::default());
+        c.archiving.expect_damage();
+        let missing = c.write(1);
+        let last = c.write(2);
+        c.catch_up();
+
+        c.remove_segment(missing);
+        if !is_running {
+            c.archiving.kill(&mut c.s);
+            c.archiving.start(&mut c.s);
+        }
+        c.until("a new base is written", |c| {
+            c.list().histories()[0].bases().len() == 2
+        });
+        c.pass(200 * MS);
+        assert_eq!(c.archiving.status().gaps, 1);
+        c.replay(Target::Entry(last)).unwrap();
+    }
+}
+
+#[test]
 fn a_restarted_archiver_fetches_a_damaged_last_segment_again() {
     let mut c = Cluster::archived(|_| {});
     let last = c.write(3);
