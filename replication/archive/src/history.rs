@@ -131,6 +131,14 @@ impl History {
         ranges
     }
 
+    /// Returns the error that a replay would give if the oldest or newest segment has another
+    /// release's format. The format only changes with an upgrade, so the others aren't read.
+    pub fn format_error(&self) -> Option<ArchiveError> {
+        let ends = self.segments.first().into_iter().chain(self.last_segment());
+        ends.filter_map(|segment| self.read(segment, &Unsigned).err())
+            .find(|error| matches!(error, ArchiveError::Format(_)))
+    }
+
     /// Returns the newest base from which a replay reaches `target`.
     pub fn base_for(&self, target: Target) -> Result<&Backup, ArchiveError> {
         let candidates = match target {

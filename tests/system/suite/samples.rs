@@ -190,6 +190,9 @@ fn the_log_and_the_client_keys_of_commit_00f63028_are_refused() {
         &config,
     ]);
     assert!(replay.bad(1).contains("another release"), "{replay:?}");
+    let listing = run(["cluster", "log", &archive]);
+    listing.good();
+    assert!(listing.stderr.contains("another release"), "{listing:?}");
 
     let error = KeySource::File(scratch.path("alice.key").into())
         .load()

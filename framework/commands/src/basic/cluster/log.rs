@@ -92,6 +92,11 @@ fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure
                 "warning: cluster {cluster} has entries up to {last} that no base backup reaches"
             ));
         }
+        if let Some(error) = history.format_error() {
+            tell(format_args!(
+                "warning: this binary cannot replay all entries of cluster {cluster}: {error}"
+            ));
+        }
 
         for range in &recoverable {
             ranges.push(json!({
