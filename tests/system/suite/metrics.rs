@@ -160,3 +160,43 @@ pub(crate) fn check(name: &str, metrics: &str) {
         "{name}: {complaints}\n{metrics}"
     );
 }
+
+/// Requests from another local user, because a process's own user needs no token.
+#[cfg(target_os = "linux")]
+pub(crate) mod another_user {
+    use std::io::{self, Write};
+    use std::net::TcpStream;
+
+    use r2p2::Address;
+
+    const NOBODY: u32 = 65_534;
+
+    /// Only root can change its user. Anyone else sends the requests as themselves.
+    pub(crate) fn is_available() -> bool {
+        let own_user = set_fs_user(NOBODY);
+        set_fs_user(own_user) != own_user
+    }
+
+    /// Returns the HTTP status of `path`.
+    pub(crate) fn get(at: Address, path: &str, token: &str) -> io::Result<u16> {
+        let own_user = set_fs_user(NOBODY);
+        let stream = TcpStream::connect(at);
+        set_fs_user(own_user);
+
+        let mut stream = stream?;
+        let token = token.trim();
+        write!(
+            stream,
+            "GET /{path} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n"
+        )?;
+        let reply = io::read_to_string(stream)?;
+        let status = reply.split(' ').nth(1).and_then(|code| code.parse().ok());
+        status.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+
+    /// Sets the owner of the sockets that this thread creates, and returns the previous one.
+    fn set_fs_user(user: u32) -> u32 {
+        // SAFETY: The call takes no pointers, and affects only this thread.
+        unsafe { libc::setfsuid(user) as u32 }
+    }
+}

@@ -1,8 +1,8 @@
 //! Attacks on a running cluster by local processes without its key, and by clients with limited
 //! keys. docs/operations/security.md lists all attackers and their tests.
 
-use std::io::{ErrorKind, Write};
-use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ use system_tests::{
     Scratch, Up, alive, counter, items, local_config, multicast_works, run, run_in, unicast_config,
     until,
 };
+
+use crate::metrics::another_user;
 
 /// How long to wait before concluding that no reply is coming. Nodes answer within a millisecond.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -612,32 +614,20 @@ fn another_user_needs_the_token_for_metrics() {
     let server = MetricsServer::start(any, Subject::Node(NodeId(1)), options)
         .expect("the server can be started");
 
-    // A socket is owned by the fsuid of the thread that creates it, which only root can change.
-    // SAFETY: `setfsuid` has no preconditions and only affects this thread.
-    let set_user = |user| unsafe { libc::setfsuid(user) } as u32;
+    prerequisites::require!(
+        "root",
+        prerequisites::holds(
+            another_user::is_available(),
+            "only root can change its user"
+        )
+    );
     for (path, token, is_refused) in [
         ("metrics", "wrong", true),
         ("metrics", &token, false),
         ("livez", "", false),
     ] {
-        let own = set_user(65_534);
-        let stream = TcpStream::connect(server.address());
-        prerequisites::require!(
-            "root",
-            prerequisites::holds(set_user(own) != own, "only root can change its user")
-        );
-        let mut stream = stream.unwrap();
-        write!(
-            stream,
-            "GET /{path} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n"
-        )
-        .unwrap();
-        let reply = std::io::read_to_string(stream).unwrap();
-        assert_eq!(
-            reply.starts_with("HTTP/1.1 401 "),
-            is_refused,
-            "{path}: {reply}"
-        );
+        let status = another_user::get(server.address(), path, token).unwrap();
+        assert_eq!(status == 401, is_refused, "{path}: {status}");
     }
 }
 

@@ -8,8 +8,6 @@ mod shop;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Write};
-use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
@@ -25,13 +23,12 @@ use system_tests::{run, unicast_config, until};
 
 use self::shop::{Change, Reply, Request};
 use super::site::{Build, Site};
-use crate::metrics::free_tcp_ports;
+use crate::metrics::{another_user, free_tcp_ports};
 
 type Shop = shop::Shop<1>;
 
-const NOBODY: u32 = 65_534;
-
 #[test]
+#[ignore = "second tier"]
 fn clients_and_tools_outlive_a_rotation_an_upgrade_and_all_nodes() {
     let endpoints: [Address; 7] = free_tcp_ports();
     let archiver_metrics = endpoints[6];
@@ -106,7 +103,8 @@ fn clients_and_tools_outlive_a_rotation_an_upgrade_and_all_nodes() {
     restart_nodes(&mut site);
     site.await_archiver("base backup written", bases + 1);
     assert_eq!(BTreeSet::from_iter(scraper.finish()), endpoints.into());
-    let stale_scrapes = [endpoints[5], archiver_metrics].map(|at| scrape(at, &first_token));
+    let stale_scrapes =
+        [endpoints[5], archiver_metrics].map(|at| another_user::get(at, "metrics", &first_token));
 
     // The new key alone recovers the latest state.
     site.stop_archiver();
@@ -120,7 +118,7 @@ fn clients_and_tools_outlive_a_rotation_an_upgrade_and_all_nodes() {
     prerequisites::require!(
         "root",
         prerequisites::holds(
-            as_nobody(|| set_fs_user(NOBODY)) == NOBODY,
+            another_user::is_available(),
             "a process's own user needs no metrics token, and only root can change its user"
         )
     );
@@ -205,39 +203,12 @@ fn start_scraper(endpoints: [Address; 7], token_file: PathBuf) -> Routine<Addres
     Routine::start(move || {
         let serves_metrics = |endpoint: &Address| {
             let token = fs::read_to_string(&token_file).unwrap();
-            let status = scrape(*endpoint, &token).ok();
+            let status = another_user::get(*endpoint, "metrics", &token).ok();
             assert_ne!(status, Some(401), "{endpoint} has refused the token");
             status == Some(200)
         };
         endpoints.into_iter().filter(serves_metrics).collect()
     })
-}
-
-/// Returns the HTTP status of `/metrics`.
-fn scrape(endpoint: Address, token: &str) -> io::Result<u16> {
-    let mut stream = as_nobody(|| TcpStream::connect(SocketAddr::from(endpoint)))?;
-    let token = token.trim();
-    write!(
-        stream,
-        "GET /metrics HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n"
-    )?;
-    let reply = io::read_to_string(stream)?;
-    let status = reply.split(' ').nth(1).and_then(|code| code.parse().ok());
-    status.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
-}
-
-/// Makes another user the owner of the sockets that `action` opens, if this process may.
-fn as_nobody<T>(action: impl FnOnce() -> T) -> T {
-    let own_user = set_fs_user(NOBODY);
-    let result = action();
-    set_fs_user(own_user);
-    result
-}
-
-/// Returns the previous user.
-fn set_fs_user(user: u32) -> u32 {
-    // SAFETY: The call takes no pointers, and affects only this thread.
-    unsafe { libc::setfsuid(user) as u32 }
 }
 
 /// A thread that repeats a step and collects its results, until it's finished or dropped.
