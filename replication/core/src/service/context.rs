@@ -386,8 +386,10 @@ impl QueryContext {
     /// (docs/internals/protocol/clusters.md#time-of-day). It never goes backwards along the log,
     /// except when an operator corrects it with `hovercraft cluster accept-time`.
     ///
-    /// The exception is the first entry after a restore or recovery, which ends the old sessions.
-    /// Its callbacks still see the old cluster's time.
+    /// Just after an outage, timers and callbacks may still see the time from before it, because
+    /// overdue keep-alives and changes of settings or members don't wait for the leader to check
+    /// the clocks. That always applies to the first entry after a restore or recovery, which ends
+    /// the old sessions.
     pub fn wall_clock(&self) -> UnixTime {
         self.clock.at(self.now())
     }

@@ -158,8 +158,9 @@ impl<T: Message> Feed<T> {
     /// Deletes the events up to and including `to`, at most 256 at a time, and returns the cursor
     /// of the last event that has been deleted so far.
     ///
-    /// One call is enough for a [`Page`]. To trim a larger backlog, repeat the request until it
-    /// returns `to`, or the same cursor twice. The limit keeps each write short.
+    /// One call is enough for a [`Page`], unless the feed still stores events that a pre-release
+    /// build trimmed without deleting, which go first. To trim a larger backlog, repeat the request
+    /// until it returns `to`, or the same cursor twice. The limit keeps each write short.
     ///
     /// A cursor that is already trimmed or from another history removes no event.
     /// Acknowledgements can therefore be duplicated or late, and one from before a restore can't

@@ -425,7 +425,8 @@ impl Timekeeper {
     }
 
     /// Whether the leader has checked or corrected the agreed time in this term. It orders no
-    /// requests and fires no timers until then.
+    /// requests until then. Overdue keep-alives and changes of settings or members don't wait, so
+    /// their entries may fire timers with the unchecked time.
     pub(crate) fn knows_time_of_day(&self) -> bool {
         self.is_clock_checked
     }
