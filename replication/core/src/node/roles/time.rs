@@ -88,10 +88,9 @@ pub(crate) struct Timekeeper {
     elected_at: Instant,
     /// The index that the leader must have applied to know the agreed time.
     agreed_clock_index: LogIndex,
-    /// The `zero` of the last correction that this leader has proposed, if any.
-    proposed_zero: Option<UnixTime>,
-    /// `unreplicated` mode only: the agreed clock after the last dispatched correction.
-    unreplicated_clock: AgreedClock,
+    /// The agreed clock that this node's last correction asks for, which the applier may not have
+    /// reported yet. Unset if there was none in this term.
+    proposed_clock: AgreedClock,
     /// Whether the agreed time, which stops while there is no leader, has been checked against a
     /// real clock in this term.
     is_clock_checked: bool,
@@ -243,8 +242,7 @@ impl Timekeeper {
             seen_updates: BTreeSet::new(),
             elected_at: Instant::ZERO,
             agreed_clock_index: 0,
-            proposed_zero: None,
-            unreplicated_clock: AgreedClock::default(),
+            proposed_clock: AgreedClock::default(),
             is_clock_checked: false,
             correction: None,
             refusing_since: None,
@@ -271,7 +269,7 @@ impl Timekeeper {
     pub(crate) fn become_leader(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
         let last = log.last();
         self.is_clock_checked = false;
-        self.proposed_zero = None;
+        self.proposed_clock = AgreedClock::default();
         self.correction = None;
         self.pending_updates = PendingUpdates::default();
         self.next_wake_at = None;
@@ -471,12 +469,10 @@ impl Timekeeper {
         let raft = cx.raft;
         // An unapplied entry may have changed the agreed time.
         let is_current = applied >= self.agreed_clock_index;
-        let agreed = match self.proposed_zero {
-            Some(zero) if !is_current => AgreedClock {
-                zero,
-                floor: UnixTime::EPOCH,
-            },
-            _ => self.agreed_clock(),
+        let agreed = if !is_current && self.proposed_clock.is_set() {
+            self.proposed_clock
+        } else {
+            self.agreed_clock()
         };
         let Some(readings) = self.quorum_clock_readings(now, leader, raft) else {
             // Our own clock is enough, so that a failover doesn't have to wait for the others.
@@ -843,7 +839,7 @@ impl Timekeeper {
 
         let correction = self.correction.take_if(|_| has_correction);
         if let Some(correction) = correction {
-            self.proposed_zero = Some(correction.zero);
+            self.proposed_clock.zero = correction.zero;
             self.is_clock_checked = true;
             self.agreed_clock_index = raft.log().last() + 1;
         }
@@ -893,7 +889,10 @@ impl Timekeeper {
         // If a request or tick entry is in progress, wait for the applier's next report.
         if due <= now && execution.dispatched() == execution.applied() {
             self.sync_time_unreplicated(now, execution, out);
-            self.execute_unreplicated(now, &TickEntry::default(), execution, out);
+            // If the clock needed a correction, that entry fires the timers.
+            if execution.dispatched() == execution.applied() {
+                self.execute_unreplicated(now, &TickEntry::default(), execution, out);
+            }
         }
 
         self.is_overdue = due <= now;
@@ -917,7 +916,7 @@ impl Timekeeper {
         out: &mut Outbox,
     ) {
         let own_reading = Reading::new(self.local_clock.encode(now), now);
-        if !own_reading.agrees_with(self.unreplicated_clock) {
+        if !own_reading.agrees_with(self.proposed_clock) {
             self.correct_time_unreplicated(now, own_reading, execution, out);
         }
     }
@@ -933,12 +932,11 @@ impl Timekeeper {
         let Some(readings) = Readings::new([own_reading].into_iter(), now) else {
             return;
         };
-        let verdict =
-            readings.decide_correction(self.unreplicated_clock, now < self.confirmed_until);
+        let verdict = readings.decide_correction(self.proposed_clock, now < self.confirmed_until);
         self.apply_verdict(now, verdict);
 
         if let Some(correction) = self.correction.take() {
-            self.unreplicated_clock
+            self.proposed_clock
                 .correct(now, correction.zero, correction.goes_back);
             let tick_entry = self.build_tick_entry(now, Some(correction));
             self.execute_unreplicated(now, &tick_entry, execution, out);
