@@ -211,16 +211,21 @@ fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
 /// Handles a client's session update that a follower has forwarded to the leader.
 fn handle_forwarded_update(parts: &mut Parts, piece: Piece) {
     let cx = context!(parts);
+    let settings = cx.raft.settings();
     if !parts.bodies.is_genuine(&piece.head, &piece.bytes) {
         guard!("session-update-not-genuine");
         cx.counters().bodies_unexpected += 1;
-    } else if parts.leader.is_some() {
+    } else if parts.leader.is_none() {
+        // A former leader must not forward the update again.
+        cx.counters().session_updates_ignored_not_leader += 1;
+    } else if settings.is_revoked(piece.head.key, piece.head.credential.epoch()) {
+        // The update bypassed our intake. The follower may not have the revocation yet, and the
+        // client may have a new session under a key of a later epoch.
+        cx.counters().requests_refused_revoked += 1;
+    } else {
         parts
             .time
             .handle_update(Via::Group, piece.head, piece.bytes, cx);
-    } else {
-        // A former leader must not forward the update again.
-        cx.counters().session_updates_ignored_not_leader += 1;
     }
 }
 

@@ -648,7 +648,7 @@ impl Timekeeper {
         }
     }
 
-    /// Handles a session update or SACK.
+    /// Handles a session update or SACK. The caller has checked that its key isn't revoked.
     ///
     /// A follower forwards the request if it was retransmitted or unicast, because the client's
     /// multicast may not be reaching the leader.
@@ -675,17 +675,6 @@ impl Timekeeper {
                 }
                 _ => cx.counters().session_updates_ignored_not_leader += 1,
             }
-            return;
-        }
-
-        // A follower that forwards the update may not have the revocation yet, and the client may
-        // have a new session under a key of a later epoch.
-        if cx
-            .raft
-            .settings()
-            .is_revoked(head.key, head.credential.epoch())
-        {
-            cx.counters().requests_refused_revoked += 1;
             return;
         }
 
