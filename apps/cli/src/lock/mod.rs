@@ -402,12 +402,15 @@ impl Holder {
     }
 
     fn lock_lost_failure(&self, outcome: &str) -> Failure {
+        let last_error = self.client.last_error();
+        let advice = match last_error {
+            // The refusal says what to do, and no lease would outlast it.
+            LastError::Key(_) => "",
+            _ => "\nA longer --lease survives longer outages.",
+        };
         Failure::new(format!("the lock was lost, and the command was {outcome}"))
             .means("The cluster did not renew the lease in time, and will pass the lock on.")
-            .todo(format!(
-                "Observed: {}.\nA longer --lease survives longer outages.",
-                self.client.last_error()
-            ))
+            .todo(format!("Observed: {last_error}.{advice}"))
     }
 
     /// Sends the claim's next request, if any, then waits until `deadline` for a reply, event or
