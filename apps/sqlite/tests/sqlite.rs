@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use hovercraft::config::{Durability, FanOut, LocalPorts, ReplierChoice};
 use hovercraft::node::{Node, NodeErrorKind};
 use hovercraft::rand::Rng;
-use hovercraft::service::{AgreedClock, decode, encode};
+use hovercraft::service::encode;
+use hovercraft::testing::Harness;
 use hovercraft::{
-    CallError, Client, ClusterConfig, Context, NodeId, QueryContext, Service, UnixTime, simulator,
+    CallError, Client, ClusterConfig, NodeId, QueryContext, Service, UnixTime, simulator,
 };
 use hovercraft_control::admin::status;
-use hovercraft_core::service::Effects;
 use hovercraft_sqlite::Value::{Blob, Integer, Null, Real, Text};
 use hovercraft_sqlite::{Database, RESULT_BYTES_MAX, Request, VALUE_BYTES_MAX, Value, name, vfs};
 
@@ -19,31 +19,20 @@ type Rows = Result<Vec<Vec<Value>>, String>;
 
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
-fn apply(database: &mut Database, request: Request, at: QueryContext) -> Rows {
-    database
-        .apply(request, &mut Context::new(at, &mut Effects::default()))
-        .map(|result| result.rows)
+fn call(database: &mut Harness<Database>, request: &Request) -> Rows {
+    database.call(request).unwrap().map(|result| result.rows)
 }
 
-fn write(database: &mut Database, sql: &str) -> Rows {
-    apply(
-        database,
-        Request::Write(sql.to_owned(), Vec::new()),
-        QueryContext::at(1),
-    )
+fn write(database: &mut Harness<Database>, sql: &str) -> Rows {
+    call(database, &Request::Write(sql.to_owned(), Vec::new()))
 }
 
-fn read(database: &Database, sql: &str) -> Rows {
-    database
-        .query(
-            Request::Read(sql.to_owned(), Vec::new()),
-            &QueryContext::at(1),
-        )
-        .map(|result| result.rows)
+fn read(database: &mut Harness<Database>, sql: &str) -> Rows {
+    call(database, &Request::Read(sql.to_owned(), Vec::new()))
 }
 
-fn with_one_row() -> Database {
-    let mut database = Database::default();
+fn with_one_row() -> Harness<Database> {
+    let mut database = Harness::new(Database::default);
     write(
         &mut database,
         "CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'one')",
@@ -62,7 +51,7 @@ fn assert_fails(sql: &str, message: &str) {
     )
     .expect_err(sql);
     assert!(error.contains(message), "{sql}: {error}");
-    assert_eq!(database, with_one_row(), "{sql}");
+    assert_eq!(database.state(), with_one_row().state(), "{sql}");
 }
 
 #[test]
@@ -76,14 +65,13 @@ fn values_of_all_types_come_back() {
     ];
     let sql =
         "CREATE TABLE t (a, b, c, d, e); INSERT INTO t VALUES (?1, ?2, ?3, ?4, ?5); SELECT ?1";
-    let mut database = Database::default();
-    apply(
+    let mut database = Harness::new(Database::default);
+    call(
         &mut database,
-        Request::Write(sql.to_owned(), values.clone()),
-        QueryContext::at(1),
+        &Request::Write(sql.to_owned(), values.clone()),
     )
     .unwrap();
-    assert_eq!(read(&database, "SELECT * FROM t"), Ok(vec![values]));
+    assert_eq!(read(&mut database, "SELECT * FROM t"), Ok(vec![values]));
 }
 
 #[test]
@@ -100,11 +88,11 @@ fn schema_changes_savepoints_and_temporary_files_work() {
     }
 
     assert_eq!(
-        read(&database, "SELECT count(DISTINCT v || 'x') FROM u"),
+        read(&mut database, "SELECT count(DISTINCT v || 'x') FROM u"),
         Ok(vec![vec![Integer(2001)]])
     );
     assert_eq!(
-        read(&database, "PRAGMA integrity_check"),
+        read(&mut database, "PRAGMA integrity_check"),
         Ok(vec![vec![Text("ok".to_owned())]])
     );
 }
@@ -163,21 +151,19 @@ fn endless_requests_end_at_a_limit() {
 fn results_and_values_may_reach_their_limits() {
     // Encoding adds 3 bytes for the column name and 5 for the row.
     let result = |length: usize| format!("SELECT zeroblob({}) AS b", length - 8);
-    let reply = Database::default().query(
-        Request::Read(result(RESULT_BYTES_MAX), Vec::new()),
-        &QueryContext::at(1),
-    );
-    assert!(reply.is_ok() && encode(&reply).len() <= ClusterConfig::default().limits.reply_max);
+    let mut database = Harness::new(Database::default);
+    database.set_reply_max(ClusterConfig::default().limits.reply_max);
+    read(&mut database, &result(RESULT_BYTES_MAX)).unwrap();
     assert_fails(&result(RESULT_BYTES_MAX + 1), "the result exceeds");
 
     let value = |length: i32| format!("SELECT length(randomblob({length}))");
-    read(&Database::default(), &value(VALUE_BYTES_MAX)).unwrap();
+    read(&mut database, &value(VALUE_BYTES_MAX)).unwrap();
     assert_fails(&value(VALUE_BYTES_MAX + 1), "too big");
 }
 
 #[test]
 fn a_read_cannot_write() {
-    let error = read(&with_one_row(), "DELETE FROM t").unwrap_err();
+    let error = read(&mut with_one_row(), "DELETE FROM t").unwrap_err();
     assert!(error.contains("readonly"), "{error}");
 }
 
@@ -200,20 +186,14 @@ fn no_state_of_the_connection_outlives_a_request() {
 
 #[test]
 fn the_time_comes_from_the_context() {
-    let zero = UnixTime::from_nanos(1_000_000_000_250_000_000);
-    let at = QueryContext::at(1).with_clock(AgreedClock { zero, floor: zero });
-    let request = Request::Write(
-        "SELECT CURRENT_TIMESTAMP, strftime('%f', 'now')".to_owned(),
-        Vec::new(),
-    );
+    let mut database = Harness::new(Database::default);
+    database.set_wall_clock(UnixTime::from_nanos(1_000_000_000_250_000_000));
+    let sql = "SELECT CURRENT_TIMESTAMP, strftime('%f', 'now')";
     let expected = vec![
         Text("2001-09-09 01:46:40".to_owned()),
         Text("40.250".to_owned()),
     ];
-    assert_eq!(
-        apply(&mut Database::default(), request, at),
-        Ok(vec![expected])
-    );
+    assert_eq!(write(&mut database, sql), Ok(vec![expected]));
 }
 
 #[test]
@@ -223,12 +203,9 @@ fn random_numbers_depend_only_on_the_seed_also_beside_other_threads() {
         INSERT INTO t (v) VALUES (random()) RETURNING id, v, randomblob(8)";
     let run = |seed| {
         let mut database = with_one_row();
-        let rows = apply(
-            &mut database,
-            Request::Write(sql.to_owned(), Vec::new()),
-            QueryContext::at(2).with_seed(seed),
-        );
-        (rows.unwrap().concat(), database)
+        database.set_seed(seed);
+        let rows = write(&mut database, sql);
+        (rows.unwrap().concat(), encode(database.state()))
     };
 
     let expected = [run(0), run(1)];
@@ -269,16 +246,17 @@ fn a_failed_read_of_the_disk_unwinds_only_after_sqlite_has_returned() {
         seen.unwrap().sqlite_error_code(),
         Some(rusqlite::ErrorCode::SystemIoFailure)
     );
-    read(&with_one_row(), "SELECT * FROM t").unwrap();
+    read(&mut with_one_row(), "SELECT * FROM t").unwrap();
 }
 
 #[test]
 fn a_copy_from_a_snapshot_continues_like_the_original() {
     let mut original = with_one_row();
-    let mut copy: Database = decode(&encode(&original)).unwrap();
+    let mut copy = with_one_row();
+    copy.restart();
     let sql = "INSERT INTO t (v) VALUES (random()) RETURNING *";
     assert_eq!(write(&mut copy, sql), write(&mut original, sql));
-    assert_eq!(copy, original);
+    assert_eq!(copy.state(), original.state());
 }
 
 #[test]
@@ -300,7 +278,9 @@ fn transfers_keep_the_sum_under_faults() {
             Request::Write(TRANSFER.to_owned(), parameters)
         })
         .invariant(|database| {
-            *database == Database::default() || read(database, SUM) == Ok(vec![vec![Integer(0)]])
+            let request = Request::Read(SUM.to_owned(), Vec::new());
+            let sum = database.query(request, &QueryContext::at(1));
+            *database == Database::default() || sum.is_ok_and(|sum| sum.rows == [[Integer(0)]])
         })
         .runs(3);
 }
