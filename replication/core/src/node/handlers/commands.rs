@@ -142,7 +142,11 @@ pub(super) fn check_time_of_day(parts: &mut Parts) {
         try_change(parts, |changes| changes.propose_settings(&next));
     }
     // Any entry can fire timers or release reads, so the correction goes ahead of the next one.
-    propose_tick_entry(parts, TickDemand::IfDue);
+    if let Some(leader) = &parts.leader
+        && parts.time.has_correction(leader)
+    {
+        propose_tick_entry(parts, TickDemand::IfDue);
+    }
 }
 
 /// Requests a snapshot. Returns `false` if the newest one already covers `min_index` or all

@@ -768,7 +768,8 @@ impl Timekeeper {
         }
     }
 
-    fn has_correction(&self, leader: &Leader) -> bool {
+    /// Whether a correction of the agreed time is waiting for a tick entry.
+    pub(crate) fn has_correction(&self, leader: &Leader) -> bool {
         let is_withheld = mutated!(ClockCorrectedOnlyForRequests) && leader.pending_requests() == 0;
         self.correction.is_some() && !is_withheld
     }
