@@ -334,7 +334,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     }
 
     /// Executes `count` simulated runs on all CPUs and returns the first failure, after shrinking
-    /// it for up to a minute.
+    /// it. Shrinking tries up to 2,000 smaller runs, however long they take.
     #[must_use = "use `runs` to panic if a run fails"]
     pub fn find(&self, count: u64) -> Option<crate::shell::Failure> {
         crate::shell::find(&Simulation::from(self), self.seed, count)

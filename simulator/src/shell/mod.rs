@@ -24,6 +24,7 @@ use crate::swarm::{Case, Report, Verdict};
 /// Makes [`Check::runs`](crate::check::Check::runs) replay a single run.
 const REPLAY_VAR: &str = "HOVERCRAFT_REPLAY";
 
+/// How long a test that has already failed may spend on a better message.
 const SHRINK_TIME_MAX: Duration = Duration::from_secs(60);
 
 const SHRINK_RUNS_MAX: u64 = 2_000;
@@ -42,13 +43,23 @@ pub(crate) fn assert_clean(simulation: &Simulation, swarm_seed: u64, count: u64)
         if let Some(failure) = replay(simulation, case) {
             panic!("{failure}");
         }
-    } else if let Some(failure) = find(simulation, swarm_seed, count) {
+    } else if let Some(failure) = find_and_shrink(simulation, swarm_seed, count, SHRINK_TIME_MAX) {
         panic!("{failure}");
     }
 }
 
 /// Executes `count` runs derived from the seed `swarm_seed`, and shrinks the first failure.
 pub(crate) fn find(simulation: &Simulation, swarm_seed: u64, count: u64) -> Option<Failure> {
+    // The caller inspects the result, so it must not depend on the machine's speed.
+    find_and_shrink(simulation, swarm_seed, count, Duration::MAX)
+}
+
+fn find_and_shrink(
+    simulation: &Simulation,
+    swarm_seed: u64,
+    count: u64,
+    shrink_time_max: Duration,
+) -> Option<Failure> {
     let exercised = Mutex::default();
     let Some((number, report)) = first_failure(simulation, swarm_seed, count, &exercised) else {
         let exercised = exercised
@@ -61,7 +72,7 @@ pub(crate) fn find(simulation: &Simulation, swarm_seed: u64, count: u64) -> Opti
     let case = Case::of(report.seed);
     let start = Instant::now();
     let shrunk = shrink_simulation(simulation, &case, &report, |progress| {
-        progress.tried < SHRINK_RUNS_MAX && start.elapsed() < SHRINK_TIME_MAX
+        progress.tried < SHRINK_RUNS_MAX && start.elapsed() < shrink_time_max
     });
     let page = write_page(simulation, &shrunk.case, &shrunk.report);
     Some(Failure {
