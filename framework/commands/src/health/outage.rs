@@ -150,28 +150,19 @@ fn can_vote(report: &StatusReport) -> bool {
 /// node with the newest readable log.
 fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String {
     const RESTORE: &str = "restore a backup with `hovercraft cluster restore`";
-    let has_state = |report: &StatusReport| {
-        !report.is_waiting() && report.damage.is_none_or(|lost| !lost.is_state)
+    let survivors = || {
+        reports
+            .iter()
+            .filter(|report| report.recovery_rank().is_some())
     };
-    let survivors = || reports.iter().filter(|report| has_state(report));
-    let last_readable = |report: &StatusReport| {
-        report
-            .damage
-            .map_or(report.last, |lost| lost.index.saturating_sub(1))
-    };
-
-    // The term comes first, as in an election: a deposed leader's log may be longer only because
-    // it ends in entries that never committed.
-    let best_survivor = survivors().max_by_key(|report| {
-        let is_voter = voters.contains(&report.node);
-        (report.last_term, last_readable(report), is_voter)
-    });
+    let best_survivor =
+        survivors().max_by_key(|report| (report.recovery_rank(), voters.contains(&report.node)));
     let last_resort = match best_survivor {
         Some(best) => format!(
             "{RESTORE}, or run `hovercraft cluster recover {} --lose-what-others-acknowledged`, \
              which keeps only that node's log, up to entry {}",
             best.node,
-            last_readable(best)
+            best.last_readable()
         ),
         None => RESTORE.to_owned(),
     };

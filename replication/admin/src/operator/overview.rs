@@ -228,7 +228,8 @@ impl Overview {
                  {cause}. If {node} runs the new build, roll it back to the previous one. If the \
                  majority is right, run `hovercraft cluster accept-state` with one of its nodes. \
                  If only {node} is right, stop all other nodes and run `hovercraft cluster recover \
-                 {}`. Decide soon: {node} stops storing writes once its log is full",
+                 {} --lose-what-others-acknowledged`. Decide soon: {node} stops storing writes \
+                 once its log is full",
                 node.0
             ));
         }

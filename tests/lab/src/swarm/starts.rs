@@ -25,7 +25,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
 use simulator::checkers::Violation;
-use simulator::flight::message;
+use simulator::flight::{Party, message};
 use simulator::recording::RecordingConfig;
 use simulator::registers::{Request, decode_reply};
 use simulator::streams::stream;
@@ -686,7 +686,7 @@ impl Phase<'_> {
     }
 
     /// Checks that a cluster without a majority acknowledges no write, and then recovers it from
-    /// the node with the longest log.
+    /// the node with the newest log.
     fn recover(&mut self) {
         let was_lost = !self.quorums().contains(&true);
         self.check_replies();
@@ -704,16 +704,12 @@ impl Phase<'_> {
             return;
         }
 
-        let length = |id: &u16| {
-            self.world
-                .node(*id)
-                .map(|node| node.consensus().log().last())
-        };
-        let Some(survivor) = self
-            .nodes()
-            .filter(|id| length(id).is_some())
-            .max_by_key(length)
-        else {
+        let ranked = self.nodes().filter_map(|id| {
+            let node = self.world.node(id)?;
+            let status = node.status(self.world.local_now(Party::Node(id)));
+            Some((status.recovery_rank(), id))
+        });
+        let Some((_, survivor)) = ranked.max() else {
             return;
         };
         self.recover_from(survivor);

@@ -113,17 +113,27 @@ fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -
         "warning: asking {node} to continue alone with its log up to entry {}, of which it knows \
          {} to be committed; later writes that other nodes acknowledged are lost, and those nodes \
          must not return with their data",
-        status.last, status.commit
+        status.last_readable(),
+        status.commit
     )];
 
-    let is_ahead =
-        |other: &&StatusReport| other.cluster == status.cluster && other.commit > status.last;
-    for other in others.iter().filter(is_ahead) {
-        warnings.push(format!(
-            "warning: n{} has committed entries up to {}, which {node} does not have. Keep its \
-             data, or take a backup with `hovercraft cluster backup --from {0}`",
-            other.node, other.commit
-        ));
+    for other in others
+        .iter()
+        .filter(|other| other.cluster == status.cluster)
+    {
+        if other.commit > status.last_readable() {
+            warnings.push(format!(
+                "warning: n{} has committed entries up to {}, which {node} does not have. Keep its \
+                 data, or take a backup with `hovercraft cluster backup --from {0}`",
+                other.node, other.commit
+            ));
+        } else if other.recovery_rank() > status.recovery_rank() {
+            warnings.push(format!(
+                "warning: n{} has a newer log, which may hold acknowledged writes that {node} does \
+                 not have. Keep its data",
+                other.node
+            ));
+        }
     }
     warnings
 }
@@ -155,7 +165,7 @@ mod tests {
             node,
             cluster,
             commit,
-            last: 20,
+            last: commit,
             ..Default::default()
         };
         let own = StatusReport {
@@ -179,6 +189,21 @@ mod tests {
             other.contains("n3 has committed entries up to 11") && other.contains("--from 3`"),
             "{other}"
         );
+    }
+
+    #[test]
+    fn the_warning_names_a_log_that_ends_in_a_later_term_but_not_a_longer_older_one() {
+        let report = |node, last_term, last| StatusReport {
+            node,
+            last,
+            last_term,
+            ..Default::default()
+        };
+        let others = [report(2, 3, 11), report(3, 1, 13)];
+        let warnings = loss_warnings(NodeId(1), &report(1, 2, 12), &others);
+
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[1].contains("n2 has a newer log"), "{warnings:?}");
     }
 
     #[test]

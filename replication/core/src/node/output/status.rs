@@ -251,6 +251,22 @@ impl StatusReport {
         self.role == Self::WAITING
     }
 
+    /// The index of the last entry before any damage.
+    pub fn last_readable(&self) -> LogIndex {
+        self.damage
+            .map_or(self.last, |lost| lost.index.saturating_sub(1))
+    }
+
+    /// Ranks the node for `cluster recover`: the higher, the newer its log. Returns `None` if it
+    /// has no state to continue with.
+    ///
+    /// The term comes first, as in an election: a deposed leader's log may be longer only because
+    /// it ends in entries that never committed.
+    pub fn recovery_rank(&self) -> Option<(u64, LogIndex)> {
+        let has_state = !self.is_waiting() && self.damage.is_none_or(|lost| !lost.is_state);
+        has_state.then_some((self.last_term, self.last_readable()))
+    }
+
     /// Whether the service panicked on the entry that changes its version, which can't be skipped.
     pub fn has_upgrade_failed(&self) -> bool {
         self.halted == Some(self.version_since)
