@@ -55,6 +55,18 @@ pub(super) struct SegmentHeader {
 }
 
 impl SegmentHeader {
+    /// Checks the version of an [intact](Self::is_intact) header.
+    pub(super) fn check_version(bytes: &[u8]) -> Result<(), StorageError> {
+        let mut from = &bytes[MAGIC.len()..];
+        match from.get_u16() {
+            VERSION => Ok(()),
+            found => Err(StorageError::Version {
+                found,
+                known: VERSION,
+            }),
+        }
+    }
+
     pub(super) fn emit(&self) -> [u8; SEGMENT_HEADER_LEN] {
         let mut bytes = [0; SEGMENT_HEADER_LEN];
         let mut to = &mut bytes[..];
@@ -92,16 +104,10 @@ impl SegmentHeader {
             return Err(damaged());
         }
 
-        let mut from = &bytes[MAGIC.len()..];
-        let version = from.get_u16();
-        let _padding = from.get_u16();
-        if version != VERSION {
-            return Err(StorageError::Version {
-                found: version,
-                known: VERSION,
-            });
-        }
+        Self::check_version(bytes)?;
 
+        let mut from = &bytes[MAGIC.len()..];
+        let _version_and_padding = from.get_u32();
         let header = Self {
             number: from.get_u64(),
             first_batch: from.get_u64(),

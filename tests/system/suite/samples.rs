@@ -172,7 +172,11 @@ pub(crate) fn restore_commit_00f63028(directory: &str) -> (Scratch, String) {
 fn the_log_and_the_client_keys_of_commit_00f63028_are_refused() {
     let scratch = unpack_commit_00f63028();
     let config = configure(&scratch, 1, "data");
+    let manifest = || fs::read(scratch.path("data/node-1/registers/db")).unwrap();
+    let before = manifest();
     let node = run(["node", "--id=1", "--app=counter", "--config", &config]);
+    assert_eq!(manifest(), before);
+    assert!(node.bad(78).contains("an older build"), "{node:?}");
     assert!(
         node.bad(78).contains("take a backup with the old"),
         "{node:?}"

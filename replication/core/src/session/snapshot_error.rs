@@ -4,7 +4,7 @@ use thiserror::Error;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum SnapshotError {
     /// The snapshot has an unsupported format version.
-    #[error("the snapshot has format version {found}, but this build reads version {expected}")]
+    #[error("the snapshot has layout version {found}, but this build reads version {expected}")]
     Version {
         /// The snapshot's version.
         found: u16,

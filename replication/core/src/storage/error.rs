@@ -36,15 +36,20 @@ pub enum StorageError {
     )]
     Damaged(String),
     /// The data is in an unsupported format.
+    ///
+    /// The message omits the numbers, because most belong to one kind of file and would be mistaken
+    /// for the format that `--version` prints.
     #[error(
-        "the stored data has format {found}, and this version reads format {known}; start the \
-         version that wrote it. To move the data to a newer version, take a backup with the old \
-         one and restore it"
+        "{} build of HovercRaft wrote the data, in a file format that this build cannot read; \
+         start the build that wrote it. To move the data to a newer build, take a backup with the \
+         old one (`hovercraft cluster backup`), and restore it into empty data directories with \
+         the new one (`hovercraft cluster restore`)",
+        if found < known { "an older" } else { "a newer" }
     )]
     Version {
-        /// The format found.
+        /// The version found.
         found: u16,
-        /// The format that this build supports.
+        /// The version that this build supports.
         known: u16,
     },
     /// Another process is using the storage.

@@ -235,6 +235,10 @@ impl DiskStorage {
 
         let lock = lock(files, path)?;
         if has_manifest {
+            // Opening the manifest writes to it, and another build's store should stay untouched.
+            if let Some(&number) = segments.first() {
+                check_segment_version(files, path, number)?;
+            }
             let manifest = open_manifest(&manifest_path(path))?;
             if let Some(identity) = manifest.identity()? {
                 check_owner(path, &identity, group, node)?;
@@ -1433,6 +1437,18 @@ fn has_later_batches(
         }
     }
     Ok(false)
+}
+
+/// Fails if a segment has another version. Any other problem is left for loading to handle.
+fn check_segment_version(files: &Files, path: &Path, number: u64) -> Result<(), StorageError> {
+    let mut header = [0; SEGMENT_HEADER_LEN];
+    let read = files
+        .open(&segment_path(path, number), Access::Read)
+        .and_then(|file| file.read_exact_at(&mut header, 0));
+    if read.is_ok() && SegmentHeader::is_intact(&header) {
+        SegmentHeader::check_version(&header)?;
+    }
+    Ok(())
 }
 
 /// Recognizes formats 1 and 2 by their file names, which changed in format 3.

@@ -41,7 +41,7 @@ fn a_snapshot_of_another_version_is_refused() {
         assert_eq!(error, SnapshotError::Version { found, expected: 4 });
         assert!(
             error.to_string().contains(&format!(
-                "format version {found}, but this build reads version 4"
+                "layout version {found}, but this build reads version 4"
             )),
             "{error}"
         );
