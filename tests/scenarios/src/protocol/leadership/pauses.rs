@@ -151,12 +151,16 @@ fn a_leader_that_did_not_run_keeps_its_aggregator() {
         s.stop(&sent);
         s.node_mut(leader).pause();
         s.run_for(8 * MS);
+
+        // A real node reads its sockets between two timeouts. A simulated one only does if the read
+        // takes no time.
+        s.host_mut(leader).settings_mut().processing = Some(Duration::ZERO);
         s.node_mut(leader).resume();
+        s.host_mut(leader).settings_mut().processing = None;
         s.client(0).end(2);
     }
 
-    // The simulator can fire a timeout before a queued datagram. Each such miss doubles the
-    // leader's timeout, so three take it from 2 ms to more than the pause.
-    let missed = s.counters(leader).agg_commits_missed;
-    assert!(missed <= 3, "the aggregator was abandoned {missed} times");
+    let counters = s.counters(leader);
+    assert_eq!(counters.agg_commits_missed, 0);
+    assert!(counters.agg_commits_received >= 20, "the group is idle");
 }
