@@ -18,6 +18,10 @@ const SENDS_MAX: u8 = 2;
 /// still be in flight.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
+/// Multiple of the age limit for which a fetched body may wait for those of earlier entries. It
+/// can't wait forever, because its own entry may have been dropped.
+const NEEDED_AGE_FACTOR: u32 = 10;
+
 /// Limits of an [`UnorderedSet`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnorderedLimits {
@@ -84,6 +88,8 @@ pub struct Waiting {
     /// Whether a retransmission of the request has arrived.
     pub is_retransmitted: bool,
     is_referenced: bool,
+    /// Whether another node sent us the body for a buffered Append.
+    is_needed: bool,
     /// Times we've sent the body to the leader of term `send_term` since the client's last copy.
     send_count: u8,
     send_term: Term,
@@ -94,6 +100,11 @@ impl Waiting {
     /// pointless.
     pub fn is_delivered(&self, term: Term) -> bool {
         self.send_term == term && self.send_count >= SENDS_MAX
+    }
+
+    fn has_expired(&self, now: Instant, age_max: Duration) -> bool {
+        let is_wanted = now < self.arrival.deadline + DEADLINE_GRACE || self.is_referenced;
+        now.since(self.inserted_at) >= age_max || !is_wanted
     }
 }
 
@@ -175,6 +186,7 @@ impl UnorderedSet {
 
         let waiting = Waiting {
             is_ordered: true,
+            is_needed: true,
             ..self.admit(now, Arrival::at(now), &head, body)
         };
         let handle = self.waiting.push_back(waiting);
@@ -202,6 +214,7 @@ impl UnorderedSet {
             is_ordered: false,
             is_retransmitted: false,
             is_referenced: false,
+            is_needed: false,
             send_count: 0,
             send_term: 0,
         }
@@ -299,6 +312,22 @@ impl UnorderedSet {
         self.expire_older(now, self.limits.age_max)
     }
 
+    /// Like [`Self::expire`], but gives the bodies from [`Self::insert_needed`] more time.
+    pub fn expire_unneeded(&mut self, now: Instant) -> usize {
+        let age_max = self.limits.age_max;
+        let needed_age_max = age_max.saturating_mul(NEEDED_AGE_FACTOR);
+        let expired: Vec<Digest> = self
+            .in_arrival_order()
+            .take_while(|waiting| waiting.has_expired(now, age_max))
+            .filter(|waiting| !waiting.is_needed || waiting.has_expired(now, needed_age_max))
+            .map(|waiting| waiting.head.identity)
+            .collect();
+        for identity in &expired {
+            self.take(identity);
+        }
+        expired.len()
+    }
+
     /// Evicts requests from the front while they are older than `age_max` or abandoned by their
     /// client. Returns the number evicted.
     ///
@@ -306,12 +335,9 @@ impl UnorderedSet {
     /// every body for 3 s.
     pub fn expire_older(&mut self, now: Instant, age_max: Duration) -> usize {
         let mut expired = 0;
-        while let Some(oldest) = self.oldest() {
-            let is_wanted = now < oldest.arrival.deadline + DEADLINE_GRACE || oldest.is_referenced;
-            if now.since(oldest.inserted_at) < age_max && is_wanted {
-                break;
-            }
-
+        while let Some(oldest) = self.oldest()
+            && oldest.has_expired(now, age_max)
+        {
             let identity = oldest.head.identity;
             self.take(&identity);
             expired += 1;
@@ -386,6 +412,21 @@ mod tests {
         assert_eq!(set.expire(Instant::from_nanos(9)), 0);
         assert_eq!(set.expire(Instant::from_nanos(10)), 1);
         assert!(set.contains(&Digest(2)));
+    }
+
+    #[test]
+    fn a_needed_body_outlives_later_requests_for_a_limited_time() {
+        let mut set = UnorderedSet::new(UnorderedLimits {
+            age_max: Duration::from_nanos(10),
+            ..Default::default()
+        });
+        set.insert_needed(Instant::ZERO, RequestHead::NONE, Bytes::new());
+        insert(&mut set, 1, 5).unwrap();
+
+        assert_eq!(
+            [14, 15, 99, 100].map(|nanos| set.expire_unneeded(Instant::from_nanos(nanos))),
+            [0, 1, 0, 1]
+        );
     }
 
     #[test]

@@ -492,13 +492,16 @@ fn a_catch_up_shares_a_narrow_link_with_new_writes() {
 
 /// One piece takes longer than a follower may be silent, the first window takes longer than an
 /// election timeout, and heartbeats and state hashes use a fifth of the link.
+///
+/// With mixed sizes, the first pieces queue behind a window of Appends. The follower probes until
+/// it abandons one body, and the later ones must not expire while they wait for it.
 #[test]
 fn a_catch_up_survives_a_link_that_delays_heartbeats() {
     let case = NarrowCatchUp {
         kilobits: 500,
         ..NarrowCatchUp::DEEP_QUEUE
     };
-    case.assert_costs_at_most(2.1, 2.8);
+    case.assert_costs_at_most(1.4, 1.8);
 }
 
 /// The initial window overflows this queue, and the dropped bytes count as sent.

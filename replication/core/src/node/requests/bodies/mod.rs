@@ -190,8 +190,12 @@ impl Bodies {
         let age_max = self.config.timing.order_age_max;
         let expired = if is_leader {
             self.unordered.expire_older(now, age_max)
-        } else {
+        } else if self.fetcher.is_empty() {
             self.unordered.expire(now)
+        } else {
+            // Fetched bodies may be waiting for an earlier one. On a slow link, fetching them again
+            // would take long enough for the next ones to expire too.
+            self.unordered.expire_unneeded(now)
         };
         out.counters_mut().unordered_requests_expired += expired as u64;
     }
