@@ -117,7 +117,7 @@ impl Archive {
                 .strip_suffix(SNAPSHOT_SUFFIX)
                 .or(name.strip_suffix(".label"))?;
             let (index, id) = stem.split_once('-')?;
-            // A file that somebody has renamed isn't ours to delete.
+            // A renamed file isn't ours to delete.
             let is_ours = index.len() == 20 && u64::from_str_radix(id, 16).is_ok();
             let path = self.directory.join(format!("{stem}{SNAPSHOT_SUFFIX}"));
             (is_ours && !listed.contains(&path)).then_some((index.parse().ok()?, path))

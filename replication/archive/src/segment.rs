@@ -147,7 +147,7 @@ impl SegmentFile {
             create_directory(files, directory, Safety::Synced)?;
         }
         let unfinished = directory.join(TEMPORARY_NAME);
-        // What a killed archiver has left behind may be all that stands in the way of a retry.
+        // Deleting a killed archiver's unfinished segment may free enough space for a retry.
         check_reserve(files, directory, bytes.len() as u64)
             .inspect_err(|_| _ = files.remove(&unfinished))?;
 

@@ -11,7 +11,7 @@ use hovercraft_commands::processes::Process;
 use system_tests::{Scratch, program, unicast_config, until};
 
 const NOBODY: u32 = 65_534;
-/// What the documentation grants for a router's raw socket, and for kernel bypass.
+/// The documented capabilities for a router's raw socket, and for kernel bypass.
 const GRANTS: [&str; 2] = ["+net_raw", "+net_raw,+net_admin,+bpf"];
 
 #[test]

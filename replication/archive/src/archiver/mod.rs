@@ -419,7 +419,7 @@ impl Archiver {
             }
             None => {
                 self.status.base_failures += 1;
-                // What it has left behind may be in the way of the segments.
+                // The failed base's files may take up space that the segments need.
                 self.upkeep.request();
             }
         }

@@ -1,4 +1,4 @@
-//! What a log entry records about a client's key file.
+//! The epoch and permissions of a client's key, as recorded in a log entry.
 
 use r2p2::wire::{ClientKey, KeyEpochs};
 

@@ -461,7 +461,7 @@ impl Phase<'_> {
     }
 
     /// Cuts the power of any machines, possibly several times, after writes that one node may have
-    /// missed. Another node may be cut off instead when they boot, so nobody need know their loss.
+    /// missed. Another node may be cut off instead when they boot, so there may be no witness.
     fn lose_power(&mut self) {
         self.move_partition();
         for _ in 0..self.rng.random_range(1..=6) {

@@ -3,9 +3,9 @@
 //!
 //! Such a node has forgotten votes and entries that it promised to keep. To detect a rollback,
 //! members remember the last batch of writes that each peer stored, and which process wrote it
-//! (`roster`). They refuse a process whose data lacks that batch ([`crate::storage::starts`]).
+//! (`roster`). They refuse a process whose data is missing that batch ([`crate::storage::starts`]).
 //!
-//! With durability `os`, a power loss has the same effect. That takes no witness, because the store
+//! With durability `os`, a power loss has the same effect. That needs no witness, because the store
 //! reports it at startup.
 //!
 //! A stale process stays out of elections and stores nothing further. If the other members have a
