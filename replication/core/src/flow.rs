@@ -43,6 +43,21 @@ impl Queueing {
         }
     }
 
+    /// Like [`observe`](Self::observe), for the time since the *last* copy of a message was sent.
+    /// Returns `None` if that is so short that the reply must be for an earlier copy.
+    ///
+    /// Ignoring all retransmitted messages would blind a sender that resends whole windows because
+    /// they overflow a queue.
+    pub(crate) fn observe_last_copy(
+        path: &mut PathDelay,
+        now: Instant,
+        elapsed: Duration,
+        is_retransmitted: bool,
+    ) -> Option<Self> {
+        let is_plausible = !is_retransmitted || path.base().is_some_and(|base| elapsed >= base);
+        is_plausible.then(|| Self::observe(path, now, elapsed))
+    }
+
     pub(crate) fn adjust_window(self, window: &mut Window, now: Instant, message: InFlight) {
         match self {
             Self::None => window.acknowledged(now, message, None),

@@ -139,16 +139,10 @@ impl ChunkWindow {
         self.chunks_by_seq.remove(&request.seq);
         self.loss_tokens = (self.loss_tokens + 1).min(SMALL_WINDOW_CHUNKS);
 
-        // After a retransmission, the chunk may answer the earlier request. Use its delay anyway
-        // unless it's implausibly short, because a timeout retransmits the whole window.
         let elapsed = now.since(request.sent_at);
-        let is_plausible =
-            !request.is_retransmitted || self.path.base().is_some_and(|base| elapsed >= base);
-        let queueing = if is_plausible {
-            Queueing::observe(&mut self.path, now, elapsed)
-        } else {
-            Queueing::Building
-        };
+        let observed =
+            Queueing::observe_last_copy(&mut self.path, now, elapsed, request.is_retransmitted);
+        let queueing = observed.unwrap_or(Queueing::Building);
         self.flow
             .on_delivered(now, request.sent_at, CHUNK_LEN, queueing);
 
@@ -157,7 +151,7 @@ impl ChunkWindow {
         } else {
             Some(elapsed)
         };
-        if is_plausible && request.seq > self.highest_answered_seq {
+        if observed.is_some() && request.seq > self.highest_answered_seq {
             self.highest_answered_seq = request.seq;
             self.round_trip = sample.unwrap_or(self.round_trip);
         }

@@ -183,9 +183,10 @@ impl CatchUp {
         if let Ok(position) = reported {
             let sent = self.in_flight[position];
             delivered_up_to = delivered_up_to.max(sent.last);
-            if !sent.is_retransmitted {
-                queueing = Queueing::observe(&mut self.path, now, now.since(sent.sent_at));
-            }
+            let elapsed = now.since(sent.sent_at);
+            queueing =
+                Queueing::observe_last_copy(&mut self.path, now, elapsed, sent.is_retransmitted)
+                    .unwrap_or(Queueing::Building);
         }
 
         let delivered_count = self
