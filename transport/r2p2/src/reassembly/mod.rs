@@ -97,8 +97,11 @@ impl Reassembler {
         packet: &[u8],
     ) -> Result<Option<Message>, Reject> {
         let packet = Packet::new_checked(packet)?;
-        let header = Header::parse(&packet)?;
-        self.accept_parsed(now, from, &header, packet.payload())
+        // Borrow the header, because moving it out of the result would copy it.
+        match Header::parse(&packet) {
+            Ok(ref header) => self.accept_parsed(now, from, header, packet.payload()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Like [`accept`](Self::accept), for a parsed packet. `from` need not be its source, for
@@ -327,12 +330,13 @@ impl Reassembler {
     /// Returns whether `fragment` starts a new sessionless message that reuses the slot's request
     /// id. See [`COPY_AGE_MAX`].
     fn is_restart(&self, now: Instant, serial: Serial, fragment: Fragment<'_>) -> bool {
-        let Some(slot) = self.slots.get(&serial) else {
-            return false;
-        };
-        if !slot.key.is_sessionless() || !fragment.header.first {
+        if !fragment.header.first {
             return false;
         }
+        let slot = self.slots.get(&serial);
+        let Some(slot) = slot.filter(|slot| slot.key.is_sessionless()) else {
+            return false;
+        };
 
         let has_other_first =
             slot.has_first() && !slot.is_too_long && !slot.has_same_first(fragment);
@@ -459,6 +463,7 @@ impl Reassembler {
     }
 
     /// Evicts other slots until this one can grow from `old_charge` to `needed` bytes.
+    #[inline]
     fn make_space(&mut self, serial: Serial, old_charge: usize, needed: usize) {
         while self.bytes_by_client_key.total() - old_charge + needed > self.limits.bytes_max {
             let Some(oldest) = self.eviction_candidate(serial, &self.bytes_by_client_key) else {

@@ -255,8 +255,8 @@ impl Extensions {
 
     /// Parses the extensions of a typical request or response, as a loop-free fast path.
     ///
-    /// A loop-free fast path that expects [`emit`](Self::emit)'s order, except that *forwarded*
-    /// comes first because gateways prepend it. Returns `None` for anything else.
+    /// It expects [`emit`](Self::emit)'s order, except that *forwarded* comes first because
+    /// gateways prepend it. Returns `None` for anything else.
     #[inline]
     pub(super) fn parse_common(raw: RawExtensions<'_>) -> Option<Self> {
         let mut rest = raw.rest;

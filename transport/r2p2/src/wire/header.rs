@@ -65,7 +65,26 @@ impl Header {
     /// Parses a packet's header. Fails if an extension is malformed or repeated.
     #[inline]
     pub fn parse<T: AsRef<[u8]>>(packet: &Packet<T>) -> Result<Self, ParseError> {
-        let with_extensions = |extensions| Self {
+        if packet.header_len() == HEADER_LEN {
+            return Ok(Self::of_packet(packet, Extensions::default()));
+        }
+
+        match Extensions::parse_common(packet.raw_extensions()) {
+            Some(extensions) => Ok(Self::of_packet(packet, extensions)),
+            None => Self::parse_uncommon(packet),
+        }
+    }
+
+    // Out of line, so that the common path doesn't have to keep its values across this call.
+    #[inline(never)]
+    fn parse_uncommon<T: AsRef<[u8]>>(packet: &Packet<T>) -> Result<Self, ParseError> {
+        let extensions = Extensions::parse(packet.raw_extensions())?;
+        Ok(Self::of_packet(packet, extensions))
+    }
+
+    #[inline(always)]
+    fn of_packet<T: AsRef<[u8]>>(packet: &Packet<T>, extensions: Extensions) -> Self {
+        Self {
             kind: packet.kind(),
             policy: packet.policy(),
             first: packet.is_first(),
@@ -73,16 +92,6 @@ impl Header {
             rid: packet.rid(),
             order: packet.order(),
             extensions,
-        };
-
-        if packet.header_len() == HEADER_LEN {
-            return Ok(with_extensions(Extensions::default()));
-        }
-
-        let raw = packet.raw_extensions();
-        match Extensions::parse_common(raw.clone()) {
-            Some(extensions) => Ok(with_extensions(extensions)),
-            None => Extensions::parse(raw).map(with_extensions),
         }
     }
 
