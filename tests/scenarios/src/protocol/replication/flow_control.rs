@@ -511,7 +511,7 @@ fn a_catch_up_fills_a_narrow_link_with_a_short_queue() {
         queue_max: 30_000,
         ..NarrowCatchUp::DEEP_QUEUE
     };
-    case.assert_costs_at_most(3.0, 1.6);
+    case.assert_costs_at_most(1.5, 1.5);
 }
 
 #[test]
