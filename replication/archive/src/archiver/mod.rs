@@ -675,8 +675,9 @@ impl Archiver {
         } else if let Some(base) = bases.last()
             && let Err(error) = history.verify_segments(base.info.index, tail.last_fetched(), None)
         {
-            // The schedule won't rely on this base, so no upkeep will check it.
-            tracing::error!(%error, "gap in the archive after the newest base backup");
+            // The schedule won't rely on this base, so no upkeep will check it. The gap may be a
+            // lost file, or one like the above after which the last process took no base.
+            tracing::warn!(%error, "gap in the archive after the newest base backup");
             self.status.gaps += 1;
         } else if let [.., earlier, _] = history.ranges()[..] {
             // An earlier process may have counted this gap, and restarts must not repeat the alert.
