@@ -679,10 +679,15 @@ impl Archiver {
             // lost file, or one like the above after which the last process took no base.
             tracing::warn!(%error, "gap in the archive after the newest base backup");
             self.status.gaps += 1;
-        } else if let [.., earlier, _] = history.ranges()[..] {
-            // An earlier process may have counted this gap, and restarts must not repeat the alert.
-            let error = history.gap_error(earlier.last);
-            tracing::warn!(%error, "some points before the newest base backup cannot be recovered");
+        } else if let [earlier_ranges @ .., _] = &history.ranges()[..] {
+            // An earlier process may have counted these gaps, so they raise no alert.
+            for range in earlier_ranges {
+                let error = history.gap_error(range.last);
+                tracing::warn!(
+                    %error,
+                    "some points before the newest base backup cannot be recovered"
+                );
+            }
         }
         if !has_gap {
             tracing::info!(%cluster, first = tail.last_fetched() + 1, "archiving");
