@@ -150,6 +150,19 @@ fn can_vote(report: &StatusReport) -> bool {
 /// node with the newest readable log.
 fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String {
     const RESTORE: &str = "restore a backup with `hovercraft cluster restore`";
+    // A stale node first looks for a leader, and loads its log only if there is none.
+    if let Some(starting) = reports
+        .iter()
+        .find(|report| report.is_stale && report.is_waiting())
+    {
+        return format!(
+            "n{} has not loaded its stale store yet, which may have the newest log. Run this \
+             command again in a few seconds, before you choose a node for `hovercraft cluster \
+             recover`.",
+            starting.node
+        );
+    }
+
     let survivors = || {
         reports
             .iter()
@@ -272,6 +285,21 @@ mod tests {
 
         let one = outage(&[&stale(1, 7), &intact(3, 8)], &[2]).unwrap();
         assert!(one.todo.starts_with("Read the logs of the missing"));
+    }
+
+    #[test]
+    fn no_node_is_recommended_while_a_stale_one_has_not_loaded_its_log() {
+        let starting = StatusReport {
+            node: 1,
+            role: StatusReport::WAITING.into(),
+            is_stale: true,
+            ..StatusReport::default()
+        };
+        let remedy = outage(&[&starting, &intact(3, 4)], &[2]).unwrap().todo;
+        assert!(
+            remedy.starts_with("n1 has not loaded") && !remedy.contains("recover 3"),
+            "{remedy}"
+        );
     }
 
     #[test]

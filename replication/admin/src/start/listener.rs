@@ -39,6 +39,8 @@ pub(super) struct Listener<'a> {
     server: Server,
     /// A clause such as "its store is stale", or `None` if the node has no data.
     unusable_data: Option<String>,
+    /// The node will run on its stale store unless it finds a leader.
+    is_stale: bool,
     /// Why the node is waiting, with advice. `None` until an attempt fails.
     reason: Option<String>,
     /// A node with data has replied at some point.
@@ -62,6 +64,7 @@ impl<'a> Listener<'a> {
             host,
             server: Server::new(server),
             unusable_data: None,
+            is_stale: false,
             reason: None,
             has_heard_data: false,
             hears_data: false,
@@ -79,6 +82,12 @@ impl<'a> Listener<'a> {
     /// Records what is wrong with the node's data, which also blocks `cluster init`.
     pub(super) fn set_unusable_data(&mut self, clause: String) {
         self.unusable_data = Some(clause);
+    }
+
+    /// Like [`set_unusable_data`](Self::set_unusable_data), for a log that a recovery could use.
+    pub(super) fn set_stale_store(&mut self) {
+        self.set_unusable_data("its store is stale".to_owned());
+        self.is_stale = true;
     }
 
     /// Records a reply from a node with data, which proves that a cluster exists.
@@ -211,6 +220,7 @@ impl<'a> Listener<'a> {
             role: StatusReport::WAITING.to_owned(),
             not_ready: Some(self.reason()),
             boot_id,
+            is_stale: self.is_stale,
             hears_data: self.hears_data,
             has_heard_data: self.has_heard_data,
             service: service.name().to_owned(),

@@ -191,12 +191,12 @@ impl<'a> Start<'a> {
         evidence: StaleStore,
     ) -> Decision {
         let is_superseded = matches!(evidence, StaleStore::Superseded { .. });
-        let problem = if is_superseded {
-            "its data belongs to an earlier incarnation"
+        if is_superseded {
+            self.listener()
+                .set_unusable_data("its data belongs to an earlier incarnation".to_owned());
         } else {
-            "its store is stale"
-        };
-        self.listener().set_unusable_data(problem.to_owned());
+            self.listener().set_stale_store();
+        }
         // The configuration may list no other current member. The node would then find no leader,
         // run on its stale store, hear the leader and restart, forever.
         self.listener().query_next_peer();

@@ -131,8 +131,8 @@ impl Driver {
         let result = self.run_turns();
         if let Err(error) = &result {
             tracing::error!(
-                            node = %self.group.me().node(), %error,
-                            "the node is stopping because of an error"
+                node = %self.group.me().node(), %error,
+                "the node is stopping because of an error"
             );
         }
         result.and(self.process.finish()).and(self.group.finish())
