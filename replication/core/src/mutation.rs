@@ -202,6 +202,8 @@ mutations! {
         "A node recovered on its own replies to uncommitted entries";
     EarlierLeasesForgotten "earlier-leases-forgotten" "docs/internals/protocol/clusters.md#timelines"
         "A new timeline tells services that no earlier lease can still be active";
+    RestoreKeepsLogTime "restore-keeps-log-time" "docs/internals/protocol/clusters.md#timelines"
+        "A new timeline continues from the log time of its backup";
     CallbacksShareToken "callbacks-share-token" "docs/internals/protocol/clusters.md#timelines"
         "Timers and session callbacks share the next write's token and seed";
     SeedWithoutCluster "seed-without-cluster" "docs/internals/protocol/clusters.md#timelines"

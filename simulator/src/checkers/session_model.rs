@@ -158,15 +158,19 @@ impl SessionModel {
         }
         self.last_applied = operation_id;
 
+        let starts_timeline = entry.kind == EntryKind::Settings
+            && Settings::parse(body).is_some_and(|new| new.timeline.begins_at(index));
         if self.is_inherited {
-            let starts_timeline = entry.kind == EntryKind::Settings
-                && Settings::parse(body).is_some_and(|new| new.timeline.begins_at(index));
             if !starts_timeline {
                 return Ok(());
             }
             self.is_inherited = false;
         }
 
+        self.callbacks.clear();
+        if starts_timeline {
+            self.end_sessions_if(SessionEnd::Evicted, |_, _| true);
+        }
         self.advance(entry.time, limits);
         let expected = match (entry.kind, entry.request.session) {
             (EntryKind::SessionOpen, _) => {
@@ -177,7 +181,7 @@ impl SessionModel {
                 self.execute(limits, index, entry, request, effect)
             }
             (EntryKind::Settings, _) => {
-                self.apply_settings(limits, index, body);
+                self.apply_settings(limits, body);
                 return Ok(());
             }
             (EntryKind::Tick, _) => {
@@ -216,7 +220,6 @@ impl SessionModel {
             .expiry
             .replace(limits.session_expiry)
             .unwrap_or(Duration::MAX);
-        self.callbacks.clear();
         self.end_sessions_if(SessionEnd::Expired, |_, session| {
             now.since(session.last_used_time) >= session.expiry.min(expiry)
         });
@@ -312,9 +315,9 @@ impl SessionModel {
         }
     }
 
-    /// Ends the sessions that a settings entry invalidates through lower limits, revoked keys, a
-    /// new timeline or a new version.
-    fn apply_settings(&mut self, limits: &SessionLimits, index: LogIndex, body: &[u8]) {
+    /// Ends the sessions that a settings entry invalidates through lower limits, revoked keys or a
+    /// new version.
+    fn apply_settings(&mut self, limits: &SessionLimits, body: &[u8]) {
         while self.sessions.len() > limits.sessions_max {
             let oldest = self.least_recently_used(|_| true);
             self.end_sessions_if(SessionEnd::Evicted, |id, _| Some(id) == oldest);
@@ -334,7 +337,7 @@ impl SessionModel {
                 .any(|revocation| revocation.key() == key && !revocation.is_covered_by(&before))
         };
         self.end_sessions_if(SessionEnd::Evicted, |_, session| {
-            is_newly_revoked(session.owner) || settings.timeline.begins_at(index)
+            is_newly_revoked(session.owner)
         });
         self.change_version(settings.service);
     }

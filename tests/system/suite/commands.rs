@@ -5,7 +5,7 @@ use std::path::Path;
 
 use hovercraft_config::{ClusterConfig, Durability};
 use system_tests::nodes::{Nodes, number};
-use system_tests::{Finished, Up, items, run, run_with_input, unicast_config};
+use system_tests::{Finished, Up, items, run, run_with_input, unicast_config, until};
 
 fn config(nodes: usize, durability: Durability) -> ClusterConfig {
     ClusterConfig {
@@ -220,6 +220,42 @@ fn restore_chooses_no_timeline_by_itself_and_writes_nothing_that_cannot_be_loade
     restore(&[&backups, "--latest"]).good();
     start_all(&mut cluster);
     assert_eq!(kv(&cluster, &["get", "day"]), "wednesday");
+}
+
+#[test]
+fn a_value_that_has_expired_since_the_backup_stays_expired_after_a_restore() {
+    const STEP: &str = "advanced log time";
+
+    let mut cluster = Nodes::new(config(1, Durability::Os));
+    let path = cluster.path();
+    let backup = cluster.directory().join("backup");
+    let backup = backup.to_str().unwrap();
+    let token = || with_config(&path, &["kv", "--timeout", "55", "get", "token"]);
+
+    start_all(&mut cluster);
+    kv(&cluster, &["set", "--ttl", "3600", "pass", "valid"]);
+    kv(&cluster, &["set", "--ttl", "5", "token", "valid"]);
+    cluster.cluster(&["backup", backup]).good();
+    until("the token has expired", || {
+        !token().stdout.contains("valid")
+    });
+    let expired = token();
+    assert!(!cluster.log(1).contains(STEP));
+
+    cluster.kill_all();
+    fs::remove_dir_all(cluster.config.data_dir.as_ref().unwrap()).unwrap();
+    let restored = with_config(&path, &["cluster", "restore", backup]);
+    assert!(
+        restored.good().contains("log time will advance by about"),
+        "{restored:?}"
+    );
+
+    start_all(&mut cluster);
+    assert_eq!(token().stdout, expired.stdout);
+    assert_eq!(kv(&cluster, &["get", "pass"]), "valid");
+    until("the leader has logged the step", || {
+        cluster.log(1).contains(STEP)
+    });
 }
 
 #[test]

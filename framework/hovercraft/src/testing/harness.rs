@@ -229,7 +229,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     ///
     /// All later writes are lost, and a new [`Timeline`](crate::service::Timeline) starts. Every
     /// session ends, and those in the backup end with [`SessionEnd::Evicted`]. [`now`](Self::now)
-    /// resumes from the backup, but neither the wall clock nor tokens go back.
+    /// is the backup's time plus the wall-clock time that has passed since, so deadlines that have
+    /// passed stay passed. Neither the wall clock nor tokens go back.
     pub fn restore(&mut self, backup: &Backup) {
         self.replica.restore(backup);
     }

@@ -110,7 +110,7 @@ impl Replica {
             overdue_timer: None,
             inboxes: BTreeMap::new(),
         };
-        replica.start_timeline(settings, WALL_CLOCK_START);
+        replica.start_timeline(settings, Instant::ZERO, WALL_CLOCK_START);
         replica
     }
 
@@ -295,7 +295,7 @@ impl Replica {
                 "`limits.{key}` must be from 1 to {MESSAGE_LEN_MAX} bytes, not {len}"
             );
         }
-        self.append_settings(&settings);
+        self.append_settings(&settings, self.now());
     }
 
     pub(super) fn backup(&self) -> Backup {
@@ -316,11 +316,15 @@ impl Replica {
     pub(super) fn restore(&mut self, backup: &Backup) {
         let wall_clock = self.wall_clock();
         self.load_snapshot(&backup.snapshot);
+        let backed_up_on = self.applier.apply_report().clock.at(self.now());
+        let began = self.now() + wall_clock.since(backed_up_on);
 
         // An overdue timer must fire in the new timeline, so freeze time until that has started.
         self.overdue_timer = None;
-        self.start_timeline(self.applier.settings().clone(), wall_clock);
-        self.overdue_timer = self.overdue_timer.or(backup.overdue);
+        self.start_timeline(self.applier.settings().clone(), began, wall_clock);
+        self.overdue_timer = self
+            .overdue_timer
+            .or(backup.overdue.filter(|due| *due > began));
     }
 
     fn load_snapshot(&mut self, mut snapshot: &[u8]) {
@@ -331,21 +335,21 @@ impl Replica {
     }
 
     /// Appends the first entries of a new cluster: its settings and its wall clock.
-    fn start_timeline(&mut self, mut settings: Settings, wall_clock: UnixTime) {
+    fn start_timeline(&mut self, mut settings: Settings, began: Instant, wall_clock: UnixTime) {
         let date = WALL_CLOCK_START + TIMELINE_INTERVAL * self.timelines_started;
         self.timelines_started += 1;
         settings.cluster = ClusterId::from_origin(1).complete_with(self.timelines_started.into());
-        settings.timeline = settings.timeline.next(self.next_index(), self.now(), date);
+        settings.timeline = settings.timeline.next(self.next_index(), began, date);
 
-        self.append_settings(&settings);
+        self.append_settings(&settings, began);
         self.set_wall_clock(wall_clock);
     }
 
-    fn append_settings(&mut self, settings: &Settings) {
+    fn append_settings(&mut self, settings: &Settings, time: Instant) {
         let body = settings.emit();
         let entry = Entry {
             replier: NODE,
-            ..Entry::settings(body.len(), self.now())
+            ..Entry::settings(body.len(), time)
         };
         self.append(entry, body);
     }

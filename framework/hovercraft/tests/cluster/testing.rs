@@ -388,6 +388,7 @@ fn a_restore_loses_later_writes_and_begins_a_timeline() {
 
     for _ in 0..2 {
         probe.restore(&backup);
+        assert_eq!(probe.now(), at(120_000));
         assert_eq!(probe.state().rows.len(), 0);
         assert_eq!(probe.state().closed, [(early.id(), SessionEnd::Evicted)]);
 
@@ -395,7 +396,7 @@ fn a_restore_loses_later_writes_and_begins_a_timeline() {
         assert!(seen.token > lost.token && seen.seed != lost.seed);
         assert_eq!(
             (seen.wall_clock, seen.leases_end),
-            (lost.wall_clock, at(90_000))
+            (lost.wall_clock, at(150_000))
         );
         assert_eq!(
             failure(probe.call_from(late, &Request::Look)),

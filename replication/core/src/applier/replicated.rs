@@ -461,6 +461,12 @@ impl Replicated {
             );
             self.begin_timeline(settings.timeline);
             self.seed = seed_of(settings);
+
+            // The old sessions end first, so that an overdue timer can't grant them anything.
+            if !mutated!(SessionsOutliveTimeline) {
+                guard!("sessions-outlive-restore", !self.sessions.is_empty());
+                self.sessions.end_all();
+            }
         }
     }
 
@@ -474,8 +480,7 @@ impl Replicated {
 
     /// Applies a settings entry.
     ///
-    /// Closes sessions that exceed the new limits or use a revoked key, or all of them if a new
-    /// timeline starts.
+    /// Closes sessions that exceed the new limits or use a revoked key.
     pub(super) fn change_settings(
         &mut self,
         index: LogIndex,
@@ -503,10 +508,6 @@ impl Replicated {
             if !revocation.is_covered_by(&self.settings.revoked) {
                 self.sessions.revoke(revocation.key());
             }
-        }
-        if settings.timeline.begins_at(index) && !mutated!(SessionsOutliveTimeline) {
-            guard!("sessions-outlive-restore", !self.sessions.is_empty());
-            self.sessions.end_all();
         }
 
         self.numbering

@@ -343,6 +343,9 @@ impl QueryContext {
     /// cluster is down. Idle time just before such an outage counts only while a timer is pending
     /// or a session is open, so set a timer for every deadline that matters.
     ///
+    /// A restore or recovery advances log time by the time of day that has passed since the state's
+    /// last entry, so deadlines that have passed in the meantime stay passed.
+    ///
     /// A local read on an embedded node sees the time of the node's last entry, however old that
     /// is. The same goes for its [`wall_clock`](Self::wall_clock) and
     /// [`has_passed`](Self::has_passed).
@@ -388,8 +391,8 @@ impl QueryContext {
     ///
     /// Just after an outage, timers and callbacks may still see the time from before it, because
     /// overdue keep-alives and changes of settings or members don't wait for the leader to check
-    /// the clocks. That always applies to the first entry after a restore or recovery, which ends
-    /// the old sessions.
+    /// the clocks. After a restore or recovery, even the callbacks for the old sessions see the
+    /// current time.
     pub fn wall_clock(&self) -> UnixTime {
         self.clock.at(self.now())
     }

@@ -530,8 +530,13 @@ impl SessionTable {
         true
     }
 
-    /// Closes all sessions, oldest first.
+    /// Evicts all sessions, oldest first, because a new timeline starts.
     pub fn end_all(&mut self) {
+        // The timeline's step in log time has just expired these. Their clients weren't silent, and
+        // the reason that a service sees shouldn't depend on the age of the backup.
+        for (_, reason) in &mut self.ended {
+            *reason = SessionEnd::Evicted;
+        }
         while let Some((_, &handle)) = self.by_client.first_key_value() {
             self.remove_session(handle, SessionEnd::Evicted);
         }

@@ -1,7 +1,8 @@
 //! A leader continues log time from the last heartbeat, using its own monotonic clock.
 //!
 //! Running ahead would end sessions and leases early, and running behind would extend them. See
-//! docs/internals/protocol/sessions.md.
+//! docs/internals/protocol/sessions.md. Only the first entry after a restore or recovery may step
+//! forward.
 
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ pub struct LeaderTime {
     /// Log time as of the last heartbeat, or when this process stepped down.
     last_reading: Option<Reading>,
     election_reading: Option<Reading>,
+    /// Log time just before a step, which a heartbeat that was already queued may still carry.
+    before_step: Option<Instant>,
 }
 
 /// In `term`, the log time was `log_time` when the local clock read `local_time`.
@@ -38,6 +41,7 @@ impl LeaderTime {
             leaderless_max: config.timing.leaderless_max,
             last_reading: None,
             election_reading: None,
+            before_step: None,
         }
     }
 
@@ -95,7 +99,24 @@ impl LeaderTime {
     }
 
     /// Checks the log time in a proposed entry.
-    pub fn check_proposal(&self, now: Instant, node: &Node, entry: &Entry) -> Result {
+    pub fn check_proposal(
+        &mut self,
+        now: Instant,
+        node: &Node,
+        index: LogIndex,
+        entry: &Entry,
+    ) -> Result {
+        let log = node.consensus().log();
+        if entry.kind == EntryKind::Settings
+            && log.settings_at(index).timeline.begins_at(index)
+            && log.settings_at(index - 1).service_version() > 0
+            && let Some(elected) = &mut self.election_reading
+        {
+            let before_step = elected.log_time + now.since(elected.local_time);
+            elected.log_time += entry.time.since(before_step);
+            self.before_step = Some(before_step);
+        }
+
         // The first entry of a term has no timestamp.
         if entry.kind == EntryKind::TermStart {
             Ok(())
@@ -113,6 +134,7 @@ impl LeaderTime {
         message: &Message,
     ) -> Result {
         match message {
+            Message::Heartbeat(heartbeat) if Some(heartbeat.time) == self.before_step => Ok(()),
             Message::Heartbeat(heartbeat) if envelope.term == node.consensus().term() => {
                 self.check_time(now, node, heartbeat.time)
             }

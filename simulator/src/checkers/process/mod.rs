@@ -192,7 +192,7 @@ impl ProcessCheckers {
             let Some(record) = log.get(index) else {
                 continue;
             };
-            self.time.check_proposal(now, node, &record.entry)?;
+            self.time.check_proposal(now, node, index, &record.entry)?;
             self.proposals
                 .check_proposal(now, node, index, &record.entry)?;
         }

@@ -14,6 +14,7 @@
 //! - No seed ever repeats.
 //! - No lease starts while one from the previous timeline may still be held.
 //! - The agreed time of day keeps pace with log time, unless an operator sets it back.
+//! - A timeline's first entry advances log time to the present, and the gap isn't counted again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -22,7 +23,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::service::{BoxError, decode, encode};
 use hovercraft_core::snapshot::CHUNK_LEN;
-use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
+use hovercraft_core::{
+    Class, ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd, StateMachine, UnixTime,
+};
 use r2p2::Instant;
 use r2p2::client::{Completion, Outcome};
 use serde::{Deserialize, Serialize};
@@ -46,6 +49,10 @@ pub(super) struct Ledger {
     /// The number and fencing token of each write.
     lines: Vec<(u64, u64)>,
     hash: u64,
+    /// The agreed time of day in the timeline's first entry, which evicts the old sessions.
+    began_on: UnixTime,
+    /// The agreed time of day in the last write.
+    written_on: UnixTime,
 }
 
 /// The reply to a write.
@@ -70,6 +77,23 @@ impl Ledger {
     /// Returns the numbers of all writes, in order.
     pub(super) fn writes(&self) -> Vec<u64> {
         self.lines.iter().map(|(write, _)| *write).collect()
+    }
+
+    /// Checks the step in log time of a timeline that started between the true times `earliest` and
+    /// `now`. No correction precedes its first entry, so only the step can have moved the clock.
+    pub(super) fn check_step(&self, earliest: UnixTime, now: UnixTime) -> Checked {
+        let Self {
+            began_on,
+            written_on,
+            ..
+        } = *self;
+        if earliest.since(began_on) > CORRECTION_MAX || written_on.since(now) > CORRECTION_MAX {
+            return Err(format!(
+                "log time must advance to the present, but a timeline that ran from {earliest} to \
+                 {now} saw the times {began_on} to {written_on}"
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -101,6 +125,7 @@ impl StateMachine for Ledger {
         }));
 
         self.lines.push((write, token));
+        self.written_on = context.wall_clock();
         self.hash = scramble(self.hash ^ write) ^ token;
         if write.is_multiple_of(3) {
             _ = context.set_timer(0, context.now() + TIMER);
@@ -109,6 +134,12 @@ impl StateMachine for Ledger {
 
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {
         self.hash = scramble(self.hash ^ context.token()) ^ context.seed();
+    }
+
+    fn session_closed(&mut self, _: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
+        if reason == SessionEnd::Evicted {
+            self.began_on = context.wall_clock();
+        }
     }
 
     fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}

@@ -23,7 +23,7 @@ use hovercraft_core::client::{Class, Event, Ticket};
 use hovercraft_core::service::encode;
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::{ClusterId, LogIndex, Mode, Node, NodeId};
+use hovercraft_core::{ClusterId, LogIndex, Mode, Node, NodeId, UnixTime};
 use hovercraft_simulated_disk::{Loss, SimulatedDisk};
 use hovercraft_storage::backups::{Backup, choose};
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
@@ -194,6 +194,8 @@ struct Phase<'a> {
     cluster: ClusterId,
     /// The backup that the current cluster was restored from, if any.
     origin: Option<PathBuf>,
+    /// The true time of day at which the last restore or recovery started.
+    replaced_on: UnixTime,
     /// The number of each write in flight, by client and ticket.
     pending: BTreeMap<(usize, Ticket), u64>,
     /// Number of writes so far.
@@ -238,6 +240,7 @@ impl<'a> Phase<'a> {
             nodes: HOSTS[0].to_vec(),
             cluster: ClusterId::UNKNOWN,
             origin: None,
+            replaced_on: UnixTime::EPOCH,
             pending: BTreeMap::new(),
             writes: 0,
             has_load: false,
@@ -270,6 +273,10 @@ impl<'a> Phase<'a> {
                 self.restore()?;
             }
             self.settle()?;
+
+            let ledger: &Ledger = self.world.service(self.nodes[0]);
+            let checked = ledger.check_step(self.replaced_on, self.world.true_time_of_day());
+            self.report_error(checked)?;
         }
 
         // Damage from the last restore or recovery may only surface under later faults.
@@ -738,6 +745,11 @@ impl Phase<'_> {
         } = self.report_error(chosen)?;
         self.world.cluster_mut().begin_restore(self.cluster, index);
         self.audit.restore(self.world.now(), writes);
+        // Some backups must be older than the tolerance for the agreed time.
+        if self.rng.random_bool(0.3) {
+            self.pass(500)?;
+        }
+        self.replaced_on = self.world.true_time_of_day();
 
         // Until they have a leader, nodes can't distinguish their cluster from an earlier restore
         // of the same backup. See docs/internals/protocol/clusters.md#cluster-id.
@@ -830,6 +842,7 @@ impl Phase<'_> {
         let kept = self.world.cluster_mut().begin_recovery(survivor);
         self.audit.recover(self.world.now(), kept);
         self.origin = None;
+        self.replaced_on = self.world.true_time_of_day();
 
         let mut late_commands = std::mem::take(&mut self.late_commands);
         late_commands.withhold(self.world, survivor, AdminCommand::Recover(survivor.into()));

@@ -315,8 +315,7 @@ fn a_backup_and_a_base_of_commit_00f63028_are_restored() {
         let up = Up::start(&["--app", "counter", "--config", &config]);
         let server = Server::start(&up, "counter");
 
-        let retry = "POST /call HTTP/1.1\r\nidempotency-key: one";
-        assert_eq!(server.send(retry, r#"{"Add": 100}"#), (200, "100".into()));
+        // The idempotency keys must load, but they expired a day after the sample was recorded.
         assert_eq!(server.send("POST /call HTTP/1.1", r#"{"Add": 1}"#).1, "121");
     }
 }

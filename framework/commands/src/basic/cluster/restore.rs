@@ -1,13 +1,18 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use hovercraft_config::keys::KeySource;
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_control::node::{self, RestoreNodeError, StoredState};
-use hovercraft_core::NodeId;
+use hovercraft_core::applier::read_clock;
+use hovercraft_core::log::clock::LogClock;
+use hovercraft_core::node::SnapshotMeta;
+use hovercraft_core::{NodeId, UnixTime};
 use hovercraft_runtime::storage::backups::{self, Backup};
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
+use r2p2_udp::wall_time;
 use serde_json::json;
 
 use super::contact::parse_node;
@@ -27,6 +32,9 @@ use crate::output::{Failure, say};
 /// different clusters, and a cluster counts as different after a restore, a recovery or an empty
 /// start. Before writing anything, it test-loads the backup into the service, which needs as much
 /// memory as a node.
+///
+/// The new cluster advances log time by the time that has passed since the backup, so values and
+/// timers expire as if it had kept running. Check the nodes' clocks before you start them.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
     hovercraft cluster restore ./backup --config new.toml             all nodes on this machine\n  \
@@ -124,6 +132,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
 
     let index = backup.info.index;
+    let step_s = expected_step(backup).map(|step| step.as_secs());
     if args.json {
         say(json!({
             "nodes": nodes.iter().map(|node| node.0).collect::<Vec<_>>(),
@@ -132,6 +141,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             "cluster": backup.cluster.to_string(),
             "written": backup.written_us().map(format_utc),
             "service": service,
+            "expected_time_step_s": step_s,
         }));
     } else {
         let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
@@ -140,8 +150,26 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             nodes.join(", ")
         ));
         say(format_args!("used {}", describe(backup)));
+        if let Some(seconds) = step_s {
+            say(format_args!(
+                "log time will advance by about {} if the nodes start now and their clocks match \
+                 this machine's",
+                humantime::format_duration(Duration::from_secs(seconds))
+            ));
+        }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Estimates the step in log time that the first leader will make, if the backup has a clock.
+///
+/// The nodes have already been restored, so an error only omits the estimate.
+fn expected_step(backup: &Backup) -> Option<Duration> {
+    let mut opened = backup.read(&files()).ok()?;
+    let log_time = SnapshotMeta::parse(&opened.meta)?.log_time;
+    let clock = LogClock::new(read_clock(&mut opened.state).ok()?, log_time);
+    let now = UnixTime::EPOCH + Duration::from_micros(wall_time());
+    Some(now.since(clock.time_of_day()?))
 }
 
 fn node_failure(node: NodeId, error: &RestoreNodeError) -> Failure {

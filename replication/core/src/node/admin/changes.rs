@@ -519,7 +519,7 @@ impl ChangePlanner<'_> {
             partial_id => partial_id.complete_with(self.config.cluster_seed),
         };
 
-        let (time, date) = time.initial_time(self.now, leader, self.raft())?;
+        let (time, date) = time.initial_time(self.now, leader, self.raft(), self.execution)?;
 
         // A backup may come from a cluster with different disks.
         next.quota.derived = None;
@@ -534,7 +534,7 @@ impl ChangePlanner<'_> {
             .next(entry_index, time, date)
             .with_lease_wait_s(lease_wait_s);
 
-        Some(Change::Propose(self.settings_entry(&next, leader)))
+        Some(Change::Propose(Self::settings_entry(&next, time)))
     }
 
     /// Upgrades the cluster to this build's service version and data format, and lifts any hold.
@@ -832,7 +832,10 @@ impl ChangePlanner<'_> {
             .leader
             .filter(|leader| self.has_initial_settings() && self.can_propose_settings(leader))
             .ok_or(CommandError::NotNow)?;
-        Ok(Change::Propose(self.settings_entry(next, leader)))
+        Ok(Change::Propose(Self::settings_entry(
+            next,
+            leader.time(self.now),
+        )))
     }
 
     /// Whether the leader can propose settings now.
@@ -853,10 +856,10 @@ impl ChangePlanner<'_> {
         self.peers.has_own_settings(self.raft())
     }
 
-    fn settings_entry(&self, next: &Settings, leader: &Leader) -> AppendEntry {
+    fn settings_entry(next: &Settings, time: Instant) -> AppendEntry {
         let body = next.emit();
         AppendEntry {
-            entry: Entry::settings(body.len(), leader.time(self.now)),
+            entry: Entry::settings(body.len(), time),
             body: Some(body),
         }
     }

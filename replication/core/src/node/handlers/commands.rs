@@ -89,8 +89,13 @@ pub(super) fn try_change(
 /// Proposes the leader's own entries: initial settings, the next step of a membership change, and
 /// tick entries.
 pub(super) fn propose_leader_entries(parts: &mut Parts) {
-    if let Some(change) = parts.changes().propose_initial_settings(&parts.time) {
-        _ = apply_change(parts, change);
+    if let Some(change) = parts.changes().propose_initial_settings(&parts.time)
+        && apply_change(parts, change).is_ok()
+        && let Some(leader) = &mut parts.leader
+    {
+        parts
+            .time
+            .begin_timeline(parts.now, leader, parts.replica.raft().log());
     }
     if !parts.time.knows_time_of_day() {
         check_time_of_day(parts);

@@ -62,7 +62,7 @@ pub(super) fn query_as_leader(parts: &mut Parts) {
     let cx = context!(parts);
     if let Some(leader) = &mut parts.leader
         && let Some(query) = parts.reads.start_query(cx)
-        && parts.time.admits_read_query(query)
+        && parts.time.admits_read_query(query, &parts.peers, cx.raft)
     {
         leader.handle_read_query(parts.config.me, parts.config.process(), query, cx);
     }
@@ -143,7 +143,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Re
             .handle_confirmation(from, round, cx.out);
     }
     if let Some(query) = ack.query
-        && parts.time.admits_read_query(query)
+        && parts.time.admits_read_query(query, &parts.peers, cx.raft)
     {
         let process = parts.peers.process_of(from).process;
         leader.handle_read_query(from, process, query, cx);

@@ -6,10 +6,15 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
+use crate::message::NUMBER_MAX;
 use crate::service::{AgreedClock, CLOCK_JUMP_MAX, UnixTime};
 
 /// How far the agreed time may drift from the median clock before the leader corrects it.
 const CLOCK_ERROR_MAX: Duration = Duration::from_millis(100);
+
+/// The latest log time that a new timeline steps to, about 73 years. Followers reject heartbeats
+/// with twice that, so an absurd clock could otherwise leave the cluster without a leader.
+const TIMELINE_START_MAX: Instant = Instant::from_nanos(NUMBER_MAX / 2);
 
 /// Set in an encoded time of day if the sender is ignoring a jump of its system clock.
 const IGNORING_JUMP_BIT: u64 = 1;
@@ -92,19 +97,27 @@ impl LocalClock {
 /// A member's wall clock, as seen by the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Reading {
-    /// The member's time of day at log time zero.
+    /// The member's time of day when the clock that timed the reading was at zero.
     zero: UnixTime,
     is_ignoring_jump: bool,
 }
 
 impl Reading {
-    /// Decodes a value from [`LocalClock::encode`] that arrived at log time `time`.
+    /// Decodes a value from [`LocalClock::encode`] that arrived at `time`.
     pub(crate) fn new(encoded: u64, time: Instant) -> Self {
         // Tick entries store times in 63 bits.
         let nanos = (encoded & !IGNORING_JUMP_BIT).min(i64::MAX as u64);
         Self {
             zero: time_of_day_at_zero(UnixTime::from_nanos(nanos), time),
             is_ignoring_jump: encoded & IGNORING_JUMP_BIT != 0,
+        }
+    }
+
+    /// Converts a reading that was timed by the monotonic clock, given the `log_time` at `now`.
+    pub(crate) fn in_log_time(self, now: Instant, log_time: Instant) -> Self {
+        Self {
+            zero: time_of_day_at_zero(self.zero + now.since(Instant::ZERO), log_time),
+            ..self
         }
     }
 
@@ -188,19 +201,46 @@ impl Readings {
         Some(self.medians()[0].zero)
     }
 
+    fn is_far_behind(&self, reading: Reading, agreed: AgreedClock) -> bool {
+        agreed.at(self.log_time).since(self.time_of_day(reading)) > CLOCK_JUMP_MAX
+    }
+
+    /// The lower median, unless it would mean a large jump backwards.
+    fn median_to_follow(&self, agreed: AgreedClock) -> Reading {
+        let [lower, upper] = self.medians();
+        if self.is_far_behind(lower, agreed) {
+            upper
+        } else {
+            lower
+        }
+    }
+
+    /// The log time at which a timeline starts if it inherits the `agreed` clock: the one at which
+    /// that clock shows the median, unless log time is already past it.
+    ///
+    /// Because the target doesn't depend on the current log time, a leader adds nothing to a step
+    /// that it has learned from its predecessor's heartbeats.
+    pub(crate) fn timeline_start(&self, agreed: AgreedClock) -> Instant {
+        let is_refused = matches!(self.decide_correction(agreed, false), Verdict::Refuse(_));
+        if !agreed.is_set() || is_refused || mutated!(RestoreKeepsLogTime) {
+            return self.log_time;
+        }
+
+        let median = self.time_of_day(self.median_to_follow(agreed));
+        let target = Instant::ZERO + median.since(agreed.zero);
+        self.log_time.max(target.min(TIMELINE_START_MAX))
+    }
+
     /// Decides whether to correct the agreed time.
     ///
     /// No jump is refused if an operator has confirmed the clocks.
     pub(crate) fn decide_correction(&self, agreed: AgreedClock, is_confirmed: bool) -> Verdict {
         let agreed_time = agreed.at(self.log_time);
-        let [lower, upper] = self.medians();
         if !agreed.is_set() {
-            return Verdict::Correct(lower.zero);
+            return Verdict::Correct(self.medians()[0].zero);
         }
 
-        // Use the lower median, unless it would mean a large jump backwards.
-        let is_far_behind = |reading| agreed_time.since(self.time_of_day(reading)) > CLOCK_JUMP_MAX;
-        let median = if is_far_behind(lower) { upper } else { lower };
+        let median = self.median_to_follow(agreed);
         let refusal = Verdict::Refuse(seconds_ahead(self.time_of_day(median), agreed_time));
 
         // Log time stops while the cluster is down, so it's normal for clocks to be far ahead. But
@@ -211,7 +251,7 @@ impl Readings {
         let is_disputed = exceeds_jump_limit(self.time_of_day(median), agreed_time)
             && self.sorted.iter().any(has_witnessed_jump);
 
-        if is_far_behind(median) {
+        if self.is_far_behind(median, agreed) {
             if is_confirmed {
                 Verdict::GoBack(median.zero)
             } else {
@@ -321,6 +361,47 @@ mod tests {
             (clock.time(now), clock.ignored_jump_secs()),
             (date(40_000), None)
         );
+    }
+
+    /// The log time at which a timeline starts, if the clocks are read at `log_time_s`.
+    fn start_s(zero: UnixTime, log_time_s: u64, clocks: &[(i64, bool)]) -> u64 {
+        let log_time = Instant::ZERO + Duration::from_secs(log_time_s);
+        let readings = clocks.iter().map(|&(secs, refuses)| {
+            Reading::new(date(secs).as_nanos() | u64::from(refuses), log_time)
+        });
+        let agreed = AgreedClock {
+            zero,
+            floor: UnixTime::EPOCH,
+        };
+        let start = Readings::new(readings, log_time)
+            .unwrap()
+            .timeline_start(agreed);
+        start.since(Instant::ZERO).as_secs()
+    }
+
+    #[test]
+    fn a_timeline_starts_when_the_inherited_clock_shows_the_median() {
+        let clocks = [(-YEAR, false), (500, false), (YEAR, false)];
+        assert_eq!(start_s(date(0), 10, &clocks), 500);
+        assert_eq!(start_s(date(0), 10, &clocks[..2]), 500);
+        assert_eq!(start_s(date(0), 10, &clocks[1..]), 500);
+        assert_eq!(start_s(date(0), 500, &clocks), 500, "it steps only once");
+        assert_eq!(start_s(date(0), 510, &clocks), 510, "it never goes back");
+    }
+
+    #[test]
+    fn a_timeline_makes_no_step_without_an_agreed_clock_or_against_a_witness() {
+        assert_eq!(start_s(UnixTime::EPOCH, 10, &[(500, false)]), 10);
+        let disputed = [(11, true), (YEAR, false), (YEAR, false)];
+        assert_eq!(start_s(date(0), 10, &disputed), 10);
+    }
+
+    #[test]
+    fn a_timeline_starts_early_enough_for_heartbeats_to_carry_its_time() {
+        let max_s = TIMELINE_START_MAX.since(Instant::ZERO).as_secs();
+        for secs in [max_s as i64, max_s as i64 + 1, 200 * YEAR] {
+            assert_eq!(start_s(date(0), 10, &[(secs, false)]), max_s);
+        }
     }
 
     /// The verdict on these clocks if the agreed time is 0.

@@ -5,6 +5,7 @@
 //! a request.
 //!
 //! - A new leader continues log time from the last heartbeat it received.
+//! - A restored or recovered cluster advances log time by the time of day that has passed.
 //! - The agreed time of day follows the median of the members' clocks, ignoring large jumps.
 //! - An idle durable cluster records log time periodically, so that a restart loses little of it.
 //! - If a timer or session expires while there are no requests, the leader orders a tick entry.
@@ -432,18 +433,25 @@ impl Timekeeper {
     /// Whether the leader may answer `query` yet. If not, its sender repeats it.
     ///
     /// A read that asks for the time gets the next entry, whatever its kind. Like a write, it must
-    /// therefore wait until the time of day has been checked.
-    pub(crate) fn admits_read_query(&self, query: ReadQuery) -> bool {
-        !query.needs_entry || self.is_clock_checked
+    /// therefore wait until the time of day has been checked. All reads wait for the timeline's
+    /// first entry, because until then they would compare deadlines with the time of the backup.
+    pub(crate) fn admits_read_query(
+        &self,
+        query: ReadQuery,
+        peers: &Peers,
+        raft: &Consensus,
+    ) -> bool {
+        (!query.needs_entry || self.is_clock_checked) && peers.has_own_settings(raft)
     }
 
     /// The initial log time and time of day for a new, restored or recovered cluster. Returns
-    /// `None` while more clock readings are needed.
+    /// `None` while more clock readings are needed, or the inherited log is being executed.
     pub(crate) fn initial_time(
         &self,
         now: Instant,
         leader: &Leader,
         raft: &Consensus,
+        execution: &Execution,
     ) -> Option<(Instant, UnixTime)> {
         let readings = self.quorum_clock_readings(now, leader, raft)?;
         // Don't let one wrong clock determine the fencing tokens while a third reading is on its
@@ -452,7 +460,39 @@ impl Timekeeper {
             return None;
         }
 
-        Some((leader.time(now), readings.median()))
+        // A halted or diverged service can't tell the inherited clock. Waiting for it would keep
+        // the operator from skipping the entry, which takes the new cluster's settings.
+        let is_empty_start = raft.settings().service_version() == 0;
+        if is_empty_start || !execution.is_healthy() {
+            return Some((leader.time(now), readings.median()));
+        }
+        // A step can't be taken back, so it must not be based on an outdated clock. The log ends
+        // with this term's first entry, whose execution makes the applier report the current one.
+        if execution.applied() < raft.log().last() {
+            return None;
+        }
+        Some((
+            readings.timeline_start(self.agreed_clock()),
+            readings.median(),
+        ))
+    }
+
+    /// Continues log time from a timeline's first entry, which must be the last one in `log`.
+    pub(crate) fn begin_timeline(&mut self, now: Instant, leader: &mut Leader, log: &Log) {
+        let began = log.time_at(log.last());
+        leader.step_time(began.since(leader.time(now)));
+        // The step has closed the gap, so a correction from before it would count the gap twice.
+        self.correction = None;
+        self.is_clock_checked = false;
+
+        let inherited = log.last() - 1;
+        if log.settings_at(inherited).service_version() > 0 {
+            tracing::info!(
+                node = %self.config.me.node(),
+                seconds = began.since(log.time_at(inherited)).as_secs(),
+                "advanced log time after a restore or recovery"
+            );
+        }
     }
 
     /// Compares the agreed time with the members' clocks, and prepares a correction if needed.
@@ -542,7 +582,10 @@ impl Timekeeper {
         }
 
         let follower = leader.followers().get(id)?;
-        let reading = follower.reported().clock()?;
+        let reading = follower
+            .reported()
+            .clock()?
+            .in_log_time(now, leader.time(now));
         match follower.heard() {
             Some(at) if now.since(at) <= READINGS_TIMEOUT => Some(reading),
             _ => Some(reading.without_refusal()),

@@ -2,5 +2,6 @@
 
 mod clocks;
 mod log_time;
+mod restores;
 mod service;
 mod timers_and_events;

@@ -66,7 +66,7 @@ pub(crate) struct Leader {
     config: Arc<NodeConfig>,
     elected_at: Instant,
     /// Log time at the election: extrapolated from the last heartbeat, and never before the last
-    /// entry's timestamp.
+    /// entry's timestamp. It includes any later [step](Self::step_time).
     log_time_at_election: Instant,
     orderer: Orderer,
     replicator: Replicator,
@@ -113,6 +113,11 @@ impl Leader {
 
     pub(crate) fn time(&self, now: Instant) -> Instant {
         self.log_time_at_election + now.since(self.elected_at)
+    }
+
+    /// Advances log time by `step`, at the start of a timeline.
+    pub(crate) fn step_time(&mut self, step: Duration) {
+        self.log_time_at_election += step;
     }
 
     pub(crate) fn followers(&self) -> &Followers {
@@ -577,9 +582,7 @@ impl Leader {
             return None;
         }
 
-        let ack_for_raft = self
-            .replicator
-            .record_ack(now, self.time(now), from, ack, cx.raft)?;
+        let ack_for_raft = self.replicator.record_ack(now, from, ack, cx.raft)?;
 
         let repliers = self.orderer.repliers_mut();
         repliers.handle_applied(now, from.node(), ack.applied);

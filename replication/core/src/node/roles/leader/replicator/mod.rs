@@ -123,7 +123,6 @@ impl Replicator {
     pub(crate) fn record_ack(
         &mut self,
         now: Instant,
-        log_time: Instant,
         from: MemberId,
         ack: &AppendAck,
         raft: &Consensus,
@@ -131,7 +130,7 @@ impl Replicator {
         let elected_at = self.followers.elected();
         self.followers
             .get_mut(from)?
-            .record_ack(now, log_time, elected_at, ack, &self.config);
+            .record_ack(now, elected_at, ack, &self.config);
 
         // Once the logs are known to match, a rejection only reports a gap, which we repair
         // ourselves. Raft would go back to probing, at one datagram per round trip.

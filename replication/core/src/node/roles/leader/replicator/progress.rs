@@ -168,7 +168,6 @@ impl Progress {
     pub(super) fn record_ack(
         &mut self,
         now: Instant,
-        log_time: Instant,
         elected_at: Instant,
         ack: &AppendAck,
         config: &NodeConfig,
@@ -188,7 +187,7 @@ impl Progress {
         if let Some(is_deaf) = self.reach.record_ack(ack) {
             log_multicast_change(config.me.node(), self.member.node(), is_deaf);
         }
-        self.reported.update(log_time, ack);
+        self.reported.update(now, ack);
     }
 
     /// Call this after Raft has counted `ack`. Returns whether the follower is in step.

@@ -35,6 +35,7 @@ impl Reported {
         self.key_epochs
     }
 
+    /// Timed by the leader's monotonic clock, so that it stays valid when log time makes a step.
     pub(crate) fn clock(&self) -> Option<Reading> {
         self.clock
     }
@@ -48,9 +49,9 @@ impl Reported {
         self.offer
     }
 
-    pub(super) fn update(&mut self, log_time: Instant, ack: &AppendAck) {
+    pub(super) fn update(&mut self, now: Instant, ack: &AppendAck) {
         if ack.clock > 0 && (ack.heartbeat || self.clock.is_none()) {
-            self.clock = Some(Reading::new(ack.clock, log_time));
+            self.clock = Some(Reading::new(ack.clock, now));
         }
         if ack.heartbeat {
             self.service_wait = Duration::from_micros(ack.service_wait_us.into());

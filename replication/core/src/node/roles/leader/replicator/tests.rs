@@ -70,9 +70,7 @@ fn answer(
 ) -> Vec<(To, LogIndex, LogIndex)> {
     let ack = AppendAck { matched: 1, ..ack };
     let raft = parts.replica.raft();
-    leader
-        .replicator
-        .record_ack(now, now, member(3), &ack, raft);
+    leader.replicator.record_ack(now, member(3), &ack, raft);
     leader.replicator.follow_up_on_ack(
         member(3),
         &ack,
