@@ -25,6 +25,7 @@ use super::idempotency::{FrozenKeys, IdempotencyTable};
 use super::parallel::Filter;
 use super::schema::{
     Mapping, NewVariants, Rules, compare, decode_older, encode_older, uses_only_old_variants,
+    visit_tables,
 };
 use super::version::Schemas;
 use super::{
@@ -374,21 +375,19 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    /// Summarizes the tables by serializing the service, which visits each table of the active
-    /// version.
     fn tables(&self, is_needed: bool) -> Option<Summary> {
-        let has_tables = || Schemas::of::<S>().is_ok_and(|schemas| schemas.state().has_tables());
-        match &self.active_version {
-            ActiveVersion::Previous(previous) => previous.tables(is_needed),
-            _ if !has_tables() => None,
-            _ if !is_needed && self.service.state_hash().is_some() => None,
-            ActiveVersion::Older(older) => scope::inspect(|| {
-                encode_older(&self.service, &older.state, NewVariants::Kept, Vec::new())
-            }),
-            ActiveVersion::Unset | ActiveVersion::Own => {
-                scope::inspect(|| postcard::experimental::serialized_size(&self.service))
-            }
+        let identity = Mapping::default();
+        let mapping = match &self.active_version {
+            ActiveVersion::Previous(previous) => return previous.tables(is_needed),
+            ActiveVersion::Older(older) => &older.state,
+            ActiveVersion::Unset | ActiveVersion::Own => &identity,
+        };
+
+        let schemas = Schemas::of::<S>().ok()?;
+        if !schemas.state().has_tables() || (!is_needed && self.service.state_hash().is_some()) {
+            return None;
         }
+        scope::inspect(|| visit_tables(&self.service, schemas.state(), mapping))
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {

@@ -1,6 +1,7 @@
 use std::num::NonZeroU8;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use hovercraft_core::service::Effects;
+use hovercraft_core::service::{Class, Effects, IntoStateMachine, Service, StateMachine};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -375,4 +376,48 @@ proptest! {
             check_read(&feed, &model, *cursor, seen);
         }
     }
+}
+
+#[test]
+fn replicas_compare_a_feed_without_serializing_the_fields_beside_it() {
+    static SERIALIZED: AtomicUsize = AtomicUsize::new(0);
+
+    fn count<S: serde::Serializer>(names: &[String], to: S) -> Result<S::Ok, S::Error> {
+        SERIALIZED.fetch_add(1, Ordering::Relaxed);
+        names.serialize(to)
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Outbox {
+        #[serde(serialize_with = "count")]
+        names: Vec<String>,
+        feed: Feed<u32>,
+    }
+
+    impl Service for Outbox {
+        type Request = u8;
+        type Reply = ();
+        type Event = ();
+
+        fn classify(_: &u8) -> Class {
+            Class::Write
+        }
+        fn apply(&mut self, _: u8, _: &mut Context<'_>) {}
+        fn query(&self, _: u8, _: &QueryContext) {}
+    }
+
+    let hash = |event: u32| {
+        let outbox = Outbox {
+            names: Vec::new(),
+            feed: feed_of([event]),
+        };
+        outbox.into_state_machine().state_hash().unwrap()
+    };
+
+    // The first use of a type traces it, which serializes samples.
+    let first = hash(1);
+    SERIALIZED.store(0, Ordering::Relaxed);
+    assert_eq!(hash(1), first);
+    assert_ne!(hash(2), first);
+    assert_eq!(SERIALIZED.load(Ordering::Relaxed), 0);
 }

@@ -230,10 +230,19 @@ impl<S: ParallelService> Layer<S> for Valuewise {
 impl<S: ParallelService> Serialize for Parallel<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
         serializer.collect_seq(self.parts.all_partitions().map(|partition| {
-            let timers: Vec<_> = partition.timers.iter_with_partitions().collect();
+            let timers = TimerList(&partition.timers);
             // The state goes last, because schema tracing stops at a type that validates its input.
             (timers, &*partition.state)
         }))
+    }
+}
+
+/// Reads the timers only when it is serialized, so that the periodic search for tables skips them.
+struct TimerList<'a>(&'a Timers);
+
+impl Serialize for TimerList<'_> {
+    fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
+        serializer.collect_seq(self.0.iter_with_partitions())
     }
 }
 

@@ -11,6 +11,7 @@ mod compare;
 mod defaults;
 mod generate;
 mod read;
+mod search;
 #[cfg(test)]
 mod tests;
 mod trace;
@@ -28,7 +29,7 @@ pub(crate) use compare::{Mapping, NewVariants, Rules, compare};
 pub(crate) use defaults::Defaults;
 pub(crate) use generate::generate;
 pub(crate) use read::{decode_older, uses_only_old_variants};
-pub(crate) use write::encode_older;
+pub(crate) use write::{encode_older, visit_tables};
 
 /// The structure of a serde type, as a graph of [`Shape`]s. Recursive types form cycles.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

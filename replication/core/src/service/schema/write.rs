@@ -1,11 +1,12 @@
-//! Encodes values in the layout of an older schema.
+//! Encodes values in the layout of an older schema, or visits only the tables in that layout.
 
 use std::cell::Cell;
 
 use serde::ser::{self, Serialize, Serializer};
 
 use super::compare::Cursor;
-use super::{Mapping, NewVariants};
+use super::search::{Search, TablePaths};
+use super::{Mapping, NewVariants, Schema};
 
 /// Why a value can't be encoded in an older layout.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +30,7 @@ pub(crate) fn encode_older<T: Serialize>(
     let refused = &Cell::new(None);
     let place = Place {
         cursor: mapping.root_cursor(new_variants),
+        search: Search::Everything,
         refused,
     };
     postcard::to_extend(&InOlderLayout { value, place }, to).map_err(|error| match refused.get() {
@@ -39,9 +41,27 @@ pub(crate) fn encode_older<T: Serialize>(
     })
 }
 
+/// Serializes each table of `value` that isn't in a new field, and as little else as possible. The
+/// output is discarded. `schema` must be that of `T`.
+pub(crate) fn visit_tables<T: Serialize>(
+    value: &T,
+    schema: &Schema,
+    mapping: &Mapping,
+) -> Result<(), postcard::Error> {
+    let paths = TablePaths::new(schema);
+    let refused = &Cell::new(None);
+    let place = Place {
+        cursor: mapping.root_cursor(NewVariants::Kept),
+        search: paths.search(Schema::ROOT),
+        refused,
+    };
+    postcard::experimental::serialized_size(&InOlderLayout { value, place }).map(drop)
+}
+
 #[derive(Clone, Copy)]
 struct Place<'a> {
     cursor: Cursor<'a>,
+    search: Search<'a>,
     /// Kept here because postcard's errors carry no text.
     refused: &'a Cell<Option<RefusedVariant>>,
 }
@@ -53,17 +73,30 @@ struct RefusedVariant {
 }
 
 impl Place<'_> {
-    fn part(self, position: usize) -> Option<Self> {
-        self.cursor
-            .part(position)
-            .map(|cursor| Self { cursor, ..self })
+    /// Returns `None` if the field is new.
+    fn field(self, position: usize, len: usize) -> Option<Self> {
+        Some(Self {
+            cursor: self.cursor.part(position)?,
+            search: self.search.field(position, len),
+            ..self
+        })
     }
 
-    fn part_or_identity(self, position: usize) -> Self {
+    fn item(self) -> Self {
         Self {
-            cursor: self.cursor.part_or_identity(position),
+            cursor: self.cursor.part_or_identity(0),
+            search: self.search.item(),
             ..self
         }
+    }
+
+    fn key_and_value(self) -> [Self; 2] {
+        let searches = self.search.key_and_value();
+        [0, 1].map(|position: usize| Self {
+            cursor: self.cursor.part_or_identity(position),
+            search: searches[position],
+            ..self
+        })
     }
 
     fn variant<E: ser::Error>(
@@ -79,7 +112,11 @@ impl Place<'_> {
             }));
             return Err(E::custom("a new variant"));
         };
-        Ok(Self { cursor, ..self })
+        Ok(Self {
+            cursor,
+            search: self.search.variant(index),
+            ..self
+        })
     }
 }
 
@@ -91,10 +128,10 @@ struct InOlderLayout<'a, T: ?Sized> {
 impl<T: Serialize + ?Sized> Serialize for InOlderLayout<'_, T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let Self { value, place } = *self;
-        if place.cursor.is_identity() {
-            value.serialize(to)
-        } else {
-            value.serialize(Writer::new(to, place))
+        match place.search {
+            Search::Nothing => to.serialize_unit(),
+            Search::Everything if place.cursor.is_identity() => value.serialize(to),
+            _ => value.serialize(Writer { to, place }),
         }
     }
 }
@@ -102,17 +139,28 @@ impl<T: Serialize + ?Sized> Serialize for InOlderLayout<'_, T> {
 struct Writer<'a, S> {
     to: S,
     place: Place<'a>,
+}
+
+struct FieldWriter<'a, S> {
+    to: S,
+    place: Place<'a>,
+    len: usize,
     next: usize,
 }
 
-impl<'a, S> Writer<'a, S> {
-    fn new(to: S, place: Place<'a>) -> Self {
-        Self { to, place, next: 0 }
+impl<'a, S> FieldWriter<'a, S> {
+    fn new(to: S, place: Place<'a>, len: usize) -> Self {
+        Self {
+            to,
+            place,
+            len,
+            next: 0,
+        }
     }
 
     fn advance(&mut self) -> Option<Place<'a>> {
         self.next += 1;
-        self.place.part(self.next - 1)
+        self.place.field(self.next - 1, self.len)
     }
 }
 
@@ -120,15 +168,6 @@ struct CollectionWriter<'a, S> {
     to: S,
     /// The item's place, or the key's and the value's.
     parts: [Place<'a>; 2],
-}
-
-impl<'a, S> CollectionWriter<'a, S> {
-    fn new(to: S, place: Place<'a>) -> Self {
-        Self {
-            to,
-            parts: [place.part_or_identity(0), place.part_or_identity(1)],
-        }
-    }
 }
 
 macro_rules! forward {
@@ -143,12 +182,12 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     type Ok = S::Ok;
     type Error = S::Error;
     type SerializeSeq = CollectionWriter<'a, S::SerializeSeq>;
-    type SerializeTuple = Writer<'a, S::SerializeTuple>;
-    type SerializeTupleStruct = Writer<'a, S::SerializeTupleStruct>;
-    type SerializeTupleVariant = Writer<'a, S::SerializeTupleVariant>;
+    type SerializeTuple = FieldWriter<'a, S::SerializeTuple>;
+    type SerializeTupleStruct = FieldWriter<'a, S::SerializeTupleStruct>;
+    type SerializeTupleVariant = FieldWriter<'a, S::SerializeTupleVariant>;
     type SerializeMap = CollectionWriter<'a, S::SerializeMap>;
-    type SerializeStruct = Writer<'a, S::SerializeStruct>;
-    type SerializeStructVariant = Writer<'a, S::SerializeStructVariant>;
+    type SerializeStruct = FieldWriter<'a, S::SerializeStruct>;
+    type SerializeStructVariant = FieldWriter<'a, S::SerializeStructVariant>;
 
     forward! {
         serialize_unit() serialize_none() serialize_unit_struct(name: &'static str)
@@ -166,7 +205,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
         self.to.serialize_some(&InOlderLayout {
             value,
-            place: self.place.part_or_identity(0),
+            place: self.place.item(),
         })
     }
 
@@ -215,7 +254,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     ) -> Result<Self::SerializeTupleVariant, S::Error> {
         let place = self.place.variant(name, index, variant)?;
         let to = self.to.serialize_tuple_variant(name, index, variant, len)?;
-        Ok(Writer::new(to, place))
+        Ok(FieldWriter::new(to, place, len))
     }
 
     fn serialize_struct_variant(
@@ -229,25 +268,26 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         let to = self
             .to
             .serialize_struct_variant(name, index, variant, len)?;
-        Ok(Writer::new(to, place))
+        Ok(FieldWriter::new(to, place, len))
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
-        Ok(CollectionWriter::new(
-            self.to.serialize_seq(len)?,
-            self.place,
-        ))
+        Ok(CollectionWriter {
+            to: self.to.serialize_seq(len)?,
+            parts: [self.place.item(); 2],
+        })
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
-        Ok(CollectionWriter::new(
-            self.to.serialize_map(len)?,
-            self.place,
-        ))
+        Ok(CollectionWriter {
+            to: self.to.serialize_map(len)?,
+            parts: self.place.key_and_value(),
+        })
     }
 
     fn serialize_tuple(self, len: usize) -> Result<Self::SerializeTuple, S::Error> {
-        Ok(Writer::new(self.to.serialize_tuple(len)?, self.place))
+        let to = self.to.serialize_tuple(len)?;
+        Ok(FieldWriter::new(to, self.place, len))
     }
 
     fn serialize_tuple_struct(
@@ -256,7 +296,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         len: usize,
     ) -> Result<Self::SerializeTupleStruct, S::Error> {
         let to = self.to.serialize_tuple_struct(name, len)?;
-        Ok(Writer::new(to, self.place))
+        Ok(FieldWriter::new(to, self.place, len))
     }
 
     fn serialize_struct(
@@ -264,10 +304,8 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         name: &'static str,
         len: usize,
     ) -> Result<Self::SerializeStruct, S::Error> {
-        Ok(Writer::new(
-            self.to.serialize_struct(name, len)?,
-            self.place,
-        ))
+        let to = self.to.serialize_struct(name, len)?;
+        Ok(FieldWriter::new(to, self.place, len))
     }
 }
 
@@ -307,7 +345,7 @@ parts! { writer: CollectionWriter;
     }
 }
 
-parts! { writer: Writer;
+parts! { writer: FieldWriter;
     SerializeTuple { serialize_element() => writer.advance(); }
     SerializeTupleStruct { serialize_field() => writer.advance(); }
     SerializeTupleVariant { serialize_field() => writer.advance(); }

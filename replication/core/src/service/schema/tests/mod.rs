@@ -1,7 +1,8 @@
-//! `tracing` and `changes` test derived types, and `pairs` generates random ones.
+//! `tracing`, `changes` and `search` test derived types, and `pairs` generates random ones.
 
 mod changes;
 mod pairs;
+mod search;
 mod tracing;
 
 use serde::de::Error;

@@ -1,0 +1,104 @@
+//! Determines which parts of a value may contain a table.
+//!
+//! Replicas hash their tables four times a second, and find them by serializing the service. They
+//! skip all other parts, so that this takes no longer as the state grows.
+
+use super::{Schema, Shape, ShapeId};
+
+/// The shapes of a schema that lead to a table.
+pub(super) struct TablePaths<'a> {
+    schema: &'a Schema,
+    /// Indexed by [`ShapeId`].
+    may_have_table: Vec<bool>,
+}
+
+impl<'a> TablePaths<'a> {
+    pub(super) fn new(schema: &'a Schema) -> Self {
+        let mut may_have_table = Vec::from_iter(schema.shapes.iter().map(may_be_table));
+
+        // Most shapes precede their children, so going backwards takes few passes.
+        let mut has_changed = true;
+        while has_changed {
+            has_changed = false;
+            for (id, shape) in schema.shapes.iter().enumerate().rev() {
+                if !may_have_table[id] && shape.children().any(|child| may_have_table[child]) {
+                    may_have_table[id] = true;
+                    has_changed = true;
+                }
+            }
+        }
+        Self {
+            schema,
+            may_have_table,
+        }
+    }
+
+    pub(super) fn search(&self, id: ShapeId) -> Search<'_> {
+        match self.schema.shape(id) {
+            _ if !self.may_have_table[id] => Search::Nothing,
+            shape if may_be_table(shape) => Search::Everything,
+            Shape::Newtype(_, inner) => self.search(*inner),
+            shape => Search::Parts(self, shape),
+        }
+    }
+}
+
+/// A type that couldn't be traced may hide a table.
+fn may_be_table(shape: &Shape) -> bool {
+    shape.is_table() || matches!(shape, Shape::Unknown)
+}
+
+/// How much of a value to serialize.
+///
+/// The schema describes how a type deserializes. A handwritten `Serialize` may produce the same
+/// bytes from another structure, such as a list of pairs instead of a map. The schema then can't
+/// say where the tables are, so each method falls back to `Everything` if the shape doesn't match.
+#[derive(Clone, Copy)]
+pub(super) enum Search<'a> {
+    Nothing,
+    Everything,
+    /// Those parts of the shape that may contain a table.
+    Parts(&'a TablePaths<'a>, &'a Shape),
+}
+
+impl Search<'_> {
+    /// Descends into the contents of an option or a sequence.
+    pub(super) fn item(self) -> Self {
+        self.descend(|shape| match shape {
+            Shape::Option(item) | Shape::Seq(item) => Some(*item),
+            _ => None,
+        })
+    }
+
+    pub(super) fn key_and_value(self) -> [Self; 2] {
+        [0, 1].map(|position: usize| {
+            self.descend(|shape| match shape {
+                Shape::Map(key, value) => Some([*key, *value][position]),
+                _ => None,
+            })
+        })
+    }
+
+    /// Descends into one of the `len` fields of a struct or tuple.
+    pub(super) fn field(self, position: usize, len: usize) -> Self {
+        self.descend(|shape| match shape {
+            Shape::Tuple(items) if items.len() == len => items.get(position).copied(),
+            Shape::Struct(_, fields) if fields.len() == len => Some(fields.get(position)?.shape),
+            _ => None,
+        })
+    }
+
+    pub(super) fn variant(self, index: u32) -> Self {
+        self.descend(|shape| match shape {
+            Shape::Enum(_, variants) => variants.get(index as usize)?.shape,
+            _ => None,
+        })
+    }
+
+    fn descend(self, select: impl FnOnce(&Shape) -> Option<ShapeId>) -> Self {
+        let Self::Parts(paths, shape) = self else {
+            return self;
+        };
+        select(shape).map_or(Self::Everything, |part| paths.search(part))
+    }
+}
