@@ -670,6 +670,16 @@ impl<'a, E> Context<'a, E> {
         id != MIGRATION_TIMER && self.effects.timers.cancel(id)
     }
 
+    /// Returns whether timer `id` has reached its deadline, but hasn't fired yet.
+    ///
+    /// Requests don't wait for timers, so check this before a write uses something that the timer
+    /// would have removed, or before it cancels or moves the timer. A read can't see timers, and
+    /// has to pass a stored deadline to [`has_passed`](QueryContext::has_passed) instead.
+    pub fn is_timer_overdue(&self, id: u64) -> bool {
+        let deadline = self.effects.timers.get(id);
+        deadline.is_some_and(|at| at <= self.query_context.now)
+    }
+
     fn save_timer(&mut self, id: u64) {
         if let Some(saved) = &mut self.saved_timers {
             saved.push(self.effects.timers.save(id));
