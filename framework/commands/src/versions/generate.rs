@@ -22,6 +22,9 @@ const PART_ENTRIES_MIN: usize = 100;
 
 const PART_BYTES_MAX: usize = 16_000;
 
+/// One in this many entries is never a timer, so that histories cover overdue timers too.
+const OVERTAKING_INTERVAL: u64 = 3;
+
 const CLIENT_COUNT: usize = 3;
 
 /// Limits how far to jump ahead to a timer, since a far-future one may mean "never".
@@ -145,11 +148,13 @@ impl HistoryGenerator<'_> {
         })
     }
 
-    /// Fires any timers that are due, then executes a random entry, appending each call to `steps`.
+    /// Fires some of the due timers, then executes a random entry, appending each call to `steps`.
     fn generate_entry(&mut self, steps: &mut Vec<Step>) -> Result<(), Failure> {
         self.index += 1;
         self.now = self.next_time();
-        while let Some((_, id)) = self.next_timer().filter(|(at, _)| *at <= self.now) {
+        while !self.index.is_multiple_of(OVERTAKING_INTERVAL)
+            && let Some((_, id)) = self.next_timer().filter(|(at, _)| *at <= self.now)
+        {
             steps.push(self.execute(None, Call::Timer(id), String::new())?);
             self.index += 1;
         }

@@ -30,6 +30,8 @@ const GUARDED: u8 = 7;
 /// A different reply, but only for some callers.
 const FOR_OPERATORS: u8 = 8;
 const FOR_OTHER_KEYS: u8 = 9;
+/// A different reply, but only while a timer is overdue.
+const WHEN_OVERDUE: u8 = 10;
 
 /// Leases that notify their holders on expiry.
 #[derive(Default, Serialize, Deserialize)]
@@ -70,6 +72,7 @@ impl<const VERSION: u32, const CHANGE: u8> Service for Leases<VERSION, CHANGE> {
             GUARDED => context.version() >= 2,
             FOR_OPERATORS => context.is_operator(),
             FOR_OTHER_KEYS => !context.is_operator() && context.client_key().is_some(),
+            WHEN_OVERDUE => (0..256).any(|id| context.is_timer_overdue(id)),
             _ => CHANGE == REPLY,
         };
         self.holders.len() as u32 + u32::from(is_changed)
@@ -238,6 +241,10 @@ fn each_change_of_behaviour_is_found_and_named() {
         "raise `VERSION` to 2",
     ];
     assert_fails(directory.check::<_, Leases<1, REPLY>>(), &reply);
+    assert_fails(
+        directory.check::<_, Leases<1, WHEN_OVERDUE>>(),
+        &["the write Lease("],
+    );
     assert_fails(
         directory.check::<_, Leases<1, MESSAGE>>(),
         &[", timer ", "current:  message to client "],

@@ -9,6 +9,7 @@ use hovercraft_core::{Instant, Service, SessionEnd, StateMachine, UnixTime};
 use hovercraft_runtime::client::{decode_reply, encode_idempotent};
 
 use super::caller::Caller;
+use super::late_timers::LateTimers;
 use super::replica::{Backup, Replica, Session};
 
 /// A type that a [`Harness`] can run. Implemented for every [`Service`] and [`StateMachine`].
@@ -47,6 +48,9 @@ impl<M: StateMachine> Testable<Bytewise> for M {
 /// service that [waits for earlier leases](crate::service::Timeline::earlier_leases_end) does so
 /// here too.
 ///
+/// Timers are late, as they can be on a busy node: calls overtake them until the test
+/// [fires them](Self::fire_timers) or looks for their effects.
+///
 /// `Kind` is normally inferred; for a [`StateMachine`], the full type is `Harness<M, Bytewise>`.
 ///
 /// # Panics
@@ -57,7 +61,7 @@ impl<M: StateMachine> Testable<Bytewise> for M {
 /// [transaction](crate::Context::transaction) changed a field that isn't rolled back, or if a table
 /// key sorts differently from its `Ord`.
 pub struct Harness<S, Kind = Valuewise> {
-    replica: Replica,
+    replica: LateTimers,
     /// The default session, opened on first use.
     session: Option<Session>,
     service: PhantomData<fn() -> (S, Kind)>,
@@ -72,15 +76,15 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     pub fn new(new: impl Fn() -> S + 'static) -> Self {
         let replica = Replica::new(Box::new(move || new().into_state_machine().into()));
         Self {
-            replica,
+            replica: LateTimers::new(replica),
             session: None,
             service: PhantomData,
         }
     }
 
-    /// Returns the service's state, for assertions.
+    /// Fires the due timers and returns the service's state, for assertions.
     pub fn state(&self) -> &S {
-        S::state_of(self.replica.service().downcast())
+        S::state_of(self.replica.after_timers().service().downcast())
     }
 
     /// Executes a request in the [default session](Self::session), using `apply` or `query` as the
@@ -109,6 +113,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     ) -> Result<<S::Interface as Interface>::Reply, CallError> {
         let reply = self
             .replica
+            .get_mut()
             .call(session, S::Interface::encode_request(request))?;
         decode_reply::<S::Interface>(reply)
     }
@@ -117,7 +122,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// it's opened on first use, and replaced if it ends.
     pub fn session(&mut self) -> Session {
         let session = match self.session {
-            Some(session) if self.replica.is_open(session) => session,
+            Some(session) if self.replica.get_mut().is_open(session) => session,
             _ => self.connect(),
         };
         self.session = Some(session);
@@ -131,30 +136,35 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
 
     /// Opens a session for a client with the given credentials.
     pub fn connect_as(&mut self, caller: Caller) -> Session {
-        self.replica.connect(caller)
+        self.replica.get_mut().connect(caller)
     }
 
     /// Ends a session with [`SessionEnd::Closed`], as its client would. Does nothing if it has
     /// already ended.
     pub fn close(&mut self, session: Session) {
-        self.replica.end_session(session, SessionEnd::Closed);
+        self.replica
+            .get_mut()
+            .end_session(session, SessionEnd::Closed);
     }
 
     /// Ends a session with [`SessionEnd::Expired`], as if its client had crashed or been cut off,
     /// without advancing time. Does nothing if it has already ended.
     pub fn expire(&mut self, session: Session) {
-        self.replica.end_session(session, SessionEnd::Expired);
+        self.replica
+            .get_mut()
+            .end_session(session, SessionEnd::Expired);
     }
 
-    /// Drains the events that a session has received, oldest first.
+    /// Fires the due timers and drains the events that a session has received, oldest first.
     ///
     /// # Panics
     /// Panics if a real client would have missed one, because it exceeds the reply limit or can't
     /// be decoded.
     #[track_caller]
     pub fn events(&mut self, session: Session) -> Vec<<S::Interface as Interface>::Event> {
+        self.fire_timers();
         let mut events = Vec::new();
-        for event in self.replica.take_events(session) {
+        for event in self.replica.get_mut().take_events(session) {
             let Some(event) = event else {
                 panic!(
                     "{} missed an event that exceeds `limits.reply_max`",
@@ -171,31 +181,45 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
 
     /// Advances time, including the wall clock.
     ///
-    /// Each timer fires at exactly its deadline, including timers set by other timers. One that is
-    /// already due when it's set fires a nanosecond later, either here or before the next call.
+    /// The timers that become due [fire later](Self::fire_timers), so a call that follows runs
+    /// while they are overdue. That exposes a service which relies on a timer to enforce a
+    /// deadline.
+    pub fn advance(&mut self, duration: Duration) {
+        self.replica.get_mut().advance(duration);
+    }
+
+    /// Fires all timers that are due, including those that they set in turn.
+    ///
+    /// Use this before a call that should see their effects. It also happens at the start of
+    /// [`state`](Self::state), [`events`](Self::events), [`next_timer`](Self::next_timer),
+    /// [`backup`](Self::backup) and [`advance`](Self::advance), and when the harness is dropped.
+    ///
+    /// Each timer sees its own deadline as the time, unless a call or another change has overtaken
+    /// it. A timer that is set for the present or the past is due a nanosecond later, so it needs
+    /// an `advance` too.
     ///
     /// # Panics
     /// Panics if 100,000 timers in a row each set a timer that is already due, since that chain
     /// probably never ends.
-    pub fn advance(&mut self, duration: Duration) {
-        self.replica.advance(duration);
+    pub fn fire_timers(&mut self) {
+        self.replica.get_mut().fire_timers();
     }
 
     /// Returns the time that the service sees as [`now`](crate::QueryContext::now). It starts at
     /// zero.
     pub fn now(&self) -> Instant {
-        self.replica.now()
+        self.replica.peek(Replica::now)
     }
 
-    /// Returns the next timer's deadline, or `None` if no timer is pending.
+    /// Fires the due timers and returns the next deadline, or `None` if no timer is pending.
     pub fn next_timer(&self) -> Option<Instant> {
-        self.replica.next_timer()
+        self.replica.after_timers().next_timer()
     }
 
     /// Returns the time that the service sees as [`wall_clock`](crate::QueryContext::wall_clock).
     /// It starts at 2030-01-01T00:00:00Z.
     pub fn wall_clock(&self) -> UnixTime {
-        self.replica.wall_clock()
+        self.replica.peek(Replica::wall_clock)
     }
 
     /// Moves the wall clock forward or back. As on a node, this doesn't affect timers.
@@ -203,7 +227,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// # Panics
     /// Panics unless `time`, minus the time elapsed in the test, is between 1970 and 2262.
     pub fn set_wall_clock(&mut self, time: UnixTime) {
-        self.replica.set_wall_clock(time);
+        self.replica.get_mut().set_wall_clock(time);
     }
 
     /// Takes a snapshot and loads it into a new instance of the service, as a restarted node would.
@@ -214,15 +238,15 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// # Panics
     /// Panics if the snapshot can't be written or loaded, or if the service's `state_hash` changes.
     pub fn restart(&mut self) {
-        self.replica.restart();
+        self.replica.get_mut().restart();
     }
 
-    /// Returns a backup of the current state.
+    /// Fires the due timers and returns a backup of the current state.
     ///
     /// # Panics
     /// Panics if the snapshot can't be written.
     pub fn backup(&self) -> Backup {
-        self.replica.backup()
+        self.replica.after_timers().backup()
     }
 
     /// Replaces the cluster with one restored from `backup`, like `cluster restore`.
@@ -231,7 +255,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// session ends, and those in the backup end with [`SessionEnd::Evicted`]. [`now`](Self::now)
     /// resumes from the backup, but neither the wall clock nor tokens go back.
     pub fn restore(&mut self, backup: &Backup) {
-        self.replica.restore(backup);
+        self.replica.get_mut().restore(backup);
     }
 
     /// Sets `limits.request_max`, in bytes. The default is 64 KiB.
@@ -240,6 +264,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// Panics if `bytes` is 0 or exceeds 16 MiB.
     pub fn set_request_max(&mut self, bytes: usize) {
         self.replica
+            .get_mut()
             .change_settings(|settings| settings.request_max = bytes);
     }
 
@@ -249,6 +274,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// Panics if `bytes` is 0 or exceeds 16 MiB.
     pub fn set_reply_max(&mut self, bytes: usize) {
         self.replica
+            .get_mut()
             .change_settings(|settings| settings.reply_max = bytes);
     }
 
@@ -258,12 +284,13 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// [allows](Service::allow_over_quota) are executed.
     pub fn set_quota(&mut self, bytes: u64) {
         self.replica
+            .get_mut()
             .change_settings(|settings| settings.quota.explicit = Some(bytes));
     }
 
     /// Sets `timing.lease_wait_s`, in seconds. The default is 0.
     pub fn set_lease_wait_s(&mut self, seconds: u64) {
-        self.replica.change_settings(|settings| {
+        self.replica.get_mut().change_settings(|settings| {
             settings.timeline = settings.timeline.with_lease_wait_s(seconds)
         });
     }
@@ -272,6 +299,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// [seeds](crate::QueryContext::seed).
     pub fn set_seed(&mut self, seed: u64) {
         self.replica
+            .get_mut()
             .change_settings(|settings| settings.seed = seed);
     }
 }
@@ -303,7 +331,7 @@ impl<S: Service> Harness<S> {
         request: &S::Request,
     ) -> Result<S::Reply, CallError> {
         let request = encode_idempotent::<S>(key, request)?;
-        let reply = self.replica.call(session, request)?;
+        let reply = self.replica.get_mut().call(session, request)?;
         decode_reply::<S>(reply)
     }
 }
@@ -311,7 +339,7 @@ impl<S: Service> Harness<S> {
 impl<S, Kind> fmt::Debug for Harness<S, Kind> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Harness")
-            .field("now", &self.replica.now())
+            .field("now", &self.replica.peek(Replica::now))
             .finish_non_exhaustive()
     }
 }

@@ -24,9 +24,8 @@
 //!     }
 //!     fn apply(&mut self, seat: u64, context: &mut Context) -> bool {
 //!         let deadline = context.now() + Duration::from_secs(600);
-//!         !self.0.contains(&seat)
-//!             && context.set_timer(seat, deadline).is_ok()
-//!             && self.0.insert(seat)
+//!         let is_free = self.0.insert(seat) || context.is_timer_overdue(seat);
+//!         is_free && context.set_timer(seat, deadline).is_ok()
 //!     }
 //!     fn query(&self, seat: u64, _: &QueryContext) -> bool {
 //!         self.0.contains(&seat)
@@ -42,6 +41,10 @@
 //! holds.restart();
 //! assert_eq!(holds.call(&7), Ok(false));
 //!
+//! // This call overtakes the timer, as it can on a busy node.
+//! holds.advance(Duration::from_secs(600));
+//! assert_eq!(holds.call(&7), Ok(true));
+//!
 //! holds.advance(Duration::from_secs(600));
 //! assert!(holds.state().0.is_empty());
 //! ```
@@ -51,6 +54,7 @@
 
 mod caller;
 mod harness;
+mod late_timers;
 mod replica;
 
 pub use caller::Caller;

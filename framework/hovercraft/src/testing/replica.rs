@@ -34,7 +34,7 @@ const WALL_CLOCK_START: UnixTime = UnixTime::from_nanos(1_893_456_000_000_000_00
 const TIMELINE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Limits a chain of timers that each set an overdue timer. Each step takes a nanosecond, so an
-/// endless chain would hang `advance`.
+/// endless chain would hang the test.
 const OVERDUE_ROUNDS_MAX: u32 = 100_000;
 
 /// A client's session in a [`Harness`](super::Harness).
@@ -57,9 +57,6 @@ impl Session {
 #[derive(Clone)]
 pub struct Backup {
     snapshot: Vec<u8>,
-    /// See [`Replica::overdue_timer`]. The snapshot can't distinguish such a timer from one that
-    /// isn't due yet.
-    overdue: Option<Instant>,
 }
 
 impl fmt::Debug for Backup {
@@ -81,9 +78,8 @@ pub(super) struct Replica {
     timelines_started: u32,
     /// The wall clock at log time 0.
     clock_zero: UnixTime,
-    /// Deadline of a timer that was already due when the last entry set it. The applier defers it
-    /// by a nanosecond, so the next entry must be late enough to fire it.
-    overdue_timer: Option<Instant>,
+    /// The time that the test has advanced to. Log time catches up with the next entry.
+    advanced_to: Instant,
     /// Undrained events. `None` marks one that was too large.
     inboxes: BTreeMap<(ClusterId, ClientId), Vec<Option<Bytes>>>,
 }
@@ -107,7 +103,7 @@ impl Replica {
             applier: new_applier(service),
             timelines_started: 0,
             clock_zero: WALL_CLOCK_START,
-            overdue_timer: None,
+            advanced_to: Instant::ZERO,
             inboxes: BTreeMap::new(),
         };
         replica.start_timeline(settings, WALL_CLOCK_START);
@@ -119,7 +115,7 @@ impl Replica {
     }
 
     pub(super) fn now(&self) -> Instant {
-        self.applier.sessions().time()
+        self.log_time().max(self.advanced_to)
     }
 
     pub(super) fn wall_clock(&self) -> UnixTime {
@@ -234,19 +230,27 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Advances log time, with one tick entry at each timer's deadline.
+    /// Advances the time, and leaves the timers that become due to [`Self::fire_timers`].
     pub(super) fn advance(&mut self, duration: Duration) {
+        self.fire_timers();
+
         let end = self.now() + duration;
         assert!(
             end < Instant::FAR_FUTURE,
             "cannot advance by {duration:?}: log time ends after 584 years"
         );
+        self.advanced_to = end;
+    }
 
+    /// Fires all due timers, each at its deadline unless another entry has overtaken it.
+    pub(super) fn fire_timers(&mut self) {
+        let end = self.now();
         let mut overdue_rounds = 0;
-        while self.now() < end {
-            if self.overdue_timer.is_some() {
+        while let Some(due) = self.next_timer().filter(|due| *due <= end) {
+            // The applier defers a timer that is already due when it's set by one nanosecond.
+            if due == self.log_time() + Duration::from_nanos(1) {
                 overdue_rounds += 1;
-            } else {
+            } else if due > self.log_time() {
                 overdue_rounds = 0;
             }
             assert!(
@@ -255,17 +259,27 @@ impl Replica {
                  end the chain, or set its timers for a later time"
             );
 
-            let time = self.next_timer().map_or(end, |due| due.min(end));
-            let body = TickEntry::default().emit();
-            self.append(Entry::tick(NODE, body.len(), time), body);
+            self.append_timer_tick(due.max(self.log_time()));
         }
+
+        // A backup must contain the current time.
+        if self.log_time() < end {
+            self.append_timer_tick(end);
+        }
+    }
+
+    fn append_timer_tick(&mut self, time: Instant) {
+        let tick = TickEntry {
+            timers_max: TickEntry::TIMERS_MAX,
+            ..TickEntry::default()
+        };
+        let body = tick.emit();
+        self.append(Entry::tick(NODE, body.len(), time), body);
     }
 
     pub(super) fn set_wall_clock(&mut self, time: UnixTime) {
         // A tick entry encodes the wall clock at log time 0 as a positive 63-bit number.
-        let clock_zero_nanos = time
-            .as_nanos()
-            .saturating_sub(self.earliest_entry_time().as_nanos());
+        let clock_zero_nanos = time.as_nanos().saturating_sub(self.now().as_nanos());
         assert!(
             (1..1 << 63).contains(&clock_zero_nanos),
             "cannot set the wall clock to {time}: the test would have started outside of the \
@@ -276,7 +290,7 @@ impl Replica {
         let body = TickEntry {
             clock: Some(self.clock_zero),
             may_go_back: true,
-            updates: Vec::new(),
+            ..TickEntry::default()
         }
         .emit();
         self.append(Entry::tick(NODE, body.len(), self.now()), body);
@@ -303,10 +317,7 @@ impl Replica {
         if let Err(error) = Box::new(self.applier.freeze()).write(&mut snapshot) {
             panic!("cannot write a snapshot: {error}");
         }
-        Backup {
-            snapshot,
-            overdue: self.overdue_timer,
-        }
+        Backup { snapshot }
     }
 
     pub(super) fn restart(&mut self) {
@@ -316,11 +327,8 @@ impl Replica {
     pub(super) fn restore(&mut self, backup: &Backup) {
         let wall_clock = self.wall_clock();
         self.load_snapshot(&backup.snapshot);
-
-        // An overdue timer must fire in the new timeline, so freeze time until that has started.
-        self.overdue_timer = None;
+        self.advanced_to = Instant::ZERO;
         self.start_timeline(self.applier.settings().clone(), wall_clock);
-        self.overdue_timer = self.overdue_timer.or(backup.overdue);
     }
 
     fn load_snapshot(&mut self, mut snapshot: &[u8]) {
@@ -352,24 +360,11 @@ impl Replica {
 
     /// Executes an entry, delivers its events, and returns its reply.
     fn append(&mut self, entry: Entry, body: Bytes) -> Option<Received> {
-        let time = entry.time.max(self.earliest_entry_time());
-        let timer_before = self.next_timer();
-
-        let packets = self.execute(Entry { time, ..entry }, body);
+        let packets = self.execute(entry, body);
         let (events, mut replies): (Vec<_>, Vec<_>) = packets
             .into_iter()
             .partition(|packet| packet.header.kind == MessageType::Event);
         self.deliver_events(events);
-
-        // The applier defers a timer that is already due by one nanosecond.
-        let deferred_to = time + Duration::from_nanos(1);
-        let set_overdue_timer =
-            self.next_timer() == Some(deferred_to) && timer_before != Some(deferred_to);
-        self.overdue_timer = if set_overdue_timer {
-            Some(deferred_to)
-        } else {
-            None
-        };
         replies.pop()
     }
 
@@ -404,7 +399,7 @@ impl Replica {
                 ..keep_alive(client, owner.key())
             };
             let body = encode_update(update);
-            self.execute(Entry::tick(NODE, body.len(), self.now()), body);
+            self.execute(Entry::tick(NODE, body.len(), self.log_time()), body);
         }
 
         let (undelivered, _) = self.applier.messages();
@@ -460,8 +455,8 @@ impl Replica {
         self.applier.applied() + 1
     }
 
-    fn earliest_entry_time(&self) -> Instant {
-        self.overdue_timer.unwrap_or(self.now())
+    fn log_time(&self) -> Instant {
+        self.applier.sessions().time()
     }
 
     fn new_entry(&self) -> Entry {

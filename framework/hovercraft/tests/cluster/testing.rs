@@ -55,9 +55,10 @@ struct Seen {
     seed: u64,
     wall_clock: UnixTime,
     leases_end: Instant,
+    timers_fired: usize,
 }
 
-fn seen(context: &QueryContext) -> Seen {
+fn seen(probe: &Probe, context: &QueryContext) -> Seen {
     Seen {
         client: context.client(),
         key: context.client_key(),
@@ -66,6 +67,7 @@ fn seen(context: &QueryContext) -> Seen {
         seed: context.seed(),
         wall_clock: context.wall_clock(),
         leases_end: context.timeline().earlier_leases_end(SECOND),
+        timers_fired: probe.fired.len(),
     }
 }
 
@@ -110,12 +112,12 @@ impl Service for Probe {
             Request::PanicInWrite => panic!("a bug in apply"),
             Request::Look | Request::PanicInRead => unreachable!("a read goes to `query`"),
         }
-        seen(context)
+        seen(self, context)
     }
 
     fn query(&self, request: Request, context: &QueryContext) -> Seen {
         assert!(matches!(request, Request::Look), "a bug in query");
-        seen(context)
+        seen(self, context)
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, String>) {
@@ -191,36 +193,50 @@ fn timers_fire_in_order_each_at_its_own_time() {
 }
 
 #[test]
-fn a_call_fires_an_overdue_timer_but_not_one_that_is_about_to_be_due() {
-    let nanosecond = Duration::from_nanos(1);
+fn calls_overtake_due_timers_until_the_test_fires_them() {
     let mut probe = Harness::new(Probe::default);
     probe.call(&Request::SetTimer(1, SECOND)).unwrap();
-    probe.advance(SECOND - nanosecond);
-    for _ in 0..2 {
-        probe.call(&Request::Look).unwrap();
-    }
-    assert_eq!(probe.state().fired, []);
+    probe.advance(5 * SECOND);
+    assert_eq!(probe.now(), at(5000));
+    probe.restart();
 
-    probe.advance(nanosecond);
-    probe.call(&Request::SetTimer(2, Duration::ZERO)).unwrap();
-    assert_eq!(probe.state().fired, [(1, at(1000))]);
-    probe.call(&Request::Look).unwrap();
-    assert_eq!(
-        probe.state().fired,
-        [(1, at(1000)), (2, at(1000) + nanosecond)]
-    );
+    let session = probe.connect();
+    for request in [Request::Look, Request::Insert(1), Request::Look] {
+        assert_eq!(probe.call_from(session, &request).unwrap().timers_fired, 0);
+    }
+    probe.fire_timers();
+    assert_eq!(probe.call(&Request::Look).unwrap().timers_fired, 1);
+    assert_eq!(probe.state().fired, [(1, at(5000))]);
 }
 
 #[test]
-fn a_call_fires_a_timer_that_was_overdue_in_the_backup() {
+fn a_call_can_move_an_overdue_timer_and_the_others_fire_before_time_advances() {
     let mut probe = Harness::new(Probe::default);
-    probe.call(&Request::SetTimer(1, Duration::ZERO)).unwrap();
-    let backup = probe.backup();
+    for id in [1, 2] {
+        probe.call(&Request::SetTimer(id, SECOND)).unwrap();
+    }
+    probe.advance(SECOND);
+    probe.call(&Request::SetTimer(1, SECOND)).unwrap();
 
-    probe.restore(&backup);
+    probe.advance(SECOND);
+    assert_eq!(probe.call(&Request::Look).unwrap().timers_fired, 1);
+    assert_eq!(probe.state().fired, [(2, at(1000)), (1, at(2000))]);
+}
+
+#[test]
+fn more_timers_than_fit_in_one_entry_all_fire_and_none_is_early() {
+    let nanosecond = Duration::from_nanos(1);
+    let mut probe = Harness::new(Probe::default);
+    let ids = 1000..2100;
+    for id in ids.clone() {
+        probe.call(&Request::SetTimer(id, SECOND)).unwrap();
+    }
+    probe.advance(SECOND - nanosecond);
     assert_eq!(probe.state().fired, []);
-    probe.call(&Request::Look).unwrap();
-    assert_eq!(probe.state().fired, [(1, Instant::from_nanos(1))]);
+
+    probe.advance(nanosecond);
+    let expected: Vec<_> = ids.map(|id| (id, at(1000))).collect();
+    assert_eq!(probe.state().fired, expected);
 }
 
 #[test]

@@ -100,7 +100,7 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         );
         assert_eq!(number(client.call(b"add a 1")), 201);
 
-        // The timer fires with an addition or a tick entry. Skipping it must not lose an addition.
+        // The timer's tick lands among the additions. Skipping it must not lose any of them.
         pipelined.submit(b"doom a").unwrap();
         let mut outcomes = Vec::new();
         for _ in 0..20 {
