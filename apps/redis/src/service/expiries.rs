@@ -1,7 +1,7 @@
 //! Tracks key expiry while expiry notifications are enabled.
 //!
 //! Each server evicts an expired key at a different moment, so a timer gives the notification the
-//! same log index on all replicas.
+//! same log index on all replicas. A write that overtakes the timer sends the notification first.
 
 use std::collections::{BTreeMap, BTreeSet};
 

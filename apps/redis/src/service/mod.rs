@@ -20,6 +20,8 @@ mod scripts;
 mod settings;
 mod state;
 mod subscriptions;
+#[cfg(test)]
+mod tests;
 mod turn;
 mod uploads;
 mod waiters;

@@ -140,6 +140,12 @@ impl<'a> Turn<'a> {
     }
 
     fn set_timer(&mut self, id: u64, after: Duration) {
+        // Moving an overdue timer would let a stream of writes postpone its work forever. Each
+        // timer sets itself again when it fires, if there is more to do.
+        if self.context.is_timer_overdue(id) {
+            return;
+        }
+
         let at = self.context.now() + after;
         self.context
             .set_timer(id, at)
@@ -342,6 +348,9 @@ impl<'a> Turn<'a> {
 impl Turn<'_> {
     /// Executes a request that isn't plain. Consecutive plain parts still share a batch.
     pub(super) fn execute(&mut self, request: &Request) {
+        // The timer may be late, and we forget a key's expiry when a command overwrites the key.
+        self.notify_expired();
+
         if let Some(origin) = request.origin {
             self.register_origin(origin);
         }
@@ -886,6 +895,8 @@ impl Turn<'_> {
     fn schedule_wake_up_timeout(&mut self) {
         match self.state.wake_ups.next_deadline(self.context.now()) {
             Some(end) => self.set_timer(WAKE_UP_TIMER, end.since(self.context.now())),
+            // A front end has lost its priority, and the clients behind it still have to be woken.
+            None if self.context.is_timer_overdue(WAKE_UP_TIMER) => {}
             None => _ = self.context.cancel_timer(WAKE_UP_TIMER),
         }
     }
@@ -1001,6 +1012,8 @@ impl Turn<'_> {
                     return Err(StepError::Refused(HAS_DATA));
                 }
                 self.state.import.begin(token, client);
+                // The timer may be late, and loading the file replaces all expiry times.
+                self.notify_expired();
             }
             Step::Upload { offset: 0, bytes } => {
                 *import.staged_mut() = Staged::default();
