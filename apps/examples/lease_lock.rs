@@ -99,6 +99,12 @@ impl Locks {
         client: ClientId,
         context: &mut Context<'_, Granted>,
     ) -> Option<u64> {
+        // Timers can be late, and a holder must not renew a lease that has already ended.
+        if context.is_timer_overdue(number.into()) {
+            context.cancel_timer(number.into());
+            self.timer(number.into(), context);
+        }
+
         let lock = self.held.entry(number).or_default();
         if lock.token_of(client).is_some() {
             renew_lease(number, context);
@@ -212,6 +218,19 @@ fn a_waiting_client_gets_the_lock_when_the_lease_of_a_lost_holder_ends() {
     locks.advance(LEASE);
     let second = locks.events(bob).pop().expect("bob has the lock");
     assert!(second.token > first.token);
+}
+
+#[test]
+fn a_lease_cannot_be_renewed_while_its_timer_is_late() {
+    let mut locks = hovercraft::testing::Harness::new(Locks::default);
+    let bob = locks.connect();
+    locks.advance(LEASE);
+    assert!(locks.call(&Request::Acquire(7)).unwrap().is_some());
+    assert_eq!(locks.call_from(bob, &Request::Acquire(7)), Ok(None));
+
+    locks.advance(LEASE);
+    assert_eq!(locks.call(&Request::Acquire(7)), Ok(None));
+    assert_eq!(locks.events(bob).len(), 1);
 }
 
 #[test]

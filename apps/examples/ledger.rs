@@ -121,6 +121,11 @@ impl Ledger {
     }
 
     fn capture(&mut self, hold: u64, to: Uuid, context: &mut Context<'_>) -> Result<Reply, Error> {
+        // Timers can be late, so an expired hold may still be here. Its timer returns the money.
+        if context.is_timer_overdue(hold) {
+            return Err(Error::NoHold);
+        }
+
         let (from, amount) = self.holds.delete(&hold).ok_or(Error::NoHold)?;
         context.cancel_timer(hold);
         // If this fails, the transaction restores the hold and its timer.
@@ -315,6 +320,20 @@ mod tests {
             panic!("no statement")
         };
         assert!(transfers.iter().map(|(number, _)| *number).eq(50..60));
+    }
+
+    #[test]
+    fn an_expired_hold_cannot_be_captured_while_its_timer_is_late() {
+        let mut ledger = Harness::new(Ledger::default);
+        ledger.call(&Request::Open(ADA, 100)).unwrap().unwrap();
+        let Ok(Reply::Held(hold)) = ledger.call(&Request::Hold(ADA, 30)).unwrap() else {
+            panic!("no hold")
+        };
+
+        ledger.advance(HOLD_FOR);
+        let reply = ledger.call(&Request::Capture { hold, to: ADA }).unwrap();
+        assert_eq!(reply, Err(Error::NoHold));
+        assert_eq!(ledger.state().balances.get(&ADA), Some(100));
     }
 
     #[test]

@@ -121,6 +121,11 @@ impl Shop {
     }
 
     fn order(&mut self, hold: u64, context: &mut Context<'_>) -> Result<Reply, Error> {
+        // Timers can be late, so an expired hold may still be here. Its timer restocks the item.
+        if context.is_timer_overdue(hold) {
+            return Err(Error::NotFound);
+        }
+
         let item = self.holds.delete(&hold).ok_or(Error::NotFound)?;
         context.cancel_timer(hold);
 

@@ -40,11 +40,12 @@ fn a_hold_expires_unless_it_is_ordered() {
     shop.restart();
     shop.advance(Duration::from_secs(60));
 
-    assert_eq!(shop.state().stock.get("tea"), Some(1));
+    // This order overtakes the hold's timer.
     assert_eq!(
         shop.call(&Request::Order { hold: abandoned }).unwrap(),
         Err(Error::NotFound)
     );
+    assert_eq!(shop.state().stock.get("tea"), Some(1));
     assert_eq!(shop.state().outbox.len(), 1);
 }
 

@@ -89,7 +89,8 @@ impl Expiries {
         !self.deadlines.is_empty() && context.has_passed(Instant::from_nanos(self.earliest))
     }
 
-    /// Also rearms the timer.
+    /// Also rearms the timer. A write may thereby postpone an overdue timer, which is harmless
+    /// because the write has just done that timer's work.
     pub(super) fn take_batch(&mut self, context: &mut Context<'_>) -> Vec<Bytes> {
         let now = context.now();
         let mut due_entries = Vec::new();

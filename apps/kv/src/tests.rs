@@ -475,6 +475,49 @@ fn expiry_keeps_up_with_writes_that_are_faster_than_its_timer() {
 }
 
 #[test]
+fn writes_remove_expired_values_and_notify_watchers_while_the_timer_is_late() {
+    let mut kv = store();
+    for n in 0..1000 {
+        call(&mut kv, set_for(&format!("old{n}"), "v", 1));
+    }
+    let watcher = kv.connect();
+    call_from(
+        &mut kv,
+        watcher,
+        Request::Watch {
+            prefix: "old".into(),
+        },
+    );
+
+    kv.advance(Duration::from_secs(1));
+    for n in 0..1500 {
+        call(&mut kv, set_for(&format!("new{n}"), "v", 1));
+    }
+    assert_eq!(changes(&mut kv, watcher).len(), 1000);
+    assert_eq!(pairs(kv.state()).len(), 1500);
+}
+
+#[test]
+fn a_write_that_overtakes_the_timer_reports_the_expiry_first() {
+    let mut kv = store();
+    call(&mut kv, set_for("a", "1", 1));
+    let watcher = kv.connect();
+    call_from(&mut kv, watcher, Request::Watch { prefix: "a".into() });
+
+    kv.advance(Duration::from_secs(1));
+    assert_eq!(call(&mut kv, get("a")), Response::Value(None));
+    call(&mut kv, set("a", "2"));
+    let set = Change::Set {
+        key: "a".into(),
+        value: "2".into(),
+    };
+    assert_eq!(
+        changes(&mut kv, watcher),
+        [Change::Expired("a".into()), set]
+    );
+}
+
+#[test]
 fn only_deletes_and_watches_are_allowed_over_the_quota() {
     let is_allowed = |request: Request| Kv::allow_over_quota(&request.encode());
     assert!(is_allowed(Request::Del { key: "a".into() }));

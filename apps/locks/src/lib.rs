@@ -73,7 +73,7 @@ pub enum Request {
         /// The lock's name.
         name: String,
     },
-    /// Lists the held locks in name order.
+    /// Lists the held locks in name order. An expired lease is listed until its timer has fired.
     List {
         /// The last name on the previous page, or `None` for the first page.
         after: Option<String>,
@@ -191,6 +191,12 @@ impl Service for Locks {
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_, Event>) -> Reply {
+        if let Request::Claim { name, .. } | Request::Renew { name } | Request::Release { name } =
+            &request
+        {
+            self.run_overdue_timers(name, context);
+        }
+
         match request {
             Request::Claim {
                 name,
@@ -292,6 +298,17 @@ impl Locks {
             && self.clients.len() == self.claims.len()
             && self.queues.values().all(|queue| !queue.is_empty())
             && self.delayed.iter().all(is_first_claim)
+    }
+
+    /// Ends the lock's lease or delay if its timer is late. Otherwise a holder could renew an
+    /// expired lease, and a free lock would appear busy.
+    fn run_overdue_timers(&mut self, name: &str, context: &mut Context<'_, Event>) {
+        while let Some(&token) = self.queues.get(name).and_then(BTreeSet::first)
+            && context.is_timer_overdue(token)
+        {
+            context.cancel_timer(token);
+            self.timer(token, context);
+        }
     }
 
     /// Queues the calling client for the lock `name`, or renews the claim that it already has.

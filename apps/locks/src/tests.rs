@@ -50,6 +50,33 @@ fn a_lease_ends_unless_the_holder_renews_it() {
 }
 
 #[test]
+fn a_lease_ends_on_time_although_its_timer_is_late() {
+    let mut group = Group::new();
+    for name in ["a", "b", "c"] {
+        group.hold(1, name);
+    }
+    group.call(2, claim("a"));
+
+    group.sleep(LEASE);
+    assert_eq!(group.call(1, renew("a")), Reply::NotClaimed);
+    assert_eq!(group.call(1, release("b")), Reply::NotClaimed);
+    group.hold(3, "c");
+    assert!(matches!(group.messages()[..], [(2, Event::Granted { .. })]));
+}
+
+#[test]
+fn a_delay_ends_on_time_although_its_timer_is_late() {
+    let mut group = Group::new();
+    group.begin_timeline();
+    assert_eq!(group.call(1, claim("a")), Reply::Delayed { left: LEASE });
+
+    group.sleep(LEASE);
+    group.hold(1, "a");
+    assert!(matches!(group.messages()[..], [(1, Event::Granted { .. })]));
+    assert_eq!(group.locks().claims.len(), 1);
+}
+
+#[test]
 fn a_repeated_claim_returns_the_state_of_the_first() {
     let mut group = Group::new();
     let token = group.hold(1, "a");
