@@ -42,6 +42,7 @@ mod shop;
 mod sim;
 mod stale_stores;
 mod tables;
+mod timers;
 mod upgrades;
 mod watches;
 mod wire;

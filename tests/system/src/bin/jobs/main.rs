@@ -16,8 +16,10 @@
 //! | `blobs` | 1 | a table of strings |
 //! | `shop`, `shop-2`, `shop-3` | 1 to 3 | a feed of orders |
 //! | `bank` | 1 | a parallel service with accounts |
+//! | `alarms` | 1 | slow timers that are due together |
 //! | `host` | 1 | nests the commands in its own clap parser |
 
+mod alarms;
 mod bank;
 mod first;
 mod host;
@@ -337,6 +339,7 @@ fn main() -> ExitCode {
         "shop" => run::<shop::Shop<1>>(),
         "shop-2" => run::<shop::Shop<2>>(),
         "shop-3" => run::<shop::Shop<3>>(),
+        "alarms" => run::<alarms::Alarms>(),
         "bank" => run::<hovercraft::service::Parallel<bank::Accounts>>(),
         "rows-1" => run::<rows::Rows<rows::First>>(),
         "rows-2" => run::<rows::Rows<rows::Second>>(),
