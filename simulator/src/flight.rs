@@ -14,12 +14,13 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 ///
 /// A datagram with a flipped bit is `garbage`, whatever it looks like. `protector` covers the
 /// encryption layer's challenges and proofs, and the packets it retransmits after a proof.
-pub const KINDS: [(&str, &[u8]); 39] = [
+pub const KINDS: [(&str, &[u8]); 41] = [
     ("request", &[]),
     ("response", &[]),
     ("event", &[]),
     ("ack", &[]),
     ("drop", &[]),
+    ("in_progress", &[]),
     ("feedback", &[]),
     ("append", &[1]),
     ("append_ack", &[2]),
@@ -51,6 +52,7 @@ pub const KINDS: [(&str, &[u8]); 39] = [
     ("located", &[27]),
     ("probe", &[30, 31]),
     ("deaf", &[40]),
+    ("slow_service", &[41]),
     ("protector", &[]),
     ("fragment", &[]),
     ("garbage", &[]),
@@ -142,6 +144,7 @@ pub(crate) fn describe<'a>(
         Ok(MessageType::Feedback) => "feedback",
         Ok(MessageType::Ack) => "ack",
         Ok(MessageType::Drop) => "drop",
+        Ok(MessageType::InProgress) => "in_progress",
         Ok(MessageType::Event) => "event",
         Ok(MessageType::RaftRequest | MessageType::RaftReply | MessageType::RaftMessage) => {
             internal_kind(packet)

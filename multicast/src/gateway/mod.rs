@@ -282,6 +282,7 @@ impl Role for Gateway {
             MessageType::Response
             | MessageType::Ack
             | MessageType::Drop
+            | MessageType::InProgress
             | MessageType::RaftRequest
             | MessageType::RaftReply
             | MessageType::RaftMessage

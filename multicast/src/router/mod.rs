@@ -177,6 +177,7 @@ impl Role for Router {
             MessageType::Response
             | MessageType::Ack
             | MessageType::Drop
+            | MessageType::InProgress
             | MessageType::RaftRequest
             | MessageType::RaftReply
             | MessageType::RaftMessage

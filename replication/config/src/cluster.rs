@@ -199,7 +199,7 @@ pub enum Threads {
     #[default]
     Auto,
     /// A single thread, which avoids a hand-off and suits operations that take microseconds. A
-    /// durable node with tables still uses two.
+    /// durable node with tables still uses two, and so does any node once a read has been slow.
     One,
     /// Separate threads, so that slow operations don't delay heartbeats.
     Two,

@@ -57,6 +57,7 @@ pub fn summary(
             Some(session) => format!("event {}", session.seq),
             None => header.to_string(),
         },
+        MessageType::InProgress => format!("rid {} is in progress", header.rid),
         MessageType::Drop => format!("rid {} refused", header.rid),
     }
 }
@@ -65,6 +66,7 @@ fn request_summary(header: &Header, body: &[u8], describe: fn(&[u8]) -> String) 
     // Session control messages are marked by a client id or seq of 0.
     match header.extensions.session {
         _ if header.extensions.admin => "admin".to_owned(),
+        Some(_) if header.extensions.entry_index.is_some() && body.is_empty() => "poll".to_owned(),
         Some(_) if header.extensions.entry_index.is_some() => "pull".to_owned(),
         Some(session) if session.client == 0 => "open a session".to_owned(),
         Some(session) if session.seq == 0 && body.len() >= Sack::LEN_MIN => "sack".to_owned(),
@@ -292,6 +294,7 @@ fn internal_summary(envelope: &Envelope, message: &Message) -> String {
             )
         }
         Message::Probe(padding) | Message::Probed(padding) => format!("{padding} bytes of padding"),
+        Message::SlowService => "the service has slow reads".to_owned(),
         Message::Deaf(count) => format!("term {term}: transfer {count} for deafness"),
         Message::Locate(_) => "asks whether the member has moved here".to_owned(),
         Message::Located(located) => format!("has moved to {}", located.addresses.peers),

@@ -83,6 +83,12 @@ pub fn own_cpu_time() -> Duration {
     crate::read_clock(libc::CLOCK_THREAD_CPUTIME_ID)
 }
 
+/// Returns the total time that the calling thread has waited for a CPU, if the system reports it.
+pub fn own_cpu_wait() -> Option<Duration> {
+    prefer_linux!(thread::own_cpu_wait());
+    None
+}
+
 /// Minimizes the calling thread's timer slack, which defaults to 50 µs on Linux.
 pub fn exact_timers() {
     prefer_linux!(thread::exact_timers());

@@ -28,6 +28,7 @@ pub(super) const REPAIR_REPLY: u8 = 35;
 pub(super) const READ_ROUND: u8 = 36;
 pub(super) const READ_ACK: u8 = 37;
 pub(super) const DEAF: u8 = 40;
+pub(super) const SLOW_SERVICE: u8 = 41;
 
 /// Whether a node may send this kind of message before it has a term.
 pub(super) fn allows_term_zero(kind: u8) -> bool {

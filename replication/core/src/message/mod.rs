@@ -86,6 +86,8 @@ pub enum Message {
     /// A deaf leader is stepping down. Counts the recent transfers for that reason, including this
     /// one.
     Deaf(u8),
+    /// A slow read has blocked the sender's network thread, and would block the receiver's too.
+    SlowService,
     /// The receiver is too far behind for the log, and needs a snapshot.
     Behind(Behind),
     /// Hash of the sender's replicated state.
@@ -242,6 +244,7 @@ impl Message {
             Self::Probe(_) => "probe",
             Self::Probed(_) => "probed",
             Self::Deaf(_) => "deaf",
+            Self::SlowService => "slow_service",
             Self::Behind(_) => "behind",
             Self::StateHash(_) => "state_hash",
             Self::SnapshotFetch(_) => "snapshot_fetch",
@@ -306,6 +309,7 @@ impl Message {
                 to.bytes(&vec![0; usize::from(*padding)]);
             }
             Self::Deaf(count) => to.u8(*count),
+            Self::SlowService => {}
             Self::Probed(padding) => to.u16(*padding),
             Self::Behind(behind) => to.u64(behind.min),
             Self::Hold(hold) => hold.emit(&mut to),
@@ -381,6 +385,7 @@ impl Message {
             kind::LOCATED => Self::Located(Located::parse(&mut from)?),
             kind::PROBE => Self::Probe(from.padding()?),
             kind::DEAF => Self::Deaf(from.u8()?),
+            kind::SLOW_SERVICE => Self::SlowService,
             kind::PROBED => Self::Probed(from.u16()?),
             kind::BEHIND => Self::Behind(Behind {
                 min: from.term_or_index()?,
@@ -429,6 +434,7 @@ impl Message {
             Self::Probe(_) => kind::PROBE,
             Self::Probed(_) => kind::PROBED,
             Self::Deaf(_) => kind::DEAF,
+            Self::SlowService => kind::SLOW_SERVICE,
             Self::Behind(_) => kind::BEHIND,
             Self::StateHash(_) => kind::STATE_HASH,
             Self::SnapshotFetch(_) => kind::SNAPSHOT_FETCH,

@@ -465,6 +465,7 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         (0..100u16).prop_map(Message::Probe),
         any::<u16>().prop_map(Message::Probed),
         any::<u8>().prop_map(Message::Deaf),
+        Just(Message::SlowService),
         (
             prop::option::of(1..NUMBER_MAX),
             number(),

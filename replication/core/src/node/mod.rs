@@ -124,7 +124,7 @@ use crate::admin::{
     SnapshotsReport,
 };
 use crate::applier::digests::StateDigest;
-use crate::applier::{ApplyReport, ExecutedReads, Halt, LocalReadId};
+use crate::applier::{ApplyReport, ExecutedReads, Halt, LocalReadId, RunningReads};
 use crate::config::{Mode, NodeConfig, StaleStore};
 use crate::consensus::{Consensus, Role};
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
@@ -613,6 +613,24 @@ impl Node {
         if self.begin_input(now) {
             direct_reads::handle_executed(&mut self.parts, sent_at, executed);
         }
+    }
+
+    /// Where the node looks for the reads that its service is executing. Pass this to
+    /// [`Applier::with_running_reads`](crate::applier::Applier::with_running_reads).
+    pub fn running_reads(&self) -> &RunningReads {
+        self.parts.retried_reads.running()
+    }
+
+    /// Records that a slow read has kept the driver from handling any input until `now`.
+    pub fn handle_blocking_read(&mut self, now: Instant) {
+        self.parts.retried_reads.record_blocked(now);
+    }
+
+    /// Whether the work polled since the last call may include a slow read. If so, the driver should
+    /// execute it on another thread than the one that calls the node.
+    #[inline]
+    pub fn take_expects_slow_read(&mut self) -> bool {
+        self.parts.retried_reads.take_expects_slow_read()
     }
 
     /// Whether the node is waiting for the applier to make progress.

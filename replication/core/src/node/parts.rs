@@ -26,6 +26,7 @@ use crate::node::requests::intake::Intake;
 use crate::node::requests::load::{Load, Progress};
 use crate::node::requests::local_reads::{LocalRead, LocalReads};
 use crate::node::requests::reads::Reads;
+use crate::node::requests::retried_reads::RetriedReads;
 use crate::node::roles::election::Election;
 use crate::node::roles::follower::Follower;
 use crate::node::roles::leader::Leader;
@@ -58,6 +59,7 @@ pub(super) struct Parts {
     pub(super) intake: Intake,
     pub(super) execution: Execution,
     pub(super) reads: Reads,
+    pub(super) retried_reads: RetriedReads,
     pub(super) local_reads: LocalReads,
     pub(super) bodies: Bodies,
     pub(super) load: Load,
@@ -122,6 +124,7 @@ impl Parts {
             intake: Intake::new(now, config, classify),
             execution,
             reads: Reads::new(config),
+            retried_reads: RetriedReads::default(),
             local_reads: LocalReads::new(config, classify),
             bodies: Bodies::new(config, sessionless),
             load: Load::new(now),
@@ -312,6 +315,9 @@ impl Parts {
 
         if raft.is_leader() {
             self.follower.drop_pending();
+            if raft.term() > 1 {
+                self.retried_reads.record_takeover(now);
+            }
             let is_leader = true;
             self.bodies.expire(now, is_leader, &mut self.out);
             let time = self.time.become_leader(now, raft.log(), applied);
@@ -478,6 +484,7 @@ impl Parts {
             self.replica.queue(),
             self.transfer.queue(),
             self.reads.queue(),
+            self.retried_reads.queue(),
             self.time.queue(),
         ]
         .into_iter()

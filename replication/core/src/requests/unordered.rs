@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use r2p2::wire::Retry;
 use r2p2::{Digest, Handle, Instant, OrderedSlab, Shares};
 
 use crate::collections::digest_map::{DigestMap, digest_map};
@@ -55,6 +56,8 @@ pub struct Arrival {
     pub deadline: Instant,
     /// Whether the client has recently seen network congestion.
     pub is_link_full: bool,
+    /// Set if the client has timed out on an earlier copy.
+    pub retry: Option<Retry>,
 }
 
 impl Arrival {
@@ -65,6 +68,7 @@ impl Arrival {
             queued_at: now,
             deadline: Instant::FAR_FUTURE,
             is_link_full: false,
+            retry: None,
         }
     }
 }

@@ -215,6 +215,7 @@ pub const STATES: &[(&str, &str)] = &[
         "answered_from_cache",
     ),
     ("retransmitted reads ordered again", "reads_ordered_again"),
+    ("reads reported as in progress", "in_progress_sent"),
     ("direct reads", "direct_reads_received"),
     (
         "direct reads postponed for the time",

@@ -88,7 +88,7 @@ pub struct ClientConfig {
     /// Whether to send reads to a single node, which answers without a log entry
     /// (docs/internals/protocol/normal-case.md#direct-reads). Requires sessions.
     ///
-    /// Faster nodes get more reads. A read that times out is resent to the group, and an
+    /// Faster nodes get more reads. A read that times out twice is resent to the group, and an
     /// unresponsive node gets no direct reads for 1 s.
     pub direct_reads: bool,
     /// Whether a read goes to the group despite `direct_reads` if nothing else is in flight and the

@@ -44,6 +44,14 @@ crate::counters! {
     pulls_sent,
     /// Pulls repeated because packets were lost.
     pulls_retransmitted,
+    /// IN_PROGRESS packets that made the client keep waiting for a read.
+    in_progress,
+    /// IN_PROGRESS packets that were late, repeated or for no read in flight.
+    in_progress_ignored,
+    /// Polls that asked whether a read is still in progress.
+    polls_sent,
+    /// Reads sent to a second node because they had been in progress for a second.
+    reads_hedged,
     /// Sessions opened.
     sessions_opened,
     /// Sessions replaced because they were idle.

@@ -480,6 +480,13 @@ impl Client {
                     cx.counters.acks_ignored += 1;
                 }
             }
+            MessageType::InProgress => {
+                if sender.handle_in_progress(&datagram, sessions, cx) {
+                    cx.counters.in_progress += 1;
+                } else {
+                    cx.counters.in_progress_ignored += 1;
+                }
+            }
             MessageType::Event => sessions.handle_event(&datagram, cx),
             MessageType::Request
             | MessageType::Feedback

@@ -119,6 +119,7 @@ impl Server {
             MessageType::Response
             | MessageType::Ack
             | MessageType::Drop
+            | MessageType::InProgress
             | MessageType::RaftRequest
             | MessageType::RaftReply
             | MessageType::RaftMessage

@@ -25,6 +25,8 @@ pub enum MessageType {
     RaftMessage,
     /// Unsolicited message from the service to a client.
     Event,
+    /// Tells a client that its read is being executed.
+    InProgress,
 }
 
 /// How gateways and routers handle a request.
@@ -148,13 +150,17 @@ impl MessageType {
             6 => Self::RaftReply,
             7 => Self::RaftMessage,
             8 => Self::Event,
+            9 => Self::InProgress,
             _ => return None,
         })
     }
 
     /// Returns whether this is a control message, which is always a single packet.
     pub const fn is_control(self) -> bool {
-        matches!(self, Self::Feedback | Self::Ack | Self::Drop)
+        matches!(
+            self,
+            Self::Feedback | Self::Ack | Self::Drop | Self::InProgress
+        )
     }
 }
 
@@ -182,6 +188,7 @@ impl fmt::Display for MessageType {
             Self::RaftReply => "RAFT_REP",
             Self::RaftMessage => "RAFT_MSG",
             Self::Event => "EVENT",
+            Self::InProgress => "IN_PROGRESS",
         })
     }
 }

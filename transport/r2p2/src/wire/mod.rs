@@ -13,6 +13,7 @@ mod inquiry;
 mod key;
 mod nodes;
 mod packet;
+mod progress;
 mod pull;
 mod sack;
 mod timing;
@@ -35,6 +36,8 @@ pub(crate) use inquiry::{MissingPackets, parse_inquiry, write_inquiry, write_mis
 pub use key::{ClientKey, KeyEpochs};
 pub use nodes::{NODES_MAX, NodeAddresses, Nodes, write_nodes};
 pub use packet::Packet;
+pub(crate) use progress::write_poll;
+pub use progress::{Notice, Retry, write_in_progress};
 pub use pull::{Pull, UNASKED_PACKETS};
 pub use sack::{INBOX_BYTES, MESSAGE_COST, Sack};
 pub use timing::{Mark, Pressure, Timing, stamp};

@@ -195,7 +195,7 @@ fn refuses_invalid_lengths() {
 #[test]
 fn refuses_invalid_fixed_fields() {
     assert_eq!(error(&with(0, 0xcd)), ParseError::BadMagic(0xcd));
-    assert_eq!(error(&with(2, 0x92)), ParseError::UnknownType(9));
+    assert_eq!(error(&with(2, 0xA2)), ParseError::UnknownType(10));
     assert_eq!(error(&with(2, 0x04)), ParseError::UnknownPolicy(4));
     assert_eq!(error(&with(3, 0xa0)), ParseError::BadFlags(0xa0));
 }
@@ -464,7 +464,7 @@ proptest! {
     }
 }
 
-const KINDS: [MessageType; 9] = [
+const KINDS: [MessageType; 10] = [
     MessageType::Request,
     MessageType::Response,
     MessageType::Feedback,
@@ -474,6 +474,7 @@ const KINDS: [MessageType; 9] = [
     MessageType::RaftReply,
     MessageType::RaftMessage,
     MessageType::Event,
+    MessageType::InProgress,
 ];
 const POLICIES: [Policy; 4] = [
     Policy::LoadBalanced,

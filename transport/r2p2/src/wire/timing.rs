@@ -90,8 +90,8 @@ pub struct Timing {
     /// In a request, the time [left](Self::left). In a response, the [hold time](Self::held) (low
     /// 26 bits) and the [load](Self::load) (high 6 bits).
     pub micros: u32,
-    /// In a request, the client's [`Pressure`]. In a response, the standing queue that the request
-    /// met in the servers.
+    /// In a request, the client's [`Pressure`] and [`Retry`](super::Retry). In a response, the
+    /// standing queue that the request met in the servers.
     pub mark: Mark,
 }
 

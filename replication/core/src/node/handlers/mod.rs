@@ -2,7 +2,7 @@
 //!
 //! Each module calls only those after it in this order: [`unreplicated`], [`repairing`],
 //! [`messages`], [`timeouts`], [`snapshot_store`], [`replication`] (**the main path**),
-//! [`direct_reads`], [`commands`], [`elections`].
+//! [`slow_reads`], [`direct_reads`], [`commands`], [`elections`].
 
 pub(super) mod commands;
 pub(super) mod direct_reads;
@@ -10,6 +10,7 @@ pub(super) mod elections;
 pub(super) mod messages;
 pub(super) mod repairing;
 pub(super) mod replication;
+mod slow_reads;
 pub(super) mod snapshot_store;
 pub(super) mod timeouts;
 pub(super) mod unreplicated;

@@ -15,8 +15,9 @@
 
 use r2p2::Instant;
 use r2p2::server::Via;
+use r2p2::wire::Notice;
 
-use super::{commands, direct_reads};
+use super::{commands, direct_reads, slow_reads};
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{AggCommit, Append, AppendAck};
 use crate::node::context::context;
@@ -39,7 +40,15 @@ pub(super) enum RequestSource {
 pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> bool {
     match incoming {
         Incoming::Request(via, request) => return handle_request(parts, *via, request),
-        Incoming::DirectRead(request) => direct_reads::admit(parts, request),
+        Incoming::DirectRead(request) => {
+            let is_direct = true;
+            if !slow_reads::absorb_retry(parts, request, is_direct) {
+                direct_reads::admit(parts, request);
+            }
+        }
+        Incoming::Poll { head, number } => {
+            slow_reads::report_progress(parts, head, Notice::Poll(*number));
+        }
         Incoming::SessionUpdate { via, head, body } => {
             parts
                 .time
@@ -62,6 +71,11 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
 
 /// Returns whether the request is new.
 fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> bool {
+    let is_direct = false;
+    if slow_reads::absorb_retry(parts, request, is_direct) {
+        return false;
+    }
+
     // A follower answers unicast retransmissions itself if it has already applied the request.
     if via == Via::Unicast
         && let Some(index) =
@@ -144,6 +158,11 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
 
     let reads = parts.reads.dispatch(parts.execution.dispatched(), cx.out);
     parts.execution.end_round(cx.now, reads);
+    if !parts.retried_reads.is_empty() {
+        parts
+            .retried_reads
+            .announce_dispatched(parts.config.me.node(), cx.out);
+    }
 
     parts.snapshots.advance(&parts.execution, &parts.bodies, cx);
     persist(parts);

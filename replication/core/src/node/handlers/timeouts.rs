@@ -132,6 +132,9 @@ fn tick(parts: &mut Parts) {
         .bodies
         .expire(now, parts.leader.is_some(), &mut parts.out);
     parts.reads.tick(now);
+    parts
+        .retried_reads
+        .tick(parts.peers.members(), context!(parts));
     if parts.leader.is_some() {
         tick_as_leader(parts);
     } else {
@@ -185,8 +188,15 @@ fn tick_as_leader(parts: &mut Parts) {
     let Some(leader) = &mut parts.leader else {
         return;
     };
-    let successor = leader.successor_if_stalled(parts.execution.applied(), context!(parts));
-    transfer_leadership(parts, successor);
+    // One read must not depose one leader after another. If the service has no entry waiting, the
+    // read isn't what holds us up.
+    let applied = parts.execution.applied();
+    let is_excused = parts.execution.dispatched() > applied
+        && parts.retried_reads.may_have_moved_leadership(now);
+    if !is_excused {
+        let successor = leader.successor_if_stalled(applied, context!(parts));
+        transfer_leadership(parts, successor);
+    }
 
     let may_change = parts.changes().check_can_change_membership().is_ok();
     if let Some(next) = parts

@@ -1,6 +1,8 @@
 //! Handlers for an unreplicated node, which executes requests in arrival order.
 
-use super::timeouts;
+use r2p2::wire::Notice;
+
+use super::{slow_reads, timeouts};
 use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
 use crate::node::requests::intake::{ClientRequest, Incoming, count_received};
@@ -8,7 +10,13 @@ use crate::node::requests::intake::{ClientRequest, Incoming, count_received};
 pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     match incoming {
         Incoming::Request(_, request) | Incoming::DirectRead(request) => {
-            dispatch_request(parts, request)
+            let is_direct = false;
+            if !slow_reads::absorb_retry(parts, request, is_direct) {
+                dispatch_request(parts, request);
+            }
+        }
+        Incoming::Poll { head, number } => {
+            slow_reads::report_progress(parts, head, Notice::Poll(*number));
         }
         Incoming::SessionUpdate { head, body, .. } => {
             parts.time.handle_update_unreplicated(

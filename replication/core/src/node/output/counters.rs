@@ -12,8 +12,12 @@ r2p2::counters! {
     requests_duplicate,
     /// Retransmitted writes answered from the session cache.
     requests_answered_from_cache,
-    /// Retransmitted reads that had already been executed and were given a new log entry.
+    /// Retransmitted reads that had already been executed and were accepted again.
     reads_ordered_again,
+    /// IN_PROGRESS packets sent, which tell a client to keep waiting for a read.
+    in_progress_sent,
+    /// Retransmitted reads that weren't remembered as possibly slow, because 1,024 already were.
+    retried_reads_dropped_full,
     /// Direct reads accepted. They are answered without a log entry of their own.
     direct_reads_received,
     /// Direct reads dropped because the queue was full.

@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::write_response;
-use r2p2::wire::{BASE_PACKET_MAX, Extensions, Header, MessageType, Policy};
+use r2p2::wire::{
+    BASE_PACKET_MAX, Extensions, Header, MessageType, Notice, Policy, write_in_progress,
+};
 use r2p2::{Address, Digest};
 
 use super::admin_request::AdminRequest;
@@ -15,6 +17,7 @@ use super::work::{Destination, Output, StopReason};
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::id::{ClusterId, GroupId, MemberId, NodeId, Term};
+use crate::log::entry::RequestHead;
 use crate::message::{Envelope, Message};
 use crate::snapshot::SnapshotStoreWork;
 
@@ -260,6 +263,24 @@ impl Outbox {
 
     pub(crate) fn send_to_client(&mut self, to: Address, packet: Bytes) {
         self.push(Output::Client { to, packet });
+    }
+
+    /// Tells a client that its `read` is in progress on this node.
+    pub(crate) fn send_in_progress(&mut self, read: &RequestHead, notice: Notice) {
+        let extensions = Extensions {
+            cluster: self.cluster.is_complete().then_some(self.cluster.0),
+            ..read.reply_extensions()
+        };
+        self.counters_mut().in_progress_sent += 1;
+        self.send_to_client(read.client, write_in_progress(read.rid, extensions, notice));
+    }
+
+    /// Returns the applier's work that the driver has yet to poll.
+    pub(crate) fn queued_work(&self) -> impl Iterator<Item = &Work> {
+        self.outputs.iter().filter_map(|output| match output {
+            Output::Apply(work) => Some(work),
+            _ => None,
+        })
     }
 
     /// Queues a reply from the node itself, tagged with the cluster id if that is known.

@@ -6,6 +6,7 @@
 //! | [`execution`] | applier progress, panics, state comparison |
 //! | [`intake`] | admission, the quota, gateway feedback |
 //! | [`reads`] | direct reads |
+//! | [`retried_reads`] | reads that have timed out, and may be slow |
 //! | [`local_reads`] | local reads |
 //! | [`load`] | queueing delay and overload detection |
 //!
@@ -17,3 +18,4 @@ pub(super) mod intake;
 pub(super) mod load;
 pub(super) mod local_reads;
 pub(super) mod reads;
+pub(super) mod retried_reads;

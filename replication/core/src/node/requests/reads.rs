@@ -20,7 +20,7 @@ use r2p2::wire::Mark;
 use r2p2::{Instant, Shares};
 
 use super::intake::ClientRequest;
-use crate::applier::{DirectRead, Work};
+use crate::applier::{DirectRead, ReadName, Work};
 use crate::config::{NodeConfig, StaleStore};
 use crate::consensus::Consensus;
 use crate::id::LogIndex;
@@ -35,6 +35,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(2);
 /// When to repeat a query even without new reads. Otherwise a lost query's reads could fill every
 /// slot, locking out the new reads that would trigger the next one.
 const QUERY_REPEAT_INTERVAL: Duration = Duration::from_millis(25);
+
+/// How long a read that waits for a commit counts as in progress. After that, the likelier cause is
+/// that this node has been cut off.
+const COMMIT_WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// Limits the total execution time of queued direct reads. No entries are applied meanwhile, so any
 /// more would make the service appear to hang.
@@ -77,7 +81,7 @@ struct IndexedReads {
 
 #[derive(Debug)]
 struct DispatchedRead {
-    key: u64,
+    name: ReadName,
     bytes: usize,
 }
 
@@ -148,6 +152,29 @@ impl Reads {
         true
     }
 
+    /// Whether the read is waiting in any stage.
+    pub(crate) fn contains(&self, name: ReadName) -> bool {
+        let asked = self.pending_queries.iter().flat_map(|asked| &asked.reads);
+        let indexed = self
+            .awaiting_entry
+            .iter()
+            .flat_map(|indexed| &indexed.reads);
+        let mut waiting = self.awaiting_query.iter().chain(asked).chain(indexed);
+        waiting.any(|read| ReadName::of(&read.request) == name)
+            || self.dispatched.iter().any(|read| read.name == name)
+    }
+
+    /// Whether the read is waiting for an entry to commit, as it would on any other node.
+    pub(crate) fn awaits_commit(&self, now: Instant, name: ReadName, commit: LogIndex) -> bool {
+        self.awaiting_entry
+            .iter()
+            .filter(|indexed| indexed.index > commit)
+            .flat_map(|indexed| &indexed.reads)
+            .any(|read| {
+                ReadName::of(&read.request) == name && now.since(read.received) < COMMIT_WAIT_MAX
+            })
+    }
+
     /// Returns how many reads were dispatched.
     #[inline]
     pub(crate) fn dispatch(&mut self, last_entry: LogIndex, out: &mut Outbox) -> u64 {
@@ -165,7 +192,7 @@ impl Reads {
             for read in indexed.reads {
                 self.last_dispatched += 1;
                 self.dispatched.push_back(DispatchedRead {
-                    key: read.request.key,
+                    name: ReadName::of(&read.request),
                     bytes: read.body.len(),
                 });
                 out.apply(Work::Query(DirectRead {
@@ -182,9 +209,9 @@ impl Reads {
     pub(crate) fn handle_executed(&mut self, last: u64) {
         let unfinished = self.last_dispatched.saturating_sub(last) as usize;
         let finished = self.dispatched.len().saturating_sub(unfinished);
-        for DispatchedRead { key, bytes } in self.dispatched.drain(..finished) {
-            self.counts.remove(key, 1);
-            self.bytes.remove(key, bytes);
+        for DispatchedRead { name, bytes } in self.dispatched.drain(..finished) {
+            self.counts.remove(name.key(), 1);
+            self.bytes.remove(name.key(), bytes);
         }
     }
 

@@ -27,7 +27,7 @@ use r2p2_udp::datapath::ReceiveBatch;
 
 use destinations::Destinations;
 use execution::{
-    Execution, ExecutionSetup, Inline, Job, OnPanic, Progress, Threaded, default_workers,
+    Execution, ExecutionSetup, Job, Movable, OnPanic, Progress, Threaded, default_workers,
 };
 use snapshot_store::SnapshotThread;
 use status_requests::StatusRequests;
@@ -168,7 +168,8 @@ impl Group {
             OnPanic::Halt
         };
         let recorder = Recorder::new(id, clock, config.telemetry.slow_operation_ms);
-        let mut applier = Applier::new(service, applier_config);
+        let mut applier =
+            Applier::new(service, applier_config).with_running_reads(node.running_reads());
         let waker = endpoint.waker();
         let reads_disk = table_store
             .as_ref()
@@ -202,7 +203,7 @@ impl Group {
             let replies = endpoint.take_reply_sender(config);
             Box::new(Threaded::spawn(setup, replies).map_err(StartError::Thread)?)
         } else {
-            Box::new(Inline::new(setup))
+            Box::new(Movable::new(setup))
         };
 
         Ok(Self {
@@ -297,6 +298,9 @@ impl Group {
         self.report_persisted(now, process);
         self.flush_outputs(now, process)?;
 
+        if self.node.take_expects_slow_read() {
+            self.execution.expect_slow_read();
+        }
         let has_executed = self
             .execution
             .advance(process.client_batch(), self.node.load())?;
@@ -304,6 +308,9 @@ impl Group {
             process.transmit(self.node.load())?;
             now = process.now();
             self.execution.on_replies_sent(now);
+            if self.execution.take_blocking_read() {
+                self.node.handle_blocking_read(now);
+            }
             if self.report_progress(now) {
                 self.flush_outputs(now, process)?;
             }

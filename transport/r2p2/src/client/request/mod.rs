@@ -1,5 +1,6 @@
 mod destinations;
 mod upload;
+mod watch;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,13 +14,14 @@ use super::outcome::{Class, Ticket};
 use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
 use crate::rtt::RttEstimator;
 use crate::wire::{
-    self, BundleWriter, Digest, DigestKey, Extensions, MessageType, Policy, Timing, digest,
+    self, BundleWriter, Digest, DigestKey, Extensions, MessageType, Policy, Retry, Timing, digest,
     write_inquiry,
 };
 use crate::{Address, Instant};
 
 pub(crate) use destinations::{Destinations, Path};
 pub(crate) use upload::{AckReport, NextStep, Part, Upload};
+pub(crate) use watch::Watch;
 
 #[derive(Debug)]
 pub(crate) struct Operation {
@@ -159,6 +161,8 @@ pub(crate) struct Request {
     digest: Option<Digest>,
     /// Only for multi-packet requests in a session.
     upload: Option<Box<Upload>>,
+    /// Only for a read that a node has reported as in progress.
+    watch: Option<Box<Watch>>,
     reply_started_at: Option<Instant>,
     /// Total for all operations, or `None` if exempt from congestion control.
     claim: Option<Claim>,
@@ -174,6 +178,10 @@ struct Transmissions {
     retry_at: Instant,
     attempts: u32,
     timeouts: u32,
+    /// The value of `timeouts` at the first retransmission that followed a timeout, or 0.
+    first_retry: u32,
+    /// Whether that retransmission went only to the node that had the direct read.
+    has_asked_reader: bool,
     /// Current retransmission timeout, without jitter.
     retransmit_timeout: Duration,
     path: Path,
@@ -202,6 +210,7 @@ impl Request {
             was_answered: false,
             digest: None,
             upload: None,
+            watch: None,
             reply_started_at: None,
             claim: None,
             transmissions: Transmissions {
@@ -211,6 +220,8 @@ impl Request {
                 retry_at: Instant::FAR_FUTURE,
                 attempts: 0,
                 timeouts: 0,
+                first_retry: 0,
+                has_asked_reader: false,
                 retransmit_timeout: wait,
                 path: Path::Full,
                 was_unicast_to_all: false,
@@ -412,6 +423,49 @@ impl Request {
 
     pub(crate) const fn timeouts(&self) -> u32 {
         self.transmissions.timeouts
+    }
+
+    /// Counts the timeouts that may mean that packets to the group get lost.
+    pub(crate) const fn group_timeouts(&self) -> u32 {
+        self.transmissions.timeouts - self.transmissions.has_asked_reader as u32
+    }
+
+    pub(crate) const fn was_retried(&self) -> bool {
+        self.transmissions.first_retry > 0
+    }
+
+    /// Decides which nodes may start the transmission that follows a timeout, if it is a read.
+    ///
+    /// The first one only asks the node that has the read, which may just be slow.
+    #[cold]
+    pub(crate) fn begin_retry(&mut self, config: &ClientConfig) -> Retry {
+        let is_downloading = self.is_downloading();
+        let sent = &mut self.transmissions;
+        if sent.first_retry == 0 {
+            sent.first_retry = sent.timeouts;
+        }
+        // Once a reply has begun to arrive, the read is no longer running.
+        if sent.timeouts > sent.first_retry || is_downloading {
+            return Retry::AnyNode;
+        }
+
+        match sent.path {
+            Path::Reader(node) if !config.nodes.contains(&node) => Retry::AnyNode,
+            Path::Reader(_) => {
+                sent.has_asked_reader = true;
+                Retry::SameNode
+            }
+            Path::Full if self.was_answered => Retry::NoNode,
+            Path::Full | Path::Sticky(_) | Path::AnyReader => Retry::SameNode,
+        }
+    }
+
+    pub(crate) fn is_watched(&self) -> bool {
+        self.watch.as_ref().is_some_and(|watch| watch.is_active())
+    }
+
+    pub(crate) fn watch_mut(&mut self) -> &mut Watch {
+        self.watch.get_or_insert_default()
     }
 
     pub(crate) const fn retransmit_timeout(&self) -> Duration {
@@ -634,7 +688,7 @@ impl Request {
         true
     }
 
-    fn policy(&self, config: &ClientConfig) -> Policy {
+    pub(crate) fn policy(&self, config: &ClientConfig) -> Policy {
         config.policy.unwrap_or(self.class.policy())
     }
 
@@ -701,6 +755,7 @@ impl Request {
     pub(crate) fn timer_reason(&self, at: Instant) -> &'static str {
         match self.role {
             _ if at < self.transmissions.retry_at => "give up operation",
+            _ if self.is_watched() => "poll a slow read",
             _ if self.transmissions.is_backing_off => "retry after refusal",
             Role::Open { .. } | Role::Update { .. } => "retransmit session request",
             Role::Session { .. } | Role::Plain { .. } | Role::Admin { .. } => "retransmit request",

@@ -118,7 +118,7 @@ impl Routing {
 
         // After repeated timeouts, also unicast to one node at a time. Offset by the ticket, so
         // that operations that time out together try different nodes.
-        let in_turn = match request.timeouts().checked_sub(config.unicast_after) {
+        let in_turn = match request.group_timeouts().checked_sub(config.unicast_after) {
             Some(turn) if !nodes.is_empty() => {
                 let index = (ticket.0 as usize).wrapping_add(turn as usize) % nodes.len();
                 Some(nodes[index]).filter(|node| !copies.contains(node))
@@ -190,12 +190,12 @@ impl Routing {
         // would quadruple our traffic.
         let was_only_late = request.claim().is_some()
             && answers_earlier_copy
-            && request.timeouts() == config.unicast_after;
+            && request.group_timeouts() == config.unicast_after;
         if was_only_late {
             return false;
         }
 
-        let needed_unicast = request.timeouts() >= config.unicast_after;
+        let needed_unicast = request.group_timeouts() >= config.unicast_after;
         // A skipped retransmission says nothing about the path to the group.
         let has_tried_group = request.attempts() > config.unicast_after;
         let is_conclusive = !needed_unicast || (has_tried_group && !congestion.is_overloaded(now));
@@ -221,7 +221,7 @@ impl Routing {
     fn record_forwarder_outcome(&mut self, request: &Request, config: &ClientConfig) {
         if config.may_have_forwarder() && !request.was_unicast_to_all() {
             self.group_loss
-                .on_reply(request.timeouts() >= config.unicast_after);
+                .on_reply(request.group_timeouts() >= config.unicast_after);
         }
     }
 
@@ -229,6 +229,8 @@ impl Routing {
         match request.path() {
             Path::Sticky(node) => self.on_not_leader(node),
             Path::Reader(node) => self.readers.on_timeout(now, node, request.first_sent()),
+            // Count each read once, although it takes this path twice.
+            Path::AnyReader if request.was_retried() => {}
             Path::AnyReader => {
                 self.group_read_timeouts = self.group_read_timeouts.saturating_add(1);
                 if self.group_read_timeouts >= GROUP_READ_TIMEOUTS_MAX {

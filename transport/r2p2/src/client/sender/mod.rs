@@ -19,7 +19,9 @@ use super::routing::{DirectRead, Paths, Routing};
 use super::session::{Sessions, UPDATE_BATCH_DELAY};
 use crate::message::{MessageHead, write_packets};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, Extensions, Header, Mark, MessageType, Policy, Timing};
+use crate::wire::{
+    self, Extensions, Header, Mark, MessageType, Notice, Policy, Retry, Timing, write_poll,
+};
 use crate::{Address, Instant};
 
 use bundles::Bundles;
@@ -310,7 +312,15 @@ impl Sender {
             && sessions
                 .table
                 .may_skip_log(now, request.role(), cx.config.session_idle);
-        let direct = if !may_skip_log {
+        let retry = if request.timeouts() > 0 {
+            Some(request.begin_retry(&cx.config))
+        } else {
+            None
+        };
+        let keeps_node = retry == Some(Retry::SameNode);
+        let direct = if keeps_node && request.path() == Path::AnyReader {
+            Some(DirectRead::ToGroup)
+        } else if !may_skip_log {
             None
         } else if cx.config.single_reads_to_group
             && is_alone
@@ -323,6 +333,7 @@ impl Sender {
         };
         let to = match (part, request.path()) {
             (Part::Round(_), Path::Reader(node)) => Destinations::reader(node),
+            (_, Path::Reader(node)) if keeps_node => Destinations::reader(node),
             _ => self.routing.choose_destinations(
                 now,
                 id.ticket(),
@@ -338,7 +349,11 @@ impl Sender {
         let queued_before = cx.output.ready_packets();
         let timing = match request.role() {
             Role::Session { .. } => {
-                Some(Timing::of_request(time_left, self.congestion.pressure(now)))
+                let mut timing = Timing::of_request(time_left, self.congestion.pressure(now));
+                if let Some(retry) = retry {
+                    timing.mark = retry.added_to(timing.mark);
+                }
+                Some(timing)
             }
             _ => None,
         };
@@ -407,9 +422,9 @@ impl Sender {
 
         let wait = self.rtt.timeout();
         let was_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
-        let ids = self
-            .requests
-            .matching_ids(|request| was_sent(request) && !request.is_backing_off());
+        let ids = self.requests.matching_ids(|request| {
+            was_sent(request) && !request.is_backing_off() && !request.is_watched()
+        });
         for id in ids {
             let Some(request) = self.requests.find_mut(id) else {
                 continue;
@@ -451,6 +466,13 @@ impl Sender {
             return;
         }
 
+        if request.is_watched() && self.poll_read(now, id, sessions, cx) {
+            return;
+        }
+        let Some(request) = self.requests.find(id) else {
+            return;
+        };
+
         // If a long reply is being pulled, its download handles the timeout.
         let timeout = self.rtt.timeout();
         match self
@@ -478,6 +500,137 @@ impl Sender {
         } else {
             self.handle_missing_reply(now, id, sessions, cx);
         }
+    }
+
+    /// Handles an IN_PROGRESS packet, and returns whether it was news.
+    ///
+    /// It has no log entry behind it, so it confirms neither the session nor its lease.
+    #[cold]
+    pub(crate) fn handle_in_progress(
+        &mut self,
+        datagram: &Datagram<'_>,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) -> bool {
+        let &Datagram {
+            now, from, header, ..
+        } = datagram;
+        let found = self.requests.find_by_rid(header.rid, |request| {
+            let session = header
+                .extensions
+                .session
+                .filter(|_| request.was_retried())?;
+            request.position_of(session.client, session.seq)
+        });
+        let Some(OperationRef { id, position }) = found else {
+            return false;
+        };
+        if !cx.is_own_cluster(&header.extensions) {
+            return false;
+        }
+
+        // The rest of a bundle is only queued behind this read, and may go elsewhere.
+        let id = self.requests.detach(id, position);
+        self.requests.cancel_deferral(id);
+        let round_trip = self.poll_round_trip(&cx.config);
+        let Some(request) = self.requests.find_mut(id) else {
+            return false;
+        };
+
+        // A queued read is probably short. Poll halfway to its next retransmission, so that this
+        // isn't delayed if the reply gets lost.
+        let wait = (request.wake_time().since(now) / 2).max(round_trip);
+        let was_watched = request.is_watched();
+        let attempts = request.attempts();
+        let notice = Notice::of(&header.extensions);
+        if !request
+            .watch_mut()
+            .on_notice(now, from, notice, attempts, wait)
+        {
+            return false;
+        }
+
+        self.last_heard_at = now;
+        if !was_watched {
+            self.wake_after(now, id, wait, sessions, cx);
+        }
+        true
+    }
+
+    /// The time to allow for a poll's answer. Unlike the retransmission timeout, it doesn't double with
+    /// each slow read.
+    fn poll_round_trip(&self, config: &ClientConfig) -> Duration {
+        let round_trip = self.rtt.smoothed().unwrap_or(self.rtt.timeout());
+        round_trip.clamp(config.retransmit_min, config.retransmit_max)
+    }
+
+    /// Asks whether a read is still in progress, and hedges it when that is due.
+    ///
+    /// Returns `false` if its nodes have fallen silent.
+    #[cold]
+    fn poll_read(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) -> bool {
+        let round_trip = self.poll_round_trip(&cx.config);
+        let Some(request) = self.requests.find_mut(id) else {
+            return false;
+        };
+        // The servers behind a router aren't replicas of each other.
+        let is_group = cx.config.policy.is_none();
+        let replicas: &[Address] = if is_group { &cx.config.nodes } else { &[] };
+        let Some(poll) = request.watch_mut().poll(now, round_trip, replicas) else {
+            return false;
+        };
+
+        let session = sessions.table.extension(request.role(), &cx.config);
+        let read = Extensions {
+            session,
+            cluster: cx.known_cluster(),
+            ..Extensions::default()
+        };
+        // A firewall may let us reach the node only through the group's address.
+        let group = (is_group && poll.was_last_missed).then_some(Target::Group);
+        let nodes = poll.nodes.into_iter().flatten().map(Target::Address);
+        for target in nodes.chain(group) {
+            if cx.output.is_transmit_queue_full(&cx.config) {
+                break;
+            }
+            let packet = write_poll(request.policy(&cx.config), request.rid(), read, poll.number);
+            cx.output.send(target, packet);
+            cx.counters.polls_sent += 1;
+        }
+
+        // The hedge is a direct read. If the read needed a log entry, it has one by now.
+        if let Some(node) = poll.hedge
+            && !cx.output.is_transmit_queue_full(&cx.config)
+        {
+            let mut timing =
+                Timing::of_request(request.deadline().since(now), self.congestion.pressure(now));
+            timing.mark = Retry::AnyNode.added_to(timing.mark);
+            let transmission = Transmission {
+                part: Part::Whole,
+                path: Path::Reader(node),
+                session,
+                timing: Some(timing),
+                cluster: cx.cluster,
+            };
+            let mut emit = |packet| cx.output.send(Target::Address(node), packet);
+            request.write_transmission(now, transmission, &cx.config, &mut self.buffers, &mut emit);
+            cx.counters.reads_hedged += 1;
+        }
+
+        self.wake_after(
+            now,
+            id,
+            poll.wait.min(cx.config.retransmit_max),
+            sessions,
+            cx,
+        );
+        true
     }
 
     /// Handles an overdue reply by retransmitting, sending an inquiry, or deferring both.
@@ -755,6 +908,13 @@ impl Sender {
             return;
         }
 
+        // The read has finished, and its download has timeouts of its own.
+        if let Some(request) = self.requests.find_mut(id)
+            && request.is_watched()
+        {
+            request.watch_mut().stop();
+        }
+
         self.last_heard_at = now;
         if let Some(flight) = self.downloads.receive(now, id, from, header) {
             self.rtt.sample(now.since(flight.sent_at));
@@ -855,6 +1015,10 @@ impl Sender {
             return true;
         }
 
+        // One node has the whole read, and completing it on others could start it there.
+        if request.is_watched() {
+            return false;
+        }
         let Some(repair) = Repair::plan(request, datagram, &mut self.congestion) else {
             return false;
         };

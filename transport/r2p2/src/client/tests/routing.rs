@@ -10,7 +10,7 @@ fn sticky() -> ClientConfig {
 }
 
 #[test]
-fn direct_reads_go_to_single_nodes_and_after_a_timeout_to_the_group() {
+fn direct_reads_go_to_single_nodes_and_after_two_timeouts_to_the_group() {
     let mut world = World::open(ClientConfig {
         direct_reads: true,
         ..config()
@@ -47,6 +47,12 @@ fn direct_reads_go_to_single_nodes_and_after_a_timeout_to_the_group() {
     let Target::Address(silent) = world.only_sent().target else {
         panic!()
     };
+    world.fire("retransmit request");
+    assert_eq!(
+        world.targets(),
+        [Target::Address(silent)],
+        "it may only be slow"
+    );
     world.fire("retransmit request");
     let again = world.only_sent();
     assert_eq!(

@@ -14,8 +14,8 @@ use r2p2::server::{
     Datagram, IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, TooLongRequest, Via,
 };
 use r2p2::wire::{
-    Extensions, Items, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus, Session,
-    write_drop_for,
+    Extensions, Items, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus, Retry,
+    Session, write_drop_for,
 };
 use r2p2::{Address, Instant};
 
@@ -112,6 +112,11 @@ pub(crate) struct Admission {
 pub(crate) enum Incoming {
     Request(Via, ClientRequest),
     DirectRead(ClientRequest),
+    /// Asks whether a read is still in progress.
+    Poll {
+        head: RequestHead,
+        number: u64,
+    },
     /// A keep-alive or the end of a session.
     SessionUpdate {
         via: Via,
@@ -297,6 +302,13 @@ impl Intake {
         let mut head = RequestHead::new(from, rid, extensions);
         // A session request that names an entry asks for more of that entry's reply.
         if let (Some(_), Some(index)) = (session, extensions.entry_index) {
+            // A poll has its own number in place of the index.
+            if request.body.is_empty() {
+                return Some(Incoming::Poll {
+                    head,
+                    number: index,
+                });
+            }
             if let Some(pull) = Pull::parse(&request.body) {
                 cx.out.apply(Work::Pull {
                     request: head,
@@ -831,6 +843,7 @@ fn record_arrival(
         queued_at,
         deadline: timing.map_or(Instant::FAR_FUTURE, |timing| arrived_at + timing.left()),
         is_link_full: pressure.in_network,
+        retry: timing.and_then(|timing| Retry::of(timing.mark)),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Executes requests on the network thread.
+//! Executes requests in short runs, normally on the network thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +7,12 @@ use crossbeam_channel::{Receiver, TryRecvError};
 use hovercraft_core::applier::{Applier, RestoreError, Route, SLICE, Work};
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
-use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch};
 
 use super::workers::Workers;
 use super::{
-    Backlog, Execution, ExecutionSetup, Job, OnPanic, Progress, Report, execute_first,
-    save_snapshot, split_first_bundle,
+    Backlog, ExecutionSetup, Job, OnPanic, Progress, Report, execute_first, save_snapshot,
+    split_first_bundle,
 };
 use crate::metrics::telemetry::Recorder;
 use crate::node::RunError;
@@ -29,7 +28,10 @@ use crate::node::process::REQUESTS;
 /// entries faster than it executes them.
 const RUN_TIME_MAX: Duration = Duration::from_millis(2);
 
-pub(in crate::node::group) struct Inline {
+/// A read that takes this long is about to make its client try another node.
+pub(super) const SLOW_READ: Duration = Duration::from_millis(10);
+
+pub(super) struct Inline {
     applier: ApplierSlot,
     progress: Option<Progress>,
     snapshot_store: SnapshotStoreHandle,
@@ -40,10 +42,11 @@ pub(in crate::node::group) struct Inline {
     /// When execution last paused with work left over.
     paused_at: Option<Instant>,
     recorder: Recorder,
-    is_report_requested: bool,
     workers: Workers,
     /// Nothing can progress until new work arrives or a worker finishes.
     is_waiting: bool,
+    /// The duration of the last slow read, until it is taken.
+    slow_read: Option<Duration>,
 }
 
 enum ApplierSlot {
@@ -54,7 +57,7 @@ enum ApplierSlot {
 }
 
 impl Inline {
-    pub(in crate::node::group) fn new(setup: ExecutionSetup) -> Self {
+    pub(super) fn new(setup: ExecutionSetup) -> Self {
         let ExecutionSetup {
             applier,
             snapshot_store,
@@ -74,6 +77,7 @@ impl Inline {
                 Arc::new(move || waker.wake()),
             ),
             is_waiting: true,
+            slow_read: None,
             progress: None,
             applier: ApplierSlot::Ready(Box::new(applier)),
             snapshot_store,
@@ -83,8 +87,39 @@ impl Inline {
             backlog: Backlog::default(),
             paused_at: None,
             recorder,
-            is_report_requested: false,
         }
+    }
+
+    /// Collects the results of other threads without calling the service. Returns whether there is
+    /// something to [run](Self::run).
+    pub(super) fn collect(&mut self, replies: &mut TransmitBatch) -> Result<bool, RunError> {
+        self.take_restored()?;
+        let ApplierSlot::Ready(applier) = &mut self.applier else {
+            return Ok(false);
+        };
+        if self.workers.collect(applier, replies, &mut self.recorder) {
+            self.is_waiting = false;
+        }
+        Ok(!self.is_waiting)
+    }
+
+    pub(super) fn take_slow_read(&mut self) -> Option<Duration> {
+        self.slow_read.take()
+    }
+
+    /// Whether all work that was pushed has left the queue and the scheduler.
+    pub(super) fn is_drained(&self) -> bool {
+        self.backlog.is_empty()
+            && matches!(&self.applier, ApplierSlot::Ready(applier) if applier.is_at_index())
+    }
+
+    pub(super) fn append(&mut self, continuation: Backlog) {
+        self.is_waiting &= continuation.is_empty();
+        self.backlog.append(continuation);
+    }
+
+    pub(super) fn backlog(&self) -> &Backlog {
+        &self.backlog
     }
 
     /// Takes back the applier if its restore has finished, without blocking.
@@ -104,30 +139,20 @@ impl Inline {
         }
         Ok(())
     }
-}
 
-impl Execution for Inline {
-    fn push(&mut self, job: Job) {
+    pub(super) fn push(&mut self, job: Job) {
         self.backlog.push(job);
         self.is_waiting = false;
     }
 
     /// Executes queued jobs until the time slice runs out or none can proceed, then collects their
     /// replies and progress.
-    fn advance(&mut self, replies: &mut TransmitBatch, _: Mark) -> Result<bool, RunError> {
-        self.take_restored()?;
-        let ApplierSlot::Ready(applier) = &mut self.applier else {
-            return Ok(false);
-        };
-        if self.workers.collect(applier, replies, &mut self.recorder) {
-            self.is_waiting = false;
-        }
-        if self.is_waiting {
-            return Ok(false);
-        }
-
+    pub(super) fn run(
+        &mut self,
+        started_at: Instant,
+        replies: &mut TransmitBatch,
+    ) -> Result<(), RunError> {
         // Run for at least as long as the I/O since the last pause took.
-        let started_at = self.clock.now();
         let io_time = self.paused_at.map_or(Duration::ZERO, |paused_at| {
             started_at.since(paused_at).min(RUN_TIME_MAX)
         });
@@ -163,6 +188,7 @@ impl Execution for Inline {
             let work = &jobs[0].work;
             deadline = earliest_deadline.max(started_at + work.slice());
             let mut stage_times = None;
+            let mut has_read = false;
             match work {
                 Work::Snapshot(wanted) => {
                     save_snapshot(applier, wanted, &self.snapshot_store);
@@ -184,14 +210,19 @@ impl Execution for Inline {
                 }
                 _ => {
                     applier.look_ahead(jobs.iter().map(|job| &job.work));
+                    let reads_before = reads_executed(applier);
                     match execute_first(applier, jobs, self.clock, started_at, replies) {
                         Ok(times) => stage_times = times,
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
+                    has_read = reads_executed(applier) > reads_before;
                 }
             }
 
-            now = self.clock.now();
+            let job_started_at = std::mem::replace(&mut now, self.clock.now());
+            if has_read && now >= job_started_at + SLOW_READ {
+                self.slow_read = Some(now.since(job_started_at));
+            }
             self.recorder.record_executed(now, stage_times);
         }
 
@@ -215,48 +246,29 @@ impl Execution for Inline {
         if let ApplierSlot::Ready(applier) = &mut self.applier {
             self.local.deliver_replies(applier);
         }
-        Ok(true)
+        Ok(())
     }
 
-    fn on_replies_sent(&mut self, now: Instant) {
+    pub(super) fn on_replies_sent(&mut self, now: Instant) {
         self.recorder.record_replies_sent(now);
     }
 
-    fn take_progress(&mut self) -> Option<Progress> {
+    pub(super) fn take_progress(&mut self) -> Option<Progress> {
         self.progress.take()
     }
 
-    fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         matches!(self.applier, ApplierSlot::Ready(_)) && !self.is_waiting
     }
 
-    fn may_sleep(&self, _: &dyn Fn() -> bool) -> bool {
-        true
-    }
-
-    fn resume(&self) {}
-
-    fn request_report(&mut self) {
-        self.is_report_requested = true;
-    }
-
-    fn take_report(&mut self) -> Option<Report> {
+    pub(super) fn report(&self) -> Option<Report> {
         let ApplierSlot::Ready(applier) = &self.applier else {
             return None;
         };
-        if !self.is_report_requested {
-            return None;
-        }
-
-        self.is_report_requested = false;
         Some(Report::collect(applier, &self.recorder))
     }
+}
 
-    fn counters(&self) -> Vec<(String, u64)> {
-        self.backlog.counters()
-    }
-
-    fn finish(&mut self) -> Result<(), RunError> {
-        Ok(())
-    }
+fn reads_executed(applier: &Applier) -> u64 {
+    applier.counters().reads_executed + applier.counters().local_reads_executed
 }

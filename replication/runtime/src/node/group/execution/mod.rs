@@ -1,6 +1,7 @@
 //! Request execution, either on the network thread or on a separate one.
 
 mod inline;
+mod movable;
 mod threaded;
 mod workers;
 
@@ -17,7 +18,7 @@ use r2p2::Instant;
 use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
-pub(super) use inline::Inline;
+pub(super) use movable::Movable;
 pub(super) use threaded::Threaded;
 pub(super) use workers::default_count as default_workers;
 
@@ -143,6 +144,14 @@ pub(super) trait Execution: Send {
     fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, RunError>;
 
     fn on_replies_sent(&mut self, now: Instant);
+
+    /// Keeps the work that has been pushed so far off the network thread.
+    fn expect_slow_read(&mut self) {}
+
+    /// Whether a slow read has blocked the network thread since the last call.
+    fn take_blocking_read(&mut self) -> bool {
+        false
+    }
 
     fn take_progress(&mut self) -> Option<Progress>;
 
@@ -294,6 +303,22 @@ impl Backlog {
     pub(super) fn put_back(&mut self, jobs: &mut Vec<Job>) {
         for job in jobs.drain(..).rev() {
             self.jobs.push_front(job);
+        }
+    }
+
+    /// Returns an empty queue that continues this one's counters, until it is
+    /// [appended](Self::append).
+    fn continuation(&self) -> Self {
+        Self {
+            jobs: VecDeque::new(),
+            ..*self
+        }
+    }
+
+    fn append(&mut self, continuation: Self) {
+        self.replies_dropped = continuation.replies_dropped;
+        for job in continuation.jobs {
+            self.push(job);
         }
     }
 

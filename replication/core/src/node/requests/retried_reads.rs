@@ -1,0 +1,158 @@
+//! Remembers the reads on which clients have timed out, because they may be slow rather than lost.
+//! See docs/internals/protocol/slow-reads.md.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use r2p2::Instant;
+use r2p2::wire::Notice;
+
+use crate::applier::{ReadName, RunningReads, Work};
+use crate::id::{MemberId, NodeId};
+use crate::log::entry::{Bundling, RequestHead};
+use crate::message::Message;
+use crate::node::context::Context;
+use crate::node::output::Outbox;
+use crate::node::output::status::Queue;
+
+const READS_MAX: usize = 1024;
+/// How long to remember a read that isn't running. It covers an election, and the second after
+/// which a client hedges.
+const REMEMBER_FOR: Duration = Duration::from_secs(2);
+/// How long a running read can keep a new leader from handing over. It may never end if the disk
+/// hangs.
+const EXCUSE_MAX: Duration = Duration::from_secs(30);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Some datapaths date a datagram when they read it, which is just after the thread was blocked.
+const BLOCKED_MARGIN: Duration = Duration::from_millis(2);
+
+#[derive(Debug, Default)]
+pub(crate) struct RetriedReads {
+    running: RunningReads,
+    reads: BTreeMap<ReadName, Retried>,
+    next_sweep: Instant,
+    has_dispatched: bool,
+    /// When a read last stopped blocking this node's network thread.
+    blocked_until: Option<Instant>,
+    is_service_slow: bool,
+    /// When this node last became the leader in place of another.
+    took_over_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Retried {
+    first_seen: Instant,
+    /// The latest copy, which has the client's current address. Taken when the read is dispatched.
+    copy: Option<RequestHead>,
+}
+
+impl RetriedReads {
+    pub(crate) fn running(&self) -> &RunningReads {
+        &self.running
+    }
+
+    pub(crate) fn record(&mut self, now: Instant, copy: &RequestHead, out: &mut Outbox) {
+        let name = ReadName::of(copy);
+        if self.reads.len() >= READS_MAX && !self.reads.contains_key(&name) {
+            out.counters_mut().retried_reads_dropped_full += 1;
+            return;
+        }
+        let new = Retried {
+            first_seen: now,
+            copy: None,
+        };
+        self.reads.entry(name).or_insert(new).copy = Some(*copy);
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.reads.is_empty()
+    }
+
+    /// Tells clients which of their retried reads are among the work in `out`. Their next
+    /// retransmission would otherwise start the read on yet another node.
+    #[cold]
+    pub(crate) fn announce_dispatched(&mut self, me: NodeId, out: &mut Outbox) {
+        let reads = out.queued_work().filter_map(|work| match work {
+            Work::Query(read) => Some(&read.request),
+            Work::Apply(committed)
+                if committed.entry.read_only
+                    && committed.entry.replier == me
+                    && !committed.replayed =>
+            {
+                Some(&committed.entry.request)
+            }
+            _ => None,
+        });
+        let copies: Vec<_> = reads
+            .filter_map(|request| self.reads.get_mut(&ReadName::of(request))?.copy.take())
+            .collect();
+
+        for copy in copies {
+            self.has_dispatched = true;
+            // We can't know which read of a bundle will be the slow one.
+            if copy.bundling == Bundling::Single {
+                out.send_in_progress(&copy, Notice::Queued);
+            }
+        }
+    }
+
+    #[inline]
+    pub(crate) fn take_expects_slow_read(&mut self) -> bool {
+        std::mem::take(&mut self.has_dispatched) || self.is_service_slow
+    }
+
+    pub(crate) fn record_blocked(&mut self, now: Instant) {
+        self.blocked_until = Some(now);
+        self.is_service_slow = true;
+        self.next_sweep = now;
+    }
+
+    pub(crate) fn record_slow_peer(&mut self) {
+        self.is_service_slow = true;
+    }
+
+    pub(crate) fn was_blocked_at(&self, time: Instant) -> bool {
+        self.blocked_until
+            .is_some_and(|until| time <= until + BLOCKED_MARGIN)
+    }
+
+    pub(crate) fn record_takeover(&mut self, now: Instant) {
+        self.took_over_at = Some(now);
+    }
+
+    /// Whether this leader is executing a read that may have cost its predecessor the leadership.
+    pub(crate) fn may_have_moved_leadership(&self, now: Instant) -> bool {
+        let Some(took_over_at) = self.took_over_at else {
+            return false;
+        };
+        now.since(took_over_at) < EXCUSE_MAX
+            && self.reads.iter().any(|(name, read)| {
+                read.first_seen <= took_over_at + REMEMBER_FOR && self.running.contains(*name)
+            })
+    }
+
+    /// Forgets old reads, and warns the `peers` if a read has ever blocked this process.
+    pub(crate) fn tick(&mut self, peers: &[MemberId], cx: &mut Context<'_>) {
+        let now = cx.now;
+        if now < self.next_sweep {
+            return;
+        }
+        self.next_sweep = now + SWEEP_INTERVAL;
+        self.reads.retain(|name, read| {
+            now.since(read.first_seen) < REMEMBER_FOR || self.running.contains(*name)
+        });
+
+        // Repeated for peers that restart. Only a witness warns, so that the warning doesn't
+        // outlive the build that was slow.
+        if self.blocked_until.is_some() && cx.raft.term() > 0 {
+            for peer in peers {
+                cx.send(peer.node(), &Message::SlowService);
+            }
+        }
+    }
+
+    pub(crate) fn queue(&self) -> Queue {
+        Queue::new("retried reads", self.reads.len(), READS_MAX)
+    }
+}
