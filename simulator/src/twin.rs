@@ -1,12 +1,12 @@
 //! Checks parallel execution against a sequential replica.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::applier::{
-    Applier, ApplierConfig, ApplyPanic, Job, LocalAnswer, LocalReadId, LocalReply, Route,
-    StateDigest, Step, Work,
+    Applier, ApplierConfig, ApplyPanic, Job, LocalAnswer, LocalReadId, LocalReply, Route, SlowRead,
+    StateDigest, Step, VIEWS_PER_WORKER, Work,
 };
 use hovercraft_core::service::Machine;
 use r2p2::Address;
@@ -27,6 +27,7 @@ pub struct Twin {
     backlog: VecDeque<Work>,
     /// Dispatched jobs, of which the first `workers` count as running.
     jobs: VecDeque<Box<Job>>,
+    slow_reads: VecDeque<Box<SlowRead>>,
     workers: usize,
     rng: SmallRng,
     /// Chance per step that a running job finishes.
@@ -43,6 +44,8 @@ struct PendingResults {
     node: NodeId,
     packets: BTreeMap<(Address, Bytes), usize>,
     digests: VecDeque<StateDigest>,
+    /// The request ids of the reads that the original ran on views.
+    slow_rids: BTreeSet<u16>,
     local_replies: BTreeMap<LocalReadId, LocalReply>,
     first_difference: Option<String>,
     /// Packets that only the twin sent, collected after the original's service panics.
@@ -56,6 +59,7 @@ impl Twin {
             node: config.me,
             packets: BTreeMap::new(),
             digests: VecDeque::new(),
+            slow_rids: BTreeSet::new(),
             local_replies: BTreeMap::new(),
             first_difference: None,
             early_packets: None,
@@ -68,6 +72,7 @@ impl Twin {
             applier: Applier::new(service, config),
             backlog: VecDeque::new(),
             jobs: VecDeque::new(),
+            slow_reads: VecDeque::new(),
             workers,
             rng,
             finish_probability,
@@ -91,6 +96,12 @@ impl Twin {
                 *self.expected.packets.entry((*to, single)).or_default() += 1;
             }
         }
+    }
+
+    /// Accepts any reply to a slow read of the original, because either applier may have to wait
+    /// for a view, and then reads a later state.
+    pub(crate) fn expect_slow_read(&mut self, rid: u16) {
+        self.expected.slow_rids.insert(rid);
     }
 
     /// Expects the same result for a local read.
@@ -193,7 +204,12 @@ impl Twin {
             } else {
                 finish_probability
             };
-            if !self.jobs.is_empty() && self.rng.random_bool(probability) {
+            // Keep a view free, because a read that waited for one would see a later state.
+            if self.slow_reads.len() >= VIEWS_PER_WORKER
+                || (!self.slow_reads.is_empty() && self.rng.random_bool(probability))
+            {
+                self.finish_slow_read();
+            } else if !self.jobs.is_empty() && self.rng.random_bool(probability) {
                 self.finish_random_job();
             } else if !progressed {
                 break;
@@ -220,6 +236,14 @@ impl Twin {
         for reply in self.applier.take_local_replies() {
             self.expected.match_local_reply(&reply);
         }
+    }
+
+    fn finish_slow_read(&mut self) {
+        let mut read = self.slow_reads.pop_front().expect("a read is running");
+        read.run();
+        self.applier.finish_slow_read(*read, &mut |to, packet| {
+            self.expected.match_packet(to, packet)
+        });
     }
 
     fn finish_random_job(&mut self) {
@@ -257,6 +281,7 @@ impl Twin {
             (_, Some(work)) => _ = self.applier.handle(work, send)?,
             (_, None) => match self.applier.step(send)? {
                 Some(Step::Dispatch(job)) => self.jobs.push_back(job),
+                Some(Step::Read(read)) => self.slow_reads.push_back(read),
                 step => return Ok(step.is_some()),
             },
         }
@@ -280,9 +305,13 @@ impl PendingResults {
             }
         } else if let Some(early) = &mut self.early_packets {
             early.push(packet);
-        } else {
+        } else if !self.is_for_slow_read(&packet) {
             self.record_difference(format!("only it sends {packet:?} to {to}"));
         }
+    }
+
+    fn is_for_slow_read(&self, packet: &Bytes) -> bool {
+        bundles::operations(packet).any(|(header, _)| self.slow_rids.contains(&header.rid))
     }
 
     fn match_local_reply(&mut self, found: &LocalReply) {

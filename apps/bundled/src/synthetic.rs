@@ -115,10 +115,6 @@ impl ParallelMachine for Partition {
     fn session_needs(_: ClientId, _: Option<SessionEnd>) -> Needs {
         Needs::NONE
     }
-
-    fn read_view(&self) -> Option<Self> {
-        Some(self.clone())
-    }
 }
 
 impl StateMachine for Partition {
@@ -136,6 +132,11 @@ impl StateMachine for Partition {
 
     fn query(&self, request: &Bytes, _: &QueryContext, reply: &mut Reply) {
         Self::execute(request, reply);
+    }
+
+    /// Shorter reads stay in the log's flow, where the leader balances them between the nodes.
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        (Self::cost(request) >= Duration::from_millis(1)).then(|| self.clone())
     }
 
     fn state_hash(&self) -> Option<u64> {

@@ -221,15 +221,6 @@ impl ParallelMachine for Partition {
         }
     }
 
-    fn read_view(&self) -> Option<Self> {
-        Some(Self {
-            pairs: self.pairs.read_view()?,
-            expiries: self.expiries.read_view()?,
-            watches: Watches::default(),
-            ..*self
-        })
-    }
-
     /// Applies a `Watch` to every partition.
     ///
     /// All partitions give the same reply to a `Watch`, so only the last is kept.
@@ -325,6 +316,22 @@ impl StateMachine for Partition {
             }
             Err(error) => refuse_malformed(&error, reply),
         }
+    }
+
+    #[inline]
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        /// About 50 µs of work, which outweighs the handoff to a worker.
+        const SLOW_SCAN_ROWS: u64 = 250;
+
+        if Request::peek_scan_limit(request) < SLOW_SCAN_ROWS {
+            return None;
+        }
+        Some(Self {
+            pairs: self.pairs.read_view()?,
+            expiries: self.expiries.read_view()?,
+            watches: Watches::default(),
+            ..*self
+        })
     }
 
     fn prefetch(&self, request: &Bytes) {

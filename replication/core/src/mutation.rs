@@ -176,6 +176,8 @@ mutations! {
 
     LocalReadBeforePosition "local-read-before-position" "docs/internals/protocol/services.md#local-reads"
         "A local read runs before the replica has reached its position";
+    ViewTakenLate "view-taken-late" "docs/internals/protocol/services.md#slow-reads"
+        "A slow read runs on a view that is taken after later entries";
     CopiesBegun "copies-begun" "docs/internals/protocol/normal-case.md#apply-and-reply"
         "A service begins a request while an earlier copy is still in flight";
     CopiesOvertake "copies-overtake" "docs/internals/protocol/services.md#parallel-execution"

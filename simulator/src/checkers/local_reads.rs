@@ -26,7 +26,8 @@ pub struct LocalReads {
 
 #[derive(Debug)]
 struct Pending {
-    after: Position,
+    /// `None` once the read is running on a view, and its position has been checked.
+    after: Option<Position>,
     deadline: Instant,
 }
 
@@ -52,7 +53,7 @@ impl LocalReads {
         self.pending.insert(
             read.id,
             Pending {
-                after: read.after,
+                after: Some(read.after),
                 deadline: read.deadline,
             },
         );
@@ -91,10 +92,21 @@ impl LocalReads {
         };
         let is_answered = reply.result.is_ok();
         self.replies.push(reply);
-        if !is_answered {
-            return Ok(());
+        match after {
+            Some(after) if is_answered => self.check_position(node, applier, after),
+            _ => Ok(()),
         }
+    }
 
+    /// Checks a read for which `applier` has just taken a view.
+    pub fn check_started(&mut self, node: &Node, applier: &Applier, id: LocalReadId) -> Result {
+        match self.pending.get_mut(&id).and_then(|read| read.after.take()) {
+            Some(after) => self.check_position(node, applier, after),
+            None => Ok(()),
+        }
+    }
+
+    fn check_position(&mut self, node: &Node, applier: &Applier, after: Position) -> Result {
         let state = Position::new(applier.settings().cluster, applier.applied());
         let is_between_entries = applier.is_at_index() && applier.halted().is_none();
         let is_up_to_date =

@@ -43,7 +43,7 @@ struct AddressOverride {
 }
 
 #[derive(Debug)]
-struct Owed {
+pub(crate) struct Owed {
     to: Address,
     rid: u16,
     /// `None` if the request is sessionless.
@@ -183,6 +183,32 @@ impl Replies {
         self.to_violation(
             checked.map_err(|rule| format!("{rule} (after entry {})", applier.applied())),
         )
+    }
+
+    /// Like [`check_work`](Self::check_work) for a slow read, but returns its reply. Pass that to
+    /// [`expect`](Self::expect) when the read finishes.
+    pub(crate) fn check_slow_read(
+        &mut self,
+        work: &Work,
+        effect: Effect,
+        calls: Option<&RecordedCalls>,
+        applier: &Applier,
+    ) -> std::result::Result<Option<Owed>, Violation> {
+        // The applier has yet to find out that it must postpone this read.
+        if let Work::Query(read) = work
+            && let Some(expiry) = calls.and_then(|calls| calls.completed.last()?.expiry)
+            && Some(expiry) <= read.leader_time
+        {
+            return Ok(None);
+        }
+
+        let earlier = self.expected.len();
+        self.check_work(work, effect, calls, applier)?;
+        Ok(self.expected.remove(earlier))
+    }
+
+    pub(crate) fn expect(&mut self, reply: Option<Owed>) {
+        self.expected.extend(reply);
     }
 
     /// Checks an executed operation's service call and cached reply, and records the reply to

@@ -169,6 +169,11 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
         }
     }
 
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        let request = decode_request(request).filter(|request| request.kind == OPERATION)?;
+        self.machine.read_view(request.body).map(Self::new)
+    }
+
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         self.record(context, Call::Timer(id), None);
         self.machine.timer(id, context);

@@ -69,7 +69,19 @@ impl StateMachine for Ledger {
     fn query(&self, request: &Bytes, _: &QueryContext, reply: &mut Reply) {
         let name = &request[4..];
         assert_ne!(name, b"panic", "requested by the test");
+        if name == b"audited" {
+            self.gate.as_ref().unwrap().wait();
+        }
         reply.write(self.numbers.get(name).unwrap_or(&0).to_string().as_bytes());
+    }
+
+    /// Reading a name that starts with `a` is slow, and reading `audited` blocks on the gate.
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        request.starts_with(b"get a").then(|| Self {
+            numbers: self.numbers.clone(),
+            gate: self.gate.clone(),
+            is_fixed: self.is_fixed,
+        })
     }
 
     fn timer(&mut self, _: u64, _: &mut Context<'_>) {

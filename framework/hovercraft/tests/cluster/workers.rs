@@ -1,5 +1,6 @@
 //! Expensive requests on worker threads.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
 use hovercraft_runtime::client::{CallErrorKind, Class, Executed, PipelinedClient};
 
 use crate::harness::{Cluster, GUARD, counter, failure, number};
-use crate::ledger::Ledger;
+use crate::ledger::{Gate, Ledger};
 
 /// Partitions by the first letter of the second word. Requests for `a` are expensive.
 impl ParallelMachine for Ledger {
@@ -24,13 +25,47 @@ impl ParallelMachine for Ledger {
         let name = request.split(|byte| *byte == b' ').nth(1);
         Needs::one(name.map_or(b'a', |name| name[0]).into())
     }
+}
 
-    fn read_view(&self) -> Option<Self> {
-        Some(Self {
-            numbers: self.numbers.clone(),
-            gate: None,
-            is_fixed: self.is_fixed,
-        })
+#[test]
+fn a_slow_read_delays_neither_writes_nor_the_shutdown() {
+    for (threads, stops) in [
+        (Threads::One, false),
+        (Threads::One, true),
+        (Threads::Two, false),
+        (Threads::Two, true),
+    ] {
+        let adapt = |config: &mut ClusterConfig| {
+            config.fan_out = FanOut::Unicast;
+            config.threads = threads;
+        };
+        let gate = Arc::new(Gate::default());
+        let mut cluster = Cluster::with_service(1, adapt, Ledger::behind(&gate));
+        let mut writer = cluster.client();
+        assert_eq!(number(writer.call(b"add audited 1")), 1);
+
+        let mut reader = cluster.pipelined();
+        reader.submit(b"get audited").unwrap();
+        cluster.until(|| {
+            assert_eq!(reader.wait(Duration::from_millis(1)).unwrap(), []);
+            counter(&cluster.status(0), "applier.reads_on_views") > 0
+        });
+        gate.until_waiting(1);
+        assert_eq!(number(writer.call(b"add audited 1")), 2);
+
+        if stops {
+            cluster.stop(0);
+            // Panics if the read has left the gate by timing out.
+            gate.open();
+            continue;
+        }
+        gate.open();
+        let mut replies = Vec::new();
+        cluster.until(|| {
+            replies.extend(reader.wait(Duration::from_millis(10)).unwrap());
+            !replies.is_empty()
+        });
+        assert_eq!(number(replies.remove(0).result), 1, "{threads:?}");
     }
 }
 

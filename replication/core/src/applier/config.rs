@@ -34,8 +34,8 @@ pub struct ApplierConfig {
     /// Initial event retransmission round, or `None` to derive it from the time. Simulations start
     /// just before the round number wraps around.
     pub initial_round: Option<u64>,
-    /// Number of threads that run [jobs](super::Job). With 0, everything runs on the applier's
-    /// thread.
+    /// Number of threads that run [jobs](super::Job) and [slow reads](super::SlowRead). With 0,
+    /// everything runs on the applier's thread.
     pub workers: usize,
 }
 

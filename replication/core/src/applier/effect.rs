@@ -16,9 +16,10 @@ pub enum Effect {
     SessionOpened,
     /// A write was executed.
     Wrote,
-    /// A read was executed.
+    /// A read was executed, or has become a [slow read](super::SlowRead).
     Queried,
-    /// A time-dependent direct read must be retried after a new entry.
+    /// A time-dependent direct read must be retried after a new entry, or a direct or local read
+    /// is waiting for a view.
     ReadPostponed,
     /// The read is assigned to another node.
     ReadElsewhere,
@@ -65,11 +66,13 @@ r2p2::counters! {
     service_metrics_failed,
     /// Requests handed to worker threads.
     requests_on_workers,
-    /// Long reads that blocked writes, because the service provided no view of its state or too
-    /// many views were in use.
-    long_reads_without_view,
-    /// Times log entries waited because a long read held its view of the state for too long.
-    waits_for_old_views,
+    /// Slow reads started on a view of the state.
+    reads_on_views,
+    /// Times a slow read had to wait for a running one, because too many views were in use.
+    waits_for_views,
+    /// Slow reads dropped while waiting for a view, because 256 were waiting, they had waited for
+    /// 10 s, or the state became unavailable. Clients retransmit them.
+    slow_reads_dropped,
     /// Times execution stalled because the reorder buffer filled up behind a running request.
     waits_for_full_window,
     /// Sessions opened.

@@ -22,6 +22,7 @@ mod replicated;
 mod reply_writer;
 mod retransmitter;
 mod scheduler;
+mod slow_reads;
 #[cfg(test)]
 mod tests;
 mod unacknowledged;
@@ -46,7 +47,7 @@ use crate::reasons::SKIPPED;
 pub use crate::restore::RestoreError;
 use crate::service::table::{Meter, scope};
 use crate::service::{
-    Caller, Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers, time_use,
+    Caller, Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers, ViewOffer, time_use,
 };
 use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
@@ -67,9 +68,9 @@ pub use replicated::ApplyReport;
 use replicated::{EntryContext, Replicated};
 use reply_writer::{NatRedirect, ReplyWriter, Response};
 use scheduler::{BorrowedApplier, NextAction, Retired, Scheduler, Started};
-pub use scheduler::{
-    Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time,
-};
+pub use scheduler::{Job, Plan, Route, Step, Ticket, WINDOW_MAX, poll_time};
+use slow_reads::{Finished, Reader, SlowReads};
+pub use slow_reads::{SlowRead, VIEWS_PER_WORKER};
 pub use unacknowledged::{MESSAGE_BYTES_MAX, message_bytes_max};
 pub use work::{Committed, Operations, Part, SLICE, Work};
 
@@ -92,7 +93,8 @@ pub type ShouldContinue<'a> = dyn FnMut(&mut Applier, &Committed, Effect) -> boo
 /// - Ask [`route`](Self::route) what to do with the oldest work, and do it.
 /// - If there is no work or it must wait, call [`step`](Self::step). Once that returns `None`, only
 ///   new work or a finished job can make progress.
-/// - Pass each finished job to [`complete`](Self::complete).
+/// - Pass each finished job to [`complete`](Self::complete), and each finished read to
+///   [`finish_slow_read`](Self::finish_slow_read).
 #[derive(Debug)]
 pub struct Applier {
     me: NodeId,
@@ -101,6 +103,7 @@ pub struct Applier {
     health: Health,
     pipeline: Pipeline,
     scheduler: Scheduler,
+    slow_reads: SlowReads,
     digest: Option<StateDigest>,
     /// Bounded by the node, which limits the local reads in flight.
     local_replies: Vec<LocalReply>,
@@ -138,6 +141,7 @@ impl Applier {
                 config.me,
                 service.partitions().map_or(0, |_| config.workers),
             ),
+            slow_reads: SlowReads::new(config.workers),
             replicated: Replicated::new(service, config.settings, config.format),
             digest: None,
             local_replies: Vec::new(),
@@ -203,7 +207,9 @@ impl Applier {
     ///   it.
     pub fn handle(&mut self, work: Work, send: &mut Transmit<'_>) -> Result<Effect, ApplyPanic> {
         if let Work::Query(read) = &work {
-            self.executed_reads.get_or_insert_default().last = read.number;
+            // A read that has waited for a view comes back after later ones.
+            let executed = self.executed_reads.get_or_insert_default();
+            executed.last = executed.last.max(read.number);
         }
 
         if !self.health.is_healthy() && !matches!(work, Work::Reset) {
@@ -593,6 +599,7 @@ impl Applier {
             position: operation.part.position,
             cause: panic.cause,
         });
+        self.drop_waiting_reads(Unavailable::Halted(operation.index));
         ApplyPanic::new(operation, panic)
     }
 
@@ -817,13 +824,18 @@ impl Applier {
             skip_operation(operation, reply);
             effect = Effect::Skipped;
         } else if entry.read_only {
-            run_query(
-                self.replicated.service(),
-                (index, context),
-                body,
-                reply,
-                &mut self.counters,
-            )
+            let service = self.replicated.service();
+            let place = (index, &*context);
+            // The service itself must complete a read that it has begun.
+            let has_begun = self.pipeline.is_ahead(self.replicated.last_number());
+            let slow_reads = (!has_begun).then_some(&self.slow_reads);
+            if let Some(offer) =
+                run_query(service, slow_reads, place, body, reply, &mut self.counters)
+            {
+                let client = self.reply_writer.destination(entry.request.client);
+                self.add_slow_read(offer, Reader::logged(operation, client), place);
+                return Ok(effect);
+            }
         } else if let Err(panic) = self.replicated.apply_write(*context, body, reply) {
             return Err(self.halt_at(operation, panic));
         }
@@ -971,15 +983,20 @@ impl Applier {
             sessions.caller(request),
         );
         let reply = self.reply_writer.cleared_reply();
-        let ((), expiry) = time_use::observe(|| {
+        let (offer, expiry) = time_use::observe(|| {
             run_query(
                 self.replicated.service(),
+                Some(&self.slow_reads),
                 (index, &context),
                 body,
                 reply,
                 &mut self.counters,
             )
         });
+        if let Some(offer) = offer {
+            let effect = self.add_slow_read(offer, Reader::Direct(read.clone()), (index, &context));
+            return self.count_effect(effect);
+        }
         if guard!("read-with-stale-time", read.has_stale_reply(expiry)) {
             return self.postpone(read.clone());
         }
@@ -1007,7 +1024,13 @@ impl Applier {
     fn read_locally(&mut self, id: LocalReadId, query: &LocalQuery) -> Effect {
         let local_reply = match query {
             LocalQuery::Request(body) => {
-                LocalReply::from_reply(id, self.query_as(Caller::NONE, body))
+                let context = self.context_of(Caller::NONE);
+                if let Some(offer) = self.query_locally(&context, body, true) {
+                    let place = (self.applied(), &context);
+                    let effect = self.add_slow_read(offer, Reader::Local(id, body.clone()), place);
+                    return self.count_effect(effect);
+                }
+                LocalReply::from_reply(id, self.last_reply())
             }
             LocalQuery::Metrics => {
                 LocalReply::collect_metrics(id, self.replicated.service(), &mut self.counters)
@@ -1028,28 +1051,104 @@ impl Applier {
             self.health.is_healthy() && self.is_at_index(),
             "only the state after a whole entry can be read"
         );
-        local::reply_to_result(self.query_as(Caller::OPERATOR, request))
+        self.query_locally(&self.context_of(Caller::OPERATOR), request, false);
+        local::reply_to_result(self.last_reply())
     }
 
-    #[inline]
-    fn query_as(&mut self, caller: Caller, body: &Bytes) -> &Reply {
-        let index = self.applied();
-        let context = self.replicated.context(
-            self.replicated.last_number(),
-            self.sessions().time(),
-            caller,
-        );
+    fn context_of(&self, caller: Caller) -> QueryContext {
+        let time = self.sessions().time();
+        self.replicated
+            .context(self.replicated.last_number(), time, caller)
+    }
 
+    /// Leaves the result in [`last_reply`](Self::last_reply), unless it returns an offer.
+    #[inline]
+    fn query_locally(
+        &mut self,
+        context: &QueryContext,
+        body: &Bytes,
+        may_use_view: bool,
+    ) -> Option<ViewOffer> {
+        let index = self.applied();
         let reply = self.reply_writer.cleared_reply();
-        run_query(
+        let offer = run_query(
             self.replicated.service(),
-            (index, &context),
+            may_use_view.then_some(&self.slow_reads),
+            (index, context),
             body,
             reply,
             &mut self.counters,
         );
         reply_writer::finish_reply(reply, &mut self.counters);
-        reply
+        offer
+    }
+
+    /// Starts a read on the offered view, or makes it wait for one.
+    #[cold]
+    fn add_slow_read(
+        &mut self,
+        offer: ViewOffer,
+        reader: Reader,
+        place: (LogIndex, &QueryContext),
+    ) -> Effect {
+        let effect = match reader {
+            Reader::Local(..) => Effect::ReadLocally,
+            Reader::Logged(_) | Reader::Direct(_) => Effect::Queried,
+        };
+        let header = self.reply_writer.header_fields();
+        if self
+            .slow_reads
+            .add((offer, reader), place, header, &mut self.counters)
+        {
+            effect
+        } else {
+            Effect::ReadPostponed
+        }
+    }
+
+    /// Takes a read that has got its view, for a driver that doesn't call [`step`](Self::step).
+    pub fn take_slow_read(&mut self) -> Option<Box<SlowRead>> {
+        self.slow_reads.take_ready()
+    }
+
+    /// Takes a waiting read that may get a view now, for a driver that doesn't call
+    /// [`step`](Self::step). It must be passed to [`handle`](Self::handle) before any other work.
+    pub fn take_waiting_read(&mut self) -> Option<Work> {
+        if self.has_read_to_retry() && self.is_at_index() {
+            self.slow_reads.take_retry()
+        } else {
+            None
+        }
+    }
+
+    #[inline]
+    fn has_read_to_retry(&self) -> bool {
+        self.slow_reads.has_retry() && !self.pipeline.is_ahead(self.replicated.last_number())
+    }
+
+    /// Accepts a read that has [run](SlowRead::run) and replies to its client.
+    pub fn finish_slow_read(&mut self, mut read: SlowRead, send: &mut Transmit<'_>) {
+        if mutated!(ViewTakenLate) && self.health.is_healthy() && self.is_at_index() {
+            read.run_again(self.service());
+        }
+        match self
+            .slow_reads
+            .finish(read, &mut self.reply_writer, &mut self.counters, send)
+        {
+            Finished::Done => {}
+            Finished::Postponed(read) => _ = self.postpone(*read),
+            Finished::Local(reply) => self.local_replies.push(reply),
+        }
+    }
+
+    /// The clients' reads that are running on a view or waiting for one.
+    pub fn slow_reads(&self) -> impl Iterator<Item = &RequestHead> {
+        self.slow_reads.requests()
+    }
+
+    fn drop_waiting_reads(&mut self, reason: Unavailable) {
+        self.slow_reads
+            .drop_waiting(reason, &mut self.local_replies, &mut self.counters);
     }
 
     /// Answers a retransmission from the reply cache. It has no log entry, so it must not modify
@@ -1106,7 +1205,12 @@ impl Applier {
         let Some(work) = upcoming.next() else {
             return Route::Wait;
         };
-        if self.workers() == 0 {
+        // Slow reads go first, or a steady stream of work would starve them.
+        let continues_bundle = || matches!(work, Work::Apply(next) if next.part.position > 0);
+        if self.slow_reads.has_ready() || (self.has_read_to_retry() && !continues_bundle()) {
+            return Route::Wait;
+        }
+        if self.scheduler.workers() == 0 {
             return Route::Now;
         }
         let Some(partitions) = self.replicated.partitions() else {
@@ -1133,10 +1237,16 @@ impl Applier {
             .push(self.replicated.sessions(), (work, plan), nat_address)
     }
 
-    /// Starts, executes or retires one scheduled work item, if any is ready.
+    /// Starts, executes or retires one slow read or scheduled work item, if any is ready.
     ///
     /// Fails like [`handle`](Self::handle), always with the first panic in log order.
     pub fn step(&mut self, send: &mut Transmit<'_>) -> Result<Option<Step>, ApplyPanic> {
+        if let Some(read) = self.take_slow_read() {
+            return Ok(Some(Step::Read(read)));
+        }
+        if let Some(read) = self.take_waiting_read() {
+            return self.handle(read, send).map(|_| Some(Step::Retired));
+        }
         if self.scheduler.is_drained() {
             return Ok(None);
         }
@@ -1151,7 +1261,16 @@ impl Applier {
 
         Ok(Some(match next {
             NextAction::Retire => self.retire(send)?,
-            NextAction::Dispatch(job) => Step::Dispatch(job),
+            NextAction::Run(job) | NextAction::Dispatch(job) if self.move_to_view(&job) => {
+                let step = Step::Executed(job.ticket(), Duration::ZERO);
+                let (partitions, _) = self.replicated.partitions_and_sessions();
+                self.scheduler.complete(partitions, job);
+                step
+            }
+            NextAction::Dispatch(job) => {
+                self.counters.requests_on_workers += 1;
+                Step::Dispatch(job)
+            }
             NextAction::Run(mut job) => {
                 job.run();
                 let step = Step::Executed(job.ticket(), job.cost());
@@ -1159,6 +1278,24 @@ impl Applier {
                 step
             }
         }))
+    }
+
+    /// If `job` is a slow read, takes it over so that it won't block its partitions.
+    fn move_to_view(&mut self, job: &Job) -> bool {
+        let Some((body, place)) = job.as_read() else {
+            return false;
+        };
+        let Ok(Some(offer)) = catch(|| self.slow_reads.view_or_query(self.service(), body, None))
+        else {
+            return false;
+        };
+
+        let effect = self.add_slow_read(offer, self.scheduler.reader_of(job), place);
+        // Other reads are counted when they retire.
+        if job.is_direct_read() {
+            self.count_effect(effect);
+        }
+        true
     }
 
     /// Accepts a job that has [run](Job::run) and replies to its client.
@@ -1292,6 +1429,7 @@ impl Applier {
             self.replicated.check_compatible(service)
         })?;
 
+        self.drop_waiting_reads(Unavailable::Restoring);
         let recount_tables = stream::recounter(&tables, &self.table_destination);
         // Count restored tables as growth, or the node wouldn't checkpoint them.
         if !tables.is_empty() {
@@ -1335,6 +1473,7 @@ impl Applier {
 
     /// Returns to the initial state, so that the log can be replayed after a service panic.
     fn reset(&mut self) -> Effect {
+        self.drop_waiting_reads(Unavailable::CatchingUp);
         if let Err(error) = self.replicated.reset() {
             tracing::error!(
                 error,
@@ -1355,6 +1494,7 @@ impl Applier {
         self.reply_writer.check(self.settings())?;
         self.pipeline.check(self.replicated.last_number())?;
         self.scheduler.check(self.applied())?;
+        self.slow_reads.check()?;
         // A panic leaves an entry half applied.
         if self.health.is_healthy() {
             self.replicated.check()
@@ -1463,16 +1603,16 @@ impl Applier {
         self.pipeline.is_enabled()
     }
 
-    /// Number of worker threads, or 0 if the service isn't partitioned.
+    /// Maximum number of worker threads.
     #[inline]
     pub fn workers(&self) -> usize {
-        self.scheduler.workers()
+        self.slow_reads.workers()
     }
 
-    /// Whether all scheduled work has been applied and no job is still running.
+    /// Whether all scheduled work has been applied and all slow reads have finished.
     #[inline]
     pub fn is_idle(&self) -> bool {
-        self.scheduler.is_idle()
+        self.scheduler.is_drained() && self.slow_reads.is_idle()
     }
 
     /// The membership epoch sent in replies, so that clients notice when theirs is stale.
@@ -1526,14 +1666,25 @@ fn skip_operation(Committed { index, entry, .. }: &Committed, reply: &mut Reply)
     reply.refuse(SKIPPED);
 }
 
+/// Executes a read, unless `slow_reads` is given and the service offers to run it on a view.
+#[inline]
 fn run_query(
     service: &dyn Machine,
+    slow_reads: Option<&SlowReads>,
     (index, context): (LogIndex, &QueryContext),
     body: &Bytes,
     reply: &mut Reply,
     counters: &mut ApplierCounters,
-) {
-    if let Err(message) = catch(|| service.query(body, context, reply)) {
+) -> Option<ViewOffer> {
+    let offer = catch(|| {
+        if let Some(slow_reads) = slow_reads {
+            return slow_reads.view_or_query(service, body, Some((context, &mut *reply)));
+        }
+        service.query(body, context, reply);
+        None
+    });
+    offer.unwrap_or_else(|message| {
         reply_writer::fail_read(index, &message, reply, counters);
-    }
+        None
+    })
 }

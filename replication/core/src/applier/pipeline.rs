@@ -41,6 +41,12 @@ impl Pipeline {
         self.is_enabled() && self.last_begun <= executed
     }
 
+    /// Whether the service has begun an operation after number `executed`.
+    #[inline]
+    pub(super) fn is_ahead(&self, executed: u64) -> bool {
+        self.last_begun > executed
+    }
+
     pub(super) fn reset(&mut self) {
         self.last_begun = 0;
     }

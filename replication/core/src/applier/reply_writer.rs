@@ -236,6 +236,11 @@ impl ReplyWriter {
         self.responses.redirect = detour;
     }
 
+    /// Where the current entry's replies to `client` go.
+    pub(super) fn destination(&self, client: Address) -> Address {
+        self.responses.destination(client)
+    }
+
     pub(super) fn send_drop(
         &self,
         request: &RequestHead,

@@ -29,7 +29,7 @@ use super::schema::{
 use super::version::Schemas;
 use super::{
     Class, ClientId, Context, Descriptor, Machine, Metrics, Partitions, QueryContext, Reply,
-    Service, SessionEnd, SnapshotView, StateMachine, Versions,
+    Service, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
 use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED};
 use crate::service::table::{self, LayoutsGuard, Summary, scope};
@@ -108,6 +108,13 @@ impl<S: Service> Typed<S> {
             ActiveVersion::Older(older) if !older.knows_request::<S>(request) => None,
             _ => decode_request(request),
         }
+    }
+
+    /// The view needs neither the idempotency keys, which reads ignore, nor the active version,
+    /// which has already accepted the request.
+    #[inline]
+    fn view_for(&self, request: &S::Request) -> Option<Self> {
+        self.service.read_view(request).map(Self::new)
     }
 
     /// `active` must be a version that needs no migration.
@@ -315,6 +322,29 @@ impl<S: Service> StateMachine for Typed<S> {
             Some((request, _)) => execute_read(&self.service, request, context, reply),
             None => refuse_unknown(context, reply),
         }
+    }
+
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        // The previous service's views have another type, so only `view_or_query` can offer them.
+        self.current()?;
+        self.view_for(&self.decode_known_request(request)?.0)
+    }
+
+    fn view_or_query(&self, request: &Bytes, short: ShortRead<'_>) -> Option<ViewOffer> {
+        if let ActiveVersion::Previous(previous) = &self.active_version {
+            return previous.view_or_query(request, short);
+        }
+        let Some((request, _)) = self.decode_known_request(request) else {
+            let (context, reply) = short?;
+            refuse_unknown(context, reply);
+            return None;
+        };
+
+        let offer = ViewOffer::ask(|| self.view_for(&request), Self::query);
+        if let (None, Some((context, reply))) = (&offer, short) {
+            execute_read(&self.service, request, context, reply);
+        }
+        offer
     }
 
     fn prefetch(&self, request: &Bytes) {

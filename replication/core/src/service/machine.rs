@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Class, ClientId, Context, Descriptor, Metrics, Partitions, QueryContext, Reply, SessionEnd,
-    SnapshotView, StateMachine, Versions,
+    ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
 use crate::service::table::Summary;
 
@@ -52,6 +52,9 @@ pub trait Machine: Any + Send {
 
     /// See [`StateMachine::query`].
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply);
+
+    /// See [`StateMachine::view_or_query`].
+    fn view_or_query(&self, request: &Bytes, short: ShortRead<'_>) -> Option<ViewOffer>;
 
     /// See [`StateMachine::begin`].
     fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool;
@@ -173,6 +176,10 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         self.0.query(request, context, reply);
+    }
+
+    fn view_or_query(&self, request: &Bytes, short: ShortRead<'_>) -> Option<ViewOffer> {
+        self.0.view_or_query(request, short)
     }
 
     fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool {

@@ -3,9 +3,9 @@
 //! | Your service | Implement | Run |
 //! |---|---|---|
 //! | Uses serde types for requests, replies and state, as most do | [`Service`] | `S` |
-//! | Also has slow requests | [`ParallelService`] as well | [`Parallel<S>`] |
+//! | Also has slow writes | [`ParallelService`] as well | [`Parallel<S>`] |
 //! | Has its own encoding | [`StateMachine`], which works on bytes | `M` |
-//! | Has its own encoding and slow requests | [`ParallelMachine`] as well | `Parallel<M, Bytewise>` |
+//! | Has its own encoding and slow writes | [`ParallelMachine`] as well | `Parallel<M, Bytewise>` |
 //!
 //! [`Parallel`] combines partitions into one service, [`Typed`] adapts a service to a state
 //! machine, and the node runs that as a boxed [`Machine`].
@@ -22,6 +22,7 @@ mod metrics;
 mod nesting;
 mod parallel;
 mod partition_tokens;
+mod read_view;
 mod reply;
 pub mod schema;
 pub(crate) mod table;
@@ -63,6 +64,8 @@ pub use parallel::{
 };
 #[doc(hidden)]
 pub use partition_tokens::PartitionTokens;
+#[doc(hidden)]
+pub use read_view::{ReadView, ShortRead, ViewOffer};
 pub use reply::Reply;
 pub use schema::Schema;
 pub use timeline::Timeline;
@@ -100,8 +103,8 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// # Threads
 /// Calls never overlap, but they may come from different threads. A slow call delays every other
 /// request, and on a single-threaded node also heartbeats and elections. Peers may suspect a leader
-/// after 35 ms of silence, so return well within that, or implement [`ParallelMachine`] to run slow
-/// requests on worker threads.
+/// after 35 ms of silence, so return well within that, or use worker threads: implement
+/// [`read_view`](Self::read_view) for slow reads, and [`ParallelMachine`] for slow writes.
 ///
 /// # Requests
 /// Requests are untrusted input. Expect arbitrary bytes, from an empty request up to the configured
@@ -196,6 +199,32 @@ pub trait StateMachine: Send + 'static {
     /// # Panics
     /// The client gets an error reply with the panic message, and the node keeps running.
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply);
+
+    /// Returns a copy of the state if `request` is a slow read, so that a worker thread can
+    /// [query](Self::query) the copy while writes continue. See [`Service::read_view`].
+    ///
+    /// A read that has [begun](Self::begin) gets no view.
+    fn read_view(&self, request: &[u8]) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        let _ = request;
+        None
+    }
+
+    /// Offers a view for a slow read, and executes any other read if `short` is given. Wrappers
+    /// override this so that they decode the request only once.
+    #[doc(hidden)]
+    fn view_or_query(&self, request: &Bytes, short: ShortRead<'_>) -> Option<ViewOffer>
+    where
+        Self: Sized,
+    {
+        let offer = ViewOffer::ask(|| self.read_view(request), Self::query);
+        if let (None, Some((context, reply))) = (&offer, short) {
+            self.query(request, context, reply);
+        }
+        offer
+    }
 
     /// Starts a request that completes later, and returns whether it did. This lets a service that
     /// talks to another process pipeline its requests.

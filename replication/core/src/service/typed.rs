@@ -27,8 +27,9 @@ use super::{
 /// # Limits
 /// - Encoded requests and replies are limited by `limits.request_max` and `limits.reply_max`, both
 ///   64 KiB by default. See [`QueryContext::reply_max`].
-/// - Each call should return within a few milliseconds, because it blocks all other requests unless
-///   you implement [`ParallelService`](super::ParallelService).
+/// - Each call should return within a few milliseconds, because it blocks all other requests.
+///   Implement [`read_view`](Self::read_view) for slower reads, and
+///   [`ParallelService`](super::ParallelService) for slower writes.
 /// - Keep more than a few megabytes of state in [tables](crate::table::Table), which may be larger
 ///   than memory.
 pub trait Service: Serialize + DeserializeOwned + Send + 'static {
@@ -101,6 +102,47 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// # Panics
     /// The client gets an error, and the node keeps running.
     fn query(&self, request: Self::Request, context: &QueryContext) -> Self::Reply;
+
+    /// Returns a copy of the state if `request` is a slow read, such as a report.
+    ///
+    /// A worker thread then runs [`query`](Self::query) on the copy, or *view*, while the node
+    /// executes later requests. With `None`, the read runs on the state itself and they wait.
+    ///
+    /// The view must give the same reply to `request` as `self` does now, but may leave out the
+    /// fields that the request doesn't use. Other requests wait for this call, so keep it cheap:
+    /// use [`Table::read_view`](crate::table::Table::read_view) for tables, and an `Arc` or a
+    /// persistent collection for other large data.
+    ///
+    /// Views aren't stored or replicated, so you can add or change this method in a rolling
+    /// restart, without a new [`VERSION`](Self::VERSION).
+    ///
+    /// ```
+    /// # use hovercraft_core::service::{Class, Context, QueryContext, Service};
+    /// # use hovercraft_core::table::Table;
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Shop { orders: Table<u64, u32> }
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # enum Request { Order(u64), Report }
+    /// # impl Service for Shop {
+    /// #     type Request = Request; type Reply = (); type Event = ();
+    /// #     fn classify(_: &Request) -> Class { Class::Read }
+    /// #     fn apply(&mut self, _: Request, _: &mut Context) {}
+    /// #     fn query(&self, _: Request, _: &QueryContext) {}
+    /// fn read_view(&self, request: &Request) -> Option<Self> {
+    ///     match request {
+    ///         Request::Report => Some(Self { orders: self.orders.read_view()? }),
+    ///         _ => None,
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Panics
+    /// A panic is treated as `None`.
+    fn read_view(&self, request: &Self::Request) -> Option<Self> {
+        let _ = request;
+        None
+    }
 
     /// Prefetches the table keys that `request` will read or write.
     ///

@@ -107,7 +107,11 @@ impl Injector {
                 .set_distance(Party::Node(distant), one_way);
         }
         for id in 1..=world.hosts() {
-            world.host_mut(id).settings_mut().service_time = options.service_time();
+            let settings = world.host_mut(id).settings_mut();
+            settings.service_time = options.service_time();
+            // From 50 µs to 50 ms, which outlasts several retransmissions.
+            let exponent = stream(options.seed, "slow reads", id.into()).random_range(0..4);
+            settings.slow_read_time = Duration::from_micros(50) * 10_u32.pow(exponent);
         }
 
         let mut injector = Self {
@@ -681,6 +685,7 @@ impl Injector {
         let settings = world.host_mut(id).settings_mut();
         settings.processing = None;
         settings.service_time = Duration::ZERO;
+        settings.slow_read_time = Duration::ZERO;
         world
             .network_mut()
             .set_distance(Party::Node(id), Duration::ZERO);

@@ -246,6 +246,8 @@ pub const STATES: &[(&str, &str)] = &[
         "abandoned operations rejected at execution",
         "below_window_at_apply",
     ),
+    ("slow reads executed on views", "reads_on_views"),
+    ("slow reads that waited for a view", "waits_for_views"),
     ("requests executed on workers", "requests_on_workers"),
     ("timers fired", "timers_fired"),
     ("messages sent to clients", "messages_sent"),

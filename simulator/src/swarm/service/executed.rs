@@ -96,6 +96,11 @@ pub(crate) enum Finding {
         call: Call,
         message: String,
     },
+    /// A read had one result on the state, and another on its view.
+    WrongView {
+        call: Call,
+        found: [CallOutput; 2],
+    },
     Unwritable {
         at: CallPosition,
         by: Replica,
@@ -137,6 +142,7 @@ impl Finding {
             | Self::Invariant { call, .. }
             | Self::Audited { call, .. }
             | Self::Panicked { call, .. }
+            | Self::WrongView { call, .. }
             | Self::Versions { call, .. }
             | Self::Refused { call, .. } => Some(call),
             _ => None,

@@ -82,6 +82,20 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             );
             Violation::ServicePanicked { what }
         }
+        Finding::WrongView {
+            call,
+            found: [expected, found],
+        } => {
+            _ = write!(
+                what,
+                "at index {index}, a read has another result on its view than on the state{}\n  on \
+                 the view: {}\n  `read_view` must copy everything that the request reads, and \
+                 later writes must not change the copy.",
+                describe_outcome(plan, call, expected),
+                texts_of(call).output(found)
+            );
+            Violation::InvariantBroken { what }
+        }
         Finding::Unwritable { at, by, error } => {
             _ = write!(
                 what,

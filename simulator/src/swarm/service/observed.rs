@@ -14,7 +14,8 @@ use bytes::Bytes;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::reasons::KEY_REUSED;
 use hovercraft_core::service::{
-    Descriptor, Effects, Machine, Metrics, Partitions, SnapshotView, Versions, time_use,
+    Descriptor, Effects, Machine, Metrics, Partitions, ShortRead, SnapshotView, Versions,
+    ViewOffer, time_use,
 };
 use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
@@ -254,6 +255,46 @@ impl Machine for Observed {
         });
         let uses_time = expiry == Some(r2p2::Instant::ZERO);
         lock(log).record_read(&self.progress, call, done, uses_time);
+    }
+
+    /// Executes a slow read twice: now on the state itself, which is the call that gets recorded,
+    /// and later on its view, which must give the same result.
+    fn view_or_query(&self, request: &Bytes, short: ShortRead<'_>) -> Option<ViewOffer> {
+        let (log, context, reply) = match (&self.log, short) {
+            (Some(log), Some((context, reply))) => (log, context, reply),
+            (_, short) => return self.machine.view_or_query(request, short),
+        };
+        let Some(offer) = self.machine.view_or_query(request, None) else {
+            self.query(request, context, reply);
+            return None;
+        };
+
+        let call = Call {
+            action: Action::Read(request.clone()),
+            context: *context,
+            reply_max: reply.remaining(),
+        };
+        let mut expected = Reply::new(call.reply_max);
+        self.query(request, context, &mut expected);
+        let ViewOffer::View(view) = offer else {
+            return Some(offer);
+        };
+
+        let log = Arc::clone(log);
+        Some(ViewOffer::View(Box::new(move |request, context, reply| {
+            reporting_panics(&log, &call, || view(request, context, reply));
+            let found = [&expected, &*reply].map(|reply| CallOutput {
+                result: CallResult::of(reply),
+                messages: Vec::new(),
+            });
+            if found[0] != found[1] {
+                lock(&log)
+                    .finding
+                    .get_or_insert(Finding::WrongView { call, found });
+                // Otherwise the protocol's checkers would blame the node for this reply.
+                *reply = expected;
+            }
+        })))
     }
 
     fn prefetch(&self, request: &Bytes) {

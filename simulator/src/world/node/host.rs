@@ -116,6 +116,8 @@ pub struct HostSettings {
     pub datagram_time: Duration,
     /// Time the service takes per request, on its own thread.
     pub service_time: Duration,
+    /// Time that a read on a view takes, on a worker thread.
+    pub slow_read_time: Duration,
     /// Delay before the node learns that an entry was executed, as with a separate apply thread.
     pub service_delay: Duration,
     /// The wall clock's error, in nanoseconds.
@@ -549,7 +551,14 @@ impl Host {
             twin: new_twin(stream_number, &applier_config, world, program),
             restored: new_restored(stream_number, &applier_config, world, program),
         };
-        let mut applier = Applier::new(service, applier_config);
+        // The worker only runs slow reads, because the process never schedules other work.
+        let mut applier = Applier::new(
+            service,
+            ApplierConfig {
+                workers: 1,
+                ..applier_config
+            },
+        );
         if let Some(store) = self.volume.snapshot_store().store() {
             applier = applier.with_store(Arc::clone(store));
         }
@@ -815,6 +824,7 @@ impl Host {
             return DrainEnd::Crashed;
         }
 
+        process.set_slow_read_time(self.settings.slow_read_time);
         drained.record_verdict(process.observe(now));
         if let Err(error) = idle_work {
             process.node_mut().handle_storage_error(error);

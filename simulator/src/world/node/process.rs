@@ -4,7 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::applier::{
     Applier, ApplyPanic, ApplyReport, Committed, DirectRead, Effect, ExecutedReads, LocalReply,
-    RestoreError, SLICE, StateDigest, Work,
+    RestoreError, SLICE, SlowRead, StateDigest, Work,
 };
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::{LocalRead, StopReason};
@@ -22,7 +22,7 @@ use crate::bundles;
 use crate::checkers::local_reads::LocalReads;
 use crate::checkers::notices::{self, FollowerState};
 use crate::checkers::process::ProcessCheckers;
-use crate::checkers::replies::Replies;
+use crate::checkers::replies::{Owed, Replies};
 use crate::checkers::restored::Restored;
 use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers, Violation};
@@ -46,6 +46,13 @@ struct Applied {
     /// `Ok(true)` if the work is complete, or `Ok(false)` if part of a bundle remains.
     result: Result<bool, ApplyPanic>,
     has_executed_request: bool,
+}
+
+/// A read on a view, which executes only when it ends, so that later writes can expose a bad view.
+struct RunningRead {
+    ends_at: Instant,
+    read: Box<SlowRead>,
+    reply: Option<Owed>,
 }
 
 struct TwinWork {
@@ -100,6 +107,8 @@ pub(crate) struct Process {
     node: Node,
     applier: Applier,
     thread: ServiceThread,
+    slow_reads: Vec<RunningRead>,
+    slow_read_time: Duration,
     /// When the applier last flushed, or last got work after being idle.
     batch_started_at: Instant,
     /// How long the applier may batch before flushing: the last work's [slice](Work::slice).
@@ -143,6 +152,8 @@ impl Process {
             node,
             applier,
             thread: ServiceThread::default(),
+            slow_reads: Vec::new(),
+            slow_read_time: Duration::ZERO,
             batch_started_at: Instant::ZERO,
             slice: SLICE,
             has_unflushed_replies: false,
@@ -337,7 +348,12 @@ impl Process {
     }
 
     pub(super) fn service_due(&self) -> Instant {
-        self.thread.next_finish_at()
+        let ends = self.slow_reads.iter().map(|read| read.ends_at);
+        ends.fold(self.thread.next_finish_at(), Ord::min)
+    }
+
+    pub(super) fn set_slow_read_time(&mut self, time: Duration) {
+        self.slow_read_time = time;
     }
 
     pub(super) fn run_due_work(
@@ -356,7 +372,65 @@ impl Process {
             if step.has_executed_request {
                 self.thread.set_busy_until(due);
             }
+            self.advance_slow_reads(now, checkers, drained);
         }
+        self.advance_slow_reads(now, checkers, drained);
+    }
+
+    /// Finishes the reads on views that are due, and retries those that wait for a view.
+    fn advance_slow_reads(
+        &mut self,
+        now: Instant,
+        checkers: &mut Checkers,
+        drained: &mut DrainedOutputs,
+    ) {
+        while !self.has_lost_state {
+            if let Some(due) = self.slow_reads.iter().position(|read| read.ends_at <= now) {
+                let read = self.slow_reads.remove(due);
+                self.finish_slow_read(now, read, drained);
+            } else if let Some(work) = self.applier.take_waiting_read() {
+                self.run_service(now, work, Stride::Bundle, checkers, drained);
+            } else {
+                break;
+            }
+        }
+    }
+
+    fn finish_slow_read(
+        &mut self,
+        now: Instant,
+        running: RunningRead,
+        drained: &mut DrainedOutputs,
+    ) {
+        let RunningRead {
+            mut read, reply, ..
+        } = running;
+        read.run();
+        if let Some(store) = self.applier.store()
+            && let Err(error) = store.check()
+        {
+            self.lose_state(error);
+            return;
+        }
+
+        // The shadows don't send this reply now, so it must not share a packet with others.
+        if self.has_unflushed_replies {
+            self.flush(now, drained);
+        }
+        let mut packets = Vec::new();
+        let send = &mut |to, packet| packets.push((to, packet));
+        self.applier.finish_slow_read(*read, send);
+        self.applier.flush(send);
+
+        if let Some(owed) = &mut self.owed_replies {
+            owed.expect(reply);
+            drained.record_verdict(
+                owed.check_sent(&packets)
+                    .and_then(|()| owed.check_flushed()),
+            );
+        }
+        drained.replies.extend(packets);
+        self.report_local_reads(now, false, drained);
     }
 
     /// Flushes the replies if they're due. The node must not learn of an applied entry before its
@@ -444,9 +518,14 @@ impl Process {
         match work {
             _ if self.has_lost_state => {}
             Work::Install(info) => {
-                drained.record_verdict(self.install_snapshot(now, info, snapshot_store, checkers))
+                drained.record_verdict(self.install_snapshot(now, info, snapshot_store, checkers));
+                // This fails the local reads that were waiting for a view.
+                self.report_local_reads(now, false, drained);
             }
-            Work::Reset => drained.record_verdict(self.reset(checkers)),
+            Work::Reset => {
+                drained.record_verdict(self.reset(checkers));
+                self.report_local_reads(now, false, drained);
+            }
             Work::Snapshot(_) if self.applier.halted().is_some() => {
                 self.node
                     .handle_snapshot_store(now, SnapshotStoreEvent::NotSaved(None));
@@ -552,10 +631,19 @@ impl Process {
     }
 
     fn finish_local_reads(&mut self, now: Instant, drained: &mut DrainedOutputs) {
+        self.report_local_reads(now, self.applier.halted().is_none(), drained);
+    }
+
+    fn report_local_reads(
+        &mut self,
+        now: Instant,
+        is_for_twin: bool,
+        drained: &mut DrainedOutputs,
+    ) {
         let replies: Vec<LocalReply> = self.applier.take_local_replies().collect();
         for reply in replies {
             if let Some(twin) = &mut self.twin
-                && self.applier.halted().is_none()
+                && is_for_twin
             {
                 twin.expect_local_reply(&reply);
             }
@@ -587,6 +675,9 @@ impl Process {
             twin,
             restored,
             owed_replies,
+            local_reads,
+            slow_reads,
+            slow_read_time,
             ..
         } = self;
 
@@ -605,6 +696,7 @@ impl Process {
         let send = &mut |to, packet| sent.borrow_mut().push((to, packet));
         let probe = checkers.probe();
         let mut has_executed_request = false;
+        let mut waits = applier.counters().waits_for_views;
 
         // Runs after each operation. Returns `false` after a table failure, when the node must stop
         // without sending anything more.
@@ -637,16 +729,46 @@ impl Process {
                 }
             }
             let is_pull = matches!(work, Work::Pull { .. });
+            let started = applier.take_slow_read();
+            let earlier_waits = std::mem::replace(&mut waits, applier.counters().waits_for_views);
+            let is_slow = started.is_some() || waits > earlier_waits;
+            let mut reply = None;
             if checkers.is_enabled() && !is_pull {
                 let owed_replies =
                     owed_replies.get_or_insert_with(|| Replies::new(node.me().node()));
-                drained.record_verdict(owed_replies.check_work(
-                    &work,
-                    effect,
-                    calls.as_ref(),
-                    applier,
-                ));
+                let calls = calls.as_ref();
+                drained.record_verdict(if is_slow {
+                    let owed = owed_replies.check_slow_read(&work, effect, calls, applier);
+                    owed.map(|owed| reply = owed)
+                } else {
+                    owed_replies.check_work(&work, effect, calls, applier)
+                });
                 drained.record_verdict(owed_replies.check_sent(&packets));
+            }
+
+            if let Some(read) = started {
+                if let Work::LocalRead { id, .. } = work {
+                    drained.record_verdict(local_reads.check_started(node, applier, id));
+                }
+                let ends_at = now + *slow_read_time;
+                slow_reads.push(RunningRead {
+                    ends_at,
+                    read,
+                    reply,
+                });
+            }
+            if is_slow {
+                // The shadows would reply at another time, so they get the read only if it's part
+                // of the log.
+                let Work::Apply(operation) = &work else {
+                    return true;
+                };
+                if let Some(twin) = twin {
+                    twin.expect_slow_read(operation.entry.request.rid);
+                }
+                if let Some(restored) = restored {
+                    restored.stop_following();
+                }
             }
 
             if (probe.is_damaged)(applier) {
@@ -806,6 +928,7 @@ impl Process {
 
     fn lose_state(&mut self, error: StorageError) {
         self.has_lost_state = true;
+        self.slow_reads.clear();
         self.has_unflushed_replies = false;
         self.twin = None;
         self.restored = None;

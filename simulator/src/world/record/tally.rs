@@ -184,6 +184,8 @@ pub(crate) fn add_node(
             "requests_on_workers",
             twin.map_or(0, |twin| twin.applier().counters().requests_on_workers),
         ),
+        ("reads_on_views", applier.reads_on_views),
+        ("waits_for_views", applier.waits_for_views),
         ("queries", applier.reads_executed),
         ("duplicates_at_apply", applier.duplicate_writes),
         ("expired_at_apply", applier.entries_ignored_session_expired),

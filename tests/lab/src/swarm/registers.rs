@@ -318,13 +318,6 @@ impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
         witness::session_needs(client)
     }
 
-    fn read_view(&self) -> Option<Self> {
-        if self.state_hash()? % 3 == 0 {
-            return None;
-        }
-        Some(self.clone())
-    }
-
     fn apply_across(
         parts: &mut Parts<Self>,
         request: &Bytes,
@@ -383,6 +376,10 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         self.read(self.witness.read(context), context, request, reply);
+    }
+
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        witness::is_slow(tag_of(request)).then(|| self.clone())
     }
 
     fn prefetch(&self, request: &Bytes) {

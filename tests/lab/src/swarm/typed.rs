@@ -417,6 +417,10 @@ impl<V: Version> Service for Counter<V> {
         )
     }
 
+    fn read_view(&self, request: &V::Request) -> Option<Self> {
+        witness::is_slow(V::parse(request).1.tag).then(|| self.clone())
+    }
+
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         self.witness.fire(id, context);
     }
@@ -448,13 +452,6 @@ impl<V: Version> ParallelService for Counter<V> {
 
     fn session_needs(client: ClientId, _: Option<SessionEnd>) -> Needs {
         witness::session_needs(client)
-    }
-
-    fn read_view(&self) -> Option<Self> {
-        if self.witness.hash().is_multiple_of(3) {
-            return None;
-        }
-        Some(self.clone())
     }
 
     fn apply_across(

@@ -202,6 +202,11 @@ pub(super) fn cost(tag: u64) -> Duration {
     Duration::from_micros([0, 10, 100][(scramble(tag) % 3) as usize])
 }
 
+/// Whether a read runs on a view. This is independent of its cost.
+pub(super) fn is_slow(tag: u64) -> bool {
+    scramble(tag).is_multiple_of(7)
+}
+
 /// Claims the register's partition and, for some tags, a second one.
 pub(super) fn needs(register: u64, tag: u64) -> Needs {
     let hash = scramble(tag);

@@ -461,6 +461,10 @@ impl Service for History {
         self.after(context)
     }
 
+    fn read_view(&self, _: &Request) -> Option<Self> {
+        self.0.is_multiple_of(2).then_some(Self(self.0))
+    }
+
     fn timer(&mut self, id: u64, context: &mut Context<'_, u64>) {
         self.record(context);
         assert_ne!(id, FATAL);
@@ -495,13 +499,6 @@ impl ParallelService for History {
 
     fn session_needs(client: ClientId, _: Option<SessionEnd>) -> Needs {
         Needs::one(client.0)
-    }
-
-    fn read_view(&self) -> Option<Self> {
-        if self.0.is_multiple_of(3) {
-            return None;
-        }
-        Some(Self(self.0))
     }
 
     fn apply_across(

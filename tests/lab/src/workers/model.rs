@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{
-    Applier, ApplierConfig, Committed, Job, Part, Route, Step, Work, poll_time,
+    Applier, ApplierConfig, Committed, Job, Part, Route, SlowRead, Step, Work, poll_time,
 };
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{BoxError, Bytewise, Needs, Parallel, ParallelMachine};
@@ -173,7 +173,12 @@ struct Arrival {
 struct Running {
     end: Instant,
     worker: usize,
-    job: Box<Job>,
+    task: Task,
+}
+
+enum Task {
+    Job(Box<Job>),
+    Read(Box<SlowRead>),
 }
 
 struct Run {
@@ -222,7 +227,8 @@ impl Run {
                     .expect("the service does not panic");
             }
             (_, None) => match self.applier.step(send).expect("the service does not panic") {
-                Some(Step::Dispatch(job)) => self.dispatch(job),
+                Some(Step::Dispatch(job)) => self.dispatch(job.cost(), Task::Job(job)),
+                Some(Step::Read(read)) => self.dispatch(Timed::cost(read.body()), Task::Read(read)),
                 Some(Step::Executed(_, cost)) => self.now += cost,
                 Some(Step::Retired) => {}
                 None => self.wait(),
@@ -231,13 +237,15 @@ impl Run {
     }
 
     fn next_arrival(&self) -> Option<Instant> {
-        if FIRST + self.arrived as u64 > self.applier.applied() + IN_FLIGHT_MAX {
+        // Count unanswered slow reads too, because nobody here would retransmit a dropped one.
+        let slow_reads = self.applier.slow_reads().count();
+        if FIRST + (self.arrived + slow_reads) as u64 > self.applier.applied() + IN_FLIGHT_MAX {
             return None;
         }
         Some(self.arrivals.get(self.arrived)?.at)
     }
 
-    fn dispatch(&mut self, job: Box<Job>) {
+    fn dispatch(&mut self, cost: Duration, task: Task) {
         self.now += self.costs.queue;
         let now = self.now;
         let poll = poll_time(self.free_at.len());
@@ -256,12 +264,12 @@ impl Run {
         let (worker, free_at) = awake
             .min_by_key(|(_, at)| **at)
             .expect("a worker is awake now");
-        *free_at = now.max(*free_at) + self.costs.queue + job.cost();
+        *free_at = now.max(*free_at) + self.costs.queue + cost;
 
         let end = *free_at;
         let earlier = self.running.iter().rposition(|running| running.end <= end);
         let index = earlier.map_or(0, |earlier| earlier + 1);
-        self.running.insert(index, Running { end, worker, job });
+        self.running.insert(index, Running { end, worker, task });
     }
 
     /// Advances the clock to the next arrival or finished job.
@@ -294,12 +302,19 @@ impl Run {
             .running
             .front()
             .is_some_and(|running| running.end <= self.now)
-            && let Some(Running { mut job, .. }) = self.running.pop_front()
+            && let Some(Running { task, .. }) = self.running.pop_front()
         {
-            job.run();
-            self.applier.complete(job, &mut |_, packet| {
-                self.answered.extend(number_in(&packet))
-            });
+            let send = &mut |_, packet: Bytes| self.answered.extend(number_in(&packet));
+            match task {
+                Task::Job(mut job) => {
+                    job.run();
+                    self.applier.complete(job, send);
+                }
+                Task::Read(mut read) => {
+                    read.run();
+                    self.applier.finish_slow_read(*read, send);
+                }
+            }
         }
     }
 }
@@ -314,7 +329,9 @@ fn entry(index: u64, operation: Option<Operation>) -> Work {
         seq: index,
         first_unacked: index.saturating_sub(IN_FLIGHT_MAX),
     });
-    let body = operation.map_or_else(Bytes::new, |_| Bytes::copy_from_slice(&word.to_be_bytes()));
+    let body = operation.map_or_else(Bytes::new, |_| {
+        Bytes::from([index, word].map(u64::to_be_bytes).concat())
+    });
     let body_len = body.len() as u32;
     let entry = Entry {
         mark: r2p2::wire::Mark::NONE,
@@ -356,7 +373,7 @@ fn number_in(packet: &[u8]) -> Option<usize> {
         .map(|number| number as usize)
 }
 
-/// A service whose requests specify their own cost and partition.
+/// A service whose requests specify their own reply, cost and partition.
 #[derive(Default)]
 struct Timed;
 
@@ -369,8 +386,12 @@ impl StateMachine for Timed {
         self.query(request, context, reply);
     }
 
-    fn query(&self, _: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        reply.write(&context.index().to_be_bytes());
+    fn query(&self, request: &Bytes, _: &QueryContext, reply: &mut Reply) {
+        reply.write(&request[..8]);
+    }
+
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        (Self::cost(request) >= Duration::from_micros(50)).then_some(Self)
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -391,10 +412,6 @@ impl ParallelMachine for Timed {
 
     fn needs(request: &[u8]) -> Needs {
         Needs::one(last_word(request))
-    }
-
-    fn read_view(&self) -> Option<Self> {
-        Some(Self)
     }
 }
 

@@ -8,3 +8,4 @@ mod feeds;
 mod services;
 mod tables;
 mod upgrade_from;
+mod views;

@@ -226,7 +226,7 @@ impl<T: Message> Feed<T> {
         self.rows.state_hash().rotate_left(1) ^ self.ends.state_hash()
     }
 
-    /// Returns a copy for a long-running read in a parallel service. See [`Table::read_view`].
+    /// Returns a copy for a slow read. See [`Table::read_view`].
     pub fn read_view(&self) -> Option<Self> {
         Some(Self {
             rows: self.rows.read_view()?,

@@ -38,7 +38,7 @@ pub(super) struct Task {
     pub(super) ticket: Ticket,
     pub(super) cost: Duration,
     pub(super) access: Access,
-    /// The borrowed partitions, until a read drops them or a write returns them.
+    /// The borrowed partitions, until the job completes.
     pub(super) loan: Option<Box<dyn Loan>>,
     pub(super) partitions: PartitionSet,
     pub(super) body: Bytes,
@@ -88,11 +88,6 @@ impl Job {
             || catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
         (self.panic, self.expiry) = time_use::observe(execute);
         self.table_growth = scope::growth() - growth_before;
-
-        if class == Class::Read {
-            // Freeing a view can be slow, so do it on the worker.
-            let _ = catch(|| drop(self.task.loan.take()));
-        }
     }
 
     /// The ticket returned when the request was scheduled.
@@ -105,9 +100,10 @@ impl Job {
         self.task.cost
     }
 
-    /// Whether this is a read on its own view of the state, which blocks no other requests.
-    pub fn is_on_view(&self) -> bool {
-        self.task.access == Access::View
+    /// The request and its place in the log, if it is a read.
+    pub(in crate::applier) fn as_read(&self) -> Option<(&Bytes, (LogIndex, &QueryContext))> {
+        let task = &self.task;
+        (!self.is_write()).then_some((&task.body, (task.index, &task.context)))
     }
 
     pub(in crate::applier) fn table_growth(&self) -> u64 {
@@ -187,9 +183,9 @@ impl Job {
 
     /// Gives a write's partitions back to `service` and records their next timers.
     ///
-    /// Returns `false` for a read, which has already released its partitions.
+    /// Returns `false` for a read, which only shared its partitions.
     pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
-        let Some(loan) = self.task.loan.take() else {
+        let Some(loan) = self.task.loan.take().filter(|_| self.is_write()) else {
             return false;
         };
         service.take_back(loan);

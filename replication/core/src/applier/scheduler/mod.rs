@@ -23,7 +23,8 @@ use r2p2::{Address, Instant};
 
 use super::health::Health;
 use super::reply_writer::HeaderFields;
-use super::{ApplierCounters, Committed, LocalQuery, Work};
+use super::slow_reads::Reader;
+use super::{ApplierCounters, Committed, LocalQuery, SlowRead, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, EntryKind};
 use crate::log::tick_entry::TickEntry;
@@ -37,12 +38,6 @@ use slot::{Claim, LogPoint, Request, Slot, State};
 
 /// Capacity of the scheduler's window. Further work waits in the caller's queue.
 pub const WINDOW_MAX: usize = 256;
-/// Maximum concurrent reads on views of the state. Further reads block conflicting writes.
-pub const VIEWS_MAX: usize = 16;
-/// How far log time may advance past a read running on a view, which pins old data in memory.
-pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
-/// Like [`VIEW_AGE_MAX`], in log entries.
-const VIEW_ENTRIES_MAX: u64 = 65_536;
 
 /// Cost at which running a request inline delays others by more than a handoff to a worker.
 const LONG_COST: Duration = Duration::from_micros(50);
@@ -94,9 +89,11 @@ pub struct Plan {
 pub enum Step {
     /// The caller must hand this job to a worker thread.
     Dispatch(Box<Job>),
+    /// The caller must hand this read to a worker thread.
+    Read(Box<SlowRead>),
     /// The work with this ticket and estimated cost ran on the calling thread.
     Executed(Ticket, Duration),
-    /// The results of a job were recorded in log order.
+    /// The results of a job were recorded in log order, or a waiting read was retried.
     Retired,
 }
 
@@ -116,7 +113,6 @@ pub(super) struct Scheduler {
     blocked_prefix: BlockedPrefix,
     /// Whether work has retired since the last search, possibly unblocking skipped slots.
     has_retired: bool,
-    views: Vec<ViewRead>,
     running_long_jobs: usize,
     /// Whether new work is held back until a chain has drained from the window.
     is_draining: bool,
@@ -129,12 +125,6 @@ pub(super) struct Scheduler {
 struct BlockedPrefix {
     len: usize,
     claims: Claim,
-}
-
-#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct ViewRead {
-    ticket: Ticket,
-    log_point: LogPoint,
 }
 
 pub(super) struct BorrowedApplier<'a> {
@@ -190,7 +180,6 @@ impl Scheduler {
             new_sessions_expiry: Instant::FAR_FUTURE,
             blocked_prefix: BlockedPrefix::default(),
             has_retired: false,
-            views: Vec::new(),
             running_long_jobs: 0,
             is_draining: false,
             known_conflicts: 0,
@@ -204,12 +193,11 @@ impl Scheduler {
     }
 
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
-        let is_within_limits = self.window.len() <= WINDOW_MAX
-            && self.views.len() <= VIEWS_MAX
-            && self.spare_jobs.len() <= WINDOW_MAX;
+        let is_within_limits =
+            self.window.len() <= WINDOW_MAX && self.spare_jobs.len() <= WINDOW_MAX;
         invariant!(
             is_within_limits,
-            "the scheduler's window, views and spare jobs are within their limits"
+            "the scheduler's window and spare jobs are within their limits"
         );
 
         let is_ordered = [applied]
@@ -243,15 +231,10 @@ impl Scheduler {
         self.window.is_empty()
     }
 
-    #[inline]
-    pub(super) fn is_idle(&self) -> bool {
-        self.is_drained() && self.views.is_empty()
-    }
-
     /// Whether `work` can skip the scheduler, because it is cheap and nothing is in flight.
     #[inline]
     pub(super) fn can_bypass(&self, service: &dyn Partitions, work: &Work) -> bool {
-        if !self.is_idle() {
+        if !self.is_drained() {
             return false;
         }
 
@@ -289,9 +272,6 @@ impl Scheduler {
             return Route::Split;
         }
 
-        if self.is_too_far_past_view(work) {
-            return self.stall(&mut applier.counters.waits_for_old_views);
-        }
         if self.window.len() >= WINDOW_MAX {
             return self.stall(&mut applier.counters.waits_for_full_window);
         }
@@ -406,16 +386,6 @@ impl Scheduler {
     fn is_unfenced(&self, request: Session) -> bool {
         !guard!("copy-overtakes-original", self.fences.may_exclude(request))
             || mutated!(CopiesOvertake)
-    }
-
-    fn is_too_far_past_view(&self, work: &Work) -> bool {
-        let Some(ViewRead { log_point: at, .. }) = self.views.iter().min() else {
-            return false;
-        };
-        let Work::Apply(next) = work else {
-            return false;
-        };
-        next.index > at.index + VIEW_ENTRIES_MAX || next.entry.time > at.time + VIEW_AGE_MAX
     }
 
     /// Determines the partitions and cost of `work`.
@@ -637,10 +607,6 @@ impl Scheduler {
         if job.cost() >= LONG_COST {
             self.running_long_jobs -= 1;
         }
-        if job.is_on_view() {
-            self.views.retain(|read| read.ticket != job.ticket());
-            return;
-        }
 
         let position = (job.ticket() - self.first_ticket) as usize;
         // Releasing the job's claim may unblock slots that were already searched.
@@ -657,6 +623,22 @@ impl Scheduler {
         } else {
             State::Read
         };
+    }
+
+    /// Who gets the reply to `job`, which must be a read that hasn't completed.
+    pub(super) fn reader_of(&self, job: &Job) -> Reader {
+        let slot = &self.window[(job.ticket() - self.first_ticket) as usize];
+        match &slot.work {
+            Work::Apply(read) => {
+                Reader::logged(read, slot.nat_address.unwrap_or(read.entry.request.client))
+            }
+            Work::Query(read) => Reader::Direct(read.clone()),
+            Work::LocalRead {
+                id,
+                query: LocalQuery::Request(body),
+            } => Reader::Local(*id, body.clone()),
+            _ => unreachable!("only requests start"),
+        }
     }
 
     pub(super) fn recycle(&mut self, mut job: Box<Job>) {
@@ -748,20 +730,7 @@ impl Scheduler {
         let slot = &mut self.window[position];
         let request = Request::from_work(&slot.work, self.me).expect("only requests start");
         let partitions = slot.claim.partitions();
-        // Run a long read on a view if possible, so that it doesn't block writes.
-        let mut view = None;
-        if request.class == Class::Read && slot.cost >= LONG_COST {
-            if self.views.len() < VIEWS_MAX {
-                view = catch(|| applier.service.lend(partitions, Access::View))
-                    .ok()
-                    .flatten();
-            }
-            if view.is_none() {
-                applier.counters.long_reads_without_view += 1;
-            }
-        }
         let access = match request.class {
-            Class::Read if view.is_some() => Access::View,
             Class::Read => Access::Shared,
             Class::Write => Access::Exclusive,
         };
@@ -784,7 +753,7 @@ impl Scheduler {
             ticket,
             cost: slot.cost,
             access,
-            loan: view.or_else(|| applier.service.lend(partitions, access)),
+            loan: Some(applier.service.lend(partitions, access)),
             partitions,
             body: request.body.clone(),
             context: QueryContext {
@@ -801,22 +770,12 @@ impl Scheduler {
         };
         let job = Job::new(task, applier.reply_max, self.spare_jobs.pop());
 
-        if access == Access::View {
-            slot.state = State::Read;
-            slot.claim = Claim::default();
-            self.views.push(ViewRead {
-                ticket,
-                log_point: slot.log_point,
-            });
-        } else {
-            slot.state = State::Running;
-        }
+        slot.state = State::Running;
         if slot.cost >= LONG_COST {
             self.running_long_jobs += 1;
         }
 
         if is_for_worker {
-            applier.counters.requests_on_workers += 1;
             NextAction::Dispatch(job)
         } else {
             NextAction::Run(job)

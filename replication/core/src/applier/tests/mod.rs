@@ -8,6 +8,7 @@ mod retransmissions;
 mod snapshots;
 mod streaming;
 mod timelines;
+mod views;
 mod workers;
 
 use std::net::Ipv4Addr;
@@ -61,6 +62,13 @@ impl StateMachine for Text {
             "read long 101" => reply.write(&[b'L'; 101]),
             request => panic!("asked for: {request}"),
         }
+    }
+
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        (request == b"read").then(|| Self {
+            text: self.text.clone(),
+            contexts: Vec::new(),
+        })
     }
 
     fn state_hash(&self) -> Option<u64> {

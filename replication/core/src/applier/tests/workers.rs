@@ -18,13 +18,6 @@ impl ParallelMachine for Text {
     fn needs(request: &[u8]) -> Needs {
         Needs::one(request.len() as u64)
     }
-
-    fn read_view(&self) -> Option<Self> {
-        Some(Self {
-            text: self.text.clone(),
-            contexts: Vec::new(),
-        })
-    }
 }
 
 #[test]
@@ -47,35 +40,18 @@ fn only_independent_requests_overtake_a_long_write() {
 }
 
 #[test]
-fn writes_continue_beside_a_view_until_it_is_too_old() {
+fn a_scheduled_read_moves_to_a_view_and_frees_its_partition() {
     let mut node = Driven::new();
-    assert!(node.offer("append a") && node.offer("read"));
-    node.group.time += VIEW_AGE_MAX;
-    assert!(node.offer("append b") && node.applier.applied() == 3);
-    node.group.time += TICK;
-    assert!(!node.offer("append c") && node.applier.counters().waits_for_old_views == 1);
+    assert!(node.offer("set ab") && node.offer("read") && node.offer("append c"));
     node.finish(0);
-    assert!(node.offer("append c"));
-    assert_eq!(node.answers, ["a", "ab", "a", "abc"]);
-}
+    assert_eq!(node.answers, ["ab", "abc"]);
+    assert!(node.applier.applied() == 3 && node.jobs.is_empty());
 
-#[test]
-fn views_at_the_limit_and_one_past_it() {
-    let mut node = Driven::new();
-    assert!((0..VIEWS_MAX).all(|_| node.offer("read")));
-    assert!(
-        ["append a", "read", "append b"]
-            .iter()
-            .all(|body| node.offer(body))
-    );
-    assert_eq!(
-        node.answers,
-        ["a"],
-        "the second write waits for the read without a view"
-    );
-    node.finish(VIEWS_MAX);
-    assert_eq!(node.answers, ["a", "a", "ab"]);
-    assert_eq!(node.applier.counters().long_reads_without_view, 1);
+    let mut read = node.read.take().unwrap();
+    read.run();
+    node.applier
+        .finish_slow_read(*read, &mut collect(&mut node.answers));
+    assert_eq!(node.answers, ["ab", "abc", "ab"]);
 }
 
 #[test]
@@ -92,6 +68,7 @@ struct Driven {
     applier: Applier,
     group: Group,
     jobs: std::collections::VecDeque<Box<Job>>,
+    read: Option<Box<SlowRead>>,
     answers: Vec<Bytes>,
 }
 
@@ -108,6 +85,7 @@ impl Driven {
             applier,
             group: Group::new(),
             jobs: Default::default(),
+            read: None,
             answers: Vec::new(),
         }
     }
@@ -148,8 +126,10 @@ impl Driven {
 
     fn run_until_blocked(&mut self) {
         while let Some(step) = self.applier.step(&mut collect(&mut self.answers)).unwrap() {
-            if let Step::Dispatch(job) = step {
-                self.jobs.push_back(job);
+            match step {
+                Step::Dispatch(job) => self.jobs.push_back(job),
+                Step::Read(read) => self.read = Some(read),
+                Step::Executed(..) | Step::Retired => {}
             }
             assert_eq!(self.applier.check(), Ok(()));
         }

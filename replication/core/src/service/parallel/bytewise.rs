@@ -14,11 +14,11 @@ use super::{
 };
 use crate::service::{
     BoxError, Bytewise, Class, ClientId, Context, Descriptor, Metrics, QueryContext, Reply,
-    SessionEnd, SnapshotView, StateMachine, Timers, Versions,
+    SessionEnd, ShortRead, SnapshotView, StateMachine, Timers, Versions, ViewOffer,
 };
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
 
-/// A [`StateMachine`] whose slow requests run on worker threads.
+/// A [`StateMachine`] whose state is partitioned, so that writes can run in parallel.
 ///
 /// Run it as `Parallel<Self, Bytewise>`. See [`ParallelService`](super::ParallelService) for the
 /// full contract of each item.
@@ -41,11 +41,6 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         let _ = (client, end);
         Needs::ALL
-    }
-
-    /// Returns a cheap copy of this partition, so that a slow read doesn't block writes.
-    fn read_view(&self) -> Option<Self> {
-        None
     }
 
     /// Executes a write that accesses several partitions. The default implementation panics.
@@ -99,12 +94,21 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        self.execute_read(
-            M::needs(request),
-            reply,
-            |state, reply| state.query(request, context, reply),
-            |parts, reply| M::query_across(parts, request, context, reply),
-        );
+        query(self, M::needs(request), request, context, reply);
+    }
+
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        self.view_of(M::needs(request), |state| state.read_view(request))
+    }
+
+    fn view_or_query(&self, request: &Bytes, short: ShortRead<'_>) -> Option<ViewOffer> {
+        let needs = M::needs(request);
+        let read_view = || self.view_of(needs, |state| state.read_view(request));
+        let offer = ViewOffer::ask(read_view, Self::query);
+        if let (None, Some((context, reply))) = (&offer, short) {
+            query(self, needs, request, context, reply);
+        }
+        offer
     }
 
     fn prefetch(&self, request: &Bytes) {
@@ -203,6 +207,22 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 }
 
+#[inline]
+fn query<M: ParallelMachine>(
+    service: &Parallel<M, Bytewise>,
+    needs: Needs,
+    request: &Bytes,
+    context: &QueryContext,
+    reply: &mut Reply,
+) {
+    service.execute_read(
+        needs,
+        reply,
+        |state, reply| state.query(request, context, reply),
+        |parts, reply| M::query_across(parts, request, context, reply),
+    );
+}
+
 impl<M: ParallelMachine> Layer<M> for Bytewise {
     const COUNT: usize = M::PARTITIONS;
 
@@ -216,10 +236,6 @@ impl<M: ParallelMachine> Layer<M> for Bytewise {
 
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         M::session_needs(client, end)
-    }
-
-    fn read_view(state: &M) -> Option<M> {
-        state.read_view()
     }
 
     fn execute(

@@ -30,10 +30,9 @@ pub trait Partitions {
     #[doc(hidden)]
     fn needed_by_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
 
-    /// Lends `set` to a worker. Returns `None` if `access` is `View` and the service has no read
-    /// views.
+    /// Lends `set` to a worker.
     #[doc(hidden)]
-    fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>>;
+    fn lend(&mut self, set: PartitionSet, access: Access) -> Box<dyn Loan>;
 
     /// Only exclusive loans must be taken back.
     #[doc(hidden)]
@@ -90,8 +89,6 @@ pub enum Access {
     Exclusive,
     /// For a read. Blocks writes.
     Shared,
-    /// For a read on a private copy. Blocks nothing.
-    View,
 }
 
 /// Partitions lent to a worker thread.
@@ -116,8 +113,6 @@ pub trait Layer<S>: Sized + 'static {
     fn needs(request: &[u8]) -> Option<Needs>;
 
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs;
-
-    fn read_view(state: &S) -> Option<S>;
 
     fn execute(
         service: &mut Parallel<S, Self>,
@@ -156,18 +151,15 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         Kind::session_needs(client, end).for_callback(Kind::COUNT)
     }
 
-    fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>> {
+    fn lend(&mut self, set: PartitionSet, access: Access) -> Box<dyn Loan> {
         let parts = match access {
             Access::Exclusive => self.parts.split_off(set),
             Access::Shared => self.parts.share(set),
-            Access::View => self
-                .parts
-                .copy(set, |state| Kind::read_view(state).map(Arc::new))?,
         };
-        Some(Box::new(Self {
+        Box::new(Self {
             filter: self.filter.clone(),
             ..Self::from_parts(parts)
-        }))
+        })
     }
 
     fn take_back(&mut self, loan: Box<dyn Loan>) {

@@ -167,6 +167,16 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
+    /// Combines the views of the partitions that a read needs, if each of them offers one.
+    #[inline]
+    fn view_of(&self, needs: Needs, read_view: impl Fn(&S) -> Option<S>) -> Option<Self> {
+        let set = needs.for_request(Kind::COUNT);
+        // Most reads are short, so ask one partition before setting up the copy.
+        let mut first = Some(read_view(self.parts.state_if_available(set.first())?)?);
+        let view = |state: &Arc<S>| first.take().or_else(|| read_view(state)).map(Arc::new);
+        self.parts.copy(set, view).map(Self::from_parts)
+    }
+
     fn for_each_available(&self, needs: Needs, visit: impl Fn(&S)) {
         for number in needs.for_request(Kind::COUNT).iter() {
             if let Some(state) = self.parts.state_if_available(number) {

@@ -103,7 +103,7 @@ impl<S> Parts<S> {
     pub(super) fn copy(
         &self,
         set: PartitionSet,
-        copy_state: impl Fn(&Arc<S>) -> Option<Arc<S>>,
+        mut copy_state: impl FnMut(&Arc<S>) -> Option<Arc<S>>,
     ) -> Option<Self> {
         let copy_slot = |number| {
             let partition = Partition {

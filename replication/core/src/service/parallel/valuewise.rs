@@ -16,7 +16,10 @@ use crate::service::{
     Valuewise,
 };
 
-/// A [`Service`] whose slow requests run on worker threads.
+/// A [`Service`] whose state is partitioned, so that writes can run in parallel.
+///
+/// Choose this before you create a cluster, because it changes how the state is stored. Slow reads
+/// need only [`Service::read_view`], which is called on each partition that the read needs.
 ///
 /// Run it as [`Parallel<Self>`], which splits the state into partitions that are each a value of
 /// this type. Two requests can run concurrently unless one writes a partition that the other needs.
@@ -49,15 +52,6 @@ pub trait ParallelService: Service + Sync {
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         let _ = (client, end);
         Needs::ALL
-    }
-
-    /// Returns a copy of this partition, so that a slow read can run on it while writes continue.
-    ///
-    /// Fast requests wait for this call, so the copy should share memory with the original, as
-    /// persistent collections do. With the default, `None`, a read blocks writes to its partitions
-    /// until it completes.
-    fn read_view(&self) -> Option<Self> {
-        None
     }
 
     /// Executes a write that needs [several](Needs::several) or all partitions.
@@ -137,6 +131,10 @@ impl<S: ParallelService> Service for Parallel<S> {
         )
     }
 
+    fn read_view(&self, request: &S::Request) -> Option<Self> {
+        self.view_of(S::needs(request), |state| state.read_view(request))
+    }
+
     fn prefetch(&self, request: &S::Request) {
         self.for_each_available(S::needs(request), |state| state.prefetch(request));
     }
@@ -200,10 +198,6 @@ impl<S: ParallelService> Layer<S> for Valuewise {
 
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         S::session_needs(client, end)
-    }
-
-    fn read_view(state: &S) -> Option<S> {
-        state.read_view()
     }
 
     fn execute(

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::layers::Layers;
 use super::scope::{self, Deserialized};
 use super::{Meter, Scan, undo};
+use crate::service::read_view::{is_taking_view, record_refusal};
 use crate::small_bytes::SmallBytes;
 
 /// Most ranges are small, or aren't read to the end.
@@ -17,8 +18,6 @@ const PAGE_MIN: usize = 4;
 /// Pages grow quickly because each one costs a seek in every run on disk.
 const PAGE_GROWTH: usize = 4;
 const PAGE_MAX: usize = 256;
-
-const VIEW_DEPTH_MAX: usize = 4;
 
 /// Approximates a row's header, index and filter bytes on disk.
 const ROW_OVERHEAD: u64 = 32;
@@ -211,11 +210,13 @@ impl ByteTable {
 
     /// Returns a copy for a slow read. See [`Table::read_view`](super::Table::read_view).
     pub fn read_view(&self) -> Option<Self> {
-        let layers = self.read();
-        if layers.depth() >= VIEW_DEPTH_MAX {
+        // Workers may be reading this table, so take the write lock only if necessary.
+        let is_deep = self.read().is_deep();
+        if is_deep && !self.write().make_room_for_view() {
+            record_refusal();
             return None;
         }
-        Some(Self::from_layers(layers.view()))
+        Some(Self::from_layers(self.read().view()))
     }
 
     pub(crate) fn range_between(&self, start: KeyBound, end: KeyBound) -> Pairs<'_> {
@@ -274,6 +275,13 @@ impl WeakTable {
 /// clone becomes part of the service's state, the next checkpoint writes all its rows.
 impl Clone for ByteTable {
     fn clone(&self) -> Self {
+        // A service may return `self.clone()` as its view. That copy must neither count against the
+        // quota nor pile up layers. After a refusal, the node discards it.
+        if is_taking_view() {
+            let view = self.read_view();
+            return view.unwrap_or_else(|| Self::from_layers(self.read().share()));
+        }
+
         let copy = Self::from_layers(self.read().copy());
         copy.attach_to_meter();
         copy

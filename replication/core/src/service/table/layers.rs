@@ -28,6 +28,9 @@ const MERGES_PER_CHANGE: usize = 4;
 /// don't pile up layers.
 const COPIED_CHANGES_MAX: usize = 128;
 
+/// Layers at which a table refuses further views, because each lookup searches all layers.
+const VIEW_DEPTH_MAX: usize = 4;
+
 const CHANGE_OVERHEAD: usize = 128;
 
 const REPORTED_GAPS_MAX: usize = 16;
@@ -98,8 +101,8 @@ impl Layers {
         self.base.as_ref()
     }
 
-    pub(super) fn depth(&self) -> usize {
-        self.layers.len()
+    pub(super) fn is_deep(&self) -> bool {
+        self.layers.len() >= VIEW_DEPTH_MAX
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<SmallBytes> {
@@ -225,11 +228,7 @@ impl Layers {
     /// Adds a layer if the top one is shared, or else merges a few changes into the writable one.
     #[inline(never)]
     fn add_or_merge_layer(&mut self) -> usize {
-        let highest_shared = self
-            .layers
-            .iter()
-            .rposition(|layer| Arc::strong_count(layer) > 1);
-        let index = highest_shared.map_or(0, |shared| shared + 1);
+        let index = self.first_unshared();
         let is_bottom = index == 0 && self.base.is_none();
 
         match &mut self.layers[index..] {
@@ -242,12 +241,7 @@ impl Layers {
                     let Some((key, value)) = upper.pop_first() else {
                         break;
                     };
-                    // A tombstone in the bottom layer has nothing to hide.
-                    if is_bottom && value.is_none() {
-                        layer.remove(&key);
-                    } else {
-                        layer.insert(key, value);
-                    }
+                    merge_change(layer, is_bottom, key, value);
                 }
 
                 if upper.is_empty() {
@@ -256,6 +250,36 @@ impl Layers {
             }
         }
         index
+    }
+
+    /// The index above the highest layer that a copy shares.
+    fn first_unshared(&self) -> usize {
+        let is_shared = |layer: &Arc<Layer>| Arc::strong_count(layer) > 1;
+        let highest_shared = self.layers.iter().rposition(is_shared);
+        highest_shared.map_or(0, |shared| shared + 1)
+    }
+
+    /// Merges layers until the table is no longer [deep](Self::is_deep). Returns `false` if that
+    /// has to wait until a view is dropped.
+    ///
+    /// Leaving this to later writes isn't enough, because there may be none between two views.
+    pub(super) fn make_room_for_view(&mut self) -> bool {
+        while self.is_deep() {
+            let candidates = self.first_unshared() + 1..self.layers.len();
+            let Some(smallest) = candidates.min_by_key(|index| self.layers[*index].len()) else {
+                // If only checkpoints or clones share the layers, waiting for a read wouldn't help.
+                let has_views = Arc::strong_count(&self.reported_gaps) > 1;
+                return !has_views;
+            };
+
+            let is_bottom = smallest == 1 && self.base.is_none();
+            let upper = Arc::unwrap_or_clone(self.layers.remove(smallest));
+            let layer = unshared_mut(&mut self.layers[smallest - 1]);
+            for (key, value) in upper {
+                merge_change(layer, is_bottom, key, value);
+            }
+        }
+        true
     }
 
     /// Reads at least one row if the range has any. Remembers a run of leading tombstones as a gap.
@@ -445,6 +469,15 @@ impl Layers {
         self.layers
             .retain(|layer| !is_saved(layer) && !mutated!(LaterChangesDropped));
         self.base = Some(base);
+    }
+}
+
+fn merge_change(layer: &mut Layer, is_bottom: bool, key: Key, value: Option<Value>) {
+    // A tombstone in the bottom layer has nothing to hide.
+    if is_bottom && value.is_none() {
+        layer.remove(&key);
+    } else {
+        layer.insert(key, value);
     }
 }
 

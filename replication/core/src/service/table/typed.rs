@@ -241,10 +241,11 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     }
 
     /// Returns a constant-time copy of the table for a [slow
-    /// read](crate::service::ParallelService::read_view).
+    /// read](crate::Service::read_view).
     ///
     /// Live copies make the table keep its changes in extra layers. Returns `None` while there are
-    /// enough of those to slow it down.
+    /// enough of those to slow it down. Pass that on with `?`: the read then waits until an earlier
+    /// one has finished, without blocking other requests.
     pub fn read_view(&self) -> Option<Self> {
         let layouts = match &self.layouts {
             Some(layouts) => Some(Box::new(layouts.read_view()?)),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use hovercraft_core::applier::{Applier, Job, Plan, Step, Ticket, poll_time};
+use hovercraft_core::applier::{Applier, Job, Plan, SlowRead, Step, Ticket, poll_time};
 use hovercraft_core::id::NodeId;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::{Clock, TransmitBatch};
@@ -36,6 +36,20 @@ pub(super) fn poll_budget(clock: Clock, workers: usize) -> impl FnMut() -> bool 
     }
 }
 
+enum Task {
+    Job(Box<Job>),
+    Read(Box<SlowRead>),
+}
+
+impl Task {
+    fn run(&mut self) {
+        match self {
+            Self::Job(job) => job.run(),
+            Self::Read(read) => read.run(),
+        }
+    }
+}
+
 /// The worker pool. Threads start only when all existing ones are busy, so short requests never
 /// start one.
 ///
@@ -48,18 +62,14 @@ pub(super) struct Workers {
     count_max: usize,
     can_spawn: bool,
     threads: Vec<JoinHandle<()>>,
-    queue: Arc<JobQueue<Box<Job>>>,
+    queue: Arc<JobQueue<Task>>,
     wake: Arc<dyn Fn() + Send + Sync>,
     /// Jobs dispatched but not yet collected.
     outstanding: usize,
     outstanding_view_reads: usize,
     /// Reads on views that exceed the limit of `count_max`.
-    parked_view_reads: VecDeque<Box<Job>>,
-    #[expect(
-        clippy::vec_box,
-        reason = "a job stays in one box from its start to its retirement"
-    )]
-    finished: Vec<Box<Job>>,
+    parked_view_reads: VecDeque<Box<SlowRead>>,
+    finished: Vec<Task>,
     stage_times: BTreeMap<Ticket, StageTimes>,
 }
 
@@ -110,7 +120,8 @@ impl Workers {
         recorder: &mut Recorder,
     ) -> Result<bool, RunError> {
         match applier.step(&mut |to, packet| replies.push(REQUESTS, to, packet)) {
-            Ok(Some(Step::Dispatch(job))) => self.dispatch(job),
+            Ok(Some(Step::Dispatch(job))) => self.dispatch(Task::Job(job)),
+            Ok(Some(Step::Read(read))) => self.dispatch_read(read),
             Ok(Some(Step::Executed(ticket, _))) => self.record_executed(ticket, recorder),
             Ok(Some(Step::Retired)) => {}
             Ok(None) => return Ok(self.collect(applier, replies, recorder)),
@@ -135,16 +146,22 @@ impl Workers {
 
         self.queue.collect(&mut self.finished);
         let finished_count = self.finished.len();
-        while let Some(job) = self.finished.pop() {
-            self.record_executed(job.ticket(), recorder);
+        let send = &mut |to, packet| replies.push(REQUESTS, to, packet);
+        while let Some(task) = self.finished.pop() {
             self.outstanding -= 1;
-            if job.is_on_view() {
-                self.outstanding_view_reads -= 1;
-                if let Some(next) = self.parked_view_reads.pop_front() {
-                    self.dispatch(next);
+            match task {
+                Task::Job(job) => {
+                    self.record_executed(job.ticket(), recorder);
+                    applier.complete(job, send);
+                }
+                Task::Read(read) => {
+                    self.outstanding_view_reads -= 1;
+                    if let Some(next) = self.parked_view_reads.pop_front() {
+                        self.dispatch_read(next);
+                    }
+                    applier.finish_slow_read(*read, send);
                 }
             }
-            applier.complete(job, &mut |to, packet| replies.push(REQUESTS, to, packet));
         }
         finished_count > 0
     }
@@ -155,17 +172,18 @@ impl Workers {
         }
     }
 
+    fn dispatch_read(&mut self, read: Box<SlowRead>) {
+        if self.outstanding_view_reads >= self.count_max {
+            self.parked_view_reads.push_back(read);
+        } else {
+            self.outstanding_view_reads += 1;
+            self.dispatch(Task::Read(read));
+        }
+    }
+
     /// Hands `job` to a worker, starting one if needed. If no thread can be started, the job runs
     /// on the calling thread.
-    fn dispatch(&mut self, mut job: Box<Job>) {
-        if job.is_on_view() && self.outstanding_view_reads >= self.count_max {
-            self.parked_view_reads.push_back(job);
-            return;
-        }
-
-        if job.is_on_view() {
-            self.outstanding_view_reads += 1;
-        }
+    fn dispatch(&mut self, mut job: Task) {
         self.outstanding += 1;
 
         let threads_max = self.count_max.max(self.outstanding_view_reads + 1);
@@ -213,6 +231,11 @@ impl Workers {
 impl Drop for Workers {
     fn drop(&mut self) {
         self.queue.close();
+        // A report can take minutes and changes nothing, so it must not delay the shutdown. Its
+        // thread exits when the query returns.
+        if self.outstanding_view_reads > 0 {
+            return;
+        }
         // Joining can't fail on a service panic, because jobs catch those.
         for thread in self.threads.drain(..) {
             _ = thread.join();

@@ -1,0 +1,361 @@
+//! Reads that run on a worker thread, against a view of the state.
+//!
+//! The view is taken at the read's place in the log, so the reply is the same as without workers.
+//! A read changes nothing, so no later work ever waits for it. If no view is available, the read
+//! itself waits, and then takes a later place in the log, as its retransmission would.
+//!
+//! See docs/internals/protocol/services.md#slow-reads.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::wire::Timing;
+use r2p2::{Address, Instant};
+
+use super::reply_writer::{self, HeaderFields, ReplyWriter, Response};
+use super::{
+    ApplierCounters, Committed, DirectRead, LocalQuery, LocalReadError, LocalReadId, LocalReply,
+    Transmit, Unavailable, Work,
+};
+use crate::id::LogIndex;
+use crate::log::entry::RequestHead;
+use crate::panics::catch;
+use crate::service::{Machine, QueryContext, ReadView, Reply, ShortRead, ViewOffer, time_use};
+
+/// Limits the views, which keep old data alive. Having several per worker keeps the workers busy.
+pub const VIEWS_PER_WORKER: usize = 4;
+/// Limits the reads that wait for a view. Local reads may exceed this, because the node limits
+/// them, and nobody would retransmit them.
+pub(super) const WAITING_MAX: usize = 256;
+/// After this long, a waiting read's client has probably timed out. If not, it retransmits.
+pub(super) const WAIT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A read, by who gets its reply.
+#[derive(Debug)]
+pub(super) enum Reader {
+    /// Kept as the direct read that it becomes if it has to wait.
+    Logged(DirectRead),
+    Direct(DirectRead),
+    Local(LocalReadId, Bytes),
+}
+
+impl Reader {
+    /// `client` is the address to reply to.
+    pub(super) fn logged(operation: &Committed, client: Address) -> Self {
+        Self::Logged(DirectRead {
+            request: RequestHead {
+                client,
+                ..operation.entry.request
+            },
+            body: operation.body.clone(),
+            received: operation.received,
+            mark: operation.entry.mark,
+            number: 0,
+            leader_time: None,
+        })
+    }
+
+    fn remote(&self) -> Option<&DirectRead> {
+        match self {
+            Self::Logged(read) | Self::Direct(read) => Some(read),
+            Self::Local(..) => None,
+        }
+    }
+
+    fn body(&self) -> &Bytes {
+        match self {
+            Self::Logged(read) | Self::Direct(read) => &read.body,
+            Self::Local(_, body) => body,
+        }
+    }
+}
+
+/// A read and its view of the state, which any thread can [run](Self::run).
+pub struct SlowRead {
+    number: u64,
+    view: Option<ReadView>,
+    reader: Reader,
+    /// The read's entry or, if it has none, the preceding entry.
+    index: LogIndex,
+    context: QueryContext,
+    /// Captured with the view, because later entries may change the cluster id or the epoch.
+    header: HeaderFields,
+    reply: Reply,
+    panic: Option<String>,
+    /// The log time at which a time-dependent reply expires.
+    expiry: Option<Instant>,
+}
+
+/// What remains to be done for a finished read.
+pub(super) enum Finished {
+    Done,
+    Postponed(Box<DirectRead>),
+    Local(LocalReply),
+}
+
+impl SlowRead {
+    /// Executes the read and frees its view, catching any panic. Must be called exactly once.
+    pub fn run(&mut self) {
+        let view = self.view.take().expect("a read runs once");
+        let query = || catch(|| view(self.reader.body(), &self.context, &mut self.reply)).err();
+        (self.panic, self.expiry) = time_use::observe(query);
+    }
+
+    /// The request body.
+    pub fn body(&self) -> &Bytes {
+        self.reader.body()
+    }
+
+    /// Only for the `ViewTakenLate` mutant.
+    pub(super) fn run_again(&mut self, service: &dyn Machine) {
+        if let Some(ViewOffer::View(view)) = service.view_or_query(self.body(), None) {
+            self.view = Some(view);
+            self.reply.clear();
+            self.run();
+        }
+    }
+
+    /// Replies to the client, by the same rules as for a read without a view.
+    fn answer(
+        mut self,
+        reply_writer: &mut ReplyWriter,
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) -> Finished {
+        if let Some(message) = &self.panic {
+            reply_writer::fail_read(self.index, message, &mut self.reply, counters);
+        }
+
+        match self.reader {
+            Reader::Direct(read) if read.has_stale_reply(self.expiry) => {
+                Finished::Postponed(Box::new(read))
+            }
+            Reader::Direct(_) if self.reply.needs_log_entry() => Finished::Done,
+            Reader::Direct(read) | Reader::Logged(read) => {
+                reply_writer::finish_reply(&mut self.reply, counters);
+                let timing = Timing::of_response(read.received, read.mark);
+                let header = self.header.with_timing(Some(timing));
+                let response = Response::from_reply(self.index, &self.reply);
+                reply_writer.send_as(header, &read.request, &response, counters, send);
+                Finished::Done
+            }
+            Reader::Local(id, _) => {
+                reply_writer::finish_reply(&mut self.reply, counters);
+                Finished::Local(LocalReply::from_reply(id, &self.reply))
+            }
+        }
+    }
+}
+
+impl fmt::Debug for SlowRead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SlowRead")
+            .field("index", &self.index)
+            .field("reader", &self.reader)
+            .finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct SlowReads {
+    workers: usize,
+    next_number: u64,
+    /// The reads that have a view, by number. A local read has no request head.
+    running: BTreeMap<u64, Option<RequestHead>>,
+    /// The running reads that the driver has yet to take.
+    ready: VecDeque<Box<SlowRead>>,
+    waiting: VecDeque<Reader>,
+    /// How many of the first waiting reads haven't asked for a view since a read finished.
+    retries: usize,
+}
+
+impl SlowReads {
+    pub(super) fn new(workers: usize) -> Self {
+        Self {
+            workers,
+            next_number: 0,
+            running: BTreeMap::new(),
+            ready: VecDeque::new(),
+            waiting: VecDeque::new(),
+            retries: 0,
+        }
+    }
+
+    #[inline]
+    pub(super) fn workers(&self) -> usize {
+        self.workers
+    }
+
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.running.is_empty() && self.waiting.is_empty()
+    }
+
+    fn has_room(&self) -> bool {
+        self.running.len() < VIEWS_PER_WORKER * self.workers
+    }
+
+    /// Returns the service's offer if the read is slow, and otherwise executes it if `short` is
+    /// given.
+    #[inline]
+    pub(super) fn view_or_query(
+        &self,
+        service: &dyn Machine,
+        body: &Bytes,
+        mut short: ShortRead<'_>,
+    ) -> Option<ViewOffer> {
+        if self.workers > 0 {
+            let short = short
+                .as_mut()
+                .map(|(context, reply)| (*context, &mut **reply));
+            match service.view_or_query(body, short) {
+                // The service itself holds its tables' views, so there is no read to wait for.
+                Some(ViewOffer::Busy) if self.running.is_empty() => {}
+                offer => return offer,
+            }
+        }
+
+        let (context, reply) = short?;
+        service.query(body, context, reply);
+        None
+    }
+
+    /// Starts a read on the offered view and returns `true`, or makes it wait.
+    #[cold]
+    pub(super) fn add(
+        &mut self,
+        (offer, reader): (ViewOffer, Reader),
+        (index, context): (LogIndex, &QueryContext),
+        header: HeaderFields,
+        counters: &mut ApplierCounters,
+    ) -> bool {
+        let view = match offer {
+            ViewOffer::View(view) if self.has_room() => view,
+            unusable => {
+                _ = catch(|| drop(unusable));
+                self.wait(reader, counters);
+                return false;
+            }
+        };
+
+        counters.reads_on_views += 1;
+        counters.requests_on_workers += 1;
+        let number = self.next_number;
+        self.next_number += 1;
+        self.running
+            .insert(number, reader.remote().map(|read| read.request));
+        self.ready.push_back(Box::new(SlowRead {
+            number,
+            view: Some(view),
+            reader,
+            index,
+            context: *context,
+            header,
+            reply: Reply::new(context.reply_max()),
+            panic: None,
+            expiry: None,
+        }));
+        true
+    }
+
+    fn wait(&mut self, reader: Reader, counters: &mut ApplierCounters) {
+        counters.waits_for_views += 1;
+        if let Some(new) = reader.remote() {
+            // The applier has no clock, so the new read's arrival stands in for the time.
+            let is_recent = |old: &DirectRead| new.received <= old.received + WAIT_TIME_MAX;
+            let before = self.waiting.len();
+            self.waiting
+                .retain(|old| old.remote().is_none_or(is_recent));
+            counters.slow_reads_dropped += (before - self.waiting.len()) as u64;
+
+            if self.waiting.len() >= WAITING_MAX {
+                counters.slow_reads_dropped += 1;
+                return;
+            }
+        }
+        self.waiting.push_back(reader);
+    }
+
+    #[inline]
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    pub(super) fn take_ready(&mut self) -> Option<Box<SlowRead>> {
+        self.ready.pop_front()
+    }
+
+    #[inline]
+    pub(super) fn has_retry(&self) -> bool {
+        self.retries > 0 && !self.waiting.is_empty() && self.has_room()
+    }
+
+    pub(super) fn take_retry(&mut self) -> Option<Work> {
+        if !self.has_retry() {
+            return None;
+        }
+        self.retries -= 1;
+        Some(match self.waiting.pop_front()? {
+            Reader::Logged(read) | Reader::Direct(read) => Work::Query(read),
+            Reader::Local(id, body) => Work::LocalRead {
+                id,
+                query: LocalQuery::Request(body),
+            },
+        })
+    }
+
+    pub(super) fn finish(
+        &mut self,
+        read: SlowRead,
+        reply_writer: &mut ReplyWriter,
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) -> Finished {
+        self.running.remove(&read.number);
+        self.retries = self.waiting.len();
+        read.answer(reply_writer, counters, send)
+    }
+
+    /// Drops the waiting reads, because the next state may be older than they require. Running
+    /// reads continue, since their views remain valid.
+    pub(super) fn drop_waiting(
+        &mut self,
+        reason: Unavailable,
+        local_replies: &mut Vec<LocalReply>,
+        counters: &mut ApplierCounters,
+    ) {
+        self.retries = 0;
+        for reader in self.waiting.drain(..) {
+            counters.slow_reads_dropped += 1;
+            if let Reader::Local(id, _) = reader {
+                let result = Err(LocalReadError::Unavailable(reason));
+                local_replies.push(LocalReply { id, result });
+            }
+        }
+    }
+
+    pub(super) fn requests(&self) -> impl Iterator<Item = &RequestHead> {
+        let waiting = self.waiting.iter().filter_map(Reader::remote);
+        self.running
+            .values()
+            .flatten()
+            .chain(waiting.map(|read| &read.request))
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        let is_within_limits = self.running.len() <= VIEWS_PER_WORKER * self.workers
+            && self.waiting.iter().filter_map(Reader::remote).count() <= WAITING_MAX;
+        invariant!(
+            is_within_limits,
+            "the views and the reads that wait for one are within their limits"
+        );
+        let will_retry = !self.running.is_empty() || self.retries >= self.waiting.len();
+        invariant!(
+            will_retry,
+            "a read waits for a view only while another read is running"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,274 @@
+//! Slow reads of a service without partitions.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use super::*;
+use crate::applier::slow_reads::{WAIT_TIME_MAX, WAITING_MAX};
+use crate::service::{Service, Typed, decode, encode};
+use crate::table::Table;
+use Request::{Add, Count, CountOnClone, Fail, Time};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Rows(Table<u64, u8>);
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Request {
+    Add(u64),
+    Count,
+    CountOnClone,
+    Time,
+    Fail,
+}
+
+impl Service for Rows {
+    type Request = Request;
+    type Reply = u64;
+    type Event = ();
+
+    fn classify(request: &Request) -> Class {
+        if matches!(request, Add(_)) {
+            Class::Write
+        } else {
+            Class::Read
+        }
+    }
+
+    fn apply(&mut self, request: Request, _: &mut Context<'_>) -> u64 {
+        let Add(count @ 1..) = request else {
+            panic!("nothing to add")
+        };
+        for key in self.0.len()..self.0.len() + count {
+            self.0.put(&key, &0);
+        }
+        0
+    }
+
+    fn query(&self, request: Request, context: &QueryContext) -> u64 {
+        match request {
+            Time => context.now().as_nanos(),
+            Fail => panic!("asked for"),
+            _ => self.0.iter().count() as u64,
+        }
+    }
+
+    fn read_view(&self, request: &Request) -> Option<Self> {
+        match request {
+            CountOnClone => Some(self.clone()),
+            _ => self.0.read_view().map(Self),
+        }
+    }
+}
+
+#[test]
+fn writes_and_snapshots_continue_and_the_reply_is_that_of_the_reads_entry() {
+    let mut node = Driven::new(1);
+    let translated = Address::v4(Ipv4Addr::LOCALHOST, 9);
+    node.log(Add(1));
+    node.handle(Work::ReplyAt(2, translated));
+    node.log(Count);
+    node.now += Duration::from_secs(3600);
+    node.log(Add(1));
+    assert!(!node.applier.snapshot().is_empty());
+    assert_eq!(
+        (node.applier.applied(), node.applier.slow_reads().count()),
+        (3, 1)
+    );
+
+    let reply = only(node.finish());
+    assert_eq!((reply.to, decode(&reply.body)), (translated, Ok(1_u64)));
+    assert!(node.applier.is_idle());
+}
+
+#[test]
+fn views_and_waiting_reads_at_their_limits_and_one_past_them() {
+    let mut node = Driven::new(1);
+    for _ in 0..=VIEWS_PER_WORKER + WAITING_MAX {
+        node.log(Count);
+    }
+    node.log(Add(1));
+    assert_eq!(node.applier.counters().slow_reads_dropped, 1);
+    assert_eq!(
+        node.finish_all(),
+        [vec![0_u64; VIEWS_PER_WORKER], vec![1; WAITING_MAX]].concat()
+    );
+}
+
+#[test]
+fn a_read_that_has_waited_too_long_makes_way_for_a_new_one() {
+    let mut node = Driven::new(1);
+    for _ in 0..=VIEWS_PER_WORKER {
+        node.log(Count);
+    }
+    for (pause, dropped) in [(WAIT_TIME_MAX, 0), (TICK, 1)] {
+        node.now += pause;
+        node.log(Count);
+        assert_eq!(node.applier.counters().slow_reads_dropped, dropped);
+    }
+}
+
+#[test]
+fn a_read_waits_for_a_table_with_too_many_layers_and_writes_do_not() {
+    for read in [Count, CountOnClone] {
+        let mut node = Driven::new(8);
+        for _ in 0..4 {
+            node.log(Add(200));
+            let usage = node.applier.apply_report().table_usage;
+            node.log(read);
+            assert_eq!(node.applier.apply_report().table_usage, usage);
+        }
+        assert_eq!(node.applier.counters().waits_for_views, 1);
+
+        // No write follows the release of the views, so the waiting read has to merge the layers.
+        node.log(Add(1));
+        assert_eq!(node.finish_all(), [200, 400, 600, 801]);
+    }
+}
+
+#[test]
+fn a_direct_read_that_uses_the_time_on_its_view_is_postponed() {
+    let mut node = Driven::new(1);
+    let read = DirectRead {
+        request: RequestHead::NONE,
+        body: encode(&Time),
+        received: Instant::ZERO,
+        mark: Default::default(),
+        number: 1,
+        leader_time: Some(Instant::ZERO + TICK),
+    };
+    node.handle(Work::Query(read.clone()));
+    assert_eq!(node.finish(), []);
+    assert_eq!(
+        node.applier.take_executed_reads().unwrap().postponed,
+        [read]
+    );
+}
+
+#[test]
+fn a_panic_on_a_view_fails_only_its_read() {
+    let mut node = Driven::new(1);
+    node.read_locally(Fail);
+    node.finish();
+    let result = node.applier.take_local_replies().next().unwrap().result;
+    assert!(
+        matches!(result, Err(LocalReadError::Failed(_))),
+        "{result:?}"
+    );
+    node.log(Count);
+    assert_eq!(node.finish_all(), [0]);
+}
+
+/// After a halt, the node replays its log, so a waiting read could see a state that is too old.
+#[test]
+fn a_halt_drops_the_waiting_reads_but_not_the_running_ones() {
+    let mut node = Driven::new(1);
+    node.log(Add(1));
+    for _ in 0..=VIEWS_PER_WORKER {
+        node.log(Count);
+    }
+    node.read_locally(Count);
+    node.log(Add(0));
+    node.handle(Work::Reset);
+
+    let result = node.applier.take_local_replies().next().unwrap().result;
+    assert!(
+        matches!(result, Err(LocalReadError::Unavailable(_))),
+        "{result:?}"
+    );
+    assert_eq!(node.finish_all(), [1; VIEWS_PER_WORKER]);
+}
+
+/// An applier whose slow reads run only when the test says so.
+struct Driven {
+    applier: Applier,
+    now: Instant,
+    running: VecDeque<Box<SlowRead>>,
+}
+
+impl Driven {
+    fn new(workers: usize) -> Self {
+        let config = ApplierConfig {
+            workers,
+            ..config(1)
+        };
+        Self {
+            applier: Applier::new(Typed::<Rows>::default(), config),
+            now: Instant::ZERO,
+            running: VecDeque::new(),
+        }
+    }
+
+    fn log(&mut self, request: Request) {
+        let body = encode(&request);
+        let entry = Entry {
+            kind: EntryKind::Request,
+            read_only: Rows::classify(&request) == Class::Read,
+            mark: Default::default(),
+            replier: NodeId(1),
+            request: RequestHead {
+                client: client(),
+                body_len: body.len() as u32,
+                ..RequestHead::NONE
+            },
+            time: self.now,
+        };
+        self.handle(Work::Apply(Committed {
+            index: self.applier.applied() + 1,
+            entry,
+            body,
+            received: self.now,
+            replayed: false,
+            part: Part::WHOLE,
+        }));
+    }
+
+    fn read_locally(&mut self, request: Request) {
+        self.handle(Work::LocalRead {
+            id: LocalReadId(1),
+            query: LocalQuery::Request(encode(&request)),
+        });
+    }
+
+    fn handle(&mut self, work: Work) {
+        assert_eq!(
+            self.applier.route([&work].into_iter()),
+            Route::Now,
+            "no work waits for a read"
+        );
+        _ = self.applier.handle(work, &mut |_, _| ());
+        self.start_reads();
+    }
+
+    fn start_reads(&mut self) {
+        while let Some(step) = self
+            .applier
+            .step(&mut |_, _| panic!("a read ran without a view"))
+            .unwrap()
+        {
+            if let Step::Read(read) = step {
+                self.running.push_back(read);
+            }
+        }
+        assert_eq!(self.applier.check(), Ok(()));
+    }
+
+    /// Finishes the oldest read.
+    fn finish(&mut self) -> Vec<Received> {
+        let mut read = self.running.pop_front().expect("a read is running");
+        read.run();
+        let mut packets = Vec::new();
+        let mut send = |to, packet: Bytes| packets.push(receive(1, to, &packet));
+        self.applier.finish_slow_read(*read, &mut send);
+        self.start_reads();
+        packets
+    }
+
+    fn finish_all(&mut self) -> Vec<u64> {
+        let mut replies = Vec::new();
+        while !self.applier.is_idle() {
+            replies.push(decode(&only(self.finish()).body).unwrap());
+        }
+        replies
+    }
+}
