@@ -54,6 +54,8 @@
 //! Some runs skip hours or days while faults are being injected, and runs finish by firing any
 //! pending timers, so there's no need to shorten leases and timers for a test.
 //!
+//! In half of the runs, timers fire up to 100 ms late, so that requests meet overdue ones.
+//!
 //! # Upgrades
 //! [`Check::upgrade_from`] tests a rolling upgrade from the previous version of the service.
 //!

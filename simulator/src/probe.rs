@@ -35,7 +35,6 @@ pub(crate) struct RecordedCall {
     pub(crate) output: CallOutput,
     /// The deadline and id of the next timer after the call, or `None` for a read.
     pub(crate) next_timer: Option<(Instant, u64)>,
-    pub(crate) has_partitions: bool,
     /// The log time at which the reply to a time-dependent read expires.
     pub(crate) expiry: Option<Instant>,
 }

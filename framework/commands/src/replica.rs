@@ -76,10 +76,6 @@ impl Replica {
         reply
     }
 
-    pub(crate) fn reset_tokens(&mut self) {
-        self.effects.tokens = Default::default();
-    }
-
     pub(crate) fn snapshot(&self) -> Result<Snapshot, String> {
         let mut state = Vec::new();
         self.machine

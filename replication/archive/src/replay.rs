@@ -9,6 +9,7 @@ use hovercraft_core::applier::{Applier, Committed, Effect, Part, Work};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::log::entry::EntryKind;
+use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::service::{Reply, Versions};
 use hovercraft_core::snapshot::{
@@ -242,7 +243,11 @@ impl Replay {
             });
         let records = &records[..first_past_target.unwrap_or(records.len())];
 
-        for batch in records.chunks(LOOK_AHEAD) {
+        // A single tick can change as many rows as a whole batch of requests.
+        let batches = records
+            .split_inclusive(|record| TickEntry::may_fire_timers(&record.entry, &record.body))
+            .flat_map(|records| records.chunks(LOOK_AHEAD));
+        for batch in batches {
             self.execute_records(segment, batch, observer)?;
             self.checkpoint_if_due()?;
             if observer.progress(self.index()).is_break() {

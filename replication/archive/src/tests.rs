@@ -111,7 +111,7 @@ impl Fixture {
         *body = TickEntry {
             clock: Some(zero),
             may_go_back: goes_back,
-            updates: Vec::new(),
+            ..TickEntry::default()
         }
         .emit();
         *entry = Entry::tick(NodeId::NONE, body.len(), entry.time);

@@ -171,8 +171,8 @@ mutations! {
         "The new half of a joint membership is enough to confirm a read";
     ReadSeesStaleTime "read-sees-stale-time" "docs/internals/protocol/normal-case.md#direct-reads"
         "A direct read sees the time of an old entry";
-    ReadOvertakesTimer "read-overtakes-timer" "docs/internals/protocol/normal-case.md#direct-reads"
-        "A direct read overtakes a timer that is already due";
+    ReadOvertakesExpiry "read-overtakes-expiry" "docs/internals/protocol/normal-case.md#direct-reads"
+        "A direct read overtakes a session expiry that is already due";
 
     LocalReadBeforePosition "local-read-before-position" "docs/internals/protocol/services.md#local-reads"
         "A local read runs before the replica has reached its position";
@@ -181,7 +181,9 @@ mutations! {
     CopiesOvertake "copies-overtake" "docs/internals/protocol/services.md#parallel-execution"
         "A request starts despite conflicting with an earlier entry in the window";
     TimersOvertaken "timers-overtaken" "docs/internals/protocol/services.md#parallel-execution"
-        "A request starts even though a timer in its partition is due";
+        "Requests overtake a tick that fires timers";
+    TimerSkipped "timer-skipped" "docs/internals/protocol/services.md#timers"
+        "A tick that has reached its count drops the next due timer";
     ExpiryOvertaken "expiry-overtaken" "docs/internals/protocol/services.md#parallel-execution"
         "Requests overtake a session's expiry";
     OwnExpiryIgnored "own-expiry-ignored" "docs/internals/protocol/services.md#session-updates"

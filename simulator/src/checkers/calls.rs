@@ -16,7 +16,7 @@ use hovercraft_core::applier::{
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::service::{AgreedClock, CLOCK_JUMP_MAX};
-use hovercraft_core::{LogIndex, QueryContext, UnixTime};
+use hovercraft_core::{LogIndex, QueryContext, Skip, UnixTime};
 use r2p2::{Instant, invariant};
 
 use super::bundled::OperationIndex;
@@ -34,7 +34,7 @@ type RuleResult = std::result::Result<(), String>;
 pub(crate) struct Execution<'a> {
     pub(crate) operation: &'a Committed,
     pub(crate) effect: Effect,
-    pub(crate) skips_callbacks: bool,
+    pub(crate) skip: Skip,
     pub(crate) calls: &'a [RecordedCall],
     pub(crate) applier: &'a Applier,
     pub(crate) apply_report: ApplyReport,
@@ -116,18 +116,19 @@ impl Calls {
         })
     }
 
-    /// Checks the order of an entry's calls: session expiries, then due timers, then the request
+    /// Checks the order of an entry's calls: session expiries, then a tick's timers or the request
     /// itself, and finally the remaining session callbacks.
     fn check_calls(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> RuleResult {
         let Execution {
             operation: Committed { entry, body, .. },
             effect,
-            skips_callbacks,
+            skip,
             applier,
             ..
         } = *execution;
         let now = sessions.time();
         let mut calls = execution.calls;
+        let skips_callbacks = skip.contains(Skip::CALLBACKS);
         let (before, after) = if skips_callbacks {
             Default::default()
         } else {
@@ -149,10 +150,13 @@ impl Calls {
             self.check_call(recorded, execution, sessions)?;
         }
 
-        while !skips_callbacks
-            && let Some((deadline, id)) = self.next_timer
-            && deadline <= now
-        {
+        for position in 0..tick_entry.timers_max {
+            let Some((_, id)) = self.next_timer.filter(|(deadline, _)| *deadline <= now) else {
+                break;
+            };
+            if skips_callbacks || skip.contains(Skip::timer(position)) {
+                break;
+            }
             let fired = calls
                 .split_off_first()
                 .filter(|recorded| recorded.call.action == Action::Timer(id))
@@ -176,14 +180,11 @@ impl Calls {
             self.check_call(recorded, execution, sessions)?;
         }
 
+        let may_drop_timer = tick_entry.timers_max > 0 && skip.affects(0) && !skips_callbacks;
         let timer = applier.timers().iter().next();
         invariant!(
-            skips_callbacks || timer == self.next_timer,
+            may_drop_timer || timer == self.next_timer,
             "only the service may change its timers"
-        );
-        invariant!(
-            timer.is_none_or(|(at, _)| at > now),
-            "no timer may still be due after an entry"
         );
         self.next_timer = timer;
         Ok(())
@@ -257,12 +258,6 @@ impl Calls {
                 context.token() >= first_token,
                 "a call's token must be from the current timeline"
             );
-        }
-
-        // A parallel service gets tokens and seeds only inside its partitions, where the swarm's
-        // services check them.
-        if recorded.has_partitions {
-            return Ok(());
         }
 
         let previous_token = std::mem::replace(&mut self.last_token, context.token());
@@ -359,12 +354,11 @@ impl Calls {
         );
 
         let next_timer = self.next_timer.map(|(deadline, _)| deadline);
-        let due = next_timer.into_iter().chain(sessions.next_expiry()).min();
         let expected = ApplyReport {
-            due: due.unwrap_or(Instant::FAR_FUTURE),
+            next_timer: next_timer.unwrap_or(Instant::FAR_FUTURE),
+            next_expiry: sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE),
             clock: self.clock,
             has_messages: count > 0,
-            has_timers: self.next_timer.is_some(),
             ..*apply_report
         };
         invariant!(

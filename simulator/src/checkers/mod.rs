@@ -625,7 +625,7 @@ impl Checkers {
         } = *operation;
         let hash = applier.service().state_hash();
 
-        // Timers, session callbacks and migrations may change the state at any entry, even a read.
+        // Timers, session callbacks and migrations change the state without a write.
         let counters = applier.counters();
         let activity = ServiceActivity {
             callbacks: counters.timers_fired + counters.sessions_opened + counters.sessions_ended,
@@ -723,12 +723,12 @@ impl Checkers {
         }
 
         let settings = node.consensus().log().settings();
-        let skips_callbacks = settings.skip_at(operation.index).contains(Skip::CALLBACKS);
+        let skip = settings.skip_at(operation.index);
         let apply_report = applier.apply_report();
         let execution = calls::Execution {
             operation,
             effect,
-            skips_callbacks,
+            skip,
             calls,
             applier,
             apply_report,

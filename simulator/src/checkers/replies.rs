@@ -322,16 +322,6 @@ impl Replies {
                 !is_stale,
                 "a read whose reply has expired must wait for a new entry"
             );
-
-            let is_due = applier
-                .timers()
-                .iter()
-                .next()
-                .is_some_and(|(deadline, _)| deadline <= time);
-            invariant!(
-                !is_due,
-                "a direct read must wait for the timers that were due before it"
-            );
         }
 
         let mut contents = Contents::from_call(applier.applied(), recorded);

@@ -107,6 +107,8 @@ pub struct WorldConfig {
     pub restores: bool,
     /// The initial [`HostSettings::may_halt`](super::HostSettings::may_halt) of every host.
     pub may_halt: bool,
+    /// How long leaders let the service's timers be overdue, as a backlog would.
+    pub timer_delay: Duration,
     /// Whether to run the checkers. Some scan all sessions for each entry, which is too slow with
     /// thousands of clients.
     pub checks: bool,
@@ -164,6 +166,7 @@ impl WorldConfig {
             varied_drivers: false,
             restores: false,
             may_halt: false,
+            timer_delay: Duration::ZERO,
             checks: true,
             collect: false,
             recording: None,

@@ -106,8 +106,6 @@ impl<'a> Trial<'a> {
 
     /// Executes `step` and returns its reply, events and timer changes.
     pub(super) fn execute(&self, replica: &mut Replica, step: &Step) -> Vec<Fact> {
-        // A step's token mustn't depend on where the replay started.
-        replica.reset_tokens();
         let mut timers_before = replica.effects().timers.clone();
         if let Call::Timer(id) = step.call {
             timers_before.cancel(id);

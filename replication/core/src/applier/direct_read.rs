@@ -25,9 +25,9 @@ pub struct DirectRead {
 }
 
 impl DirectRead {
-    /// Whether the timer or session expiry at `due` must be processed before this read.
+    /// Whether the session expiry at `due` must be processed before this read.
     pub(super) fn misses_deadline(&self, due: Instant) -> bool {
-        self.leader_time.is_some_and(|time| due <= time) && !mutated!(ReadOvertakesTimer)
+        self.leader_time.is_some_and(|time| due <= time) && !mutated!(ReadOvertakesExpiry)
     }
 
     /// Whether the reply [expired](crate::service::time_use::observe) before the read.

@@ -80,6 +80,8 @@ r2p2::counters! {
     sessions_ended,
     /// Service timers fired.
     timers_fired,
+    /// Tick entries that fired as many timers as they could, and left due ones for the next.
+    ticks_with_timer_backlog,
     /// Events sent to clients for the first time.
     messages_sent,
     /// Events resent, or sent late, because a client's SACK reported them missing.

@@ -80,13 +80,12 @@ pub struct Halt {
 
 impl Halt {
     /// Returns the parts of the entry to skip to get past this panic.
-    pub fn skip(self, has_partitions: bool) -> Skip {
+    pub fn skip(self) -> Skip {
         match self.cause {
             // The entry's callbacks have succeeded. Without them, a lease might never end.
             Cause::Write => Skip::operation(self.position),
-            // A worker may already have answered the operation.
-            Cause::Timer if has_partitions => Skip::CALLBACKS,
-            Cause::Timer | Cause::SessionStart | Cause::SessionEnd | Cause::Upgrade => Skip::FIRST,
+            Cause::Timer(position) => Skip::timer(position),
+            Cause::SessionStart | Cause::SessionEnd | Cause::Upgrade => Skip::FIRST,
         }
     }
 }
@@ -112,7 +111,7 @@ impl ApplyPanic {
         } = operation;
         let (context, quoted_body) = match cause {
             Cause::Write => ("", &body[..body.len().min(BODY_START_MAX)]),
-            Cause::Timer => (" (while handling a timer)", &[][..]),
+            Cause::Timer(_) => (" (while handling a timer)", &[][..]),
             Cause::SessionStart => (" (while handling a new session)", &[][..]),
             Cause::SessionEnd => (" (while handling the end of a session)", &[][..]),
             Cause::Upgrade => (" (while upgrading its state)", &[][..]),
@@ -141,8 +140,8 @@ pub(super) struct Panic {
 pub enum Cause {
     /// A client's operation.
     Write,
-    /// A timer that fired with the entry.
-    Timer,
+    /// A timer that a tick fired after this many others.
+    Timer(u16),
     /// The callback for a new session.
     SessionStart,
     /// The callback for the end of a session.

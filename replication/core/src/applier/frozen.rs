@@ -28,9 +28,7 @@ use crate::log::settings::Settings;
 use crate::panics::catch;
 use crate::restore::{RestoreError, read_array, read_error, read_exactly};
 use crate::service::table::scope;
-use crate::service::{
-    AgreedClock, Descriptor, Machine, PartitionTokens, SnapshotView, Timers, UnixTime,
-};
+use crate::service::{AgreedClock, Descriptor, Machine, SnapshotView, Timers, UnixTime};
 use crate::session::fields::{FieldReader, write_u64s};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
@@ -77,7 +75,6 @@ pub(super) struct Head {
 pub(super) struct Sections {
     pub(super) applied: LogIndex,
     pub(super) numbering: Numbering,
-    pub(super) tokens: PartitionTokens,
     pub(super) settings: Settings,
     pub(super) sessions: SessionTable,
     pub(super) clock: AgreedClock,
@@ -196,9 +193,9 @@ impl Head {
         write_section(to, SECTION_HASHES, |to| to.write_all(&hashes.concat()))?;
 
         // The numbering is omitted if the reader can derive it from the applied index.
-        let numbers = sections.numbering.to_numbers(&sections.tokens);
+        let numbers = sections.numbering.to_numbers();
         let derived = Numbering::without_bundles(sections.applied, sections.settings.timeline);
-        if numbers != derived.to_numbers(&PartitionTokens::default()) {
+        if numbers != derived.to_numbers() {
             write_section(to, SECTION_NUMBERING, |to| {
                 write_u64s(to, numbers.iter().copied())
             })?;
@@ -225,7 +222,7 @@ impl Head {
         let applied = u64::from_be_bytes(read_array(from)?);
         let [has_hash] = read_array(from)?;
         let hash = u64::from_be_bytes(read_array(from)?);
-        let hash = match has_hash {
+        let mut hash = match has_hash {
             0 => None,
             1 => Some(hash),
             _ => return Err(damaged("the state hash flag is neither 0 nor 1")),
@@ -256,16 +253,19 @@ impl Head {
         }
 
         let mut numbering = Numbering::without_bundles(applied, settings.timeline);
-        let mut tokens = PartitionTokens::default();
         let mut kind = u16::from_be_bytes(read_array(from)?);
         if kind == SECTION_NUMBERING {
             let len = u64::from_be_bytes(read_array(from)?);
             let bytes = read_exactly(from, len)?;
             let (words, rest) = bytes.as_chunks();
             let numbers: Vec<u64> = words.iter().copied().map(u64::from_be_bytes).collect();
-            (numbering, tokens) = Numbering::from_numbers(&numbers, settings.timeline)
-                .filter(|(numbering, _)| rest.is_empty() && numbering.last() >= applied)
+            numbering = Numbering::from_numbers(&numbers, settings.timeline)
+                .filter(|numbering| rest.is_empty() && numbering.last() >= applied)
                 .ok_or(damaged("the last operation number cannot be read"))?;
+            if numbers.len() > Numbering::LEN_MAX {
+                // An earlier build's hash covers the token offsets that we have just merged.
+                hash = None;
+            }
             kind = u16::from_be_bytes(read_array(from)?);
         }
         if kind != SECTION_END {
@@ -275,7 +275,6 @@ impl Head {
         let sections = Sections {
             applied,
             numbering,
-            tokens,
             settings,
             sessions,
             clock,
@@ -296,7 +295,6 @@ impl Sections {
         Self {
             applied: 0,
             numbering: Numbering::without_bundles(0, settings.timeline),
-            tokens: PartitionTokens::default(),
             sessions: SessionTable::new(settings.sessions),
             settings,
             clock: AgreedClock::default(),

@@ -56,6 +56,14 @@ impl Health {
         self.skipped_index == index
     }
 
+    pub(super) fn skip_at(&self, index: LogIndex) -> Skip {
+        if self.is_skipped(index) {
+            self.skipped_parts
+        } else {
+            Skip::default()
+        }
+    }
+
     pub(super) fn should_skip_callbacks(&self, index: LogIndex) -> bool {
         self.is_skipped(index) && self.skipped_parts.contains(Skip::CALLBACKS)
     }
@@ -85,7 +93,7 @@ mod tests {
         let halt = Halt {
             index: 5,
             position: 0,
-            cause: Cause::Timer,
+            cause: Cause::SessionEnd,
         };
 
         health.record_panic(halt);

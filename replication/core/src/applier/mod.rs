@@ -24,6 +24,7 @@ mod retransmitter;
 mod scheduler;
 #[cfg(test)]
 mod tests;
+mod timer_run;
 mod unacknowledged;
 mod work;
 
@@ -70,6 +71,7 @@ use scheduler::{BorrowedApplier, NextAction, Retired, Scheduler, Started};
 pub use scheduler::{
     Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time,
 };
+pub use timer_run::TimerRun;
 pub use unacknowledged::{MESSAGE_BYTES_MAX, message_bytes_max};
 pub use work::{Committed, Operations, Part, SLICE, Work};
 
@@ -111,6 +113,9 @@ pub struct Applier {
     has_premature_row: bool,
     table_growth: u64,
     meter: Meter,
+    timer_run: TimerRun,
+    /// The number of timers that were pending after `timer_run`.
+    timers_left: usize,
     initial_round: Option<u64>,
 }
 
@@ -148,6 +153,8 @@ impl Applier {
             has_premature_row: false,
             table_growth: 0,
             meter: Meter::default(),
+            timer_run: TimerRun::default(),
+            timers_left: 0,
             initial_round: config.initial_round,
         }
     }
@@ -890,7 +897,7 @@ impl Applier {
         Ok(Effect::SessionOpened)
     }
 
-    /// Applies a tick entry's clock correction and session updates, such as keep-alives.
+    /// Applies a tick entry's clock correction, timers and session updates, in that order.
     fn execute_tick(
         &mut self,
         entry_context: EntryContext,
@@ -902,6 +909,10 @@ impl Applier {
         if mutated!(CallbacksBeforeCorrection) {
             self.replicated
                 .run_callbacks(entry_context, &mut self.counters)?;
+            self.fire_timers(
+                entry_context,
+                tick_entry.clock.map_or(0, |_| tick_entry.timers_max),
+            )?;
         }
         // The first entry after an outage may both correct the clock and fire timers.
         if let Some(zero) = tick_entry.clock {
@@ -910,6 +921,7 @@ impl Applier {
         }
         self.replicated
             .run_callbacks(entry_context, &mut self.counters)?;
+        self.fire_timers(entry_context, tick_entry.timers_max)?;
 
         for update in tick_entry.updates {
             let was_open = self.replicated.update_session(entry_context.index, &update);
@@ -946,6 +958,40 @@ impl Applier {
         Ok(Effect::Tick)
     }
 
+    fn fire_timers(&mut self, entry_context: EntryContext, count_max: u16) -> Result<(), Panic> {
+        // Such a tick is no barrier, so workers may be holding some of the timers.
+        if count_max == 0 {
+            return Ok(());
+        }
+
+        let added = self
+            .replicated
+            .timer_count()
+            .saturating_sub(self.timers_left);
+        let skip = self.health.skip_at(entry_context.index);
+        let has_backlog =
+            self.replicated
+                .fire_timers(entry_context, count_max, skip, &mut self.counters)?;
+
+        self.counters.ticks_with_timer_backlog += u64::from(has_backlog);
+        self.timers_left = self.replicated.timer_count();
+        self.timer_run = TimerRun {
+            has_backlog,
+            added: added as u32,
+            duration: None,
+        };
+        Ok(())
+    }
+
+    /// Records how long the tick entry that was just applied took to execute.
+    ///
+    /// This only affects the ticks that this node proposes later. Timers that the driver doesn't
+    /// measure are assumed to take no time.
+    pub fn record_tick_duration(&mut self, duration: Duration) {
+        // Later ticks that only carry session updates must not replace the measurement.
+        self.timer_run.duration.get_or_insert(duration);
+    }
+
     /// Answers a direct read, treating it as a retransmission if the session has closed or has
     /// already seen this operation.
     ///
@@ -957,8 +1003,8 @@ impl Applier {
             return self.resend_reply(request, send);
         }
         if guard!(
-            "read-before-due-timer",
-            read.misses_deadline(self.replicated.next_due())
+            "read-before-due-expiry",
+            read.misses_deadline(self.replicated.next_expiry())
         ) {
             return self.postpone(read.clone());
         }
@@ -1146,7 +1192,7 @@ impl Applier {
             return Ok(None);
         };
         if let NextAction::Run(job) | NextAction::Dispatch(job) = &mut next {
-            job.complete_context(&mut self.replicated, &self.meter);
+            job.complete_context(&self.replicated, &self.meter);
         }
 
         Ok(Some(match next {
@@ -1380,6 +1426,7 @@ impl Applier {
             table_growth: self.table_growth,
             table_usage: self.meter.bytes(),
             is_cold: self.is_cold,
+            timer_run: self.timer_run,
             ..self.replicated.apply_report()
         }
     }

@@ -1,6 +1,6 @@
 use crate::id::LogIndex;
 use crate::message::NUMBER_MAX;
-use crate::service::{PartitionTokens, Timeline};
+use crate::service::Timeline;
 
 /// Gives each operation its own number and fencing token, since a bundle has only one log index.
 ///
@@ -12,11 +12,14 @@ pub(super) struct Numbering {
     last: u64,
     /// The current timeline, with its start counted in operations rather than entries.
     timeline: Timeline,
-    /// Tokens used in this timeline by service-wide callbacks and upgrades.
+    /// Tokens used in this timeline by callbacks and upgrades.
     token_offset: u64,
 }
 
 impl Numbering {
+    /// The most numbers that [`to_numbers`](Self::to_numbers) returns.
+    pub(super) const LEN_MAX: usize = 4;
+
     pub(super) const fn without_bundles(applied: LogIndex, timeline: Timeline) -> Self {
         Self {
             last: applied,
@@ -44,11 +47,6 @@ impl Numbering {
         if !mutated!(CallbacksShareToken) {
             self.token_offset += 1;
         }
-    }
-
-    /// Moves the service-wide token past those of all `partitions`, and resets them.
-    pub(super) fn absorb_partition_tokens(&mut self, partitions: &mut PartitionTokens) {
-        self.token_offset += std::mem::take(partitions).highest();
     }
 
     #[inline]
@@ -103,41 +101,47 @@ impl Numbering {
             .wrapping_add(self.token_offset)
     }
 
-    pub(super) fn to_numbers(self, partitions: &PartitionTokens) -> Vec<u64> {
+    pub(super) fn to_numbers(self) -> Vec<u64> {
         let (first_number, first_token) = self.timeline.first_index_and_token();
         let mut numbers = vec![self.last, first_number, first_token];
-        if self.token_offset > 0 || !partitions.to_numbers().is_empty() {
+        if self.token_offset > 0 {
             numbers.push(self.token_offset);
-            numbers.extend(partitions.to_numbers());
         }
         numbers
     }
 
     /// The inverse of [`to_numbers`](Self::to_numbers).
-    pub(super) fn from_numbers(
-        numbers: &[u64],
-        log_timeline: Timeline,
-    ) -> Option<(Self, PartitionTokens)> {
+    pub(super) fn from_numbers(numbers: &[u64], log_timeline: Timeline) -> Option<Self> {
         let (&[last, first_number, first_token], offsets) = numbers.split_first_chunk()?;
         if last >= NUMBER_MAX || offsets.iter().any(|offset| *offset >= NUMBER_MAX) {
             return None;
         }
-        let (&token_offset, partition_offsets) = offsets.split_first().unwrap_or((&0, &[]));
+        // In backups of earlier builds, an additional offset for each partition follows. Continuing
+        // from the highest keeps every token from going back.
+        let (token_offset, additional) = offsets.split_first().unwrap_or((&0, &[]));
 
-        let numbering = Self {
+        Some(Self {
             last,
             timeline: log_timeline.with_first_index_and_token((first_number, first_token)),
-            token_offset,
-        };
-        Some((numbering, PartitionTokens::from_numbers(partition_offsets)?))
+            token_offset: token_offset + additional.iter().max().unwrap_or(&0),
+        })
     }
 }
+
 #[cfg(test)]
 mod tests {
     use r2p2::Instant;
 
     use super::*;
     use crate::service::UnixTime;
+
+    #[test]
+    fn tokens_continue_from_the_highest_offset_in_an_earlier_backup() {
+        let mut numbers = vec![9, 1, 100, 2];
+        numbers.extend((0..64).map(|number| number % 8));
+        let numbering = Numbering::from_numbers(&numbers, Timeline::default()).unwrap();
+        assert_eq!(numbering.to_numbers(), [9, 1, 100, 2 + 7]);
+    }
 
     #[test]
     fn tokens_rise_into_a_timeline_whose_leader_has_counted_only_entries() {
@@ -163,11 +167,9 @@ mod tests {
             assert_eq!(numbering.timeline().token(32), token);
             assert_eq!(numbering.timeline().lease_wait_s(), 7);
             numbering.consume_token();
-            let numbers = numbering.to_numbers(&PartitionTokens::default());
+            let numbers = numbering.to_numbers();
             assert_eq!(
-                Numbering::from_numbers(&numbers, second.with_lease_wait_s(7))
-                    .unwrap()
-                    .0,
+                Numbering::from_numbers(&numbers, second.with_lease_wait_s(7)).unwrap(),
                 numbering
             );
         }

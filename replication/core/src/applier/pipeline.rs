@@ -57,14 +57,14 @@ impl Pipeline {
     /// Lets the service begin as many `upcoming` requests as possible.
     ///
     /// A begun request can't be undone, so this stops at the first one that its session might
-    /// refuse, or that a timer or callback might precede.
+    /// refuse, or that a session's expiry might precede.
     pub(super) fn fill(
         &mut self,
         upcoming: &mut dyn Iterator<Item = &Work>,
         replicated: &mut Replicated,
         health: &Health,
     ) {
-        let next_due = replicated.next_due();
+        let next_expiry = replicated.next_expiry();
         let mut time = replicated.sessions().time();
         let mut begun_sessions: Vec<Session> = Vec::new();
         let entries = upcoming.map_while(|work| match work {
@@ -86,7 +86,7 @@ impl Pipeline {
             let is_executable = entry.kind == EntryKind::Request
                 && !entry.is_refused()
                 && !health.is_skipped(index);
-            if !is_executable || time >= next_due {
+            if !is_executable || time >= next_expiry {
                 return;
             }
 

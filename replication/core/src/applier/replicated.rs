@@ -11,21 +11,19 @@ use super::frozen::{self, Frozen, Head, Sections, StoreVersion};
 use super::numbering::Numbering;
 use super::reply_writer::status_of;
 use super::unacknowledged::{Outgoing, Unacknowledged};
-use super::{ApplierCounters, Committed, Part};
+use super::{ApplierCounters, Committed, Part, TimerRun};
 use crate::Format;
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
 use crate::log::quota::Quota;
-use crate::log::settings::Settings;
+use crate::log::settings::{Settings, Skip};
 use crate::log::tick_entry::SessionUpdate;
 use crate::mixing::{mix, mix_bytes};
 use crate::panics::catch;
 use crate::restore::RestoreError;
-use crate::service::table::scope;
 use crate::service::{
-    AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, PartitionScope,
-    PartitionSet, PartitionTokens, Partitions, QueryContext, Reply, Seed, Timeline, Timers,
-    UnixTime,
+    AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions,
+    QueryContext, Reply, Seed, Timeline, Timers, UnixTime,
 };
 use crate::session::{Admission, Compatibility, Sender, SessionTable};
 use crate::table::{ByteTable, Summary};
@@ -71,14 +69,16 @@ pub(super) struct EntryContext {
 /// What the node needs to know about the applied state, for example to schedule timers and probes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ApplyReport {
-    /// Log time at which the next timer fires or session expires.
-    pub due: Instant,
+    /// Log time at which the next session expires, or [`Instant::FAR_FUTURE`].
+    pub next_expiry: Instant,
+    /// Log time at which the next timer is due, or [`Instant::FAR_FUTURE`].
+    pub next_timer: Instant,
+    /// The last tick that could fire timers.
+    pub timer_run: TimerRun,
     /// The replicated wall clock.
     pub clock: AgreedClock,
     /// Whether any events are unacknowledged.
     pub has_messages: bool,
-    /// Whether a timer is pending.
-    pub has_timers: bool,
     /// Fencing tokens used by bundles and callbacks, beyond one per entry.
     pub token_surplus: u64,
     /// Bytes of table changes since this node started.
@@ -91,23 +91,24 @@ pub struct ApplyReport {
 }
 
 impl ApplyReport {
-    /// Whether the node, which last saw `before`, needs this report immediately. A later `due` can
-    /// wait, because the node wakes up early anyway.
+    /// Whether the node, which last saw `before`, needs this report immediately. A later deadline
+    /// can wait, because the node wakes up early anyway.
     pub fn is_urgent_after(&self, before: &Self) -> bool {
-        self.due < before.due
+        self.next_expiry < before.next_expiry
+            || self.next_timer < before.next_timer
             || self.clock != before.clock
             || self.has_messages != before.has_messages
-            || self.has_timers != before.has_timers
     }
 }
 
 impl Default for ApplyReport {
     fn default() -> Self {
         Self {
-            due: Instant::FAR_FUTURE,
+            next_expiry: Instant::FAR_FUTURE,
+            next_timer: Instant::FAR_FUTURE,
+            timer_run: TimerRun::default(),
             clock: AgreedClock::default(),
             has_messages: false,
-            has_timers: false,
             token_surplus: 0,
             table_growth: 0,
             table_usage: 0,
@@ -191,27 +192,24 @@ impl Replicated {
     }
 
     pub(super) fn apply_report(&mut self) -> ApplyReport {
-        let due = self.next_due();
         let surplus = self
             .numbering
             .token_surplus(self.applied, self.settings.timeline);
         ApplyReport {
-            due,
+            next_expiry: self.next_expiry(),
+            next_timer: self.effects.timers.next().unwrap_or(Instant::FAR_FUTURE),
+            timer_run: TimerRun::default(),
             clock: self.clock,
             has_messages: self.unacknowledged.has_unacknowledged(),
-            has_timers: !self.effects.timers.is_empty(),
-            token_surplus: surplus + self.effects.tokens.highest(),
+            token_surplus: surplus,
             is_cold: false,
             table_growth: 0,
             table_usage: 0,
         }
     }
 
-    pub(super) fn next_due(&mut self) -> Instant {
-        let expiry = self.sessions.next_expiry();
-        let timer = self.effects.timers.next();
-        let earliest = expiry.into_iter().chain(timer).min();
-        earliest.unwrap_or(Instant::FAR_FUTURE)
+    pub(super) fn next_expiry(&mut self) -> Instant {
+        self.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE)
     }
 
     /// Builds the context that the service sees for operation `number`.
@@ -232,17 +230,9 @@ impl Replicated {
             clock: self.clock,
             timeline: self.numbering.timeline(),
             token_offset: self.numbering.token_offset(),
-            partition: PartitionScope::NONE,
             quota: self.settings.quota.bytes(),
             reply_max: self.settings.reply_max as u32,
         }
-    }
-
-    /// Token offsets for a write that a worker runs early. They are final, because all earlier
-    /// calls on `partitions` have finished.
-    pub(super) fn tokens_for_job(&mut self, partitions: PartitionSet) -> &PartitionTokens {
-        self.effects.tokens.offset_for_write(partitions);
-        &self.effects.tokens
     }
 
     fn has_logged_settings(&self) -> bool {
@@ -271,7 +261,7 @@ impl Replicated {
         self.is_in_bundle = !part.is_last;
     }
 
-    /// Reports closed sessions and then fires due timers, before an entry is applied.
+    /// Reports expired sessions before an entry is applied.
     #[inline]
     pub(super) fn run_callbacks(
         &mut self,
@@ -281,50 +271,59 @@ impl Replicated {
         if self.sessions.has_ended() {
             self.close_sessions(entry_context, counters)?;
         }
-        if self
-            .effects
-            .timers
-            .next()
-            .is_some_and(|due| due <= entry_context.time)
-        {
-            self.fire_timers(entry_context, counters)?;
-        }
         Ok(())
     }
 
-    fn fire_timers(
+    /// Fires up to `count_max` due timers, and returns whether that limit left any behind.
+    pub(super) fn fire_timers(
         &mut self,
         entry_context: EntryContext,
+        count_max: u16,
+        skip: Skip,
         counters: &mut ApplierCounters,
-    ) -> Result<(), Panic> {
-        /// Table changes per entry beyond which a small node risks running out of memory.
-        const BURST_BYTES: u64 = 64 << 20;
-
-        let mut warn_threshold = scope::growth() + BURST_BYTES;
-        while let Some(id) = self.effects.timers.take_due(entry_context.time) {
-            if scope::growth() > warn_threshold {
-                warn_threshold = u64::MAX;
-                tracing::warn!(
-                    index = entry_context.index,
-                    "timers firing together have written over {} MiB to tables, all of which \
-                     stays in memory until the last one has fired. If the node runs out of \
-                     memory, give it more to get past this entry. To avoid this, let one timer \
-                     handle the deadlines in small batches",
-                    BURST_BYTES >> 20
-                );
+    ) -> Result<bool, Panic> {
+        let now = entry_context.time;
+        for position in 0..count_max {
+            if entry_context.is_skipped || skip.contains(Skip::timer(position)) {
+                // After several skips of one tick, it's unclear which timer is to blame. None is
+                // dropped then, and a faulty one panics again in the next tick.
+                if skip == Skip::timer(position) {
+                    self.drop_due_timer(entry_context);
+                }
+                return Ok(false);
             }
+            let Some(id) = self.effects.timers.take_due(now) else {
+                return Ok(false);
+            };
 
             counters.timers_fired += 1;
-            if entry_context.is_skipped
-                && let Some(partitions) = self.service.partitions()
-            {
-                partitions.drop_timer(id, &mut self.effects.timers);
-            }
-            self.run_callback(entry_context, Cause::Timer, |service, context| {
+            self.run_callback(entry_context, Cause::Timer(position), |service, context| {
                 service.timer(id, context)
             })?;
         }
-        Ok(())
+
+        if mutated!(TimerSkipped) {
+            self.drop_due_timer(entry_context);
+        }
+        Ok(self.effects.timers.next().is_some_and(|due| due <= now))
+    }
+
+    #[cold]
+    fn drop_due_timer(&mut self, EntryContext { index, time, .. }: EntryContext) {
+        let timers = &mut self.effects.timers;
+        let mut id = timers.take_due(time);
+        if let Some(partitions) = self.service.partitions() {
+            id = id.and_then(|wakeup| partitions.drop_timer(wakeup, timers));
+        }
+        tracing::warn!(index, id, "dropped a timer at the operator's request");
+    }
+
+    /// The number of pending timers. No write may be running on a worker.
+    pub(super) fn timer_count(&mut self) -> usize {
+        match self.service.partitions() {
+            Some(partitions) => partitions.timer_count(),
+            None => self.effects.timers.len(),
+        }
     }
 
     /// Notifies the service of closed sessions and drops their unacknowledged events.
@@ -388,6 +387,7 @@ impl Replicated {
             .change_version(previous, &self.settings.service);
         for client in newly_compatible {
             self.notify_session_opened(entry_context, client)?;
+            self.numbering.consume_token();
         }
         Ok(())
     }
@@ -404,8 +404,9 @@ impl Replicated {
         }
 
         let query_context = self.context(self.last_number() + 1, entry_context.time, Caller::NONE);
-        // Partitions count the tokens of their own callbacks.
-        if self.service.partitions().is_none() {
+        // An entry that opens a session has no operation, so its callback takes the entry's own
+        // token. Later requests therefore know their tokens without waiting for it.
+        if cause != Cause::SessionStart {
             self.numbering.consume_token();
         }
 
@@ -455,18 +456,13 @@ impl Replicated {
     #[cold]
     pub(super) fn prepare_for_settings(&mut self, index: LogIndex, settings: &Settings) {
         if settings.timeline.begins_at(index) {
-            guard!(
-                "callback-at-start-of-timeline",
-                self.next_due() <= self.sessions.time() || self.sessions.has_ended()
-            );
+            guard!("callback-at-start-of-timeline", self.sessions.has_ended());
             self.begin_timeline(settings.timeline);
             self.seed = seed_of(settings);
         }
     }
 
     fn begin_timeline(&mut self, next: Timeline) {
-        self.numbering
-            .absorb_partition_tokens(&mut self.effects.tokens);
         self.numbering
             .switch_timeline(self.applied, self.settings.timeline, next);
         self.settings.timeline = next;
@@ -542,8 +538,6 @@ impl Replicated {
             // No version is active yet, so there is nothing to migrate.
             0 => catch(|| self.service.set_active_version(to)),
             from if from < to.version() => {
-                self.numbering
-                    .absorb_partition_tokens(&mut self.effects.tokens);
                 let context =
                     self.context(self.last_number() + 1, self.sessions.time(), Caller::NONE);
                 self.numbering.consume_token();
@@ -635,17 +629,11 @@ impl Replicated {
         catch(|| self.service.repeat_reply(body, context, reply)).unwrap_or(false)
     }
 
-    /// Merges the effects of a write that a worker ran on `partitions`. `effects` holds only the
-    /// earliest timer of each partition.
-    pub(super) fn merge_effects(
-        &mut self,
-        partitions: impl Iterator<Item = u64>,
-        effects: &mut Effects,
-    ) {
-        for partition in partitions {
-            let earliest = effects.timers.get(partition);
-            self.effects.timers.set_wakeup(partition, earliest);
-        }
+    /// Merges the events of a write that ran on a worker, and the one `wakeup` that it can move.
+    pub(super) fn merge_effects(&mut self, wakeup: u64, effects: &mut Effects) {
+        self.effects
+            .timers
+            .set_wakeup(wakeup, effects.timers.get(wakeup));
         self.effects.messages.append(&mut effects.messages);
     }
 
@@ -816,10 +804,7 @@ impl Replicated {
             self.clock.zero.as_nanos(),
             self.clock.floor.as_nanos(),
         ]);
-        let tokens = self
-            .numbering
-            .hash(self.applied, self.settings.timeline)
-            .wrapping_add(self.effects.tokens.hash());
+        let tokens = self.numbering.hash(self.applied, self.settings.timeline);
 
         mix(&[
             self.sessions.hash(),
@@ -834,7 +819,6 @@ impl Replicated {
         let sections = Sections {
             applied: self.applied,
             numbering: self.numbering,
-            tokens: self.effects.tokens.clone(),
             settings: self.settings.clone(),
             sessions: self.sessions.clone(),
             clock: self.clock,
@@ -899,7 +883,6 @@ impl Replicated {
         let Sections {
             applied,
             numbering,
-            tokens,
             settings,
             sessions,
             clock,
@@ -916,7 +899,6 @@ impl Replicated {
         self.unacknowledged = unacknowledged;
         self.replies_hash = replies_hash;
         self.effects.timers = timers;
-        self.effects.tokens = tokens;
         self.effects.messages.clear();
         self.set_settings(settings);
     }
@@ -1034,7 +1016,7 @@ mod tests {
         assert_eq!(restored.digest(), original.digest());
         assert_eq!(restored.apply_report(), original.apply_report());
         assert!(restored.apply_report().has_messages);
-        assert_eq!(restored.apply_report().due, DUE);
+        assert_eq!(restored.apply_report().next_timer, DUE);
         assert!(restored.check().is_ok());
 
         restored.reset().unwrap();
@@ -1104,21 +1086,26 @@ mod tests {
     }
 
     #[test]
-    fn a_due_timer_runs_unless_its_entry_is_skipped() {
-        for is_skipped in [false, true] {
+    fn a_due_timer_is_dropped_only_if_the_skip_identifies_it() {
+        let first = Skip::timer(0);
+        for (skip, expected, left) in [
+            (Skip::default(), Some(Cause::Timer(0)), 0),
+            (Skip::timer(1), Some(Cause::Timer(0)), 0),
+            (first, None, 0),
+            (first.union(Skip::timer(1)), None, 1),
+            (Skip::FIRST, None, 1),
+        ] {
             let mut state = greeted();
             let entry_context = EntryContext {
                 index: 2,
                 time: state.begin_entry(2, DUE),
-                is_skipped,
+                is_skipped: skip.contains(Skip::CALLBACKS),
             };
             let cause = state
-                .run_callbacks(entry_context, &mut ApplierCounters::default())
+                .fire_timers(entry_context, 16, skip, &mut ApplierCounters::default())
                 .err()
                 .map(|panic| panic.cause);
-            let expected = if is_skipped { None } else { Some(Cause::Timer) };
-            assert_eq!(cause, expected);
-            assert_eq!(state.timers().len(), 0);
+            assert_eq!((cause, state.timers().len()), (expected, left), "{skip:?}");
         }
     }
 

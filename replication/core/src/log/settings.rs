@@ -11,6 +11,7 @@ use r2p2::wire::{BUNDLE_MAX, ClientKey, KeyEpochs, SessionTerms};
 use crate::id::{ClusterId, LogIndex};
 use crate::log::quota::Quota;
 pub use crate::log::revocation::Revocation;
+use crate::log::tick_entry::TickEntry;
 use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, Timeline};
 pub use crate::storage::MESSAGE_LEN_MAX;
 
@@ -88,18 +89,22 @@ pub struct Settings {
     pub quota: Quota,
 }
 
-/// The parts of an entry that an operator has excluded from execution: single operations, or the
-/// entry's callbacks.
+/// The parts of an entry that an operator has excluded from execution: single operations, a timer,
+/// or the entry's callbacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Skip(u64);
 
 impl Skip {
-    /// The timer and session callbacks that the entry triggers.
+    /// The session callbacks that the entry triggers. A tick also leaves its timers to the next.
     pub const CALLBACKS: Self = Self(1);
     /// The callbacks and the first operation: the whole entry, unless it is a bundle.
     pub const FIRST: Self = Self(0b11);
 
-    /// Bit 0 stands for the callbacks, and bit `n + 1` for operation `n`.
+    const TIMER_BITS: u32 = TickEntry::TIMERS_MAX.ilog2();
+    const TIMER_SHIFT: u32 = u64::BITS - 2 * Self::TIMER_BITS;
+
+    /// Bit 0 stands for the callbacks, and bit `n + 1` for operation `n`. The highest 20 bits
+    /// identify a [timer](Self::timer).
     pub const fn to_bits(self) -> u64 {
         self.0
     }
@@ -114,10 +119,20 @@ impl Skip {
         Self(2 << (position % BUNDLE_MAX))
     }
 
-    /// Whether anything is skipped at `position`. The callbacks count as position 0.
+    /// The timer that a tick fires after `position` others. The tick drops it and fires no more, so
+    /// one position per entry is enough.
+    pub const fn timer(position: u16) -> Self {
+        let mask = (1 << Self::TIMER_BITS) - 1;
+        // The complement keeps one position from containing another.
+        let position = position as u64 & mask;
+        Self(((position << Self::TIMER_BITS) | (position ^ mask)) << Self::TIMER_SHIFT)
+    }
+
+    /// Whether anything is skipped at `position`. Callbacks and timers count as position 0.
     pub const fn affects(self, position: u8) -> bool {
+        let has_timer = self.0 >> Self::TIMER_SHIFT != 0;
         self.contains(Self::operation(position))
-            || (position == 0 && self.contains(Self::CALLBACKS))
+            || (position == 0 && (has_timer || self.contains(Self::CALLBACKS)))
     }
 
     /// Whether `self` is a superset of `other`.

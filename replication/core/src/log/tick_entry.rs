@@ -4,19 +4,22 @@ use bytes::{Buf, BufMut, Bytes};
 use hovercraft_multicast::message::NUMBER_MAX;
 use r2p2::Address;
 
+use super::entry::{Entry, EntryKind};
 use crate::service::{SessionEnd, UnixTime};
 
 /// Maximum number of session updates per entry, chosen so that it fits in one peer message.
 pub const UPDATES_MAX: usize = 256;
 
-/// The body of a tick entry. Even an empty tick advances log time, firing timers and expiring
-/// sessions.
+/// The body of a tick entry. Even an empty tick advances log time, which expires sessions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TickEntry {
     /// A correction to the time of day, given as the Unix time at log time 0.
     pub clock: Option<UnixTime>,
     /// Whether an operator has allowed `clock` to move the time of day backwards.
     pub may_go_back: bool,
+    /// How many due timers fire with this entry, at most [`Self::TIMERS_MAX`]. No other kind of
+    /// entry fires any.
+    pub timers_max: u16,
     /// At most [`UPDATES_MAX`] updates, strictly ordered by session id and then client key.
     pub updates: Vec<SessionUpdate>,
 }
@@ -48,10 +51,19 @@ pub(crate) const END_CODES: [Option<SessionEnd>; 3] =
 
 const GOES_BACK_BIT: u64 = 1 << 63;
 
-const HEAD_LEN: usize = 8;
+const HEAD_LEN: usize = 10;
 const UPDATE_LEN: usize = 50;
 
 impl TickEntry {
+    /// The most timers that one entry can fire.
+    pub const TIMERS_MAX: u16 = 1024;
+
+    /// Whether `entry` is a tick whose `body` allows timers to fire.
+    #[inline]
+    pub fn may_fire_timers(entry: &Entry, body: &[u8]) -> bool {
+        entry.kind == EntryKind::Tick && Self::parse(body).is_some_and(|tick| tick.timers_max > 0)
+    }
+
     /// Encodes the contents, in network byte order.
     pub fn emit(&self) -> Bytes {
         let mut clock_word = self.clock.unwrap_or_default().as_nanos();
@@ -61,6 +73,7 @@ impl TickEntry {
 
         let mut buf = Vec::with_capacity(HEAD_LEN + self.updates.len() * UPDATE_LEN);
         buf.put_u64(clock_word);
+        buf.put_u16(self.timers_max);
         for update in &self.updates {
             let end_code = END_CODES.iter().position(|end| *end == update.end);
             buf.put_u64(update.client);
@@ -89,9 +102,10 @@ impl TickEntry {
             nanos => Some(UnixTime::from_nanos(nanos)),
         };
         let goes_back = clock_word & GOES_BACK_BIT != 0;
+        let timers_max = bytes.try_get_u16().ok()?;
 
         let (updates, rest) = bytes.as_chunks::<UPDATE_LEN>();
-        if !rest.is_empty() || updates.len() > UPDATES_MAX {
+        if !rest.is_empty() || updates.len() > UPDATES_MAX || timers_max > Self::TIMERS_MAX {
             return None;
         }
         let updates = updates
@@ -105,6 +119,7 @@ impl TickEntry {
         Some(Self {
             clock,
             may_go_back: goes_back,
+            timers_max,
             updates,
         })
     }
@@ -166,6 +181,7 @@ mod tests {
         let full = TickEntry {
             clock,
             may_go_back: true,
+            timers_max: TickEntry::TIMERS_MAX,
             updates: (1..=UPDATES_MAX as u64).map(update).collect(),
         };
         for tick_entry in [full, TickEntry::default()] {
@@ -198,6 +214,15 @@ mod tests {
         }
         .emit();
         assert_eq!(TickEntry::parse(&bytes[..bytes.len() - 1]), None);
+    }
+
+    #[test]
+    fn too_many_timers_are_refused() {
+        let tick_entry = TickEntry {
+            timers_max: TickEntry::TIMERS_MAX + 1,
+            ..TickEntry::default()
+        };
+        assert_eq!(TickEntry::parse(&tick_entry.emit()), None);
     }
 
     proptest! {

@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::audit::{self, Mistake};
 use super::codec::encode_event;
-use super::parallel::PartitionSet;
-use super::partition_tokens::PartitionTokens;
 use super::time_use;
 use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
@@ -48,28 +46,6 @@ pub(crate) enum Seed {
     OfCluster(u64),
 }
 
-/// Distinguishes the calls that one operation makes on different partitions.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct PartitionScope {
-    /// The call's first partition plus one, or 0 outside any partition.
-    ordinal: u8,
-    token_offset: u64,
-}
-
-impl PartitionScope {
-    pub(crate) const NONE: Self = Self {
-        ordinal: 0,
-        token_offset: 0,
-    };
-
-    pub(super) const fn new(set: PartitionSet, token_offset: u64) -> Self {
-        Self {
-            ordinal: set.first() as u8 + 1,
-            token_offset,
-        }
-    }
-}
-
 impl Caller {
     pub(crate) const NONE: Self = Self {
         client: None,
@@ -92,10 +68,8 @@ pub struct QueryContext {
     pub(crate) caller: Caller,
     pub(crate) clock: AgreedClock,
     pub(crate) timeline: Timeline,
-    /// The number of tokens used so far by service-wide calls that aren't operations, such as
-    /// timers.
+    /// The number of tokens used so far by calls that aren't operations, such as timers.
     pub(crate) token_offset: u64,
-    pub(crate) partition: PartitionScope,
     pub(crate) quota: u64,
     pub(crate) reply_max: u32,
 }
@@ -119,7 +93,6 @@ struct ContextFields {
     clock: AgreedClock,
     timeline: Timeline,
     token_offset: u64,
-    partition: PartitionScope,
     quota: u64,
     reply_max: u32,
 }
@@ -133,7 +106,7 @@ struct ClockFields {
 
 impl RecordedContext {
     /// Upper bound on the encoded length, in bytes.
-    pub const LEN_MAX: usize = 164;
+    pub const LEN_MAX: usize = 153;
 }
 
 impl QueryContext {
@@ -152,7 +125,6 @@ impl QueryContext {
             },
             timeline: Timeline::from_numbers([0; 5]),
             token_offset: 0,
-            partition: PartitionScope::NONE,
             quota: u64::MAX,
             reply_max: 64 << 10,
         }
@@ -231,11 +203,9 @@ impl QueryContext {
         }
     }
 
-    pub(super) const fn for_upgrade_of(self, number: u64) -> Self {
-        Self {
-            partition: PartitionScope::new(PartitionSet::single(number), 0),
-            ..self
-        }
+    /// Derives a separate seed for each partition that one session callback or upgrade runs on.
+    pub(super) fn for_partition(self, number: u64) -> Self {
+        self.with_seed(mix(&[self.seed(), number]))
     }
 
     #[must_use]
@@ -298,19 +268,14 @@ impl QueryContext {
     /// It exceeds the token of every earlier write, timer, session callback and upgrade, even after
     /// the cluster is restored, recovered or restarted empty. There is no such guarantee in a read.
     ///
-    /// In a [parallel service](super::Parallel), tokens increase only among calls that share a
-    /// partition, and two partitions may see the same token. Use [`Context::new_id`] for unique
-    /// ids.
+    /// In a [parallel service](super::Parallel), the partitions that one session callback or
+    /// upgrade runs on share its token. Use [`Context::new_id`] for unique ids.
     ///
     /// Each [`Timeline`] starts counting from the wall-clock time in microseconds. This assumes
     /// that the clocks are roughly right, and that the previous timeline averaged under a million
     /// operations and callbacks per second (docs/internals/protocol/clusters.md#timelines). Tokens
     /// stay below 2^53 until the year 2255, so they are exact as JSON numbers.
     pub const fn token(&self) -> u64 {
-        self.base_token().wrapping_add(self.partition.token_offset)
-    }
-
-    const fn base_token(&self) -> u64 {
         self.timeline
             .token(self.index)
             .wrapping_add(self.token_offset)
@@ -386,7 +351,7 @@ impl QueryContext {
     /// (docs/internals/protocol/clusters.md#time-of-day). It never goes backwards along the log,
     /// except when an operator corrects it with `hovercraft cluster accept-time`.
     ///
-    /// Just after an outage, timers and callbacks may still see the time from before it, because
+    /// Just after an outage, session callbacks may still see the time from before it, because
     /// overdue keep-alives and changes of settings or members don't wait for the leader to check
     /// the clocks. That always applies to the first entry after a restore or recovery, which ends
     /// the old sessions.
@@ -412,7 +377,7 @@ impl QueryContext {
     /// Don't derive secrets from them: anyone who knows the cluster id and the `seed` setting can
     /// predict them.
     pub fn seed(&self) -> u64 {
-        let base = match self.seed {
+        match self.seed {
             Seed::Fixed(seed) => seed,
             Seed::OfCluster(_) if mutated!(SeedWithoutCluster) => {
                 mix(&[self.index, self.token_offset])
@@ -422,13 +387,6 @@ impl QueryContext {
             Seed::OfCluster(seed) => {
                 mix(&[seed, self.index, self.token_offset, self.now().as_nanos()])
             }
-        };
-        match self.partition {
-            PartitionScope { ordinal: 0, .. } => base,
-            PartitionScope {
-                ordinal,
-                token_offset,
-            } => mix(&[base, ordinal as u64, token_offset]),
         }
     }
 
@@ -493,8 +451,6 @@ pub struct Effects {
     pub timers: Timers,
     /// The events sent by the current call, in order. The caller drains them after each call.
     pub messages: Vec<(ClientId, Bytes)>,
-    #[doc(hidden)]
-    pub tokens: PartitionTokens,
     ids_generated: u32,
 }
 
@@ -531,12 +487,9 @@ impl<'a, E> Context<'a, E> {
         let counter = self.effects.ids_generated;
         self.effects.ids_generated = counter.wrapping_add(1);
 
-        // From the top: token (53 bits), partition (7), counter (32) and random bits (36). The
-        // first three make the id unique, unless a wrong clock makes tokens repeat.
-        u128::from(self.token()) << 75
-            | u128::from(self.query_context.partition.ordinal) << 68
-            | u128::from(counter) << 36
-            | u128::from(self.seed() >> 28)
+        // From the top: token (53 bits), counter (39) and random bits (36). The first two
+        // make the id unique, unless a wrong clock makes tokens repeat.
+        u128::from(self.token()) << 75 | u128::from(counter) << 36 | u128::from(self.seed() >> 28)
     }
 
     /// Lowers [`reply_max`](QueryContext::reply_max), for wrappers that add to the reply.
@@ -545,12 +498,12 @@ impl<'a, E> Context<'a, E> {
         self.query_context = self.query_context.with_reply_max(bytes);
     }
 
-    pub(super) const fn tokens_mut(&mut self) -> &mut PartitionTokens {
-        &mut self.effects.tokens
-    }
-
-    pub(super) const fn replace_scope(&mut self, scope: PartitionScope) -> PartitionScope {
-        std::mem::replace(&mut self.query_context.partition, scope)
+    /// Reborrows the context with a different seed or other details of the call.
+    pub(super) fn with_call(&mut self, query_context: QueryContext) -> Context<'_, E> {
+        Context {
+            query_context,
+            ..self.with_events()
+        }
     }
 
     /// Reborrows the context with a different event type, for example to call an embedded service.
@@ -640,12 +593,13 @@ impl<'a, E> Context<'a, E> {
     /// Schedules timer `id` for the log time `at`, or reschedules it if it is already pending.
     ///
     /// Every node calls the service's `timer` method once the log time reaches `at`, never earlier.
-    /// If `at` has already passed, the timer fires once before the next log entry, and never during
-    /// this call or along with timers that are already firing.
+    /// If `at` has already passed, the timer fires with a later log entry, and never during this
+    /// call or along with timers that are already firing.
     ///
-    /// If a timer or session callback panics and an operator skips its entry, all timers that were
-    /// due with that entry are dropped. In a [parallel service](super::Parallel), each partition
-    /// has its own timer ids.
+    /// **Requests may run while the timer is overdue,** and can still cancel or move it. Where a
+    /// deadline has to be exact, check it with [`has_passed`](QueryContext::has_passed).
+    ///
+    /// In a [parallel service](super::Parallel), each partition has its own timer ids.
     ///
     /// # Errors
     /// Returns [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending, or
@@ -746,10 +700,6 @@ mod tests {
             },
             timeline: Timeline::from_numbers([u64::MAX; 5]),
             token_offset: u64::MAX,
-            partition: PartitionScope {
-                ordinal: u8::MAX,
-                token_offset: u64::MAX,
-            },
             quota: u64::MAX,
             reply_max: u32::MAX,
         });

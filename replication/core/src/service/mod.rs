@@ -21,7 +21,6 @@ mod machine;
 mod metrics;
 mod nesting;
 mod parallel;
-mod partition_tokens;
 mod reply;
 pub mod schema;
 pub(crate) mod table;
@@ -47,7 +46,7 @@ pub use adapter::Typed;
 pub use codec::decode_request;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode, encoded_len};
 pub(crate) use codec::{encode_append, type_name, without_paths};
-pub(crate) use context::{Caller, PartitionScope, Seed};
+pub(crate) use context::{Caller, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, RecordedContext, SessionEnd};
 pub use idempotency::{
     InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEYS_MAX, check_key, with_key,
@@ -61,8 +60,6 @@ pub use parallel::{
     Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts,
     partition_of,
 };
-#[doc(hidden)]
-pub use partition_tokens::PartitionTokens;
 pub use reply::Reply;
 pub use schema::Schema;
 pub use timeline::Timeline;
@@ -205,8 +202,7 @@ pub trait StateMachine: Send + 'static {
     /// snapshot runs in between. After a panic, the node restores the state instead.
     ///
     /// Replicas differ in which requests they start early, if any, so doing so must not affect the
-    /// replies, the state, or the [`state_hash`](Self::state_hash) between requests. Return `false`
-    /// for a request that may set a timer, because the timer could be due before the next request.
+    /// replies, the state, or the [`state_hash`](Self::state_hash) between requests.
     ///
     /// # Panics
     /// A panic is treated as `false`, so it must leave the state unchanged.
@@ -222,12 +218,12 @@ pub trait StateMachine: Send + 'static {
 
     /// Called when a timer set with [`Context::set_timer`] fires.
     ///
-    /// Timers fire in the same order on every node, just before the next log entry is executed. The
-    /// context carries that entry's index and time, and has no client.
+    /// Timers fire in log entries of their own, in the same order on every node. The context
+    /// carries that entry's index and time, and has no client. Requests may run while a timer is
+    /// overdue.
     ///
     /// # Panics
-    /// Same as [`apply`](Self::apply). Skipping the entry also drops the timers that were due with
-    /// it.
+    /// Same as [`apply`](Self::apply). Skipping the entry drops only the timer that panicked.
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         let _ = (id, context);
     }

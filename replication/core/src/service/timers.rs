@@ -158,13 +158,6 @@ impl Timers {
         self.pending.as_ref()?.by_time.first().map(|(at, _)| *at)
     }
 
-    pub(crate) fn next_multi_partition(&self) -> Option<Instant> {
-        self.pending()
-            .partition_masks
-            .first_key_value()
-            .map(|((at, _), _)| *at)
-    }
-
     /// Returns when timer `id` is due, if it is pending.
     #[inline]
     pub fn get(&self, id: u64) -> Option<Instant> {
@@ -290,10 +283,7 @@ mod tests {
                 timers.iter_with_partitions().collect::<Vec<_>>(),
                 [(at(5), 2, 0b101), (at(5), 3, 0)]
             );
-            assert!(
-                timers.next_multi_partition() == Some(at(5))
-                    && timers.timer_hash() != narrow.timer_hash()
-            );
+            assert_ne!(timers.timer_hash(), narrow.timer_hash());
             assert_eq!(timers.check(), Ok(()));
 
             end(&mut timers);

@@ -114,7 +114,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
     /// Called when a timer set with [`Context::set_timer`] fires.
     ///
-    /// All nodes fire due timers in the same order, before executing the next write.
+    /// A timer fires once, never early, and in the same order on all nodes. Requests may run while
+    /// it is overdue, so compare the deadline wherever it has to be exact.
     fn timer(&mut self, id: u64, context: &mut Context<'_, Self::Event>) {
         let _ = (id, context);
     }

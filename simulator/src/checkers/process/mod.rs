@@ -195,6 +195,7 @@ impl ProcessCheckers {
             self.time.check_proposal(now, node, &record.entry)?;
             self.proposals
                 .check_proposal(now, node, index, &record.entry)?;
+            self.proposals.check_timers(node, index)?;
         }
 
         self.reads.count_confirmations(now, node);

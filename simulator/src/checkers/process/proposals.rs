@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hovercraft_core::log::entry::{Entry, EntryKind};
+use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::{LogIndex, MemberId, Node, NodeConfig};
 use r2p2::Instant;
@@ -22,6 +23,8 @@ pub struct Proposals {
     elected_at: Instant,
     followers: BTreeMap<MemberId, Follower>,
     is_commanded: bool,
+    /// The count of the last tick in this term that could fire timers.
+    timers_max: u16,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,6 +45,7 @@ impl Proposals {
             elected_at: Instant::ZERO,
             followers: BTreeMap::new(),
             is_commanded: false,
+            timers_max: 0,
         }
     }
 
@@ -49,6 +53,7 @@ impl Proposals {
     pub fn on_elected(&mut self, now: Instant) {
         self.elected_at = now;
         self.followers.clear();
+        self.timers_max = 0;
     }
 
     /// Records whether the current step executes an operator command.
@@ -125,6 +130,30 @@ impl Proposals {
                 require(is_eligible, node, rule, describe)
             }
         }
+    }
+
+    /// Checks that a tick with timers waits for the previous one, and at most doubles its count.
+    pub fn check_timers(&mut self, node: &Node, index: LogIndex) -> Result {
+        let timers_at = |index| {
+            let record = node.consensus().log().get(index);
+            record
+                .filter(|record| record.entry.kind == EntryKind::Tick)
+                .and_then(|record| TickEntry::parse(&record.body))
+                .map_or(0, |tick| tick.timers_max)
+        };
+        let count = timers_at(index);
+        if count == 0 {
+            return Ok(());
+        }
+
+        let previous = std::mem::replace(&mut self.timers_max, count);
+        let unapplied = (node.applied() + 1..index).find(|earlier| timers_at(*earlier) > 0);
+        let is_paced = unapplied.is_none() && (count == 16 || count <= 2 * previous);
+        let rule = "a tick with timers must wait for the previous one, and start at 16 or at most \
+                    double its count (docs/internals/protocol/services.md#backlogs)";
+        require(is_paced, node, rule, || {
+            format!("entry {index} has count {count} after {previous}; unapplied: {unapplied:?}")
+        })
     }
 
     fn recent_report(&self, now: Instant, id: MemberId) -> Option<&Follower> {

@@ -57,6 +57,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("cluster-ids", |o| o.cluster.cluster_ids = false),
     feature("neighbour", |o| o.cluster.neighbour = false),
     feature("slow-services", |o| o.service.slowdowns = false),
+    feature("late-timers", |o| o.service.timer_delay = Duration::ZERO),
     feature("wrong-dates", |o| o.clocks.wrong_dates = false),
     feature("small-buffers", |o| o.limits.small_buffers = false),
     feature("large-states", |o| o.service.large_states = false),

@@ -72,9 +72,7 @@ pub(crate) fn fire_remaining_timers(world: &mut World) {
 
         let has_fired = |world: &mut World| {
             let applier = world.leader().and_then(|leader| world.applier(leader));
-            applier.is_some_and(|applier| {
-                applier.sessions().time() >= due || applier.timers().is_empty()
-            })
+            applier.is_some_and(|applier| applier.timers().next().is_none_or(|next| next > due))
         };
         // An election can cut the leap short in log time. The next leap makes up for it.
         world.run_until(HEAL_BOUND / 20, has_fired);

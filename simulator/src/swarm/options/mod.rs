@@ -239,7 +239,7 @@ impl Options {
 
     /// Keeps the cluster busy while it recovers from a panic, a damaged state or laggards.
     fn prepare_repairs(&mut self, sampler: Sampler) {
-        // Timers must be due at the panicking entry, with more entries queued behind it.
+        // Ticks with timers and other entries must be queued behind the panicking entry.
         if self.panics() {
             self.workload.reminders = 0.3;
             let time_min = sampler.micros("time before a panic", 0..=600);
@@ -723,6 +723,7 @@ impl Options {
             ("stragglers", self.network.stragglers),
             ("loopback", self.network.loopback),
             ("slow-services", self.service.slowdowns),
+            ("late-timers", !self.service.timer_delay.is_zero()),
             ("service-time", !self.service.time.is_zero()),
             ("wrong-dates", self.clocks.wrong_dates),
             ("batches", self.network.read_interval.is_some()),

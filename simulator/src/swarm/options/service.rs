@@ -17,6 +17,8 @@ pub struct ServiceOptions {
     pub time: Duration,
     /// Services are slow at times.
     pub slowdowns: bool,
+    /// How late timers fire, so that requests run while they are overdue.
+    pub timer_delay: Duration,
     /// Some writes panic. See [`Options::panics`](super::Options::panics).
     pub panics: bool,
     /// A replica's state is damaged. See [`Options::damages_state`](super::Options::damages_state).
@@ -36,12 +38,18 @@ impl ServiceOptions {
                 Duration::ZERO
             },
             slowdowns: sampler.chance("slow services", 0.25),
+            timer_delay: if sampler.chance("late timers", 0.5) {
+                sampler.micros("timer delay", 1_000..=100_000)
+            } else {
+                Duration::ZERO
+            },
             panics: sampler.chance("panics", 0.45),
             damaged_state: sampler.chance("damaged state", 0.35),
         }
     }
 
     pub(super) fn configure(&self, config: &mut WorldConfig) {
+        config.timer_delay = self.timer_delay;
         if let Some(tables) = self.tables {
             tables.configure(&mut config.node.limits.snapshots);
         }

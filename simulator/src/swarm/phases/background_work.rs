@@ -57,16 +57,10 @@ pub(super) fn finish(
             fewest_missing = missing;
         }
 
-        let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
-        // An earlier timer or a closing session may cancel the timer, and then no entry reaches its
-        // time.
         let leader_applier = world.applier(world.leader().unwrap_or(node));
-        let is_scheduled = |at| {
-            leader_applier
-                .is_none_or(|applier| applier.timers().next().is_some_and(|next| next <= at))
-        };
         let timer = timer.filter(|at| {
-            is_scheduled(*at) && appliers.all(|applier| applier.sessions().time() < *at)
+            leader_applier
+                .is_none_or(|applier| applier.timers().next().is_some_and(|next| next <= *at))
         });
         let undelivered = sent.iter().find(|events| {
             world.client(events.client).core().session() == Some(events.session)

@@ -248,6 +248,7 @@ pub const STATES: &[(&str, &str)] = &[
     ),
     ("requests executed on workers", "requests_on_workers"),
     ("timers fired", "timers_fired"),
+    ("ticks that left due timers", "ticks_with_timer_backlog"),
     ("messages sent to clients", "messages_sent"),
     ("messages retransmitted", "messages_retransmitted"),
     ("clients probed for their messages", "message_probes_sent"),

@@ -9,8 +9,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use hovercraft_core::service::Timers;
 use hovercraft_core::service::audit::Mistake;
-use hovercraft_core::service::{PartitionTokens, Timers};
 use hovercraft_core::{LogIndex, QueryContext};
 
 use super::age::Age;
@@ -24,7 +24,6 @@ const COMPARED_BYTES_PER_CALL: usize = 2048;
 pub(crate) struct State {
     pub(crate) service: Bytes,
     pub(crate) timers: Timers,
-    pub(crate) tokens: PartitionTokens,
     pub(crate) version: u32,
 }
 

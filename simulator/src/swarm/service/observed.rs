@@ -113,12 +113,10 @@ impl Observed {
         }
 
         let next_timer = context.effects().timers.iter().next();
-        let has_partitions = self.machine.partitions().is_some();
         self.recorded_calls.get_mut().completed.push(RecordedCall {
             call,
             output: done,
             next_timer,
-            has_partitions,
             expiry: None,
         });
     }
@@ -249,7 +247,6 @@ impl Machine for Observed {
             call: call.clone(),
             output: done.clone(),
             next_timer: None,
-            has_partitions: false,
             expiry,
         });
         let uses_time = expiry == Some(r2p2::Instant::ZERO);
@@ -363,7 +360,6 @@ pub(super) fn state_of(
     Ok(State {
         service: snapshot_of(machine)?,
         timers: effects.timers.clone(),
-        tokens: effects.tokens.clone(),
         version,
     })
 }

@@ -50,7 +50,6 @@ impl<'a> ServiceCopy<'a> {
         let mut copy = Self::of_version(plan, age, state.version);
         restore(&mut *copy.machine, &mut &state.service[..])?;
         copy.effects.timers = state.timers.clone();
-        copy.effects.tokens = state.tokens.clone();
         copy.replica.is_restored = true;
         Ok(copy)
     }
@@ -126,8 +125,6 @@ impl<'a> ServiceCopy<'a> {
         }
 
         self.active_version = call.context.version();
-        // A node moves the partitions' offsets into the contexts of later calls.
-        self.effects.tokens = Default::default();
         let context = log.upgrade.unwrap_or(call.context);
         let migrated = migrate(
             &mut *self.machine,

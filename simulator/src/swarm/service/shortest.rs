@@ -2,8 +2,8 @@
 //!
 //! Shrinking the cluster run itself doesn't work well, because a smaller run generates different
 //! requests. This module keeps the log fixed and removes calls from it instead. While a shortened
-//! log executes, timers fire and sessions open automatically, so it remains a log that a real
-//! cluster could execute.
+//! log executes, sessions open automatically and each timer call fires whichever timer is due, so
+//! it remains a log that a real cluster could execute.
 
 use std::collections::BTreeSet;
 
@@ -127,24 +127,19 @@ impl<'a> Trial<'a> {
             let context = context
                 .with_clock(recorded.clock())
                 .with_timeline(recorded.timeline());
-            // As in the cluster, callbacks use the tokens between those of the recorded calls.
-            let mut callback = |action| {
-                token += 1;
-                Call {
-                    action,
-                    context: context.with_token(token).with_seed(recorded.seed() ^ token),
-                    reply_max: 0,
-                }
-            };
             let is_read = matches!(call.action, Action::Read(_));
-            while !is_read && let Some(id) = copies[0].due_timer(recorded.now()) {
-                if self.execute(&mut copies, &callback(Action::Timer(id)), &mut lines)? {
-                    return Some(lines);
-                }
+
+            // Timers fire only where the log has one, because the bug may need them to be late.
+            let mut call = call.clone();
+            if let Action::Timer(id) = &mut call.action {
+                let Some(due) = copies[0].due_timer(recorded.now()) else {
+                    continue;
+                };
+                *id = due;
             }
 
             let client = match call.action {
-                Action::Timer(_) => continue,
+                Action::Timer(_) => None,
                 Action::SessionOpened(client) | Action::SessionClosed(client, _) => Some(client),
                 Action::Write(_) | Action::Read(_) => recorded.client(),
             };
@@ -157,14 +152,20 @@ impl<'a> Trial<'a> {
                     .values()
                     .any(|record| record.call.action == Action::SessionOpened(client))
             {
-                let open = callback(Action::SessionOpened(client));
+                // As in the cluster, it uses a token between those of the recorded calls.
+                token += 1;
+                let open = Call {
+                    action: Action::SessionOpened(client),
+                    context: context.with_token(token).with_seed(recorded.seed() ^ token),
+                    reply_max: 0,
+                };
                 self.execute(&mut copies, &open, &mut Vec::new())?;
             }
 
             if !is_read {
                 token = recorded.token();
             }
-            if self.execute(&mut copies, call, &mut lines)? {
+            if self.execute(&mut copies, &call, &mut lines)? {
                 return Some(lines);
             }
         }

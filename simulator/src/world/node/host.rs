@@ -571,6 +571,7 @@ impl Host {
             local_reads,
             self.settings.may_halt,
         );
+        process.set_timer_delay(world.timer_delay);
         if world.varied_drivers {
             process.randomize_driver(&mut stream(world.seed, "driver", stream_number));
         }

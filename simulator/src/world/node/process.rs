@@ -122,6 +122,7 @@ pub(crate) struct Process {
     reports_late: bool,
     report_deferred_at: Option<Instant>,
     apply_report: ApplyReport,
+    timer_delay: Duration,
     verifies_fast_path: bool,
     /// Whether a progress report has evicted log entries from memory since the last
     /// `verify_fast_path`.
@@ -157,9 +158,14 @@ impl Process {
             reports_late: false,
             report_deferred_at: None,
             apply_report: ApplyReport::default(),
+            timer_delay: Duration::ZERO,
             verifies_fast_path: false,
             has_evicted: false,
         }
+    }
+
+    pub(super) fn set_timer_delay(&mut self, delay: Duration) {
+        self.timer_delay = delay;
     }
 
     pub(super) fn randomize_driver(&mut self, rng: &mut impl Rng) {
@@ -348,6 +354,7 @@ impl Process {
         drained: &mut DrainedOutputs,
     ) {
         while let Some((QueuedWork { work, pace }, due)) = self.thread.pop(now) {
+            let fired_before = self.applier.counters().timers_fired;
             let step = self.execute(now, work, pace.stride(), snapshot_store, checkers, drained);
             if let Some(work) = step.remainder {
                 self.thread
@@ -355,6 +362,15 @@ impl Process {
             }
             if step.has_executed_request {
                 self.thread.set_busy_until(due);
+            }
+
+            // A timer takes as long as a request. How many fire is known only afterwards, so the
+            // time is charged to the work that follows.
+            let fired = self.applier.counters().timers_fired - fired_before;
+            if fired > 0 {
+                let duration = pace.service_time() * fired as u32;
+                self.applier.record_tick_duration(duration);
+                self.thread.set_busy_until(due + duration);
             }
         }
     }
@@ -597,7 +613,7 @@ impl Process {
                 applier.applied(),
                 &read.request,
             ));
-            misses_deadline = read.leader_time >= Some(applier.apply_report().due);
+            misses_deadline = read.leader_time >= Some(applier.apply_report().next_expiry);
         }
 
         let sent = RefCell::new(Vec::new());
@@ -657,12 +673,13 @@ impl Process {
             if let Some(restored) = restored {
                 drained.record_verdict(restored.mirror_work(&work, effect, &packets, applier));
             }
-            // The twin needn't postpone a read for a timer in a partition that the read doesn't
-            // use.
-            let may_differ = misses_deadline && effect == Effect::ReadPostponed;
-            if let Some(twin) = twin
-                && !may_differ
-            {
+            if misses_deadline && effect == Effect::Queried {
+                drained.record_verdict(Err(Violation::WrongCalls {
+                    index: applier.applied(),
+                    what: "a direct read overtook a session expiry that was due".to_owned(),
+                }));
+            }
+            if let Some(twin) = twin {
                 twin.expect_packets(if is_pull { &[] } else { &packets });
                 for_twin.push(TwinWork { work, digest });
             }
@@ -850,7 +867,11 @@ impl Process {
     /// Tells the node how far the applier has got, and which direct reads it executed.
     pub(super) fn report_applied(&mut self, now: Instant) {
         self.apply_report = self.applier.apply_report();
-        self.node.handle_apply_report(self.apply_report);
+        // The node learns of timers only from this report, so a later deadline makes them late.
+        self.node.handle_apply_report(ApplyReport {
+            next_timer: self.apply_report.next_timer + self.timer_delay,
+            ..self.apply_report
+        });
 
         let first_index_before = self.node.consensus().log().first();
         let applied_at = self.report_deferred_at.take().unwrap_or(now);

@@ -35,6 +35,10 @@ pub(super) enum Stride {
 }
 
 impl Pace {
+    pub(super) fn service_time(self) -> Duration {
+        self.service_time
+    }
+
     pub(super) fn stride(self) -> Stride {
         if self.service_time.is_zero() {
             Stride::Bundle

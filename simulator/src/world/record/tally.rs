@@ -204,6 +204,7 @@ pub(crate) fn add_node(
         ("replies_sent", applier.replies_sent),
         ("drops_sent", applier.drops_sent),
         ("timers_fired", applier.timers_fired),
+        ("ticks_with_timer_backlog", applier.ticks_with_timer_backlog),
         ("messages_sent", applier.messages_sent),
         ("messages_retransmitted", applier.messages_retransmitted),
         ("message_probes_sent", applier.message_probes_sent),

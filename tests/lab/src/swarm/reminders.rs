@@ -1,6 +1,6 @@
 //! The part of the test service that sets timers and sends events.
 //!
-//! It tracks its own timers, and panics if one fires early, late, twice or out of order. See
+//! It tracks its own timers, and panics if one fires early, twice or out of order. See
 //! docs/internals/protocol/invariants.md#timers-fire-once.
 
 use std::collections::BTreeMap;
@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 const IDS: u64 = 8;
 /// Deadlines are multiples of this many nanoseconds, so that some coincide.
 const GRID: u64 = 4_000_000;
+/// More timers than the first two ticks of a backlog fire. Their ids follow the ordinary ones.
+const BURST: u64 = 50;
 /// More events than the nodes keep for a session.
 const FLOOD: u64 = 1_030;
 
@@ -23,17 +25,11 @@ const FLOOD: u64 = 1_030;
 pub(super) struct Reminders {
     /// Each timer's deadline in nanoseconds and the client to notify, by id.
     pending: BTreeMap<u64, (u64, ClientId)>,
-    /// Timers may get lost when an operator skips entries.
-    may_lose: bool,
 }
 
 impl Reminders {
-    pub(super) fn allow_losses(&mut self) {
-        self.may_lose = true;
-    }
-
-    /// Randomly sets a timer, cancels one, or sends events to `client`, depending on the log entry
-    /// and `seed`. Returns the id and deadline of the timer that it set, if any.
+    /// Randomly sets timers, cancels one, or sends events to `client`, depending on the log entry
+    /// and `seed`. Returns the id and deadline of a single timer that it set.
     pub(super) fn act(
         &mut self,
         client: ClientId,
@@ -56,16 +52,23 @@ impl Reminders {
             400..500 => {
                 let was_pending = context.cancel_timer(id);
                 let is_expected = self.pending.remove(&id).is_some();
-                assert!(
-                    was_pending == is_expected || is_expected && self.may_lose,
-                    "timer {id}"
-                );
+                assert_eq!(was_pending, is_expected, "timer {id}");
                 return None;
             }
             500 => (FLOOD, 1),
             // Larger than any reply, and larger than a packet.
             501..510 => (1, 8_200),
             510..550 => (1, 400),
+            550..570 => {
+                let at = (now / GRID + 1) * GRID;
+                for id in IDS..IDS + BURST {
+                    context
+                        .set_timer(id, Instant::from_nanos(at))
+                        .expect("there are few timers");
+                    self.pending.insert(id, (at, client));
+                }
+                return None;
+            }
             _ => (rng.random_range(1..=3), 1),
         };
         for _ in 0..count {
@@ -76,30 +79,17 @@ impl Reminders {
 
     /// Handles timer `id`, and returns any new timer like [`Self::act`].
     pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
-        while self.may_lose
-            && let Some(lost) = self.due(context)
-            && lost != id
-        {
-            self.pending.remove(&lost);
-        }
         assert_eq!(
             Some(id),
             self.due(context),
             "this timer fires, but is not the next one that is due"
         );
         let (_, client) = self.pending.remove(&id)?;
-        self.act(client, id, context)
-    }
-
-    /// Checks that all timers due before this request have fired.
-    pub(super) fn check(&self, context: &QueryContext) {
-        if !self.may_lose {
-            assert_eq!(
-                self.due(context),
-                None,
-                "this timer is due, but has not fired"
-            );
+        // If bursts led to more bursts, the cluster might never become idle.
+        if id >= IDS {
+            return None;
         }
+        self.act(client, id, context)
     }
 
     fn due(&self, context: &QueryContext) -> Option<u64> {

@@ -24,8 +24,6 @@ pub(super) const PARTITIONS: usize = 4;
 
 /// Tag bit: the write sets timers or sends events.
 const REMINDS: u64 = 1 << 63;
-/// Tag bit: in this run an operator skips entries, and so some timers.
-const LOSES_TIMERS: u64 = 1 << 62;
 
 /// One partition's call hash and timers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -59,16 +57,11 @@ impl Witness {
                 .into_iter()
                 .fold(self.hash, |hash, input| scramble(hash ^ input));
         }
-        self.reminders.check(context);
         self.hash_after(0, context)
     }
 
     /// Records a write. Returns the id and deadline of the timer that it set, if any.
     pub(super) fn write(&mut self, tag: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
-        self.reminders.check(context);
-        if tag & LOSES_TIMERS != 0 {
-            self.reminders.allow_losses();
-        }
         self.record(tag, context);
 
         let client = context.client()?;
@@ -181,16 +174,13 @@ pub(super) fn across<S>(
     hash
 }
 
-/// Generates the top two bits of a tag, which control the [`Witness`].
+/// Generates the top bit of a tag, which controls the [`Witness`].
 pub(super) fn random_bits(options: &Options, details: &mut SmallRng) -> u64 {
-    let mut bits = 0;
     if details.random_bool(options.workload.reminders) {
-        bits |= REMINDS;
+        REMINDS
+    } else {
+        0
     }
-    if options.panics() {
-        bits |= LOSES_TIMERS;
-    }
-    bits
 }
 
 /// Returns a number below 2^32 that's unique to this request within the run.

@@ -103,7 +103,7 @@ fn compare<M: StateMachine + Default>(
         let skip = trial
             .halt()
             .filter(|halt| halt.index == original.applied() + 1)
-            .map(|halt| Work::Skip(halt.index, halt.skip(true)));
+            .map(|halt| Work::Skip(halt.index, halt.skip()));
         for work in skip.into_iter().chain([work.clone()]) {
             original
                 .handle(work, &mut send)
@@ -133,7 +133,7 @@ fn compare<M: StateMachine + Default>(
 }
 
 /// Generates a log with duplicate, fenced and refused requests, sessions that open and close,
-/// direct reads, and state hash requests.
+/// ticks that fire timers, direct reads, and state hash requests.
 fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
     let mut log = Vec::new();
     let mut clients = vec![1];
@@ -232,6 +232,14 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
                     leader_time,
                 };
                 log.push(Work::Query(read));
+            }
+            14..19 => {
+                let tick = TickEntry {
+                    timers_max: rng.random_range(1..6),
+                    ..TickEntry::default()
+                };
+                kind = EntryKind::Tick;
+                body = tick.emit();
             }
             _ => {}
         }

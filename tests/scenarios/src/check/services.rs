@@ -9,6 +9,7 @@ use std::time::Duration;
 use history::linearizability::Model;
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use prerequisites::sample_size;
+use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 use simulator::check::{Check, Simulation, Valuewise};
 use simulator::checkers::Violation;
@@ -531,4 +532,43 @@ fn the_summary_lists_a_request_variant_and_a_callback_that_never_ran() {
         "{summary}"
     );
     assert!(!summary.contains("Set"), "{summary}");
+}
+
+/// Wrongly relies on its timer to end a hold before any later request.
+#[derive(Default, Serialize, Deserialize)]
+struct Hold(Option<Instant>);
+
+impl Service for Hold {
+    type Request = u8;
+    type Reply = ();
+    type Event = ();
+
+    fn classify(_: &u8) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, _: u8, context: &mut Context<'_>) {
+        let end = *self
+            .0
+            .get_or_insert(context.now() + Duration::from_millis(10));
+        assert!(!context.has_passed(end), "an expired hold is used");
+        context.set_timer(1, end).expect("there is only one timer");
+    }
+
+    fn query(&self, _: u8, _: &QueryContext) {}
+
+    fn timer(&mut self, _: u64, _: &mut Context<'_>) {
+        self.0 = None;
+    }
+}
+
+#[test]
+fn a_service_that_relies_on_punctual_timers_is_found() {
+    let check: Check<Hold, Valuewise> = simulator::check(Hold::default).requests(|_, _| 0);
+    let failure = check.find(20).expect("a request overtakes the timer");
+
+    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else {
+        panic!("{failure}")
+    };
+    assert!(what.contains("an expired hold is used"), "{what}");
 }

@@ -55,8 +55,7 @@ impl Fences {
         }
     }
 
-    /// Whether an earlier entry has the same seq as `request`, acknowledges it, or closes its
-    /// session.
+    /// Whether an earlier entry has the same seq as `request`, or acknowledges it.
     pub(super) fn may_exclude(&self, request: Session) -> bool {
         let may_be_excluded = self
             .highest_seq(request.client)

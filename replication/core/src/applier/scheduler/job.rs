@@ -25,7 +25,7 @@ pub type Ticket = u64;
 pub struct Job {
     task: Task,
     reply: Reply,
-    /// A write's events, and the next timer of each of its partitions.
+    /// A write's events, and the next timer of its first partition.
     effects: Effects,
     panic: Option<String>,
     /// The log time at which a time-dependent reply expires.
@@ -124,11 +124,7 @@ impl Job {
 
     /// Completes the context, of which the scheduler only sets the operation number, time and
     /// caller.
-    pub(in crate::applier) fn complete_context(
-        &mut self,
-        replicated: &mut Replicated,
-        meter: &Meter,
-    ) {
+    pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated, meter: &Meter) {
         let QueryContext {
             index, now, caller, ..
         } = self.task.context;
@@ -137,7 +133,6 @@ impl Job {
         self.meter = None;
         if self.is_write() {
             self.meter = Some(meter.clone());
-            self.effects.tokens = replicated.tokens_for_job(self.task.partitions).clone();
         }
     }
 
@@ -185,7 +180,7 @@ impl Job {
             .map(|id| LocalReply::from_reply(id, &self.reply))
     }
 
-    /// Gives a write's partitions back to `service` and records their next timers.
+    /// Gives a write's partitions back to `service`.
     ///
     /// Returns `false` for a read, which has already released its partitions.
     pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
@@ -193,13 +188,6 @@ impl Job {
             return false;
         };
         service.take_back(loan);
-
-        // A write that panicked will be skipped, so any timers it cancelled still count.
-        if !self.has_panicked() {
-            for number in self.task.partitions.iter() {
-                service.update_wakeup(number, &mut self.effects.timers);
-            }
-        }
         true
     }
 
@@ -209,7 +197,7 @@ impl Job {
         replicated: &mut Replicated,
         reply: &mut Reply,
     ) -> Result<(), Panic> {
-        replicated.merge_effects(self.task.partitions.iter(), &mut self.effects);
+        replicated.merge_effects(self.task.partitions.first(), &mut self.effects);
         std::mem::swap(reply, &mut self.reply);
         match self.panic.take() {
             Some(message) => Err(Panic {

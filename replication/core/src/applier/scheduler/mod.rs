@@ -1,8 +1,8 @@
 //! Runs independent requests in parallel, with the same results as serial execution.
 //!
 //! The scheduler works like a CPU's reorder buffer. Work enters a window in log order, and claims
-//! the partitions of the state that it needs. A request starts once no earlier claim, session or
-//! timer can affect it, and is answered as soon as it finishes. Finished work then *retires*, or
+//! the partitions of the state that it needs. A request starts once no earlier claim or session
+//! can affect it, and is answered as soon as it finishes. Finished work then *retires*, or
 //! leaves the window, in log order. Only this last step updates the applier's replicated state.
 //!
 //! A write that panics keeps its claim, so later requests for its partitions can't start. Any later
@@ -384,20 +384,6 @@ impl Scheduler {
                 self.new_sessions_expiry =
                     self.new_sessions_expiry.min(self.last_entry.time + expiry);
             }
-            (EntryKind::Tick, _) => {
-                let updates = TickEntry::parse(&committed.body)
-                    .into_iter()
-                    .flat_map(|tick_entry| tick_entry.updates);
-                for update in updates.filter(|update| update.end.is_some()) {
-                    // Closing a session excludes every seq.
-                    let fence = Session {
-                        client: update.client,
-                        seq: u64::MAX,
-                        first_unacked: u64::MAX,
-                    };
-                    self.fences.push(self.last_number, fence);
-                }
-            }
             _ => {}
         }
     }
@@ -456,13 +442,7 @@ impl Scheduler {
             return None;
         }
 
-        // Entries that open or close sessions claim the partitions of their callbacks.
         let mut plan = Plan::default();
-        let mut claim_callback = |client, end| {
-            let set = catch(|| applier.service.needed_by_session(ClientId(client), end)).ok()?;
-            plan.claim.add(Claim::new(Class::Write, set));
-            Some(())
-        };
         match committed.entry.kind {
             EntryKind::Request => return self.plan_request(applier.service, work),
             EntryKind::TermStart => {}
@@ -475,14 +455,19 @@ impl Scheduler {
                 guard!("job-overtakes-eviction");
                 return None;
             }
-            EntryKind::SessionOpen => claim_callback(committed.index, None)?,
+            EntryKind::SessionOpen => {
+                let client = ClientId(committed.index);
+                let set = catch(|| applier.service.needed_by_new_session(client)).ok()?;
+                plan.claim = Claim::new(Class::Write, set);
+            }
+            // The tokens of later requests depend on how many timers fire and sessions end.
             EntryKind::Tick => {
-                let tick_entry = TickEntry::parse(&committed.body)
-                    .filter(|tick_entry| tick_entry.clock.is_none())?;
-                for update in tick_entry.updates.iter() {
-                    if update.end.is_some() {
-                        claim_callback(update.client, update.end)?;
-                    }
+                let tick = TickEntry::parse(&committed.body)?;
+                let fires_timers = guard!("job-overtakes-timer", tick.timers_max > 0)
+                    && !mutated!(TimersOvertaken);
+                let ends_sessions = tick.updates.iter().any(|update| update.end.is_some());
+                if fires_timers || ends_sessions || tick.clock.is_some() {
+                    return None;
                 }
             }
         }
@@ -673,44 +658,20 @@ impl Scheduler {
     /// Whether starting the request now gives the same result as in log order, assuming that its
     /// partitions are free.
     fn may_start(&self, applier: &BorrowedApplier<'_>, slot: &Slot) -> bool {
-        let is_admitted = match &slot.work {
+        match &slot.work {
             Work::Apply(committed) => {
                 let request = &committed.entry.request;
                 request
                     .session
                     .is_none_or(|session| applier.sessions.would_admit(session, request.key))
             }
-            Work::Query(read) => {
-                // A read that misses a deadline waits for its turn and is then postponed.
-                let timers = slot
-                    .claim
-                    .partitions()
-                    .iter()
-                    .filter_map(|number| applier.service.next_timer(number));
-                let due = timers.chain(applier.service.next_timer_across()).min();
-                applier.sessions.may_read_directly(&read.request)
-                    && !due.is_some_and(|due| read.misses_deadline(due))
-            }
+            Work::Query(read) => applier.sessions.may_read_directly(&read.request),
             Work::LocalRead {
                 query: LocalQuery::Request(_),
                 ..
             } => true,
             _ => false,
-        };
-
-        let is_due = |timer: Option<Instant>| timer.is_some_and(|due| due <= slot.log_point.time);
-        let has_due_timer = || {
-            slot.claim
-                .partitions()
-                .iter()
-                .any(|number| is_due(applier.service.next_timer(number)))
-        };
-        is_admitted
-            && (!guard!("job-overtakes-timer", has_due_timer()) || mutated!(TimersOvertaken))
-            && !guard!(
-                "job-overtakes-shared-timer",
-                is_due(applier.service.next_timer_across())
-            )
+        }
     }
 
     /// Whether to run the oldest request inline, because everything else is waiting for it and a

@@ -227,7 +227,7 @@ fn a_decision_skips_only_the_operation_that_has_panicked() {
                 cause: Cause::Write
             })
         );
-        skip = skip.union(node.halt().unwrap().skip(false));
+        skip = skip.union(node.halt().unwrap().skip());
         node.handle(Work::Reset, &mut |_, _| ()).unwrap();
         node.restore(&mut &snapshot[..]).unwrap();
         node.handle(Work::Skip(2, skip), &mut |_, _| ()).unwrap();
@@ -328,7 +328,7 @@ fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Tra
             apply(node, entry.clone(), send);
             node.flush(send);
             let Some(halt) = node.halt() else { break };
-            skip = skip.union(halt.skip(false));
+            skip = skip.union(halt.skip());
             node.handle(Work::Reset, send).unwrap();
             node.restore(&mut &before[..]).unwrap();
             node.handle(Work::Skip(entry.index, skip), send).unwrap();

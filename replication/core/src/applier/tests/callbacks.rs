@@ -34,9 +34,6 @@ impl StateMachine for Diary {
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         *self.0.get_mut() += &format!("{id}@{} ", context.index());
-        if id == 3 {
-            *self.0.get_mut() += &format!("token {} ", context.token());
-        }
         if id == 9 {
             context.set_timer(9, Instant::ZERO).unwrap();
         }
@@ -51,6 +48,9 @@ impl StateMachine for Diary {
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
         *self.0.get_mut() += &format!("{reason:?}{}@{} ", client.0, context.index());
+        if context.timeline().begins_at(context.index()) {
+            *self.0.get_mut() += &format!("token {} ", context.token());
+        }
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -153,6 +153,7 @@ impl Node {
             number: 0,
         };
         let body = TickEntry {
+            timers_max: 16,
             updates: updates.iter().map(update).collect(),
             ..TickEntry::default()
         }
@@ -164,6 +165,20 @@ impl Node {
         self.apply(millis, replier, entry, body).unwrap();
     }
 
+    fn fire(&mut self, millis: u64, timers_max: u16) -> Result<Effect, ApplyPanic> {
+        let body = TickEntry {
+            timers_max,
+            ..TickEntry::default()
+        }
+        .emit();
+        self.apply(
+            millis,
+            1,
+            Entry::tick(NodeId(1), body.len(), Instant::ZERO),
+            body,
+        )
+    }
+
     /// Takes the callbacks recorded so far.
     fn diary(&mut self) -> String {
         self.applier.service().downcast::<Diary>().0.take()
@@ -171,22 +186,29 @@ impl Node {
 }
 
 #[test]
-fn timers_that_are_due_fire_before_the_next_entry() {
+fn due_timers_fire_only_in_ticks_and_up_to_their_count() {
     let mut node = Node::new();
     for request in ["timer 5 20", "timer 6 10", "timer 7 21", "timer 8 30"] {
         node.write(1, request).unwrap();
     }
     assert_eq!(
-        node.applier.apply_report().due,
+        node.applier.apply_report().next_timer,
         Instant::from_nanos(10_000_000)
     );
 
-    node.write(20, "timer 7 50").unwrap();
-    assert_eq!(node.diary(), "6@5 5@5 ");
-    node.tick_entry(40, 1, &[]);
-    assert_eq!(node.diary(), "8@6 ");
+    // The write moves a timer that is overdue.
+    node.write(40, "timer 7 50").unwrap();
+    node.fire(40, 0).unwrap();
+    assert_eq!(node.diary(), "");
+
+    for (fired, has_backlog, added) in [("6@7 5@7 ", true, 4), ("8@8 ", false, 0)] {
+        node.fire(40, 2).unwrap();
+        assert_eq!(node.diary(), fired);
+        let run = node.applier.apply_report().timer_run;
+        assert_eq!((run.has_backlog, run.added), (has_backlog, added));
+    }
     assert_eq!(
-        node.applier.apply_report().due,
+        node.applier.apply_report().next_timer,
         Instant::from_nanos(50_000_000)
     );
 }
@@ -196,7 +218,7 @@ fn a_timer_in_the_past_fires_once_with_a_later_entry() {
     let mut node = Node::new();
     node.write(10, "timer 5 1").unwrap();
     assert_eq!(
-        (node.diary(), node.applier.apply_report().due),
+        (node.diary(), node.applier.apply_report().next_timer),
         (String::new(), Instant::from_nanos(10_000_001))
     );
 
@@ -215,9 +237,9 @@ fn a_timer_in_the_past_fires_once_with_a_later_entry() {
 }
 
 #[test]
-fn a_timer_that_fires_with_the_first_entry_of_a_timeline_gets_its_first_token() {
+fn a_session_that_expires_with_the_first_entry_of_a_timeline_gets_its_first_token() {
     let mut node = Node::new();
-    node.write(1, "timer 3 5").unwrap();
+    node.open(1, 100);
 
     let timeline = Timeline::default().next(2, Instant::ZERO, UnixTime::from_nanos(700_000));
     let cluster = ClusterId::UNKNOWN.complete_with(1);
@@ -227,9 +249,9 @@ fn a_timer_that_fires_with_the_first_entry_of_a_timeline_gets_its_first_token() 
         ..config(1).settings.with_service_version(1)
     }
     .emit();
-    node.apply(5, 2, Entry::settings(body.len(), Instant::ZERO), body)
+    node.apply(500, 2, Entry::settings(body.len(), Instant::ZERO), body)
         .unwrap();
-    assert_eq!(node.diary(), "3@2 token 700 ");
+    assert_eq!(node.diary(), "+1@1 Expired1@2 token 700 ");
 }
 
 #[test]
@@ -238,7 +260,7 @@ fn the_service_learns_why_sessions_end() {
     let short = node.open(0, 500);
     let long = node.open(0, 0);
     assert_eq!(
-        node.applier.apply_report().due,
+        node.applier.apply_report().next_expiry,
         Instant::from_nanos(500_000_000)
     );
     node.tick_entry(300, 1, &[(short, 0, false)]);
@@ -250,13 +272,10 @@ fn the_service_learns_why_sessions_end() {
 
     let third = node.open(900, 0);
     node.open(901, 0);
-    assert_eq!(
-        (node.diary(), long),
-        ("5@6 +6@6 Evicted2@7 +7@7 ".into(), 2)
-    );
+    assert_eq!((node.diary(), long), ("+6@6 Evicted2@7 +7@7 ".into(), 2));
 
     node.tick_entry(902, 1, &[(long, 0, false), (third, 0, true)]);
-    assert_eq!(node.diary(), "Closed6@8 ");
+    assert_eq!(node.diary(), "5@8 Closed6@8 ");
 
     let status = |received: &Received| {
         (
@@ -340,51 +359,55 @@ fn the_replier_sends_the_events_of_its_entry() {
 }
 
 #[test]
-fn a_timer_that_panics_can_be_skipped_with_its_entry() {
+fn skipping_a_timer_that_panics_loses_no_other() {
     let mut node = Node::new();
-    node.write(1, "timer 13 5").unwrap();
+    for request in ["timer 12 5", "timer 13 5", "timer 14 5"] {
+        node.write(1, request).unwrap();
+    }
     let snapshot = node.applier.snapshot();
 
-    let panic = node.write(6, "timer 5 100").unwrap_err();
+    let panic = node.fire(6, 16).unwrap_err();
     assert!(
         panic
             .to_string()
             .contains("13 brings bad luck (while handling a timer)"),
         "{panic}"
     );
-    assert_eq!(node.applier.halted(), Some(2));
+    assert_eq!(node.applier.halted(), Some(4));
+    let skip = node.applier.halt().unwrap().skip();
 
     node.applier.restore(&mut &snapshot[..]).unwrap();
     node.applier
-        .handle(Work::Skip(2, Skip::FIRST), &mut |_, _| ())
+        .handle(Work::Skip(4, skip), &mut |_, _| ())
         .unwrap();
-    assert_eq!(node.write(6, "timer 5 100"), Ok(Effect::Skipped));
+    node.fire(6, 16).unwrap();
     node.tick_entry(200, 1, &[]);
     assert_eq!(
         (node.diary(), node.applier.timers().len()),
-        (String::new(), 0)
+        ("12@4 14@5 ".to_owned(), 0)
     );
 }
 
 #[test]
-fn a_skipped_write_leaves_the_timers_and_session_ends_of_its_entry() {
+fn a_skipped_write_loses_no_timer_or_session_end() {
     let mut node = Node::new();
     node.open(1, 100);
     node.write(1, "timer 5 150").unwrap();
     let snapshot = node.applier.snapshot();
 
     node.write(200, "boom 0").unwrap_err();
-    let skip = node.applier.halt().unwrap().skip(false);
+    let skip = node.applier.halt().unwrap().skip();
     node.applier.restore(&mut &snapshot[..]).unwrap();
     node.applier
         .handle(Work::Skip(3, skip), &mut |_, _| ())
         .unwrap();
 
     assert_eq!(node.write(200, "boom 0"), Ok(Effect::Skipped));
-    assert_eq!(node.diary(), "+1@1 Expired1@3 5@3 ");
+    node.fire(200, 16).unwrap();
+    assert_eq!(node.diary(), "+1@1 Expired1@3 5@4 ");
 }
 
-/// Generates two ids per call. Each write sets two timers, which fire before the next entry.
+/// Generates two ids per call. Each write sets two timers, which fire with the next tick.
 #[derive(Default)]
 struct IdTaker(Vec<u128>);
 
@@ -428,6 +451,7 @@ fn ids_in_cluster(cluster: u64, start_s: u64) -> Vec<u128> {
         sent: Vec::new(),
     };
     node.write(1, "first").unwrap();
+    node.fire(2, 16).unwrap();
     node.write(2, "second").unwrap();
     node.applier.service().downcast::<IdTaker>().0.clone()
 }

@@ -59,6 +59,14 @@ fn random_log(rng: &mut SmallRng) -> Vec<Work> {
         };
         let (entry, body) = match index {
             1 | 2 => group.open_entry(1, index),
+            _ if index % 12 == 0 => {
+                let body = TickEntry {
+                    timers_max: 1,
+                    ..TickEntry::default()
+                }
+                .emit();
+                (Entry::tick(NodeId(1), body.len(), group.time), body)
+            }
             _ => group.request(rng.random_range(1..=2), Some(session), body),
         };
 

@@ -480,7 +480,7 @@ impl ChangePlanner<'_> {
         if guard!("change-during-transfer", self.raft().is_transferring())
             || !self.replica.is_term_persisted()
             || guard!("change-before-own-entry", !has_committed_own_entry)
-            // The entry would advance log time and fire timers with the old timeline's tokens.
+            // The entry would advance log time and end sessions with the old timeline's tokens.
             || guard!("change-before-own-timeline", !self.has_initial_settings())
         {
             return Err(CommandError::NotNow);
@@ -708,7 +708,7 @@ impl ChangePlanner<'_> {
             .execution
             .halt()
             .filter(|halt| (halt.index, halt.position) == (index, position));
-        let required_skip = halt.map(|halt| halt.skip(self.config.has_partitions));
+        let required_skip = halt.map(|halt| halt.skip());
         let existing_skip = self.raft().settings().skip_at(index);
         let is_decided = match required_skip {
             Some(required) => existing_skip.contains(required),

@@ -141,7 +141,7 @@ pub(super) fn check_time_of_day(parts: &mut Parts) {
     {
         try_change(parts, |changes| changes.propose_settings(&next));
     }
-    // Any entry can fire timers or release reads, so the correction goes ahead of the next one.
+    // Any entry can end sessions or release reads, so the correction goes ahead of the next one.
     if let Some(leader) = &parts.leader
         && parts.time.has_correction(leader)
     {

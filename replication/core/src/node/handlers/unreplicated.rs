@@ -27,8 +27,8 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     }
 }
 
-/// Dispatches a request unless it duplicates a queued read, would likely miss its deadline, or the
-/// window is full.
+/// Dispatches a request unless it duplicates a queued read, would likely miss its deadline, has to
+/// yield to a backlog of timers, or the window is full.
 fn dispatch_request(parts: &mut Parts, request: &mut ClientRequest) {
     let Parts {
         now,
@@ -59,7 +59,10 @@ fn dispatch_request(parts: &mut Parts, request: &mut ClientRequest) {
         }
     }
 
-    if execution.is_window_full() || !execution.can_meet_deadline(*now, arrival.deadline) {
+    if !time.admit_unreplicated(*now, execution, out)
+        || execution.is_window_full()
+        || !execution.can_meet_deadline(*now, arrival.deadline)
+    {
         out.counters_mut().requests_refused_full += 1;
         intake.refuse(head, out);
         return;

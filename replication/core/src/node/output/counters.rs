@@ -18,8 +18,8 @@ r2p2::counters! {
     direct_reads_received,
     /// Direct reads dropped because the queue was full.
     direct_reads_dropped_full,
-    /// Direct reads that waited for a new entry because the service read the time, or a timer or
-    /// session expiry was due.
+    /// Direct reads that waited for a new entry because the service read the time, or a session
+    /// expiry was due.
     direct_reads_postponed,
     /// Local reads issued by the node's own process, including those for service metrics.
     local_reads_received,
@@ -60,7 +60,7 @@ r2p2::counters! {
     session_updates_ignored_not_leader,
     /// Session updates refused because too many were waiting for a log entry.
     session_updates_refused_full,
-    /// Tick entries proposed. They carry the time and session keep-alives, but no request.
+    /// Tick entries proposed. They fire timers and carry the time and keep-alives, but no request.
     tick_entries_proposed,
     /// Clock jumps ignored, either of the local wall clock or, as leader, of most members' clocks.
     clock_jumps_refused,

@@ -7,7 +7,8 @@
 //! - A new leader continues log time from the last heartbeat it received.
 //! - The agreed time of day follows the median of the members' clocks, ignoring large jumps.
 //! - An idle durable cluster records log time periodically, so that a restart loses little of it.
-//! - If a timer or session expires while there are no requests, the leader orders a tick entry.
+//! - Timers fire only in tick entries, as many at a time as the [`TimerPacer`] allows.
+//! - If a session expires while there are no requests, the leader orders a tick entry.
 //!   So it does for a direct read that asks for the time. Tick entries also carry session updates
 //!   and corrections of the agreed time.
 //! - The leader retransmits the events that a client's selective acknowledgement (SACK) shows to
@@ -27,6 +28,7 @@ use r2p2::{Instant, Shares};
 
 use super::clocks::{LocalClock, Reading, Readings, Verdict, seconds_ahead};
 use super::leader::Leader;
+use super::timer_pacer::TimerPacer;
 use crate::applier::{ApplyReport, Work};
 use crate::collections::fair_queue::FairQueue;
 use crate::config::NodeConfig;
@@ -83,6 +85,7 @@ pub(crate) struct Timekeeper {
     confirmed_until: Instant,
     last_leader_time: Option<LeaderTime>,
     apply_report: ApplyReport,
+    timer_pacer: TimerPacer,
     /// Follower only: recent session updates and SACKs, to detect retransmissions.
     seen_updates: BTreeSet<UpdateId>,
     elected_at: Instant,
@@ -146,6 +149,8 @@ pub(crate) enum TickDemand {
 /// Whether a tick entry causes replies or events that some node has to send.
 #[derive(Clone, Copy, Debug)]
 enum TickKind {
+    /// Also needs a replier, for the events that the timers send.
+    FiresTimers,
     NeedsReplier,
     Silent,
 }
@@ -239,6 +244,7 @@ impl Timekeeper {
             confirmed_until: Instant::ZERO,
             last_leader_time: None,
             apply_report: ApplyReport::default(),
+            timer_pacer: TimerPacer::after(0),
             seen_updates: BTreeSet::new(),
             elected_at: Instant::ZERO,
             agreed_clock_index: 0,
@@ -274,6 +280,8 @@ impl Timekeeper {
         self.pending_updates = PendingUpdates::default();
         self.next_wake_at = None;
         self.elected_at = now;
+        // Any inherited entry may be a tick that fires timers.
+        self.timer_pacer = TimerPacer::after(last);
         self.probe_all_after = Some(last);
 
         // Only snapshots and tick entries change the agreed time.
@@ -322,6 +330,7 @@ impl Timekeeper {
     /// Whether the leader has no tick entry or probe pending before [`Self::wake_at`].
     pub(crate) fn is_steady(&self) -> bool {
         !self.is_overdue
+            && self.timer_pacer.request_limit().is_none()
             && self.correction.is_none()
             && self.probe_all_after.is_none()
             && self.pending_updates.since.is_none()
@@ -423,8 +432,8 @@ impl Timekeeper {
     }
 
     /// Whether the leader has checked or corrected the agreed time in this term. It orders no
-    /// requests until then. Overdue keep-alives and changes of settings or members don't wait, so
-    /// their entries may fire timers with the unchecked time.
+    /// requests and fires no timers until then. Overdue keep-alives and changes of settings or
+    /// members don't wait, so their session callbacks may see the unchecked time.
     pub(crate) fn knows_time_of_day(&self) -> bool {
         self.is_clock_checked
     }
@@ -486,7 +495,7 @@ impl Timekeeper {
         if verdict != Verdict::Keep && !is_current {
             guard!("clock-verdict-before-applied");
             // After an outage, the replay can take longer than a session lasts. Keep-alives must be
-            // ordered meanwhile, and their entries fire timers, which need the right time. So the
+            // ordered meanwhile, and their session callbacks need the right time. So the
             // correction doesn't wait. Replicas ignore it if it turns out to be far behind.
             self.correction = readings.undisputed_zero().map(|zero| ClockCorrection {
                 zero,
@@ -728,14 +737,18 @@ impl Timekeeper {
     ) -> Option<TickKind> {
         let log = raft.log();
         let log_time = leader.time(now);
-        let next_expiry = self.apply_report.due;
+        let ApplyReport {
+            next_expiry,
+            next_timer,
+            ..
+        } = self.apply_report;
         let has_expired = next_expiry <= log_time;
+        let is_timer_due = next_timer <= log_time;
 
-        let expires_at = if !has_expired && next_expiry != Instant::FAR_FUTURE {
-            Some(now + next_expiry.since(log_time))
-        } else {
-            None
-        };
+        let expires_at = [next_expiry, next_timer]
+            .into_iter()
+            .filter(|at| *at > log_time && *at != Instant::FAR_FUTURE)
+            .map(|at| now + at.since(log_time));
         let updates_due_at = self
             .pending_updates
             .since
@@ -749,17 +762,22 @@ impl Timekeeper {
         let deadlines = [updates_due_at, time_until_record.map(|wait| now + wait)];
         let upcoming = deadlines.into_iter().flatten().filter(|at| *at > now);
         self.next_wake_at = upcoming.chain(expires_at).min();
-        self.is_overdue = has_expired || must_record;
+        self.is_overdue = has_expired || is_timer_due || must_record;
 
-        // The last entry may already be late enough to fire the timer.
-        let must_fire = has_expired
+        // The last entry may already be late enough to expire the session.
+        let must_expire = has_expired
             && log
                 .get(log.last())
                 .is_none_or(|record| record.entry.time < next_expiry);
         let are_updates_due = updates_due_at.is_some_and(|at| at <= now)
             || self.pending_updates.updates.len() >= UPDATES_MAX;
 
-        if must_fire || are_updates_due {
+        if self
+            .timer_pacer
+            .poll(is_timer_due, execution.applied(), log.last())
+        {
+            Some(TickKind::FiresTimers)
+        } else if must_expire || are_updates_due {
             Some(TickKind::NeedsReplier)
         } else if self.has_correction(leader) || must_record {
             Some(TickKind::Silent)
@@ -790,7 +808,11 @@ impl Timekeeper {
         let me = self.config.me.node();
         let raft = replica.raft();
         let applied = execution.applied();
-        let kind = match (self.poll_tick_entry(now, leader, raft, execution), demand) {
+        let due_kind = self.poll_tick_entry(now, leader, raft, execution);
+        leader
+            .orderer_mut()
+            .set_request_limit(self.timer_pacer.request_limit());
+        let kind = match (due_kind, demand) {
             (Some(kind), _) => kind,
             (None, TickDemand::Now) => TickKind::Silent,
             (None, TickDemand::IfDue) => return None,
@@ -818,7 +840,9 @@ impl Timekeeper {
 
         let has_correction = self.has_correction(leader);
         let replier = match kind {
-            TickKind::NeedsReplier => leader.assign_tick_replier(now, raft, applied),
+            TickKind::FiresTimers | TickKind::NeedsReplier => {
+                leader.assign_tick_replier(now, raft, applied)
+            }
             TickKind::Silent => Some(me),
         };
         let replier = match replier {
@@ -833,7 +857,18 @@ impl Timekeeper {
             self.is_clock_checked = true;
             self.agreed_clock_index = raft.log().last() + 1;
         }
-        let body = self.build_tick_entry(now, correction).emit();
+        let mut tick_entry = self.build_tick_entry(now, correction);
+        // Overdue keep-alives get here without a checked clock, but timers can wait for it.
+        if matches!(kind, TickKind::FiresTimers) && self.is_clock_checked {
+            tick_entry.timers_max = self
+                .timer_pacer
+                .start_tick(raft.log().last() + 1, self.apply_report.timer_run);
+            leader
+                .orderer_mut()
+                .set_request_limit(self.timer_pacer.request_limit());
+        }
+
+        let body = tick_entry.emit();
         Some(AppendEntry {
             entry: Entry::tick(replier, body.len(), leader.time(now)),
             body: Some(body),
@@ -845,20 +880,23 @@ impl Timekeeper {
         TickEntry {
             clock: correction.map(|correction| correction.zero),
             may_go_back: correction.is_some_and(|correction| correction.goes_back),
+            timers_max: 0,
             updates: self.pending_updates.take_batch(now),
         }
     }
 
     /// Time until an entry is needed just to persist log time, given the `age` of the last one.
     fn time_until_record(&self, age: Duration) -> Option<Duration> {
-        if !self.config.durable || self.apply_report.due == Instant::FAR_FUTURE {
+        if !self.config.durable {
             return None;
         }
 
-        let age_max = if self.apply_report.has_timers {
+        let age_max = if self.apply_report.next_timer != Instant::FAR_FUTURE {
             ENTRY_INTERVAL_WITH_TIMERS
-        } else {
+        } else if self.apply_report.next_expiry != Instant::FAR_FUTURE {
             ENTRY_INTERVAL_WITH_SESSIONS
+        } else {
+            return None;
         };
         Some(age_max.saturating_sub(age))
     }
@@ -873,19 +911,33 @@ impl Timekeeper {
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
-        let due = self.apply_report.due;
+        let ApplyReport {
+            next_expiry,
+            next_timer,
+            timer_run,
+            ..
+        } = self.apply_report;
         self.probe_clients(now, execution.applied(), out);
 
-        // If a request or tick entry is in progress, wait for the applier's next report.
-        if due <= now && execution.dispatched() == execution.applied() {
+        let must_fire = self.timer_pacer.poll(
+            next_timer <= now,
+            execution.applied(),
+            execution.dispatched(),
+        );
+        // Any entry expires sessions, so if one is in progress, wait for the applier's next report.
+        let must_expire = next_expiry <= now && execution.dispatched() == execution.applied();
+        if (must_fire || must_expire) && !execution.is_window_full() {
             self.sync_time_unreplicated(now, execution, out);
-            // If the clock needed a correction, that entry fires the timers.
-            if execution.dispatched() == execution.applied() {
-                self.execute_unreplicated(now, &TickEntry::default(), execution, out);
+            let mut tick_entry = TickEntry::default();
+            if must_fire {
+                tick_entry.timers_max = self
+                    .timer_pacer
+                    .start_tick(execution.dispatched() + 1, timer_run);
             }
+            self.execute_unreplicated(now, &tick_entry, execution, out);
         }
 
-        self.is_overdue = due <= now;
+        self.is_overdue = next_expiry.min(next_timer) <= now;
         let probe_at = if self.apply_report.has_messages {
             Some(self.next_probe_at)
         } else {
@@ -893,9 +945,27 @@ impl Timekeeper {
         };
         self.next_wake_at = probe_at
             .into_iter()
-            .chain([due])
+            .chain([next_expiry, next_timer])
             .filter(|at| *at > now)
             .min();
+    }
+
+    /// Lets overdue timers go ahead of a request, which could otherwise take the last place in the
+    /// window every time. Returns whether the request may follow them.
+    #[inline]
+    pub(crate) fn admit_unreplicated(
+        &mut self,
+        now: Instant,
+        execution: &mut Execution,
+        out: &mut Outbox,
+    ) -> bool {
+        if !self.is_overdue {
+            return true;
+        }
+        self.poll_unreplicated(now, execution, out);
+        self.timer_pacer
+            .request_limit()
+            .is_none_or(|limit| execution.dispatched() < limit)
     }
 
     #[inline]
@@ -1068,8 +1138,7 @@ mod tests {
         let (parts, mut leader) = Parts::leading(|_| {});
         let mut time = Timekeeper::new(&parts.config);
         time.set_apply_report(ApplyReport {
-            due: at(20),
-            has_timers: true,
+            next_timer: at(20),
             ..ApplyReport::default()
         });
 
@@ -1078,6 +1147,32 @@ mod tests {
         assert_eq!(
             [101, 20].map(|millis| tick_entry(&parts, &mut leader, &mut time, millis).is_some()),
             [false, true]
+        );
+    }
+
+    #[test]
+    fn overdue_keep_alives_fire_no_timers_before_the_clock_is_checked() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        let mut time = Timekeeper::new(&parts.config);
+        time.set_apply_report(ApplyReport {
+            next_timer: at(20),
+            ..ApplyReport::default()
+        });
+        keep_alive(&mut parts, &mut time, Via::Group);
+
+        let unchecked = time
+            .next_tick_entry(
+                at(100),
+                TickDemand::IfDue,
+                &mut leader,
+                &parts.replica,
+                &parts.peers,
+                &parts.execution,
+            )
+            .and_then(|entry| TickEntry::parse(&entry.body?));
+        assert_eq!(
+            unchecked.map(|tick| (tick.updates.len(), tick.timers_max)),
+            Some((1, 0))
         );
     }
 

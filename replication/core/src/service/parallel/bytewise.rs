@@ -165,8 +165,6 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
             let mut blocks = BlockReader::new(from);
             state.restore_from(&mut blocks)?;
             expect_end(&mut blocks)?;
-
-            self.refresh_multi_partition_timer(number);
         }
         Ok(expect_end(from)?)
     }
@@ -193,7 +191,7 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
         for number in 0..M::PARTITIONS as u64 {
             let (state, _) = self.parts.partition_mut(number).split_mut();
-            state.upgrade(to, &context.for_upgrade_of(number))?;
+            state.upgrade(to, &context.for_partition(number))?;
         }
         Ok(())
     }

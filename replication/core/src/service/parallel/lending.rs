@@ -3,7 +3,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::wire::Items;
 
 use super::{Needs, Parallel, PartitionSet};
@@ -26,9 +25,8 @@ pub trait Partitions {
     #[doc(hidden)]
     fn restrict(&mut self, filter: Option<Filter>);
 
-    /// `end` is `None` for a new session.
     #[doc(hidden)]
-    fn needed_by_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
+    fn needed_by_new_session(&self, client: ClientId) -> PartitionSet;
 
     /// Lends `set` to a worker. Returns `None` if `access` is `View` and the service has no read
     /// views.
@@ -39,21 +37,13 @@ pub trait Partitions {
     #[doc(hidden)]
     fn take_back(&mut self, loan: Box<dyn Loan>);
 
-    /// Call this after a worker has completed a write and returned the loan.
+    /// Counts the timers of all partitions, none of which may be lent to a write.
     #[doc(hidden)]
-    fn update_wakeup(&mut self, partition: u64, wakeups: &mut Timers);
+    fn timer_count(&self) -> usize;
 
-    /// The partition must not be lent to a write.
+    /// Discards the partition's next timer, updates its wake-up, and returns the timer's id.
     #[doc(hidden)]
-    fn next_timer(&self, partition: u64) -> Option<Instant>;
-
-    /// Returns when the next multi-partition timer is due, including those of lent partitions.
-    #[doc(hidden)]
-    fn next_timer_across(&self) -> Option<Instant>;
-
-    /// Discards the partition's next timer, for a skipped entry, and updates its wake-up.
-    #[doc(hidden)]
-    fn drop_timer(&mut self, partition: u64, wakeups: &mut Timers);
+    fn drop_timer(&mut self, partition: u64, wakeups: &mut Timers) -> Option<u64>;
 }
 
 /// Limits workers to the requests and row layouts of an older active version.
@@ -152,8 +142,8 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         self.filter = filter;
     }
 
-    fn needed_by_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet {
-        Kind::session_needs(client, end).for_callback(Kind::COUNT)
+    fn needed_by_new_session(&self, client: ClientId) -> PartitionSet {
+        Kind::session_needs(client, None).for_callback(Kind::COUNT)
     }
 
     fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>> {
@@ -178,21 +168,15 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         self.parts.join(loan.parts);
     }
 
-    fn update_wakeup(&mut self, partition: u64, wakeups: &mut Timers) {
-        wakeups.set_wakeup(partition, self.next_timer(partition));
-        self.refresh_multi_partition_timer(partition);
+    fn timer_count(&self) -> usize {
+        self.parts
+            .all_partitions()
+            .map(|partition| partition.timers.len())
+            .sum()
     }
 
-    fn next_timer(&self, partition: u64) -> Option<Instant> {
-        self.parts.partition(partition).timers.next()
-    }
-
-    fn next_timer_across(&self) -> Option<Instant> {
-        self.multi_partition_timers.next()
-    }
-
-    fn drop_timer(&mut self, partition: u64, wakeups: &mut Timers) {
-        self.pop_timer(partition, wakeups);
+    fn drop_timer(&mut self, partition: u64, wakeups: &mut Timers) -> Option<u64> {
+        self.pop_timer(partition, wakeups).map(|(id, _)| id)
     }
 }
 

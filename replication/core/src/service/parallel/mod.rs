@@ -5,9 +5,7 @@
 //! one *wake-up* timer per partition. The wake-up uses the partition's number as its id, and is due
 //! when the partition's earliest timer is.
 //!
-//! A timer can only access the partitions of the call that set it. Whatever timers a running write
-//! goes on to set, they can't conflict with a request on other partitions, so such a request can
-//! safely overtake the write.
+//! Each wake-up fires one timer, so the count in a tick entry covers all partitions in one order.
 
 mod bytewise;
 mod lending;
@@ -24,7 +22,7 @@ use std::sync::Arc;
 
 use r2p2::Instant;
 
-use super::{ClientId, Context, Metrics, PartitionScope, SessionEnd, Timers, Valuewise};
+use super::{ClientId, Context, Metrics, SessionEnd, Timers, Valuewise};
 use crate::mixing::mix;
 use crate::service::timers::TooManyTimers;
 pub use bytewise::ParallelMachine;
@@ -45,9 +43,6 @@ pub use valuewise::ParallelService;
 /// [`ParallelMachine`].
 pub struct Parallel<S, Kind = Valuewise> {
     parts: Parts<S>,
-    /// Each partition's next multi-partition timer. The scheduler needs this even while the
-    /// partition and its timers are lent to a write.
-    multi_partition_timers: Timers,
     filter: Option<Filter>,
     kind: PhantomData<fn(Kind)>,
 }
@@ -56,7 +51,6 @@ impl<S: fmt::Debug, Kind> fmt::Debug for Parallel<S, Kind> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Parallel")
             .field("parts", &self.parts)
-            .field("across", &self.multi_partition_timers)
             .finish_non_exhaustive()
     }
 }
@@ -107,23 +101,18 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
             })
         });
         let all = Needs::ALL.for_callback(Kind::COUNT);
-        let mut service = Self::from_parts(Parts::new(Kind::COUNT, all, partitions.collect()));
-        for number in all.iter() {
-            service.refresh_multi_partition_timer(number);
-        }
-        service
+        Self::from_parts(Parts::new(Kind::COUNT, all, partitions.collect()))
     }
 
     fn from_parts(parts: Parts<S>) -> Self {
         Self {
             parts,
-            multi_partition_timers: Timers::default(),
             filter: None,
             kind: PhantomData,
         }
     }
 
-    /// Executes a write with its partitions' token and seed.
+    /// Executes a write on the partitions that it needs.
     ///
     /// Calls `in_one` for a `Needs::one`, and `across` otherwise.
     #[inline]
@@ -136,19 +125,13 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         across: impl FnOnce(&mut Parts<S>, Input, &mut Context<'_, E>) -> R,
     ) -> R {
         let set = needs.for_request(Kind::COUNT);
-        let scope = PartitionScope::new(set, context.tokens_mut().offset_for_write(set));
-        let outer_scope = context.replace_scope(scope);
-
-        let result = if needs.is_single {
+        if needs.is_single {
             self.with_partition_mut(set.first(), context, |state, context| {
                 in_one(state, input, context)
             })
         } else {
             self.with_partitions_mut(set, context, |parts, context| across(parts, input, context))
-        };
-
-        context.replace_scope(outer_scope);
-        result
+        }
     }
 
     #[inline]
@@ -187,9 +170,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     ) {
         let set = Kind::session_needs(client, end).for_callback(Kind::COUNT);
         for number in set.iter() {
-            run_as_callback(PartitionSet::single(number), context, |context| {
-                self.with_partition_mut(number, context, &callback)
-            });
+            let call = context.for_partition(number);
+            self.with_partition_mut(number, &mut context.with_call(call), &callback);
         }
     }
 
@@ -202,13 +184,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         call: impl FnOnce(&mut S, &mut Context<'_, E>) -> R,
     ) -> R {
         let (state, timers) = self.parts.partition_mut(number).split_mut();
-        let result = with_timers(number, timers, context, |context| call(state, context));
-
-        // The call cannot set a timer for several partitions, but it may have cancelled one.
-        if !self.multi_partition_timers.is_empty() {
-            self.refresh_multi_partition_timer(number);
-        }
-        result
+        with_timers(number, timers, context, |context| call(state, context))
     }
 
     /// Runs `call` with mutable access to the partitions in `set`, and to the timers of the first
@@ -226,7 +202,6 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         });
 
         self.parts.partition_mut(first).timers = timers;
-        self.refresh_multi_partition_timer(first);
         result
     }
 
@@ -245,15 +220,9 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         };
 
         if set == PartitionSet::EMPTY {
-            run_as_callback(PartitionSet::single(number), context, |context| {
-                self.with_partition_mut(number, context, |state, context| {
-                    in_one(state, id, context)
-                });
-            });
+            self.with_partition_mut(number, context, |state, context| in_one(state, id, context));
         } else {
-            run_as_callback(set, context, |context| {
-                self.with_partitions_mut(set, context, |parts, context| across(parts, id, context));
-            });
+            self.with_partitions_mut(set, context, |parts, context| across(parts, id, context));
         }
     }
 
@@ -266,13 +235,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         let (_, id, partitions) = timers.iter_with_partitions().next()?;
         timers.cancel(id);
         wakeups.set_wakeup(number, timers.next());
-        self.refresh_multi_partition_timer(number);
         Some((id, PartitionSet(partitions)))
-    }
-
-    fn refresh_multi_partition_timer(&mut self, number: u64) {
-        let next = self.parts.partition(number).timers.next_multi_partition();
-        self.multi_partition_timers.set_wakeup(number, next);
     }
 
     fn collect_metrics(&self, collect: fn(&S, &mut Metrics), metrics: &mut Metrics) {
@@ -289,17 +252,6 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
         Some(hash)
     }
-}
-
-fn run_as_callback<E>(
-    set: PartitionSet,
-    context: &mut Context<'_, E>,
-    call: impl FnOnce(&mut Context<'_, E>),
-) {
-    let scope = PartitionScope::new(set, context.tokens_mut().offset_for_callback(set));
-    let outer_scope = context.replace_scope(scope);
-    call(context);
-    context.replace_scope(outer_scope);
 }
 
 /// Runs `call` with a partition's `timers` swapped into the context, then updates its wake-up.

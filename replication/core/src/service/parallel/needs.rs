@@ -95,11 +95,6 @@ impl PartitionSet {
     pub(super) const EMPTY: Self = Self(0);
 
     #[inline]
-    pub(in crate::service) const fn single(number: u64) -> Self {
-        Self(1 << number)
-    }
-
-    #[inline]
     pub(super) const fn contains(self, number: u64) -> bool {
         self.0 >> number & 1 == 1
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::Instant;
 
-use super::{Needs, Parallel, ParallelMachine, ParallelService, Partitions, Parts};
+use super::{Needs, Parallel, ParallelMachine, ParallelService, Parts};
 use crate::service::{
     BoxError, Bytewise, Class, Context, Effects, QueryContext, Reply, Service, StateMachine, Typed,
 };
@@ -60,19 +60,15 @@ fn fire_after_a_snapshot<M: StateMachine + Default>() -> M {
     let mut restored = M::default();
     restored.restore(&original.snapshot()).unwrap();
 
-    let next = |machine: &mut M| {
-        machine
-            .partitions()
-            .and_then(|of| Partitions::next_timer_across(of))
-    };
-    assert_eq!(next(&mut restored), Some(DUE));
+    let count = |machine: &mut M| machine.partitions().unwrap().timer_count();
+    assert_eq!(count(&mut restored), 1);
 
     let partition = effects.timers.take_due(DUE).unwrap();
     restored.timer(
         partition,
         &mut Context::new(QueryContext::at(2).with_time(DUE), &mut effects),
     );
-    assert_eq!(next(&mut restored), None);
+    assert_eq!(count(&mut restored), 0);
     restored
 }
 

@@ -90,9 +90,6 @@ pub trait ParallelService: Service + Sync {
 
     /// Called when a timer set with [`Parts::set_timer`] fires, with the partitions it was set on.
     ///
-    /// Such a timer is a barrier: once due, it waits for all earlier requests and blocks all later
-    /// ones.
-    ///
     /// # Panics
     /// The default implementation panics. See [`Service::apply`] for the consequences.
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_, Self::Event>) {

@@ -94,7 +94,7 @@ impl<S: ParallelService> Migration<Parallel<S>> {
         migrate: impl Fn(P, &QueryContext) -> S + 'static,
     ) -> Self {
         let migrate_all = move |previous: Parallel<P>, context: &QueryContext| {
-            previous.map(|state, number| migrate(state, &context.for_upgrade_of(number)))
+            previous.map(|state, number| migrate(state, &context.for_partition(number)))
         };
         Self::with_context(move || Parallel::new(&initial), migrate_all)
     }

@@ -587,7 +587,7 @@ fn the_clock_is_found_behind_the_tables() {
     let body = TickEntry {
         clock: Some(zero),
         may_go_back: false,
-        updates: Vec::new(),
+        ..TickEntry::default()
     }
     .emit();
     let tick = Committed {

@@ -269,7 +269,7 @@ fn a_deadline_costs_one_entry_when_it_passes_and_none_before_or_after() {
 /// The leader only proposes tick entries for timers that it knows about, and it hasn't yet executed
 /// the write that sets this one.
 #[test]
-fn a_read_waits_for_a_timer_that_was_due_before_it() {
+fn a_read_is_not_postponed_for_an_overdue_timer() {
     let mut s = cluster(3)
         .with(|config| config.client.retransmit_min = SECOND)
         .of(Alarm::default);
@@ -284,7 +284,11 @@ fn a_read_waits_for_a_timer_that_was_due_before_it() {
     s.client(1).begin_many(6, (Class::Read, "rung"));
     s.run_for(MS);
     s.release(&acknowledgements);
-    assert_eq!(s.client(1).values(6), [1; 6]);
+    s.client(1).values(6);
+    assert_eq!(s.total(|counters| counters.direct_reads_postponed), 0);
+
+    s.run_for(20 * MS);
+    assert_eq!(read_alarm(&mut s, "rung"), 1);
 }
 
 #[test]

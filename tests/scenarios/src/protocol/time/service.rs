@@ -69,7 +69,7 @@ pub(super) enum Note {
 
 /// Id of the timer that ends the lease on the lock.
 const LEASE: u64 = 0;
-/// First timer id for [`Request::Crowd`].
+/// The timer ids of each [`Request::Crowd`] start at a multiple of this.
 const CROWD: u64 = 1 << 32;
 
 impl Desk {
@@ -101,7 +101,8 @@ impl Service for Desk {
                 self.reminders.insert(id, (at, client));
             }
             Request::Crowd(count, after) => {
-                for id in CROWD..CROWD + count {
+                let first = CROWD * context.index();
+                for id in first..first + count {
                     context
                         .set_timer(id, context.now() + after)
                         .expect("the timers are within the limit");

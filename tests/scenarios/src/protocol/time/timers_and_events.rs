@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hovercraft_core::client::Event;
 use hovercraft_core::service::{decode, encode};
-use hovercraft_core::{ClientId, UnixTime};
+use hovercraft_core::{ClientId, Mode, UnixTime};
 use r2p2::Instant;
 use r2p2::client::{Class, Outcome};
 use rand::rngs::SmallRng;
@@ -75,7 +75,7 @@ fn no_timer_fires_before_its_time_although_the_cluster_is_busy() {
 }
 
 #[test]
-fn ten_thousand_timers_that_are_due_together_need_one_entry() {
+fn ten_thousand_timers_that_are_due_together_fire_in_growing_ticks_without_pauses() {
     let mut world = office(3, |_| ());
     world.elect();
     call(&mut world, 0, &Request::Crowd(10_000, 500 * MS));
@@ -84,11 +84,91 @@ fn ten_thousand_timers_that_are_due_together_need_one_entry() {
     world.run_for(499 * MS);
     assert_eq!((last_index(&world), desk(&world).crowd), (before, 0));
 
-    world.run_for(300 * MS);
+    // Six ticks fire 16 to 512 timers, and nine more fire up to 1,024 each.
+    world.run_for(20 * MS);
     assert_eq!(
         (last_index(&world), desk(&world).crowd),
-        (before + 1, 10_000)
+        (before + 15, 10_000)
     );
+}
+
+/// Returns a cluster, or an unreplicated node, in which every request and timer takes 200 µs.
+fn slow_office(nodes: u16) -> Office {
+    let mut world = office(14, |config| {
+        if nodes == 1 {
+            config.nodes = 1;
+            config.node.mode = Mode::Unreplicated;
+        }
+        config.clients = 16;
+    });
+    for client in 0..16 {
+        call(&mut world, client, &Request::Time);
+    }
+    for id in 1..=nodes {
+        world.host_mut(id).settings_mut().service_time = MS / 5;
+    }
+    world
+}
+
+#[test]
+fn writes_get_in_between_a_backlog_of_slow_timers() {
+    for nodes in [1, 3] {
+        let mut world = slow_office(nodes);
+        call(&mut world, 0, &Request::Crowd(5_000, MS));
+
+        let end = world.now() + 1500 * MS;
+        while desk(&world).crowd < 5_000 {
+            let asked = world.now();
+            assert!(
+                asked < end,
+                "{nodes} nodes fired only {}",
+                desk(&world).crowd
+            );
+            call(&mut world, 0, &Request::Time);
+            let wait = world.now().since(asked);
+            assert!(wait < 40 * MS, "a write to {nodes} nodes took {wait:?}");
+        }
+    }
+}
+
+#[test]
+fn a_new_leader_continues_a_backlog() {
+    let mut world = slow_office(3);
+    call(&mut world, 0, &Request::Crowd(2_000, MS));
+    world.run_for(100 * MS);
+    let fired = desk(&world).crowd;
+    assert!((1..2_000).contains(&fired), "{fired} timers have fired");
+
+    let leader = world.elect();
+    world.node_mut(leader).kill();
+    world.run_for(SECOND);
+    assert_eq!(desk(&world).crowd, 2_000);
+}
+
+/// A tick fires 50 timers, while one write from each client would set 480.
+#[test]
+fn timers_keep_up_with_writes_that_set_them() {
+    const REQUEST: Request = Request::Crowd(30, MS);
+
+    for nodes in [1, 3] {
+        let mut world = slow_office(nodes);
+        for client in 0..16 {
+            submit(&mut world, client, &REQUEST);
+        }
+
+        for _ in 0..2_000 {
+            world.run_for(MS);
+            for client in 0..16 {
+                for _ in world.client_mut(client).take_completions() {
+                    submit(&mut world, client, &REQUEST);
+                }
+            }
+            let pending = world.applier(1).expect("the node runs").timers().len();
+            assert!(pending < 2_500, "{nodes} nodes have {pending} timers");
+        }
+        let fired = desk(&world).crowd;
+        assert!(fired > 5_000, "{nodes} nodes fired only {fired} timers");
+    }
 }
 
 /// The leader dies after a 1 s lease has been idle for 800 ms. The lease must not restart from the

@@ -38,6 +38,7 @@ use crate::id::{ClusterId, LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Skip;
+use crate::log::tick_entry::TickEntry;
 use crate::message::StateHash;
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
@@ -58,6 +59,8 @@ pub(crate) struct Execution {
     replay_up_to: LogIndex,
     /// High-water mark of `dispatched`, which moves back when the state is restored.
     max_dispatched: LogIndex,
+    /// The last dispatched entry that may fire timers.
+    last_timer_tick: LogIndex,
     halt: Option<Halt>,
     /// The skip decision in effect when the state was last restored after a panic.
     revived_with: Option<SkipDecision>,
@@ -116,6 +119,7 @@ impl Execution {
             loaded: 0,
             replay_up_to: log.map_or(0, Log::last),
             max_dispatched: 0,
+            last_timer_tick: 0,
             halt: None,
             revived_with: None,
             skipped: BTreeMap::new(),
@@ -434,6 +438,15 @@ impl Execution {
             let is_from_wal = index < log.first();
             if is_from_wal && self.from_wal_bytes >= self.config.limits.window_bytes_max {
                 return;
+            }
+
+            // A tick of a few bytes can change megabytes of rows. A node that is catching up has
+            // many of them, and its checkpoints must get in between as they did on the leader.
+            if TickEntry::may_fire_timers(&record.entry, &record.body) {
+                if (self.needs_after() + 1..index).contains(&self.last_timer_tick) {
+                    return;
+                }
+                self.last_timer_tick = index;
             }
 
             // An entry inherited through a recovery must never be answered, even by a node that
@@ -971,6 +984,27 @@ mod tests {
         parts.extend(blanks(3));
         assert_eq!(entries(parts.commit()), [(1, false), (2, false)]);
         assert!(parts.execution.is_window_full());
+        parts.execution.handle_applied(START, 1);
+        assert_eq!(entries(parts.commit()), [(3, false)]);
+    }
+
+    #[test]
+    fn the_applier_gets_one_tick_with_timers_at_a_time() {
+        let mut parts = Parts::following(|_| {});
+        let tick = |timers_max| {
+            let body = TickEntry {
+                timers_max,
+                ..TickEntry::default()
+            }
+            .emit();
+            AppendEntry {
+                entry: Entry::tick(member(2).node(), body.len(), START),
+                body: Some(body),
+            }
+        };
+        parts.extend([16, 0, 32, 64].map(tick).into());
+
+        assert_eq!(entries(parts.commit()), [(1, false), (2, false)]);
         parts.execution.handle_applied(START, 1);
         assert_eq!(entries(parts.commit()), [(3, false)]);
     }

@@ -37,6 +37,8 @@ pub(crate) struct Orderer {
     repliers: Repliers,
     /// Estimated time until a request ordered now would be executed.
     execution_delay: Duration,
+    /// The last index that a request may get until more timers have fired.
+    request_limit: LogIndex,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -150,7 +152,12 @@ impl Orderer {
             term_start: log.last(),
             repliers,
             execution_delay: Duration::ZERO,
+            request_limit: LogIndex::MAX,
         }
+    }
+
+    pub(crate) fn set_request_limit(&mut self, limit: Option<LogIndex>) {
+        self.request_limit = limit.unwrap_or(LogIndex::MAX);
     }
 
     pub(super) fn pending(&self) -> usize {
@@ -260,6 +267,7 @@ impl Orderer {
             let len = waiting.body.len();
             let is_window_full = last - position.applied
                 >= self.config.limits.window_entries_max as u64
+                || last >= self.request_limit
                 || !self.window.fits(len, bytes_max);
             if is_window_full && !mutated!(WindowUnbounded) {
                 return Batch {

@@ -10,6 +10,7 @@ use hovercraft_core::applier::{
     Applier, ApplyPanic, ApplyReport, Committed, Effect, ExecutedReads, Halt, StateDigest, Work,
 };
 use hovercraft_core::id::{LogIndex, NodeId};
+use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::snapshot::SnapshotRequest;
 use hovercraft_platform::machine::coarse_ticks;
@@ -97,9 +98,13 @@ fn execute_first(
         !should_check_clock || clock.now() < started_at + operation.slice()
     };
 
+    let tick_started_at = (committed.entry.kind == EntryKind::Tick).then(|| clock.now());
     match applier.apply(committed, send, &mut should_continue) {
         Ok(false) => Ok(None),
         Ok(true) => {
+            if let Some(at) = tick_started_at {
+                applier.record_tick_duration(clock.now().since(at));
+            }
             jobs.pop_front();
             Ok(stage_times)
         }
