@@ -250,6 +250,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("slow reads that waited for a view", "waits_for_views"),
     ("requests executed on workers", "requests_on_workers"),
     ("timers fired", "timers_fired"),
+    ("ticks that left due timers", "ticks_with_timer_backlog"),
     ("messages sent to clients", "messages_sent"),
     ("messages retransmitted", "messages_retransmitted"),
     ("clients probed for their messages", "message_probes_sent"),
