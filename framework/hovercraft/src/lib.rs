@@ -103,7 +103,7 @@
 //! | Embedding a node in your application | `docs/guide/embedding.md` | [`node`], [`client`] |
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
 //! | Side effects and projections | `docs/guide/feeds.md` | [`feed`] |
-//! | Expensive requests | `docs/guide/parallel.md` | [`service::ParallelService`] |
+//! | Expensive requests | `docs/guide/parallel.md` | [`Service::read_view`] |
 //! | Upgrading a service | `docs/guide/upgrading.md` | [`Service::VERSION`], [`Migration`] |
 //! | Testing | `docs/guide/test-your-service.md` | [`testing`] |
 //! | Custom network I/O | `docs/guide/datapaths.md` | [`datapath`] |

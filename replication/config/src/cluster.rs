@@ -100,8 +100,8 @@ section! {
         /// Whether a node runs its network I/O and its service on one thread or two. `auto` uses
         /// two if the machine has at least 4 cores.
         pub threads: Threads = Threads::default();
-        /// Maximum number of worker threads for slow requests, if the service partitions its state
-        /// for parallel execution. Workers start on demand. Defaults to the number of cores minus
+        /// Maximum number of worker threads for slow reads, and for the requests of a
+        /// partitioned service. Workers start on demand. Defaults to the number of cores minus
         /// 2, but at least 2 (or 1 on a single core).
         pub workers: Option<usize> = None, range 0..=1024, see "../guide/parallel.md";
         /// How this process sends and receives datagrams: `linux`, `portable`, `xdp`, or a datapath
