@@ -43,7 +43,7 @@ struct AddressOverride {
 }
 
 #[derive(Debug)]
-struct Owed {
+pub(crate) struct Owed {
     to: Address,
     rid: u16,
     /// `None` if the request is sessionless.
@@ -185,6 +185,32 @@ impl Replies {
         )
     }
 
+    /// Like [`check_work`](Self::check_work) for a slow read, but returns its reply. Pass that to
+    /// [`expect`](Self::expect) when the read finishes.
+    pub(crate) fn check_slow_read(
+        &mut self,
+        work: &Work,
+        effect: Effect,
+        calls: Option<&RecordedCalls>,
+        applier: &Applier,
+    ) -> std::result::Result<Option<Owed>, Violation> {
+        // The applier has yet to find out that it must postpone this read.
+        if let Work::Query(read) = work
+            && let Some(expiry) = calls.and_then(|calls| calls.completed.last()?.expiry)
+            && Some(expiry) <= read.leader_time
+        {
+            return Ok(None);
+        }
+
+        let earlier = self.expected.len();
+        self.check_work(work, effect, calls, applier)?;
+        Ok(self.expected.remove(earlier))
+    }
+
+    pub(crate) fn expect(&mut self, reply: Option<Owed>) {
+        self.expected.extend(reply);
+    }
+
     /// Checks an executed operation's service call and cached reply, and records the reply to
     /// expect if this node is the replier.
     fn check_applied(
@@ -321,16 +347,6 @@ impl Replies {
             invariant!(
                 !is_stale,
                 "a read whose reply has expired must wait for a new entry"
-            );
-
-            let is_due = applier
-                .timers()
-                .iter()
-                .next()
-                .is_some_and(|(deadline, _)| deadline <= time);
-            invariant!(
-                !is_due,
-                "a direct read must wait for the timers that were due before it"
             );
         }
 

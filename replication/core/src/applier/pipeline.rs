@@ -41,6 +41,12 @@ impl Pipeline {
         self.is_enabled() && self.last_begun <= executed
     }
 
+    /// Whether the service has begun an operation after number `executed`.
+    #[inline]
+    pub(super) fn is_ahead(&self, executed: u64) -> bool {
+        self.last_begun > executed
+    }
+
     pub(super) fn reset(&mut self) {
         self.last_begun = 0;
     }
@@ -57,14 +63,14 @@ impl Pipeline {
     /// Lets the service begin as many `upcoming` requests as possible.
     ///
     /// A begun request can't be undone, so this stops at the first one that its session might
-    /// refuse, or that a timer or callback might precede.
+    /// refuse, or that a session's expiry might precede.
     pub(super) fn fill(
         &mut self,
         upcoming: &mut dyn Iterator<Item = &Work>,
         replicated: &mut Replicated,
         health: &Health,
     ) {
-        let next_due = replicated.next_due();
+        let next_expiry = replicated.next_expiry();
         let mut time = replicated.sessions().time();
         let mut begun_sessions: Vec<Session> = Vec::new();
         let entries = upcoming.map_while(|work| match work {
@@ -86,7 +92,7 @@ impl Pipeline {
             let is_executable = entry.kind == EntryKind::Request
                 && !entry.is_refused()
                 && !health.is_skipped(index);
-            if !is_executable || time >= next_due {
+            if !is_executable || time >= next_expiry {
                 return;
             }
 

@@ -3,9 +3,9 @@
 //! | Your service | Implement | Run |
 //! |---|---|---|
 //! | Uses serde types for requests, replies and state, as most do | [`Service`] | `S` |
-//! | Also has slow requests | [`ParallelService`] as well | [`Parallel<S>`] |
+//! | Also has slow writes | [`ParallelService`] as well | [`Parallel<S>`] |
 //! | Has its own encoding | [`StateMachine`], which works on bytes | `M` |
-//! | Has its own encoding and slow requests | [`ParallelMachine`] as well | `Parallel<M, Bytewise>` |
+//! | Has its own encoding and slow writes | [`ParallelMachine`] as well | `Parallel<M, Bytewise>` |
 //!
 //! [`Parallel`] combines partitions into one service, [`Typed`] adapts a service to a state
 //! machine, and the node runs that as a boxed [`Machine`].
@@ -21,7 +21,7 @@ mod machine;
 mod metrics;
 mod nesting;
 mod parallel;
-mod partition_tokens;
+mod read_view;
 mod reply;
 pub mod schema;
 pub(crate) mod table;
@@ -47,7 +47,7 @@ pub use adapter::Typed;
 pub use codec::decode_request;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode, encoded_len};
 pub(crate) use codec::{encode_append, type_name, without_paths};
-pub(crate) use context::{Caller, PartitionScope, Seed};
+pub(crate) use context::{Caller, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, RecordedContext, SessionEnd};
 pub use idempotency::{
     InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEYS_MAX, check_key, with_key,
@@ -62,7 +62,7 @@ pub use parallel::{
     partition_of,
 };
 #[doc(hidden)]
-pub use partition_tokens::PartitionTokens;
+pub use read_view::{ReadView, ShortRead, ViewOffer};
 pub use reply::Reply;
 pub use schema::Schema;
 pub use timeline::Timeline;
@@ -100,8 +100,8 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// # Threads
 /// Calls never overlap, but they may come from different threads. A slow call delays every other
 /// request, and on a single-threaded node also heartbeats and elections. Peers may suspect a leader
-/// after 35 ms of silence, so return well within that, or implement [`ParallelMachine`] to run slow
-/// requests on worker threads.
+/// after 35 ms of silence, so return well within that, or use worker threads: implement
+/// [`read_view`](Self::read_view) for slow reads, and [`ParallelMachine`] for slow writes.
 ///
 /// # Requests
 /// Requests are untrusted input. Expect arbitrary bytes, from an empty request up to the configured
@@ -197,6 +197,32 @@ pub trait StateMachine: Send + 'static {
     /// The client gets an error reply with the panic message, and the node keeps running.
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply);
 
+    /// Returns a copy of the state if `request` is a slow read, so that a worker thread can
+    /// [query](Self::query) the copy while writes continue. See [`Service::read_view`].
+    ///
+    /// A read that has [begun](Self::begin) gets no view.
+    fn read_view(&self, request: &[u8]) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        let _ = request;
+        None
+    }
+
+    /// Offers a view for a slow read, and executes any other read if `short` is given. Wrappers
+    /// override this so that they decode the request only once.
+    #[doc(hidden)]
+    fn view_or_query(&self, request: &Bytes, short: ShortRead<'_>) -> Option<ViewOffer>
+    where
+        Self: Sized,
+    {
+        let offer = ViewOffer::ask(|| self.read_view(request), Self::query);
+        if let (None, Some((context, reply))) = (&offer, short) {
+            self.query(request, context, reply);
+        }
+        offer
+    }
+
     /// Starts a request that completes later, and returns whether it did. This lets a service that
     /// talks to another process pipeline its requests.
     ///
@@ -205,8 +231,7 @@ pub trait StateMachine: Send + 'static {
     /// snapshot runs in between. After a panic, the node restores the state instead.
     ///
     /// Replicas differ in which requests they start early, if any, so doing so must not affect the
-    /// replies, the state, or the [`state_hash`](Self::state_hash) between requests. Return `false`
-    /// for a request that may set a timer, because the timer could be due before the next request.
+    /// replies, the state, or the [`state_hash`](Self::state_hash) between requests.
     ///
     /// # Panics
     /// A panic is treated as `false`, so it must leave the state unchanged.
@@ -222,12 +247,12 @@ pub trait StateMachine: Send + 'static {
 
     /// Called when a timer set with [`Context::set_timer`] fires.
     ///
-    /// Timers fire in the same order on every node, just before the next log entry is executed. The
-    /// context carries that entry's index and time, and has no client.
+    /// Timers fire in log entries of their own, in the same order on every node. The context
+    /// carries that entry's index and time, and has no client. Requests may run while a timer is
+    /// overdue.
     ///
     /// # Panics
-    /// Same as [`apply`](Self::apply). Skipping the entry also drops the timers that were due with
-    /// it.
+    /// Same as [`apply`](Self::apply). Skipping the entry drops only the timer that panicked.
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         let _ = (id, context);
     }

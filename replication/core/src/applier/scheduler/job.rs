@@ -25,7 +25,7 @@ pub type Ticket = u64;
 pub struct Job {
     task: Task,
     reply: Reply,
-    /// A write's events, and the next timer of each of its partitions.
+    /// A write's events, and the next timer of its first partition.
     effects: Effects,
     panic: Option<String>,
     /// The log time at which a time-dependent reply expires.
@@ -38,7 +38,7 @@ pub(super) struct Task {
     pub(super) ticket: Ticket,
     pub(super) cost: Duration,
     pub(super) access: Access,
-    /// The borrowed partitions, until a read drops them or a write returns them.
+    /// The borrowed partitions, until the job completes.
     pub(super) loan: Option<Box<dyn Loan>>,
     pub(super) partitions: PartitionSet,
     pub(super) body: Bytes,
@@ -88,11 +88,6 @@ impl Job {
             || catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
         (self.panic, self.expiry) = time_use::observe(execute);
         self.table_growth = scope::growth() - growth_before;
-
-        if class == Class::Read {
-            // Freeing a view can be slow, so do it on the worker.
-            let _ = catch(|| drop(self.task.loan.take()));
-        }
     }
 
     /// The ticket returned when the request was scheduled.
@@ -105,9 +100,10 @@ impl Job {
         self.task.cost
     }
 
-    /// Whether this is a read on its own view of the state, which blocks no other requests.
-    pub fn is_on_view(&self) -> bool {
-        self.task.access == Access::View
+    /// The request and its place in the log, if it is a read.
+    pub(in crate::applier) fn as_read(&self) -> Option<(&Bytes, (LogIndex, &QueryContext))> {
+        let task = &self.task;
+        (!self.is_write()).then_some((&task.body, (task.index, &task.context)))
     }
 
     pub(in crate::applier) fn table_growth(&self) -> u64 {
@@ -124,11 +120,7 @@ impl Job {
 
     /// Completes the context, of which the scheduler only sets the operation number, time and
     /// caller.
-    pub(in crate::applier) fn complete_context(
-        &mut self,
-        replicated: &mut Replicated,
-        meter: &Meter,
-    ) {
+    pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated, meter: &Meter) {
         let QueryContext {
             index, now, caller, ..
         } = self.task.context;
@@ -137,7 +129,6 @@ impl Job {
         self.meter = None;
         if self.is_write() {
             self.meter = Some(meter.clone());
-            self.effects.tokens = replicated.tokens_for_job(self.task.partitions).clone();
         }
     }
 
@@ -185,21 +176,14 @@ impl Job {
             .map(|id| LocalReply::from_reply(id, &self.reply))
     }
 
-    /// Gives a write's partitions back to `service` and records their next timers.
+    /// Gives a write's partitions back to `service`.
     ///
-    /// Returns `false` for a read, which has already released its partitions.
+    /// Returns `false` for a read, which only shared its partitions.
     pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
-        let Some(loan) = self.task.loan.take() else {
+        let Some(loan) = self.task.loan.take().filter(|_| self.is_write()) else {
             return false;
         };
         service.take_back(loan);
-
-        // A write that panicked will be skipped, so any timers it cancelled still count.
-        if !self.has_panicked() {
-            for number in self.task.partitions.iter() {
-                service.update_wakeup(number, &mut self.effects.timers);
-            }
-        }
         true
     }
 
@@ -209,7 +193,7 @@ impl Job {
         replicated: &mut Replicated,
         reply: &mut Reply,
     ) -> Result<(), Panic> {
-        replicated.merge_effects(self.task.partitions.iter(), &mut self.effects);
+        replicated.merge_effects(self.task.partitions.first(), &mut self.effects);
         std::mem::swap(reply, &mut self.reply);
         match self.panic.take() {
             Some(message) => Err(Panic {

@@ -16,7 +16,10 @@ use crate::service::{
     Valuewise,
 };
 
-/// A [`Service`] whose slow requests run on worker threads.
+/// A [`Service`] whose state is partitioned, so that writes can run in parallel.
+///
+/// Choose this before you create a cluster, because it changes how the state is stored. Slow reads
+/// need only [`Service::read_view`], which is called on each partition that the read needs.
 ///
 /// Run it as [`Parallel<Self>`], which splits the state into partitions that are each a value of
 /// this type. Two requests can run concurrently unless one writes a partition that the other needs.
@@ -51,15 +54,6 @@ pub trait ParallelService: Service + Sync {
         Needs::ALL
     }
 
-    /// Returns a copy of this partition, so that a slow read can run on it while writes continue.
-    ///
-    /// Fast requests wait for this call, so the copy should share memory with the original, as
-    /// persistent collections do. With the default, `None`, a read blocks writes to its partitions
-    /// until it completes.
-    fn read_view(&self) -> Option<Self> {
-        None
-    }
-
     /// Executes a write that needs [several](Needs::several) or all partitions.
     ///
     /// Timers set through `context` belong to the lowest-numbered of them.
@@ -89,9 +83,6 @@ pub trait ParallelService: Service + Sync {
     }
 
     /// Called when a timer set with [`Parts::set_timer`] fires, with the partitions it was set on.
-    ///
-    /// Such a timer is a barrier: once due, it waits for all earlier requests and blocks all later
-    /// ones.
     ///
     /// # Panics
     /// The default implementation panics. See [`Service::apply`] for the consequences.
@@ -135,6 +126,10 @@ impl<S: ParallelService> Service for Parallel<S> {
             |state, request| state.query(request, context),
             |parts, request| S::query_across(parts, request, context),
         )
+    }
+
+    fn read_view(&self, request: &S::Request) -> Option<Self> {
+        self.view_of(S::needs(request), |state| state.read_view(request))
     }
 
     fn prefetch(&self, request: &S::Request) {
@@ -200,10 +195,6 @@ impl<S: ParallelService> Layer<S> for Valuewise {
 
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         S::session_needs(client, end)
-    }
-
-    fn read_view(state: &S) -> Option<S> {
-        state.read_view()
     }
 
     fn execute(
