@@ -11,6 +11,7 @@ mod ledger;
 mod local_reads;
 mod requests;
 mod restarts;
+mod slow_reads;
 mod start_errors;
 mod supervision;
 #[cfg(not(loom))]

@@ -21,6 +21,7 @@ mod refusal;
 mod replicated;
 mod reply_writer;
 mod retransmitter;
+mod running_reads;
 mod scheduler;
 mod slow_reads;
 #[cfg(test)]
@@ -68,6 +69,8 @@ pub use r2p2::wire::MESSAGE_COST;
 pub use replicated::ApplyReport;
 use replicated::{EntryContext, Replicated};
 use reply_writer::{NatRedirect, ReplyWriter, Response};
+pub(crate) use running_reads::ReadName;
+pub use running_reads::RunningReads;
 use scheduler::{BorrowedApplier, NextAction, Retired, Scheduler, Started};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, WINDOW_MAX, poll_time};
 use slow_reads::{Finished, Reader, SlowReads};
@@ -106,6 +109,7 @@ pub struct Applier {
     pipeline: Pipeline,
     scheduler: Scheduler,
     slow_reads: SlowReads,
+    running_reads: RunningReads,
     digest: Option<StateDigest>,
     /// Bounded by the node, which limits the local reads in flight.
     local_replies: Vec<LocalReply>,
@@ -147,6 +151,7 @@ impl Applier {
                 service.partitions().map_or(0, |_| config.workers),
             ),
             slow_reads: SlowReads::new(config.workers),
+            running_reads: RunningReads::default(),
             replicated: Replicated::new(service, config.settings, config.format),
             digest: None,
             local_replies: Vec::new(),
@@ -160,6 +165,16 @@ impl Applier {
             timer_run: TimerRun::default(),
             timers_left: 0,
             initial_round: config.initial_round,
+        }
+    }
+
+    /// Shows the reads that are being executed to the node that owns `reads`. Without this, a slow
+    /// read is executed again whenever its client times out.
+    #[must_use]
+    pub fn with_running_reads(self, reads: &RunningReads) -> Self {
+        Self {
+            running_reads: reads.clone(),
+            ..self
         }
     }
 
@@ -836,9 +851,10 @@ impl Applier {
             // The service itself must complete a read that it has begun.
             let has_begun = self.pipeline.is_ahead(self.replicated.last_number());
             let slow_reads = (!has_begun).then_some(&self.slow_reads);
-            if let Some(offer) =
-                run_query(service, slow_reads, place, body, reply, &mut self.counters)
-            {
+            self.running_reads.enter(&entry.request);
+            let offer = run_query(service, slow_reads, place, body, reply, &mut self.counters);
+            self.running_reads.leave();
+            if let Some(offer) = offer {
                 let client = self.reply_writer.destination(entry.request.client);
                 self.add_slow_read(offer, Reader::logged(operation, client), place);
                 return Ok(effect);
@@ -1029,6 +1045,7 @@ impl Applier {
             sessions.caller(request),
         );
         let reply = self.reply_writer.cleared_reply();
+        self.running_reads.enter(request);
         let (offer, expiry) = time_use::observe(|| {
             run_query(
                 self.replicated.service(),
@@ -1039,6 +1056,7 @@ impl Applier {
                 &mut self.counters,
             )
         });
+        self.running_reads.leave();
         if let Some(offer) = offer {
             let effect = self.add_slow_read(offer, Reader::Direct(read.clone()), (index, &context));
             return self.count_effect(effect);
@@ -1142,10 +1160,11 @@ impl Applier {
             Reader::Logged(_) | Reader::Direct(_) => Effect::Queried,
         };
         let header = self.reply_writer.header_fields();
-        if self
+        let has_started = self
             .slow_reads
-            .add((offer, reader), place, header, &mut self.counters)
-        {
+            .add((offer, reader), place, header, &mut self.counters);
+        self.running_reads.set_on_views(self.slow_reads.requests());
+        if has_started {
             effect
         } else {
             Effect::ReadPostponed
@@ -1161,7 +1180,9 @@ impl Applier {
     /// [`step`](Self::step). It must be passed to [`handle`](Self::handle) before any other work.
     pub fn take_waiting_read(&mut self) -> Option<Work> {
         if self.has_read_to_retry() && self.is_at_index() {
-            self.slow_reads.take_retry()
+            let read = self.slow_reads.take_retry();
+            self.running_reads.set_on_views(self.slow_reads.requests());
+            read
         } else {
             None
         }
@@ -1185,6 +1206,7 @@ impl Applier {
             Finished::Postponed(read) => _ = self.postpone(*read),
             Finished::Local(reply) => self.local_replies.push(reply),
         }
+        self.running_reads.set_on_views(self.slow_reads.requests());
     }
 
     /// The clients' reads that are running on a view or waiting for one.
@@ -1195,6 +1217,7 @@ impl Applier {
     fn drop_waiting_reads(&mut self, reason: Unavailable) {
         self.slow_reads
             .drop_waiting(reason, &mut self.local_replies, &mut self.counters);
+        self.running_reads.set_on_views(self.slow_reads.requests());
     }
 
     /// Answers a retransmission from the reply cache. It has no log entry, so it must not modify
@@ -1315,9 +1338,15 @@ impl Applier {
             }
             NextAction::Dispatch(job) => {
                 self.counters.requests_on_workers += 1;
+                if let Some(read) = job.client_read() {
+                    self.running_reads.add_job(read);
+                }
                 Step::Dispatch(job)
             }
             NextAction::Run(mut job) => {
+                if let Some(read) = job.client_read() {
+                    self.running_reads.add_job(read);
+                }
                 job.run();
                 let step = Step::Executed(job.ticket(), job.cost());
                 self.complete(job, send);
@@ -1346,6 +1375,9 @@ impl Applier {
 
     /// Accepts a job that has [run](Job::run) and replies to its client.
     pub fn complete(&mut self, mut job: Box<Job>, send: &mut Transmit<'_>) {
+        if let Some(read) = job.client_read() {
+            self.running_reads.remove_job(read);
+        }
         match job.take_postponed() {
             Some(read) => _ = self.postpone(read),
             None => job.send_reply(&mut self.reply_writer, &mut self.counters, send),

@@ -19,8 +19,14 @@ impl ReadName {
     /// Sessionless requests are never retransmitted, and all get seq 0, which no operation has.
     #[inline]
     pub(crate) fn of(request: &RequestHead) -> Self {
-        let (client, seq) = request.session.map_or((0, 0), |session| (session.client, session.seq));
-        Self { key: request.key, client, seq }
+        let (client, seq) = request
+            .session
+            .map_or((0, 0), |session| (session.client, session.seq));
+        Self {
+            key: request.key,
+            client,
+            seq,
+        }
     }
 
     pub(crate) const fn key(self) -> u64 {
@@ -43,8 +49,10 @@ struct Shared {
     key: AtomicU64,
     client: AtomicU64,
     seq: AtomicU64,
-    /// Bounded by the applier's limits on jobs and views.
-    on_workers: Mutex<Vec<ReadName>>,
+    /// Reads that have borrowed partitions. Bounded by the scheduler's window.
+    in_jobs: Mutex<Vec<ReadName>>,
+    /// Reads that have a view or wait for one. Bounded by the limits on those.
+    on_views: Mutex<Vec<ReadName>>,
 }
 
 impl RunningReads {
@@ -64,11 +72,21 @@ impl RunningReads {
         self.0.seq.store(0, Ordering::Relaxed);
     }
 
-    /// Counts a read as running on a worker until the result is dropped.
-    pub(super) fn on_worker(&self, request: &RequestHead) -> OnWorker {
-        let name = ReadName::of(request);
-        self.on_workers().push(name);
-        OnWorker { reads: self.clone(), name }
+    pub(super) fn add_job(&self, request: &RequestHead) {
+        lock(&self.0.in_jobs).push(ReadName::of(request));
+    }
+
+    pub(super) fn remove_job(&self, request: &RequestHead) {
+        let mut names = lock(&self.0.in_jobs);
+        if let Some(position) = names.iter().position(|name| *name == ReadName::of(request)) {
+            names.swap_remove(position);
+        }
+    }
+
+    pub(super) fn set_on_views<'a>(&self, requests: impl Iterator<Item = &'a RequestHead>) {
+        let mut names = lock(&self.0.on_views);
+        names.clear();
+        names.extend(requests.map(ReadName::of));
     }
 
     pub(crate) fn contains(&self, name: ReadName) -> bool {
@@ -77,25 +95,13 @@ impl RunningReads {
             client: self.0.client.load(Ordering::Relaxed),
             seq: self.0.seq.load(Ordering::Relaxed),
         };
-        name.seq != 0 && (name == entered || self.on_workers().contains(&name))
-    }
-
-    fn on_workers(&self) -> MutexGuard<'_, Vec<ReadName>> {
-        self.0.on_workers.lock().unwrap_or_else(PoisonError::into_inner)
+        name.seq != 0
+            && (name == entered
+                || lock(&self.0.in_jobs).contains(&name)
+                || lock(&self.0.on_views).contains(&name))
     }
 }
 
-#[derive(Debug)]
-pub(super) struct OnWorker {
-    reads: RunningReads,
-    name: ReadName,
-}
-
-impl Drop for OnWorker {
-    fn drop(&mut self) {
-        let mut names = self.reads.on_workers();
-        if let Some(position) = names.iter().position(|name| *name == self.name) {
-            names.swap_remove(position);
-        }
-    }
+fn lock(names: &Mutex<Vec<ReadName>>) -> MutexGuard<'_, Vec<ReadName>> {
+    names.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -382,8 +382,13 @@ impl Injector {
             FaultKind::SlowService => {
                 let id = pick_victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
-                world.host_mut(id).settings_mut().service_delay =
-                    fault.lasts / (1 << rng.random_range(0..8));
+                let time = fault.lasts / (1 << rng.random_range(0..8));
+                let settings = world.host_mut(id).settings_mut();
+                if rng.random_ratio(1, 2) {
+                    settings.service_delay = time;
+                } else {
+                    settings.blocking_read_time = time;
+                }
             }
             FaultKind::SlowApplications => world.cluster_mut().set_slow_applications(true),
             FaultKind::SnapshotStoreFull => {
@@ -778,6 +783,7 @@ fn slow_down_disks(world: &mut World, rng: &mut SmallRng) -> Option<()> {
 
 fn clear_impairments(world: &mut World, id: u16) {
     world.host_mut(id).settings_mut().service_delay = Duration::ZERO;
+    world.host_mut(id).settings_mut().blocking_read_time = Duration::ZERO;
     world
         .host_mut(id)
         .volume_mut()

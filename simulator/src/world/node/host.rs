@@ -118,6 +118,8 @@ pub struct HostSettings {
     pub service_time: Duration,
     /// Time that a read on a view takes, on a worker thread.
     pub slow_read_time: Duration,
+    /// Extra time for which each client's read occupies the service's own thread.
+    pub blocking_read_time: Duration,
     /// Delay before the node learns that an entry was executed, as with a separate apply thread.
     pub service_delay: Duration,
     /// The wall clock's error, in nanoseconds.
@@ -826,6 +828,7 @@ impl Host {
         }
 
         process.set_slow_read_time(self.settings.slow_read_time);
+        process.set_blocking_read_time(self.settings.blocking_read_time);
         drained.record_verdict(process.observe(now));
         if let Err(error) = idle_work {
             process.node_mut().handle_storage_error(error);

@@ -147,6 +147,7 @@ impl Process {
         local_reads: LocalReads,
         may_halt: bool,
     ) -> Self {
+        let applier = applier.with_running_reads(node.running_reads());
         let self_check = SelfCheck::new(Party::Node(node.me().node().0));
         Self {
             owed_replies: None,
@@ -275,6 +276,12 @@ impl Process {
         stored: Option<&Stored>,
         drained: &mut DrainedOutputs,
     ) -> Output {
+        // Every input ends with a poll, so this is up to date for the next one.
+        match self.thread.running_read() {
+            Some(read) => self.node.running_reads().enter(read),
+            None => self.node.running_reads().leave(),
+        }
+
         let output = match self.node.poll_output(now) {
             Output::Timeout(due, _)
                 if self.verifies_fast_path && due > now && self.node.is_steady() =>
@@ -356,6 +363,10 @@ impl Process {
     pub(super) fn service_due(&self) -> Instant {
         let ends = self.slow_reads.iter().map(|read| read.ends_at);
         ends.fold(self.thread.next_finish_at(), Ord::min)
+    }
+
+    pub(super) fn set_blocking_read_time(&mut self, time: Duration) {
+        self.thread.set_read_time(time);
     }
 
     pub(super) fn set_slow_read_time(&mut self, time: Duration) {

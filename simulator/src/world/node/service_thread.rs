@@ -3,6 +3,7 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::applier::Work;
+use hovercraft_core::log::entry::RequestHead;
 use r2p2::Instant;
 
 /// The applier's work queue, timed by the node's clock.
@@ -11,6 +12,8 @@ pub(super) struct ServiceThread {
     queue: VecDeque<QueuedWork>,
     /// When the service finished its last request.
     idle_since: Instant,
+    /// Extra time for each read. A change also affects the read that is running.
+    read_time: Duration,
 }
 
 pub(super) struct QueuedWork {
@@ -24,6 +27,9 @@ pub(super) struct Pace {
     service_time: Duration,
     /// Time needed for the work, or for a bundle's first operation.
     duration: Duration,
+    /// Set if that is a client's read.
+    read: Option<RequestHead>,
+    has_slow_reads: bool,
 }
 
 /// How much of a bundle to execute in one step.
@@ -40,7 +46,7 @@ impl Pace {
     }
 
     pub(super) fn stride(self) -> Stride {
-        if self.service_time.is_zero() {
+        if self.service_time.is_zero() && !self.has_slow_reads {
             Stride::Bundle
         } else {
             Stride::Operation
@@ -59,7 +65,9 @@ impl ServiceThread {
         service_time: Duration,
         delay: Duration,
     ) -> Option<Work> {
-        if service_time.is_zero() && delay.is_zero() && self.queue.is_empty() {
+        let has_slow_reads = !self.read_time.is_zero();
+        let is_slow_read = has_slow_reads && read_of(&work, me).is_some();
+        if service_time.is_zero() && delay.is_zero() && !is_slow_read && self.queue.is_empty() {
             return Some(work);
         }
 
@@ -72,6 +80,8 @@ impl ServiceThread {
             arrived_at: now,
             service_time,
             duration,
+            read: read_of(&work, me),
+            has_slow_reads,
         };
         self.queue.push_back(QueuedWork { work, pace });
         None
@@ -83,7 +93,17 @@ impl ServiceThread {
         } else {
             Duration::ZERO
         };
+        rest.pace.read = read_of(&rest.work, me);
         self.queue.push_front(rest);
+    }
+
+    pub(super) fn set_read_time(&mut self, time: Duration) {
+        self.read_time = time;
+    }
+
+    /// The read whose time is passing. The applier gets it only at the end of that time.
+    pub(super) fn running_read(&self) -> Option<&RequestHead> {
+        self.queue.front()?.pace.read.as_ref()
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -95,7 +115,12 @@ impl ServiceThread {
             return Instant::FAR_FUTURE;
         };
         let started_at = self.idle_since.max(oldest.pace.arrived_at);
-        started_at + oldest.pace.duration
+        let read_time = if oldest.pace.read.is_some() {
+            self.read_time
+        } else {
+            Duration::ZERO
+        };
+        started_at + oldest.pace.duration + read_time
     }
 
     pub(super) fn pop(&mut self, now: Instant) -> Option<(QueuedWork, Instant)> {
@@ -110,6 +135,19 @@ impl ServiceThread {
     /// service and so don't delay later work.
     pub(super) fn set_busy_until(&mut self, at: Instant) {
         self.idle_since = at;
+    }
+}
+
+/// Returns the work's first operation if that is a read that this node executes.
+fn read_of(work: &Work, me: NodeId) -> Option<RequestHead> {
+    match work {
+        Work::Apply(committed) if !committed.replayed => committed
+            .operations()
+            .advance()
+            .filter(|first| first.entry.read_only && first.count_for(me) > 0)
+            .map(|first| first.entry.request),
+        Work::Query(read) => Some(read.request),
+        _ => None,
     }
 }
 

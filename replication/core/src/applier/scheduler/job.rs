@@ -138,6 +138,12 @@ impl Job {
             .take_if(|read| read.has_stale_reply(self.expiry))
     }
 
+    /// The request, if this is a read that a client is waiting for.
+    pub(in crate::applier) fn client_read(&self) -> Option<&RequestHead> {
+        let (request, _) = self.task.reply_to.as_ref()?;
+        (!self.is_write()).then_some(request)
+    }
+
     pub(in crate::applier) fn is_direct_read(&self) -> bool {
         self.task.direct_read.is_some()
     }

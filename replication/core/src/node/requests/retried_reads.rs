@@ -156,3 +156,32 @@ impl RetriedReads {
         Queue::new("retried reads", self.reads.len(), READS_MAX)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::{Fixture, at, request};
+
+    #[test]
+    fn reads_are_limited_and_forgotten_unless_they_are_running() {
+        let mut fixture = Fixture::following(|_| {});
+        let mut reads = RetriedReads::default();
+        for seq in 1..=READS_MAX as u64 + 1 {
+            assert_eq!(fixture.out.counters().retried_reads_dropped_full, 0);
+            reads.record(at(0), &request(seq).0, &mut fixture.out);
+        }
+        assert_eq!(fixture.out.counters().retried_reads_dropped_full, 1);
+
+        reads.running().enter(&request(7).0);
+        reads.tick(
+            &[],
+            &mut Context::new(at(2000), fixture.replica.raft(), &mut fixture.out),
+        );
+        assert_eq!(reads.reads.len(), 1);
+
+        // A read that never ends excuses a new leader only for a while.
+        reads.record_takeover(at(2000));
+        assert!(reads.may_have_moved_leadership(at(3000)));
+        assert!(!reads.may_have_moved_leadership(at(2000) + EXCUSE_MAX));
+    }
+}

@@ -10,4 +10,5 @@ mod proxies;
 mod reads;
 mod retransmissions;
 pub(crate) mod sessionless;
+mod slow_reads;
 mod watchers;

@@ -12,6 +12,7 @@ mod retransmission;
 mod routing;
 mod session_updates;
 mod sessions;
+mod slow_reads;
 mod without_sessions;
 
 use std::collections::BTreeMap;

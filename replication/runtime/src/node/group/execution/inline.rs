@@ -107,10 +107,11 @@ impl Inline {
         self.slow_read.take()
     }
 
-    /// Whether all work that was pushed has left the queue and the scheduler.
-    pub(super) fn is_drained(&self) -> bool {
-        self.backlog.is_empty()
-            && matches!(&self.applier, ApplierSlot::Ready(applier) if applier.is_at_index())
+    /// Whether work from before the `newest` jobs is still waiting.
+    pub(super) fn has_work_before(&self, newest: usize) -> bool {
+        let has_scheduled =
+            matches!(&self.applier, ApplierSlot::Ready(applier) if !applier.is_at_index());
+        self.backlog.jobs.len() > newest || (newest == 0 && has_scheduled)
     }
 
     pub(super) fn append(&mut self, continuation: Backlog) {
@@ -188,7 +189,8 @@ impl Inline {
             let work = &jobs[0].work;
             deadline = earliest_deadline.max(started_at + work.slice());
             let mut stage_times = None;
-            let mut has_read = false;
+            // A direct read that is postponed has run too, but isn't counted.
+            let mut has_read = matches!(work, Work::Query(_));
             match work {
                 Work::Snapshot(wanted) => {
                     save_snapshot(applier, wanted, &self.snapshot_store);
@@ -215,7 +217,7 @@ impl Inline {
                         Ok(times) => stage_times = times,
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
-                    has_read = reads_executed(applier) > reads_before;
+                    has_read |= reads_executed(applier) > reads_before;
                 }
             }
 

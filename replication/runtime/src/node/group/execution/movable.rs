@@ -27,7 +27,8 @@ pub(in crate::node::group) struct Movable {
     /// Started on first use.
     thread: Option<ApplyThread>,
     can_spawn: bool,
-    expects_slow_read: bool,
+    /// While a slow read is expected, the number of jobs that were pushed after it.
+    jobs_after_slow_read: Option<usize>,
     /// Wakeups had no effect while the executor was away, so it must look for results once more.
     has_returned: bool,
     has_blocked: bool,
@@ -90,7 +91,7 @@ impl Movable {
         Self {
             thread: None,
             can_spawn: true,
-            expects_slow_read: false,
+            jobs_after_slow_read: None,
             has_returned: false,
             has_blocked: false,
             is_report_requested: false,
@@ -143,6 +144,9 @@ impl Movable {
 
 impl Execution for Movable {
     fn push(&mut self, job: Job) {
+        if let Some(jobs) = &mut self.jobs_after_slow_read {
+            *jobs += 1;
+        }
         match &mut self.place {
             Place::Here(inline) => inline.push(job),
             Place::Away(backlog) => backlog.push(job),
@@ -154,10 +158,13 @@ impl Execution for Movable {
             return self.take_back(replies);
         };
         self.has_returned = false;
-        if self.expects_slow_read && !inline.is_drained() {
+        if self
+            .jobs_after_slow_read
+            .is_some_and(|jobs| inline.has_work_before(jobs))
+        {
             return self.send_away().map(|()| false);
         }
-        self.expects_slow_read = false;
+        self.jobs_after_slow_read = None;
         if !inline.collect(replies)? {
             return Ok(false);
         }
@@ -210,7 +217,7 @@ impl Execution for Movable {
                 }
             }
         }
-        self.expects_slow_read = self.thread.is_some();
+        self.jobs_after_slow_read = self.thread.is_some().then_some(0);
     }
 
     fn take_blocking_read(&mut self) -> bool {

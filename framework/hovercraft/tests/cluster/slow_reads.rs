@@ -1,0 +1,90 @@
+//! Slow reads on real threads and sockets.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_config::{ClusterConfig, FanOut, Threads};
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Context, QueryContext, Reply, StateMachine};
+use hovercraft_runtime::client::Class;
+
+use crate::harness::{Cluster, counter};
+
+/// A service whose only read takes 300 ms.
+struct Reports {
+    executions: Arc<AtomicU64>,
+}
+
+impl StateMachine for Reports {
+    fn classify(request: &[u8]) -> Class {
+        if request == b"report" {
+            Class::Read
+        } else {
+            Class::Write
+        }
+    }
+
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {}
+
+    #[expect(clippy::disallowed_methods, reason = "the read has to be slow")]
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {
+        self.executions.fetch_add(1, Ordering::Relaxed);
+        std::thread::sleep(Duration::from_millis(300));
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+/// A node that a busy machine stalls is rightly taken for dead, so we wait for three undisturbed
+/// reads rather than judge each one.
+#[test]
+fn a_slow_read_runs_once_and_keeps_the_leader() {
+    for threads in [Threads::One, Threads::Two] {
+        let executions = Arc::new(AtomicU64::new(0));
+        let shared = Arc::clone(&executions);
+        let adapt = |config: &mut ClusterConfig| {
+            config.fan_out = FanOut::Unicast;
+            config.threads = threads;
+        };
+        let cluster = Cluster::with_service(3, adapt, move || Reports {
+            executions: Arc::clone(&shared),
+        });
+        let totals = || {
+            let statuses = cluster.statuses();
+            let notices: u64 = statuses
+                .iter()
+                .map(|status| counter(status, "node.in_progress_sent"))
+                .sum();
+            let term = statuses.iter().map(|status| status.term).max();
+            (notices, term)
+        };
+
+        let mut client = cluster.client();
+        let mut undisturbed = 0;
+        cluster.until(|| {
+            // Short operations bring the retransmission timeout back down.
+            for _ in 0..20 {
+                client.call(b"write").unwrap();
+            }
+            let (notices_before, term_before) = totals();
+            executions.store(0, Ordering::Relaxed);
+            client.call_as(Class::Read, b"report").unwrap();
+
+            let (notices, term) = totals();
+            let runs = executions.load(Ordering::Relaxed);
+            println!("{threads:?}: {runs} executions, {notices} notices so far, term {term:?}");
+            if runs == 1 && notices > notices_before && term == term_before {
+                undisturbed += 1;
+            }
+            undisturbed == 3
+        });
+    }
+}

@@ -1,0 +1,188 @@
+//! A slow read is executed once. See docs/internals/protocol/slow-reads.md.
+
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+use lab::Scenario;
+use lab::scenario::Setup;
+use r2p2::client::Route;
+use simulator::registers::Request::{Get, Set};
+
+use crate::common::{MS, SECOND};
+
+fn logged() -> Setup {
+    Scenario::cluster(3).clients(2)
+}
+
+fn direct() -> Setup {
+    logged().with(|config| config.client.direct_reads = true)
+}
+
+fn at_leader() -> Setup {
+    direct()
+        .durable()
+        .with(|config| config.client.single_reads_to_group = true)
+}
+
+/// The ways in which a read can reach the node that executes it.
+fn paths() -> [(&'static str, Setup); 5] {
+    let raft = logged().with(|config| {
+        config.node.mode = Mode::Raft;
+        config.client.fan_out = Route::Sticky;
+    });
+    let gateway = logged().with(|config| config.gateway = Some(Default::default()));
+    [
+        ("logged", logged()),
+        ("direct", direct()),
+        ("at the leader", at_leader()),
+        ("raft", raft),
+        ("gateway", gateway),
+    ]
+}
+
+/// Starts a cluster in which register 1 is 10, and every read takes `time`.
+fn start(setup: Setup, time: Duration) -> Scenario {
+    let mut s = setup.registers();
+    s.elect();
+    for client in [0, 1, 0, 1] {
+        s.client(client).value(Set(1, 10));
+    }
+    s.run_for(100 * MS);
+    for id in s.all() {
+        set_read_time(&mut s, id, time);
+    }
+    s
+}
+
+fn set_read_time(s: &mut Scenario, id: u16, time: Duration) {
+    s.host_mut(id).settings_mut().blocking_read_time = time;
+}
+
+/// Counts the executions on the running nodes, once any copies have had time to finish.
+fn executions(s: &mut Scenario) -> u64 {
+    s.run_for(4 * SECOND);
+    s.all()
+        .into_iter()
+        .filter_map(|id| s.applier(id))
+        .map(|applier| applier.counters().reads_executed)
+        .sum()
+}
+
+/// Begins a read, and returns the only node on which it stays slow: the one that executes it.
+fn begin_read(s: &mut Scenario) -> u16 {
+    s.client(1).begin(Get(1));
+    s.run_for(100 * MS);
+    let (busy, idle): (Vec<u16>, Vec<u16>) = s
+        .all()
+        .into_iter()
+        .partition(|id| s.counters(*id).in_progress_sent > 0);
+    assert_eq!(busy.len(), 1, "the read is in progress on {busy:?}");
+    for id in idle {
+        set_read_time(s, id, Duration::ZERO);
+    }
+    busy[0]
+}
+
+#[test]
+fn a_slow_read_runs_once() {
+    for (path, setup) in paths() {
+        let mut s = start(setup, 300 * MS);
+        let term = s.term(1);
+        assert_eq!(s.client(1).value_within(320 * MS, Get(1)), 10, "{path}");
+        assert_eq!((executions(&mut s), s.term(1)), (1, term), "{path}");
+    }
+}
+
+#[test]
+fn a_very_slow_read_runs_twice_and_moves_leadership_at_most_once() {
+    for seed in 0..3 {
+        for (path, setup) in paths() {
+            let mut s = start(setup.seed(seed), 3 * SECOND);
+            let term = s.term(1);
+            s.client(1).begin(Get(1));
+            // A leader only counts as stalled while entries are waiting.
+            for value in 0..45 {
+                s.run_for(100 * MS);
+                s.client(0).begin(Set(2, value));
+            }
+            assert_eq!(s.client(1).values(1), [10], "{path}");
+            assert_eq!(executions(&mut s), 2, "{path}, seed {seed}");
+            let changes = s.term(1) - term;
+            assert!(changes <= 1, "{path}, seed {seed}: {changes} new terms");
+        }
+    }
+}
+
+#[test]
+fn a_lost_notice_costs_no_execution() {
+    let mut s = start(logged(), 600 * MS);
+    begin_read(&mut s);
+    let lost = s.lose("in_progress").every(2);
+    assert_eq!(s.client(1).answer_within(SECOND), 10);
+    assert!(lost.hits() > 0);
+    assert_eq!(executions(&mut s), 1);
+}
+
+#[test]
+fn a_read_goes_elsewhere_when_its_node_dies() {
+    for setup in [logged(), direct(), at_leader()] {
+        let mut s = start(setup, 60 * SECOND);
+        let busy = begin_read(&mut s);
+        s.node_mut(busy).kill();
+        assert_eq!(s.client(1).answer_within(150 * MS), 10);
+    }
+}
+
+#[test]
+fn the_hedge_answers_a_read_that_hangs() {
+    for (path, setup) in paths() {
+        let mut s = start(setup, 60 * SECOND);
+        begin_read(&mut s);
+        assert_eq!(s.client(1).answer_within(1100 * MS), 10, "{path}");
+    }
+}
+
+#[test]
+fn short_reads_that_are_queued_behind_a_slow_one_go_elsewhere() {
+    let mut s = start(
+        direct().with(|config| config.client.bundle_max = 2),
+        900 * MS,
+    );
+    let busy = begin_read(&mut s);
+    s.client(0).begin_together(vec![Get(1); 6]);
+    s.client(0).end_within(400 * MS, 6);
+    assert!(s.counters(busy).direct_reads_received > 1);
+}
+
+#[test]
+fn the_first_retransmission_repairs_a_lost_reply() {
+    for (path, setup) in paths() {
+        let mut s = start(setup, Duration::ZERO);
+        s.lose("response").first(1);
+        s.client(1).begin(Get(1));
+        assert_eq!(s.client(1).end(1)[0].attempts, 2, "{path}");
+    }
+}
+
+#[test]
+fn a_node_that_a_read_has_blocked_warns_its_peers() {
+    let mut s = start(logged(), Duration::ZERO);
+    let expects_slow_read = |s: &mut Scenario| {
+        s.cluster_mut()
+            .command(|node, _| Ok(node.take_expects_slow_read()))
+            .unwrap()
+    };
+    assert!(!expects_slow_read(&mut s));
+
+    let leader = s.first_leader();
+    s.cluster_mut()
+        .command(|node, now| {
+            node.handle_blocking_read(now);
+            Ok(())
+        })
+        .unwrap();
+    s.run_for(20 * MS);
+    s.node_mut(leader).kill();
+    s.until_another_leads(leader);
+    assert!(expects_slow_read(&mut s));
+}

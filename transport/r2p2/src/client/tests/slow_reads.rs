@@ -1,0 +1,92 @@
+//! Reads that a node reports as in progress.
+
+use super::*;
+use crate::wire::{Notice, Retry, write_in_progress};
+
+fn retry_of(sent: &Sent) -> Option<Retry> {
+    Retry::of(sent.head.extensions.timing?.mark)
+}
+
+fn notice_for(sent: &Sent) -> Bytes {
+    let Extensions {
+        session,
+        entry_index,
+        ..
+    } = sent.head.extensions;
+    let read = Extensions {
+        session,
+        ..Extensions::default()
+    };
+    write_in_progress(
+        sent.head.rid,
+        read,
+        entry_index.map_or(Notice::Retransmission, Notice::Poll),
+    )
+}
+
+/// Returns the first retransmission of a read.
+fn timed_out_read() -> (World, Sent) {
+    let mut world = World::open(config());
+    world.read("report");
+    assert_eq!(retry_of(&world.only_sent()), None);
+    world.fire("retransmit request");
+    let copy = world.only_sent();
+    assert_eq!(retry_of(&copy), Some(Retry::SameNode));
+    (world, copy)
+}
+
+#[test]
+fn a_read_in_progress_is_hedged_once_and_ends_with_its_timeout() {
+    let (mut world, copy) = timed_out_read();
+    let lease = world.client.session_until();
+    world.receive(NODES[1], &notice_for(&copy));
+
+    let mut copies = Vec::new();
+    while world.timeout().1 == "poll a slow read" {
+        world.fire("poll a slow read");
+        for sent in world.sent() {
+            let Target::Address(node) = sent.target else {
+                panic!("{sent:?}")
+            };
+            if !sent.payload.is_empty() {
+                copies.push((node, world.now.since(Instant::ZERO).as_secs()));
+            }
+            world.receive(node, &notice_for(&sent));
+        }
+    }
+    assert_eq!(copies, [(NODES[2], 1)]);
+    assert_eq!(world.client.session_until(), lease);
+    world.fire("give up operation");
+    assert_eq!(world.only_done().outcome, Outcome::Unknown);
+}
+
+#[test]
+fn replayed_notices_do_not_hide_a_silent_node() {
+    let (mut world, copy) = timed_out_read();
+    world.receive(NODES[1], &notice_for(&copy));
+    world.fire("poll a slow read");
+    let poll = world.only_sent();
+
+    for _ in 0..4 {
+        assert!(world.sent().iter().all(|sent| sent.payload.is_empty()));
+        world.receive(NODES[1], &notice_for(&copy));
+        world.receive(NODES[1], &notice_for(&poll));
+        world.fire("poll a slow read");
+    }
+    let again = world.sent().remove(0);
+    assert_eq!(
+        (again.target, retry_of(&again)),
+        (Target::Group, Some(Retry::AnyNode))
+    );
+}
+
+#[test]
+fn a_notice_for_another_operation_with_the_same_rid_is_ignored() {
+    let (mut world, mut copy) = timed_out_read();
+    for other in [session(SESSION, 2, 1), session(SESSION + 1, 1, 1)] {
+        copy.head.extensions.session = Some(other);
+        world.receive(NODES[1], &notice_for(&copy));
+    }
+    assert_eq!(world.client.counters().in_progress_ignored, 2);
+    assert_eq!(world.timeout().1, "retransmit request");
+}
