@@ -626,8 +626,8 @@ impl Node {
         self.parts.retried_reads.record_blocked(now);
     }
 
-    /// Whether the work polled since the last call may include a slow read. If so, the driver should
-    /// execute it on another thread than the one that calls the node.
+    /// Whether the work polled since the last call may include a slow read. If so, the driver
+    /// should execute it on another thread than the one that calls the node.
     #[inline]
     pub fn take_expects_slow_read(&mut self) -> bool {
         self.parts.retried_reads.take_expects_slow_read()

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use hovercraft_core::Mode;
+use bytes::Bytes;
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::Setup;
 use r2p2::client::Route;
@@ -185,4 +187,70 @@ fn a_node_that_a_read_has_blocked_warns_its_peers() {
     s.node_mut(leader).kill();
     s.until_another_leads(leader);
     assert!(expects_slow_read(&mut s));
+}
+
+#[test]
+fn an_unreplicated_node_reports_a_slow_read_too() {
+    let mut s = Scenario::cluster(1)
+        .with(|config| config.node.mode = Mode::Unreplicated)
+        .registers();
+    s.client(0).value(Set(1, 10));
+    set_read_time(&mut s, 1, 3 * SECOND);
+    s.client(0).begin(Get(1));
+    assert_eq!(s.client(0).end_within(4 * SECOND, 1)[0].attempts, 2);
+    assert_eq!(executions(&mut s), 1);
+}
+
+/// A service whose reads all run on a view.
+struct Reports;
+
+impl StateMachine for Reports {
+    fn classify(request: &[u8]) -> Class {
+        if request == b"report" {
+            Class::Read
+        } else {
+            Class::Write
+        }
+    }
+
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {}
+
+    fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
+        reply.write(&[7; 100_000]);
+    }
+
+    fn read_view(&self, _: &[u8]) -> Option<Self> {
+        Some(Self)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+/// The applied index has passed such a read, so it looks like one whose reply was lost.
+#[test]
+fn reads_on_views_run_once_each_and_their_replies_are_pulled() {
+    let bundled = |setup: Setup| setup.with(|config| config.client.bundle_max = 2);
+    let bundles = [
+        ("logged bundle", bundled(logged())),
+        ("direct bundle", bundled(direct())),
+    ];
+    for (path, setup) in paths().into_iter().chain(bundles) {
+        let mut s = setup.of(|| Reports);
+        s.elect();
+        s.client(1).call((Class::Write, "write"));
+        s.run_for(100 * MS);
+        for id in s.all() {
+            s.host_mut(id).settings_mut().slow_read_time = 300 * MS;
+        }
+
+        s.client(1).begin_together(vec![(Class::Read, "report"); 2]);
+        s.client(1).end_within(SECOND, 2);
+        assert_eq!(executions(&mut s), 2, "{path}");
+    }
 }

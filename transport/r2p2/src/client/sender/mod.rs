@@ -557,8 +557,8 @@ impl Sender {
         true
     }
 
-    /// The time to allow for a poll's answer. Unlike the retransmission timeout, it doesn't double with
-    /// each slow read.
+    /// The time to allow for a poll's answer. Unlike the retransmission timeout, it doesn't double
+    /// with each slow read.
     fn poll_round_trip(&self, config: &ClientConfig) -> Duration {
         let round_trip = self.rtt.smoothed().unwrap_or(self.rtt.timeout());
         round_trip.clamp(config.retransmit_min, config.retransmit_max)
