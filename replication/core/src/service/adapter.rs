@@ -25,11 +25,12 @@ use super::idempotency::{FrozenKeys, IdempotencyTable};
 use super::parallel::Filter;
 use super::schema::{
     Mapping, NewVariants, Rules, compare, decode_older, encode_older, uses_only_old_variants,
+    visit_tables,
 };
 use super::version::Schemas;
 use super::{
     Class, ClientId, Context, Descriptor, Machine, Metrics, Partitions, QueryContext, Reply,
-    Service, SessionEnd, SnapshotView, StateMachine, Versions,
+    Service, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
 use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED};
 use crate::service::table::{self, LayoutsGuard, Summary, scope};
@@ -108,6 +109,13 @@ impl<S: Service> Typed<S> {
             ActiveVersion::Older(older) if !older.knows_request::<S>(request) => None,
             _ => decode_request(request),
         }
+    }
+
+    /// The view needs neither the idempotency keys, which reads ignore, nor the active version,
+    /// which has already accepted the request.
+    #[inline]
+    fn view_for(&self, request: &S::Request) -> Option<Self> {
+        self.service.read_view(request).map(Self::new)
     }
 
     /// `active` must be a version that needs no migration.
@@ -317,6 +325,29 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
+    fn read_view(&self, request: &[u8]) -> Option<Self> {
+        // The previous service's views have another type, so only `view_or_query` can offer them.
+        self.current()?;
+        self.view_for(&self.decode_known_request(request)?.0)
+    }
+
+    fn view_or_query(&self, request: &Bytes, short: ShortRead<'_>) -> Option<ViewOffer> {
+        if let ActiveVersion::Previous(previous) = &self.active_version {
+            return previous.view_or_query(request, short);
+        }
+        let Some((request, _)) = self.decode_known_request(request) else {
+            let (context, reply) = short?;
+            refuse_unknown(context, reply);
+            return None;
+        };
+
+        let offer = ViewOffer::ask(|| self.view_for(&request), Self::query);
+        if let (None, Some((context, reply))) = (&offer, short) {
+            execute_read(&self.service, request, context, reply);
+        }
+        offer
+    }
+
     fn prefetch(&self, request: &Bytes) {
         if let ActiveVersion::Previous(previous) = &self.active_version {
             previous.prefetch(request);
@@ -374,21 +405,19 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    /// Summarizes the tables by serializing the service, which visits each table of the active
-    /// version.
     fn tables(&self, is_needed: bool) -> Option<Summary> {
-        let has_tables = || Schemas::of::<S>().is_ok_and(|schemas| schemas.state().has_tables());
-        match &self.active_version {
-            ActiveVersion::Previous(previous) => previous.tables(is_needed),
-            _ if !has_tables() => None,
-            _ if !is_needed && self.service.state_hash().is_some() => None,
-            ActiveVersion::Older(older) => scope::inspect(|| {
-                encode_older(&self.service, &older.state, NewVariants::Kept, Vec::new())
-            }),
-            ActiveVersion::Unset | ActiveVersion::Own => {
-                scope::inspect(|| postcard::experimental::serialized_size(&self.service))
-            }
+        let identity = Mapping::default();
+        let mapping = match &self.active_version {
+            ActiveVersion::Previous(previous) => return previous.tables(is_needed),
+            ActiveVersion::Older(older) => &older.state,
+            ActiveVersion::Unset | ActiveVersion::Own => &identity,
+        };
+
+        let schemas = Schemas::of::<S>().ok()?;
+        if !schemas.state().has_tables() || (!is_needed && self.service.state_hash().is_some()) {
+            return None;
         }
+        scope::inspect(|| visit_tables(&self.service, schemas.state(), mapping))
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {

@@ -107,7 +107,11 @@ impl Injector {
                 .set_distance(Party::Node(distant), one_way);
         }
         for id in 1..=world.hosts() {
-            world.host_mut(id).settings_mut().service_time = options.service_time();
+            let settings = world.host_mut(id).settings_mut();
+            settings.service_time = options.service_time();
+            // From 50 µs to 50 ms, which outlasts several retransmissions.
+            let exponent = stream(options.seed, "slow reads", id.into()).random_range(0..4);
+            settings.slow_read_time = Duration::from_micros(50) * 10_u32.pow(exponent);
         }
 
         let mut injector = Self {
@@ -378,8 +382,13 @@ impl Injector {
             FaultKind::SlowService => {
                 let id = pick_victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
-                world.host_mut(id).settings_mut().service_delay =
-                    fault.lasts / (1 << rng.random_range(0..8));
+                let time = fault.lasts / (1 << rng.random_range(0..8));
+                let settings = world.host_mut(id).settings_mut();
+                if rng.random_ratio(1, 2) {
+                    settings.service_delay = time;
+                } else {
+                    settings.blocking_read_time = time;
+                }
             }
             FaultKind::SlowApplications => world.cluster_mut().set_slow_applications(true),
             FaultKind::SnapshotStoreFull => {
@@ -681,6 +690,7 @@ impl Injector {
         let settings = world.host_mut(id).settings_mut();
         settings.processing = None;
         settings.service_time = Duration::ZERO;
+        settings.slow_read_time = Duration::ZERO;
         world
             .network_mut()
             .set_distance(Party::Node(id), Duration::ZERO);
@@ -773,6 +783,7 @@ fn slow_down_disks(world: &mut World, rng: &mut SmallRng) -> Option<()> {
 
 fn clear_impairments(world: &mut World, id: u16) {
     world.host_mut(id).settings_mut().service_delay = Duration::ZERO;
+    world.host_mut(id).settings_mut().blocking_read_time = Duration::ZERO;
     world
         .host_mut(id)
         .volume_mut()

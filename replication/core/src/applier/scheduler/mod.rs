@@ -1,8 +1,8 @@
 //! Runs independent requests in parallel, with the same results as serial execution.
 //!
 //! The scheduler works like a CPU's reorder buffer. Work enters a window in log order, and claims
-//! the partitions of the state that it needs. A request starts once no earlier claim, session or
-//! timer can affect it, and is answered as soon as it finishes. Finished work then *retires*, or
+//! the partitions of the state that it needs. A request starts once no earlier claim or session
+//! can affect it, and is answered as soon as it finishes. Finished work then *retires*, or
 //! leaves the window, in log order. Only this last step updates the applier's replicated state.
 //!
 //! A write that panics keeps its claim, so later requests for its partitions can't start. Any later
@@ -23,7 +23,8 @@ use r2p2::{Address, Instant};
 
 use super::health::Health;
 use super::reply_writer::HeaderFields;
-use super::{ApplierCounters, Committed, LocalQuery, Work};
+use super::slow_reads::Reader;
+use super::{ApplierCounters, Committed, LocalQuery, SlowRead, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, EntryKind};
 use crate::log::tick_entry::TickEntry;
@@ -37,12 +38,6 @@ use slot::{Claim, LogPoint, Request, Slot, State};
 
 /// Capacity of the scheduler's window. Further work waits in the caller's queue.
 pub const WINDOW_MAX: usize = 256;
-/// Maximum concurrent reads on views of the state. Further reads block conflicting writes.
-pub const VIEWS_MAX: usize = 16;
-/// How far log time may advance past a read running on a view, which pins old data in memory.
-pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
-/// Like [`VIEW_AGE_MAX`], in log entries.
-const VIEW_ENTRIES_MAX: u64 = 65_536;
 
 /// Cost at which running a request inline delays others by more than a handoff to a worker.
 const LONG_COST: Duration = Duration::from_micros(50);
@@ -94,9 +89,11 @@ pub struct Plan {
 pub enum Step {
     /// The caller must hand this job to a worker thread.
     Dispatch(Box<Job>),
+    /// The caller must hand this read to a worker thread.
+    Read(Box<SlowRead>),
     /// The work with this ticket and estimated cost ran on the calling thread.
     Executed(Ticket, Duration),
-    /// The results of a job were recorded in log order.
+    /// The results of a job were recorded in log order, or a waiting read was retried.
     Retired,
 }
 
@@ -116,7 +113,6 @@ pub(super) struct Scheduler {
     blocked_prefix: BlockedPrefix,
     /// Whether work has retired since the last search, possibly unblocking skipped slots.
     has_retired: bool,
-    views: Vec<ViewRead>,
     running_long_jobs: usize,
     /// Whether new work is held back until a chain has drained from the window.
     is_draining: bool,
@@ -129,12 +125,6 @@ pub(super) struct Scheduler {
 struct BlockedPrefix {
     len: usize,
     claims: Claim,
-}
-
-#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct ViewRead {
-    ticket: Ticket,
-    log_point: LogPoint,
 }
 
 pub(super) struct BorrowedApplier<'a> {
@@ -190,7 +180,6 @@ impl Scheduler {
             new_sessions_expiry: Instant::FAR_FUTURE,
             blocked_prefix: BlockedPrefix::default(),
             has_retired: false,
-            views: Vec::new(),
             running_long_jobs: 0,
             is_draining: false,
             known_conflicts: 0,
@@ -204,12 +193,11 @@ impl Scheduler {
     }
 
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
-        let is_within_limits = self.window.len() <= WINDOW_MAX
-            && self.views.len() <= VIEWS_MAX
-            && self.spare_jobs.len() <= WINDOW_MAX;
+        let is_within_limits =
+            self.window.len() <= WINDOW_MAX && self.spare_jobs.len() <= WINDOW_MAX;
         invariant!(
             is_within_limits,
-            "the scheduler's window, views and spare jobs are within their limits"
+            "the scheduler's window and spare jobs are within their limits"
         );
 
         let is_ordered = [applied]
@@ -243,15 +231,10 @@ impl Scheduler {
         self.window.is_empty()
     }
 
-    #[inline]
-    pub(super) fn is_idle(&self) -> bool {
-        self.is_drained() && self.views.is_empty()
-    }
-
     /// Whether `work` can skip the scheduler, because it is cheap and nothing is in flight.
     #[inline]
     pub(super) fn can_bypass(&self, service: &dyn Partitions, work: &Work) -> bool {
-        if !self.is_idle() {
+        if !self.is_drained() {
             return false;
         }
 
@@ -289,9 +272,6 @@ impl Scheduler {
             return Route::Split;
         }
 
-        if self.is_too_far_past_view(work) {
-            return self.stall(&mut applier.counters.waits_for_old_views);
-        }
         if self.window.len() >= WINDOW_MAX {
             return self.stall(&mut applier.counters.waits_for_full_window);
         }
@@ -384,20 +364,6 @@ impl Scheduler {
                 self.new_sessions_expiry =
                     self.new_sessions_expiry.min(self.last_entry.time + expiry);
             }
-            (EntryKind::Tick, _) => {
-                let updates = TickEntry::parse(&committed.body)
-                    .into_iter()
-                    .flat_map(|tick_entry| tick_entry.updates);
-                for update in updates.filter(|update| update.end.is_some()) {
-                    // Closing a session excludes every seq.
-                    let fence = Session {
-                        client: update.client,
-                        seq: u64::MAX,
-                        first_unacked: u64::MAX,
-                    };
-                    self.fences.push(self.last_number, fence);
-                }
-            }
             _ => {}
         }
     }
@@ -406,16 +372,6 @@ impl Scheduler {
     fn is_unfenced(&self, request: Session) -> bool {
         !guard!("copy-overtakes-original", self.fences.may_exclude(request))
             || mutated!(CopiesOvertake)
-    }
-
-    fn is_too_far_past_view(&self, work: &Work) -> bool {
-        let Some(ViewRead { log_point: at, .. }) = self.views.iter().min() else {
-            return false;
-        };
-        let Work::Apply(next) = work else {
-            return false;
-        };
-        next.index > at.index + VIEW_ENTRIES_MAX || next.entry.time > at.time + VIEW_AGE_MAX
     }
 
     /// Determines the partitions and cost of `work`.
@@ -456,13 +412,7 @@ impl Scheduler {
             return None;
         }
 
-        // Entries that open or close sessions claim the partitions of their callbacks.
         let mut plan = Plan::default();
-        let mut claim_callback = |client, end| {
-            let set = catch(|| applier.service.needed_by_session(ClientId(client), end)).ok()?;
-            plan.claim.add(Claim::new(Class::Write, set));
-            Some(())
-        };
         match committed.entry.kind {
             EntryKind::Request => return self.plan_request(applier.service, work),
             EntryKind::TermStart => {}
@@ -475,14 +425,19 @@ impl Scheduler {
                 guard!("job-overtakes-eviction");
                 return None;
             }
-            EntryKind::SessionOpen => claim_callback(committed.index, None)?,
+            EntryKind::SessionOpen => {
+                let client = ClientId(committed.index);
+                let set = catch(|| applier.service.needed_by_new_session(client)).ok()?;
+                plan.claim = Claim::new(Class::Write, set);
+            }
+            // The tokens of later requests depend on how many timers fire and sessions end.
             EntryKind::Tick => {
-                let tick_entry = TickEntry::parse(&committed.body)
-                    .filter(|tick_entry| tick_entry.clock.is_none())?;
-                for update in tick_entry.updates.iter() {
-                    if update.end.is_some() {
-                        claim_callback(update.client, update.end)?;
-                    }
+                let tick = TickEntry::parse(&committed.body)?;
+                let fires_timers = guard!("job-overtakes-timer", tick.timers_max > 0)
+                    && !mutated!(TimersOvertaken);
+                let ends_sessions = tick.updates.iter().any(|update| update.end.is_some());
+                if fires_timers || ends_sessions || tick.clock.is_some() {
+                    return None;
                 }
             }
         }
@@ -637,10 +592,6 @@ impl Scheduler {
         if job.cost() >= LONG_COST {
             self.running_long_jobs -= 1;
         }
-        if job.is_on_view() {
-            self.views.retain(|read| read.ticket != job.ticket());
-            return;
-        }
 
         let position = (job.ticket() - self.first_ticket) as usize;
         // Releasing the job's claim may unblock slots that were already searched.
@@ -659,6 +610,22 @@ impl Scheduler {
         };
     }
 
+    /// Who gets the reply to `job`, which must be a read that hasn't completed.
+    pub(super) fn reader_of(&self, job: &Job) -> Reader {
+        let slot = &self.window[(job.ticket() - self.first_ticket) as usize];
+        match &slot.work {
+            Work::Apply(read) => {
+                Reader::logged(read, slot.nat_address.unwrap_or(read.entry.request.client))
+            }
+            Work::Query(read) => Reader::Direct(read.clone()),
+            Work::LocalRead {
+                id,
+                query: LocalQuery::Request(body),
+            } => Reader::Local(*id, body.clone()),
+            _ => unreachable!("only requests start"),
+        }
+    }
+
     pub(super) fn recycle(&mut self, mut job: Box<Job>) {
         if self.spare_jobs.len() < WINDOW_MAX && job.clear() {
             self.spare_jobs.push(job);
@@ -673,44 +640,20 @@ impl Scheduler {
     /// Whether starting the request now gives the same result as in log order, assuming that its
     /// partitions are free.
     fn may_start(&self, applier: &BorrowedApplier<'_>, slot: &Slot) -> bool {
-        let is_admitted = match &slot.work {
+        match &slot.work {
             Work::Apply(committed) => {
                 let request = &committed.entry.request;
                 request
                     .session
                     .is_none_or(|session| applier.sessions.would_admit(session, request.key))
             }
-            Work::Query(read) => {
-                // A read that misses a deadline waits for its turn and is then postponed.
-                let timers = slot
-                    .claim
-                    .partitions()
-                    .iter()
-                    .filter_map(|number| applier.service.next_timer(number));
-                let due = timers.chain(applier.service.next_timer_across()).min();
-                applier.sessions.may_read_directly(&read.request)
-                    && !due.is_some_and(|due| read.misses_deadline(due))
-            }
+            Work::Query(read) => applier.sessions.may_read_directly(&read.request),
             Work::LocalRead {
                 query: LocalQuery::Request(_),
                 ..
             } => true,
             _ => false,
-        };
-
-        let is_due = |timer: Option<Instant>| timer.is_some_and(|due| due <= slot.log_point.time);
-        let has_due_timer = || {
-            slot.claim
-                .partitions()
-                .iter()
-                .any(|number| is_due(applier.service.next_timer(number)))
-        };
-        is_admitted
-            && (!guard!("job-overtakes-timer", has_due_timer()) || mutated!(TimersOvertaken))
-            && !guard!(
-                "job-overtakes-shared-timer",
-                is_due(applier.service.next_timer_across())
-            )
+        }
     }
 
     /// Whether to run the oldest request inline, because everything else is waiting for it and a
@@ -748,20 +691,7 @@ impl Scheduler {
         let slot = &mut self.window[position];
         let request = Request::from_work(&slot.work, self.me).expect("only requests start");
         let partitions = slot.claim.partitions();
-        // Run a long read on a view if possible, so that it doesn't block writes.
-        let mut view = None;
-        if request.class == Class::Read && slot.cost >= LONG_COST {
-            if self.views.len() < VIEWS_MAX {
-                view = catch(|| applier.service.lend(partitions, Access::View))
-                    .ok()
-                    .flatten();
-            }
-            if view.is_none() {
-                applier.counters.long_reads_without_view += 1;
-            }
-        }
         let access = match request.class {
-            Class::Read if view.is_some() => Access::View,
             Class::Read => Access::Shared,
             Class::Write => Access::Exclusive,
         };
@@ -784,7 +714,7 @@ impl Scheduler {
             ticket,
             cost: slot.cost,
             access,
-            loan: view.or_else(|| applier.service.lend(partitions, access)),
+            loan: Some(applier.service.lend(partitions, access)),
             partitions,
             body: request.body.clone(),
             context: QueryContext {
@@ -801,22 +731,12 @@ impl Scheduler {
         };
         let job = Job::new(task, applier.reply_max, self.spare_jobs.pop());
 
-        if access == Access::View {
-            slot.state = State::Read;
-            slot.claim = Claim::default();
-            self.views.push(ViewRead {
-                ticket,
-                log_point: slot.log_point,
-            });
-        } else {
-            slot.state = State::Running;
-        }
+        slot.state = State::Running;
         if slot.cost >= LONG_COST {
             self.running_long_jobs += 1;
         }
 
         if is_for_worker {
-            applier.counters.requests_on_workers += 1;
             NextAction::Dispatch(job)
         } else {
             NextAction::Run(job)

@@ -1,6 +1,8 @@
 //! Handlers for an unreplicated node, which executes requests in arrival order.
 
-use super::timeouts;
+use r2p2::wire::Notice;
+
+use super::{slow_reads, timeouts};
 use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
 use crate::node::requests::intake::{ClientRequest, Incoming, count_received};
@@ -8,7 +10,13 @@ use crate::node::requests::intake::{ClientRequest, Incoming, count_received};
 pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     match incoming {
         Incoming::Request(_, request) | Incoming::DirectRead(request) => {
-            dispatch_request(parts, request)
+            let is_direct = false;
+            if !slow_reads::absorb_retry(parts, request, is_direct) {
+                dispatch_request(parts, request);
+            }
+        }
+        Incoming::Poll { head, number } => {
+            slow_reads::report_progress(parts, head, Notice::Poll(*number));
         }
         Incoming::SessionUpdate { head, body, .. } => {
             parts.time.handle_update_unreplicated(
@@ -27,8 +35,8 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     }
 }
 
-/// Dispatches a request unless it duplicates a queued read, would likely miss its deadline, or the
-/// window is full.
+/// Dispatches a request unless it duplicates a queued read, would likely miss its deadline, has to
+/// yield to a backlog of timers, or the window is full.
 fn dispatch_request(parts: &mut Parts, request: &mut ClientRequest) {
     let Parts {
         now,
@@ -59,7 +67,10 @@ fn dispatch_request(parts: &mut Parts, request: &mut ClientRequest) {
         }
     }
 
-    if execution.is_window_full() || !execution.can_meet_deadline(*now, arrival.deadline) {
+    if !time.admit_unreplicated(*now, execution, out)
+        || execution.is_window_full()
+        || !execution.can_meet_deadline(*now, arrival.deadline)
+    {
         out.counters_mut().requests_refused_full += 1;
         intake.refuse(head, out);
         return;

@@ -12,14 +12,18 @@ r2p2::counters! {
     requests_duplicate,
     /// Retransmitted writes answered from the session cache.
     requests_answered_from_cache,
-    /// Retransmitted reads that had already been executed and were given a new log entry.
+    /// Retransmitted reads that had already been executed and were accepted again.
     reads_ordered_again,
+    /// IN_PROGRESS packets sent, which tell a client to keep waiting for a read.
+    in_progress_sent,
+    /// Retransmitted reads that weren't remembered as possibly slow, because 1,024 already were.
+    retried_reads_dropped_full,
     /// Direct reads accepted. They are answered without a log entry of their own.
     direct_reads_received,
     /// Direct reads dropped because the queue was full.
     direct_reads_dropped_full,
-    /// Direct reads that waited for a new entry because the service read the time, or a timer or
-    /// session expiry was due.
+    /// Direct reads that waited for a new entry because the service read the time, or a session
+    /// expiry was due.
     direct_reads_postponed,
     /// Local reads issued by the node's own process, including those for service metrics.
     local_reads_received,
@@ -60,7 +64,7 @@ r2p2::counters! {
     session_updates_ignored_not_leader,
     /// Session updates refused because too many were waiting for a log entry.
     session_updates_refused_full,
-    /// Tick entries proposed. They carry the time and session keep-alives, but no request.
+    /// Tick entries proposed. They fire timers and carry the time and keep-alives, but no request.
     tick_entries_proposed,
     /// Clock jumps ignored, either of the local wall clock or, as leader, of most members' clocks.
     clock_jumps_refused,

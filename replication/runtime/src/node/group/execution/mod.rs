@@ -1,6 +1,7 @@
 //! Request execution, either on the network thread or on a separate one.
 
 mod inline;
+mod movable;
 mod threaded;
 mod workers;
 
@@ -10,6 +11,7 @@ use hovercraft_core::applier::{
     Applier, ApplyPanic, ApplyReport, Committed, Effect, ExecutedReads, Halt, StateDigest, Work,
 };
 use hovercraft_core::id::{LogIndex, NodeId};
+use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::snapshot::SnapshotRequest;
 use hovercraft_platform::machine::coarse_ticks;
@@ -17,7 +19,7 @@ use r2p2::Instant;
 use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
-pub(super) use inline::Inline;
+pub(super) use movable::Movable;
 pub(super) use threaded::Threaded;
 pub(super) use workers::default_count as default_workers;
 
@@ -97,9 +99,13 @@ fn execute_first(
         !should_check_clock || clock.now() < started_at + operation.slice()
     };
 
+    let tick_started_at = (committed.entry.kind == EntryKind::Tick).then(|| clock.now());
     match applier.apply(committed, send, &mut should_continue) {
         Ok(false) => Ok(None),
         Ok(true) => {
+            if let Some(at) = tick_started_at {
+                applier.record_tick_duration(clock.now().since(at));
+            }
             jobs.pop_front();
             Ok(stage_times)
         }
@@ -143,6 +149,14 @@ pub(super) trait Execution: Send {
     fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, RunError>;
 
     fn on_replies_sent(&mut self, now: Instant);
+
+    /// Keeps the work that has been pushed so far off the network thread.
+    fn expect_slow_read(&mut self) {}
+
+    /// Whether a slow read has blocked the network thread since the last call.
+    fn take_blocking_read(&mut self) -> bool {
+        false
+    }
 
     fn take_progress(&mut self) -> Option<Progress>;
 
@@ -294,6 +308,22 @@ impl Backlog {
     pub(super) fn put_back(&mut self, jobs: &mut Vec<Job>) {
         for job in jobs.drain(..).rev() {
             self.jobs.push_front(job);
+        }
+    }
+
+    /// Returns an empty queue that continues this one's counters, until it is
+    /// [appended](Self::append).
+    fn continuation(&self) -> Self {
+        Self {
+            jobs: VecDeque::new(),
+            ..*self
+        }
+    }
+
+    fn append(&mut self, continuation: Self) {
+        self.replies_dropped = continuation.replies_dropped;
+        for job in continuation.jobs {
+            self.push(job);
         }
     }
 
