@@ -600,7 +600,7 @@ impl<'a, E> Context<'a, E> {
     /// call or along with timers that are already firing.
     ///
     /// **Requests may run while the timer is overdue,** and can still cancel or move it. Where a
-    /// deadline has to be exact, check it with [`has_passed`](QueryContext::has_passed).
+    /// deadline has to be exact, check [`is_timer_overdue`](Self::is_timer_overdue).
     ///
     /// In a [parallel service](super::Parallel), each partition has its own timer ids.
     ///
