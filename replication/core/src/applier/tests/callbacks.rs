@@ -251,7 +251,7 @@ fn a_session_that_expires_with_the_first_entry_of_a_timeline_gets_its_first_toke
     .emit();
     node.apply(500, 2, Entry::settings(body.len(), Instant::ZERO), body)
         .unwrap();
-    assert_eq!(node.diary(), "+1@1 Expired1@2 token 700 ");
+    assert_eq!(node.diary(), "+1@1 Evicted1@2 token 700 ");
 }
 
 #[test]
