@@ -671,8 +671,7 @@ impl Applier {
             .run_callbacks(entry_context, &mut self.counters)?;
 
         let previous = Arc::clone(&self.settings().service);
-        self.replicated
-            .change_settings(entry_context.index, settings)?;
+        self.replicated.change_settings(settings)?;
         self.reply_writer.apply_settings(self.replicated.settings());
         self.replicated.recheck_sessions(entry_context, &previous)?;
         self.replicated

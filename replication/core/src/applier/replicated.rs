@@ -477,11 +477,7 @@ impl Replicated {
     /// Applies a settings entry.
     ///
     /// Closes sessions that exceed the new limits or use a revoked key.
-    pub(super) fn change_settings(
-        &mut self,
-        index: LogIndex,
-        settings: Settings,
-    ) -> Result<(), Panic> {
+    pub(super) fn change_settings(&mut self, settings: Settings) -> Result<(), Panic> {
         self.change_version(&settings.service)
             .map_err(|message| Panic {
                 cause: Cause::Upgrade,
@@ -1054,7 +1050,7 @@ mod tests {
             service,
             ..Settings::default()
         };
-        state.change_settings(1, settings).unwrap();
+        state.change_settings(settings).unwrap();
         state.digest().0.replies
     }
 

@@ -160,22 +160,22 @@ impl RetriedReads {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::fixture::{Fixture, at, request};
+    use crate::node::fixture::{Parts, at, request};
 
     #[test]
     fn reads_are_limited_and_forgotten_unless_they_are_running() {
-        let mut fixture = Fixture::following(|_| {});
+        let mut parts = Parts::following(|_| {});
         let mut reads = RetriedReads::default();
         for seq in 1..=READS_MAX as u64 + 1 {
-            assert_eq!(fixture.out.counters().retried_reads_dropped_full, 0);
-            reads.record(at(0), &request(seq).0, &mut fixture.out);
+            assert_eq!(parts.out.counters().retried_reads_dropped_full, 0);
+            reads.record(at(0), &request(seq).0, &mut parts.out);
         }
-        assert_eq!(fixture.out.counters().retried_reads_dropped_full, 1);
+        assert_eq!(parts.out.counters().retried_reads_dropped_full, 1);
 
         reads.running().enter(&request(7).0);
         reads.tick(
             &[],
-            &mut Context::new(at(2000), fixture.replica.raft(), &mut fixture.out),
+            &mut Context::new(at(2000), parts.replica.raft(), &mut parts.out),
         );
         assert_eq!(reads.reads.len(), 1);
 
