@@ -932,14 +932,12 @@ impl Applier {
         body: &Bytes,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
-        let tick_entry = TickEntry::parse(body).expect("the node core has parsed the tick entry");
+        let mut tick_entry =
+            TickEntry::parse(body).expect("the node core has parsed the tick entry");
         if mutated!(CallbacksBeforeCorrection) {
             self.replicated
                 .run_callbacks(entry_context, &mut self.counters)?;
-            self.fire_timers(
-                entry_context,
-                tick_entry.clock.map_or(0, |_| tick_entry.timers_max),
-            )?;
+            self.fire_timers(entry_context, std::mem::take(&mut tick_entry.timers_max))?;
         }
         // The first entry after an outage may both correct the clock and fire timers.
         if let Some(zero) = tick_entry.clock {

@@ -1,6 +1,6 @@
 //! A service's replicated timers (docs/internals/protocol/services.md#timers).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use r2p2::Instant;
 use thiserror::Error;
@@ -38,9 +38,9 @@ pub struct Timers {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Pending {
-    by_time: BTreeSet<(Instant, u64)>,
+    /// The values are the timers' [masks](Timers::set_with_mask).
+    by_time: BTreeMap<(Instant, u64), u64>,
     by_id: BTreeMap<u64, Instant>,
-    partition_masks: BTreeMap<(Instant, u64), u64>,
     hash_sum: u64,
 }
 
@@ -48,13 +48,12 @@ struct Pending {
 pub(super) struct SavedTimer {
     id: u64,
     at: Option<Instant>,
-    partitions: Option<u64>,
+    mask: u64,
 }
 
 static NO_TIMERS: Pending = Pending {
-    by_time: BTreeSet::new(),
+    by_time: BTreeMap::new(),
     by_id: BTreeMap::new(),
-    partition_masks: BTreeMap::new(),
     hash_sum: 0,
 };
 
@@ -77,6 +76,16 @@ impl Timers {
 
     /// Sets or reschedules a timer. Fails if a new timer would exceed the limit.
     pub fn set(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
+        self.set_with_mask(id, at, 0)
+    }
+
+    /// Sets a timer whose callback needs the partitions in `mask`, or an ordinary one if that is 0.
+    pub(super) fn set_with_mask(
+        &mut self,
+        id: u64,
+        at: Instant,
+        mask: u64,
+    ) -> Result<(), TooManyTimers> {
         if self.len() + self.reserved >= TIMERS_MAX && self.get(id).is_none() {
             return Err(TooManyTimers);
         }
@@ -85,44 +94,26 @@ impl Timers {
         if let Some(old_deadline) = pending.by_id.insert(id, at) {
             pending.unindex(id, old_deadline);
         }
-        pending.by_time.insert((at, id));
-        pending.hash_sum = pending.hash_sum.wrapping_add(hash(id, at, 0));
+        pending.by_time.insert((at, id), mask);
+        pending.hash_sum = pending.hash_sum.wrapping_add(hash(id, at, mask));
         Ok(())
-    }
-
-    /// The timer must be pending, and keeps the mask until it is set again.
-    pub(crate) fn set_partitions(&mut self, id: u64, partitions: u64) {
-        let pending = self.pending.as_mut().expect("the timer is pending");
-        let at = pending.by_id[&id];
-        let old_partitions = pending
-            .partition_masks
-            .insert((at, id), partitions)
-            .unwrap_or(0);
-        pending.hash_sum = pending
-            .hash_sum
-            .wrapping_sub(hash(id, at, old_partitions))
-            .wrapping_add(hash(id, at, partitions));
     }
 
     pub(super) fn save(&self, id: u64) -> SavedTimer {
         let at = self.get(id);
-        let partitions = at.and_then(|at| self.pending().partition_masks.get(&(at, id)).copied());
-        SavedTimer { id, at, partitions }
+        let mask = at.map_or(0, |at| self.pending().by_time[&(at, id)]);
+        SavedTimer { id, at, mask }
     }
 
     /// Returns a timer to its saved state.
     ///
     /// Undo later changes first, so that the timer fits within the limit.
-    pub(super) fn restore(&mut self, SavedTimer { id, at, partitions }: SavedTimer) {
-        self.cancel(id);
-        let Some(at) = at else {
-            return;
-        };
-
-        self.set(id, at)
-            .expect("the timer was within the limit before");
-        if let Some(partitions) = partitions {
-            self.set_partitions(id, partitions);
+    pub(super) fn restore(&mut self, SavedTimer { id, at, mask }: SavedTimer) {
+        match at {
+            Some(at) => self
+                .set_with_mask(id, at, mask)
+                .expect("the timer was within the limit before"),
+            None => _ = self.cancel(id),
         }
     }
 
@@ -144,7 +135,7 @@ impl Timers {
 
     /// Removes the next timer that is due at `now`, and returns its id.
     pub fn take_due(&mut self, now: Instant) -> Option<u64> {
-        let (at, id) = *self.pending.as_ref()?.by_time.first()?;
+        let (&(at, id), _) = self.pending.as_ref()?.by_time.first_key_value()?;
         if at > now {
             return None;
         }
@@ -155,7 +146,8 @@ impl Timers {
     /// Returns when the next timer is due.
     #[inline]
     pub fn next(&self) -> Option<Instant> {
-        self.pending.as_ref()?.by_time.first().map(|(at, _)| *at)
+        let (&(at, _), _) = self.pending.as_ref()?.by_time.first_key_value()?;
+        Some(at)
     }
 
     /// Returns when timer `id` is due, if it is pending.
@@ -166,15 +158,15 @@ impl Timers {
 
     /// Iterates over the times and ids of all timers, in firing order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (Instant, u64)> {
-        self.pending().by_time.iter().copied()
+        self.pending().by_time.keys().copied()
     }
 
     /// Yields each timer's time, id and partition mask, which is 0 for an ordinary timer.
     pub(crate) fn iter_with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
-        self.iter().map(|(at, id)| {
-            let partitions = self.pending().partition_masks.get(&(at, id)).copied();
-            (at, id, partitions.unwrap_or(0))
-        })
+        self.pending()
+            .by_time
+            .iter()
+            .map(|(&(at, id), &mask)| (at, id, mask))
     }
 
     /// Returns the number of pending timers.
@@ -200,17 +192,10 @@ impl Timers {
             do_indexes_agree,
             "each timer is listed by its time and by its id"
         );
-        invariant!(
-            self.pending()
-                .partition_masks
-                .keys()
-                .all(|timer| self.pending().by_time.contains(timer)),
-            "only pending timers have partitions"
-        );
 
         let hashes = self
             .iter_with_partitions()
-            .map(|(at, id, partitions)| hash(id, at, partitions));
+            .map(|(at, id, mask)| hash(id, at, mask));
         invariant!(
             hashes.fold(0, u64::wrapping_add) == self.pending().hash_sum,
             "the hash of the timers is that of their contents"
@@ -225,15 +210,14 @@ impl Timers {
 
 impl Pending {
     fn unindex(&mut self, id: u64, at: Instant) {
-        self.by_time.remove(&(at, id));
-        let partitions = self.partition_masks.remove(&(at, id)).unwrap_or(0);
-        self.hash_sum = self.hash_sum.wrapping_sub(hash(id, at, partitions));
+        let mask = self.by_time.remove(&(at, id)).unwrap_or(0);
+        self.hash_sum = self.hash_sum.wrapping_sub(hash(id, at, mask));
     }
 }
 
-fn hash(id: u64, at: Instant, partitions: u64) -> u64 {
+fn hash(id: u64, at: Instant, mask: u64) -> u64 {
     const TIMER_TAG: u64 = 4;
-    mix(&[TIMER_TAG, id, at.as_nanos(), partitions])
+    mix(&[TIMER_TAG, id, at.as_nanos(), mask])
 }
 
 #[cfg(test)]
@@ -278,7 +262,7 @@ mod tests {
             }
 
             let mut timers = narrow.clone();
-            timers.set_partitions(2, 0b101);
+            timers.set_with_mask(2, at(5), 0b101).unwrap();
             assert_eq!(
                 timers.iter_with_partitions().collect::<Vec<_>>(),
                 [(at(5), 2, 0b101), (at(5), 3, 0)]

@@ -307,18 +307,13 @@ fn restore_timer(
     count: usize,
     (at, id, partitions): (Instant, u64, u64),
 ) -> Result<(), PartitionRestoreError> {
-    timers.set(id, at)?;
-    if partitions == 0 {
-        return Ok(());
-    }
-
     let all = Needs::ALL.for_callback(count);
     let has_unknown_partitions = partitions & !all.0 != 0;
-    if PartitionSet(partitions).first() != number || has_unknown_partitions {
+    let has_other_owner = partitions != 0 && PartitionSet(partitions).first() != number;
+    if has_other_owner || has_unknown_partitions {
         return Err(PartitionRestoreError::InvalidTimer { number, partitions });
     }
-    timers.set_partitions(id, partitions);
-    Ok(())
+    Ok(timers.set_with_mask(id, at, partitions)?)
 }
 
 fn check_partition_count(found: usize, expected: usize) -> Result<(), PartitionRestoreError> {

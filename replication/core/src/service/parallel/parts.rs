@@ -77,8 +77,10 @@ impl<S> Parts<S> {
         at: Instant,
     ) -> Result<(), TooManyTimers> {
         context.set_timer(id, at)?;
-        context.timers_mut().set_partitions(id, self.declared.0);
-        Ok(())
+        let timers = context.timers_mut();
+        // The context postpones a deadline that has already passed.
+        let at = timers.get(id).unwrap_or(at);
+        timers.set_with_mask(id, at, self.declared.0)
     }
 
     pub(super) fn new(
