@@ -815,10 +815,11 @@ impl Timekeeper {
         let are_updates_due = updates_due_at.is_some_and(|at| at <= now)
             || self.pending_updates.updates.len() >= UPDATES_MAX;
 
-        if self
-            .timer_pacer
-            .poll(is_timer_due, execution.applied(), log.last())
-        {
+        let pacer = &mut self.timer_pacer;
+        let may_fire = pacer.poll(is_timer_due, execution.applied(), log.last());
+        let must_yield = leader.pending_requests() > 0 && pacer.is_turn_of_requests(log.last());
+
+        if may_fire && !must_yield {
             Some(TickKind::FiresTimers)
         } else if must_expire || are_updates_due {
             Some(TickKind::NeedsReplier)

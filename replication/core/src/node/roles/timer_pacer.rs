@@ -82,10 +82,23 @@ impl TimerPacer {
                 .min(2.0 * self.entries_per_tick)
                 .clamp(ENTRIES_PER_TICK_MIN, ENTRIES_PER_TICK_MAX);
         }
-        self.allowance = self.allowance.fract() + self.entries_per_tick;
+
         self.gap = index.saturating_sub(self.last_tick + 1);
+        // An unused turn is kept, so that a lone request doesn't wait several ticks for the next.
+        let unused = if self.gap == 0 {
+            self.allowance.min(1.0)
+        } else {
+            self.allowance.fract()
+        };
+        self.allowance = unused + self.entries_per_tick;
         self.last_tick = index;
         self.count
+    }
+
+    /// Whether a waiting request goes before the next tick, because none has followed the last one.
+    /// Ticks could otherwise take the only free place in a replier's queue every time.
+    pub(super) fn is_turn_of_requests(&self, last: LogIndex) -> bool {
+        self.count > 0 && last == self.last_tick && self.allowance >= 1.0
     }
 
     /// The last index that a request may get before the next tick, if there is a limit.
@@ -137,6 +150,23 @@ mod tests {
         assert_eq!(backlog(1, 1).1, [500; 18]);
         assert_eq!(backlog(100, 1).1[2..], [75; 16]);
         assert_eq!(backlog(100, 10_000).1[2..].iter().sum::<u64>(), 2);
+    }
+
+    #[test]
+    fn requests_keep_a_turn_that_they_have_not_used() {
+        let run = TimerRun {
+            has_backlog: true,
+            added: 100_000,
+            duration: None,
+        };
+        let mut pacer = TimerPacer::after(0);
+        // The request at index 2 sets the timers, which costs the next ones eight ticks.
+        for index in [1, 3].into_iter().chain(5..40) {
+            pacer.start_tick(index, run);
+            let has_turn = pacer.is_turn_of_requests(index);
+            assert_eq!(has_turn, !(5..12).contains(&index), "{pacer:?}");
+        }
+        assert_eq!(pacer.request_limit(), Some(40));
     }
 
     #[test]

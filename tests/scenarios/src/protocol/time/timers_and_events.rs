@@ -132,6 +132,22 @@ fn writes_get_in_between_a_backlog_of_slow_timers() {
 }
 
 #[test]
+fn ticks_and_writes_take_turns_in_a_replier_queue_with_one_place() {
+    let mut world = office(15, |config| {
+        config.node.mode = Mode::Raft;
+        config.node.limits.replier_queue_max = 1;
+    });
+    world.elect();
+    call(&mut world, 0, &Request::Crowd(20_000, Duration::ZERO));
+    call(&mut world, 0, &Request::Time);
+    let fired = desk(&world).crowd;
+    assert!(fired < 10_000, "the write waited for {fired} timers");
+
+    world.run_for(100 * MS);
+    assert_eq!(desk(&world).crowd, 20_000);
+}
+
+#[test]
 fn a_new_leader_continues_a_backlog() {
     let mut world = slow_office(3);
     call(&mut world, 0, &Request::Crowd(2_000, MS));
