@@ -1,7 +1,8 @@
 //! Tracks key expiry while expiry notifications are enabled.
 //!
 //! Each server evicts an expired key at a different moment, so a timer gives the notification the
-//! same log index on all replicas. A write that overtakes the timer sends the notification first.
+//! same log index on all replicas. When many keys expire together, the timer and the writes announce
+//! them in batches. A write that reuses a key announces that key's expiry out of turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +11,9 @@ use serde::{Deserialize, Serialize};
 use crate::resp::Blob;
 
 pub(super) const TIMER: u64 = 0;
+
+/// The number of keys to announce at a time, which takes a few milliseconds.
+pub(super) const BATCH_MAX: usize = 1000;
 
 pub(super) type Key = (u8, Blob);
 
@@ -35,8 +39,20 @@ impl Expiries {
         self.by_time.first().map(|(at, _)| *at)
     }
 
+    pub(super) fn has_due(&self, now: u64) -> bool {
+        self.earliest().is_some_and(|at| at <= now)
+    }
+
+    pub(super) fn take_if_due(&mut self, key: Key, now: u64) -> Option<Key> {
+        if *self.by_key.get(&key)? > now {
+            return None;
+        }
+        self.set(key.clone(), None);
+        Some(key)
+    }
+
     pub(super) fn take_due(&mut self, now: u64) -> Option<Key> {
-        if self.earliest()? > now {
+        if !self.has_due(now) {
             return None;
         }
         let (_, key) = self.by_time.pop_first()?;

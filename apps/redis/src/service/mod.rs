@@ -254,11 +254,7 @@ impl StateMachine for Redis {
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         let mut turn = self.start_turn(context);
-        if id == expiries::TIMER {
-            turn.notify_expired();
-        } else {
-            turn.on_timer(id);
-        }
+        turn.on_timer(id);
         turn.finish();
     }
 

@@ -7,6 +7,7 @@ use hovercraft::{ClientId, Context, Instant, QueryContext};
 use hovercraft_core::service::Effects;
 
 use super::Redis;
+use super::expiries::BATCH_MAX;
 use crate::notice::Notice;
 use crate::request::{Job, LEN_MAX, Mode, Part, Request};
 use crate::resp::{Command, Pipeline};
@@ -73,7 +74,16 @@ impl Replica {
         self.submit(front_end, Job::Commands(Pipeline::One(command)));
     }
 
+    /// Sets the keys `{prefix}1` to `{prefix}{count}`, which expire together in 100 ms.
+    fn set_expiring(&mut self, prefix: &str, count: usize) {
+        let script = format!("for i=1,{count} do redis.call('set','{prefix}'..i,1,'px',100) end");
+        let command = Command::from_arguments(&[b"eval", script.as_bytes(), b"0"]);
+        self.submit(1, Job::Commands(Pipeline::One(command)));
+    }
+
+    /// Executes one tick entry.
     fn fire_timers(&mut self) {
+        self.now += Duration::from_micros(1);
         while let Some(id) = self.effects.timers.take_due(self.now) {
             let at = self.next_context();
             self.redis
@@ -81,23 +91,26 @@ impl Replica {
         }
     }
 
-    fn notices(&self, front_end: u64) -> impl Iterator<Item = (Notice, &[u8])> {
+    /// Returns the encoded notices that a front end has received.
+    fn inbox(&self, front_end: u64) -> Vec<u8> {
         self.effects
             .messages
             .iter()
-            .filter(move |(client, _)| client.0 == front_end)
-            .flat_map(|(_, message)| Notice::parse_all(&message[1..]))
+            .filter(|(client, _)| client.0 == front_end)
+            .flat_map(|(_, message)| message[1..].iter().copied())
+            .collect()
     }
 
     fn is_woken(&self, front_end: u64) -> bool {
-        self.notices(front_end)
+        Notice::parse_all(&self.inbox(front_end))
             .any(|(notice, _)| matches!(notice, Notice::WakeUp))
     }
 
-    fn published(&self, front_end: u64) -> Vec<&str> {
-        self.notices(front_end)
+    fn published(&self, front_end: u64) -> Vec<String> {
+        Notice::parse_all(&self.inbox(front_end))
             .filter(|(notice, _)| matches!(notice, Notice::Published(_)))
             .filter_map(|(_, message)| str::from_utf8(message).unwrap().lines().next_back())
+            .map(str::to_owned)
             .collect()
     }
 }
@@ -120,6 +133,54 @@ fn a_write_that_overtakes_the_timer_loses_no_expiry_notification() {
         replica.now += SECOND;
         replica.run(1, write);
         replica.fire_timers();
+        assert_eq!(replica.published(2), expected, "{write}");
+    }
+}
+
+#[test]
+fn keys_that_expire_together_are_announced_in_batches_that_keep_up_with_writes() {
+    let Some(mut replica) = Replica::start() else {
+        return;
+    };
+    replica.run(1, "config set notify-keyspace-events Ex");
+    replica.run(2, "subscribe __keyevent@0__:expired");
+    replica.set_expiring("old", 6 * BATCH_MAX + 1);
+
+    replica.now += SECOND;
+    replica.fire_timers();
+    assert_eq!(replica.published(2).len(), BATCH_MAX);
+    replica.set_expiring("new", 2 * BATCH_MAX);
+    assert_eq!(replica.published(2).len(), 4 * BATCH_MAX);
+
+    for _ in 0..4 {
+        replica.fire_timers();
+    }
+    let published = replica.published(2);
+    assert_eq!(published.len(), 6 * BATCH_MAX + 1);
+    assert!(published.is_sorted_by(|one, next| one < next));
+}
+
+#[test]
+fn a_key_at_the_end_of_a_backlog_is_announced_once_and_before_its_new_value() {
+    for (write, expected) in [
+        ("set key new", &["expired", "new", "set"][..]),
+        ("del key", &["expired"][..]),
+        ("flushall", &["expired"][..]),
+        ("swapdb 0 1", &["expired"][..]),
+    ] {
+        let Some(mut replica) = Replica::start() else {
+            return;
+        };
+        replica.run(1, "config set notify-keyspace-events K$xn");
+        replica.set_expiring("earlier", 2 * BATCH_MAX);
+        replica.run(1, "set key old px 200");
+        replica.run(2, "subscribe __keyspace@0__:key");
+
+        replica.now += SECOND;
+        replica.run(1, write);
+        for _ in 0..3 {
+            replica.fire_timers();
+        }
         assert_eq!(replica.published(2), expected, "{write}");
     }
 }

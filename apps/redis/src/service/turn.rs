@@ -93,10 +93,38 @@ impl<'a> Turn<'a> {
         }
     }
 
-    pub(super) fn notify_expired(&mut self) {
-        let due: Vec<_> =
-            std::iter::from_fn(|| self.state.expiries.take_due(self.state.micros)).collect();
-        self.call_each(b"hc.expired", due.iter().map(|(db, key)| (*db, &**key)));
+    /// Announces up to `count_max` expired keys, oldest first.
+    fn notify_expired(&mut self, count_max: usize) {
+        let due: Vec<_> = std::iter::from_fn(|| self.state.expiries.take_due(self.state.micros))
+            .take(count_max)
+            .collect();
+        self.publish_expired(&due);
+    }
+
+    /// Announces the expired keys that a batch has reused, before we forget their old deadlines and
+    /// before subscribers hear of their new values.
+    fn notify_reused(&mut self, replies: &Replies) {
+        let now = self.state.micros;
+        if !self.state.expiries.has_due(now) {
+            return;
+        }
+
+        let mut reused = Vec::new();
+        for event in replies.events() {
+            match event {
+                Event::Changed { db, key } => {
+                    reused.extend(self.state.expiries.take_if_due((db, key.into()), now));
+                }
+                // These make us look up all deadlines again.
+                Event::Flushed | Event::Swapped(..) => self.notify_expired(usize::MAX),
+                _ => {}
+            }
+        }
+        self.publish_expired(&reused);
+    }
+
+    fn publish_expired(&mut self, keys: &[Key]) {
+        self.call_each(b"hc.expired", keys.iter().map(|(db, key)| (*db, &**key)));
     }
 
     pub(super) fn finish(mut self) -> Vec<u8> {
@@ -123,6 +151,9 @@ impl<'a> Turn<'a> {
     /// Looks up the expiry times that may have changed, and sets the timer for the next one.
     fn track_expiries(&mut self) {
         let keys = std::mem::take(&mut self.stale_expiries);
+        // One write can add more deadlines than a batch removes, and a backlog must not grow.
+        self.notify_expired(keys.len());
+
         let times = self.call_each(b"pexpiretime", keys.iter().map(|(db, key)| (*db, &**key)));
         for (key, millis) in keys.into_iter().zip(times) {
             self.state.expiries.set(key, expiry_micros(millis));
@@ -180,6 +211,7 @@ impl<'a> Turn<'a> {
             self.output_budget = 0;
         }
 
+        self.notify_reused(&replies);
         for event in replies.events() {
             self.on_event(event);
         }
@@ -348,8 +380,8 @@ impl<'a> Turn<'a> {
 impl Turn<'_> {
     /// Executes a request that isn't plain. Consecutive plain parts still share a batch.
     pub(super) fn execute(&mut self, request: &Request) {
-        // The timer may be late, and we forget a key's expiry when a command overwrites the key.
-        self.notify_expired();
+        // The timer may be late, and this request may unsubscribe or disable notifications.
+        self.notify_expired(expiries::BATCH_MAX);
 
         if let Some(origin) = request.origin {
             self.register_origin(origin);
@@ -903,6 +935,7 @@ impl Turn<'_> {
 
     pub(super) fn on_timer(&mut self, id: u64) {
         match id {
+            expiries::TIMER => self.notify_expired(expiries::BATCH_MAX),
             WAKE_UP_TIMER => {
                 let keys = self
                     .state
@@ -1013,7 +1046,7 @@ impl Turn<'_> {
                 }
                 self.state.import.begin(token, client);
                 // The timer may be late, and loading the file replaces all expiry times.
-                self.notify_expired();
+                self.notify_expired(usize::MAX);
             }
             Step::Upload { offset: 0, bytes } => {
                 *import.staged_mut() = Staged::default();
@@ -1029,7 +1062,8 @@ impl Turn<'_> {
                     .map_err(StepError::Broken)?;
                 self.replicate(&commands).map_err(StepError::Broken)?;
                 self.advance_clock(end.micros);
-                self.notify_expired();
+                // A copy has no timer that could announce the rest.
+                self.notify_expired(usize::MAX);
                 self.serve_waiters();
             }
             Step::Upload { .. } | Step::Load(_) | Step::Stream { .. } => {
