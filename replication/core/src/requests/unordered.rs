@@ -319,17 +319,7 @@ impl UnorderedSet {
     /// Like [`Self::expire`], but gives the bodies from [`Self::insert_needed`] more time.
     pub fn expire_unneeded(&mut self, now: Instant) -> usize {
         let age_max = self.limits.age_max;
-        let needed_age_max = age_max.saturating_mul(NEEDED_AGE_FACTOR);
-        let expired: Vec<Digest> = self
-            .in_arrival_order()
-            .take_while(|waiting| waiting.has_expired(now, age_max))
-            .filter(|waiting| !waiting.is_needed || waiting.has_expired(now, needed_age_max))
-            .map(|waiting| waiting.head.identity)
-            .collect();
-        for identity in &expired {
-            self.take(identity);
-        }
-        expired.len()
+        self.evict_expired(now, age_max, age_max.saturating_mul(NEEDED_AGE_FACTOR))
     }
 
     /// Evicts requests from the front while they are older than `age_max` or abandoned by their
@@ -338,15 +328,20 @@ impl UnorderedSet {
     /// A burst of abandoned requests would otherwise fill the set and force followers to fetch
     /// every body for 3 s.
     pub fn expire_older(&mut self, now: Instant, age_max: Duration) -> usize {
-        let mut expired = 0;
-        while let Some(oldest) = self.oldest()
-            && oldest.has_expired(now, age_max)
-        {
-            let identity = oldest.head.identity;
-            self.take(&identity);
-            expired += 1;
+        self.evict_expired(now, age_max, age_max)
+    }
+
+    fn evict_expired(&mut self, now: Instant, age_max: Duration, needed_max: Duration) -> usize {
+        let expired: Vec<Digest> = self
+            .in_arrival_order()
+            .take_while(|waiting| waiting.has_expired(now, age_max))
+            .filter(|waiting| !waiting.is_needed || waiting.has_expired(now, needed_max))
+            .map(|waiting| waiting.head.identity)
+            .collect();
+        for identity in &expired {
+            self.take(identity);
         }
-        expired
+        expired.len()
     }
 
     /// The oldest request.
