@@ -5,6 +5,7 @@
 //! peer that it hears from. It trusts a reply if that reply lists this node at the node's own
 //! address.
 
+use std::fmt;
 use std::io;
 use std::time::Duration;
 
@@ -32,15 +33,35 @@ use super::refusal::WaitReason;
 use crate::BoxFuture;
 use crate::operator::Transport;
 
+/// Why a node can't start from its data directory. Only an empty one allows `cluster init`.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum DataState {
+    Empty,
+    /// The node will run on this store unless it finds a leader, so a recovery could use it.
+    Stale,
+    Superseded,
+    Damaged(String),
+}
+
+impl fmt::Display for DataState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Empty => f.write_str("it has no data"),
+            Self::Stale => f.write_str("its store is stale"),
+            Self::Superseded => f.write_str("its data belongs to an earlier incarnation"),
+            Self::Damaged(what) => {
+                write!(f, "its data is damaged ({what}) but has been left in place")
+            }
+        }
+    }
+}
+
 /// A [`Transport`] that also serves the node's sockets while the operator waits.
 pub(super) struct Listener<'a> {
     config: &'a StartConfig,
     host: &'a mut dyn Host,
     server: Server,
-    /// A clause such as "its store is stale", or `None` if the node has no data.
-    unusable_data: Option<String>,
-    /// The node will run on its stale store unless it finds a leader.
-    is_stale: bool,
+    data: DataState,
     /// Why the node is waiting, with advice. `None` until an attempt fails.
     reason: Option<String>,
     /// A node with data has replied at some point.
@@ -63,8 +84,7 @@ impl<'a> Listener<'a> {
             config,
             host,
             server: Server::new(server),
-            unusable_data: None,
-            is_stale: false,
+            data: DataState::Empty,
             reason: None,
             has_heard_data: false,
             hears_data: false,
@@ -79,15 +99,8 @@ impl<'a> Listener<'a> {
         self.host
     }
 
-    /// Records what is wrong with the node's data, which also blocks `cluster init`.
-    pub(super) fn set_unusable_data(&mut self, clause: String) {
-        self.unusable_data = Some(clause);
-    }
-
-    /// Like [`set_unusable_data`](Self::set_unusable_data), for a log that a recovery could use.
-    pub(super) fn set_stale_store(&mut self) {
-        self.set_unusable_data("its store is stale".to_owned());
-        self.is_stale = true;
+    pub(super) fn set_data_state(&mut self, data: DataState) {
+        self.data = data;
     }
 
     /// Records a reply from a node with data, which proves that a cluster exists.
@@ -116,7 +129,7 @@ impl<'a> Listener<'a> {
     /// Records why the last join attempt failed, and logs the reason if it changed.
     pub(super) fn set_wait_reason(&mut self, wait: &WaitReason) {
         let is_silent = matches!(wait, WaitReason::NoNode);
-        let may_be_new = !self.has_heard_data && self.unusable_data.is_none() && !self.config.join;
+        let may_be_new = !self.has_heard_data && self.data == DataState::Empty && !self.config.join;
         let advice = if !is_silent {
             ""
         } else if may_be_new {
@@ -134,7 +147,7 @@ impl<'a> Listener<'a> {
             self.hears_data = false;
         }
 
-        let reason = format!("{}, and {wait}{advice}", self.data_state());
+        let reason = format!("{}, and {wait}{advice}", self.data);
         if self.reason.as_ref() != Some(&reason) {
             tracing::warn!(
                 node = %self.config.node,
@@ -144,14 +157,10 @@ impl<'a> Listener<'a> {
         }
     }
 
-    fn data_state(&self) -> &str {
-        self.unusable_data.as_deref().unwrap_or("it has no data")
-    }
-
     fn reason(&self) -> String {
         self.reason
             .clone()
-            .unwrap_or_else(|| format!("{}, and it is looking for its cluster", self.data_state()))
+            .unwrap_or_else(|| format!("{}, and it is looking for its cluster", self.data))
     }
 
     /// Answers admin requests and ignores all others.
@@ -209,18 +218,14 @@ impl<'a> Listener<'a> {
             ..
         } = *self.config;
         let service = self.config.versions.own();
-        let boot_id = match self.unusable_data {
-            Some(_) => None,
-            None => Some(boot_id),
-        };
 
         StatusReport {
             node: node.0.into(),
             group: group.0,
             role: StatusReport::WAITING.to_owned(),
             not_ready: Some(self.reason()),
-            boot_id,
-            is_stale: self.is_stale,
+            boot_id: (self.data == DataState::Empty).then_some(boot_id),
+            is_stale: self.data == DataState::Stale,
             hears_data: self.hears_data,
             has_heard_data: self.has_heard_data,
             service: service.name().to_owned(),
@@ -240,10 +245,11 @@ impl<'a> Listener<'a> {
             ..
         } = *self.config;
 
-        if let Some(state) = &self.unusable_data {
+        if self.data != DataState::Empty {
             guard!("init-over-unusable-data");
             return Err(format!(
-                "cannot create a cluster with {node}, because {state}"
+                "cannot create a cluster with {node}, because {}",
+                self.data
             ));
         }
         if self.hears_data {

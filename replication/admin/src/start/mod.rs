@@ -45,7 +45,7 @@ pub use refusal::Refusal;
 
 use crate::BoxFuture;
 use crate::operator::{Operator, OperatorError, Transport};
-use listener::Listener;
+use listener::{DataState, Listener};
 use refusal::WaitReason;
 
 /// Timeout for each lookup in a join attempt.
@@ -191,12 +191,11 @@ impl<'a> Start<'a> {
         evidence: StaleStore,
     ) -> Decision {
         let is_superseded = matches!(evidence, StaleStore::Superseded { .. });
-        if is_superseded {
-            self.listener()
-                .set_unusable_data("its data belongs to an earlier incarnation".to_owned());
+        self.listener().set_data_state(if is_superseded {
+            DataState::Superseded
         } else {
-            self.listener().set_stale_store();
-        }
+            DataState::Stale
+        });
         // The configuration may list no other current member. The node would then find no leader,
         // run on its stale store, hear the leader and restart, forever.
         self.listener().query_next_peer();
@@ -235,9 +234,8 @@ impl<'a> Start<'a> {
     /// Only a leader elected without this node can add it, so damaged data is no worse than a
     /// crash, however many nodes it affects. The files stay in place until then.
     async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision {
-        self.listener().set_unusable_data(format!(
-            "its data is damaged ({what}) but has been left in place"
-        ));
+        self.listener()
+            .set_data_state(DataState::Damaged(what.clone()));
         let identity = self.wait_until_member(last).await?;
         tracing::warn!(
             node = %self.config.node, reason = what,
