@@ -23,7 +23,7 @@ use r2p2::Address;
 use self::roster::Roster;
 use self::schedule::Schedule;
 use self::tail::Tail;
-use self::upkeep::{Situation, UpkeepSchedule};
+use self::upkeep::{Problem, Situation, UpkeepSchedule};
 pub use self::upkeep::{Upkeep, UpkeepReport};
 use crate::segment::RECORDS_LEN_MAX;
 use crate::{Archive, ArchiveError, History, Signer};
@@ -379,7 +379,7 @@ impl Archiver {
     /// Schedules a new base if the upkeep found the newest one, or a later segment, unusable.
     pub fn finish_upkeep(&mut self, now: Instant, report: UpkeepReport) {
         let has_freed_space = report.has_removed_base();
-        let damage = self.upkeep.finish(now, self.config.upkeep_interval, report);
+        let problem = self.upkeep.finish(now, self.config.upkeep_interval, report);
         let Some(following) = &mut self.following else {
             return;
         };
@@ -387,34 +387,33 @@ impl Archiver {
         if has_freed_space {
             following.schedule.end_backoff();
         }
-        if let Some(error) = damage {
-            if matches!(error, ArchiveError::Key(_) | ArchiveError::Unsigned(_)) {
-                // Every key rotation ends this way, and the files have passed their checksums.
-                tracing::warn!(
-                    reason = %error,
-                    "the current key needs a new base backup; if you have rotated the key, keep \
-                     the old key file until the files that it signed have expired"
-                );
-            } else {
+        match problem {
+            None => return,
+            Some(Problem::Unverified(path)) => tracing::warn!(
+                cannot_verify = %path.display(),
+                "the current key needs a new base backup; if you have rotated the key, keep the \
+                 old key file until the files that it signed have expired"
+            ),
+            Some(Problem::Damage(error)) => {
                 tracing::error!(
                     %error,
                     "the newest entries cannot be recovered without a new base backup"
                 );
+                // The new base doesn't bring back the entries of a lost segment.
+                if matches!(
+                    error,
+                    ArchiveError::Gap { .. }
+                        | ArchiveError::Damaged { .. }
+                        | ArchiveError::Foreign { .. }
+                ) {
+                    self.status.gaps += 1;
+                }
             }
-            // The new base doesn't bring back the entries of a lost segment.
-            if matches!(
-                error,
-                ArchiveError::Gap { .. }
-                    | ArchiveError::Damaged { .. }
-                    | ArchiveError::Foreign { .. }
-            ) {
-                self.status.gaps += 1;
-            }
-            following
-                .schedule
-                .discard_base(following.tail.last_written());
-            following.has_logged_up_to_date = false;
         }
+        following
+            .schedule
+            .discard_base(following.tail.last_written());
+        following.has_logged_up_to_date = false;
     }
 
     /// Has the newest files verified soon, because the key that signed them may have been dropped.

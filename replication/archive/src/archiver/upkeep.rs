@@ -45,13 +45,34 @@ pub struct UpkeepReport {
     findings: Findings,
     verified_bytes: Option<u64>,
     has_removed_base: bool,
-    damage: Option<ArchiveError>,
+    problem: Option<Problem>,
+}
+
+/// Why the archiver can no longer rely on its base.
+#[derive(Debug)]
+pub(super) enum Problem {
+    /// This file passes its checksums, but the current key can't verify it. Every key rotation ends
+    /// this way.
+    Unverified(PathBuf),
+    Damage(ArchiveError),
+}
+
+impl From<ArchiveError> for Problem {
+    fn from(error: ArchiveError) -> Self {
+        match error {
+            ArchiveError::Unsigned(path) => Self::Unverified(path),
+            error => Self::Damage(error),
+        }
+    }
 }
 
 impl UpkeepReport {
     /// Why the newest entries can't be recovered from the base that the archiver relied on.
     pub fn damage(&self) -> Option<&ArchiveError> {
-        self.damage.as_ref()
+        match self.problem.as_ref()? {
+            Problem::Damage(error) => Some(error),
+            Problem::Unverified(_) => None,
+        }
     }
 
     /// Whether a base was deleted.
@@ -83,7 +104,7 @@ impl Upkeep {
         if self.verifies_contents {
             report.findings = Findings::default();
         }
-        report.damage = self.check(verifier, &mut report).err();
+        report.problem = self.check(verifier, &mut report).err();
         report
     }
 
@@ -115,15 +136,11 @@ impl Upkeep {
         pruner.finish()
     }
 
-    fn check(
-        &self,
-        verifier: &dyn Verifier,
-        report: &mut UpkeepReport,
-    ) -> Result<(), ArchiveError> {
+    fn check(&self, verifier: &dyn Verifier, report: &mut UpkeepReport) -> Result<(), Problem> {
         let Some((cluster, index)) = self.cluster().zip(self.situation.base) else {
             return Ok(());
         };
-        let archive = Archive::list(&self.files, &self.directory)?;
+        let archive = Archive::list(&self.files, &self.directory).map_err(ArchiveError::from)?;
         let history = archive.history(cluster);
         let newest = history.map(History::bases).and_then(<[_]>::last);
         let (history, base) = history
@@ -133,9 +150,12 @@ impl Upkeep {
         let verifier = self.verifies_contents.then_some(verifier);
         if let Some(verifier) = verifier {
             report.verified_bytes = Some(base.info.len + history.bytes_after(base.info.index));
-            history.verify_base(base, verifier)?;
+            match history.verify_base(base, verifier) {
+                Err(ArchiveError::Key(_)) => return Err(Problem::Unverified(base.path.clone())),
+                verified => verified?,
+            }
         }
-        history.verify_segments(base.info.index, self.situation.last_written, verifier)
+        Ok(history.verify_segments(base.info.index, self.situation.last_written, verifier)?)
     }
 }
 
@@ -204,13 +224,13 @@ impl UpkeepSchedule {
         })
     }
 
-    /// Returns the damage that the archiver must react to.
+    /// Returns the problem that the archiver must react to.
     pub(super) fn finish(
         &mut self,
         now: Instant,
         interval: Duration,
         report: UpkeepReport,
-    ) -> Option<ArchiveError> {
+    ) -> Option<Problem> {
         self.is_running = false;
         self.next_at = Some(now + interval);
         self.findings = report.findings;
@@ -219,11 +239,11 @@ impl UpkeepSchedule {
             self.next_verification_at = Some(now + pause);
         }
 
-        if self.is_outdated && report.damage.is_some() {
+        if self.is_outdated && report.problem.is_some() {
             self.request_verification();
             return None;
         }
-        report.damage
+        report.problem
     }
 }
 

@@ -520,6 +520,7 @@ fn a_running_archiver_replaces_the_base_that_a_dropped_key_has_signed() {
     site.stop_archiver();
     let log = site.archiver_log();
     assert!(log.contains("keep the old key file"), "{log}");
+    assert!(!log.contains("--trust"), "advice for a restore: {log}");
     assert!(!log.contains("cannot be recovered"), "{log}");
 
     site.replay("end", "end", &[]).good();
