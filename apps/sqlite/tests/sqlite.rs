@@ -255,7 +255,8 @@ fn a_copy_from_a_snapshot_continues_like_the_original() {
     let mut copy = with_one_row();
     copy.restart();
     let sql = "INSERT INTO t (v) VALUES (random()) RETURNING *";
-    assert_eq!(write(&mut copy, sql), write(&mut original, sql));
+    let inserted = write(&mut original, sql).unwrap();
+    assert_eq!(write(&mut copy, sql), Ok(inserted));
     assert_eq!(copy.state(), original.state());
 }
 
