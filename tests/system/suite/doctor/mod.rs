@@ -19,7 +19,7 @@ use system_tests::multicast_works;
 use self::harness::{Fault, MonitoredCluster};
 
 /// Splits a wrapper command into words, or returns `None` if `tool` doesn't work on this machine.
-fn wrapper(tool: &str, command: &str) -> Option<Vec<OsString>> {
+pub(crate) fn wrapper(tool: &str, command: &str) -> Option<Vec<OsString>> {
     let words: Vec<OsString> = command.split(' ').map(OsString::from).collect();
     let trial = Command::new(&words[0])
         .args(&words[1..])

@@ -15,6 +15,7 @@ use system_tests::nodes::Nodes;
 use system_tests::{Scratch, Up, program, run, unicast_config, until};
 
 use super::server::{Server, parse};
+use crate::doctor::wrapper;
 use crate::samples::restore_commit_00f63028;
 
 const TOKENS: [&str; 3] = [
@@ -314,8 +315,38 @@ fn a_backup_and_a_base_of_commit_00f63028_are_restored() {
         let (_scratch, config) = restore_commit_00f63028(directory);
         let up = Up::start(&["--app", "counter", "--config", &config]);
         let server = Server::start(&up, "counter");
-
-        // The idempotency keys must load, but they expired a day after the sample was recorded.
         assert_eq!(server.send("POST /call HTTP/1.1", r#"{"Add": 1}"#).1, "121");
+    }
+}
+
+/// The sample was recorded on 2027-01-02 at 17:16 UTC, and a restore counts the time since then.
+#[test]
+#[ignore = "second tier"]
+fn the_idempotency_keys_of_commit_00f63028_last_for_a_day_from_their_write() {
+    let faketime =
+        "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 DONT_FAKE_MONOTONIC=1 TZ=UTC";
+    let Some(faketime) = wrapper("faketime", faketime) else {
+        return;
+    };
+    for (directory, date, reply) in [
+        ("backup", "2027-01-03 16:00:00", "100"),
+        ("archive", "2027-01-03 16:00:00", "100"),
+        ("backup", "2027-01-03 18:00:00", "220"),
+    ] {
+        let (_scratch, config) = restore_commit_00f63028(directory);
+        let mut command = Command::new(&faketime[0]);
+        command
+            .args(&faketime[1..])
+            .arg(program())
+            .env("FAKETIME", format!("@{date}"));
+        let up = Up::start_program(command, &["--app", "counter", "--config", &config]);
+        let server = Server::start(&up, "counter");
+
+        let retry = "POST /call HTTP/1.1\r\nidempotency-key: one";
+        assert_eq!(
+            server.send(retry, r#"{"Add": 100}"#),
+            (200, reply.into()),
+            "{directory} on {date}"
+        );
     }
 }
