@@ -4,12 +4,14 @@
 
 use std::time::Duration;
 
+use hovercraft_core::service::encode;
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore as _};
 use r2p2::Instant;
+use r2p2::client::Outcome;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 use simulator::world::Restoration;
 
-use super::service::{DeskReply, Office, Request, call, desk, office};
+use super::service::{DeskReply, Office, Request, call, desk, office, submit};
 use crate::common::{MS, SECOND, US};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -21,6 +23,8 @@ const SLACK: Duration = Duration::from_secs(10);
 fn with_reminders(seed: u64) -> Office {
     let mut world = office(seed, |config| {
         config.node.durable = true;
+        config.may_halt = true;
+        config.client.direct_reads = true;
         config.clients = 2;
         config.operators = 1;
     });
@@ -179,4 +183,62 @@ fn a_recovery_steps_from_the_clock_at_the_end_of_the_log() {
     world.node_mut(survivor).recover().unwrap();
     world.run_for(SECOND);
     assert_times(&mut world, 24 * HOUR, 124 * HOUR);
+}
+
+/// Two clocks disagree, so the leader delays the step while it waits for the third. Until then, the
+/// backup's sessions are still open.
+#[test]
+fn a_direct_read_waits_for_the_step() {
+    let read = Request::HasPassed(Instant::ZERO + HOUR);
+    let mut early_reads = 0;
+    for nodes in [[1, 2], [2, 3]] {
+        let mut world = with_reminders(6);
+        assert_eq!(call(&mut world, 0, &read), DeskReply::HasPassed(false));
+        restore_at(&mut world, [24, 1000, 24]);
+        for id in nodes {
+            world.node_mut(id).start();
+        }
+        assert!(world.run_until(SLACK, |world| world.leader().is_some()));
+        world.run_for(100 * MS);
+
+        submit(&mut world, 0, &read);
+        world.run_for(500 * MS);
+        for id in nodes {
+            let node = world.node(id).unwrap();
+            let has_stepped = node.consensus().log().settings().is_complete();
+            assert!(!has_stepped, "n{id} hasn't waited for the third clock");
+            early_reads += node.counters().direct_reads_received;
+        }
+
+        world.run_for(SLACK);
+        let done = world.client_mut(0).take_completions();
+        let revived = encode(&DeskReply::HasPassed(false));
+        assert!(
+            !matches!(&done[0].1.outcome, Outcome::Ok(reply) if reply[..] == revived[..]),
+            "{nodes:?} answered with the time of the backup"
+        );
+    }
+    assert!(early_reads > 0, "no direct read arrived before the step");
+}
+
+/// The survivor can't execute its log until the operator skips the entry, and it accepts that
+/// command only in the new timeline.
+#[test]
+fn a_halted_survivor_recovers_without_a_step() {
+    let mut world = with_reminders(7);
+    let survivor = world.elect();
+    submit(&mut world, 0, &Request::Panic);
+    world.run_for(100 * MS);
+    let halted = world.applier(survivor).unwrap().halted();
+    let index = halted.expect("the service has panicked");
+
+    stop_until(&mut world, [24; 3]);
+    world.node_mut(survivor).start();
+    world.node_mut(survivor).recover().unwrap();
+    world.run_for(SECOND);
+    world
+        .cluster_mut()
+        .command(|node, now| node.skip_entry(now, index, 0))
+        .unwrap();
+    assert_times(&mut world, Duration::ZERO, 24 * HOUR);
 }

@@ -49,6 +49,9 @@ pub(super) enum Request {
     Time,
     /// Like `Time`, but a read.
     ReadTime,
+    /// A read that compares the log time with this deadline.
+    HasPassed(Instant),
+    Panic,
     /// Returns a token, and how long until earlier leases of this length have expired.
     Token(Duration),
 }
@@ -57,6 +60,7 @@ pub(super) enum Request {
 pub(super) enum DeskReply {
     Done,
     Acquired(bool),
+    HasPassed(bool),
     Time(UnixTime),
     Token(u64, Duration),
 }
@@ -86,7 +90,7 @@ impl Service for Desk {
 
     fn classify(request: &Request) -> Class {
         match request {
-            Request::ReadTime => Class::Read,
+            Request::ReadTime | Request::HasPassed(_) => Class::Read,
             _ => Class::Write,
         }
     }
@@ -125,7 +129,10 @@ impl Service for Desk {
                 }
                 return DeskReply::Acquired(is_free);
             }
-            Request::Time | Request::ReadTime => return DeskReply::Time(context.wall_clock()),
+            Request::Time | Request::ReadTime | Request::HasPassed(_) => {
+                return self.query(request, context);
+            }
+            Request::Panic => panic!("the request asks for a panic"),
             Request::Token(lease) => {
                 return DeskReply::Token(
                     context.token(),
@@ -139,8 +146,11 @@ impl Service for Desk {
         DeskReply::Done
     }
 
-    fn query(&self, _: Request, context: &QueryContext) -> DeskReply {
-        DeskReply::Time(context.wall_clock())
+    fn query(&self, request: Request, context: &QueryContext) -> DeskReply {
+        match request {
+            Request::HasPassed(deadline) => DeskReply::HasPassed(context.has_passed(deadline)),
+            _ => DeskReply::Time(context.wall_clock()),
+        }
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, Note>) {
