@@ -344,11 +344,6 @@ impl UnorderedSet {
         expired.len()
     }
 
-    /// The oldest request.
-    pub fn oldest(&self) -> Option<&Waiting> {
-        self.in_arrival_order().next()
-    }
-
     /// All requests, oldest first.
     pub fn in_arrival_order(&self) -> impl Iterator<Item = &Waiting> {
         self.waiting.iter()
