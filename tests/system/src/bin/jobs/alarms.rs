@@ -9,19 +9,21 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Alarms {
     pub(super) fired: u64,
     pub(super) out_of_order: u64,
+    millis: u64,
 }
 
 impl Service for Alarms {
-    /// The number of timers to set.
-    type Request = u64;
+    /// The number of timers to set, and how many milliseconds each takes.
+    type Request = (u64, u64);
     type Reply = Self;
     type Event = ();
 
-    fn classify(_: &u64) -> Class {
+    fn classify(_: &(u64, u64)) -> Class {
         Class::Write
     }
 
-    fn apply(&mut self, count: u64, context: &mut Context<'_>) -> Self {
+    fn apply(&mut self, (count, millis): (u64, u64), context: &mut Context<'_>) -> Self {
+        self.millis = millis;
         for id in 0..count {
             context
                 .set_timer(id, context.now())
@@ -30,13 +32,13 @@ impl Service for Alarms {
         *self
     }
 
-    fn query(&self, _: u64, _: &QueryContext) -> Self {
+    fn query(&self, _: (u64, u64), _: &QueryContext) -> Self {
         *self
     }
 
     #[expect(clippy::disallowed_methods, reason = "stands in for a slow disk")]
     fn timer(&mut self, id: u64, _: &mut Context<'_>) {
-        std::thread::sleep(Duration::from_millis(1));
+        std::thread::sleep(Duration::from_millis(self.millis));
         self.out_of_order += u64::from(id != self.fired);
         self.fired += 1;
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
 use hovercraft_core::applier::{Applier, RestoreError, Route, SLICE, Work};
+use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch};
@@ -30,6 +31,11 @@ const RUN_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// A read that takes this long is about to make its client try another node.
 pub(super) const SLOW_READ: Duration = Duration::from_millis(10);
+
+/// Timers that take this long count as a slow read, because they too hold up heartbeats. It's well
+/// above the 10 ms that the leader aims for, but the first tick of a backlog or term has a fixed
+/// count, and could otherwise depose one leader after the other.
+const SLOW_TICK: Duration = Duration::from_millis(30);
 
 pub(super) struct Inline {
     applier: ApplierSlot,
@@ -189,6 +195,7 @@ impl Inline {
             let work = &jobs[0].work;
             deadline = earliest_deadline.max(started_at + work.slice());
             let mut stage_times = None;
+            let is_tick = matches!(work, Work::Apply(next) if next.entry.kind == EntryKind::Tick);
             // A direct read that is postponed has run too, but isn't counted.
             let mut has_read = matches!(work, Work::Query(_));
             match work {
@@ -222,7 +229,8 @@ impl Inline {
             }
 
             let job_started_at = std::mem::replace(&mut now, self.clock.now());
-            if has_read && now >= job_started_at + SLOW_READ {
+            let limit = if is_tick { SLOW_TICK } else { SLOW_READ };
+            if (has_read || is_tick) && now >= job_started_at + limit {
                 self.slow_read = Some(now.since(job_started_at));
             }
             self.recorder.record_executed(now, stage_times);

@@ -190,7 +190,7 @@ impl Execution for Movable {
             tracing::info!(
                 node = %self.node,
                 ?took,
-                "a read blocked the network thread; the service runs on its own thread from now on"
+                "the service blocked the network thread; it runs on its own thread from now on"
             );
         }
         Ok(true)
