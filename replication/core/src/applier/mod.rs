@@ -17,6 +17,7 @@ mod health;
 mod local;
 mod numbering;
 mod pipeline;
+mod reader;
 mod refusal;
 mod replicated;
 mod reply_writer;
@@ -66,6 +67,7 @@ use health::Health;
 pub use local::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply, Unavailable};
 use pipeline::Pipeline;
 pub use r2p2::wire::MESSAGE_COST;
+use reader::{Finished, Reader};
 pub use replicated::ApplyReport;
 use replicated::{EntryContext, Replicated};
 use reply_writer::{NatRedirect, ReplyWriter, Response};
@@ -73,7 +75,7 @@ pub(crate) use running_reads::ReadName;
 pub use running_reads::RunningReads;
 use scheduler::{BorrowedApplier, NextAction, Retired, Scheduler, Started};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, WINDOW_MAX, poll_time};
-use slow_reads::{Finished, Reader, SlowReads};
+use slow_reads::SlowReads;
 pub use slow_reads::{SlowRead, VIEWS_PER_WORKER};
 pub use timer_run::TimerRun;
 pub use unacknowledged::{MESSAGE_BYTES_MAX, message_bytes_max};
@@ -1195,15 +1197,19 @@ impl Applier {
         if mutated!(ViewTakenLate) && self.health.is_healthy() && self.is_at_index() {
             read.run_again(self.service());
         }
-        match self
-            .slow_reads
-            .finish(read, &mut self.reply_writer, &mut self.counters, send)
-        {
+        let finished =
+            self.slow_reads
+                .finish(read, &mut self.reply_writer, &mut self.counters, send);
+        self.running_reads.set_on_views(self.slow_reads.requests());
+        self.report_finished(finished);
+    }
+
+    fn report_finished(&mut self, finished: Finished) {
+        match finished {
             Finished::Done => {}
             Finished::Postponed(read) => _ = self.postpone(*read),
             Finished::Local(reply) => self.local_replies.push(reply),
         }
-        self.running_reads.set_on_views(self.slow_reads.requests());
     }
 
     /// The clients' reads that are running on a view or waiting for one.
@@ -1276,13 +1282,7 @@ impl Applier {
         if self.slow_reads.has_ready() || (self.has_read_to_retry() && !continues_bundle()) {
             return Route::Wait;
         }
-        if self.scheduler.workers() == 0 {
-            return Route::Now;
-        }
-        let Some(partitions) = self.replicated.partitions() else {
-            return Route::Now;
-        };
-        if self.scheduler.can_bypass(partitions, work) {
+        if self.scheduler.can_bypass(&mut self.replicated, work) {
             return Route::Now;
         }
 
@@ -1313,37 +1313,15 @@ impl Applier {
         if let Some(read) = self.take_waiting_read() {
             return self.handle(read, send).map(|_| Some(Step::Retired));
         }
-        if self.scheduler.is_drained() {
-            return Ok(None);
-        }
 
         let (scheduler, mut borrowed) = self.split_for_scheduler();
-        let Some(mut next) = scheduler.next_action(&mut borrowed) else {
+        let Some(next) = scheduler.next_action(&mut borrowed) else {
             return Ok(None);
         };
-        if let NextAction::Run(job) | NextAction::Dispatch(job) = &mut next {
-            job.complete_context(&self.replicated, &self.meter);
-        }
-
         Ok(Some(match next {
             NextAction::Retire => self.retire(send)?,
-            NextAction::Run(job) | NextAction::Dispatch(job) if self.move_to_view(&job) => {
-                let step = Step::Executed(job.ticket(), Duration::ZERO);
-                let (partitions, _) = self.replicated.partitions_and_sessions();
-                self.scheduler.complete(partitions, job);
-                step
-            }
-            NextAction::Dispatch(job) => {
-                self.counters.requests_on_workers += 1;
-                if let Some(read) = job.client_read() {
-                    self.running_reads.add_job(read);
-                }
-                Step::Dispatch(job)
-            }
+            NextAction::Return(step) => step,
             NextAction::Run(mut job) => {
-                if let Some(read) = job.client_read() {
-                    self.running_reads.add_job(read);
-                }
                 job.run();
                 let step = Step::Executed(job.ticket(), job.cost());
                 self.complete(job, send);
@@ -1352,42 +1330,11 @@ impl Applier {
         }))
     }
 
-    /// If `job` is a slow read, takes it over so that it won't block its partitions.
-    fn move_to_view(&mut self, job: &Job) -> bool {
-        let Some((body, place)) = job.as_read() else {
-            return false;
-        };
-        let Ok(Some(offer)) = catch(|| self.slow_reads.view_or_query(self.service(), body, None))
-        else {
-            return false;
-        };
-
-        let effect = self.add_slow_read(offer, self.scheduler.reader_of(job), place);
-        // Other reads are counted when they retire.
-        if job.is_direct_read() {
-            self.count_effect(effect);
-        }
-        true
-    }
-
     /// Accepts a job that has [run](Job::run) and replies to its client.
-    pub fn complete(&mut self, mut job: Box<Job>, send: &mut Transmit<'_>) {
-        if let Some(read) = job.client_read() {
-            self.running_reads.remove_job(read);
-        }
-        match job.take_postponed() {
-            Some(read) => _ = self.postpone(read),
-            None => job.send_reply(&mut self.reply_writer, &mut self.counters, send),
-        }
-        if job.is_direct_read() {
-            self.count_effect(Effect::Queried);
-        }
-        if let Some(reply) = job.local_reply() {
-            self.local_replies.push(reply);
-        }
-
-        let (partitions, _) = self.replicated.partitions_and_sessions();
-        self.scheduler.complete(partitions, job);
+    pub fn complete(&mut self, job: Box<Job>, send: &mut Transmit<'_>) {
+        let (scheduler, mut borrowed) = self.split_for_scheduler();
+        let finished = scheduler.complete(&mut borrowed, job, send);
+        self.report_finished(finished);
     }
 
     /// Pops the oldest scheduled work and executes whatever a worker hasn't already done.
@@ -1407,7 +1354,8 @@ impl Applier {
 
         match work {
             Work::Query(read) if started.is_some() => {
-                self.executed_reads.get_or_insert_default().last = read.number
+                self.executed_reads.get_or_insert_default().last = read.number;
+                self.count_effect(Effect::Queried);
             }
             Work::LocalRead { .. } if started.is_some() => {
                 _ = self.count_effect(Effect::ReadLocally)
@@ -1421,19 +1369,14 @@ impl Applier {
     }
 
     fn split_for_scheduler(&mut self) -> (&mut Scheduler, BorrowedApplier<'_>) {
-        let applied = self.applied();
-        let number = self.replicated.last_number();
-        let reply_max = self.settings().reply_max;
-        let (service, sessions) = self.replicated.partitions_and_sessions();
         let borrowed = BorrowedApplier {
-            service,
-            sessions,
-            health: &self.health,
+            replicated: &mut self.replicated,
+            reply_writer: &mut self.reply_writer,
+            slow_reads: &mut self.slow_reads,
             counters: &mut self.counters,
-            applied,
-            number,
-            reply_max,
-            origin: self.reply_writer.header_fields(),
+            running_reads: &self.running_reads,
+            health: &self.health,
+            meter: &self.meter,
         };
         (&mut self.scheduler, borrowed)
     }

@@ -183,14 +183,6 @@ impl Replicated {
         self.service.partitions()
     }
 
-    pub(super) fn partitions_and_sessions(&mut self) -> (&mut dyn Partitions, &mut SessionTable) {
-        let partitions = self
-            .service
-            .partitions()
-            .expect("only a service with partitions has workers");
-        (partitions, &mut self.sessions)
-    }
-
     pub(super) fn apply_report(&mut self) -> ApplyReport {
         let surplus = self
             .numbering

@@ -11,13 +11,13 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::wire::Timing;
-use r2p2::{Address, Instant};
+use r2p2::Instant;
 
-use super::reply_writer::{self, HeaderFields, ReplyWriter, Response};
+use super::reader::{Finished, ReadResult, Reader};
+use super::reply_writer::{HeaderFields, ReplyWriter};
 use super::{
-    ApplierCounters, Committed, DirectRead, LocalQuery, LocalReadError, LocalReadId, LocalReply,
-    Transmit, Unavailable, Work,
+    ApplierCounters, DirectRead, LocalQuery, LocalReadError, LocalReply, Transmit, Unavailable,
+    Work,
 };
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
@@ -31,46 +31,6 @@ pub const VIEWS_PER_WORKER: usize = 4;
 pub(super) const WAITING_MAX: usize = 256;
 /// After this long, a waiting read's client has probably timed out. If not, it retransmits.
 pub(super) const WAIT_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// A read, by who gets its reply.
-#[derive(Debug)]
-pub(super) enum Reader {
-    /// Kept as the direct read that it becomes if it has to wait.
-    Logged(DirectRead),
-    Direct(DirectRead),
-    Local(LocalReadId, Bytes),
-}
-
-impl Reader {
-    /// `client` is the address to reply to.
-    pub(super) fn logged(operation: &Committed, client: Address) -> Self {
-        Self::Logged(DirectRead {
-            request: RequestHead {
-                client,
-                ..operation.entry.request
-            },
-            body: operation.body.clone(),
-            received: operation.received,
-            mark: operation.entry.mark,
-            number: 0,
-            leader_time: None,
-        })
-    }
-
-    fn remote(&self) -> Option<&DirectRead> {
-        match self {
-            Self::Logged(read) | Self::Direct(read) => Some(read),
-            Self::Local(..) => None,
-        }
-    }
-
-    fn body(&self) -> &Bytes {
-        match self {
-            Self::Logged(read) | Self::Direct(read) => &read.body,
-            Self::Local(_, body) => body,
-        }
-    }
-}
 
 /// A read and its view of the state, which any thread can [run](Self::run).
 pub struct SlowRead {
@@ -86,13 +46,6 @@ pub struct SlowRead {
     panic: Option<String>,
     /// The log time at which a time-dependent reply expires.
     expiry: Option<Instant>,
-}
-
-/// What remains to be done for a finished read.
-pub(super) enum Finished {
-    Done,
-    Postponed(Box<DirectRead>),
-    Local(LocalReply),
 }
 
 impl SlowRead {
@@ -114,37 +67,6 @@ impl SlowRead {
             self.view = Some(view);
             self.reply.clear();
             self.run();
-        }
-    }
-
-    /// Replies to the client, by the same rules as for a read without a view.
-    fn answer(
-        mut self,
-        reply_writer: &mut ReplyWriter,
-        counters: &mut ApplierCounters,
-        send: &mut Transmit<'_>,
-    ) -> Finished {
-        if let Some(message) = &self.panic {
-            reply_writer::fail_read(self.index, message, &mut self.reply, counters);
-        }
-
-        match self.reader {
-            Reader::Direct(read) if read.has_stale_reply(self.expiry) => {
-                Finished::Postponed(Box::new(read))
-            }
-            Reader::Direct(_) if self.reply.needs_log_entry() => Finished::Done,
-            Reader::Direct(read) | Reader::Logged(read) => {
-                reply_writer::finish_reply(&mut self.reply, counters);
-                let timing = Timing::of_response(read.received, read.mark);
-                let header = self.header.with_timing(Some(timing));
-                let response = Response::from_reply(self.index, &self.reply);
-                reply_writer.send_as(header, &read.request, &response, counters, send);
-                Finished::Done
-            }
-            Reader::Local(id, _) => {
-                reply_writer::finish_reply(&mut self.reply, counters);
-                Finished::Local(LocalReply::from_reply(id, &self.reply))
-            }
         }
     }
 }
@@ -308,14 +230,22 @@ impl SlowReads {
 
     pub(super) fn finish(
         &mut self,
-        read: SlowRead,
+        mut read: SlowRead,
         reply_writer: &mut ReplyWriter,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) -> Finished {
         self.running.remove(&read.number);
         self.retries = self.waiting.len();
-        read.answer(reply_writer, counters, send)
+
+        let result = ReadResult {
+            index: read.index,
+            header: read.header,
+            reply: &mut read.reply,
+            panic: read.panic,
+            expiry: read.expiry,
+        };
+        read.reader.answer(result, reply_writer, counters, send)
     }
 
     /// Drops the waiting reads, because the next state may be older than they require. Running

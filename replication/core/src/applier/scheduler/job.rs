@@ -5,9 +5,10 @@ use bytes::Bytes;
 use r2p2::Instant;
 
 use crate::applier::failure::{Cause, Panic};
+use crate::applier::reader::{Finished, ReadResult, Reader};
 use crate::applier::replicated::Replicated;
 use crate::applier::reply_writer::{self, HeaderFields, ReplyWriter, Response};
-use crate::applier::{ApplierCounters, DirectRead, LocalReadId, LocalReply, Transmit};
+use crate::applier::{ApplierCounters, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::panics::catch;
@@ -31,7 +32,6 @@ pub struct Job {
     /// The log time at which a time-dependent reply expires.
     expiry: Option<Instant>,
     table_growth: u64,
-    meter: Option<Meter>,
 }
 
 pub(super) struct Task {
@@ -45,9 +45,12 @@ pub(super) struct Task {
     pub(super) context: QueryContext,
     /// The request's entry or, for a read without one, the preceding entry.
     pub(super) index: LogIndex,
-    pub(super) reply_to: Option<(RequestHead, HeaderFields)>,
-    pub(super) direct_read: Option<DirectRead>,
-    pub(super) local_read: Option<LocalReadId>,
+    pub(super) header: HeaderFields,
+    /// Set for a write that this node answers.
+    pub(super) writer: Option<RequestHead>,
+    /// Set for a read, until it is answered.
+    pub(super) reader: Option<Reader>,
+    pub(super) meter: Option<Meter>,
 }
 
 impl Job {
@@ -61,7 +64,6 @@ impl Job {
                 panic: None,
                 expiry: None,
                 table_growth: 0,
-                meter: None,
             });
         };
 
@@ -81,7 +83,7 @@ impl Job {
         };
         let mut context = Context::new(self.task.context, &mut self.effects);
         let loan = self.task.loan.as_mut().expect("a job runs once");
-        let _metered = self.meter.as_ref().map(Meter::enter);
+        let _metered = self.task.meter.as_ref().map(Meter::enter);
         let growth_before = scope::growth();
 
         let execute =
@@ -100,12 +102,6 @@ impl Job {
         self.task.cost
     }
 
-    /// The request and its place in the log, if it is a read.
-    pub(in crate::applier) fn as_read(&self) -> Option<(&Bytes, (LogIndex, &QueryContext))> {
-        let task = &self.task;
-        (!self.is_write()).then_some((&task.body, (task.index, &task.context)))
-    }
-
     pub(in crate::applier) fn table_growth(&self) -> u64 {
         self.table_growth
     }
@@ -118,68 +114,38 @@ impl Job {
         self.panic.is_some()
     }
 
-    /// Completes the context, of which the scheduler only sets the operation number, time and
-    /// caller.
-    pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated, meter: &Meter) {
-        let QueryContext {
-            index, now, caller, ..
-        } = self.task.context;
-        self.task.context = replicated.context(index, now, caller);
-
-        self.meter = None;
-        if self.is_write() {
-            self.meter = Some(meter.clone());
-        }
-    }
-
-    pub(in crate::applier) fn take_postponed(&mut self) -> Option<DirectRead> {
-        self.task
-            .direct_read
-            .take_if(|read| read.has_stale_reply(self.expiry))
-    }
-
     /// The request, if this is a read that a client is waiting for.
-    pub(in crate::applier) fn client_read(&self) -> Option<&RequestHead> {
-        let (request, _) = self.task.reply_to.as_ref()?;
-        (!self.is_write()).then_some(request)
+    pub(super) fn client_read(&self) -> Option<&RequestHead> {
+        Some(&self.task.reader.as_ref()?.remote()?.request)
     }
 
-    pub(in crate::applier) fn is_direct_read(&self) -> bool {
-        self.task.direct_read.is_some()
-    }
-
-    /// Sends the reply if this node is the replier, unless a write panicked or a direct read needs
-    /// a log entry.
-    pub(in crate::applier) fn send_reply(
+    /// Sends the reply if this node is the replier, unless a write panicked.
+    pub(super) fn answer(
         &mut self,
         reply_writer: &mut ReplyWriter,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
-    ) {
-        let index = self.task.index;
-        if !self.is_write()
-            && let Some(message) = self.panic.take()
-        {
-            reply_writer::fail_read(index, &message, &mut self.reply, counters);
-        }
-        if self.task.direct_read.is_some() && self.reply.needs_log_entry() {
-            return;
+    ) -> Finished {
+        let Task { index, header, .. } = self.task;
+        if let Some(reader) = self.task.reader.take() {
+            let result = ReadResult {
+                index,
+                header,
+                reply: &mut self.reply,
+                panic: self.panic.take(),
+                expiry: self.expiry,
+            };
+            return reader.answer(result, reply_writer, counters, send);
         }
 
         reply_writer::finish_reply(&mut self.reply, counters);
-        if let Some((request, origin)) = &self.task.reply_to
+        if let Some(request) = &self.task.writer
             && !self.has_panicked()
         {
             let response = Response::from_reply(index, &self.reply);
-            reply_writer.send_as(*origin, request, &response, counters, send);
+            reply_writer.send_as(header, request, &response, counters, send);
         }
-    }
-
-    /// The result of a local read. Call after [`send_reply`](Self::send_reply).
-    pub(in crate::applier) fn local_reply(&self) -> Option<LocalReply> {
-        self.task
-            .local_read
-            .map(|id| LocalReply::from_reply(id, &self.reply))
+        Finished::Done
     }
 
     /// Gives a write's partitions back to `service`.
@@ -215,7 +181,6 @@ impl Job {
     /// Returns whether the job is small enough to keep for reuse.
     pub(super) fn clear(&mut self) -> bool {
         self.task.body = Bytes::new();
-        self.task.direct_read = None;
         self.reply.clear();
         self.reply.capacity() <= SPARE_REPLY_MAX
     }

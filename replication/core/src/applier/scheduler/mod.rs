@@ -22,14 +22,17 @@ use r2p2::wire::{Items, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
 use super::health::Health;
-use super::reply_writer::HeaderFields;
-use super::slow_reads::Reader;
-use super::{ApplierCounters, Committed, LocalQuery, SlowRead, Work};
+use super::reader::Finished;
+use super::replicated::Replicated;
+use super::reply_writer::ReplyWriter;
+use super::slow_reads::SlowReads;
+use super::{ApplierCounters, Committed, LocalQuery, RunningReads, SlowRead, Transmit, Work};
 use crate::id::{LogIndex, NodeId};
-use crate::log::entry::{Bundling, EntryKind};
+use crate::log::entry::{Bundling, EntryKind, RequestHead};
 use crate::log::tick_entry::TickEntry;
 use crate::panics::catch;
-use crate::service::{Access, Caller, Class, ClientId, Partitions, QueryContext};
+use crate::service::table::Meter;
+use crate::service::{Access, Caller, Class, ClientId, Partitions};
 use crate::session::SessionTable;
 use fences::Fences;
 use job::Task;
@@ -128,14 +131,25 @@ struct BlockedPrefix {
 }
 
 pub(super) struct BorrowedApplier<'a> {
-    pub(super) service: &'a mut dyn Partitions,
-    pub(super) sessions: &'a mut SessionTable,
+    pub(super) replicated: &'a mut Replicated,
+    pub(super) reply_writer: &'a mut ReplyWriter,
+    pub(super) slow_reads: &'a mut SlowReads,
     pub(super) counters: &'a mut ApplierCounters,
-    pub(super) applied: LogIndex,
-    pub(super) number: u64,
+    pub(super) running_reads: &'a RunningReads,
     pub(super) health: &'a Health,
-    pub(super) reply_max: usize,
-    pub(super) origin: HeaderFields,
+    pub(super) meter: &'a Meter,
+}
+
+impl BorrowedApplier<'_> {
+    fn service(&mut self) -> &mut dyn Partitions {
+        self.replicated
+            .partitions()
+            .expect("only a service with partitions schedules work")
+    }
+
+    fn sessions(&self) -> &SessionTable {
+        self.replicated.sessions()
+    }
 }
 
 pub(super) struct Retired {
@@ -155,7 +169,8 @@ pub(super) enum Started {
 pub(super) enum NextAction {
     Retire,
     Run(Box<Job>),
-    Dispatch(Box<Job>),
+    /// Pass this step on to the driver.
+    Return(Step),
 }
 
 impl Scheduler {
@@ -185,11 +200,6 @@ impl Scheduler {
             known_conflicts: 0,
             is_stalled: false,
         }
-    }
-
-    #[inline]
-    pub(super) fn workers(&self) -> usize {
-        self.workers
     }
 
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
@@ -233,11 +243,16 @@ impl Scheduler {
 
     /// Whether `work` can skip the scheduler, because it is cheap and nothing is in flight.
     #[inline]
-    pub(super) fn can_bypass(&self, service: &dyn Partitions, work: &Work) -> bool {
-        if !self.is_drained() {
-            return false;
-        }
+    pub(super) fn can_bypass(&self, replicated: &mut Replicated, work: &Work) -> bool {
+        self.workers == 0
+            || (self.is_drained()
+                && replicated
+                    .partitions()
+                    .is_none_or(|service| self.is_cheap(service, work)))
+    }
 
+    #[inline]
+    fn is_cheap(&self, service: &dyn Partitions, work: &Work) -> bool {
         match work {
             Work::Apply(bundle) if is_bundle(work) => {
                 let body = &bundle.body;
@@ -288,14 +303,14 @@ impl Scheduler {
 
         // The window is empty, so catch up with the work that has bypassed the scheduler.
         self.last_entry = LogPoint {
-            index: applier.applied,
-            time: applier.sessions.time(),
+            index: applier.replicated.applied(),
+            time: applier.sessions().time(),
         };
-        self.last_number = applier.number;
+        self.last_number = applier.replicated.last_number();
         self.new_sessions_expiry = Instant::FAR_FUTURE;
         self.is_draining = false;
         match self.plan(applier, work) {
-            Some(plan) if self.is_worth_scheduling(applier.service, plan, upcoming) => {
+            Some(plan) if self.is_worth_scheduling(applier.service(), plan, upcoming) => {
                 Route::Schedule(plan)
             }
             _ => Route::Now,
@@ -384,9 +399,8 @@ impl Scheduler {
         }
 
         let next_expiry = applier
-            .sessions
+            .replicated
             .next_expiry()
-            .unwrap_or(Instant::FAR_FUTURE)
             .min(self.new_sessions_expiry);
         let committed = match work {
             Work::Apply(committed) => committed,
@@ -396,7 +410,7 @@ impl Scheduler {
                 query: LocalQuery::Request(_),
                 ..
             } => {
-                return self.plan_request(applier.service, work);
+                return self.plan_request(applier.service(), work);
             }
             Work::RetransmitReply { .. } | Work::Probe { .. } | Work::Retransmit { .. } => {
                 return Some(Plan::default());
@@ -414,20 +428,20 @@ impl Scheduler {
 
         let mut plan = Plan::default();
         match committed.entry.kind {
-            EntryKind::Request => return self.plan_request(applier.service, work),
+            EntryKind::Request => return self.plan_request(applier.service(), work),
             EntryKind::TermStart => {}
             EntryKind::Membership | EntryKind::Settings => return None,
             // The new session might evict any other.
             EntryKind::SessionOpen
-                if applier.sessions.len() + self.window.len()
-                    >= applier.sessions.limits().sessions_max =>
+                if applier.sessions().len() + self.window.len()
+                    >= applier.sessions().limits().sessions_max =>
             {
                 guard!("job-overtakes-eviction");
                 return None;
             }
             EntryKind::SessionOpen => {
                 let client = ClientId(committed.index);
-                let set = catch(|| applier.service.needed_by_new_session(client)).ok()?;
+                let set = catch(|| applier.service().needed_by_new_session(client)).ok()?;
                 plan.claim = Claim::new(Class::Write, set);
             }
             // The tokens of later requests depend on how many timers fire and sessions end.
@@ -587,8 +601,17 @@ impl Scheduler {
         }
     }
 
-    /// Takes back a finished job and returns its partitions to `service`.
-    pub(super) fn complete(&mut self, service: &mut dyn Partitions, mut job: Box<Job>) {
+    /// Answers a finished job and returns its partitions to the service.
+    pub(super) fn complete(
+        &mut self,
+        applier: &mut BorrowedApplier<'_>,
+        mut job: Box<Job>,
+        send: &mut Transmit<'_>,
+    ) -> Finished {
+        if let Some(read) = job.client_read() {
+            applier.running_reads.remove_job(read);
+        }
+        let finished = job.answer(applier.reply_writer, applier.counters, send);
         if job.cost() >= LONG_COST {
             self.running_long_jobs -= 1;
         }
@@ -603,27 +626,12 @@ impl Scheduler {
         if !job.has_panicked() {
             slot.claim = Claim::default();
         }
-        slot.state = if job.return_partitions(service) {
+        slot.state = if job.return_partitions(applier.service()) {
             State::Written(job)
         } else {
             State::Read
         };
-    }
-
-    /// Who gets the reply to `job`, which must be a read that hasn't completed.
-    pub(super) fn reader_of(&self, job: &Job) -> Reader {
-        let slot = &self.window[(job.ticket() - self.first_ticket) as usize];
-        match &slot.work {
-            Work::Apply(read) => {
-                Reader::logged(read, slot.nat_address.unwrap_or(read.entry.request.client))
-            }
-            Work::Query(read) => Reader::Direct(read.clone()),
-            Work::LocalRead {
-                id,
-                query: LocalQuery::Request(body),
-            } => Reader::Local(*id, body.clone()),
-            _ => unreachable!("only requests start"),
-        }
+        finished
     }
 
     pub(super) fn recycle(&mut self, mut job: Box<Job>) {
@@ -645,9 +653,9 @@ impl Scheduler {
                 let request = &committed.entry.request;
                 request
                     .session
-                    .is_none_or(|session| applier.sessions.would_admit(session, request.key))
+                    .is_none_or(|session| applier.sessions().would_admit(session, request.key))
             }
-            Work::Query(read) => applier.sessions.may_read_directly(&read.request),
+            Work::Query(read) => applier.sessions().may_read_directly(&read.request),
             Work::LocalRead {
                 query: LocalQuery::Request(_),
                 ..
@@ -684,52 +692,71 @@ impl Scheduler {
         is_short || (is_long_chain && claim.is_write() && cost < CHAIN_COST_MAX)
     }
 
-    /// Borrows the partitions for the request at `position` and creates its job.
+    /// Starts the request at `position`, either on a view or as a job that borrows its partitions.
     fn start(&mut self, applier: &mut BorrowedApplier<'_>, position: usize) -> NextAction {
         let is_for_worker = self.should_use_worker(&self.window[position]);
         let ticket = self.first_ticket + position as u64;
         let slot = &mut self.window[position];
         let request = Request::from_work(&slot.work, self.me).expect("only requests start");
-        let partitions = slot.claim.partitions();
-        let access = match request.class {
-            Class::Read => Access::Shared,
-            Class::Write => Access::Exclusive,
+        let caller = match slot.work {
+            Work::LocalRead { .. } => Caller::NONE,
+            _ => applier.sessions().caller(request.head),
         };
+        let LogPoint { index, time } = slot.log_point;
+        let context = applier.replicated.context(slot.number, time, caller);
+        let header = applier.reply_writer.header_fields();
 
-        let mut head = *request.head;
-        let (local_read, caller) = match slot.work {
-            Work::LocalRead { id, .. } => (Some(id), Caller::NONE),
-            _ => (None, applier.sessions.caller(&head)),
-        };
-        if let Some(address) = slot.nat_address {
-            head.client = address;
+        let mut reader = slot.reader();
+        let service = applier.replicated.service();
+        if reader.is_some()
+            && let Ok(Some(offer)) = catch(|| {
+                applier
+                    .slow_reads
+                    .view_or_query(service, request.body, None)
+            })
+            && let Some(reader) = reader.take()
+        {
+            let slow_reads = &mut *applier.slow_reads;
+            slow_reads.add((offer, reader), (index, &context), header, applier.counters);
+            applier.running_reads.set_on_views(slow_reads.requests());
+            slot.state = State::Read;
+            slot.claim = Claim::default();
+            return NextAction::Return(Step::Executed(ticket, Duration::ZERO));
         }
-        let answer_to = if request.should_reply {
-            Some((head, applier.origin.with_timing(slot.work.timing())))
-        } else {
-            None
-        };
 
+        let is_write = request.class == Class::Write;
+        let access = if is_write {
+            Access::Exclusive
+        } else {
+            Access::Shared
+        };
+        let partitions = slot.claim.partitions();
+        let head = RequestHead {
+            client: slot.nat_address.unwrap_or(request.head.client),
+            ..*request.head
+        };
         let task = Task {
             ticket,
             cost: slot.cost,
             access,
-            loan: Some(applier.service.lend(partitions, access)),
+            loan: Some(applier.service().lend(partitions, access)),
             partitions,
             body: request.body.clone(),
-            context: QueryContext {
-                caller,
-                ..QueryContext::at(slot.number).with_time(slot.log_point.time)
-            },
-            index: slot.log_point.index,
-            reply_to: answer_to,
-            direct_read: match &slot.work {
-                Work::Query(read) => Some(read.clone()),
-                _ => None,
-            },
-            local_read,
+            context,
+            index,
+            header: header.with_timing(slot.work.timing()),
+            writer: (is_write && request.should_reply).then_some(head),
+            reader,
+            meter: is_write.then(|| applier.meter.clone()),
         };
-        let job = Job::new(task, applier.reply_max, self.spare_jobs.pop());
+        let job = Job::new(
+            task,
+            applier.replicated.settings().reply_max,
+            self.spare_jobs.pop(),
+        );
+        if let Some(read) = job.client_read() {
+            applier.running_reads.add_job(read);
+        }
 
         slot.state = State::Running;
         if slot.cost >= LONG_COST {
@@ -737,7 +764,8 @@ impl Scheduler {
         }
 
         if is_for_worker {
-            NextAction::Dispatch(job)
+            applier.counters.requests_on_workers += 1;
+            NextAction::Return(Step::Dispatch(job))
         } else {
             NextAction::Run(job)
         }

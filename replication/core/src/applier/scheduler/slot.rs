@@ -4,6 +4,7 @@ use bytes::Bytes;
 use r2p2::{Address, Instant};
 
 use super::Job;
+use crate::applier::reader::Reader;
 use crate::applier::{Committed, DirectRead, LocalQuery, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{EntryKind, RequestHead};
@@ -19,6 +20,23 @@ pub(super) struct Slot {
     pub(super) number: u64,
     pub(super) claim: Claim,
     pub(super) cost: Duration,
+}
+
+impl Slot {
+    /// Who gets the reply, if the work is a read.
+    pub(super) fn reader(&self) -> Option<Reader> {
+        Some(match &self.work {
+            Work::Apply(read) if read.entry.read_only => {
+                Reader::logged(read, self.nat_address.unwrap_or(read.entry.request.client))
+            }
+            Work::Query(read) => Reader::Direct(read.clone()),
+            Work::LocalRead {
+                id,
+                query: LocalQuery::Request(body),
+            } => Reader::Local(*id, body.clone()),
+            _ => return None,
+        })
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -1,0 +1,102 @@
+//! Answers a read that finishes after the applier has moved on to later work.
+
+use bytes::Bytes;
+use r2p2::wire::Timing;
+use r2p2::{Address, Instant};
+
+use super::reply_writer::{self, HeaderFields, ReplyWriter, Response};
+use super::{ApplierCounters, Committed, DirectRead, LocalReadId, LocalReply, Transmit};
+use crate::id::LogIndex;
+use crate::log::entry::RequestHead;
+use crate::service::Reply;
+
+/// A read, by who gets its reply.
+#[derive(Debug)]
+pub(super) enum Reader {
+    /// Kept as the direct read that it becomes if it has to wait.
+    Logged(DirectRead),
+    Direct(DirectRead),
+    Local(LocalReadId, Bytes),
+}
+
+pub(super) struct ReadResult<'a> {
+    /// The read's entry or, if it has none, the preceding entry.
+    pub(super) index: LogIndex,
+    /// As of `index`, because later entries may change the cluster id or the epoch.
+    pub(super) header: HeaderFields,
+    pub(super) reply: &'a mut Reply,
+    pub(super) panic: Option<String>,
+    /// The log time at which a time-dependent reply expires.
+    pub(super) expiry: Option<Instant>,
+}
+
+/// What remains to be done for a finished read.
+pub(super) enum Finished {
+    Done,
+    Postponed(Box<DirectRead>),
+    Local(LocalReply),
+}
+
+impl Reader {
+    /// `client` is the address to reply to.
+    pub(super) fn logged(operation: &Committed, client: Address) -> Self {
+        Self::Logged(DirectRead {
+            request: RequestHead {
+                client,
+                ..operation.entry.request
+            },
+            body: operation.body.clone(),
+            received: operation.received,
+            mark: operation.entry.mark,
+            number: 0,
+            leader_time: None,
+        })
+    }
+
+    pub(super) fn remote(&self) -> Option<&DirectRead> {
+        match self {
+            Self::Logged(read) | Self::Direct(read) => Some(read),
+            Self::Local(..) => None,
+        }
+    }
+
+    pub(super) fn body(&self) -> &Bytes {
+        match self {
+            Self::Logged(read) | Self::Direct(read) => &read.body,
+            Self::Local(_, body) => body,
+        }
+    }
+
+    /// Replies by the same rules as for a read that the applier executes in its turn.
+    pub(super) fn answer(
+        self,
+        result: ReadResult<'_>,
+        reply_writer: &mut ReplyWriter,
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) -> Finished {
+        let reply = result.reply;
+        if let Some(message) = &result.panic {
+            reply_writer::fail_read(result.index, message, reply, counters);
+        }
+
+        match self {
+            Self::Direct(read) if read.has_stale_reply(result.expiry) => {
+                Finished::Postponed(Box::new(read))
+            }
+            Self::Direct(_) if reply.needs_log_entry() => Finished::Done,
+            Self::Direct(read) | Self::Logged(read) => {
+                reply_writer::finish_reply(reply, counters);
+                let timing = Timing::of_response(read.received, read.mark);
+                let header = result.header.with_timing(Some(timing));
+                let response = Response::from_reply(result.index, reply);
+                reply_writer.send_as(header, &read.request, &response, counters, send);
+                Finished::Done
+            }
+            Self::Local(id, _) => {
+                reply_writer::finish_reply(reply, counters);
+                Finished::Local(LocalReply::from_reply(id, reply))
+            }
+        }
+    }
+}
