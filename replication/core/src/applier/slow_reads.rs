@@ -22,7 +22,9 @@ use super::{
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::panics::catch;
-use crate::service::{Machine, QueryContext, ReadView, Reply, ShortRead, ViewOffer, time_use};
+use crate::service::{
+    Machine, QueryContext, ReadView, Refusal, Reply, ShortRead, ViewOffer, time_use,
+};
 
 /// Limits the views, which keep old data alive. Having several per worker keeps the workers busy.
 pub const VIEWS_PER_WORKER: usize = 4;
@@ -36,7 +38,8 @@ pub(super) const WAIT_TIME_MAX: Duration = Duration::from_secs(10);
 pub struct SlowRead {
     number: u64,
     view: Option<ReadView>,
-    reader: Reader,
+    /// `None` for a pause, which has nothing to run. See [`SlowReads::add`].
+    reader: Option<Reader>,
     /// The read's entry or, if it has none, the preceding entry.
     index: LogIndex,
     context: QueryContext,
@@ -51,19 +54,23 @@ pub struct SlowRead {
 impl SlowRead {
     /// Executes the read and frees its view, catching any panic. Must be called exactly once.
     pub fn run(&mut self) {
-        let view = self.view.take().expect("a read runs once");
-        let query = || catch(|| view(self.reader.body(), &self.context, &mut self.reply)).err();
+        let (Some(view), Some(reader)) = (self.view.take(), &self.reader) else {
+            return;
+        };
+        let query = || catch(|| view(reader.body(), &self.context, &mut self.reply)).err();
         (self.panic, self.expiry) = time_use::observe(query);
     }
 
     /// The request body.
-    pub fn body(&self) -> &Bytes {
-        self.reader.body()
+    pub fn body(&self) -> Bytes {
+        self.reader
+            .as_ref()
+            .map_or_else(Bytes::new, |reader| reader.body().clone())
     }
 
     /// Only for the `ViewTakenLate` mutant.
     pub(super) fn run_again(&mut self, service: &dyn Machine) {
-        if let Some(ViewOffer::View(view)) = service.view_or_query(self.body(), None) {
+        if let Some(ViewOffer::View(view)) = service.view_or_query(&self.body(), None) {
             self.view = Some(view);
             self.reply.clear();
             self.run();
@@ -134,7 +141,7 @@ impl SlowReads {
                 .map(|(context, reply)| (*context, &mut **reply));
             match service.view_or_query(body, short) {
                 // The service itself holds its tables' views, so there is no read to wait for.
-                Some(ViewOffer::Busy) if self.running.is_empty() => {}
+                Some(ViewOffer::Later(Refusal::Busy)) if self.running.is_empty() => {}
                 offer => return offer,
             }
         }
@@ -153,8 +160,19 @@ impl SlowReads {
         header: HeaderFields,
         counters: &mut ApplierCounters,
     ) -> bool {
-        let view = match offer {
-            ViewOffer::View(view) if self.has_room() => view,
+        let (view, reader) = match offer {
+            ViewOffer::View(view) if self.has_room() => {
+                counters.reads_on_views += 1;
+                counters.requests_on_workers += 1;
+                (Some(view), Some(reader))
+            }
+            // Queued work must get its turn before the table merges any more. The applier has no
+            // timer for that pause, so it sends an empty read to a worker and back.
+            ViewOffer::Later(Refusal::Merging) if self.has_room() => {
+                self.wait(reader, counters);
+                self.retries = 0;
+                (None, None)
+            }
             unusable => {
                 _ = catch(|| drop(unusable));
                 self.wait(reader, counters);
@@ -162,15 +180,14 @@ impl SlowReads {
             }
         };
 
-        counters.reads_on_views += 1;
-        counters.requests_on_workers += 1;
+        let has_started = reader.is_some();
         let number = self.next_number;
         self.next_number += 1;
-        self.running
-            .insert(number, reader.remote().map(|read| read.request));
+        let remote = reader.as_ref().and_then(Reader::remote);
+        self.running.insert(number, remote.map(|read| read.request));
         self.ready.push_back(Box::new(SlowRead {
             number,
-            view: Some(view),
+            view,
             reader,
             index,
             context: *context,
@@ -179,7 +196,7 @@ impl SlowReads {
             panic: None,
             expiry: None,
         }));
-        true
+        has_started
     }
 
     fn wait(&mut self, reader: Reader, counters: &mut ApplierCounters) {
@@ -238,6 +255,9 @@ impl SlowReads {
         self.running.remove(&read.number);
         self.retries = self.waiting.len();
 
+        let Some(reader) = read.reader else {
+            return Finished::Done;
+        };
         let result = ReadResult {
             index: read.index,
             header: read.header,
@@ -245,7 +265,7 @@ impl SlowReads {
             panic: read.panic,
             expiry: read.expiry,
         };
-        read.reader.answer(result, reply_writer, counters, send)
+        reader.answer(result, reply_writer, counters, send)
     }
 
     /// Drops the waiting reads, because the next state may be older than they require. Running

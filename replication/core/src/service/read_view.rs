@@ -14,7 +14,16 @@ enum Call {
     None,
     Running,
     /// A table had no view. The service's `None` alone would mean that the read is short.
-    Refused,
+    Refused(Refusal),
+}
+
+/// Why a table has no view for now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Refusal {
+    /// An earlier view must be dropped first.
+    Busy,
+    /// The table has merged a part of its layers, and continues when it is asked again.
+    Merging,
 }
 
 thread_local! {
@@ -31,8 +40,8 @@ pub type ShortRead<'a> = Option<(&'a QueryContext, &'a mut Reply)>;
 pub enum ViewOffer {
     /// The read can run on this view.
     View(ReadView),
-    /// A table has no further view until an earlier one is dropped.
-    Busy,
+    /// The read must wait for one of its tables.
+    Later(Refusal),
 }
 
 impl ViewOffer {
@@ -44,8 +53,8 @@ impl ViewOffer {
     ) -> Option<Self> {
         CALL.set(Call::Running);
         let view = catch(read_view);
-        if CALL.replace(Call::None) == Call::Refused {
-            return Some(Self::Busy);
+        if let Call::Refused(refusal) = CALL.replace(Call::None) {
+            return Some(Self::Later(refusal));
         }
 
         let view = view.ok()??;
@@ -59,14 +68,14 @@ impl fmt::Debug for ViewOffer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::View(_) => "View",
-            Self::Busy => "Busy",
+            Self::Later(_) => "Later",
         })
     }
 }
 
-pub(super) fn record_refusal() {
+pub(super) fn record_refusal(refusal: Refusal) {
     if is_taking_view() {
-        CALL.set(Call::Refused);
+        CALL.set(Call::Refused(refusal));
     }
 }
 

@@ -766,7 +766,8 @@ impl Process {
                 let calls = calls.as_ref();
                 drained.record_verdict(if is_slow {
                     let owed = owed_replies.check_slow_read(&work, effect, calls, applier);
-                    owed.map(|owed| reply = owed)
+                    // A waiting read is owed its reply only once it has been retried.
+                    owed.map(|owed| reply = owed.filter(|_| waits == earlier_waits))
                 } else {
                     owed_replies.check_work(&work, effect, calls, applier)
                 });

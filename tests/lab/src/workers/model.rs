@@ -228,7 +228,9 @@ impl Run {
             }
             (_, None) => match self.applier.step(send).expect("the service does not panic") {
                 Some(Step::Dispatch(job)) => self.dispatch(job.cost(), Task::Job(job)),
-                Some(Step::Read(read)) => self.dispatch(Timed::cost(read.body()), Task::Read(read)),
+                Some(Step::Read(read)) => {
+                    self.dispatch(Timed::cost(&read.body()), Task::Read(read))
+                }
                 Some(Step::Executed(_, cost)) => self.now += cost,
                 Some(Step::Retired) => {}
                 None => self.wait(),

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::applier::slow_reads::{WAIT_TIME_MAX, WAITING_MAX};
+use crate::service::table::bytewise::MERGES_PER_VIEW_MAX;
 use crate::service::{Service, Typed, decode, encode};
 use crate::table::Table;
 use Request::{Add, Count, CountOnClone, Fail, Time};
@@ -124,6 +125,43 @@ fn a_read_waits_for_a_table_with_too_many_layers_and_writes_do_not() {
         node.log(Add(1));
         assert_eq!(node.finish_all(), [200, 400, 600, 801]);
     }
+}
+
+#[test]
+fn a_table_merges_large_layers_in_steps_and_writes_run_in_between() {
+    for pauses in [0, 1] {
+        let rows = MERGES_PER_VIEW_MAX as u64 + pauses;
+        let mut node = Driven::new(1);
+        for _ in 0..3 {
+            node.log(Add(rows));
+            node.log(Count);
+        }
+        node.log(Add(rows));
+        node.finish_all();
+
+        node.log(Count);
+        node.log(Add(1));
+        assert_eq!(node.applier.counters().waits_for_views, pauses);
+        for _ in 0..pauses {
+            assert_eq!(node.finish(), []);
+        }
+        assert_eq!(node.finish_all(), [4 * rows + pauses]);
+    }
+}
+
+#[test]
+fn a_running_read_keeps_its_state_when_a_snapshot_is_installed() {
+    let [mut node, mut leader] = [1, 1].map(Driven::new);
+    for replica in [&mut node, &mut leader] {
+        replica.log(Add(1));
+        replica.log(Count);
+    }
+    leader.log(Add(1));
+
+    let snapshot = leader.applier.snapshot();
+    node.applier.restore(&mut &snapshot[..]).unwrap();
+    node.log(Count);
+    assert_eq!(node.finish_all(), [1, 2]);
 }
 
 #[test]

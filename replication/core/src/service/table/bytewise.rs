@@ -19,6 +19,10 @@ const PAGE_MIN: usize = 4;
 const PAGE_GROWTH: usize = 4;
 const PAGE_MAX: usize = 256;
 
+/// Limits the changes that a table merges while the applier waits for a view, to about 1 ms. A
+/// layer can hold all the writes that arrived during a long read.
+pub(crate) const MERGES_PER_VIEW_MAX: usize = 4096;
+
 /// Approximates a row's header, index and filter bytes on disk.
 const ROW_OVERHEAD: u64 = 32;
 
@@ -210,10 +214,16 @@ impl ByteTable {
 
     /// Returns a copy for a slow read. See [`Table::read_view`](super::Table::read_view).
     pub fn read_view(&self) -> Option<Self> {
+        // Only a node asks again after a partial merge.
+        let budget = if is_taking_view() {
+            MERGES_PER_VIEW_MAX
+        } else {
+            usize::MAX
+        };
         // Workers may be reading this table, so take the write lock only if necessary.
         let is_deep = self.read().is_deep();
-        if is_deep && !self.write().make_room_for_view() {
-            record_refusal();
+        if is_deep && let Err(refusal) = self.write().make_room_for_view(budget) {
+            record_refusal(refusal);
             return None;
         }
         Some(Self::from_layers(self.read().view()))

@@ -19,6 +19,7 @@ use super::page::Page;
 use super::pair_hash::pair_hash;
 use super::{Scan, scope};
 use crate::panics::lock;
+use crate::service::read_view::Refusal;
 use crate::small_bytes::SmallBytes;
 
 /// Changes merged downwards per write. Must exceed 1 so that merging catches up.
@@ -229,27 +230,36 @@ impl Layers {
     #[inline(never)]
     fn add_or_merge_layer(&mut self) -> usize {
         let index = self.first_unshared();
-        let is_bottom = index == 0 && self.base.is_none();
-
-        match &mut self.layers[index..] {
-            [] => self.layers.push(Arc::default()),
-            [_] => {}
-            [layer, upper, ..] => {
-                let layer = unshared_mut(layer);
-                let upper = unshared_mut(upper);
-                for _ in 0..MERGES_PER_CHANGE {
-                    let Some((key, value)) = upper.pop_first() else {
-                        break;
-                    };
-                    merge_change(layer, is_bottom, key, value);
-                }
-
-                if upper.is_empty() {
-                    self.layers.remove(index + 1);
-                }
-            }
+        match self.layers.len() - index {
+            0 => self.layers.push(Arc::default()),
+            1 => {}
+            _ => _ = self.merge_down(index + 1, MERGES_PER_CHANGE),
         }
         index
+    }
+
+    /// Moves up to `changes_max` changes from layer `index` into the one below, and returns how
+    /// many. Neither layer may be shared.
+    fn merge_down(&mut self, index: usize, changes_max: usize) -> usize {
+        let is_bottom = index == 1 && self.base.is_none();
+        let (lower, upper) = self.layers.split_at_mut(index);
+        let lower = unshared_mut(&mut lower[index - 1]);
+        let upper = unshared_mut(&mut upper[0]);
+
+        let count = upper.len().min(changes_max);
+        for (key, value) in std::iter::from_fn(|| upper.pop_first()).take(count) {
+            // A tombstone in the bottom layer has nothing to hide.
+            if is_bottom && value.is_none() {
+                lower.remove(&key);
+            } else {
+                lower.insert(key, value);
+            }
+        }
+
+        if upper.is_empty() {
+            self.layers.remove(index);
+        }
+        count
     }
 
     /// The index above the highest layer that a copy shares.
@@ -259,27 +269,27 @@ impl Layers {
         highest_shared.map_or(0, |shared| shared + 1)
     }
 
-    /// Merges layers until the table is no longer [deep](Self::is_deep). Returns `false` if that
-    /// has to wait until a view is dropped.
+    /// Merges up to `budget` changes, until the table is no longer [deep](Self::is_deep).
     ///
     /// Leaving this to later writes isn't enough, because there may be none between two views.
-    pub(super) fn make_room_for_view(&mut self) -> bool {
+    pub(super) fn make_room_for_view(&mut self, mut budget: usize) -> Result<(), Refusal> {
         while self.is_deep() {
             let candidates = self.first_unshared() + 1..self.layers.len();
             let Some(smallest) = candidates.min_by_key(|index| self.layers[*index].len()) else {
                 // If only checkpoints or clones share the layers, waiting for a read wouldn't help.
                 let has_views = Arc::strong_count(&self.reported_gaps) > 1;
-                return !has_views;
+                return if has_views {
+                    Err(Refusal::Busy)
+                } else {
+                    Ok(())
+                };
             };
-
-            let is_bottom = smallest == 1 && self.base.is_none();
-            let upper = Arc::unwrap_or_clone(self.layers.remove(smallest));
-            let layer = unshared_mut(&mut self.layers[smallest - 1]);
-            for (key, value) in upper {
-                merge_change(layer, is_bottom, key, value);
+            if budget == 0 {
+                return Err(Refusal::Merging);
             }
+            budget -= self.merge_down(smallest, budget);
         }
-        true
+        Ok(())
     }
 
     /// Reads at least one row if the range has any. Remembers a run of leading tombstones as a gap.
@@ -469,15 +479,6 @@ impl Layers {
         self.layers
             .retain(|layer| !is_saved(layer) && !mutated!(LaterChangesDropped));
         self.base = Some(base);
-    }
-}
-
-fn merge_change(layer: &mut Layer, is_bottom: bool, key: Key, value: Option<Value>) {
-    // A tombstone in the bottom layer has nothing to hide.
-    if is_bottom && value.is_none() {
-        layer.remove(&key);
-    } else {
-        layer.insert(key, value);
     }
 }
 
