@@ -78,6 +78,7 @@ impl Store {
             files,
             failure: OnceLock::new(),
             set_aside_lock: Mutex::default(),
+            read_views: Mutex::default(),
         });
         let mut state = State {
             last_file_number: numbers.last().copied().unwrap_or(0),
@@ -547,6 +548,17 @@ impl Store {
 
         let saved = import.finish(self.owner, wanted)?;
         Ok(saved.record().info())
+    }
+}
+
+/// A slow read may outlive its node. Its views would then keep the files locked, so that the node
+/// couldn't start again in this process.
+impl Drop for Store {
+    fn drop(&mut self) {
+        let views = std::mem::take(&mut *lock(&self.directory.read_views));
+        for view in views.iter().filter_map(WeakTable::upgrade) {
+            view.write().close();
+        }
     }
 }
 

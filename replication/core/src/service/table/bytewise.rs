@@ -62,6 +62,7 @@ impl Drop for Shared {
 
 type KeyBound = Bound<Vec<u8>>;
 
+#[derive(Debug)]
 pub(crate) struct WeakTable(Weak<Shared>);
 
 impl ByteTable {
@@ -226,7 +227,13 @@ impl ByteTable {
             record_refusal(refusal);
             return None;
         }
-        Some(Self::from_layers(self.read().view()))
+
+        let layers = self.read();
+        let view = Self::from_layers(layers.view());
+        if let Some(base) = layers.base() {
+            base.register_view(&view);
+        }
+        Some(view)
     }
 
     pub(crate) fn range_between(&self, start: KeyBound, end: KeyBound) -> Pairs<'_> {
@@ -276,6 +283,10 @@ impl ByteTable {
 }
 
 impl WeakTable {
+    pub(super) fn is_alive(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+
     pub(crate) fn upgrade(&self) -> Option<ByteTable> {
         self.0.upgrade().map(ByteTable)
     }

@@ -4,7 +4,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 
-use super::{Engine, EngineFiles, Scan, TableId, Version, Visit};
+use super::bytewise::WeakTable;
+use super::{ByteTable, Engine, EngineFiles, Scan, TableId, Version, Visit};
+use crate::panics::lock;
 use crate::storage::StorageError;
 
 /// The panic payload that unwinds out of the service when a table can't be read from disk.
@@ -16,6 +18,8 @@ pub(crate) struct Directory {
     pub(crate) failure: OnceLock<StorageError>,
     /// Held from renaming a damaged file until `failure` is set, and while removing such a file.
     pub(crate) set_aside_lock: Mutex<()>,
+    /// The views of slow reads that use these files.
+    pub(crate) read_views: Mutex<Vec<WeakTable>>,
 }
 
 #[derive(Debug)]
@@ -137,6 +141,18 @@ impl Base {
             pinned: Some(self.version()),
             ..Self::new(&self.file, self.id)
         }
+    }
+
+    /// Lets the store take the file away from `view` when the node stops.
+    pub(super) fn register_view(&self, view: &ByteTable) {
+        let mut views = lock(&self.file.guard.directory.read_views);
+        // Pruning only when the vector is full takes amortized constant time.
+        if views.len() == views.capacity() {
+            views.retain(WeakTable::is_alive);
+            let len = views.len();
+            views.reserve(len);
+        }
+        views.push(view.downgrade());
     }
 
     /// Returns the table's id if it reads the latest version of `file`.

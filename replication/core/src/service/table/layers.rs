@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
+use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::file::Base;
+use super::file::{Base, UNREADABLE};
 use super::gaps::{Gaps, Span};
 use super::key::Key;
 use super::page::Page;
@@ -83,6 +84,7 @@ pub(crate) struct Layers {
     /// Gaps found by [views](Self::view), which share this list with the table.
     reported_gaps: Arc<Mutex<Vec<Span>>>,
     is_view: bool,
+    is_closed: bool,
 }
 
 impl Layers {
@@ -102,6 +104,21 @@ impl Layers {
         self.base.as_ref()
     }
 
+    /// Unwinds out of the service if the file was [closed](Self::close), like any failed read.
+    #[inline]
+    fn base_for_read(&self) -> Option<&Base> {
+        if self.is_closed {
+            resume_unwind(Box::new(UNREADABLE));
+        }
+        self.base.as_ref()
+    }
+
+    /// Releases the file of a view whose node has stopped.
+    pub(crate) fn close(&mut self) {
+        self.base = None;
+        self.is_closed = true;
+    }
+
     pub(super) fn is_deep(&self) -> bool {
         self.layers.len() >= VIEW_DEPTH_MAX
     }
@@ -109,7 +126,7 @@ impl Layers {
     pub(super) fn get(&self, key: &[u8]) -> Option<SmallBytes> {
         match find_change(&self.layers, &Key::new(key)) {
             Some(change) => change.map(|value| value.bytes.clone()),
-            None => self.base.as_ref()?.get(key).map(SmallBytes::Long),
+            None => self.base_for_read()?.get(key).map(SmallBytes::Long),
         }
     }
 
@@ -349,7 +366,7 @@ impl Layers {
                 callback(&buffer, value.as_ref().map(|value| &value.bytes[..]))
             };
 
-        if let Some(base) = &self.base {
+        if let Some(base) = self.base_for_read() {
             // Visit the changes that precede a stored row, and then the row or the change that
             // overrides it.
             let mut visit_stored = |key_bytes: &[u8], value: Option<&[u8]>| {
@@ -441,6 +458,7 @@ impl Layers {
             layers: self.layers.clone(),
             base: self.base.as_ref().map(Base::pin),
             totals: self.totals,
+            is_closed: self.is_closed,
             gaps: Mutex::new(self.gaps().clone()),
             ..Self::default()
         }

@@ -887,3 +887,18 @@ fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
     }
     assert_eq!(table.into_table().len(), 999);
 }
+
+#[test]
+fn a_view_that_outlives_its_node_releases_the_files_and_fails_its_read() {
+    let disk = Disk::default();
+    let replica = Replica::start(&disk, Holder::default());
+    replica.table().set(b"key", b"value");
+    replica.checkpoint();
+    let view = replica.table().read_view().unwrap();
+    assert!(view.get(b"key").is_some());
+
+    drop(replica);
+    assert_eq!(Arc::strong_count(&disk.0), 1, "the files are still open");
+    assert_eq!(catch(|| view.get(b"key")).unwrap_err(), UNREADABLE);
+    assert_eq!(catch(|| view.iter().count()).unwrap_err(), UNREADABLE);
+}
