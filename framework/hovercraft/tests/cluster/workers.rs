@@ -59,6 +59,12 @@ fn a_slow_read_delays_neither_writes_nor_the_shutdown() {
             gate.open();
             continue;
         }
+        let measured = || {
+            let mut histograms = cluster.status(0).histograms.into_iter();
+            let total = histograms.find(|histogram| histogram.name == "operation.duration");
+            total.unwrap().count()
+        };
+        let measured_before = measured();
         gate.open();
         let mut replies = Vec::new();
         cluster.until(|| {
@@ -66,6 +72,10 @@ fn a_slow_read_delays_neither_writes_nor_the_shutdown() {
             !replies.is_empty()
         });
         assert_eq!(number(replies.remove(0).result), 1, "{threads:?}");
+        assert!(
+            measured() > measured_before,
+            "a read is measured when it ends"
+        );
     }
 }
 

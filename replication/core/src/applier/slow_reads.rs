@@ -68,6 +68,11 @@ impl SlowRead {
             .map_or_else(Bytes::new, |reader| reader.body().clone())
     }
 
+    /// When the request arrived, if it came from a client.
+    pub fn received(&self) -> Option<Instant> {
+        Some(self.reader.as_ref()?.remote()?.received)
+    }
+
     /// Only for the `ViewTakenLate` mutant.
     pub(super) fn run_again(&mut self, service: &dyn Machine) {
         if let Some(ViewOffer::View(view)) = service.view_or_query(&self.body(), None) {

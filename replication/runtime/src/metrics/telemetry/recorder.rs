@@ -143,7 +143,7 @@ impl Recorder {
                 let trace = Trace::new(stage_times.cluster, stage_times.index, self.clock.now());
                 trace.emit_node_spans(self.node, stage_times, &STAGES, times);
             }
-            if !stage_times.is_replier {
+            if !stage_times.is_replier || stage_times.operations == 0 {
                 continue;
             }
 

@@ -31,6 +31,24 @@ pub(crate) struct StageTimes {
 }
 
 impl StageTimes {
+    /// Returns the times for a read on a view, whose whole duration counts as execution.
+    pub(crate) fn of_slow_read(received: Instant) -> Self {
+        Self {
+            received,
+            ordered: received,
+            committed: received,
+            operations: 1,
+            is_replier: true,
+            ..Self::default()
+        }
+    }
+
+    /// Leaves out `count` operations, which are recorded as [slow reads](Self::of_slow_read).
+    #[inline]
+    pub(crate) fn exclude(&mut self, count: u64) {
+        self.operations = self.operations.saturating_sub(count as u8);
+    }
+
     /// Returns the times for one operation of a bundle. Only the last is traced, because they all
     /// share the log index that identifies a trace.
     pub(crate) fn of_operation(self, is_last: bool) -> Self {

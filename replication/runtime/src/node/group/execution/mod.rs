@@ -72,15 +72,16 @@ fn execute_first(
     replies: &mut TransmitBatch,
 ) -> Result<Option<StageTimes>, ApplyPanic> {
     let send = &mut |to, packet| replies.push(REQUESTS, to, packet);
+    let slow_reads_before = slow_read_count(applier);
     let Job { work, stage_times } = &mut jobs[0];
-    let stage_times = match stage_times {
-        Some(times) if applier.halted().is_none() => Some(*times),
-        _ => None,
-    };
+    if applier.halted().is_some() {
+        *stage_times = None;
+    }
     let Work::Apply(committed) = work else {
-        let job = jobs.pop_front().expect("the queue has a first job");
+        let mut job = jobs.pop_front().expect("the queue has a first job");
         applier.handle(job.work, send)?;
-        return Ok(stage_times);
+        exclude_slow_reads(&mut job.stage_times, applier, slow_reads_before);
+        return Ok(job.stage_times);
     };
 
     // Only a bundle can be interrupted, so a single operation doesn't need the clock.
@@ -100,7 +101,10 @@ fn execute_first(
     };
 
     let tick_started_at = (committed.entry.kind == EntryKind::Tick).then(|| clock.now());
-    match applier.apply(committed, send, &mut should_continue) {
+    let result = applier.apply(committed, send, &mut should_continue);
+    exclude_slow_reads(stage_times, applier, slow_reads_before);
+    let stage_times = *stage_times;
+    match result {
         Ok(false) => Ok(None),
         Ok(true) => {
             if let Some(at) = tick_started_at {
@@ -113,6 +117,18 @@ fn execute_first(
             jobs.pop_front();
             Err(panic)
         }
+    }
+}
+
+fn slow_read_count(applier: &Applier) -> u64 {
+    applier.counters().reads_on_views + applier.counters().waits_for_views
+}
+
+/// The operations that have just become slow reads aren't answered yet, so they're measured later.
+#[inline]
+fn exclude_slow_reads(stage_times: &mut Option<StageTimes>, applier: &Applier, count_before: u64) {
+    if let Some(times) = stage_times {
+        times.exclude(slow_read_count(applier) - count_before);
     }
 }
 

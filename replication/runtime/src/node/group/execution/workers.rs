@@ -9,7 +9,7 @@ use hovercraft_core::id::NodeId;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::{Clock, TransmitBatch};
 
-use super::OnPanic;
+use super::{OnPanic, exclude_slow_reads, slow_read_count};
 use crate::metrics::telemetry::{Recorder, StageTimes};
 use crate::node::RunError;
 use crate::node::handoff::JobQueue;
@@ -119,10 +119,15 @@ impl Workers {
         replies: &mut TransmitBatch,
         recorder: &mut Recorder,
     ) -> Result<bool, RunError> {
+        let slow_reads_before = slow_read_count(applier);
         match applier.step(&mut |to, packet| replies.push(REQUESTS, to, packet)) {
             Ok(Some(Step::Dispatch(job))) => self.dispatch(Task::Job(job)),
             Ok(Some(Step::Read(read))) => self.dispatch_read(read),
-            Ok(Some(Step::Executed(ticket, _))) => self.record_executed(ticket, recorder),
+            Ok(Some(Step::Executed(ticket, _))) => {
+                let mut stage_times = self.stage_times.remove(&ticket);
+                exclude_slow_reads(&mut stage_times, applier, slow_reads_before);
+                self.record_executed(stage_times, recorder);
+            }
             Ok(Some(Step::Retired)) => {}
             Ok(None) => return Ok(self.collect(applier, replies, recorder)),
             Err(panic) => {
@@ -151,7 +156,8 @@ impl Workers {
             self.outstanding -= 1;
             match task {
                 Task::Job(job) => {
-                    self.record_executed(job.ticket(), recorder);
+                    let stage_times = self.stage_times.remove(&job.ticket());
+                    self.record_executed(stage_times, recorder);
                     applier.complete(job, send);
                 }
                 Task::Read(read) => {
@@ -159,6 +165,7 @@ impl Workers {
                     if let Some(next) = self.parked_view_reads.pop_front() {
                         self.dispatch_read(next);
                     }
+                    self.record_executed(read.received().map(StageTimes::of_slow_read), recorder);
                     applier.finish_slow_read(*read, send);
                 }
             }
@@ -166,9 +173,9 @@ impl Workers {
         finished_count > 0
     }
 
-    fn record_executed(&mut self, ticket: Ticket, recorder: &mut Recorder) {
-        if let Some(stage_times) = self.stage_times.remove(&ticket) {
-            recorder.record_executed(self.clock.now(), Some(stage_times));
+    fn record_executed(&self, stage_times: Option<StageTimes>, recorder: &mut Recorder) {
+        if stage_times.is_some() {
+            recorder.record_executed(self.clock.now(), stage_times);
         }
     }
 
