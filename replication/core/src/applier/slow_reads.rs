@@ -23,7 +23,7 @@ use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::panics::catch;
 use crate::service::{
-    Machine, QueryContext, ReadView, Refusal, Reply, ShortRead, ViewOffer, time_use,
+    Machine, QueryContext, ReadView, Reply, ShortRead, ViewOffer, ViewRefusal, time_use,
 };
 
 /// Limits the views, which keep old data alive. Having several per worker keeps the workers busy.
@@ -146,7 +146,7 @@ impl SlowReads {
                 .map(|(context, reply)| (*context, &mut **reply));
             match service.view_or_query(body, short) {
                 // The service itself holds its tables' views, so there is no read to wait for.
-                Some(ViewOffer::Later(Refusal::Busy)) if self.running.is_empty() => {}
+                Some(ViewOffer::Later(ViewRefusal::Busy)) if self.running.is_empty() => {}
                 offer => return offer,
             }
         }
@@ -173,7 +173,7 @@ impl SlowReads {
             }
             // Queued work must get its turn before the table merges any more. The applier has no
             // timer for that pause, so it sends an empty read to a worker and back.
-            ViewOffer::Later(Refusal::Merging) if self.has_room() => {
+            ViewOffer::Later(ViewRefusal::Merging) if self.has_room() => {
                 self.wait(reader, counters);
                 self.retries = 0;
                 (None, None)

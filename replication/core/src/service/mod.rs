@@ -62,7 +62,7 @@ pub use parallel::{
     partition_of,
 };
 #[doc(hidden)]
-pub use read_view::{ReadView, Refusal, ShortRead, ViewOffer};
+pub use read_view::{ReadView, ShortRead, ViewOffer, ViewRefusal};
 pub use reply::Reply;
 pub use schema::Schema;
 pub use timeline::Timeline;

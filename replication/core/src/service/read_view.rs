@@ -14,12 +14,12 @@ enum Call {
     None,
     Running,
     /// A table had no view. The service's `None` alone would mean that the read is short.
-    Refused(Refusal),
+    Refused(ViewRefusal),
 }
 
 /// Why a table has no view for now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub enum ViewRefusal {
     /// An earlier view must be dropped first.
     Busy,
     /// The table has merged a part of its layers, and continues when it is asked again.
@@ -41,7 +41,7 @@ pub enum ViewOffer {
     /// The read can run on this view.
     View(ReadView),
     /// The read must wait for one of its tables.
-    Later(Refusal),
+    Later(ViewRefusal),
 }
 
 impl ViewOffer {
@@ -73,7 +73,7 @@ impl fmt::Debug for ViewOffer {
     }
 }
 
-pub(super) fn record_refusal(refusal: Refusal) {
+pub(super) fn record_refusal(refusal: ViewRefusal) {
     if is_taking_view() {
         CALL.set(Call::Refused(refusal));
     }

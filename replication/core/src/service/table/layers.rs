@@ -20,7 +20,7 @@ use super::page::Page;
 use super::pair_hash::pair_hash;
 use super::{Scan, scope};
 use crate::panics::lock;
-use crate::service::read_view::Refusal;
+use crate::service::read_view::ViewRefusal;
 use crate::small_bytes::SmallBytes;
 
 /// Changes merged downwards per write. Must exceed 1 so that merging catches up.
@@ -289,20 +289,20 @@ impl Layers {
     /// Merges up to `budget` changes, until the table is no longer [deep](Self::is_deep).
     ///
     /// Leaving this to later writes isn't enough, because there may be none between two views.
-    pub(super) fn make_room_for_view(&mut self, mut budget: usize) -> Result<(), Refusal> {
+    pub(super) fn make_room_for_view(&mut self, mut budget: usize) -> Result<(), ViewRefusal> {
         while self.is_deep() {
             let candidates = self.first_unshared() + 1..self.layers.len();
             let Some(smallest) = candidates.min_by_key(|index| self.layers[*index].len()) else {
                 // If only checkpoints or clones share the layers, waiting for a read wouldn't help.
                 let has_views = Arc::strong_count(&self.reported_gaps) > 1;
                 return if has_views {
-                    Err(Refusal::Busy)
+                    Err(ViewRefusal::Busy)
                 } else {
                     Ok(())
                 };
             };
             if budget == 0 {
-                return Err(Refusal::Merging);
+                return Err(ViewRefusal::Merging);
             }
             budget -= self.merge_down(smallest, budget);
         }
