@@ -178,6 +178,8 @@ mutations! {
         "A local read runs before the replica has reached its position";
     ViewTakenLate "view-taken-late" "docs/internals/protocol/services.md#slow-reads"
         "A slow read runs on a view that is taken after later entries";
+    WithdrawnReadExecuted "withdrawn-read-executed" "docs/internals/protocol/slow-reads.md#queued-reads"
+        "A node executes a read that it has told the client to send elsewhere";
     CopiesBegun "copies-begun" "docs/internals/protocol/normal-case.md#apply-and-reply"
         "A service begins a request while an earlier copy is still in flight";
     CopiesOvertake "copies-overtake" "docs/internals/protocol/services.md#parallel-execution"

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use hovercraft_config::{ClusterConfig, FanOut, Threads};
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Context, QueryContext, Reply, StateMachine};
-use hovercraft_runtime::client::Class;
+use hovercraft_runtime::client::{Class, PipelinedClient};
 
-use crate::harness::{Cluster, counter};
+use crate::harness::{Cluster, GUARD, counter};
 
 /// A service whose only read takes 300 ms.
 struct Reports {
@@ -43,20 +43,25 @@ impl StateMachine for Reports {
     }
 }
 
+fn start(threads: Threads) -> (Cluster<Reports>, Arc<AtomicU64>) {
+    let executions = Arc::new(AtomicU64::new(0));
+    let shared = Arc::clone(&executions);
+    let adapt = |config: &mut ClusterConfig| {
+        config.fan_out = FanOut::Unicast;
+        config.threads = threads;
+    };
+    let cluster = Cluster::with_service(3, adapt, move || Reports {
+        executions: Arc::clone(&shared),
+    });
+    (cluster, executions)
+}
+
 /// A node that a busy machine stalls is rightly taken for dead, so we wait for three undisturbed
 /// reads rather than judge each one.
 #[test]
 fn a_slow_read_runs_once_and_keeps_the_leader() {
     for threads in [Threads::One, Threads::Two] {
-        let executions = Arc::new(AtomicU64::new(0));
-        let shared = Arc::clone(&executions);
-        let adapt = |config: &mut ClusterConfig| {
-            config.fan_out = FanOut::Unicast;
-            config.threads = threads;
-        };
-        let cluster = Cluster::with_service(3, adapt, move || Reports {
-            executions: Arc::clone(&shared),
-        });
+        let (cluster, executions) = start(threads);
         let totals = || {
             let statuses = cluster.statuses();
             let notices: u64 = statuses
@@ -85,6 +90,41 @@ fn a_slow_read_runs_once_and_keeps_the_leader() {
                 undisturbed += 1;
             }
             undisturbed == 3
+        });
+    }
+}
+
+/// The HTTP and Redis front ends submit their callers' operations in this way too.
+#[test]
+fn slow_reads_that_are_submitted_together_run_once_each() {
+    for threads in [Threads::One, Threads::Two] {
+        let (cluster, executions) = start(threads);
+        let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let mut run = |class: Class, request: &'static [u8]| {
+            for _ in 0..4 {
+                client.submit_as(class, request).unwrap();
+            }
+            while client.outstanding() > 0 {
+                for done in client.wait(GUARD).unwrap() {
+                    assert!(done.result.is_ok(), "{done:?}");
+                }
+            }
+        };
+
+        cluster.until(|| {
+            executions.store(0, Ordering::Relaxed);
+            run(Class::Read, b"report");
+            // Any leftover copies start meanwhile, and the retransmission timeout comes back down.
+            for _ in 0..20 {
+                run(Class::Write, b"write");
+            }
+            let runs = executions.load(Ordering::Relaxed);
+            println!("{threads:?}: {runs} executions");
+            let statuses = cluster.statuses();
+            runs == 4
+                && statuses
+                    .iter()
+                    .any(|status| counter(status, "node.reads_withdrawn") > 0)
         });
     }
 }

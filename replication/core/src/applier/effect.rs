@@ -21,7 +21,7 @@ pub enum Effect {
     /// A time-dependent direct read must be retried after a new entry, or a direct or local read
     /// is waiting for a view.
     ReadPostponed,
-    /// The read is assigned to another node.
+    /// The read is assigned to another node, or this node has withdrawn it.
     ReadElsewhere,
     /// The client is incompatible or may not write, or the leader marked the request as refused.
     Refused,

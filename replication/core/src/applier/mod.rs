@@ -71,8 +71,8 @@ use reader::{Finished, Reader};
 pub use replicated::ApplyReport;
 use replicated::{EntryContext, Replicated};
 use reply_writer::{NatRedirect, ReplyWriter, Response};
-pub(crate) use running_reads::ReadName;
 pub use running_reads::RunningReads;
+pub(crate) use running_reads::{QueuedRead, ReadName};
 use scheduler::{BorrowedApplier, NextAction, Retired, Scheduler, Started};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, WINDOW_MAX, poll_time};
 use slow_reads::SlowReads;
@@ -852,6 +852,13 @@ impl Applier {
             // The service itself must complete a read that it has begun.
             let has_begun = self.pipeline.is_ahead(self.replicated.last_number());
             let slow_reads = (!has_begun).then_some(&self.slow_reads);
+            let copy = QueuedRead::Logged(index, ReadName::of(&entry.request));
+            if self.running_reads.is_withdrawn(copy)
+                && !has_begun
+                && !mutated!(WithdrawnReadExecuted)
+            {
+                return Ok(Effect::ReadElsewhere);
+            }
             self.running_reads.enter(&entry.request);
             let offer = run_query(service, slow_reads, place, body, reply, &mut self.counters);
             self.running_reads.leave();
@@ -1026,6 +1033,13 @@ impl Applier {
     /// log entry. It gets no reply, so the client retransmits it to all nodes.
     fn answer_read(&mut self, read: &DirectRead, send: &mut Transmit<'_>) -> Effect {
         let DirectRead { request, body, .. } = read;
+        if self
+            .running_reads
+            .is_withdrawn(QueuedRead::Direct(read.number))
+            && !mutated!(WithdrawnReadExecuted)
+        {
+            return self.count_effect(Effect::ReadElsewhere);
+        }
         if !self.sessions().may_read_directly(request) {
             return self.resend_reply(request, send);
         }

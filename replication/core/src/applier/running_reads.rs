@@ -1,10 +1,14 @@
-//! Shows the node which reads the service is executing. See
+//! Shows the node which reads the service is executing, and lets it withdraw queued ones. See
 //! docs/internals/protocol/slow-reads.md.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
+use super::Work;
+use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
+use crate::panics::lock;
 
 /// Names a session's read across retransmissions, whether or not it is part of a bundle.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -34,6 +38,14 @@ impl ReadName {
     }
 }
 
+/// One copy of a read in the applier's queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum QueuedRead {
+    /// By its [number](super::DirectRead::number).
+    Direct(u64),
+    Logged(LogIndex, ReadName),
+}
+
 /// The reads that an applier is executing, shared with its [`Node`](crate::Node).
 ///
 /// A report can't do this job: by the time a read turns out to be slow, the applier's thread is
@@ -53,6 +65,10 @@ struct Shared {
     in_jobs: Mutex<Vec<ReadName>>,
     /// Reads that have a view or wait for one. Bounded by the limits on those.
     on_views: Mutex<Vec<ReadName>>,
+    /// The copies that must not start. Bounded by the applier's queue.
+    withdrawn: Mutex<BTreeSet<QueuedRead>>,
+    /// Lets every other read avoid that lock.
+    has_withdrawn: AtomicBool,
 }
 
 impl RunningReads {
@@ -89,6 +105,52 @@ impl RunningReads {
         names.extend(requests.map(ReadName::of));
     }
 
+    /// Whether a read occupies the applier's thread.
+    pub(crate) fn is_blocking(&self) -> bool {
+        self.0.seq.load(Ordering::Relaxed) != 0
+    }
+
+    pub(crate) fn withdraw(&self, copy: QueuedRead) {
+        lock(&self.0.withdrawn).insert(copy);
+        self.0.has_withdrawn.store(true, Ordering::Relaxed);
+    }
+
+    /// Forgets the withdrawn copies up to the `applied` entry and the `last_direct` read.
+    pub(crate) fn forget_withdrawn(&self, applied: LogIndex, last_direct: u64) {
+        let mut withdrawn = lock(&self.0.withdrawn);
+        withdrawn.retain(|copy| match *copy {
+            QueuedRead::Direct(number) => number > last_direct,
+            QueuedRead::Logged(index, _) => index > applied,
+        });
+        self.0
+            .has_withdrawn
+            .store(!withdrawn.is_empty(), Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn is_withdrawn(&self, copy: QueuedRead) -> bool {
+        self.0.has_withdrawn.load(Ordering::Relaxed) && self.find_withdrawn(copy)
+    }
+
+    #[cold]
+    fn find_withdrawn(&self, copy: QueuedRead) -> bool {
+        lock(&self.0.withdrawn).contains(&copy)
+    }
+
+    /// Whether the next operation of `work` is a read that the node has withdrawn.
+    pub fn will_skip(&self, work: &Work) -> bool {
+        match work {
+            Work::Query(read) => self.is_withdrawn(QueuedRead::Direct(read.number)),
+            Work::Apply(committed) if committed.entry.read_only => {
+                committed.operations().advance().is_some_and(|next| {
+                    let name = ReadName::of(&next.entry.request);
+                    self.is_withdrawn(QueuedRead::Logged(next.index, name))
+                })
+            }
+            _ => false,
+        }
+    }
+
     pub(crate) fn contains(&self, name: ReadName) -> bool {
         let entered = ReadName {
             key: self.0.key.load(Ordering::Relaxed),
@@ -100,8 +162,4 @@ impl RunningReads {
                 || lock(&self.0.in_jobs).contains(&name)
                 || lock(&self.0.on_views).contains(&name))
     }
-}
-
-fn lock(names: &Mutex<Vec<ReadName>>) -> MutexGuard<'_, Vec<ReadName>> {
-    names.lock().unwrap_or_else(PoisonError::into_inner)
 }

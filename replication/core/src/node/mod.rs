@@ -621,8 +621,8 @@ impl Node {
         self.parts.retried_reads.running()
     }
 
-    /// Records that a slow read has kept the driver from handling any input until `now`.
-    pub fn handle_blocking_read(&mut self, now: Instant) {
+    /// Records that a slow request has kept the driver from handling any input until `now`.
+    pub fn handle_blocking_request(&mut self, now: Instant) {
         self.parts.retried_reads.record_blocked(now);
     }
 

@@ -216,6 +216,7 @@ pub const STATES: &[(&str, &str)] = &[
     ),
     ("retransmitted reads ordered again", "reads_ordered_again"),
     ("reads reported as in progress", "in_progress_sent"),
+    ("queued reads withdrawn", "reads_withdrawn"),
     ("direct reads", "direct_reads_received"),
     (
         "direct reads postponed for the time",

@@ -387,6 +387,7 @@ impl Process {
                 self.thread
                     .requeue_front(QueuedWork { work, pace }, self.node.me().node());
             }
+            self.thread.skip_withdrawn(self.node.running_reads());
             if step.has_executed_request {
                 self.thread.set_busy_until(due);
             }
@@ -759,8 +760,16 @@ impl Process {
             let started = applier.take_slow_read();
             let earlier_waits = std::mem::replace(&mut waits, applier.counters().waits_for_views);
             let is_slow = started.is_some() || waits > earlier_waits;
+            let must_skip = node.running_reads().will_skip(&work);
+            if must_skip && effect == Effect::Queried {
+                drained.record_verdict(Err(Violation::WrongCalls {
+                    index: applier.applied(),
+                    what: "a read was executed although it had been withdrawn".to_owned(),
+                }));
+            }
+            let is_withdrawn = must_skip && effect == Effect::ReadElsewhere;
             let mut reply = None;
-            if checkers.is_enabled() && !is_pull {
+            if checkers.is_enabled() && !is_pull && !is_withdrawn {
                 let owed_replies =
                     owed_replies.get_or_insert_with(|| Replies::new(node.me().node()));
                 let calls = calls.as_ref();
@@ -785,7 +794,7 @@ impl Process {
                     reply,
                 });
             }
-            if is_slow {
+            if is_slow || is_withdrawn {
                 // The shadows would reply at another time, so they get the read only if it's part
                 // of the log.
                 let Work::Apply(operation) = &work else {

@@ -2,7 +2,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use hovercraft_core::NodeId;
-use hovercraft_core::applier::Work;
+use hovercraft_core::applier::{RunningReads, Work};
 use hovercraft_core::log::entry::RequestHead;
 use r2p2::Instant;
 
@@ -104,6 +104,16 @@ impl ServiceThread {
     /// The read whose time is passing. The applier gets it only at the end of that time.
     pub(super) fn running_read(&self) -> Option<&RequestHead> {
         self.queue.front()?.pace.read.as_ref()
+    }
+
+    /// Lets the next operation take no time if it is a withdrawn read.
+    pub(super) fn skip_withdrawn(&mut self, reads: &RunningReads) {
+        if let Some(next) = self.queue.front_mut()
+            && reads.will_skip(&next.work)
+        {
+            next.pace.duration = Duration::ZERO;
+            next.pace.read = None;
+        }
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -504,6 +504,17 @@ impl Congestion {
         }
     }
 
+    /// Undoes the timeout of a read that was only slow. A quiet client's windows never grow, so a
+    /// few dozen reports would otherwise leave no room for a write beside the next one.
+    pub(crate) fn on_slow_read(&mut self, now: Instant, claim: Claim) {
+        if !self.is_overloaded(now) {
+            self.node_window
+                .refund(OPERATION_COST, INITIAL_WINDOW * OPERATION_COST);
+            self.network_window
+                .refund(claim.bytes, INITIAL_WINDOW * FULL_PACKET_BYTES);
+        }
+    }
+
     #[inline]
     pub(crate) const fn release(&mut self, claim: Claim, operations: usize) {
         self.operations_in_flight -= operations;

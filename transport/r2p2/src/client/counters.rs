@@ -44,7 +44,7 @@ crate::counters! {
     pulls_sent,
     /// Pulls repeated because packets were lost.
     pulls_retransmitted,
-    /// IN_PROGRESS packets that made the client keep waiting for a read.
+    /// IN_PROGRESS packets that made the client keep waiting for a read, or pass it on.
     in_progress,
     /// IN_PROGRESS packets that were late, repeated or for no read in flight.
     in_progress_ignored,

@@ -159,6 +159,13 @@ impl Window {
         self.size = self.size.min(reduced);
     }
 
+    /// Gives back the `cost` of a message that wasn't [lost](Self::lost) after all, without growing
+    /// beyond `limit`.
+    pub(crate) fn refund(&mut self, cost: usize, limit: usize) {
+        let refunded = (self.size + cost as f64).min(limit as f64).min(self.max);
+        self.size = self.size.max(refunded);
+    }
+
     /// Returns how long to pause, on top of `round_trip`, if `cost` exceeds the window. At most
     /// [`PAUSE_MAX`].
     #[inline]

@@ -12,11 +12,13 @@ use super::{Extensions, Mark, MessageType, Policy};
 pub enum Retry {
     /// Only the node that was given the original, because it may still be executing that.
     SameNode = 1,
-    /// Any node.
+    /// Any node that receives this copy.
     AnyNode,
     /// None. This is the rest of a partly answered bundle, which the leader can't find in its log
     /// and would take for a new request.
     NoNode,
+    /// The one node that the leader chooses, because the first has stayed silent.
+    LeadersChoice,
 }
 
 impl Retry {
@@ -26,12 +28,18 @@ impl Retry {
     /// Decodes a request's mark. Returns `None` if the request hasn't timed out yet.
     #[inline]
     pub const fn of(mark: Mark) -> Option<Self> {
-        match (mark.to_bits() >> Self::SHIFT) & 3 {
+        match mark.to_bits() >> Self::SHIFT {
             0 => None,
             1 => Some(Self::SameNode),
-            2 => Some(Self::AnyNode),
-            _ => Some(Self::NoNode),
+            3 => Some(Self::NoNode),
+            4 => Some(Self::LeadersChoice),
+            _ => Some(Self::AnyNode),
         }
+    }
+
+    /// Whether the copy asks about the read, as opposed to moving it to another node.
+    pub const fn is_question(self) -> bool {
+        matches!(self, Self::SameNode | Self::NoNode)
     }
 
     /// Encodes this value in a request's `mark`.
@@ -43,12 +51,14 @@ impl Retry {
 /// Why a node sends IN_PROGRESS. Encoded in the *entry index* extension.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Notice {
-    /// The node has just queued a retransmitted read for its service.
+    /// The node has queued a retransmitted read, or a pull for its reply, for the service's thread.
     Queued,
     /// The node received a retransmission of a read that it is executing.
     Retransmission,
     /// The node received the poll with this number, which starts at 1.
     Poll(u64),
+    /// The read was stuck in the node's queue. It won't start there, so the client must move it.
+    Withdrawn,
 }
 
 impl Notice {
@@ -57,6 +67,7 @@ impl Notice {
         match extensions.entry_index {
             None => Self::Queued,
             Some(0) => Self::Retransmission,
+            Some(u64::MAX) => Self::Withdrawn,
             Some(number) => Self::Poll(number),
         }
     }
@@ -68,6 +79,7 @@ pub fn write_in_progress(rid: u16, read: Extensions, notice: Notice) -> Bytes {
         Notice::Queued => None,
         Notice::Retransmission => Some(0),
         Notice::Poll(number) => Some(number),
+        Notice::Withdrawn => Some(u64::MAX),
     };
     let extensions = Extensions {
         entry_index,

@@ -697,6 +697,12 @@ impl Scheduler {
         let is_for_worker = self.should_use_worker(&self.window[position]);
         let ticket = self.first_ticket + position as u64;
         let slot = &mut self.window[position];
+        if applier.running_reads.will_skip(&slot.work) {
+            slot.state = State::Read;
+            slot.claim = Claim::default();
+            return NextAction::Return(Step::Executed(ticket, Duration::ZERO));
+        }
+
         let request = Request::from_work(&slot.work, self.me).expect("only requests start");
         let caller = match slot.work {
             Work::LocalRead { .. } => Caller::NONE,

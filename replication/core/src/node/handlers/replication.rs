@@ -15,7 +15,6 @@
 
 use r2p2::Instant;
 use r2p2::server::Via;
-use r2p2::wire::Notice;
 
 use super::{commands, direct_reads, slow_reads};
 use crate::id::{LogIndex, MemberId, Term};
@@ -46,9 +45,8 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
                 direct_reads::admit(parts, request);
             }
         }
-        Incoming::Poll { head, number } => {
-            slow_reads::report_progress(parts, head, Notice::Poll(*number));
-        }
+        Incoming::Poll { head, number } => slow_reads::handle_poll(parts, head, *number),
+        Incoming::Pull(head) => slow_reads::handle_pull(parts, head),
         Incoming::SessionUpdate { via, head, body } => {
             parts
                 .time

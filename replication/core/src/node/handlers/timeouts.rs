@@ -134,6 +134,10 @@ fn tick(parts: &mut Parts) {
     parts.reads.tick(now);
     parts
         .retried_reads
+        .running()
+        .forget_withdrawn(parts.execution.applied(), parts.reads.last_executed());
+    parts
+        .retried_reads
         .tick(parts.peers.members(), context!(parts));
     if parts.leader.is_some() {
         tick_as_leader(parts);

@@ -1,7 +1,5 @@
 //! Handlers for an unreplicated node, which executes requests in arrival order.
 
-use r2p2::wire::Notice;
-
 use super::{slow_reads, timeouts};
 use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
@@ -15,9 +13,8 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
                 dispatch_request(parts, request);
             }
         }
-        Incoming::Poll { head, number } => {
-            slow_reads::report_progress(parts, head, Notice::Poll(*number));
-        }
+        Incoming::Poll { head, number } => slow_reads::handle_poll(parts, head, *number),
+        Incoming::Pull(head) => slow_reads::handle_pull(parts, head),
         Incoming::SessionUpdate { head, body, .. } => {
             parts.time.handle_update_unreplicated(
                 parts.now,

@@ -16,6 +16,8 @@ r2p2::counters! {
     reads_ordered_again,
     /// IN_PROGRESS packets sent, which tell a client to keep waiting for a read.
     in_progress_sent,
+    /// Reads that were queued behind slow work, and that their clients were told to send elsewhere.
+    reads_withdrawn,
     /// Retransmitted reads that weren't remembered as possibly slow, because 1,024 already were.
     retried_reads_dropped_full,
     /// Direct reads accepted. They are answered without a log entry of their own.

@@ -152,8 +152,8 @@ impl Reads {
         true
     }
 
-    /// Whether the read is waiting in any stage.
-    pub(crate) fn contains(&self, name: ReadName) -> bool {
+    /// Whether the read is waiting to be dispatched.
+    pub(crate) fn is_waiting(&self, name: ReadName) -> bool {
         let asked = self.pending_queries.iter().flat_map(|asked| &asked.reads);
         let indexed = self
             .awaiting_entry
@@ -161,7 +161,22 @@ impl Reads {
             .flat_map(|indexed| &indexed.reads);
         let mut waiting = self.awaiting_query.iter().chain(asked).chain(indexed);
         waiting.any(|read| ReadName::of(&read.request) == name)
-            || self.dispatched.iter().any(|read| read.name == name)
+    }
+
+    /// Drops the read if it is waiting to be dispatched.
+    pub(crate) fn discard(&mut self, name: ReadName) {
+        self.discard_if(|read| ReadName::of(&read.request) == name);
+    }
+
+    /// The number of the last read that has left the applier's queue.
+    pub(crate) fn last_executed(&self) -> u64 {
+        self.last_dispatched - self.dispatched.len() as u64
+    }
+
+    /// Returns the reads in the applier's queue, with their numbers.
+    pub(crate) fn dispatched(&self) -> impl Iterator<Item = (ReadName, u64)> {
+        let names = self.dispatched.iter().map(|read| read.name);
+        names.zip(self.last_executed() + 1..)
     }
 
     /// Whether the read is waiting for an entry to commit, as it would on any other node.
@@ -222,7 +237,8 @@ impl Reads {
 
     pub(crate) fn tick(&mut self, now: Instant) {
         if self.counts.total() > 0 {
-            self.expire(now - self.config.timing.order_age_max);
+            let cutoff = now - self.config.timing.order_age_max;
+            self.discard_if(|read| read.received < cutoff);
         }
         self.is_repeat_due = self
             .pending_queries
@@ -231,19 +247,19 @@ impl Reads {
     }
 
     pub(crate) fn discard_waiting(&mut self) {
-        self.expire(Instant::FAR_FUTURE);
+        self.discard_if(|_| true);
         self.is_repeat_due = false;
     }
 
-    /// Drops the undispatched reads that were received before `cutoff`.
-    fn expire(&mut self, cutoff: Instant) {
+    /// Only affects undispatched reads.
+    fn discard_if(&mut self, predicate: impl Fn(&DirectRead) -> bool) {
         let mut keep_or_release = |read: &DirectRead| {
-            let is_expired = read.received < cutoff;
-            if is_expired {
+            let is_discarded = predicate(read);
+            if is_discarded {
                 self.counts.remove(read.request.key, 1);
                 self.bytes.remove(read.request.key, read.body.len());
             }
-            !is_expired
+            !is_discarded
         };
 
         self.awaiting_query.retain(&mut keep_or_release);
@@ -526,7 +542,7 @@ mod tests {
             f.admit(at(millis));
         }
         assert_eq!(f.parts.out.counters().direct_reads_dropped_full, 1);
-        f.reads.expire(at(1));
+        f.reads.discard_if(|read| read.received < at(1));
         assert_eq!(f.reads.queue().len, 3);
 
         f.ask(at(5));

@@ -9,7 +9,7 @@ use r2p2::wire::Notice;
 
 use crate::applier::{ReadName, RunningReads, Work};
 use crate::id::{MemberId, NodeId};
-use crate::log::entry::{Bundling, RequestHead};
+use crate::log::entry::RequestHead;
 use crate::message::Message;
 use crate::node::context::Context;
 use crate::node::output::Outbox;
@@ -32,7 +32,7 @@ pub(crate) struct RetriedReads {
     reads: BTreeMap<ReadName, Retried>,
     next_sweep: Instant,
     has_dispatched: bool,
-    /// When a read last stopped blocking this node's network thread.
+    /// When the service last stopped blocking this node's network thread.
     blocked_until: Option<Instant>,
     is_service_slow: bool,
     /// When this node last became the leader in place of another.
@@ -42,6 +42,8 @@ pub(crate) struct RetriedReads {
 #[derive(Debug)]
 struct Retried {
     first_seen: Instant,
+    last_seen: Instant,
+    was_withdrawn: bool,
     /// The latest copy, which has the client's current address. Taken when the read is dispatched.
     copy: Option<RequestHead>,
 }
@@ -52,16 +54,47 @@ impl RetriedReads {
     }
 
     pub(crate) fn record(&mut self, now: Instant, copy: &RequestHead, out: &mut Outbox) {
-        let name = ReadName::of(copy);
+        if let Some(read) = self.remember(now, ReadName::of(copy), out) {
+            read.copy = Some(*copy);
+        }
+    }
+
+    /// Returns `false` if there is no room to remember the read.
+    pub(crate) fn record_withdrawal(
+        &mut self,
+        now: Instant,
+        name: ReadName,
+        out: &mut Outbox,
+    ) -> bool {
+        let Some(read) = self.remember(now, name, out) else {
+            return false;
+        };
+        read.was_withdrawn = true;
+        true
+    }
+
+    /// Returns whether this node has withdrawn the read before, and if so keeps remembering that.
+    pub(crate) fn renew_if_withdrawn(&mut self, now: Instant, name: ReadName) -> bool {
+        let Some(read) = self.reads.get_mut(&name).filter(|read| read.was_withdrawn) else {
+            return false;
+        };
+        read.last_seen = now;
+        true
+    }
+
+    fn remember(&mut self, now: Instant, name: ReadName, out: &mut Outbox) -> Option<&mut Retried> {
         if self.reads.len() >= READS_MAX && !self.reads.contains_key(&name) {
             out.counters_mut().retried_reads_dropped_full += 1;
-            return;
+            return None;
         }
-        let new = Retried {
+        let read = self.reads.entry(name).or_insert(Retried {
             first_seen: now,
+            last_seen: now,
+            was_withdrawn: false,
             copy: None,
-        };
-        self.reads.entry(name).or_insert(new).copy = Some(*copy);
+        });
+        read.last_seen = now;
+        Some(read)
     }
 
     #[inline]
@@ -90,10 +123,7 @@ impl RetriedReads {
 
         for copy in copies {
             self.has_dispatched = true;
-            // We can't know which read of a bundle will be the slow one.
-            if copy.bundling == Bundling::Single {
-                out.send_in_progress(&copy, Notice::Queued);
-            }
+            out.send_in_progress(&copy, Notice::Queued);
         }
     }
 
@@ -132,7 +162,7 @@ impl RetriedReads {
             })
     }
 
-    /// Forgets old reads, and warns the `peers` if a read has ever blocked this process.
+    /// Forgets old reads, and warns the `peers` if the service has ever blocked this process.
     pub(crate) fn tick(&mut self, peers: &[MemberId], cx: &mut Context<'_>) {
         let now = cx.now;
         if now < self.next_sweep {
@@ -140,7 +170,7 @@ impl RetriedReads {
         }
         self.next_sweep = now + SWEEP_INTERVAL;
         self.reads.retain(|name, read| {
-            now.since(read.first_seen) < REMEMBER_FOR || self.running.contains(*name)
+            now.since(read.last_seen) < REMEMBER_FOR || self.running.contains(*name)
         });
 
         // Repeated for peers that restart. Only a witness warns, so that the warning doesn't

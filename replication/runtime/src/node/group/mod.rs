@@ -308,8 +308,8 @@ impl Group {
             process.transmit(self.node.load())?;
             now = process.now();
             self.execution.on_replies_sent(now);
-            if self.execution.take_blocking_read() {
-                self.node.handle_blocking_read(now);
+            if self.execution.take_blocking_request() {
+                self.node.handle_blocking_request(now);
             }
             if self.report_progress(now) {
                 self.flush_outputs(now, process)?;

@@ -11,6 +11,7 @@ use r2p2::client::Route;
 use simulator::registers::Request::{Get, Set};
 
 use crate::common::{MS, SECOND};
+use crate::protocol::network::routers;
 
 fn logged() -> Setup {
     Scenario::cluster(3).clients(2)
@@ -157,6 +158,88 @@ fn short_reads_that_are_queued_behind_a_slow_one_go_elsewhere() {
 }
 
 #[test]
+fn slow_reads_that_are_queued_behind_each_other_run_once_each() {
+    for bundle_max in [1, 4] {
+        for (path, setup) in paths() {
+            // A gateway's clients send no bundles.
+            if path == "gateway" && bundle_max > 1 {
+                continue;
+            }
+            let mut s = start(
+                setup.with(|config| config.client.bundle_max = bundle_max),
+                220 * MS,
+            );
+            s.client(1).begin_together(vec![Get(1); 4]);
+            s.client(1).end_within(SECOND, 4);
+            let withdrawn = s.total(|counters| counters.reads_withdrawn);
+            assert_eq!(
+                executions(&mut s),
+                4,
+                "{path}, bundles of {bundle_max}, {withdrawn} withdrawn"
+            );
+        }
+    }
+}
+
+/// As on a busy machine, where the network thread has to wait for a CPU.
+#[test]
+fn short_stalls_of_the_nodes_cost_no_execution() {
+    for (path, setup) in paths() {
+        let mut s = start(setup, 300 * MS);
+        s.client(1).begin(Get(1));
+        for _ in 0..20 {
+            s.run_for(3 * MS);
+            for id in s.all() {
+                s.node_mut(id).pause();
+            }
+            s.run_for(9 * MS);
+            for id in s.all() {
+                s.node_mut(id).resume();
+            }
+        }
+        assert_eq!(s.client(1).answer_within(SECOND), 10, "{path}");
+        assert_eq!(executions(&mut s), 1, "{path}");
+    }
+}
+
+#[test]
+fn a_read_whose_node_seems_silent_starts_on_only_one_more() {
+    for seed in 0..6 {
+        let mut s = start(logged().seed(seed), 3 * SECOND);
+        s.lose("in_progress").first(1);
+        assert_eq!(s.client(1).value_within(4 * SECOND, Get(1)), 10);
+        let executions = executions(&mut s);
+        assert!(executions <= 2, "seed {seed}: {executions} executions");
+    }
+}
+
+#[test]
+fn a_dead_follower_is_asked_only_once() {
+    let setup = direct().with(|config| config.client.single_reads_to_group = false);
+    let mut s = start(setup, Duration::ZERO);
+    let dead = s.followers()[0];
+    s.node_mut(dead).kill();
+
+    let mut attempts = Vec::new();
+    for _ in 0..300 {
+        s.client(1).begin(Get(1));
+        attempts.push(s.client(1).end(1)[0].attempts);
+        s.run_for(20 * MS);
+    }
+    attempts.retain(|attempts| *attempts > 1);
+    assert!(attempts.starts_with(&[3, 2]), "{attempts:?}");
+}
+
+#[test]
+fn a_slow_read_behind_a_router_runs_once() {
+    let mut s = routers::one_worker().registers();
+    routers::await_worker(&mut s);
+    set_read_time(&mut s, 1, 300 * MS);
+    assert_eq!(s.client(0).value_within(SECOND, Get(1)), 0);
+    assert_eq!(executions(&mut s), 1);
+}
+
+#[test]
 fn the_first_retransmission_repairs_a_lost_reply() {
     for (path, setup) in paths() {
         let mut s = start(setup, Duration::ZERO);
@@ -179,7 +262,7 @@ fn a_node_that_a_read_has_blocked_warns_its_peers() {
     let leader = s.first_leader();
     s.cluster_mut()
         .command(|node, now| {
-            node.handle_blocking_read(now);
+            node.handle_blocking_request(now);
             Ok(())
         })
         .unwrap();
@@ -206,7 +289,7 @@ struct Reports;
 
 impl StateMachine for Reports {
     fn classify(request: &[u8]) -> Class {
-        if request == b"report" {
+        if request.starts_with(b"report") {
             Class::Read
         } else {
             Class::Write
@@ -253,4 +336,57 @@ fn reads_on_views_run_once_each_and_their_replies_are_pulled() {
         s.client(1).end_within(SECOND, 2);
         assert_eq!(executions(&mut s), 2, "{path}");
     }
+}
+
+fn start_reports(setup: Setup) -> Scenario {
+    let mut s = setup.of(|| Reports);
+    s.elect();
+    for client in [0, 1] {
+        s.client(client).call((Class::Write, "write"));
+    }
+    s.run_for(100 * MS);
+    for id in s.all() {
+        set_read_time(&mut s, id, 300 * MS);
+    }
+    s
+}
+
+#[test]
+fn a_slow_read_with_a_large_request_runs_once() {
+    for (path, setup) in paths() {
+        let mut s = start_reports(setup);
+        s.client(1).begin((Class::Read, "report".repeat(2000)));
+        s.client(1).end_within(SECOND, 1);
+        assert_eq!(executions(&mut s), 1, "{path}");
+    }
+}
+
+#[test]
+fn pulls_wait_for_the_next_slow_read_instead_of_repeating_theirs() {
+    let mut s = start_reports(Scenario::cluster(1).clients(2));
+    for client in [0, 1] {
+        s.client(client).begin((Class::Read, "report"));
+    }
+    for client in [0, 1] {
+        s.client(client).end_within(2 * SECOND, 1);
+    }
+    assert_eq!(executions(&mut s), 2);
+}
+
+#[test]
+fn many_slow_reads_leave_their_client_room_for_writes() {
+    let mut s = start_reports(logged().with(|config| config.client.congestion_control = true));
+    for id in s.all() {
+        set_read_time(&mut s, id, Duration::ZERO);
+        s.host_mut(id).settings_mut().slow_read_time = 800 * MS;
+    }
+    for _ in 0..40 {
+        s.client(1).begin((Class::Read, "report"));
+        s.client(1).end_within(SECOND, 1);
+    }
+
+    s.client(1).begin((Class::Read, "report"));
+    s.client(1).begin((Class::Write, "write"));
+    s.client(1).end_within(10 * MS, 1);
+    s.client(1).end_within(SECOND, 1);
 }

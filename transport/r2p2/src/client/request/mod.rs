@@ -1,4 +1,5 @@
 mod destinations;
+mod retries;
 mod upload;
 mod watch;
 
@@ -20,6 +21,7 @@ use crate::wire::{
 use crate::{Address, Instant};
 
 pub(crate) use destinations::{Destinations, Path};
+pub(crate) use retries::Retries;
 pub(crate) use upload::{AckReport, NextStep, Part, Upload};
 pub(crate) use watch::Watch;
 
@@ -178,10 +180,9 @@ struct Transmissions {
     retry_at: Instant,
     attempts: u32,
     timeouts: u32,
-    /// The value of `timeouts` at the first retransmission that followed a timeout, or 0.
-    first_retry: u32,
-    /// Whether that retransmission went only to the node that had the direct read.
-    has_asked_reader: bool,
+    /// The timeouts that only a single node was responsible for.
+    reader_timeouts: u32,
+    retries: Retries,
     /// Current retransmission timeout, without jitter.
     retransmit_timeout: Duration,
     path: Path,
@@ -220,8 +221,8 @@ impl Request {
                 retry_at: Instant::FAR_FUTURE,
                 attempts: 0,
                 timeouts: 0,
-                first_retry: 0,
-                has_asked_reader: false,
+                reader_timeouts: 0,
+                retries: Retries::NONE,
                 retransmit_timeout: wait,
                 path: Path::Full,
                 was_unicast_to_all: false,
@@ -293,6 +294,7 @@ impl Request {
     pub(crate) fn finish_removal(&mut self, removed: usize) -> Option<Claim> {
         if let Some(first) = self.operations.front() {
             self.role = self.role.starting_at(first);
+            self.transmissions.retries.on_shrunk();
         }
         let total = removed + self.operations.len();
         Some(self.claim.as_mut()?.split_off(removed, total))
@@ -309,9 +311,9 @@ impl Request {
             Duration::ZERO,
             operations,
         );
-        detached.transmissions = self.transmissions;
         detached.operations.extend(self.take_operation(position));
         detached.claim = self.finish_removal(1);
+        detached.transmissions = self.transmissions;
         detached
     }
 
@@ -427,37 +429,32 @@ impl Request {
 
     /// Counts the timeouts that may mean that packets to the group get lost.
     pub(crate) const fn group_timeouts(&self) -> u32 {
-        self.transmissions.timeouts - self.transmissions.has_asked_reader as u32
+        self.transmissions.timeouts - self.transmissions.reader_timeouts
     }
 
-    pub(crate) const fn was_retried(&self) -> bool {
-        self.transmissions.first_retry > 0
+    pub(crate) const fn retries(&self) -> Retries {
+        self.transmissions.retries
+    }
+
+    pub(crate) const fn retries_mut(&mut self) -> &mut Retries {
+        &mut self.transmissions.retries
     }
 
     /// Decides which nodes may start the transmission that follows a timeout, if it is a read.
-    ///
-    /// The first one only asks the node that has the read, which may just be slow.
     #[cold]
-    pub(crate) fn begin_retry(&mut self, config: &ClientConfig) -> Retry {
-        let is_downloading = self.is_downloading();
+    pub(crate) fn begin_retry(&mut self, is_up: impl Fn(Address) -> bool) -> Retry {
+        // Once a reply has begun to arrive, the original is no longer running.
+        let has_finished = self.is_downloading() && !self.retries().has_begun();
         let sent = &mut self.transmissions;
-        if sent.first_retry == 0 {
-            sent.first_retry = sent.timeouts;
+        let is_down = matches!(sent.path, Path::Reader(node) if !is_up(node));
+        let is_worth_asking = !has_finished && !is_down;
+        let retry = sent
+            .retries
+            .begin(sent.timeouts, is_worth_asking, sent.path == Path::Full);
+        if retry.is_question() && matches!(sent.path, Path::Reader(_)) {
+            sent.reader_timeouts = sent.timeouts;
         }
-        // Once a reply has begun to arrive, the read is no longer running.
-        if sent.timeouts > sent.first_retry || is_downloading {
-            return Retry::AnyNode;
-        }
-
-        match sent.path {
-            Path::Reader(node) if !config.nodes.contains(&node) => Retry::AnyNode,
-            Path::Reader(_) => {
-                sent.has_asked_reader = true;
-                Retry::SameNode
-            }
-            Path::Full if self.was_answered => Retry::NoNode,
-            Path::Full | Path::Sticky(_) | Path::AnyReader => Retry::SameNode,
-        }
+        retry
     }
 
     pub(crate) fn is_watched(&self) -> bool {

@@ -32,8 +32,6 @@ struct Execution {
     node: Address,
     since: Instant,
     polls_left: u8,
-    /// How long to wait for the only poll of a read that isn't known to have started.
-    queued_wait: Option<Duration>,
     hedge: Option<Address>,
     /// `None` once a second node has the read.
     hedge_at: Option<Instant>,
@@ -59,18 +57,23 @@ impl Watch {
         self.execution = None;
     }
 
-    /// Records a notice, and returns whether it was news. Each transmission and each poll counts
-    /// once, so that replayed notices can't hide a dead node.
-    pub(crate) fn on_notice(
+    /// Whether a second node was given the read, so that one of the two may drop it.
+    pub(crate) fn is_hedged(&self) -> bool {
+        self.execution
+            .as_ref()
+            .is_some_and(|execution| execution.hedge.is_some())
+    }
+
+    /// Records the answer to a poll or a retransmission, and returns whether it was news. Each
+    /// counts once, so that replayed notices can't hide a dead node.
+    pub(crate) fn on_answer(
         &mut self,
         now: Instant,
         from: Address,
         notice: Notice,
         attempts: u32,
-        queued_wait: Duration,
     ) -> bool {
         if let Some(execution) = &mut self.execution
-            && execution.hedge.is_some()
             && execution.node != from
         {
             execution.hedge_at = None;
@@ -85,26 +88,17 @@ impl Watch {
             Notice::Retransmission if attempts > self.last_answered_attempt => {
                 self.last_answered_attempt = attempts;
             }
-            Notice::Queued if !self.is_active() => {}
             _ => return false,
         }
 
-        let is_queued = notice == Notice::Queued;
-        match &mut self.execution {
-            Some(execution) if execution.queued_wait.is_none() => {
-                execution.polls_left = MISSED_POLLS_MAX;
-            }
-            execution => {
-                *execution = Some(Execution {
-                    node: from,
-                    since: now,
-                    polls_left: if is_queued { 1 } else { MISSED_POLLS_MAX },
-                    queued_wait: is_queued.then_some(queued_wait),
-                    hedge: None,
-                    hedge_at: Some(now + HEDGE_AFTER),
-                });
-            }
-        }
+        let execution = self.execution.get_or_insert(Execution {
+            node: from,
+            since: now,
+            polls_left: 0,
+            hedge: None,
+            hedge_at: Some(now + HEDGE_AFTER),
+        });
+        execution.polls_left = MISSED_POLLS_MAX;
         true
     }
 
@@ -120,8 +114,7 @@ impl Watch {
         self.execution
             .take_if(|execution| execution.polls_left == 0);
         let execution = self.execution.as_mut()?;
-        let was_last_missed =
-            execution.queued_wait.is_none() && execution.polls_left < MISSED_POLLS_MAX;
+        let was_last_missed = execution.polls_left < MISSED_POLLS_MAX;
         execution.polls_left -= 1;
         self.last_poll += 1;
 
@@ -133,7 +126,7 @@ impl Watch {
             nodes: [Some(execution.node), execution.hedge],
             was_last_missed,
             hedge: execution.take_due_hedge(now, nodes),
-            wait: execution.queued_wait.unwrap_or(interval),
+            wait: interval,
         })
     }
 }

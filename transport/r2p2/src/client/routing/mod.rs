@@ -228,9 +228,15 @@ impl Routing {
     pub(crate) fn on_timeout(&mut self, now: Instant, request: &Request) {
         match request.path() {
             Path::Sticky(node) => self.on_not_leader(node),
-            Path::Reader(node) => self.readers.on_timeout(now, node, request.first_sent()),
+            Path::Reader(node) => {
+                self.readers.on_timeout(now, node, request.first_sent());
+                if request.retries().has_asked_in_vain(request.timeouts()) {
+                    self.readers
+                        .on_unanswered_question(node, request.first_sent());
+                }
+            }
             // Count each read once, although it takes this path twice.
-            Path::AnyReader if request.was_retried() => {}
+            Path::AnyReader if request.retries().has_begun() => {}
             Path::AnyReader => {
                 self.group_read_timeouts = self.group_read_timeouts.saturating_add(1);
                 if self.group_read_timeouts >= GROUP_READ_TIMEOUTS_MAX {
@@ -239,6 +245,18 @@ impl Routing {
             }
             Path::Full => {}
         }
+    }
+
+    pub(crate) fn on_notice(&mut self, from: Address) {
+        self.readers.on_notice(from);
+    }
+
+    pub(crate) fn is_up(&self, node: Address) -> bool {
+        self.readers.is_up(node)
+    }
+
+    pub(crate) fn next_reader(&self, previous: Address) -> Option<Address> {
+        self.readers.next_after(previous)
     }
 
     pub(crate) fn on_not_leader(&mut self, node: Address) {

@@ -24,6 +24,8 @@ struct Reader {
     node: Address,
     last_reply_at: Instant,
     avoid_until: Instant,
+    /// Whether it has been silent since we asked it about a read.
+    is_down: bool,
     /// Smoothed response time of direct reads, in nanoseconds.
     delay: Option<u64>,
     /// Advances by the stride with each read. The node with the lowest pass is next.
@@ -62,6 +64,7 @@ impl Readers {
                 node,
                 last_reply_at: Instant::ZERO,
                 avoid_until: Instant::ZERO,
+                is_down: false,
                 delay: None,
                 pass: 0,
             })
@@ -113,9 +116,34 @@ impl Readers {
         };
         reader.last_reply_at = now;
         reader.avoid_until = now;
+        reader.is_down = false;
         if let Some(response_time) = response_time {
             reader.record_response_time(response_time);
         }
+    }
+
+    pub(super) fn on_notice(&mut self, node: Address) {
+        if let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) {
+            reader.is_down = false;
+        }
+    }
+
+    pub(super) fn on_unanswered_question(&mut self, node: Address, sent: Instant) {
+        if let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) {
+            reader.is_down = reader.last_reply_at <= sent;
+        }
+    }
+
+    pub(super) fn is_up(&self, node: Address) -> bool {
+        self.nodes
+            .iter()
+            .any(|reader| reader.node == node && !reader.is_down)
+    }
+
+    /// Returns the next node that is up, which is `node` itself if there is no other.
+    pub(super) fn next_after(&self, node: Address) -> Option<Address> {
+        let later = self.nodes().skip_while(|other| *other != node).skip(1);
+        later.chain(self.nodes()).find(|next| self.is_up(*next))
     }
 
     /// Avoids `node` for a while, unless it has replied since `sent`. In that case it's merely

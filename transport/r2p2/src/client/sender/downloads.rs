@@ -18,6 +18,8 @@ use crate::wire::{Extensions, Header, Mark, MessageType, Policy, Pull, UNASKED_P
 use crate::{Address, Instant};
 
 const STALLED_PASSES_MAX: u32 = 2;
+/// How long to wait for a server that reports our pulls as queued. Its disk may hang.
+const QUEUED_MAX: Duration = Duration::from_secs(1);
 
 /// Incomplete responses.
 ///
@@ -33,6 +35,7 @@ struct Download {
     from: Address,
     header: Header,
     started_at: Instant,
+    last_packet_at: Instant,
     last_activity_at: Instant,
     is_marked: bool,
     cursor: u16,
@@ -114,6 +117,7 @@ impl Downloads {
 
         let download = self.by_request.get_mut(&id)?;
         download.last_activity_at = now;
+        download.last_packet_at = now;
         download.stalled_passes = 0;
         download.is_marked |= header
             .extensions
@@ -136,6 +140,18 @@ impl Downloads {
             sent_at: timed.sent_at,
             packets: std::mem::take(&mut download.received_since_sample),
         })
+    }
+
+    /// Allows another pass, because the server is only busy. Returns `false` if we've waited long
+    /// enough.
+    pub(super) fn on_pull_queued(&mut self, now: Instant, id: RequestId) -> bool {
+        match self.by_request.get_mut(&id) {
+            Some(download) if now.since(download.last_packet_at) < QUEUED_MAX => {
+                download.stalled_passes = download.stalled_passes.min(STALLED_PASSES_MAX - 1);
+                true
+            }
+            _ => false,
+        }
     }
 
     pub(super) fn send_pulls(
@@ -275,6 +291,7 @@ impl Download {
             from,
             header,
             started_at: now,
+            last_packet_at: now,
             last_activity_at: now,
             is_marked: false,
             cursor: UNASKED_PACKETS,

@@ -30,6 +30,9 @@ use repair::Repair;
 pub(crate) use requests::OperationRef;
 use requests::{Requests, SendOrder};
 
+/// A read that took less than this is repeated on another node if its reply is held up.
+const SLOW_READ: Duration = Duration::from_millis(10);
+
 /// A complete response to that many `operations`, with replies of about `len` bytes each.
 #[derive(Clone, Copy)]
 pub(crate) struct Response<'a> {
@@ -313,7 +316,7 @@ impl Sender {
                 .table
                 .may_skip_log(now, request.role(), cx.config.session_idle);
         let retry = if request.timeouts() > 0 {
-            Some(request.begin_retry(&cx.config))
+            Some(request.begin_retry(|node| self.routing.is_up(node)))
         } else {
             None
         };
@@ -516,45 +519,143 @@ impl Sender {
             now, from, header, ..
         } = datagram;
         let found = self.requests.find_by_rid(header.rid, |request| {
-            let session = header
-                .extensions
-                .session
-                .filter(|_| request.was_retried())?;
+            let session = header.extensions.session?;
             request.position_of(session.client, session.seq)
         });
         let Some(OperationRef { id, position }) = found else {
             return false;
         };
-        if !cx.is_own_cluster(&header.extensions) {
-            return false;
-        }
-
-        // The rest of a bundle is only queued behind this read, and may go elsewhere.
-        let id = self.requests.detach(id, position);
-        self.requests.cancel_deferral(id);
-        let round_trip = self.poll_round_trip(&cx.config);
         let Some(request) = self.requests.find_mut(id) else {
             return false;
         };
+        if !cx.is_own_cluster(&header.extensions) {
+            return false;
+        }
+        self.routing.on_notice(from);
 
-        // A queued read is probably short. Poll halfway to its next retransmission, so that this
-        // isn't delayed if the reply gets lost.
-        let wait = (request.wake_time().since(now) / 2).max(round_trip);
+        let notice = Notice::of(&header.extensions);
+        if let Some(started_at) = self.downloads.started_at(id) {
+            return notice == Notice::Queued
+                && started_at.since(request.first_sent()) >= SLOW_READ
+                && self.downloads.on_pull_queued(now, id);
+        }
+
+        let timeouts = request.timeouts();
+        match notice {
+            _ if !request.retries().has_begun() => false,
+            Notice::Queued => !request.is_watched() && request.retries_mut().on_queued(timeouts),
+            Notice::Withdrawn => {
+                let is_only_copy = if request.is_watched() {
+                    !request.watch_mut().is_hedged()
+                } else {
+                    request.retries().is_asking()
+                };
+                if !is_only_copy {
+                    return false;
+                }
+                let id = self.requests.detach(id, position);
+                self.pass_on(now, id, from, sessions, cx)
+            }
+            Notice::Retransmission | Notice::Poll(_) => {
+                // The rest of a bundle is only queued behind this read, and may go elsewhere.
+                let id = self.requests.detach(id, position);
+                self.keep_waiting(datagram, id, sessions, cx)
+            }
+        }
+    }
+
+    /// Starts or continues to poll a read, unless the notice in `datagram` is old.
+    fn keep_waiting(
+        &mut self,
+        datagram: &Datagram<'_>,
+        id: RequestId,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) -> bool {
+        let &Datagram {
+            now, from, header, ..
+        } = datagram;
+        let Some(request) = self.requests.find_mut(id) else {
+            return false;
+        };
         let was_watched = request.is_watched();
         let attempts = request.attempts();
         let notice = Notice::of(&header.extensions);
-        if !request
-            .watch_mut()
-            .on_notice(now, from, notice, attempts, wait)
-        {
+        if !request.watch_mut().on_answer(now, from, notice, attempts) {
             return false;
         }
 
         self.last_heard_at = now;
         if !was_watched {
+            if let Some(claim) = request.claim() {
+                self.congestion.on_slow_read(now, claim);
+            }
+            let wait = self.poll_round_trip(&cx.config);
             self.wake_after(now, id, wait, sessions, cx);
         }
         true
+    }
+
+    /// Sends a read that `previous` has withdrawn to the next node. If that isn't possible, returns
+    /// `false` and leaves the read to its next timeout.
+    fn pass_on(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        previous: Address,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) -> bool {
+        self.requests.cancel_deferral(id);
+        let next = self.routing.next_reader(previous);
+        let Some((request, node)) = self.requests.find_mut(id).zip(next) else {
+            return false;
+        };
+        let timeouts = request.timeouts();
+        if !request.retries_mut().on_withdrawn(timeouts) {
+            return false;
+        }
+
+        request.watch_mut().stop();
+        request.record_transmission(now, Path::Reader(node), false);
+        let wait = request.retransmit_timeout();
+        cx.counters.retransmissions += 1;
+        self.last_heard_at = now;
+        self.send_direct_copy(now, id, node, sessions, cx);
+        self.wake_after(now, id, wait, sessions, cx);
+        true
+    }
+
+    /// Sends `node` a read that another node has accepted. It can be a direct read, because if it
+    /// needed a log entry, that entry has been committed by now.
+    fn send_direct_copy(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        node: Address,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) {
+        let Some(request) = self.requests.find_mut(id) else {
+            return;
+        };
+        if cx.output.is_transmit_queue_full(&cx.config) {
+            cx.counters.retransmissions_skipped += 1;
+            return;
+        }
+
+        let mut timing =
+            Timing::of_request(request.deadline().since(now), self.congestion.pressure(now));
+        timing.mark = Retry::AnyNode.added_to(timing.mark);
+        let transmission = Transmission {
+            part: Part::Whole,
+            path: Path::Reader(node),
+            session: sessions.table.extension(request.role(), &cx.config),
+            timing: Some(timing),
+            cluster: cx.cluster,
+        };
+        let mut emit = |packet| cx.output.send(Target::Address(node), packet);
+        request.write_transmission(now, transmission, &cx.config, &mut self.buffers, &mut emit);
     }
 
     /// The time to allow for a poll's answer. Unlike the retransmission timeout, it doesn't double
@@ -579,9 +680,8 @@ impl Sender {
         let Some(request) = self.requests.find_mut(id) else {
             return false;
         };
-        // The servers behind a router aren't replicas of each other.
-        let is_group = cx.config.policy.is_none();
-        let replicas: &[Address] = if is_group { &cx.config.nodes } else { &[] };
+        let may_hedge = !request.retries().has_left_silent_node();
+        let replicas: &[Address] = if may_hedge { &cx.config.nodes } else { &[] };
         let Some(poll) = request.watch_mut().poll(now, round_trip, replicas) else {
             return false;
         };
@@ -593,7 +693,7 @@ impl Sender {
             ..Extensions::default()
         };
         // A firewall may let us reach the node only through the group's address.
-        let group = (is_group && poll.was_last_missed).then_some(Target::Group);
+        let group = poll.was_last_missed.then_some(Target::Group);
         let nodes = poll.nodes.into_iter().flatten().map(Target::Address);
         for target in nodes.chain(group) {
             if cx.output.is_transmit_queue_full(&cx.config) {
@@ -604,22 +704,8 @@ impl Sender {
             cx.counters.polls_sent += 1;
         }
 
-        // The hedge is a direct read. If the read needed a log entry, it has one by now.
-        if let Some(node) = poll.hedge
-            && !cx.output.is_transmit_queue_full(&cx.config)
-        {
-            let mut timing =
-                Timing::of_request(request.deadline().since(now), self.congestion.pressure(now));
-            timing.mark = Retry::AnyNode.added_to(timing.mark);
-            let transmission = Transmission {
-                part: Part::Whole,
-                path: Path::Reader(node),
-                session,
-                timing: Some(timing),
-                cluster: cx.cluster,
-            };
-            let mut emit = |packet| cx.output.send(Target::Address(node), packet);
-            request.write_transmission(now, transmission, &cx.config, &mut self.buffers, &mut emit);
+        if let Some(node) = poll.hedge {
+            self.send_direct_copy(now, id, node, sessions, cx);
             cx.counters.reads_hedged += 1;
         }
 

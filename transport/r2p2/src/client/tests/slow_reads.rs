@@ -76,7 +76,7 @@ fn replayed_notices_do_not_hide_a_silent_node() {
     let again = world.sent().remove(0);
     assert_eq!(
         (again.target, retry_of(&again)),
-        (Target::Group, Some(Retry::AnyNode))
+        (Target::Group, Some(Retry::LeadersChoice))
     );
 }
 
@@ -89,4 +89,25 @@ fn a_notice_for_another_operation_with_the_same_rid_is_ignored() {
     }
     assert_eq!(world.client.counters().in_progress_ignored, 2);
     assert_eq!(world.timeout().1, "retransmit request");
+}
+
+#[test]
+fn a_withdrawn_read_goes_to_the_next_node_at_once_and_only_once() {
+    let (mut world, copy) = timed_out_read();
+    let read = Extensions {
+        session: copy.head.extensions.session,
+        ..Extensions::default()
+    };
+    let withdrawn = write_in_progress(copy.head.rid, read, Notice::Withdrawn);
+    for _ in 0..2 {
+        world.receive(NODES[2], &withdrawn);
+    }
+    assert_eq!(world.targets(), [Target::Address(NODES[0])]);
+
+    world.fire("retransmit request");
+    let question = world.only_sent();
+    assert_eq!(
+        (question.target, retry_of(&question)),
+        (Target::Address(NODES[0]), Some(Retry::SameNode))
+    );
 }

@@ -52,6 +52,8 @@ pub(crate) struct Execution {
     config: Arc<NodeConfig>,
     dispatched: LogIndex,
     applied: LogIndex,
+    /// When the applier last finished an entry or a direct read.
+    progress_at: Instant,
     /// The last index that `applied` reached by loading a snapshot.
     loaded: LogIndex,
     /// Entries up to here are executed without replying, because they were loaded at startup or are
@@ -116,6 +118,7 @@ impl Execution {
             config: Arc::clone(config),
             dispatched: log.map_or(0, |log| log.oldest() - 1),
             applied: 0,
+            progress_at: Instant::ZERO,
             loaded: 0,
             replay_up_to: log.map_or(0, Log::last),
             max_dispatched: 0,
@@ -161,6 +164,15 @@ impl Execution {
             .map(|owed| usize::from(owed.operations))
     }
 
+    /// Returns the entries in the applier's queue that this node must answer.
+    pub(crate) fn owed_entries(&self) -> impl Iterator<Item = LogIndex> {
+        self.owed_replies.iter().map(|owed| owed.index)
+    }
+
+    pub(crate) fn progress_at(&self) -> Instant {
+        self.progress_at
+    }
+
     pub(crate) fn is_window_full(&self) -> bool {
         self.operations_until(self.dispatched) >= self.config.limits.window_entries_max as u64
     }
@@ -184,6 +196,7 @@ impl Execution {
     }
 
     pub(crate) fn handle_reads_executed(&mut self, now: Instant, last: u64) {
+        self.progress_at = now;
         self.backlog.handle_reads_executed(now, last);
     }
 
@@ -278,6 +291,7 @@ impl Execution {
         );
 
         self.applied = index;
+        self.progress_at = now;
         // Not `<=`, because a repair may queue a snapshot after the entry with the same index.
         self.installing.take_if(|installing| *installing < index);
         self.backlog.handle_applied(now, index);

@@ -117,6 +117,8 @@ pub(crate) enum Incoming {
         head: RequestHead,
         number: u64,
     },
+    /// A pull for the reply to this request, which has been passed to the applier.
+    Pull(RequestHead),
     /// A keep-alive or the end of a session.
     SessionUpdate {
         via: Via,
@@ -258,7 +260,7 @@ impl Intake {
     /// Validates a request and determines its kind.
     ///
     /// Returns `None` if the request is invalid or already handled: admin requests go straight to
-    /// the driver, and pulls for the rest of a large reply to the applier.
+    /// the driver.
     #[inline]
     fn validate(
         &mut self,
@@ -309,14 +311,13 @@ impl Intake {
                     number: index,
                 });
             }
-            if let Some(pull) = Pull::parse(&request.body) {
-                cx.out.apply(Work::Pull {
-                    request: head,
-                    index,
-                    pull,
-                });
-            }
-            return None;
+            let pull = Pull::parse(&request.body)?;
+            cx.out.apply(Work::Pull {
+                request: head,
+                index,
+                pull,
+            });
+            return Some(Incoming::Pull(head));
         }
 
         head.body_len = request.body.len() as u32;

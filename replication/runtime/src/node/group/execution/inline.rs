@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
 use hovercraft_core::applier::{Applier, RestoreError, Route, SLICE, Work};
-use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch};
@@ -30,12 +29,11 @@ use crate::node::process::REQUESTS;
 const RUN_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// A read that takes this long is about to make its client try another node.
-pub(super) const SLOW_READ: Duration = Duration::from_millis(10);
+const SLOW_READ: Duration = Duration::from_millis(10);
 
-/// Timers that take this long count as a slow read, because they too hold up heartbeats. It's well
-/// above the 10 ms that the leader aims for, but the first tick of a backlog or term has a fixed
-/// count, and could otherwise depose one leader after the other.
-const SLOW_TICK: Duration = Duration::from_millis(30);
+/// A write or tick is never executed twice, but at this length it can depose one leader after the
+/// other. It's well above the 10 ms that the leader aims for with timers.
+const SLOW_ENTRY: Duration = Duration::from_millis(30);
 
 pub(super) struct Inline {
     applier: ApplierSlot,
@@ -51,8 +49,8 @@ pub(super) struct Inline {
     workers: Workers,
     /// Nothing can progress until new work arrives or a worker finishes.
     is_waiting: bool,
-    /// The duration of the last slow read, until it is taken.
-    slow_read: Option<Duration>,
+    /// By how much the last slow request exceeded its limit, until that is taken.
+    overrun: Option<Duration>,
 }
 
 enum ApplierSlot {
@@ -83,7 +81,7 @@ impl Inline {
                 Arc::new(move || waker.wake()),
             ),
             is_waiting: true,
-            slow_read: None,
+            overrun: None,
             progress: None,
             applier: ApplierSlot::Ready(Box::new(applier)),
             snapshot_store,
@@ -109,8 +107,8 @@ impl Inline {
         Ok(!self.is_waiting)
     }
 
-    pub(super) fn take_slow_read(&mut self) -> Option<Duration> {
-        self.slow_read.take()
+    pub(super) fn take_overrun(&mut self) -> Option<Duration> {
+        self.overrun.take()
     }
 
     /// Whether work from before the `newest` jobs is still waiting.
@@ -195,7 +193,7 @@ impl Inline {
             let work = &jobs[0].work;
             deadline = earliest_deadline.max(started_at + work.slice());
             let mut stage_times = None;
-            let is_tick = matches!(work, Work::Apply(next) if next.entry.kind == EntryKind::Tick);
+            let is_entry = matches!(work, Work::Apply(_));
             // A direct read that is postponed has run too, but isn't counted.
             let mut has_read = matches!(work, Work::Query(_));
             match work {
@@ -229,9 +227,9 @@ impl Inline {
             }
 
             let job_started_at = std::mem::replace(&mut now, self.clock.now());
-            let limit = if is_tick { SLOW_TICK } else { SLOW_READ };
-            if (has_read || is_tick) && now >= job_started_at + limit {
-                self.slow_read = Some(now.since(job_started_at));
+            if now >= job_started_at + SLOW_READ && (has_read || is_entry) {
+                let limit = if has_read { SLOW_READ } else { SLOW_ENTRY };
+                self.overrun = now.since(job_started_at).checked_sub(limit);
             }
             self.recorder.record_executed(now, stage_times);
         }

@@ -169,8 +169,8 @@ pub(super) trait Execution: Send {
     /// Keeps the work that has been pushed so far off the network thread.
     fn expect_slow_read(&mut self) {}
 
-    /// Whether a slow read has blocked the network thread since the last call.
-    fn take_blocking_read(&mut self) -> bool {
+    /// Whether a slow request has blocked the network thread since the last call.
+    fn take_blocking_request(&mut self) -> bool {
         false
     }
 

@@ -16,7 +16,7 @@ use r2p2::Instant;
 use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
-use super::inline::{Inline, SLOW_READ};
+use super::inline::Inline;
 use super::{Backlog, Execution, ExecutionSetup, Job, Progress, Report};
 use crate::node::RunError;
 
@@ -70,8 +70,8 @@ impl ApplyThread {
                         node,
                         thread: "apply",
                     }));
-                // A slow read on this thread hasn't blocked the network.
-                run.inline.take_slow_read();
+                // A slow request on this thread hasn't blocked the network.
+                run.inline.take_overrun();
                 _ = finished.send(result.map(|()| run));
                 waker.wake();
             }
@@ -177,19 +177,15 @@ impl Execution for Movable {
         }
         inline.run(now, replies)?;
 
-        // On a busy machine, a short read looks slow if the thread was preempted in it.
-        if let Some(took) = inline.take_slow_read()
-            && took
-                >= SLOW_READ
-                    + own_cpu_wait()
-                        .unwrap_or_default()
-                        .saturating_sub(self.cpu_wait)
+        // On a busy machine, a short request looks slow if the thread was preempted in it.
+        if let Some(overrun) = inline.take_overrun()
+            && overrun + self.cpu_wait >= own_cpu_wait().unwrap_or_default()
             && self.can_spawn
         {
             self.has_blocked = true;
             tracing::info!(
                 node = %self.node,
-                ?took,
+                took = ?self.clock.now().since(now),
                 "the service blocked the network thread; it runs on its own thread from now on"
             );
         }
@@ -220,7 +216,7 @@ impl Execution for Movable {
         self.jobs_after_slow_read = self.thread.is_some().then_some(0);
     }
 
-    fn take_blocking_read(&mut self) -> bool {
+    fn take_blocking_request(&mut self) -> bool {
         std::mem::take(&mut self.has_blocked)
     }
 
