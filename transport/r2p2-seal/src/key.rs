@@ -137,13 +137,13 @@ impl Purpose {
     }
 
     pub(crate) fn covers(self, kind: u8) -> bool {
-        use MessageType::{Ack, Drop, Event, Feedback, RaftMessage, Request, Response};
+        use MessageType::{Ack, Drop, Event, Feedback, InProgress, RaftMessage, Request, Response};
         let kinds: &[MessageType] = match self {
             Self::Members | Self::Aggregation => &[RaftMessage],
             Self::Roles => &[Request, Response],
             Self::Feedback | Self::Announcement => &[Feedback],
             Self::Request => &[Request],
-            Self::Reply => &[Response, Event, Ack, Drop],
+            Self::Reply => &[Response, Event, Ack, Drop, InProgress],
             Self::Refusal => &[Drop],
         };
         kinds.iter().any(|covered| *covered as u8 == kind)

@@ -28,7 +28,7 @@ fn at_leader() -> Setup {
 }
 
 /// The ways in which a read can reach the node that executes it.
-fn paths() -> [(&'static str, Setup); 5] {
+fn paths() -> [(&'static str, Setup); 6] {
     let raft = logged().with(|config| {
         config.node.mode = Mode::Raft;
         config.client.fan_out = Route::Sticky;
@@ -38,6 +38,7 @@ fn paths() -> [(&'static str, Setup); 5] {
         ("logged", logged()),
         ("direct", direct()),
         ("at the leader", at_leader()),
+        ("sealed", at_leader().with(|config| config.seals = true)),
         ("raft", raft),
         ("gateway", gateway),
     ]
