@@ -204,6 +204,21 @@ fn short_stalls_of_the_nodes_cost_no_execution() {
 }
 
 #[test]
+fn a_client_that_has_had_a_slow_read_waits_longer_for_a_notice() {
+    let mut s = start(logged(), 300 * MS);
+    s.client(1).value_within(SECOND, Get(1));
+    // This brings the retransmission timeout back down.
+    s.client(1).value(Set(1, 10));
+
+    let notices = s.hold("in_progress");
+    s.client(1).begin(Get(1));
+    s.run_for(45 * MS);
+    s.release(&notices);
+    assert_eq!(s.client(1).answer_within(SECOND), 10);
+    assert_eq!(executions(&mut s), 2);
+}
+
+#[test]
 fn a_read_whose_node_seems_silent_starts_on_only_one_more() {
     for seed in 0..6 {
         let mut s = start(logged().seed(seed), 3 * SECOND);

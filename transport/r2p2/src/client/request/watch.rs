@@ -8,8 +8,8 @@ use crate::{Address, Instant};
 
 /// Unanswered polls after which a node counts as silent. With only one, each lost datagram would
 /// cost another execution.
-const MISSED_POLLS_MAX: u8 = 3;
-/// Three such intervals are about the silence after which followers replace their leader.
+const MISSED_POLLS_MAX: u8 = 5;
+/// Five such intervals outlast a network thread's wait for a CPU on a busy machine.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The interval grows to this fraction of the read's age, because the longer a read has run, the
 /// more a needless second execution costs.

@@ -32,6 +32,11 @@ use requests::{Requests, SendOrder};
 
 /// A read that took less than this is repeated on another node if its reply is held up.
 const SLOW_READ: Duration = Duration::from_millis(10);
+/// For this long after a slow read, we expect more of them.
+const SLOW_PERIOD: Duration = Duration::from_secs(60);
+/// How long a node may then take to answer a question. On a busy machine, its network thread can
+/// wait for a CPU for several time slices.
+const SLOW_PATIENCE: Duration = Duration::from_millis(50);
 
 /// A complete response to that many `operations`, with replies of about `len` bytes each.
 #[derive(Clone, Copy)]
@@ -64,6 +69,7 @@ pub(crate) struct Sender {
     last_heard_at: Instant,
     waiting_since: Instant,
     has_timed_out: bool,
+    expects_slow_reads_until: Instant,
 }
 
 impl Sender {
@@ -87,6 +93,7 @@ impl Sender {
             last_heard_at: Instant::ZERO,
             waiting_since: Instant::ZERO,
             has_timed_out: false,
+            expects_slow_reads_until: Instant::ZERO,
         }
     }
 
@@ -383,7 +390,13 @@ impl Sender {
             cx.counters.retransmissions += 1;
         }
         request.record_transmission(now, to.path, to.is_unicast_to_all);
-        let wait = request.retransmit_timeout() + paced;
+        let mut wait = request.retransmit_timeout() + paced;
+        if retry.is_some_and(Retry::is_question)
+            && request.class() == Class::Read
+            && now < self.expects_slow_reads_until
+        {
+            wait = wait.max(SLOW_PATIENCE);
+        }
         let is_to_group = to.target == Target::Group;
         self.wake_after(now, id, wait, sessions, cx);
 
@@ -586,6 +599,9 @@ impl Sender {
         }
 
         self.last_heard_at = now;
+        if now.since(request.first_sent()) > 2 * SLOW_PATIENCE {
+            self.expects_slow_reads_until = now + SLOW_PERIOD;
+        }
         if !was_watched {
             if let Some(claim) = request.claim() {
                 self.congestion.on_slow_read(now, claim);

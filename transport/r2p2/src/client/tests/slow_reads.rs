@@ -67,7 +67,7 @@ fn replayed_notices_do_not_hide_a_silent_node() {
     world.fire("poll a slow read");
     let poll = world.only_sent();
 
-    for _ in 0..4 {
+    for _ in 0..6 {
         assert!(world.sent().iter().all(|sent| sent.payload.is_empty()));
         world.receive(NODES[1], &notice_for(&copy));
         world.receive(NODES[1], &notice_for(&poll));
