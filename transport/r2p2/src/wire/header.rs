@@ -26,7 +26,9 @@ pub enum MessageType {
     /// Unsolicited message from the service to a client.
     Event,
     /// Tells a client that its read is being executed.
-    InProgress,
+    ///
+    /// No single bit flip turns 13 into another type that clients accept, as it would with 9.
+    InProgress = 13,
 }
 
 /// How gateways and routers handle a request.
@@ -150,7 +152,7 @@ impl MessageType {
             6 => Self::RaftReply,
             7 => Self::RaftMessage,
             8 => Self::Event,
-            9 => Self::InProgress,
+            13 => Self::InProgress,
             _ => return None,
         })
     }

@@ -111,3 +111,14 @@ fn a_withdrawn_read_goes_to_the_next_node_at_once_and_only_once() {
         (Target::Address(NODES[0]), Some(Retry::SameNode))
     );
 }
+
+#[test]
+fn a_notice_with_a_damaged_type_is_not_taken_for_an_empty_reply() {
+    let (mut world, copy) = timed_out_read();
+    for bit in 4..8 {
+        let mut damaged = notice_for(&copy).to_vec();
+        damaged[2] ^= 1 << bit;
+        world.receive(NODES[1], &Bytes::from(damaged));
+    }
+    assert!(world.done().is_empty());
+}
