@@ -158,7 +158,10 @@ fn every_type_and_policy_is_parsed() {
             assert_eq!((packet.kind(), packet.policy()), (kind, policy));
         }
     }
-    assert_eq!(KINDS.map(|kind| kind as u8), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
+    assert_eq!(
+        KINDS.map(|kind| kind as u8),
+        [0, 1, 2, 3, 4, 5, 6, 7, 8, 13]
+    );
     assert_eq!(POLICIES.map(|policy| policy as u8), [0, 1, 2, 3]);
 }
 
