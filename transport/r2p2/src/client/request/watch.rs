@@ -102,6 +102,12 @@ impl Watch {
         true
     }
 
+    /// Numbers a poll for a read that isn't known to be in progress yet.
+    pub(crate) const fn first_poll(&mut self) -> u64 {
+        self.last_poll += 1;
+        self.last_poll
+    }
+
     /// Returns the next poll, or `None` if no node is known to be executing the read any more.
     ///
     /// `nodes` are the candidates for a hedge.

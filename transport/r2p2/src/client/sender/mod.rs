@@ -367,6 +367,22 @@ impl Sender {
             }
             _ => None,
         };
+        let asks_about_read =
+            retry.is_some_and(Retry::is_question) && request.class() == Class::Read;
+        // A large copy is a poor question: it is expensive, and a node may complete it with a
+        // leftover first packet, which doesn't say who may start the read.
+        if asks_about_read && part == Part::Inquiry {
+            let read = Extensions {
+                session,
+                cluster: cx.known_cluster(),
+                ..Extensions::default()
+            };
+            let number = request.watch_mut().first_poll();
+            let poll = write_poll(request.policy(&cx.config), request.rid(), read, number);
+            cx.output.send_to_all(&to, poll);
+            cx.counters.polls_sent += 1;
+        }
+
         let mut emit = |packet| cx.output.send_to_all(&to, packet);
         let transmission = Transmission {
             part,
@@ -391,10 +407,7 @@ impl Sender {
         }
         request.record_transmission(now, to.path, to.is_unicast_to_all);
         let mut wait = request.retransmit_timeout() + paced;
-        if retry.is_some_and(Retry::is_question)
-            && request.class() == Class::Read
-            && now < self.expects_slow_reads_until
-        {
+        if asks_about_read && now < self.expects_slow_reads_until {
             wait = wait.max(SLOW_PATIENCE);
         }
         let is_to_group = to.target == Target::Group;
