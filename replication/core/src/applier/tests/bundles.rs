@@ -167,12 +167,12 @@ fn each_write_has_its_own_index_token_and_seed_also_after_a_snapshot() {
     group.apply_bundle(1, &[(4, "context"), (5, "context")]);
 
     let [all, restored] = [0, 1].map(|at| group.service(at).contexts.clone());
-    // The session callback used up one token.
+    // The callback for the new session took the token of its own entry.
     assert_eq!(
         all.iter()
             .map(|at| (at.index(), at.token()))
             .collect::<Vec<_>>(),
-        [2, 3, 4, 5, 6].map(|n| (n, n + 1))
+        [2, 3, 4, 5, 6].map(|n| (n, n))
     );
     assert_eq!(
         all.iter()
