@@ -30,7 +30,7 @@ pub(super) struct ReadResult<'a> {
     pub(super) expiry: Option<Instant>,
 }
 
-/// What remains to be done for a finished read.
+/// The remaining work for a finished read.
 pub(super) enum Finished {
     Done,
     Postponed(Box<DirectRead>),

@@ -23,7 +23,7 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// Who gets the reply, if the work is a read.
+    /// The recipient of the reply, if the work is a read.
     pub(super) fn reader(&self) -> Option<Reader> {
         Some(match &self.work {
             Work::Apply(read) if read.entry.read_only => {
