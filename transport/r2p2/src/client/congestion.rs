@@ -505,7 +505,7 @@ impl Congestion {
     }
 
     /// Undoes the timeout of a read that was only slow. A quiet client's windows never grow, so a
-    /// few dozen reports would otherwise leave no room for a write beside the next one.
+    /// few dozen reports would otherwise shrink them until one report blocks all writes.
     pub(crate) fn on_slow_read(&mut self, now: Instant, claim: Claim) {
         if !self.is_overloaded(now) {
             self.node_window

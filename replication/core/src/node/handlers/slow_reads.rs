@@ -210,6 +210,11 @@ fn queued_copies(parts: &Parts, reads: &[RequestHead]) -> Vec<(ReadName, QueuedR
     for (name, number) in parts.reads.dispatched() {
         visit(name, QueuedRead::Direct(number));
     }
+    // Entries are expensive to search, and an overloaded node gets many retransmissions. While its
+    // queue moves, the log alone recognizes their copies.
+    if !is_stuck(parts) {
+        return copies;
+    }
     for index in parts.execution.owed_entries() {
         if let Some(record) = parts.raft().log().get(index)
             && record.entry.read_only

@@ -59,7 +59,7 @@ impl RetriedReads {
         }
     }
 
-    /// Returns `false` if there is no room to remember the read.
+    /// Returns `false` if too many reads are remembered already.
     pub(crate) fn record_withdrawal(
         &mut self,
         now: Instant,
