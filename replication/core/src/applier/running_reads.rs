@@ -56,11 +56,12 @@ pub struct RunningReads(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The read on the applier's own thread, unless `seq` is 0. Every read writes these three, so
-    /// they aren't behind the lock.
+    /// The latest read on the applier's own thread, and whether it is still running. Every read
+    /// writes these four, so they aren't behind a lock.
     key: AtomicU64,
     client: AtomicU64,
     seq: AtomicU64,
+    is_blocking: AtomicBool,
     /// Reads that have borrowed partitions. Bounded by the scheduler's window.
     in_jobs: Mutex<Vec<ReadName>>,
     /// Reads that have a view or wait for one. Bounded by the limits on those.
@@ -80,12 +81,13 @@ impl RunningReads {
         self.0.key.store(name.key, Ordering::Relaxed);
         self.0.client.store(name.client, Ordering::Relaxed);
         self.0.seq.store(name.seq, Ordering::Relaxed);
+        self.0.is_blocking.store(true, Ordering::Relaxed);
     }
 
     /// Undoes [`enter`](Self::enter).
     #[inline]
     pub fn leave(&self) {
-        self.0.seq.store(0, Ordering::Relaxed);
+        self.0.is_blocking.store(false, Ordering::Relaxed);
     }
 
     pub(super) fn add_job(&self, request: &RequestHead) {
@@ -107,7 +109,7 @@ impl RunningReads {
 
     /// Whether a read occupies the applier's thread.
     pub(crate) fn is_blocking(&self) -> bool {
-        self.0.seq.load(Ordering::Relaxed) != 0
+        self.0.is_blocking.load(Ordering::Relaxed)
     }
 
     pub(crate) fn withdraw(&self, copy: QueuedRead) {
@@ -151,14 +153,18 @@ impl RunningReads {
         }
     }
 
-    pub(crate) fn contains(&self, name: ReadName) -> bool {
-        let entered = ReadName {
+    /// The read that last started on the applier's thread.
+    pub(crate) fn latest(&self) -> ReadName {
+        ReadName {
             key: self.0.key.load(Ordering::Relaxed),
             client: self.0.client.load(Ordering::Relaxed),
             seq: self.0.seq.load(Ordering::Relaxed),
-        };
+        }
+    }
+
+    pub(crate) fn contains(&self, name: ReadName) -> bool {
         name.seq != 0
-            && (name == entered
+            && ((self.is_blocking() && name == self.latest())
                 || lock(&self.0.in_jobs).contains(&name)
                 || lock(&self.0.on_views).contains(&name))
     }

@@ -174,8 +174,10 @@ fn report_queued(
         return false;
     }
 
+    // A read that has just finished looks queued until the applier has replied and reported that.
+    let has_run = parts.retried_reads.running().latest() == name;
     // A read that comes back has found no better node, and would starve if it kept moving.
-    if parts.retried_reads.renew_if_withdrawn(parts.now, name) {
+    if has_run || parts.retried_reads.renew_if_withdrawn(parts.now, name) {
         parts.out.send_in_progress(read, notice);
         return true;
     }

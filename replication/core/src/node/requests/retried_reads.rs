@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use r2p2::Instant;
 use r2p2::wire::Notice;
+use r2p2::{Instant, Shares};
 
 use crate::applier::{ReadName, RunningReads, Work};
 use crate::id::{MemberId, NodeId};
@@ -30,6 +30,8 @@ const BLOCKED_MARGIN: Duration = Duration::from_millis(2);
 pub(crate) struct RetriedReads {
     running: RunningReads,
     reads: BTreeMap<ReadName, Retried>,
+    /// Keeps one client key from filling `reads`.
+    counts: Shares,
     next_sweep: Instant,
     has_dispatched: bool,
     /// When the service last stopped blocking this node's network thread.
@@ -83,9 +85,12 @@ impl RetriedReads {
     }
 
     fn remember(&mut self, now: Instant, name: ReadName, out: &mut Outbox) -> Option<&mut Retried> {
-        if self.reads.len() >= READS_MAX && !self.reads.contains_key(&name) {
-            out.counters_mut().retried_reads_dropped_full += 1;
-            return None;
+        if !self.reads.contains_key(&name) {
+            if !self.counts.admits(name.key(), 1, READS_MAX) {
+                out.counters_mut().retried_reads_dropped_full += 1;
+                return None;
+            }
+            self.counts.add(name.key(), 1);
         }
         let read = self.reads.entry(name).or_insert(Retried {
             first_seen: now,
@@ -170,7 +175,11 @@ impl RetriedReads {
         }
         self.next_sweep = now + SWEEP_INTERVAL;
         self.reads.retain(|name, read| {
-            now.since(read.last_seen) < REMEMBER_FOR || self.running.contains(*name)
+            let is_kept = now.since(read.last_seen) < REMEMBER_FOR || self.running.contains(*name);
+            if !is_kept {
+                self.counts.remove(name.key(), 1);
+            }
+            is_kept
         });
 
         // Repeated for peers that restart. Only a witness warns, so that the warning doesn't

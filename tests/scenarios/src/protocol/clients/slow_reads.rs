@@ -147,6 +147,21 @@ fn the_hedge_answers_a_read_that_hangs() {
 }
 
 #[test]
+fn a_hedge_whose_reply_is_lost_is_repeated() {
+    let mut s = start(logged(), 60 * SECOND);
+    let hung = begin_read(&mut s);
+    for id in s.all().into_iter().filter(|id| *id != hung) {
+        set_read_time(&mut s, id, 200 * MS);
+    }
+    s.run_for(SECOND);
+    let lost = s.lose("response");
+    s.run_for(500 * MS);
+    s.stop(&lost);
+    assert!(lost.hits() > 0);
+    assert_eq!(s.client(1).answer_within(2 * SECOND), 10);
+}
+
+#[test]
 fn short_reads_that_are_queued_behind_a_slow_one_go_elsewhere() {
     let mut s = start(
         direct().with(|config| config.client.bundle_max = 2),

@@ -94,6 +94,7 @@ impl Retries {
             return false;
         }
         self.withdrawals += 1;
+        self.has_left_silent_node = false;
         self.latest = Some(Retry::AnyNode);
         self.has_extra_question = false;
         self.ask_until = timeouts.saturating_add(1);

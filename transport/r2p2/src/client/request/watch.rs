@@ -33,8 +33,8 @@ struct Execution {
     since: Instant,
     polls_left: u8,
     hedge: Option<Address>,
-    /// `None` once a second node has the read.
-    hedge_at: Option<Instant>,
+    /// Postponed for as long as a second node reports the read as in progress.
+    hedge_at: Instant,
 }
 
 /// What to send when the timer of a watched read fires.
@@ -57,11 +57,11 @@ impl Watch {
         self.execution = None;
     }
 
-    /// Whether a second node was given the read, so that one of the two may drop it.
-    pub(crate) fn is_hedged(&self) -> bool {
+    /// Whether `node` is the only one that has the read.
+    pub(crate) fn is_only_at(&self, node: Address) -> bool {
         self.execution
             .as_ref()
-            .is_some_and(|execution| execution.hedge.is_some())
+            .is_some_and(|execution| execution.node == node && execution.hedge.is_none())
     }
 
     /// Records the answer to a poll or a retransmission, and returns whether it was news. Each
@@ -75,8 +75,10 @@ impl Watch {
     ) -> bool {
         if let Some(execution) = &mut self.execution
             && execution.node != from
+            && let Notice::Poll(number) = notice
+            && number.abs_diff(self.last_poll) < u64::from(MISSED_POLLS_MAX)
         {
-            execution.hedge_at = None;
+            execution.hedge_at = now + HEDGE_AFTER;
         }
 
         match notice {
@@ -96,7 +98,7 @@ impl Watch {
             since: now,
             polls_left: 0,
             hedge: None,
-            hedge_at: Some(now + HEDGE_AFTER),
+            hedge_at: now + HEDGE_AFTER,
         });
         execution.polls_left = MISSED_POLLS_MAX;
         true
@@ -138,16 +140,16 @@ impl Watch {
 }
 
 impl Execution {
-    /// A node that doesn't confirm the hedge may be down, so the next one gets it a second later.
+    /// A node that is silent about the hedge may be down, so the next one gets it a second later.
     fn take_due_hedge(&mut self, now: Instant, nodes: &[Address]) -> Option<Address> {
-        if now < self.hedge_at? || nodes.len() < 2 {
+        if now < self.hedge_at || nodes.len() < 2 {
             return None;
         }
 
         let previous = self.hedge.unwrap_or(self.node);
         let later = nodes.iter().skip_while(|node| **node != previous).skip(1);
         self.hedge = later.chain(nodes).copied().find(|node| *node != self.node);
-        self.hedge_at = Some(now + HEDGE_AFTER);
+        self.hedge_at = now + HEDGE_AFTER;
         self.hedge
     }
 }

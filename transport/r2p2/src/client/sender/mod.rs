@@ -37,6 +37,8 @@ const SLOW_PERIOD: Duration = Duration::from_secs(60);
 /// How long a node may then take to answer a question. On a busy machine, its network thread can
 /// wait for a CPU for several time slices.
 const SLOW_PATIENCE: Duration = Duration::from_millis(50);
+/// When to hedge a read that may be running on two nodes already.
+const LATE_HEDGE_AFTER: Duration = Duration::from_secs(4);
 
 /// A complete response to that many `operations`, with replies of about `len` bytes each.
 #[derive(Clone, Copy)]
@@ -572,9 +574,10 @@ impl Sender {
             Notice::Queued => !request.is_watched() && request.retries_mut().on_queued(timeouts),
             Notice::Withdrawn => {
                 let is_only_copy = if request.is_watched() {
-                    !request.watch_mut().is_hedged()
+                    request.watch_mut().is_only_at(from)
                 } else {
                     request.retries().is_asking()
+                        && !matches!(request.path(), Path::Reader(node) if node != from)
                 };
                 if !is_only_copy {
                     return false;
@@ -709,7 +712,8 @@ impl Sender {
         let Some(request) = self.requests.find_mut(id) else {
             return false;
         };
-        let may_hedge = !request.retries().has_left_silent_node();
+        let may_hedge = !request.retries().has_left_silent_node()
+            || now.since(request.first_sent()) >= LATE_HEDGE_AFTER;
         let replicas: &[Address] = if may_hedge { &cx.config.nodes } else { &[] };
         let Some(poll) = request.watch_mut().poll(now, round_trip, replicas) else {
             return false;
