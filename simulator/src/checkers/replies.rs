@@ -353,7 +353,7 @@ impl Replies {
         let mut contents = Contents::from_call(applier.applied(), recorded);
         // The service may defer the read to an entry, and only an entry can refuse it.
         match contents.status.flatten() {
-            Some(ReplyStatus::Refused) => return Ok(()),
+            Some(ReplyStatus::Refused) if !read.has_entry() => return Ok(()),
             Some(_) => contents.status = None,
             None => {}
         }

@@ -15,7 +15,8 @@ pub struct DirectRead {
     pub received: Instant,
     /// The congestion signal for the reply.
     pub mark: Mark,
-    /// Sequence number among this node's direct reads, starting at 1.
+    /// Sequence number among this node's direct reads, starting at 1. See also
+    /// [`has_entry`](Self::has_entry).
     pub number: u64,
     /// The log time at which the leader chose the read index. The state may be older, so a
     /// time-dependent read may have to be [postponed](ExecutedReads::postponed).
@@ -25,6 +26,12 @@ pub struct DirectRead {
 }
 
 impl DirectRead {
+    /// Whether this stands for a logged read that finishes after its entry, and so has no number.
+    /// Only such a read may be refused.
+    pub fn has_entry(&self) -> bool {
+        self.number == 0
+    }
+
     /// Whether the session expiry at `due` must be processed before this read.
     pub(super) fn misses_deadline(&self, due: Instant) -> bool {
         self.leader_time.is_some_and(|time| due <= time) && !mutated!(ReadOvertakesExpiry)

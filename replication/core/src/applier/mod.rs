@@ -1071,14 +1071,14 @@ impl Applier {
         });
         self.running_reads.leave();
         if let Some(offer) = offer {
-            let effect = self.add_slow_read(offer, Reader::Direct(read.clone()), (index, &context));
+            let effect = self.add_slow_read(offer, Reader::Client(read.clone()), (index, &context));
             return self.count_effect(effect);
         }
         if guard!("read-with-stale-time", read.has_stale_reply(expiry)) {
             return self.postpone(read.clone());
         }
 
-        if !reply.needs_log_entry() {
+        if !reply.needs_log_entry() || read.has_entry() {
             reply_writer::finish_reply(reply, &mut self.counters);
             self.reply_writer
                 .send_reply(request, index, &mut self.counters, send);
@@ -1170,7 +1170,7 @@ impl Applier {
     ) -> Effect {
         let effect = match reader {
             Reader::Local(..) => Effect::ReadLocally,
-            Reader::Logged(_) | Reader::Direct(_) => Effect::Queried,
+            Reader::Client(_) => Effect::Queried,
         };
         let header = self.reply_writer.header_fields();
         let has_started = self

@@ -13,9 +13,7 @@ use crate::service::Reply;
 /// A read, by who gets its reply.
 #[derive(Debug)]
 pub(super) enum Reader {
-    /// Kept as the direct read that it becomes if it has to wait.
-    Logged(DirectRead),
-    Direct(DirectRead),
+    Client(DirectRead),
     Local(LocalReadId, Bytes),
 }
 
@@ -40,7 +38,7 @@ pub(super) enum Finished {
 impl Reader {
     /// `client` is the address to reply to.
     pub(super) fn logged(operation: &Committed, client: Address) -> Self {
-        Self::Logged(DirectRead {
+        Self::Client(DirectRead {
             request: RequestHead {
                 client,
                 ..operation.entry.request
@@ -55,14 +53,14 @@ impl Reader {
 
     pub(super) fn remote(&self) -> Option<&DirectRead> {
         match self {
-            Self::Logged(read) | Self::Direct(read) => Some(read),
+            Self::Client(read) => Some(read),
             Self::Local(..) => None,
         }
     }
 
     pub(super) fn body(&self) -> &Bytes {
         match self {
-            Self::Logged(read) | Self::Direct(read) => &read.body,
+            Self::Client(read) => &read.body,
             Self::Local(_, body) => body,
         }
     }
@@ -81,11 +79,11 @@ impl Reader {
         }
 
         match self {
-            Self::Direct(read) if read.has_stale_reply(result.expiry) => {
+            Self::Client(read) if read.has_stale_reply(result.expiry) => {
                 Finished::Postponed(Box::new(read))
             }
-            Self::Direct(_) if reply.needs_log_entry() => Finished::Done,
-            Self::Direct(read) | Self::Logged(read) => {
+            Self::Client(read) if reply.needs_log_entry() && !read.has_entry() => Finished::Done,
+            Self::Client(read) => {
                 reply_writer::finish_reply(reply, counters);
                 let timing = Timing::of_response(read.received, read.mark);
                 let header = result.header.with_timing(Some(timing));

@@ -242,7 +242,7 @@ impl SlowReads {
         }
         self.retries -= 1;
         Some(match self.waiting.pop_front()? {
-            Reader::Logged(read) | Reader::Direct(read) => Work::Query(read),
+            Reader::Client(read) => Work::Query(read),
             Reader::Local(id, body) => Work::LocalRead {
                 id,
                 query: LocalQuery::Request(body),

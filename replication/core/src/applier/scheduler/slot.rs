@@ -29,7 +29,7 @@ impl Slot {
             Work::Apply(read) if read.entry.read_only => {
                 Reader::logged(read, self.nat_address.unwrap_or(read.entry.request.client))
             }
-            Work::Query(read) => Reader::Direct(read.clone()),
+            Work::Query(read) => Reader::Client(read.clone()),
             Work::LocalRead {
                 id,
                 query: LocalQuery::Request(body),

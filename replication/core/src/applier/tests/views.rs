@@ -184,6 +184,22 @@ fn a_direct_read_that_uses_the_time_on_its_view_is_postponed() {
 }
 
 #[test]
+fn a_logged_read_that_has_waited_needs_no_second_entry_to_fail() {
+    let mut node = Driven::new(1);
+    for _ in 0..=VIEWS_PER_WORKER {
+        node.log_as(Class::Read, Add(1));
+    }
+    while !node.applier.is_idle() {
+        node.finish();
+    }
+    // These clients have no sessions, so their error replies are counted instead of sent.
+    assert_eq!(
+        node.applier.counters().replies_withheld,
+        VIEWS_PER_WORKER as u64 + 1
+    );
+}
+
+#[test]
 fn a_panic_on_a_view_fails_only_its_read() {
     let mut node = Driven::new(1);
     node.read_locally(Fail);
@@ -238,10 +254,14 @@ impl Driven {
     }
 
     fn log(&mut self, request: Request) {
+        self.log_as(Rows::classify(&request), request);
+    }
+
+    fn log_as(&mut self, class: Class, request: Request) {
         let body = encode(&request);
         let entry = Entry {
             kind: EntryKind::Request,
-            read_only: Rows::classify(&request) == Class::Read,
+            read_only: class == Class::Read,
             mark: Default::default(),
             replier: NodeId(1),
             request: RequestHead {
