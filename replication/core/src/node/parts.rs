@@ -332,7 +332,7 @@ impl Parts {
             ));
             leader.set_halted(self.execution.halted_at().is_some());
             if let Some(suspected) = self.election.suspected_leader() {
-                leader.inherit_replies_from(suspected, raft.log(), self.out.cluster());
+                leader.inherit_replies_from(now, suspected, raft.log(), self.out.cluster());
             }
         }
 

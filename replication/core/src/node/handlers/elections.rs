@@ -11,7 +11,7 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     let raft = parts.replica.raft();
     if let Some(leader) = &mut parts.leader {
         leader.replicator_mut().record_exit(member);
-        leader.inherit_replies_from(member, raft.log(), parts.out.cluster());
+        leader.inherit_replies_from(parts.now, member, raft.log(), parts.out.cluster());
         parts.time.on_node_failure(raft.log().last());
     } else if raft.leader() == Some(member) {
         suspect_leader(parts, SuspicionReason::ConnectionEnded);

@@ -61,7 +61,11 @@ fn absorb(parts: &mut Parts, request: &mut ClientRequest, retry: Retry, is_direc
         is_answered |= report_running(parts, read, notice)
             || (retry.is_question() && report_queued(parts, read, &queued, notice));
     }
-    if parts.config.mode != Mode::Unreplicated {
+    // A direct read that the service refuses gets no reply, and a notice would only keep it from
+    // the log for longer.
+    let has_ended =
+        is_direct && !is_answered && parts.retried_reads.running().latest() == ReadName::of(&head);
+    if parts.config.mode != Mode::Unreplicated && !has_ended {
         parts.retried_reads.record(parts.now, &head, &mut parts.out);
     }
 

@@ -138,6 +138,16 @@ fn a_read_goes_elsewhere_when_its_node_dies() {
 }
 
 #[test]
+fn a_failover_does_not_repeat_an_answered_read() {
+    // With five nodes, an idle leader is the replier itself.
+    let mut s = start(Scenario::cluster(5).clients(2), 300 * MS);
+    let replier = begin_read(&mut s);
+    assert_eq!(s.client(1).answer_within(SECOND), 10);
+    s.node_mut(replier).kill();
+    assert_eq!(executions(&mut s), 0, "on the remaining nodes");
+}
+
+#[test]
 fn the_hedge_answers_a_read_that_hangs() {
     for (path, setup) in paths() {
         let mut s = start(setup, 60 * SECOND);

@@ -422,7 +422,16 @@ impl Leader {
     /// Only its newest entries matter, because replier queues are bounded. Replies that the client
     /// has since acknowledged are skipped, as are entries from before a disaster recovery (see
     /// docs/internals/protocol/clusters.md#timelines).
-    pub(crate) fn inherit_replies_from(&mut self, failed: MemberId, log: &Log, cluster: ClusterId) {
+    pub(crate) fn inherit_replies_from(
+        &mut self,
+        now: Instant,
+        failed: MemberId,
+        log: &Log,
+        cluster: ClusterId,
+    ) {
+        /// Covers the time that it takes to replace a silent leader.
+        const READ_AGE_MAX: Duration = Duration::from_millis(200);
+
         if !self.config.mode.is_spread() {
             return;
         }
@@ -468,7 +477,11 @@ impl Leader {
             // We can't tell whether a request to open a session was answered, so take over only the
             // most recent ones.
             let is_old_opening = head.opens_session() && assigned_count > QUEUE_MIN;
-            if !is_answered && !is_old_opening {
+            // The log doesn't show that a client's last reads were answered, and they may be slow.
+            // A client that is still waiting retransmits.
+            let is_old_read =
+                record.entry.read_only && self.time(now).since(record.entry.time) > READ_AGE_MAX;
+            if !is_answered && !is_old_opening && !is_old_read {
                 // Keep the body, as a short log may drop the entry as soon as it's applied.
                 self.inherited_requests
                     .insert(index, (head, record.body.clone()));
@@ -952,7 +965,12 @@ mod tests {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         parts.log_request(2, 3);
-        leader.inherit_replies_from(member(2), parts.replica.raft().log(), parts.out.cluster());
+        leader.inherit_replies_from(
+            START,
+            member(2),
+            parts.replica.raft().log(),
+            parts.out.cluster(),
+        );
         let taken = [1, 3, 3].map(|applied| leader.pop_inherited(applied, &mut parts.out));
         assert_eq!(taken, [None, Some(request(1)), None]);
     }
