@@ -70,8 +70,8 @@ r2p2::counters! {
     reads_on_views,
     /// Times a slow read had to wait for a running one, because too many views were in use.
     waits_for_views,
-    /// Slow reads dropped while waiting for a view, because 256 were waiting, they had waited for
-    /// 10 s, or the state became unavailable. Clients retransmit them.
+    /// Slow reads dropped before they ran, because 256 were waiting, their client had stopped
+    /// asking about them, or the state became unavailable.
     slow_reads_dropped,
     /// Times execution stalled because the reorder buffer filled up behind a running request.
     waits_for_full_window,

@@ -152,7 +152,7 @@ impl Applier {
                 config.me,
                 service.partitions().map_or(0, |_| config.workers),
             ),
-            slow_reads: SlowReads::new(config.workers),
+            slow_reads: SlowReads::new(config.workers, RunningReads::default()),
             running_reads: RunningReads::default(),
             replicated: Replicated::new(service, config.settings, config.format),
             digest: None,
@@ -175,6 +175,7 @@ impl Applier {
     #[must_use]
     pub fn with_running_reads(self, reads: &RunningReads) -> Self {
         Self {
+            slow_reads: SlowReads::new(self.workers(), reads.clone()),
             running_reads: reads.clone(),
             ..self
         }
@@ -1176,7 +1177,6 @@ impl Applier {
         let has_started = self
             .slow_reads
             .add((offer, reader), place, header, &mut self.counters);
-        self.running_reads.set_on_views(self.slow_reads.requests());
         if has_started {
             effect
         } else {
@@ -1193,9 +1193,7 @@ impl Applier {
     /// [`step`](Self::step). It must be passed to [`handle`](Self::handle) before any other work.
     pub fn take_waiting_read(&mut self) -> Option<Work> {
         if self.has_read_to_retry() && self.is_at_index() {
-            let read = self.slow_reads.take_retry();
-            self.running_reads.set_on_views(self.slow_reads.requests());
-            read
+            self.slow_reads.take_retry()
         } else {
             None
         }
@@ -1214,7 +1212,6 @@ impl Applier {
         let finished =
             self.slow_reads
                 .finish(read, &mut self.reply_writer, &mut self.counters, send);
-        self.running_reads.set_on_views(self.slow_reads.requests());
         self.report_finished(finished);
     }
 
@@ -1234,7 +1231,6 @@ impl Applier {
     fn drop_waiting_reads(&mut self, reason: Unavailable) {
         self.slow_reads
             .drop_waiting(reason, &mut self.local_replies, &mut self.counters);
-        self.running_reads.set_on_views(self.slow_reads.requests());
     }
 
     /// Answers a retransmission from the reply cache. It has no log entry, so it must not modify

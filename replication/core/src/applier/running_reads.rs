@@ -66,6 +66,8 @@ struct Shared {
     in_jobs: Mutex<Vec<ReadName>>,
     /// Reads that have a view or wait for one. Bounded by the limits on those.
     on_views: Mutex<Vec<ReadName>>,
+    /// Those that no client asks about any more. Bounded by the node's retried reads.
+    abandoned: Mutex<BTreeSet<ReadName>>,
     /// The copies that must not start. Bounded by the applier's queue.
     withdrawn: Mutex<BTreeSet<QueuedRead>>,
     /// Lets every other read avoid that lock.
@@ -105,6 +107,19 @@ impl RunningReads {
         let mut names = lock(&self.0.on_views);
         names.clear();
         names.extend(requests.map(ReadName::of));
+    }
+
+    pub(crate) fn set_abandoned(&self, name: ReadName, is_abandoned: bool) {
+        let mut abandoned = lock(&self.0.abandoned);
+        if is_abandoned {
+            abandoned.insert(name);
+        } else {
+            abandoned.remove(&name);
+        }
+    }
+
+    pub(super) fn is_abandoned(&self, request: &RequestHead) -> bool {
+        lock(&self.0.abandoned).contains(&ReadName::of(request))
     }
 
     /// Whether a read occupies the applier's thread.

@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::Instant;
@@ -16,7 +15,7 @@ use r2p2::Instant;
 use super::reader::{Finished, ReadResult, Reader};
 use super::reply_writer::{HeaderFields, ReplyWriter};
 use super::{
-    ApplierCounters, DirectRead, LocalQuery, LocalReadError, LocalReply, Transmit, Unavailable,
+    ApplierCounters, LocalQuery, LocalReadError, LocalReply, RunningReads, Transmit, Unavailable,
     Work,
 };
 use crate::id::LogIndex;
@@ -31,14 +30,13 @@ pub const VIEWS_PER_WORKER: usize = 4;
 /// Limits the reads that wait for a view. Local reads may exceed this, because the node limits
 /// them, and nobody would retransmit them.
 pub(super) const WAITING_MAX: usize = 256;
-/// After this long, a waiting read's client has probably timed out. If not, it retransmits.
-pub(super) const WAIT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A read and its view of the state, which any thread can [run](Self::run).
 pub struct SlowRead {
     number: u64,
+    shared: RunningReads,
     view: Option<ReadView>,
-    /// `None` for a pause, which has nothing to run. See [`SlowReads::add`].
+    /// `None` for an abandoned read, and for a [pause](SlowReads::add), which has nothing to run.
     reader: Option<Reader>,
     /// The read's entry or, if it has none, the preceding entry.
     index: LogIndex,
@@ -57,8 +55,23 @@ impl SlowRead {
         let (Some(view), Some(reader)) = (self.view.take(), &self.reader) else {
             return;
         };
+        // Otherwise clients that time out and retry would keep the workers busy with old requests.
+        if reader
+            .remote()
+            .is_some_and(|read| self.shared.is_abandoned(&read.request))
+        {
+            self.reader = None;
+            _ = catch(|| drop(view));
+            return;
+        }
+
         let query = || catch(|| view(reader.body(), &self.context, &mut self.reply)).err();
         (self.panic, self.expiry) = time_use::observe(query);
+    }
+
+    /// Whether the read was dropped, and so gets no reply.
+    pub fn is_dropped(&self) -> bool {
+        self.reader.is_none()
     }
 
     /// The request body.
@@ -95,6 +108,7 @@ impl fmt::Debug for SlowRead {
 #[derive(Debug)]
 pub(super) struct SlowReads {
     workers: usize,
+    shared: RunningReads,
     next_number: u64,
     /// The reads that have a view, by number. A local read has no request head.
     running: BTreeMap<u64, Option<RequestHead>>,
@@ -106,9 +120,10 @@ pub(super) struct SlowReads {
 }
 
 impl SlowReads {
-    pub(super) fn new(workers: usize) -> Self {
+    pub(super) fn new(workers: usize, shared: RunningReads) -> Self {
         Self {
             workers,
+            shared,
             next_number: 0,
             running: BTreeMap::new(),
             ready: VecDeque::new(),
@@ -192,6 +207,7 @@ impl SlowReads {
         self.running.insert(number, remote.map(|read| read.request));
         self.ready.push_back(Box::new(SlowRead {
             number,
+            shared: self.shared.clone(),
             view,
             reader,
             index,
@@ -201,25 +217,18 @@ impl SlowReads {
             panic: None,
             expiry: None,
         }));
+        self.publish();
         has_started
     }
 
     fn wait(&mut self, reader: Reader, counters: &mut ApplierCounters) {
         counters.waits_for_views += 1;
-        if let Some(new) = reader.remote() {
-            // The applier has no clock, so the new read's arrival stands in for the time.
-            let is_recent = |old: &DirectRead| new.received <= old.received + WAIT_TIME_MAX;
-            let before = self.waiting.len();
-            self.waiting
-                .retain(|old| old.remote().is_none_or(is_recent));
-            counters.slow_reads_dropped += (before - self.waiting.len()) as u64;
-
-            if self.waiting.len() >= WAITING_MAX {
-                counters.slow_reads_dropped += 1;
-                return;
-            }
+        if reader.remote().is_some() && self.waiting.len() >= WAITING_MAX {
+            counters.slow_reads_dropped += 1;
+        } else {
+            self.waiting.push_back(reader);
+            self.publish();
         }
-        self.waiting.push_back(reader);
     }
 
     #[inline]
@@ -241,7 +250,9 @@ impl SlowReads {
             return None;
         }
         self.retries -= 1;
-        Some(match self.waiting.pop_front()? {
+        let reader = self.waiting.pop_front()?;
+        self.publish();
+        Some(match reader {
             Reader::Client(read) => Work::Query(read),
             Reader::Local(id, body) => Work::LocalRead {
                 id,
@@ -257,10 +268,12 @@ impl SlowReads {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) -> Finished {
-        self.running.remove(&read.number);
+        let request = self.running.remove(&read.number).flatten();
+        self.publish();
         self.retries = self.waiting.len();
 
         let Some(reader) = read.reader else {
+            counters.slow_reads_dropped += u64::from(request.is_some());
             return Finished::Done;
         };
         let result = ReadResult {
@@ -289,6 +302,11 @@ impl SlowReads {
                 local_replies.push(LocalReply { id, result });
             }
         }
+        self.publish();
+    }
+
+    fn publish(&self) {
+        self.shared.set_on_views(self.requests());
     }
 
     pub(super) fn requests(&self) -> impl Iterator<Item = &RequestHead> {

@@ -434,6 +434,7 @@ impl Process {
             mut read, reply, ..
         } = running;
         read.run();
+        let reply = reply.filter(|_| !read.is_dropped());
         if let Some(store) = self.applier.store()
             && let Err(error) = store.check()
         {

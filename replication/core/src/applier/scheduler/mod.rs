@@ -722,9 +722,9 @@ impl Scheduler {
             })
             && let Some(reader) = reader.take()
         {
-            let slow_reads = &mut *applier.slow_reads;
-            slow_reads.add((offer, reader), (index, &context), header, applier.counters);
-            applier.running_reads.set_on_views(slow_reads.requests());
+            applier
+                .slow_reads
+                .add((offer, reader), (index, &context), header, applier.counters);
             slot.state = State::Read;
             slot.claim = Claim::default();
             return NextAction::Return(Step::Executed(ticket, Duration::ZERO));

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::applier::slow_reads::{WAIT_TIME_MAX, WAITING_MAX};
+use crate::applier::slow_reads::WAITING_MAX;
 use crate::service::table::bytewise::MERGES_PER_VIEW_MAX;
 use crate::service::{Service, Typed, decode, encode};
 use crate::table::Table;
@@ -94,19 +94,6 @@ fn views_and_waiting_reads_at_their_limits_and_one_past_them() {
         node.finish_all(),
         [vec![0_u64; VIEWS_PER_WORKER], vec![1; WAITING_MAX]].concat()
     );
-}
-
-#[test]
-fn a_read_that_has_waited_too_long_makes_way_for_a_new_one() {
-    let mut node = Driven::new(1);
-    for _ in 0..=VIEWS_PER_WORKER {
-        node.log(Count);
-    }
-    for (pause, dropped) in [(WAIT_TIME_MAX, 0), (TICK, 1)] {
-        node.now += pause;
-        node.log(Count);
-        assert_eq!(node.applier.counters().slow_reads_dropped, dropped);
-    }
 }
 
 #[test]

@@ -23,6 +23,10 @@ pub(super) fn handle_poll(parts: &mut Parts, read: &RequestHead, number: u64) {
     if !report_running(parts, read, notice) {
         let queued = queued_copies(parts, std::slice::from_ref(read));
         report_queued(parts, read, &queued, notice);
+    } else if parts.config.mode != Mode::Unreplicated {
+        parts
+            .retried_reads
+            .record_poll(parts.now, ReadName::of(read), &mut parts.out);
     }
 }
 

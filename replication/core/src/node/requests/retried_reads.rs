@@ -22,6 +22,8 @@ const REMEMBER_FOR: Duration = Duration::from_secs(2);
 /// How long a running read can keep a new leader from handing over. It may never end if the disk
 /// hangs.
 const EXCUSE_MAX: Duration = Duration::from_secs(30);
+/// How long a client may be silent about a young read before the read counts as abandoned.
+const ABANDON_AFTER: Duration = Duration::from_secs(1);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Some datapaths date a datagram when they read it, which is just after the thread was blocked.
 const BLOCKED_MARGIN: Duration = Duration::from_millis(2);
@@ -50,6 +52,13 @@ struct Retried {
     copy: Option<RequestHead>,
 }
 
+impl Retried {
+    /// Clients poll less often as a read gets older, at 1/32 of its age.
+    fn is_abandoned(&self, now: Instant) -> bool {
+        now.since(self.last_seen) > ABANDON_AFTER + now.since(self.first_seen) / 8
+    }
+}
+
 impl RetriedReads {
     pub(crate) fn running(&self) -> &RunningReads {
         &self.running
@@ -59,6 +68,11 @@ impl RetriedReads {
         if let Some(read) = self.remember(now, ReadName::of(copy), out) {
             read.copy = Some(*copy);
         }
+    }
+
+    /// Records that a client is still waiting for a read in progress.
+    pub(crate) fn record_poll(&mut self, now: Instant, name: ReadName, out: &mut Outbox) {
+        self.remember(now, name, out);
     }
 
     /// Returns `false` if too many reads are remembered already.
@@ -99,6 +113,7 @@ impl RetriedReads {
             copy: None,
         });
         read.last_seen = now;
+        self.running.set_abandoned(name, false);
         Some(read)
     }
 
@@ -175,7 +190,10 @@ impl RetriedReads {
         }
         self.next_sweep = now + SWEEP_INTERVAL;
         self.reads.retain(|name, read| {
-            let is_kept = now.since(read.last_seen) < REMEMBER_FOR || self.running.contains(*name);
+            let is_running = self.running.contains(*name);
+            self.running
+                .set_abandoned(*name, is_running && read.is_abandoned(now));
+            let is_kept = now.since(read.last_seen) < REMEMBER_FOR || is_running;
             if !is_kept {
                 self.counts.remove(name.key(), 1);
             }

@@ -379,6 +379,25 @@ fn reads_on_views_run_once_each_and_their_replies_are_pulled() {
     }
 }
 
+/// A simulated worker starts a read only at the end of `slow_read_time`, as if it had been busy.
+#[test]
+fn a_worker_skips_a_read_that_its_client_no_longer_polls() {
+    for is_silent in [false, true] {
+        let mut s = start_reports(Scenario::cluster(1).clients(2));
+        set_read_time(&mut s, 1, Duration::ZERO);
+        s.host_mut(1).settings_mut().slow_read_time = 3 * SECOND;
+        s.client(1).begin((Class::Read, "report"));
+        s.run_for(100 * MS);
+        if is_silent {
+            s.lose("request");
+        }
+
+        s.run_for(3 * SECOND);
+        let dropped = s.applier(1).unwrap().counters().slow_reads_dropped;
+        assert_eq!(dropped, u64::from(is_silent));
+    }
+}
+
 fn start_reports(setup: Setup) -> Scenario {
     let mut s = setup.of(|| Reports);
     s.elect();
