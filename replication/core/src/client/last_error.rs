@@ -42,7 +42,10 @@ pub enum LastError {
     )]
     NoLeader,
     /// Nodes are reachable, but requests time out for an unknown reason.
-    #[error("nodes answer, but requests get no reply in time; run `hovercraft doctor`")]
+    #[error(
+        "nodes answer, but requests get no reply in time; raise the timeout if the request is a \
+         slow one, or else run `hovercraft doctor`"
+    )]
     NoReply,
 }
 
