@@ -115,6 +115,10 @@ impl Settings {
         })
     }
 
+    pub(super) fn sets_notifications(&self) -> bool {
+        self.0.contains_key("notify-keyspace-events")
+    }
+
     pub(super) fn notifies_expiry(&self) -> bool {
         self.0
             .get("notify-keyspace-events")

@@ -167,6 +167,7 @@ fn a_key_at_the_end_of_a_backlog_is_announced_once_and_before_its_new_value() {
         ("del key", &["expired"][..]),
         ("flushall", &["expired"][..]),
         ("swapdb 0 1", &["expired"][..]),
+        ("config set notify-keyspace-events K", &["expired"][..]),
     ] {
         let Some(mut replica) = Replica::start() else {
             return;

@@ -380,7 +380,7 @@ impl<'a> Turn<'a> {
 impl Turn<'_> {
     /// Executes a request that isn't plain. Consecutive plain parts still share a batch.
     pub(super) fn execute(&mut self, request: &Request) {
-        // The timer may be late, and this request may unsubscribe or disable notifications.
+        // The timer may be late. Except in a burst, this keeps all notifications in time order.
         self.notify_expired(expiries::BATCH_MAX);
 
         if let Some(origin) = request.origin {
@@ -658,6 +658,11 @@ impl Turn<'_> {
             Ok(changes) => changes,
             Err(error) => return write::error(error),
         };
+        if changes.sets_notifications() && !changes.notifies_expiry() {
+            // These keys expired while notifications were still enabled.
+            self.notify_expired(usize::MAX);
+        }
+
         let (mut positions, replies) = self.run(|batch| changes.restore(batch));
         let reply = positions
             .next()
