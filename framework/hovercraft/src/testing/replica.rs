@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Part, Work};
+use hovercraft_core::applier::{Applier, ApplierConfig, ApplyPanic, Committed, Part, Work};
 use hovercraft_core::client::{CallError, CallErrorKind, Executed, SubmitError};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::log::settings::MESSAGE_LEN_MAX;
@@ -20,6 +20,7 @@ use hovercraft_core::service::audit::{self, Mistake};
 use hovercraft_core::{
     Class, ClientId, ClusterId, Instant, NodeId, SessionEnd, Settings, SnapshotView, UnixTime,
 };
+use r2p2::Address;
 use r2p2::wire::{self, Header, MessageType, Packet, ReplyStatus, SessionTerms};
 
 use super::caller::Caller;
@@ -427,11 +428,10 @@ impl Replica {
 
         let mut packets = Vec::new();
         let mut send = |_, packet| packets.push(Received::parse(&packet));
-        let (result, mistake) =
-            audit::audited(|| self.applier.handle(Work::Apply(committed), &mut send));
+        let (result, mistake) = audit::audited(|| self.run(Work::Apply(committed), &mut send));
 
         match result {
-            Ok(_) => {}
+            Ok(()) => {}
             Err(panic) if panic.is_local() => panic!("{}", panic.message),
             // The panic hook has already printed the message and its location in the service.
             Err(panic) => resume_unwind(Box::new(String::from(panic.message))),
@@ -444,6 +444,20 @@ impl Replica {
                  after the last step that can fail, or keep it in a table"
             ),
         }
+    }
+
+    /// Handles `work`, and stands in for the worker if it's a read on a view.
+    fn run(&mut self, work: Work, send: &mut dyn FnMut(Address, Bytes)) -> Result<(), ApplyPanic> {
+        let mut next = Some(work);
+        while let Some(work) = next {
+            _ = self.applier.handle(work, send)?;
+            if let Some(mut read) = self.applier.take_slow_read() {
+                read.run();
+                self.applier.finish_slow_read(*read, send);
+            }
+            next = self.applier.take_waiting_read();
+        }
+        Ok(())
     }
 
     fn exceeds_quota(&mut self) -> bool {
@@ -505,6 +519,8 @@ fn new_applier(service: Box<dyn Machine>) -> Applier {
     // Make every reply and event fit in one packet, so that nothing needs reassembly.
     let config = ApplierConfig {
         packet_max: 2 * MESSAGE_LEN_MAX,
+        // Without a worker, the service's `read_view` would go untested.
+        workers: 1,
         ..ApplierConfig::new(NODE)
     };
     Applier::new(service, config)

@@ -28,6 +28,7 @@ struct Probe {
 #[derive(Serialize, Deserialize)]
 enum Request {
     Look,
+    LookAtEmptyView,
     Insert(u64),
     Delete(u64),
     SetTimer(u64, Duration),
@@ -77,7 +78,10 @@ impl Service for Probe {
     type Event = String;
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Look | Request::PanicInRead) {
+        if matches!(
+            request,
+            Request::Look | Request::LookAtEmptyView | Request::PanicInRead
+        ) {
             Class::Read
         } else {
             Class::Write
@@ -110,14 +114,20 @@ impl Service for Probe {
                 });
             }
             Request::PanicInWrite => panic!("a bug in apply"),
-            Request::Look | Request::PanicInRead => unreachable!("a read goes to `query`"),
+            Request::Look | Request::LookAtEmptyView | Request::PanicInRead => {
+                unreachable!("a read goes to `query`")
+            }
         }
         seen(self, context)
     }
 
     fn query(&self, request: Request, context: &QueryContext) -> Seen {
-        assert!(matches!(request, Request::Look), "a bug in query");
+        assert!(!matches!(request, Request::PanicInRead), "a bug in query");
         seen(self, context)
+    }
+
+    fn read_view(&self, request: &Request) -> Option<Self> {
+        matches!(request, Request::LookAtEmptyView).then(Self::default)
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, String>) {
@@ -190,6 +200,18 @@ fn timers_fire_in_order_each_at_its_own_time() {
         (probe.now(), probe.next_timer()),
         (at(3000), Some(at(3001)))
     );
+}
+
+#[test]
+fn a_read_runs_on_its_view_and_misses_what_that_omits() {
+    let mut probe = Harness::new(Probe::default);
+    probe.call(&Request::SetTimer(1, SECOND)).unwrap();
+    probe.advance(SECOND);
+    probe.fire_timers();
+
+    for (read, fired) in [(Request::LookAtEmptyView, 0), (Request::Look, 1)] {
+        assert_eq!(probe.call(&read).unwrap().timers_fired, fired);
+    }
 }
 
 #[test]
