@@ -17,6 +17,8 @@ use crate::swarm::timing::HEAL_BOUND;
 const LEAP_MIN: Duration = Duration::from_secs(60);
 const DOUBLINGS_MAX: u32 = 13;
 
+/// Timers that are due this soon need no leap.
+const NEAR: Duration = Duration::from_secs(1);
 /// Later timers are ignored, because a service may use them to mean "never".
 const HORIZON: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -33,7 +35,7 @@ struct PendingTimer {
 pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
     let distant_timers: Vec<_> = pending_timers(world)
         .into_iter()
-        .filter(|timer| timer.wait > LEAP_MIN / 60)
+        .filter(|timer| timer.wait > NEAR)
         .collect();
 
     // Prefer the earliest timer: leaping past several deadlines expires the sessions first, which
@@ -54,6 +56,25 @@ pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
         }
     };
     world.clocks_mut().leap(duration);
+}
+
+/// If a timer is distant, leaps past all deadlines, and keeps the timers from firing during `run`.
+pub(crate) fn with_overdue_timers(world: &mut World, run: impl FnOnce(&mut World)) {
+    let Some(last) = pending_timers(world).pop().filter(|last| last.wait > NEAR) else {
+        return;
+    };
+
+    let usual_delay = world.config().timer_delay;
+    set_timer_delay(world, Duration::MAX);
+    world.clocks_mut().leap(last.wait);
+    run(world);
+    set_timer_delay(world, usual_delay);
+}
+
+fn set_timer_delay(world: &mut World, delay: Duration) {
+    for id in world.running() {
+        world.node_mut(id).set_timer_delay(delay);
+    }
 }
 
 pub(crate) fn fire_remaining_timers(world: &mut World) {

@@ -66,6 +66,8 @@ const OPERATIONS_AFTER_FAULTS: usize = 3;
 
 const OPERATIONS_AFTER_UPGRADE: usize = 8;
 
+const OPERATIONS_BEFORE_LATE_TIMERS: usize = 8;
+
 /// Simulates one run of the service in `plan` and judges it.
 pub(crate) fn run_plan(
     options: &Options,
@@ -245,6 +247,11 @@ fn run_phases(
     }
     if options.ending.final_leaps && result.is_ok() && is_clean(world, workload, watch) {
         workload.check_sessions(options, world);
+        if !options.service.timer_delay.is_zero() {
+            leaps::with_overdue_timers(world, |world| {
+                overtake_timers(options, world, workload, watch);
+            });
+        }
         leaps::fire_remaining_timers(world);
     }
 
@@ -318,9 +325,7 @@ fn recover(
         if world.now() >= restore_data_at {
             damage::return_lost_data(world, injector.affected());
         }
-        let are_clients_served =
-            workload.outstanding(options) == 0 && workload.next_action_at() == Instant::FAR_FUTURE;
-        disk_space::free_space_if_needed(world, injector.affected(), are_clients_served);
+        disk_space::free_space_if_needed(world, injector.affected(), workload.is_done(options));
 
         if let Some(what) = stable_leader.overdue_request(world, options.cluster.tick) {
             return Some(what);
@@ -341,6 +346,29 @@ fn recover(
             reasons_not_ready(world)
         )
     })
+}
+
+/// Sends requests while timers are overdue. The fault phase rarely does that for a long timer,
+/// because it takes a leap that ends at the right moment.
+fn overtake_timers(
+    options: &Options,
+    world: &mut World,
+    workload: &mut Workload,
+    watch: &ErrorWatch,
+) {
+    // A client's first operation may only find out that the leap has ended its session.
+    for count in [1, OPERATIONS_BEFORE_LATE_TIMERS] {
+        workload.finish(world, count);
+        let end = world.now() + HEAL_BOUND / 20;
+        while world.now() < end && is_clean(world, workload, watch) {
+            workload.act(options, world);
+            if workload.is_done(options) {
+                break;
+            }
+            let next = workload.next_action_at().min(world.now() + POLL_INTERVAL);
+            advance(world, next);
+        }
+    }
 }
 
 fn reasons_not_ready(world: &World) -> String {

@@ -193,6 +193,13 @@ impl<'a> Trial<'a> {
         lines: &mut Vec<String>,
     ) -> Option<bool> {
         let texts = self.plan.formatters(call.context.version());
+        let mut text = texts.call(call);
+        if !matches!(call.action, Action::Timer(_))
+            && let Some(id) = copies[0].due_timer(call.context.now())
+        {
+            text = format!("{text} (while timer {id} is overdue)");
+        }
+
         let results = copies
             .iter_mut()
             .map(|copy| panics::catch(|| audited(|| copy.call(call))));
@@ -201,7 +208,7 @@ impl<'a> Trial<'a> {
             (Err(found), Finding::Panicked { message, .. })
                 if panic_location(&found) == panic_location(message) =>
             {
-                lines.push(format!("{} -> panics", texts.call(call)));
+                lines.push(format!("{text} -> panics"));
                 return Some(true);
             }
             (Err(_), _) => return None,
@@ -213,9 +220,8 @@ impl<'a> Trial<'a> {
             .as_ref()
             .map(|_| format!("version {}: ", call.context.version()));
         lines.push(format!(
-            "{}{} -> {}",
+            "{}{text} -> {}",
             version.unwrap_or_default(),
-            texts.call(call),
             texts.output(&results[0].0)
         ));
         Some(results.iter().any(|(done, found)| match self.finding {

@@ -175,6 +175,10 @@ impl Workload {
             .sum()
     }
 
+    pub(super) fn is_done(&self, options: &Options) -> bool {
+        self.outstanding(options) == 0 && self.next_action_at() == Instant::FAR_FUTURE
+    }
+
     /// Gives each client with a session `more` final operations. Sessionless clients cancel theirs,
     /// which aren't retransmitted.
     pub(super) fn finish(&mut self, world: &mut World, more: usize) {

@@ -454,6 +454,18 @@ impl<'a> NodeMut<'a> {
         }
     }
 
+    /// Changes how late the running process fires timers.
+    pub(crate) fn set_timer_delay(&mut self, delay: Duration) {
+        let Some(process) = self.nodes[self.id].process_mut() else {
+            return;
+        };
+        process.set_timer_delay(delay);
+        // The delay takes effect with the next report, which an idle applier would never send.
+        if !process.owes_report() {
+            self.report_applied();
+        }
+    }
+
     pub(crate) fn report_applied(&mut self) {
         if self.nodes[self.id].report_applied(self.cx.now()) {
             self.drive();

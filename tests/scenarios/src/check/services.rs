@@ -536,9 +536,9 @@ fn the_summary_lists_a_request_variant_and_a_callback_that_never_ran() {
 
 /// Wrongly relies on its timer to end a hold before any later request.
 #[derive(Default, Serialize, Deserialize)]
-struct Hold(Option<Instant>);
+struct Hold<const MILLIS: u64>(Option<Instant>);
 
-impl Service for Hold {
+impl<const MILLIS: u64> Service for Hold<MILLIS> {
     type Request = u8;
     type Reply = ();
     type Event = ();
@@ -550,7 +550,7 @@ impl Service for Hold {
     fn apply(&mut self, _: u8, context: &mut Context<'_>) {
         let end = *self
             .0
-            .get_or_insert(context.now() + Duration::from_millis(10));
+            .get_or_insert(context.now() + Duration::from_millis(MILLIS));
         assert!(!context.has_passed(end), "an expired hold is used");
         context.set_timer(1, end).expect("there is only one timer");
     }
@@ -564,11 +564,22 @@ impl Service for Hold {
 
 #[test]
 fn a_service_that_relies_on_punctual_timers_is_found() {
-    let check: Check<Hold, Valuewise> = simulator::check(Hold::default).requests(|_, _| 0);
+    assert_expired_hold_is_used::<10>();
+}
+
+#[test]
+fn a_service_that_relies_on_a_punctual_timer_of_an_hour_is_found() {
+    assert_expired_hold_is_used::<3_600_000>();
+}
+
+fn assert_expired_hold_is_used<const MILLIS: u64>() {
+    let check: Check<Hold<MILLIS>, Valuewise> =
+        simulator::check(Hold::<MILLIS>::default).requests(|_, _| 0);
     let failure = check.find(20).expect("a request overtakes the timer");
 
     let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else {
         panic!("{failure}")
     };
     assert!(what.contains("an expired hold is used"), "{what}");
+    assert!(what.contains("(while timer 1 is overdue)"), "{what}");
 }
