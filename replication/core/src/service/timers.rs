@@ -1,6 +1,6 @@
 //! A service's replicated timers (docs/internals/protocol/services.md#timers).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use r2p2::Instant;
 use thiserror::Error;
@@ -38,9 +38,10 @@ pub struct Timers {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Pending {
-    /// The values are the timers' [masks](Timers::set_with_mask).
-    by_time: BTreeMap<(Instant, u64), u64>,
+    by_time: BTreeSet<(Instant, u64)>,
     by_id: BTreeMap<u64, Instant>,
+    /// The nonzero [masks](Timers::set_with_mask) by id. Few timers have one.
+    masks: BTreeMap<u64, u64>,
     hash_sum: u64,
 }
 
@@ -52,8 +53,9 @@ pub(super) struct SavedTimer {
 }
 
 static NO_TIMERS: Pending = Pending {
-    by_time: BTreeMap::new(),
+    by_time: BTreeSet::new(),
     by_id: BTreeMap::new(),
+    masks: BTreeMap::new(),
     hash_sum: 0,
 };
 
@@ -94,14 +96,17 @@ impl Timers {
         if let Some(old_deadline) = pending.by_id.insert(id, at) {
             pending.unindex(id, old_deadline);
         }
-        pending.by_time.insert((at, id), mask);
+        pending.by_time.insert((at, id));
+        if mask != 0 {
+            pending.masks.insert(id, mask);
+        }
         pending.hash_sum = pending.hash_sum.wrapping_add(hash(id, at, mask));
         Ok(())
     }
 
     pub(super) fn save(&self, id: u64) -> SavedTimer {
         let at = self.get(id);
-        let mask = at.map_or(0, |at| self.pending().by_time[&(at, id)]);
+        let mask = self.pending().mask(id);
         SavedTimer { id, at, mask }
     }
 
@@ -135,7 +140,7 @@ impl Timers {
 
     /// Removes the next timer that is due at `now`, and returns its id.
     pub fn take_due(&mut self, now: Instant) -> Option<u64> {
-        let (&(at, id), _) = self.pending.as_ref()?.by_time.first_key_value()?;
+        let (at, id) = *self.pending.as_ref()?.by_time.first()?;
         if at > now {
             return None;
         }
@@ -146,8 +151,7 @@ impl Timers {
     /// Returns when the next timer is due.
     #[inline]
     pub fn next(&self) -> Option<Instant> {
-        let (&(at, _), _) = self.pending.as_ref()?.by_time.first_key_value()?;
-        Some(at)
+        self.pending.as_ref()?.by_time.first().map(|(at, _)| *at)
     }
 
     /// Returns when timer `id` is due, if it is pending.
@@ -158,15 +162,13 @@ impl Timers {
 
     /// Iterates over the times and ids of all timers, in firing order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (Instant, u64)> {
-        self.pending().by_time.keys().copied()
+        self.pending().by_time.iter().copied()
     }
 
     /// Yields each timer's time, id and partition mask, which is 0 for an ordinary timer.
     pub(crate) fn iter_with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
-        self.pending()
-            .by_time
-            .iter()
-            .map(|(&(at, id), &mask)| (at, id, mask))
+        self.iter()
+            .map(|(at, id)| (at, id, self.pending().mask(id)))
     }
 
     /// Returns the number of pending timers.
@@ -209,8 +211,13 @@ impl Timers {
 }
 
 impl Pending {
+    fn mask(&self, id: u64) -> u64 {
+        self.masks.get(&id).copied().unwrap_or(0)
+    }
+
     fn unindex(&mut self, id: u64, at: Instant) {
-        let mask = self.by_time.remove(&(at, id)).unwrap_or(0);
+        self.by_time.remove(&(at, id));
+        let mask = self.masks.remove(&id).unwrap_or(0);
         self.hash_sum = self.hash_sum.wrapping_sub(hash(id, at, mask));
     }
 }

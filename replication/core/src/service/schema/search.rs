@@ -48,29 +48,24 @@ fn may_be_table(shape: &Shape) -> bool {
     shape.is_table() || matches!(shape, Shape::Unknown)
 }
 
-/// How much of a value to serialize.
-///
-/// The schema describes how a type deserializes. A handwritten `Serialize` may produce the same
-/// bytes from another structure, such as a list of pairs instead of a map. The schema then can't
-/// say where the tables are, so each method falls back to `Everything` if the shape doesn't match.
-#[derive(Clone, Copy)]
-pub(super) enum Search<'a> {
-    Nothing,
-    Everything,
-    /// Those parts of the shape that may contain a table.
-    Parts(&'a TablePaths<'a>, &'a Shape),
-}
+/// Decides how much of a value to serialize.
+pub(super) trait Filter: Copy {
+    fn keeps_nothing(self) -> bool;
 
-impl Search<'_> {
+    fn keeps_everything(self) -> bool;
+
+    /// Returns the filter for the part that `select` picks from the value's shape.
+    fn descend(self, select: impl FnOnce(&Shape) -> Option<ShapeId>) -> Self;
+
     /// Descends into the contents of an option or a sequence.
-    pub(super) fn item(self) -> Self {
+    fn item(self) -> Self {
         self.descend(|shape| match shape {
             Shape::Option(item) | Shape::Seq(item) => Some(*item),
             _ => None,
         })
     }
 
-    pub(super) fn key_and_value(self) -> [Self; 2] {
+    fn key_and_value(self) -> [Self; 2] {
         [0, 1].map(|position: usize| {
             self.descend(|shape| match shape {
                 Shape::Map(key, value) => Some([*key, *value][position]),
@@ -80,7 +75,7 @@ impl Search<'_> {
     }
 
     /// Descends into one of the `len` fields of a struct or tuple.
-    pub(super) fn field(self, position: usize, len: usize) -> Self {
+    fn field(self, position: usize, len: usize) -> Self {
         self.descend(|shape| match shape {
             Shape::Tuple(items) if items.len() == len => items.get(position).copied(),
             Shape::Struct(_, fields) if fields.len() == len => Some(fields.get(position)?.shape),
@@ -88,11 +83,34 @@ impl Search<'_> {
         })
     }
 
-    pub(super) fn variant(self, index: u32) -> Self {
+    fn variant(self, index: u32) -> Self {
         self.descend(|shape| match shape {
             Shape::Enum(_, variants) => variants.get(index as usize)?.shape,
             _ => None,
         })
+    }
+}
+
+/// Keeps the parts that may contain a table.
+///
+/// The schema describes how a type deserializes. A handwritten `Serialize` may produce the same
+/// bytes from another structure, such as a list of pairs instead of a map. The schema then can't
+/// say where the tables are, so the search falls back to `Everything` if the shape doesn't match.
+#[derive(Clone, Copy)]
+pub(super) enum Search<'a> {
+    Nothing,
+    Everything,
+    /// Those parts of the shape that may contain a table.
+    Parts(&'a TablePaths<'a>, &'a Shape),
+}
+
+impl Filter for Search<'_> {
+    fn keeps_nothing(self) -> bool {
+        matches!(self, Self::Nothing)
+    }
+
+    fn keeps_everything(self) -> bool {
+        matches!(self, Self::Everything)
     }
 
     fn descend(self, select: impl FnOnce(&Shape) -> Option<ShapeId>) -> Self {
@@ -100,5 +118,23 @@ impl Search<'_> {
             return self;
         };
         select(shape).map_or(Self::Everything, |part| paths.search(part))
+    }
+}
+
+/// Keeps the whole value. Unlike [`Search::Everything`], this costs nothing at run time.
+#[derive(Clone, Copy)]
+pub(super) struct Unfiltered;
+
+impl Filter for Unfiltered {
+    fn keeps_nothing(self) -> bool {
+        false
+    }
+
+    fn keeps_everything(self) -> bool {
+        true
+    }
+
+    fn descend(self, _: impl FnOnce(&Shape) -> Option<ShapeId>) -> Self {
+        self
     }
 }

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use serde::ser::{self, Serialize, Serializer};
 
 use super::compare::Cursor;
-use super::search::{Search, TablePaths};
+use super::search::{Filter, TablePaths, Unfiltered};
 use super::{Mapping, NewVariants, Schema};
 
 /// Why a value can't be encoded in an older layout.
@@ -30,7 +30,7 @@ pub(crate) fn encode_older<T: Serialize>(
     let refused = &Cell::new(None);
     let place = Place {
         cursor: mapping.root_cursor(new_variants),
-        search: Search::Everything,
+        filter: Unfiltered,
         refused,
     };
     postcard::to_extend(&InOlderLayout { value, place }, to).map_err(|error| match refused.get() {
@@ -52,16 +52,16 @@ pub(crate) fn visit_tables<T: Serialize>(
     let refused = &Cell::new(None);
     let place = Place {
         cursor: mapping.root_cursor(NewVariants::Kept),
-        search: paths.search(Schema::ROOT),
+        filter: paths.search(Schema::ROOT),
         refused,
     };
     postcard::experimental::serialized_size(&InOlderLayout { value, place }).map(drop)
 }
 
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct Place<'a, F> {
     cursor: Cursor<'a>,
-    search: Search<'a>,
+    filter: F,
     /// Kept here because postcard's errors carry no text.
     refused: &'a Cell<Option<RefusedVariant>>,
 }
@@ -72,12 +72,12 @@ struct RefusedVariant {
     variant: &'static str,
 }
 
-impl Place<'_> {
+impl<F: Filter> Place<'_, F> {
     /// Returns `None` if the field is new.
     fn field(self, position: usize, len: usize) -> Option<Self> {
         Some(Self {
             cursor: self.cursor.part(position)?,
-            search: self.search.field(position, len),
+            filter: self.filter.field(position, len),
             ..self
         })
     }
@@ -85,16 +85,16 @@ impl Place<'_> {
     fn item(self) -> Self {
         Self {
             cursor: self.cursor.part_or_identity(0),
-            search: self.search.item(),
+            filter: self.filter.item(),
             ..self
         }
     }
 
     fn key_and_value(self) -> [Self; 2] {
-        let searches = self.search.key_and_value();
+        let filters = self.filter.key_and_value();
         [0, 1].map(|position: usize| Self {
             cursor: self.cursor.part_or_identity(position),
-            search: searches[position],
+            filter: filters[position],
             ..self
         })
     }
@@ -114,42 +114,44 @@ impl Place<'_> {
         };
         Ok(Self {
             cursor,
-            search: self.search.variant(index),
+            filter: self.filter.variant(index),
             ..self
         })
     }
 }
 
-struct InOlderLayout<'a, T: ?Sized> {
+struct InOlderLayout<'a, F, T: ?Sized> {
     value: &'a T,
-    place: Place<'a>,
+    place: Place<'a, F>,
 }
 
-impl<T: Serialize + ?Sized> Serialize for InOlderLayout<'_, T> {
+impl<F: Filter, T: Serialize + ?Sized> Serialize for InOlderLayout<'_, F, T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let Self { value, place } = *self;
-        match place.search {
-            Search::Nothing => to.serialize_unit(),
-            Search::Everything if place.cursor.is_identity() => value.serialize(to),
-            _ => value.serialize(Writer { to, place }),
+        if place.filter.keeps_nothing() {
+            to.serialize_unit()
+        } else if place.filter.keeps_everything() && place.cursor.is_identity() {
+            value.serialize(to)
+        } else {
+            value.serialize(Writer { to, place })
         }
     }
 }
 
-struct Writer<'a, S> {
+struct Writer<'a, F, S> {
     to: S,
-    place: Place<'a>,
+    place: Place<'a, F>,
 }
 
-struct FieldWriter<'a, S> {
+struct FieldWriter<'a, F, S> {
     to: S,
-    place: Place<'a>,
+    place: Place<'a, F>,
     len: usize,
     next: usize,
 }
 
-impl<'a, S> FieldWriter<'a, S> {
-    fn new(to: S, place: Place<'a>, len: usize) -> Self {
+impl<'a, F: Filter, S> FieldWriter<'a, F, S> {
+    fn new(to: S, place: Place<'a, F>, len: usize) -> Self {
         Self {
             to,
             place,
@@ -158,16 +160,16 @@ impl<'a, S> FieldWriter<'a, S> {
         }
     }
 
-    fn advance(&mut self) -> Option<Place<'a>> {
+    fn advance(&mut self) -> Option<Place<'a, F>> {
         self.next += 1;
         self.place.field(self.next - 1, self.len)
     }
 }
 
-struct CollectionWriter<'a, S> {
+struct CollectionWriter<'a, F, S> {
     to: S,
     /// The item's place, or the key's and the value's.
-    parts: [Place<'a>; 2],
+    parts: [Place<'a, F>; 2],
 }
 
 macro_rules! forward {
@@ -178,16 +180,16 @@ macro_rules! forward {
     };
 }
 
-impl<'a, S: Serializer> Serializer for Writer<'a, S> {
+impl<'a, F: Filter, S: Serializer> Serializer for Writer<'a, F, S> {
     type Ok = S::Ok;
     type Error = S::Error;
-    type SerializeSeq = CollectionWriter<'a, S::SerializeSeq>;
-    type SerializeTuple = FieldWriter<'a, S::SerializeTuple>;
-    type SerializeTupleStruct = FieldWriter<'a, S::SerializeTupleStruct>;
-    type SerializeTupleVariant = FieldWriter<'a, S::SerializeTupleVariant>;
-    type SerializeMap = CollectionWriter<'a, S::SerializeMap>;
-    type SerializeStruct = FieldWriter<'a, S::SerializeStruct>;
-    type SerializeStructVariant = FieldWriter<'a, S::SerializeStructVariant>;
+    type SerializeSeq = CollectionWriter<'a, F, S::SerializeSeq>;
+    type SerializeTuple = FieldWriter<'a, F, S::SerializeTuple>;
+    type SerializeTupleStruct = FieldWriter<'a, F, S::SerializeTupleStruct>;
+    type SerializeTupleVariant = FieldWriter<'a, F, S::SerializeTupleVariant>;
+    type SerializeMap = CollectionWriter<'a, F, S::SerializeMap>;
+    type SerializeStruct = FieldWriter<'a, F, S::SerializeStruct>;
+    type SerializeStructVariant = FieldWriter<'a, F, S::SerializeStructVariant>;
 
     forward! {
         serialize_unit() serialize_none() serialize_unit_struct(name: &'static str)
@@ -315,7 +317,7 @@ macro_rules! parts {
         $writer:ident: $type:ident;
         $($kind:ident { $($method:ident($($key:ident)?) => $place:expr;)* })*
     ) => {
-        $(impl<S: ser::$kind> ser::$kind for $type<'_, S> {
+        $(impl<F: Filter, S: ser::$kind> ser::$kind for $type<'_, F, S> {
             type Ok = S::Ok;
             type Error = S::Error;
 
