@@ -320,12 +320,12 @@ fn multi_packet_requests_with_a_session_need_no_ack() {
         .collect();
     assert_eq!(joined, body);
 
-    // A handshake ACK has no effect here, and a timeout triggers only an inquiry.
+    // A handshake ACK has no effect here, and a timeout triggers only a poll and an inquiry.
     world.receive(NODES[0], &ack_of(&sent[0]));
     assert_eq!(world.sent().len(), 0);
     world.fire("retransmit request");
     assert_eq!(
         Vec::from_iter(world.sent().iter().map(|packet| packet.payload.to_vec())),
-        [[0, 3]]
+        [vec![], vec![0, 3]]
     );
 }
