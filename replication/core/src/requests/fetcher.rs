@@ -458,8 +458,10 @@ impl Fetcher {
         self.flow
             .on_delivered(now, attempt.sent_at, request.len, queueing);
 
-        // As in RACK (RFC 8985), allow a quarter of a round trip for reordering.
-        let reordering = rtt.min(source.round_trip.smoothed().unwrap_or(source.timeout())) / 4;
+        // As in RACK (RFC 8985), allow a quarter of a round trip for reordering. The timeout caps
+        // that, because a round trip that spans a pause of this process can be hours long.
+        let smoothed = source.round_trip.smoothed().unwrap_or(rtt);
+        let reordering = rtt.min(smoothed).min(source.timeout()) / 4;
         self.retry_overtaken(attempt, now + reordering.max(self.limits.timeout));
         self.restart_timers_after(now, attempt.ticket);
         true
@@ -969,6 +971,16 @@ mod tests {
 
     #[test]
     fn an_overtaken_piece_is_asked_for_again_without_its_timeout() {
+        assert_overtaken_piece_waits(Duration::from_millis(8), Duration::from_millis(2));
+    }
+
+    #[test]
+    fn a_reply_from_before_a_long_pause_does_not_stall_the_pieces_that_it_overtakes() {
+        assert_overtaken_piece_waits(Duration::from_secs(3600), Duration::from_millis(500));
+    }
+
+    #[track_caller]
+    fn assert_overtaken_piece_waits(round_trip: Duration, wait_max: Duration) {
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
         let peer = &peers()[..1];
         let body = Bytes::from(vec![0; 16 * PIECE_LEN]);
@@ -980,7 +992,6 @@ mod tests {
         fetcher.schedule(Instant::ZERO, Missing::from_entry(&head, 1));
 
         let asked = fetcher.next_due().unwrap();
-        let round_trip = Duration::from_millis(8);
         assert!(fetcher.poll_fetches(asked, peer)[0].1.items.len() > 1);
         fetcher.handle_piece(
             asked + round_trip,
@@ -996,7 +1007,7 @@ mod tests {
             items.any(|item| item.piece == 0)
         };
         assert_eq!(
-            [round_trip, round_trip * 5 / 4].map(|time| asks_for_first(asked + time)),
+            [round_trip, round_trip + wait_max].map(|time| asks_for_first(asked + time)),
             [false, true]
         );
     }
