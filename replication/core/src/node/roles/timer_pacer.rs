@@ -84,7 +84,7 @@ impl TimerPacer {
         }
 
         self.gap = index.saturating_sub(self.last_tick + 1);
-        // An unused turn is kept, so that a lone request doesn't wait several ticks for the next.
+        // An unused turn is kept, so that a single request doesn't wait several ticks for the next.
         let unused = if self.gap == 0 {
             self.allowance.min(1.0)
         } else {
