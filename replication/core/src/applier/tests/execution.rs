@@ -195,3 +195,27 @@ fn only_the_reader_of_a_backup_is_an_operator() {
         Ok(LocalAnswer::Reply(Bytes::from_static(&[0])))
     );
 }
+
+#[test]
+fn a_direct_read_waits_for_a_session_expiry_that_is_due() {
+    let mut group = Group::new();
+    group.open();
+    let (entry, body) = group.request(1, None, "read");
+    let node = &mut group.nodes[0];
+    let expiry = node.apply_report().next_expiry;
+
+    for (time, expected) in [
+        (expiry - TICK, Effect::Queried),
+        (expiry, Effect::ReadPostponed),
+    ] {
+        let read = DirectRead {
+            request: entry.request,
+            body: body.clone(),
+            received: Instant::ZERO,
+            mark: Default::default(),
+            number: 1,
+            leader_time: Some(time),
+        };
+        assert_eq!(node.handle(Work::Query(read), &mut |_, _| ()), Ok(expected));
+    }
+}
