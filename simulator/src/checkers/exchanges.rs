@@ -38,14 +38,15 @@ pub struct Exchanges {
 struct Totals {
     progress: u64,
     reads: u64,
-    /// Read index queries and rounds.
     queries: u64,
+    rounds: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Watched {
     totals: Totals,
     read_arrivals_at_last_query: u64,
+    read_arrivals_at_last_round: u64,
 }
 
 impl Exchanges {
@@ -78,7 +79,8 @@ impl Exchanges {
         let totals = Totals {
             progress: progress(node),
             reads: counters.direct_reads_received,
-            queries: counters.read_indexes_requested + counters.read_rounds_started,
+            queries: counters.read_indexes_requested,
+            rounds: counters.read_rounds_started,
         };
         self.record_totals(usize::from(node.me().node().0), totals);
     }
@@ -98,6 +100,11 @@ impl Exchanges {
         if totals.queries != previous.queries {
             serves_new_reads = node.read_arrivals_at_last_query < self.read_arrivals;
             node.read_arrivals_at_last_query = self.read_arrivals;
+        }
+        // A read on the leader needs both a query and a round, so it counts for each.
+        if totals.rounds != previous.rounds {
+            serves_new_reads |= node.read_arrivals_at_last_round < self.read_arrivals;
+            node.read_arrivals_at_last_round = self.read_arrivals;
         }
 
         if serves_new_reads || totals.progress != previous.progress {
@@ -167,7 +174,7 @@ mod tests {
     #[test]
     fn a_read_round_is_progress_only_if_a_read_has_arrived_since_the_last_one() {
         let mut exchanges = Exchanges::new(3);
-        let round = |(reads, queries)| {
+        let round = |(reads, rounds)| {
             exchanges.record_totals(
                 2,
                 Totals {
@@ -179,13 +186,30 @@ mod tests {
             exchanges.record_totals(
                 1,
                 Totals {
-                    queries,
+                    rounds,
                     ..Totals::default()
                 },
             );
             exchanges.position()
         };
         assert_eq!([(1, 1), (1, 2), (2, 2), (2, 3)].map(round), [1, 10, 10, 1]);
+    }
+
+    #[test]
+    fn a_read_on_the_leader_counts_for_one_query_and_one_round() {
+        let mut exchanges = Exchanges::new(3);
+        let step = |(queries, rounds)| {
+            let totals = Totals {
+                progress: 0,
+                reads: 1,
+                queries,
+                rounds,
+            };
+            exchanges.on_receive(9);
+            exchanges.record_totals(1, totals);
+            exchanges.position()
+        };
+        assert_eq!([(1, 0), (1, 1), (2, 1), (2, 2)].map(step), [1, 1, 10, 10]);
     }
 
     #[test]
