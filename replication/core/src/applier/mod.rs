@@ -1004,9 +1004,15 @@ impl Applier {
             .timer_count()
             .saturating_sub(self.timers_left);
         let skip = self.health.skip_at(entry_context.index);
-        let has_backlog =
-            self.replicated
-                .fire_timers(entry_context, count_max, skip, &mut self.counters)?;
+        let store = self.store().cloned();
+        let is_cold = || store.as_ref().is_some_and(|store| store.is_cold());
+        let has_backlog = self.replicated.fire_timers(
+            entry_context,
+            count_max,
+            skip,
+            is_cold,
+            &mut self.counters,
+        )?;
 
         self.counters.ticks_with_timer_backlog += u64::from(has_backlog);
         self.timers_left = self.replicated.timer_count();

@@ -272,9 +272,11 @@ impl Replicated {
         entry_context: EntryContext,
         count_max: u16,
         skip: Skip,
+        is_cold: impl Fn() -> bool,
         counters: &mut ApplierCounters,
     ) -> Result<bool, Panic> {
         let now = entry_context.time;
+        let mut has_prefetched = false;
         for position in 0..count_max {
             if entry_context.is_skipped || skip.contains(Skip::timer(position)) {
                 // After several skips of one tick, it's unclear which timer is to blame. None is
@@ -284,6 +286,15 @@ impl Replicated {
                 }
                 return Ok(false);
             }
+
+            // It may take a timer's own read to show that the tables are cold. Asking before every
+            // timer would slow down cheap ones.
+            if !has_prefetched && (position + 1).is_power_of_two() && is_cold() {
+                has_prefetched = true;
+                // Include the next tick's timers, so that the disk is busy while that tick commits.
+                self.prefetch_timers(now, 2 * usize::from(count_max));
+            }
+
             let Some(id) = self.effects.timers.take_due(now) else {
                 return Ok(false);
             };
@@ -298,6 +309,14 @@ impl Replicated {
             self.drop_due_timer(entry_context);
         }
         Ok(self.effects.timers.next().is_some_and(|due| due <= now))
+    }
+
+    #[cold]
+    fn prefetch_timers(&self, now: Instant, count_max: usize) {
+        let due = self.effects.timers.iter().take_while(|(at, _)| *at <= now);
+        for (_, id) in due.take(count_max) {
+            _ = catch(|| self.service.prefetch_timer(id));
+        }
     }
 
     #[cold]
@@ -928,6 +947,7 @@ fn uncached_hash(index: LogIndex, reply: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
     use std::collections::HashSet;
     use std::sync::Arc;
 
@@ -1091,11 +1111,66 @@ mod tests {
                 is_skipped: skip.contains(Skip::CALLBACKS),
             };
             let cause = state
-                .fire_timers(entry_context, 16, skip, &mut ApplierCounters::default())
+                .fire_timers(
+                    entry_context,
+                    16,
+                    skip,
+                    || false,
+                    &mut ApplierCounters::default(),
+                )
                 .err()
                 .map(|panic| panic.cause);
             assert_eq!((cause, state.timers().len()), (expected, left), "{skip:?}");
         }
+    }
+
+    /// Records its calls: `'p'` for a prefetch or `'t'` for a timer, and the timer's id.
+    #[derive(Default, serde::Serialize, serde::Deserialize)]
+    struct Holds;
+
+    thread_local! {
+        static CALLS: RefCell<Vec<(char, u64)>> = RefCell::default();
+    }
+
+    impl Service for Holds {
+        unit_requests!();
+
+        fn prefetch_timer(&self, id: u64) {
+            CALLS.with_borrow_mut(|calls| calls.push(('p', id)));
+            assert_ne!(id, 3, "a panic only costs this prefetch");
+        }
+
+        fn timer(&mut self, id: u64, _: &mut Context<'_>) {
+            CALLS.with_borrow_mut(|calls| calls.push(('t', id)));
+        }
+    }
+
+    #[test]
+    fn due_timers_are_prefetched_as_soon_as_the_tables_are_cold() {
+        let calls = |due: u64, cold_from: usize| {
+            let service = Holds.into_state_machine().into();
+            let mut state = Replicated::new(service, Settings::default(), Format::NEWEST);
+            for id in 1..=20 {
+                state
+                    .effects
+                    .timers
+                    .set(id, Instant::from_nanos(id))
+                    .unwrap();
+            }
+            let entry_context = EntryContext {
+                index: 1,
+                time: state.begin_entry(1, Instant::from_nanos(due)),
+                is_skipped: false,
+            };
+            let is_cold = || CALLS.with_borrow(Vec::len) >= cold_from;
+            let counters = &mut ApplierCounters::default();
+            let fired = state.fire_timers(entry_context, 3, Skip::default(), is_cold, counters);
+            assert!(fired.is_ok());
+            Vec::from_iter(CALLS.take().iter().map(|(kind, id)| format!("{kind}{id}"))).join(" ")
+        };
+        assert_eq!(calls(20, 99), "t1 t2 t3");
+        assert_eq!(calls(20, 0), "p1 p2 p3 p4 p5 p6 t1 t2 t3");
+        assert_eq!(calls(4, 1), "t1 p2 p3 p4 t2 t3");
     }
 
     /// The service is never given such a session's id, but a request could contain it.

@@ -349,10 +349,20 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn prefetch(&self, request: &Bytes) {
+        // The service may read one row to learn which others to prefetch.
+        let _layouts = self.active_version.enter_layouts();
         if let ActiveVersion::Previous(previous) = &self.active_version {
             previous.prefetch(request);
         } else if let Some((request, _)) = self.decode_known_request(request) {
             self.service.prefetch(&request);
+        }
+    }
+
+    fn prefetch_timer(&self, id: u64) {
+        let _layouts = self.active_version.enter_layouts();
+        match &self.active_version {
+            ActiveVersion::Previous(previous) => previous.prefetch_timer(id),
+            _ => self.service.prefetch_timer(id),
         }
     }
 

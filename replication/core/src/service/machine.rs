@@ -62,6 +62,9 @@ pub trait Machine: Any + Send {
     /// See [`StateMachine::prefetch`].
     fn prefetch(&self, request: &Bytes);
 
+    /// See [`StateMachine::prefetch_timer`].
+    fn prefetch_timer(&self, id: u64);
+
     /// See [`StateMachine::timer`].
     fn timer(&mut self, id: u64, context: &mut Context<'_>);
 
@@ -188,6 +191,10 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn prefetch(&self, request: &Bytes) {
         self.0.prefetch(request);
+    }
+
+    fn prefetch_timer(&self, id: u64) {
+        self.0.prefetch_timer(id);
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {

@@ -245,6 +245,12 @@ pub trait StateMachine: Send + 'static {
         let _ = request;
     }
 
+    /// Prefetches the table keys that the due timer `id` will read. See
+    /// [`Service::prefetch_timer`].
+    fn prefetch_timer(&self, id: u64) {
+        let _ = id;
+    }
+
     /// Called when a timer set with [`Context::set_timer`] fires.
     ///
     /// Timers fire in log entries of their own, in the same order on every node. The context

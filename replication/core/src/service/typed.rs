@@ -154,6 +154,14 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         let _ = request;
     }
 
+    /// Prefetches the table keys that the due timer `id` will read or write.
+    ///
+    /// This is [`prefetch`](Self::prefetch) for timers, and has the same rules. The timer may still
+    /// be cancelled before it fires.
+    fn prefetch_timer(&self, id: u64) {
+        let _ = id;
+    }
+
     /// Called when a timer set with [`Context::set_timer`] fires.
     ///
     /// A timer fires once, never early, and in the same order on all nodes. Requests may run while

@@ -35,7 +35,8 @@ mod work;
 
 pub use crate::service::table::{
     Batch, ByteTable, Engine, EngineFiles, MemoryVersion, MigratingTable, Pairs, Range, Scan,
-    StartsWith, Summary, Table, TableId, TableSize, UNREADABLE, Version, Visit, copy_state,
+    StartsWith, StoredValue, Summary, Table, TableId, TableSize, UNREADABLE, Version, Visit,
+    copy_state,
 };
 pub use snapshot_store::DurableSnapshotStore;
 pub(crate) use snapshot_store::EARLY_CHUNKS_MAX;

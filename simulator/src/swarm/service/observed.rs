@@ -298,6 +298,10 @@ impl Machine for Observed {
         self.machine.prefetch(request);
     }
 
+    fn prefetch_timer(&self, id: u64) {
+        self.machine.prefetch_timer(id);
+    }
+
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         self.execute_and_record(Action::Timer(id), context, &mut Reply::new(0));
     }

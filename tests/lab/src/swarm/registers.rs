@@ -386,6 +386,10 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         self.rows.prefetch(tag_of(request));
     }
 
+    fn prefetch_timer(&self, id: u64) {
+        self.rows.prefetch(id);
+    }
+
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         self.witness.fire(id, context);
     }

@@ -115,6 +115,10 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         self.for_each_available(M::needs(request), |state| state.prefetch(request));
     }
 
+    fn prefetch_timer(&self, partition: u64) {
+        self.prefetch_next_timers(partition, M::prefetch_timer);
+    }
+
     fn timer(&mut self, partition: u64, context: &mut Context<'_>) {
         self.fire_next_timer(partition, context, M::timer, M::timer_across);
     }

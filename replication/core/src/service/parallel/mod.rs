@@ -215,6 +215,25 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         result
     }
 
+    /// Calls `prefetch` for the partition's next timers, on each partition that they need.
+    ///
+    /// A due wake-up doesn't say how many of these timers are due, so each partition gets an equal
+    /// share of a fixed number. The others are still the next to fire.
+    fn prefetch_next_timers(&self, number: u64, prefetch: fn(&S, u64)) {
+        const TIMERS_AHEAD: usize = 2 * PARTITIONS_MAX;
+
+        let owner = self.parts.partition(number);
+        let timers = owner.timers.iter_with_partitions();
+        for (_, id, partitions) in timers.take(TIMERS_AHEAD / Kind::COUNT) {
+            if partitions == 0 {
+                prefetch(&owner.state, id);
+            }
+            for number in PartitionSet(partitions).iter() {
+                prefetch(&self.parts.partition(number).state, id);
+            }
+        }
+    }
+
     /// Fires the partition's next timer.
     ///
     /// Calls `across` if the timer was set with `Parts::set_timer`, and `in_one` otherwise.

@@ -136,6 +136,10 @@ impl<S: ParallelService> Service for Parallel<S> {
         self.for_each_available(S::needs(request), |state| state.prefetch(request));
     }
 
+    fn prefetch_timer(&self, partition: u64) {
+        self.prefetch_next_timers(partition, S::prefetch_timer);
+    }
+
     fn timer(&mut self, partition: u64, context: &mut Context<'_, S::Event>) {
         self.fire_next_timer(partition, context, S::timer, S::timer_across);
     }

@@ -68,7 +68,8 @@ pub trait Engine: Debug + Send + Sync {
         false
     }
 
-    /// Hints that `key` should be loaded into the cache. Must not block.
+    /// Hints that `key` should be loaded into the cache. Must not block, and should be cheap while
+    /// reads don't wait for the disk.
     fn prefetch(&self, table: TableId, key: &[u8]) {
         let _ = (table, key);
     }
@@ -79,6 +80,19 @@ pub trait Version: Send + Sync {
     /// Returns the value for `key`.
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
+    /// Returns the value for `key`, and whether it is [old](StoredValue::is_old).
+    fn get_with_age(
+        &self,
+        table: TableId,
+        key: &[u8],
+    ) -> Result<Option<StoredValue>, StorageError> {
+        let value = self.get(table, key)?;
+        Ok(value.map(|bytes| StoredValue {
+            bytes,
+            is_old: false,
+        }))
+    }
+
     /// Passes the entries in a range to `each` in order, until it returns `false`.
     fn scan(
         &self,
@@ -86,6 +100,16 @@ pub trait Version: Send + Sync {
         scan: Scan<'_>,
         each: &mut Visit<'_>,
     ) -> Result<(), StorageError>;
+}
+
+/// A value in a [`Version`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StoredValue {
+    /// The value.
+    pub bytes: Bytes,
+    /// Whether it would need a disk read of its own after a reboot, because it isn't among the
+    /// recent data that the engine reads in bulk.
+    pub is_old: bool,
 }
 
 /// Receives each key and value of a [scan](Version::scan), and returns whether to continue.

@@ -2,10 +2,8 @@ use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use bytes::Bytes;
-
 use super::bytewise::WeakTable;
-use super::{ByteTable, Engine, EngineFiles, Scan, TableId, Version, Visit};
+use super::{ByteTable, Engine, EngineFiles, Scan, StoredValue, TableId, Version, Visit};
 use crate::panics::lock;
 use crate::storage::StorageError;
 
@@ -163,8 +161,8 @@ impl Base {
         Some(self.id)
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
-        self.or_unwind(self.version().get(self.id, key))
+    pub(super) fn get(&self, key: &[u8]) -> Option<StoredValue> {
+        self.or_unwind(self.version().get_with_age(self.id, key))
     }
 
     pub(super) fn scan(&self, scan: Scan<'_>, each: &mut Visit<'_>) {

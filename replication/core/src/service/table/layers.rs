@@ -35,6 +35,12 @@ const VIEW_DEPTH_MAX: usize = 4;
 
 const CHANGE_OVERHEAD: usize = 128;
 
+/// Extra growth, in bytes, for changing an [old](super::StoredValue::is_old) row.
+///
+/// Replaying that change after a reboot takes a disk read, however small the row is. Growth makes
+/// checkpoints due, so this limits a replay to about 4,000 such reads per 8 MiB of the threshold.
+const OLD_ROW_GROWTH: usize = 2 << 10;
+
 const REPORTED_GAPS_MAX: usize = 16;
 
 type KeyCallback<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
@@ -126,7 +132,7 @@ impl Layers {
     pub(super) fn get(&self, key: &[u8]) -> Option<SmallBytes> {
         match find_change(&self.layers, &Key::new(key)) {
             Some(change) => change.map(|value| value.bytes.clone()),
-            None => self.base_for_read()?.get(key).map(SmallBytes::Long),
+            None => Some(SmallBytes::Long(self.base_for_read()?.get(key)?.bytes)),
         }
     }
 
@@ -217,9 +223,12 @@ impl Layers {
                     Some(base) if lower_change.is_none() => base.get(key_bytes),
                     _ => None,
                 };
-                let on_disk = on_disk.map(|old| Value {
-                    hash: pair_hash(key_bytes, &old),
-                    bytes: SmallBytes::Long(old),
+                if on_disk.as_ref().is_some_and(|stored| stored.is_old) {
+                    scope::count_growth(OLD_ROW_GROWTH);
+                }
+                let on_disk = on_disk.map(|stored| Value {
+                    hash: pair_hash(key_bytes, &stored.bytes),
+                    bytes: SmallBytes::Long(stored.bytes),
                 });
                 let lower_row = lower_change.unwrap_or(on_disk.as_ref());
 

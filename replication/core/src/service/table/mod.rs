@@ -24,7 +24,8 @@ mod undo;
 
 pub use bytewise::{ByteTable, Pairs};
 pub use engine::{
-    Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit,
+    Batch, Engine, EngineFiles, MemoryVersion, Scan, StoredValue, TableId, TableSize, Version,
+    Visit,
 };
 pub use file::UNREADABLE;
 pub(crate) use layout::{ActiveLayouts, LayoutsGuard, TableType};

@@ -88,7 +88,8 @@ pub(crate) fn provide<R>(tables: Vec<ByteTable>, deserialize: impl FnOnce() -> R
     deserialize()
 }
 
-/// The total bytes that this thread has added to tables' in-memory layers.
+/// The total bytes that this thread has added to tables' in-memory layers, plus a charge for each
+/// old row that it has changed.
 #[inline]
 pub(crate) fn growth() -> u64 {
     GROWTH.get()

@@ -231,7 +231,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// Starts loading `key` from disk in the background, so that a later call finds it in memory.
     ///
     /// This returns immediately and never affects results. Call it from
-    /// [`Service::prefetch`](crate::Service::prefetch).
+    /// [`Service::prefetch`](crate::Service::prefetch), or wherever you are about to read several
+    /// rows. It does nothing unless a read has waited for the disk within the last second.
     pub fn prefetch<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) {
         with_encoded_key(key, |key| {
             for rows in self.byte_tables() {

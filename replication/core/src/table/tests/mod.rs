@@ -4,6 +4,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+mod cold;
 mod keys;
 mod rows;
 mod scans;
@@ -35,6 +36,8 @@ type Failed = Result<(), StorageError>;
 thread_local! {
     /// Entries that this thread's scans have read from a file.
     static VISITED: Cell<u64> = const { Cell::new(0) };
+    /// Whether this thread's engines report all their rows as old.
+    static ARE_ROWS_OLD: Cell<bool> = const { Cell::new(false) };
 }
 
 /// An in-memory directory of table files.
@@ -133,6 +136,17 @@ impl Fallible {
 impl Version for Fallible {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.contents()?.get(table, key)
+    }
+
+    fn get_with_age(
+        &self,
+        table: TableId,
+        key: &[u8],
+    ) -> Result<Option<StoredValue>, StorageError> {
+        let is_old = ARE_ROWS_OLD.get();
+        Ok(self
+            .get(table, key)?
+            .map(|bytes| StoredValue { bytes, is_old }))
     }
 
     fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Failed {
