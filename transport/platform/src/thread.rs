@@ -89,6 +89,14 @@ pub fn own_cpu_wait() -> Option<Duration> {
     None
 }
 
+/// Returns how often the calling thread has blocked, if the system reports it.
+///
+/// Being preempted doesn't count.
+pub fn own_voluntary_switches() -> Option<u64> {
+    prefer_linux!(thread::own_voluntary_switches());
+    None
+}
+
 /// Minimizes the calling thread's timer slack, which defaults to 50 µs on Linux.
 pub fn exact_timers() {
     prefer_linux!(thread::exact_timers());

@@ -165,11 +165,13 @@ const EXPORTED: &[&str] = &[
     "hovercraft_supervisor_restarts_total",
     "hovercraft_snapshot_store_snapshot_chunks_received_total",
     "hovercraft_tables_bytes_written_total",
+    "hovercraft_tables_execution_wait_seconds_total",
     "hovercraft_tables_prefetches_dropped_total",
     "hovercraft_tables_prefetches_total",
     "hovercraft_tables_reads_total",
     "hovercraft_tables_slow_reads_total",
     "hovercraft_tables_waits_for_space_total",
+    "hovercraft_tables_warm_up_bytes_total",
 ];
 
 pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {

@@ -7,9 +7,9 @@
 //! the space of the live data. Each entry is thus written about five times, and the files stay
 //! under twice the data size.
 //!
-//! A deleted key leaves a tombstone, which scans have to skip. Tombstones slow down scans long
-//! before they take up much space, so the newest runs are also merged once scans have
-//! [wasted](Run::wasted) more work than the merge would cost.
+//! That suits writes and lookups, but a scan has to seek in every run, and to skip the tombstones
+//! of deleted keys. So the newest runs are also merged once scans have [wasted](Run::wasted) more
+//! work than the merge would cost.
 //!
 //! A merge advances in *steps*. Each step writes one output file and removes the input files that
 //! have been fully merged. As a result, a merge needs little extra space, and a long merge doesn't
@@ -130,11 +130,11 @@ pub(super) fn choose_window(runs: &Runs, busy: &[u64], space: DiskSpace) -> Opti
     {
         return Some(cheapest);
     }
-    choose_tombstone_window(runs, busy)
+    choose_window_for_scans(runs, busy)
 }
 
-/// Picks the newest runs if scans have wasted more on their tombstones than a merge costs.
-fn choose_tombstone_window(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
+/// Picks the newest runs if scans have wasted more work on them than a merge costs.
+fn choose_window_for_scans(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     let mut cost = NEGLIGIBLE_GARBAGE_BYTES;
     let mut wasted = 0;
     let mut window = None;

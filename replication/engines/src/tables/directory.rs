@@ -6,14 +6,16 @@ use std::os::fd::AsRawFd as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::thread::{self, Thread};
 use std::time::Duration;
 
 use hovercraft_core::file_system::PAGE;
 use hovercraft_core::storage::{DiskSpace, StorageError, io_error, io_error_at};
 use hovercraft_runtime::storage::{Activity, files};
 use lsm_tree::{Cache, DescriptorTable};
+
+use super::readers::Readers;
 
 pub(super) const MANIFEST: &str = "manifest";
 const NEXT_MANIFEST: &str = "manifest.part";
@@ -43,6 +45,8 @@ pub(super) struct Directory {
     activity: Arc<Activity>,
     cache: Arc<Cache>,
     descriptors: Arc<DescriptorTable>,
+    readers: Readers,
+    warm_up: OnceLock<Thread>,
     last_number: AtomicU64,
     working_space: Mutex<u64>,
 }
@@ -71,6 +75,8 @@ impl Directory {
             activity: Arc::clone(activity),
             cache: Arc::new(Cache::with_capacity_bytes(activity.cache_bytes())),
             descriptors: Arc::new(DescriptorTable::new(OPEN_FILES_MAX)),
+            readers: Readers::default(),
+            warm_up: OnceLock::new(),
             last_number: AtomicU64::new(0),
             working_space: Mutex::new(0),
         };
@@ -116,6 +122,34 @@ impl Directory {
 
     pub(super) fn descriptors(&self) -> &Arc<DescriptorTable> {
         &self.descriptors
+    }
+
+    /// Calls `read`, and returns its result and whether it waited for the disk.
+    ///
+    /// Tests slow the disk down here.
+    pub(super) fn time_read<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
+        let (result, has_waited) = self.activity.time_read(|| {
+            #[cfg(test)]
+            super::tests::cold::delay(&self.path);
+            read()
+        });
+        if has_waited && let Some(warm_up) = self.warm_up.get() {
+            warm_up.unpark();
+        }
+        (result, has_waited)
+    }
+
+    pub(super) fn wake_on_slow_reads(&self, warm_up: Thread) {
+        _ = self.warm_up.set(warm_up);
+    }
+
+    /// Runs `read` on another thread, unless too many reads are queued.
+    pub(super) fn read_in_background(&self, read: impl FnOnce() + Send + 'static) {
+        self.activity.count_prefetch(self.readers.submit(read));
+    }
+
+    pub(super) fn stop_background_reads(&self) {
+        self.readers.close();
     }
 
     pub(super) fn manifest_path(&self) -> PathBuf {

@@ -84,6 +84,23 @@ pub(super) struct FileInfo {
     seqnos: Range<SeqNo>,
 }
 
+impl FileInfo {
+    /// Estimates where the rows end, and the index and filter begin. It errs towards the start.
+    pub(super) fn index_offset(&self) -> u64 {
+        const BLOCK_LEN: u64 = 4096;
+        const FILTER_BYTES_PER_ENTRY: u64 = 2;
+        /// For the top-level indexes and the metadata.
+        const TRAILER_LEN: u64 = 16 << 10;
+
+        let entries = self.seqnos.end - self.seqnos.start;
+        let blocks = entries.min(self.weight / BLOCK_LEN + 1);
+        let key_len = self.last_key.len().min(LONG_KEY_LEN) as u64;
+        let index_len = blocks * (key_len + ENTRY_OVERHEAD);
+        self.len
+            .saturating_sub(index_len + entries * FILTER_BYTES_PER_ENTRY + TRAILER_LEN)
+    }
+}
+
 pub(super) struct SortedFile {
     info: FileInfo,
     directory: Arc<Directory>,

@@ -23,45 +23,42 @@ mod compactor;
 mod directory;
 mod file;
 mod prefetched;
+mod readers;
 mod runs;
 mod scrub;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod warm_up;
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle, Thread};
+use std::time::Duration;
 use std::{fmt, fs};
 
-use crossbeam_channel::{Sender, bounded};
 use hovercraft_core::storage::{StorageError, io_error, io_error_at};
 use hovercraft_core::table::{Batch, Engine, TableId, Version};
 use hovercraft_runtime::storage::Activity;
 
 use self::directory::Directory;
-use self::prefetched::Lookup;
 use self::runs::Runs;
 use self::scrub::Scrub;
 use self::tree::Tree;
 
 pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
 
-const PREFETCH_THREADS: usize = 8;
-const PREFETCH_QUEUE_CAPACITY: usize = 1024;
-
-struct Prefetch {
-    runs: Arc<Runs>,
-    lookup: Arc<Lookup>,
-}
+/// Prefetches are ignored unless a read has waited for the disk this recently. Handing a cached key
+/// to another thread costs more than reading it.
+const PREFETCH_PERIOD: Duration = Duration::from_secs(1);
 
 pub(super) struct Lsm {
     tree: Arc<Tree>,
-    compactor: Option<JoinHandle<()>>,
+    /// The threads for compaction and the warm-up.
+    threads: Vec<JoinHandle<()>>,
     scrub: Mutex<Scrub>,
-    prefetch_queue: OnceLock<Sender<Prefetch>>,
 }
 
 impl Lsm {
@@ -84,22 +81,35 @@ impl Lsm {
 
         let runs = loaded.unwrap_or_else(|| Runs::empty(&directory));
         let tree = Arc::new(Tree::new(directory, runs, file_bytes, is_read_only));
-        let compactor = if is_read_only {
-            None
-        } else {
-            let tree = Arc::clone(&tree);
-            let thread = thread::Builder::new()
-                .name("compaction".to_owned())
-                .spawn(move || compactor::run(&tree))
-                .map_err(io_error)?;
-            Some(thread)
-        };
-        Ok(Self {
+        let mut engine = Self {
             tree,
-            compactor,
+            threads: Vec::new(),
             scrub: Mutex::default(),
-            prefetch_queue: OnceLock::new(),
-        })
+        };
+        if !is_read_only {
+            let extents = warm_up::plan(&engine.tree.newest(), activity.warm_up_bytes_max());
+            if !extents.is_empty() {
+                let thread = engine.spawn("warm-up", |tree| warm_up::run(tree, extents))?;
+                engine.tree.directory().wake_on_slow_reads(thread);
+            }
+            engine.spawn("compaction", compactor::run)?;
+        }
+        Ok(engine)
+    }
+
+    fn spawn(
+        &mut self,
+        name: &str,
+        run: impl FnOnce(&Tree) + Send + 'static,
+    ) -> Result<Thread, StorageError> {
+        let tree = Arc::clone(&self.tree);
+        let handle = thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || run(&tree))
+            .map_err(io_error)?;
+        let thread = handle.thread().clone();
+        self.threads.push(handle);
+        Ok(thread)
     }
 }
 
@@ -147,23 +157,27 @@ impl Engine for Lsm {
     }
 
     fn prefetch(&self, table: TableId, key: &[u8]) {
-        let readers = self.prefetch_queue.get_or_init(spawn_prefetch_threads);
-        let runs = self.tree.newest();
-        let Some(lookup) = runs.register_prefetch(table, key) else {
+        let directory = self.tree.directory();
+        if !directory.activity().was_cold_within(PREFETCH_PERIOD) {
             return;
-        };
+        }
 
-        let is_queued = readers.try_send(Prefetch { runs, lookup }).is_ok();
-        self.tree.directory().activity().count_prefetch(is_queued);
+        let runs = self.tree.newest();
+        if let Some(lookup) = runs.register_prefetch(table, key) {
+            // Errors are ignored, because the real read repeats the lookup.
+            directory.read_in_background(move || _ = runs.resolve_prefetch(&lookup));
+        }
     }
 }
 
 impl Drop for Lsm {
     fn drop(&mut self) {
         self.tree.close();
-        if let Some(compactor) = self.compactor.take() {
-            _ = compactor.join();
+        for handle in self.threads.drain(..) {
+            handle.thread().unpark();
+            _ = handle.join();
         }
+        self.tree.directory().stop_background_reads();
         self.tree.directory().reset_working_space();
     }
 }
@@ -183,20 +197,4 @@ fn remove_unlisted_files(directory: &Directory, runs: &Runs) -> Result<(), Stora
         }
     }
     Ok(())
-}
-
-/// Read errors are ignored, because the real read repeats the lookup.
-fn spawn_prefetch_threads() -> Sender<Prefetch> {
-    let (sender, receiver) = bounded::<Prefetch>(PREFETCH_QUEUE_CAPACITY);
-    for receiver in std::iter::repeat_n(receiver, PREFETCH_THREADS) {
-        let serve_lookups = move || {
-            for Prefetch { runs, lookup } in receiver {
-                _ = runs.resolve_prefetch(&lookup);
-            }
-        };
-        _ = thread::Builder::new()
-            .name("prefetch".to_owned())
-            .spawn(serve_lookups);
-    }
-    sender
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use bytes::Bytes;
+use hovercraft_core::table::StoredValue;
 use lsm_tree::Slice;
 
 /// The cache is direct-mapped, so a colliding key evicts the previous one.
@@ -22,7 +22,7 @@ pub(super) struct Lookup {
     key: Slice,
     hash: u64,
     /// The outer `None` means the read failed or the value is too large.
-    result: OnceLock<Option<Option<Bytes>>>,
+    result: OnceLock<Option<Option<StoredValue>>>,
 }
 
 impl Prefetched {
@@ -46,13 +46,6 @@ impl Prefetched {
     }
 }
 
-/// A clone starts empty, because it belongs to a new version of the tree.
-impl Clone for Prefetched {
-    fn clone(&self) -> Self {
-        Self::default()
-    }
-}
-
 fn lock_slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
     slots[hash as usize % SLOTS]
         .lock()
@@ -62,12 +55,12 @@ fn lock_slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
 impl Lookup {
     pub(super) fn get_or_find<E>(
         &self,
-        find: impl FnOnce(&[u8], u64) -> Result<Option<Bytes>, E>,
-    ) -> Option<Option<Bytes>> {
-        let is_small = |value: &Option<Bytes>| {
+        find: impl FnOnce(&[u8], u64) -> Result<Option<StoredValue>, E>,
+    ) -> Option<Option<StoredValue>> {
+        let is_small = |value: &Option<StoredValue>| {
             value
                 .as_ref()
-                .is_none_or(|value| value.len() <= VALUE_LEN_MAX)
+                .is_none_or(|value| value.bytes.len() <= VALUE_LEN_MAX)
         };
         self.result
             .get_or_init(|| find(&self.key, self.hash).ok().filter(is_small))

@@ -3,13 +3,13 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use bytes::Bytes;
 use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_core::table::{Scan, TableId, Version, Visit};
+use hovercraft_core::table::{Scan, StoredValue, TableId, Version, Visit};
 use lsm_tree::Slice;
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +24,13 @@ const FORMAT: u16 = 1;
 /// Cost of scanning a tombstone relative to merging it. It is higher because a scan also reads the
 /// old value, and blocks requests.
 const TOMBSTONE_SCAN_COST_FACTOR: u64 = 4;
+
+/// Bytes that a merge can read and write for the cost of one seek on the disk. A cloud disk moves
+/// about 40 kB in the time of one I/O.
+const SEEK_COST: u64 = 16 << 10;
+
+/// Limits the [recent runs](Runs::recent) to what a cloud disk reads in two seconds.
+const RECENT_BYTES_MAX: u64 = 256 << 20;
 
 /// Non-overlapping files in key order.
 #[derive(Clone)]
@@ -46,8 +53,8 @@ impl Run {
         }
     }
 
-    /// The scan work spent on deleted keys that merging this run with all newer ones would have
-    /// saved.
+    /// The work that scans have spent on deleted keys and on seeks, and that merging this run with
+    /// all newer ones would have saved. The unit is the work of merging one byte.
     pub(super) fn wasted(&self) -> u64 {
         self.wasted.load(Relaxed)
     }
@@ -100,6 +107,24 @@ impl Run {
             );
         Box::new(entries)
     }
+
+    /// Starts a scan of `keys`, and reads its first entry.
+    fn seek(&self, (lower, upper): KeyRange, direction: Direction) -> Entries {
+        let start = match (direction, &lower) {
+            (Direction::Reverse, _) => upper.clone(),
+            (_, Bound::Included(key) | Bound::Excluded(key))
+                if key[..] < self.merged_through[..] =>
+            {
+                Bound::Excluded(self.merged_through[..].into())
+            }
+            _ => lower.clone(),
+        };
+        let open = move |file: &Arc<SortedFile>| file.entries_from(start.clone(), direction);
+
+        let mut entries = self.entries((lower, upper), direction, open).peekable();
+        entries.peek();
+        Box::new(entries)
+    }
 }
 
 type KeyRange = (Bound<Slice>, Bound<Slice>);
@@ -117,7 +142,6 @@ pub(super) struct Live {
 }
 
 /// One version of the tree. Newer runs shadow older ones.
-#[derive(Clone)]
 pub(super) struct Runs {
     directory: Arc<Directory>,
     /// Newest first.
@@ -125,6 +149,7 @@ pub(super) struct Runs {
     /// `None` until a commit has supplied it.
     pub(super) live: Option<Live>,
     prefetched: Prefetched,
+    recent: OnceLock<usize>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -204,7 +229,32 @@ impl Runs {
             runs: Vec::new(),
             live: None,
             prefetched: Prefetched::default(),
+            recent: OnceLock::new(),
         }
+    }
+
+    /// Returns a copy to change into the next version.
+    pub(super) fn successor(&self) -> Self {
+        Self {
+            runs: self.runs.clone(),
+            live: self.live.clone(),
+            ..Self::empty(&self.directory)
+        }
+    }
+
+    /// Returns how many of the newest runs a warm-up reads first, and within seconds. The values in
+    /// all others are [old](StoredValue::is_old).
+    pub(super) fn recent(&self) -> usize {
+        *self.recent.get_or_init(|| {
+            // The other half of the warm-up is for the indexes and filters of the older runs.
+            let bytes_max = RECENT_BYTES_MAX.min(self.directory.activity().warm_up_bytes_max() / 2);
+            let mut bytes = 0;
+            let fitting = self.runs.iter().take_while(|run| {
+                bytes += run.weight();
+                bytes <= bytes_max
+            });
+            fitting.count()
+        })
     }
 
     pub(super) fn encode_manifest(&self) -> Vec<u8> {
@@ -260,36 +310,98 @@ impl Runs {
     /// Runs or awaits a prefetch.
     ///
     /// Returns `None` if the prefetch failed or the value is too large to cache.
-    pub(super) fn resolve_prefetch(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
+    pub(super) fn resolve_prefetch(&self, lookup: &Lookup) -> Option<Option<StoredValue>> {
         lookup.get_or_find(|key, hash| self.timed_find(key, hash))
     }
 
-    fn timed_find(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, StorageError> {
-        self.directory.activity().time_read(|| self.find(key, hash))
+    fn timed_find(&self, key: &[u8], hash: u64) -> Result<Option<StoredValue>, StorageError> {
+        let (result, _) = self.directory.time_read(|| self.find(key, hash));
+        result
     }
 
-    fn candidates(&self, key: &[u8]) -> impl Iterator<Item = &Arc<SortedFile>> {
+    /// Yields the files whose range covers `key`, each with the position of its run.
+    fn candidates(&self, key: &[u8]) -> impl Iterator<Item = (usize, &Arc<SortedFile>)> {
         self.runs
             .iter()
-            .filter(move |run| key > &run.merged_through[..])
-            .filter_map(move |run| {
-                let position = run
+            .enumerate()
+            .filter(move |(_, run)| key > &run.merged_through[..])
+            .filter_map(move |(position, run)| {
+                let before = run
                     .files
                     .partition_point(|file| &file.info().last_key[..] < key);
-                run.files
-                    .get(position)
-                    .filter(|file| &file.info().first_key[..] <= key)
+                let file = run.files.get(before)?;
+                (&file.info().first_key[..] <= key).then_some((position, file))
             })
     }
 
-    fn find(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, StorageError> {
-        for file in self.candidates(key) {
+    fn find(&self, key: &[u8], hash: u64) -> Result<Option<StoredValue>, StorageError> {
+        for (position, file) in self.candidates(key) {
             if let Some(Entry { value, .. }) = file.get(key, hash)? {
-                // Copy, because a slice would pin its whole block in memory.
-                return Ok(value.map(|value| Bytes::copy_from_slice(&value)));
+                return Ok(value.map(|value| StoredValue {
+                    // Copy, because a slice would pin its whole block in memory.
+                    bytes: Bytes::copy_from_slice(&value),
+                    is_old: position >= self.recent(),
+                }));
             }
         }
         Ok(None)
+    }
+
+    /// Starts a scan in every run. Also returns whether that waited for the disk.
+    ///
+    /// The runs are sought in turn until one has to wait. The older ones probably aren't cached
+    /// either, so other threads then seek them all at once, and this thread finds their blocks
+    /// cached or on their way.
+    fn seek(&self, keys: &KeyRange, direction: Direction) -> (Vec<Entries>, bool) {
+        let mut sources = Vec::with_capacity(self.runs.len());
+        let mut is_cold = false;
+        for (position, run) in self.runs.iter().enumerate() {
+            let (entries, has_waited) = self
+                .directory
+                .time_read(|| run.seek(keys.clone(), direction));
+            sources.push(entries);
+
+            if has_waited && !is_cold {
+                is_cold = true;
+                for older in &self.runs[position + 1..] {
+                    self.seek_in_background(older.clone(), keys.clone(), direction);
+                }
+            }
+        }
+        (sources, is_cold)
+    }
+
+    fn seek_in_background(&self, run: Run, keys: KeyRange, direction: Direction) {
+        let directory = Arc::clone(&self.directory);
+        self.directory.read_in_background(move || {
+            let (_, has_waited) = directory.time_read(|| run.seek(keys, direction));
+            // A newer run has needed a disk read too, and after a merge one would do for both.
+            if has_waited {
+                run.wasted.fetch_add(SEEK_COST, Relaxed);
+            }
+        });
+    }
+
+    fn visit(
+        &self,
+        sources: Vec<Entries>,
+        direction: Direction,
+        each: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
+        let mut merged = MergeIterator::new(sources, direction)?;
+        while let Some(Entry { key, value }) = merged.next()? {
+            if value.is_none() {
+                // Count the wasted work, so that compaction can decide to drop the tombstone.
+                let weight = key.len() as u64 + ENTRY_OVERHEAD;
+                self.runs[merged.oldest_source]
+                    .wasted
+                    .fetch_add(weight * TOMBSTONE_SCAN_COST_FACTOR, Relaxed);
+            }
+            if !each(&key[PREFIX_LEN..], value.as_deref()) {
+                break;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -301,11 +413,22 @@ pub(super) fn prefixed(table: TableId, key: &[u8]) -> Slice {
 
 impl Version for Runs {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.get_with_age(table, key)?.map(|value| value.bytes))
+    }
+
+    fn get_with_age(
+        &self,
+        table: TableId,
+        key: &[u8],
+    ) -> Result<Option<StoredValue>, StorageError> {
         let key = prefixed(table, key);
         let hash = bloom_hash(&key);
 
         if let Some(lookup) = self.prefetched.get(&key, hash)
-            && let Some(value) = self.resolve_prefetch(&lookup)
+            && let Some(value) = self
+                .directory
+                .activity()
+                .time_wait(|| self.resolve_prefetch(&lookup))
         {
             return Ok(value);
         }
@@ -332,34 +455,15 @@ impl Version for Runs {
         let lower = prefix_bound(start_key, Bound::Included(prefixed(table, &[])));
         let upper = prefix_bound(end_key, Bound::Excluded(prefixed(table + 1, &[])));
 
-        let entries_of = |run: &Run| {
-            let start = match (direction, &lower) {
-                (Direction::Reverse, _) => upper.clone(),
-                (_, Bound::Included(key) | Bound::Excluded(key))
-                    if key[..] < run.merged_through[..] =>
-                {
-                    Bound::Excluded(run.merged_through[..].into())
-                }
-                _ => lower.clone(),
-            };
-            let open = move |file: &Arc<SortedFile>| file.entries_from(start.clone(), direction);
-            run.entries((lower.clone(), upper.clone()), direction, open)
-        };
-        let mut merged = MergeIterator::new(self.runs.iter().map(entries_of).collect(), direction)?;
-
-        while let Some(Entry { key, value }) = merged.next()? {
-            if value.is_none() {
-                // Count the wasted work, so that compaction can decide to drop the tombstone.
-                let weight = key.len() as u64 + ENTRY_OVERHEAD;
-                self.runs[merged.oldest_source]
-                    .wasted
-                    .fetch_add(weight * TOMBSTONE_SCAN_COST_FACTOR, Relaxed);
-            }
-            if !each(&key[PREFIX_LEN..], value.as_deref()) {
-                break;
-            }
+        let (sources, is_cold) = self.seek(&(lower, upper), direction);
+        let visit = || self.visit(sources, direction, each);
+        // Timing each block would slow down cached scans. After a cold seek, the rest of the scan
+        // consists mostly of disk reads too.
+        if is_cold {
+            self.directory.activity().time_wait(visit)
+        } else {
+            visit()
         }
-        Ok(())
     }
 }
 

@@ -199,7 +199,7 @@ impl Tree {
         self.check_not_failed()?;
 
         let before = self.newest();
-        let mut after = Runs::clone(&self.newest());
+        let mut after = before.successor();
         change(&mut after);
 
         let result = self.directory.put_manifest(&after.encode_manifest());

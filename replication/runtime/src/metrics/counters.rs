@@ -110,13 +110,17 @@ r2p2::counters! {
     /// Counters of a durable node's table files.
     pub struct TableCounters;
 
-    /// Lookups that went to the table files, because the key was not among the changes in memory.
+    /// Lookups in the table files, and seeks of scans in their sorted runs.
     reads,
-    /// Lookups in the table files that took 40 µs or more.
+    /// Lookups and seeks in the table files that waited for the disk.
     slow_reads,
-    /// Table keys submitted for background prefetching.
+    /// Time that execution has waited for reads from the table files.
+    execution_wait_us,
+    /// Bytes of the table files that were read sequentially after the start, to fill the page cache.
+    warm_up_bytes,
+    /// Lookups and seeks submitted for background prefetching.
     prefetches,
-    /// Table keys not prefetched, because 1024 others were already queued.
+    /// Lookups and seeks not prefetched, because 8192 others were already queued.
     prefetches_dropped,
     /// Bytes written to the table files by checkpoints and compaction.
     bytes_written,

@@ -1,28 +1,41 @@
 //! I/O statistics for a durable node's tables.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use hovercraft_core::storage::DiskSpace;
+use hovercraft_platform::{machine, thread};
 use r2p2_udp::Clock;
 
 use crate::metrics::TableCounters;
 
-/// A read this slow probably waited for the disk.
+/// No disk completes a read faster than this.
 const SLOW_READ: Duration = Duration::from_micros(40);
+/// How many reads a thread examines after a slow one; see [`Activity::time_read`].
+const EXAMINED_READS: u32 = 256;
 /// How long prefetching stays worthwhile after a slow read, since more are likely to follow.
 const COLD_PERIOD: Duration = Duration::from_millis(20);
 
-/// I/O statistics and the cache size, shared by all files and threads of a node's tables.
+thread_local! {
+    static EXAMINED_READS_LEFT: Cell<u32> = const { Cell::new(EXAMINED_READS) };
+    /// Whether this thread executes the log, so that all requests wait while it does.
+    static IS_EXECUTING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// I/O statistics and the cache sizes, shared by all files and threads of a node's tables.
 #[derive(Debug)]
 pub struct Activity {
     clock: Clock,
-    /// In nanoseconds of `clock`.
+    /// In nanoseconds of `clock`, or 0 if no read has waited yet.
     cold_until: AtomicU64,
     cache_bytes: u64,
+    warm_up_bytes_max: u64,
+    warm_up_bytes: AtomicU64,
     reads: AtomicU64,
     slow_reads: AtomicU64,
+    execution_wait_us: AtomicU64,
     prefetches: AtomicU64,
     prefetches_dropped: AtomicU64,
     bytes_written: AtomicU64,
@@ -51,8 +64,12 @@ impl Activity {
             clock: Clock::new(),
             cold_until: AtomicU64::new(0),
             cache_bytes,
+            // The other half is for the process itself, and for whatever else the machine runs.
+            warm_up_bytes_max: machine::memory().unwrap_or(0) / 2,
+            warm_up_bytes: AtomicU64::new(0),
             reads: AtomicU64::new(0),
             slow_reads: AtomicU64::new(0),
+            execution_wait_us: AtomicU64::new(0),
             prefetches: AtomicU64::new(0),
             prefetches_dropped: AtomicU64::new(0),
             bytes_written: AtomicU64::new(0),
@@ -61,19 +78,78 @@ impl Activity {
         }
     }
 
-    /// Calls `read`, and counts it as a disk read.
-    pub fn time_read<T>(&self, read: impl FnOnce() -> T) -> T {
+    /// Replaces the default of [`warm_up_bytes_max`](Self::warm_up_bytes_max).
+    #[must_use]
+    pub fn with_warm_up_bytes_max(mut self, bytes: u64) -> Self {
+        self.warm_up_bytes_max = bytes;
+        self
+    }
+
+    /// Counts the calling thread's waits for table reads as waits of execution from now on.
+    pub fn mark_execution_thread() {
+        IS_EXECUTING.set(true);
+    }
+
+    /// Calls `read`, and returns its result and whether it waited for the disk.
+    ///
+    /// A cached read is slow too if its row is large, or if its thread is preempted. Mistaking that
+    /// for a disk read would start the reader threads, which then preempt even more reads. So a
+    /// read must also have blocked. Finding that out takes system calls, which only the reads
+    /// after a slow one make.
+    pub fn time_read<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
+        let examined_left = EXAMINED_READS_LEFT.get();
+        let switches_before = (examined_left > 0).then(thread::own_voluntary_switches);
+
         let started_at = self.clock.now();
         let result = read();
         let now = self.clock.now();
-
         self.reads.fetch_add(1, Ordering::Relaxed);
-        if now.since(started_at) >= SLOW_READ {
+
+        let elapsed = now.since(started_at);
+        if elapsed < SLOW_READ {
+            EXAMINED_READS_LEFT.set(examined_left.saturating_sub(1));
+            return (result, false);
+        }
+        EXAMINED_READS_LEFT.set(EXAMINED_READS);
+
+        let has_blocked = match switches_before {
+            None => false,
+            // Some systems don't count switches, and some sandboxes always report 0.
+            Some(None | Some(0)) => true,
+            Some(before) => before != thread::own_voluntary_switches(),
+        };
+        if has_blocked {
             self.slow_reads.fetch_add(1, Ordering::Relaxed);
             self.cold_until
                 .store((now + COLD_PERIOD).as_nanos(), Ordering::Relaxed);
+            self.count_execution_wait(elapsed);
+        }
+        (result, has_blocked)
+    }
+
+    /// Calls `wait`, and counts all of its time as waiting for the disk if it is slow.
+    ///
+    /// Unlike [`time_read`](Self::time_read), this never makes the tables cold, because `wait` may
+    /// be waiting for a thread that was only preempted.
+    pub fn time_wait<T>(&self, wait: impl FnOnce() -> T) -> T {
+        // Any reads within `wait` must not be counted twice.
+        let is_executing = IS_EXECUTING.replace(false);
+        let started_at = self.clock.now();
+        let result = wait();
+        let elapsed = self.clock.now().since(started_at);
+        IS_EXECUTING.set(is_executing);
+
+        if elapsed >= SLOW_READ {
+            self.count_execution_wait(elapsed);
         }
         result
+    }
+
+    fn count_execution_wait(&self, elapsed: Duration) {
+        if IS_EXECUTING.get() {
+            self.execution_wait_us
+                .fetch_add(elapsed.as_micros() as u64, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether a recent read waited for the disk.
@@ -83,13 +159,25 @@ impl Activity {
 
     /// Returns whether [`is_cold`](Self::is_cold) held at any point in the last `period`.
     pub fn was_cold_within(&self, period: Duration) -> bool {
-        self.clock.now().as_nanos()
-            < self.cold_until.load(Ordering::Relaxed) + period.as_nanos() as u64
+        match self.cold_until.load(Ordering::Relaxed) {
+            0 => false,
+            until => self.clock.now().as_nanos() < until + period.as_nanos() as u64,
+        }
     }
 
     /// Returns the engine's cache limit in bytes.
     pub fn cache_bytes(&self) -> u64 {
         self.cache_bytes
+    }
+
+    /// Returns how many bytes a starting engine may read into the page cache: half of the memory.
+    pub fn warm_up_bytes_max(&self) -> u64 {
+        self.warm_up_bytes_max
+    }
+
+    /// Counts bytes that were read to fill the page cache.
+    pub fn count_warm_up(&self, bytes: u64) {
+        self.warm_up_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts a prefetch as either queued or dropped.
@@ -142,11 +230,14 @@ impl Activity {
         self.waits_for_space.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn counters(&self) -> TableCounters {
+    /// Returns the statistics so far.
+    pub fn counters(&self) -> TableCounters {
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         TableCounters {
             reads: value(&self.reads),
             slow_reads: value(&self.slow_reads),
+            execution_wait_us: value(&self.execution_wait_us),
+            warm_up_bytes: value(&self.warm_up_bytes),
             prefetches: value(&self.prefetches),
             prefetches_dropped: value(&self.prefetches_dropped),
             bytes_written: value(&self.bytes_written),

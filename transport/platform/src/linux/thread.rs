@@ -16,6 +16,14 @@ pub(crate) fn own_cpu_wait() -> Option<Duration> {
     Some(Duration::from_nanos(nanos))
 }
 
+pub(crate) fn own_voluntary_switches() -> Option<u64> {
+    // SAFETY: the struct only contains integers.
+    let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
+    // SAFETY: the call only writes to `usage`.
+    check(unsafe { libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage) }).ok()?;
+    u64::try_from(usage.ru_nvcsw).ok()
+}
+
 pub(crate) fn set_priority(priority: Priority) {
     let result = match priority {
         Priority::Prompt => set_attributes(libc::SCHED_OTHER, SHORT_SLICE),

@@ -1,5 +1,6 @@
 //! Checks on real files that the engine either agrees with a model or returns an error.
 
+pub(super) mod cold;
 pub(super) mod space;
 
 use std::collections::BTreeMap;
@@ -386,6 +387,7 @@ fn a_key_that_was_read_ahead_has_the_value_of_the_version_that_is_asked() {
     let engine = place.open(false).unwrap();
     for round in 0..6 {
         let before = engine.version();
+        cold::miss(&place, &engine);
         for number in 0..KEYS {
             engine.prefetch(1, &key(number));
         }
@@ -393,6 +395,7 @@ fn a_key_that_was_read_ahead_has_the_value_of_the_version_that_is_asked() {
         commit(&engine, round).unwrap();
         assert!(has_rounds(&*engine.version(), round + 1) && has_rounds(&*before, round));
     }
+    assert!(cold::counters(&engine).prefetches > KEYS);
 }
 
 /// Returns a closed tree with two runs, whose values derive from `byte`.

@@ -23,8 +23,9 @@ use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::handoff::{ReturnSender, WakeFlag};
 use crate::node::local::LocalReplica;
 use crate::node::process::{REQUESTS, ReplySender};
+use crate::storage::Activity;
 
-/// Operations per batch. Keys are prefetched one batch at a time.
+/// Jobs per batch. While the tables are cold, at least this many are prefetched ahead of execution.
 pub(super) const BATCH_MAX: usize = 64;
 
 /// How long a pipelined service may delay publishing progress while no reply is pending. Publishing
@@ -37,6 +38,38 @@ pub(super) enum Item {
     /// A batch of jobs, and the congestion mark for their replies.
     Work(Vec<Job>, Mark),
     ReportRequest,
+}
+
+/// The apply thread's end of its channels to the network thread.
+struct Inbox<'a> {
+    items: &'a Receiver<Item>,
+    /// An item that was received while looking for more work, and has to wait for the current batch.
+    lookahead: Option<Item>,
+    returner: ReturnSender<Vec<Job>>,
+}
+
+impl Inbox<'_> {
+    fn try_take(&mut self) -> Result<Item, TryRecvError> {
+        match self.lookahead.take() {
+            Some(item) => Ok(item),
+            None => self.items.try_recv(),
+        }
+    }
+
+    /// Appends the next item to `batch` if it is work, and returns its congestion mark.
+    fn extend(&mut self, batch: &mut VecDeque<Job>) -> Option<Mark> {
+        match self.try_take().ok()? {
+            Item::Work(mut jobs, load) => {
+                batch.extend(jobs.drain(..));
+                let _ = self.returner.give(jobs);
+                Some(load)
+            }
+            other => {
+                self.lookahead = Some(other);
+                None
+            }
+        }
+    }
 }
 
 pub(super) struct Shared {
@@ -145,19 +178,22 @@ impl ApplyThread {
         mut self,
         items: &Receiver<Item>,
         reports: &Sender<Report>,
-        mut returner: ReturnSender<Vec<Job>>,
+        returner: ReturnSender<Vec<Job>>,
     ) -> Result<(), RunError> {
         let _guard = ExitGuard {
             shared: Arc::clone(&self.shared),
             waker: self.waker.clone(),
         };
 
-        let mut lookahead = None;
+        Activity::mark_execution_thread();
+
+        let mut inbox = Inbox {
+            items,
+            lookahead: None,
+            returner,
+        };
         loop {
-            let mut next = match lookahead.take() {
-                Some(item) => Ok(item),
-                None => items.try_recv(),
-            };
+            let mut next = inbox.try_take();
             if matches!(next, Err(TryRecvError::Empty)) {
                 self.flush()?;
                 next = self.wait_for_item(items);
@@ -175,24 +211,10 @@ impl ApplyThread {
                 Item::Work(batch, load) => {
                     self.load = load;
                     let mut batch = VecDeque::from(batch);
-                    // Disk reads are only concurrent within a batch, so merge small batches. Any
-                    // other item waits in `lookahead` for the next iteration.
-                    while self.applier.is_cold() && batch.len() < BATCH_MAX {
-                        lookahead = items.try_recv().ok();
-                        let is_work = |item: &mut Item| matches!(item, Item::Work(..));
-                        let Some(Item::Work(mut next_batch, load)) = lookahead.take_if(is_work)
-                        else {
-                            break;
-                        };
-                        self.load = load;
-                        batch.extend(next_batch.drain(..));
-                        let _ = returner.give(next_batch);
-                    }
-
-                    if !self.execute_batch(&mut batch)? {
+                    if !self.execute_batch(&mut batch, &mut inbox)? {
                         return Ok(());
                     }
-                    let _ = returner.give(batch.into());
+                    let _ = inbox.returner.give(batch.into());
                 }
                 Item::ReportRequest => {
                     self.flush()?;
@@ -207,11 +229,24 @@ impl ApplyThread {
     }
 
     /// Executes or schedules every job in `batch`. Returns `false` if the node is stopping.
-    fn execute_batch(&mut self, batch: &mut VecDeque<Job>) -> Result<bool, RunError> {
-        self.applier.prefetch(batch.iter().map(|job| &job.work));
+    fn execute_batch(
+        &mut self,
+        batch: &mut VecDeque<Job>,
+        inbox: &mut Inbox<'_>,
+    ) -> Result<bool, RunError> {
+        // The number of jobs at the back of the batch that haven't been prefetched.
+        let mut unprefetched = batch.len();
+        let mut last_flush = None;
         while !batch.is_empty() {
             if self.shared.stop.load(Ordering::Relaxed) {
                 return Ok(false);
+            }
+
+            // The tables can turn cold in the middle of a batch. A disk read takes longer than a
+            // slice, so it's enough to check after each flush.
+            if self.applier.is_cold() || last_flush != Some(self.last_flush) {
+                last_flush = Some(self.last_flush);
+                unprefetched = self.prefetch(batch, unprefetched, inbox)?;
             }
 
             let queued_work = batch.iter().map(|job| &job.work);
@@ -237,6 +272,36 @@ impl ApplyThread {
 
         while self.advance_workers()? {}
         Ok(true)
+    }
+
+    /// Prefetches the last `count` jobs if the tables are cold, and returns how many are left to do.
+    ///
+    /// It also adds the work that has arrived since the batch began. Otherwise the disk's queue
+    /// would run empty at the end of every batch.
+    fn prefetch(
+        &mut self,
+        batch: &mut VecDeque<Job>,
+        count: usize,
+        inbox: &mut Inbox<'_>,
+    ) -> Result<usize, RunError> {
+        let first = batch.len().saturating_sub(count);
+        if self.applier.is_cold() {
+            // The batch may now go on indefinitely, so workers can't wait for its end.
+            while self.advance_workers()? {}
+            while batch.len() < BATCH_MAX
+                && let Some(load) = inbox.extend(batch)
+            {
+                self.load = load;
+            }
+        }
+
+        self.applier
+            .prefetch(batch.range(first..).map(|job| &job.work));
+        Ok(if self.applier.is_cold() {
+            0
+        } else {
+            batch.len() - first
+        })
     }
 
     /// Waits for the next item by polling, yielding and finally blocking. Returns `Empty` if a
