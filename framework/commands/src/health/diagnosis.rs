@@ -38,7 +38,7 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 
 /// Returns the cluster's problems during `interval`, most urgent first.
 ///
-/// The only finding that a healthy cluster can have is the [`OVERLOADED`] advice.
+/// A healthy cluster can only have advice about its capacity, such as [`OVERLOADED`].
 pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let reports: Vec<_> = interval.nodes.iter().map(|node| &node.now).collect();
     let mut findings = Vec::from_iter(check_single_cluster(reports.iter().copied()));
@@ -101,6 +101,7 @@ fn diagnose_node(interval: &Interval, node: &Activity, findings: &mut Vec<Findin
         check_divergence,
         check_halt,
         check_disk_speed,
+        check_table_reads,
         check_disk_usage,
         check_disk_damage,
         check_snapshot_failures,
@@ -306,6 +307,33 @@ fn check_disk_speed(node: &Activity) -> Option<Finding> {
     };
     let todo = "Stop other processes that use this disk, or move `data_dir` to a faster one.";
     Some(Warning.of("DiskSlow", what).todo(todo))
+}
+
+/// Reports a node whose execution spends most of its time waiting for table reads.
+///
+/// This is only advice, because a state that is larger than memory is meant to work that way.
+fn check_table_reads(node: &Activity) -> Option<Finding> {
+    let share = node.rate("tables.execution_wait_us") / 1e6;
+    if share <= 0.5 {
+        return None;
+    }
+
+    let what = format!(
+        "execution on n{} waits for table reads {:.0} % of the time, at {:.0} slow reads per second",
+        node.now.node,
+        share.min(1.0) * 100.0,
+        node.rate("tables.slow_reads")
+    );
+    // Scans prefetch by themselves, so a few prefetches don't prove that the service does.
+    let is_prefetching =
+        2 * node.increase("tables.prefetches") >= node.increase("tables.slow_reads");
+    let todo = if is_prefetching {
+        "The rows are already prefetched. Give the node more memory, or a disk with more IOPS."
+    } else {
+        "Most rows are read one at a time. Prefetch them in `Service::prefetch` and \
+         `Service::prefetch_timer`, or give the node more memory."
+    };
+    Some(Advice.of("WaitingForTables", what).todo(todo))
 }
 
 pub(crate) fn check_disk_shortage(report: &StatusReport) -> Option<Finding> {
@@ -808,6 +836,30 @@ mod tests {
             causes(|all| all.nodes[1].now.counters.push(failed)),
             ["SnapshotFailed"]
         );
+    }
+
+    #[test]
+    fn the_advice_for_cold_tables_depends_on_whether_the_service_prefetches() {
+        let advice = |wait_us, prefetches| {
+            let counters = [
+                ("process.uptime_us", 2_000_000),
+                ("tables.execution_wait_us", wait_us),
+                ("tables.slow_reads", 1800),
+                ("tables.prefetches", prefetches),
+            ];
+            let mut node = Activity::default();
+            node.now.counters = counters
+                .map(|(name, value)| CounterValue {
+                    name: name.into(),
+                    value,
+                })
+                .into();
+            format!("{:?}", check_table_reads(&node))
+        };
+        assert_eq!(advice(1_000_000, 0), "None");
+        assert!(advice(1_800_000, 100).contains("90 % of the time, at 900 slow reads"));
+        assert!(advice(1_800_000, 100).contains("`Service::prefetch`"));
+        assert!(advice(1_800_000, 1800).contains("more IOPS"));
     }
 
     #[test]
