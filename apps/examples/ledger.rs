@@ -155,8 +155,15 @@ impl Ledger {
             .with_prefix(&account)
             .after(after.map(|number| (account, number)))
             .take(PAGE);
-        let transfers = page
-            .filter_map(|((_, number), ())| Some((number, self.transfers.get(&number)?)))
+        let numbers: Vec<u64> = page.map(|((_, number), ())| number).collect();
+
+        // An account's transfers are scattered over the disk, so start all the reads first.
+        for number in &numbers {
+            self.transfers.prefetch(number);
+        }
+        let transfers = numbers
+            .into_iter()
+            .filter_map(|number| Some((number, self.transfers.get(&number)?)))
             .collect();
 
         let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
@@ -197,6 +204,28 @@ impl Service for Ledger {
             Request::Statement { account, after } => self.statement(account, after),
             Request::Changes(after) => Ok(Reply::Changes(self.changes.read(after))),
             _ => Ok(Reply::Done),
+        }
+    }
+
+    /// Lets the disk read the rows of many queued requests at the same time.
+    fn prefetch(&self, request: &Request) {
+        match request {
+            Request::Open(account, _)
+            | Request::Hold(account, _)
+            | Request::Statement { account, .. } => self.balances.prefetch(account),
+            Request::Capture { hold, to } => {
+                self.holds.prefetch(hold);
+                self.balances.prefetch(to);
+            }
+            Request::Changes(_) => {}
+        }
+    }
+
+    /// Holds that expire together are neighbors in their table, so reading them is cheap. It's their
+    /// accounts that are scattered.
+    fn prefetch_timer(&self, hold: u64) {
+        if let Some((account, _)) = self.holds.get(&hold) {
+            self.balances.prefetch(&account);
         }
     }
 
