@@ -1,5 +1,6 @@
 use std::collections::VecDeque;
 use std::fmt;
+use std::iter::Take;
 use std::ops::{Bound, Deref, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
@@ -8,16 +9,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::layers::Layers;
+use super::page::ReadAhead;
 use super::scope::{self, Deserialized};
 use super::{Meter, Scan, undo};
 use crate::service::read_view::{is_taking_view, record_refusal};
 use crate::small_bytes::SmallBytes;
-
-/// Most ranges are small, or aren't read to the end.
-const PAGE_MIN: usize = 4;
-/// Pages grow quickly because each one costs a seek in every run on disk.
-const PAGE_GROWTH: usize = 4;
-const PAGE_MAX: usize = 256;
 
 /// Limits the changes that a table merges while the applier waits for a view, to about 1 ms. A
 /// layer can hold all the writes that arrived during a long read.
@@ -242,7 +238,7 @@ impl ByteTable {
             unread: Some((start, end)),
             front: VecDeque::new(),
             back: VecDeque::new(),
-            next_page_len: PAGE_MIN,
+            read_ahead: ReadAhead::new(),
         }
     }
 
@@ -372,10 +368,26 @@ pub struct Pairs<'a> {
     front: VecDeque<(Bytes, Bytes)>,
     /// In descending order.
     back: VecDeque<(Bytes, Bytes)>,
-    next_page_len: usize,
+    read_ahead: ReadAhead,
 }
 
 impl Pairs<'_> {
+    /// Yields at most `rows` rows, and reads no others. See [`Range::take`](super::Range::take).
+    pub fn take(self, rows: usize) -> Take<Self> {
+        Iterator::take(self.read_ahead(rows), rows)
+    }
+
+    /// Hints that about `rows` rows will be consumed. See
+    /// [`Range::read_ahead`](super::Range::read_ahead).
+    pub fn read_ahead(mut self, rows: usize) -> Self {
+        self.expect_rows(rows);
+        self
+    }
+
+    pub(super) fn expect_rows(&mut self, rows: usize) {
+        self.read_ahead.expect(rows);
+    }
+
     /// Shrinks the range to the rows on one side of `key`, excluding `key` itself.
     pub(super) fn shrink_range(&mut self, key: &[u8], keep: Keep) {
         let is_kept = |other: &[u8]| match keep {
@@ -432,7 +444,10 @@ impl Pairs<'_> {
                 end.as_ref().map(Vec::as_slice),
             );
             let scan = Scan { keys, is_reversed };
-            let page = self.table.read().read_page(scan, self.next_page_len);
+            let page = self
+                .table
+                .read()
+                .read_page(scan, self.read_ahead.next_page());
 
             if let Some(last) = page.resume_key() {
                 let resume_at = Bound::Excluded(last.to_vec());
@@ -443,7 +458,7 @@ impl Pairs<'_> {
                 });
             }
             *buffer = page.into_rows().into();
-            self.next_page_len = (self.next_page_len * PAGE_GROWTH).min(PAGE_MAX);
+            self.read_ahead.advance(buffer.len());
         }
 
         // Once the range has been read, any remaining rows are buffered at the opposite end.

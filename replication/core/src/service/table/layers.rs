@@ -310,8 +310,7 @@ impl Layers {
     }
 
     /// Reads at least one row if the range has any. Remembers a run of leading tombstones as a gap.
-    pub(super) fn read_page(&self, scan: Scan<'_>, rows_max: usize) -> Page {
-        let mut page = Page::new(rows_max);
+    pub(super) fn read_page(&self, scan: Scan<'_>, mut page: Page) -> Page {
         let known_gaps = self.gaps().clone();
         match known_gaps {
             Some(gaps) => self.fill_page_skipping_gaps(&gaps, scan, &mut page),
@@ -425,7 +424,7 @@ impl Layers {
         // This records the parts that are still empty.
         let reported = std::mem::take(&mut *lock(&self.reported_gaps));
         for gap in reported {
-            self.read_page(gap.to_scan(false), 1);
+            self.read_page(gap.to_scan(false), Page::new(1));
         }
 
         Self {

@@ -8,6 +8,50 @@ const GAP_TOMBSTONES_MIN: usize = 16;
 /// Ends a page early at this many bytes per requested row, to avoid reading large rows ahead.
 const BYTES_PER_ROW_MAX: usize = 4 << 10;
 
+/// Most ranges are small, or aren't read to the end.
+const PAGE_MIN: usize = 4;
+/// Pages grow quickly because each one costs a seek in every run on disk.
+const PAGE_GROWTH: usize = 4;
+const PAGE_MAX: usize = 256;
+
+/// Sizes the pages of one range: to fit the rows that the caller expects, or else by guessing.
+#[derive(Debug)]
+pub(super) struct ReadAhead {
+    /// Expected rows that haven't been read yet.
+    expected: usize,
+    guess: usize,
+}
+
+impl ReadAhead {
+    pub(super) fn new() -> Self {
+        Self {
+            expected: 0,
+            guess: PAGE_MIN,
+        }
+    }
+
+    pub(super) fn expect(&mut self, rows: usize) {
+        self.expected = rows;
+    }
+
+    pub(super) fn next_page(&self) -> Page {
+        if self.expected == 0 {
+            return Page::new(self.guess);
+        }
+        // The caller wants these rows even if they are large, so only memory limits their size.
+        Page {
+            rows_max: self.expected.min(PAGE_MAX),
+            ..Page::new(PAGE_MAX)
+        }
+    }
+
+    /// Records that the last page had this many rows.
+    pub(super) fn advance(&mut self, rows: usize) {
+        self.expected = self.expected.saturating_sub(rows);
+        self.guess = (self.guess * PAGE_GROWTH).min(PAGE_MAX);
+    }
+}
+
 /// The next rows of a range scan. The caller may need only one, so a nonempty page stops at a run
 /// of tombstones.
 #[derive(Debug)]
@@ -15,6 +59,7 @@ pub(super) struct Page {
     rows: Vec<(Bytes, Bytes)>,
     rows_max: usize,
     bytes: usize,
+    bytes_max: usize,
     /// Whether the range may have more rows.
     is_truncated: bool,
     trailing_tombstones: usize,
@@ -28,6 +73,7 @@ impl Page {
             rows: Vec::new(),
             rows_max,
             bytes: 0,
+            bytes_max: rows_max * BYTES_PER_ROW_MAX,
             is_truncated: false,
             trailing_tombstones: 0,
             leading_tombstones: 0,
@@ -43,8 +89,8 @@ impl Page {
                     .push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
                 self.bytes += key.len() + value.len();
                 self.trailing_tombstones = 0;
-                self.is_truncated = self.rows.len() >= self.rows_max
-                    || self.bytes >= self.rows_max * BYTES_PER_ROW_MAX;
+                self.is_truncated =
+                    self.rows.len() >= self.rows_max || self.bytes >= self.bytes_max;
             }
             None if self.rows.is_empty() => {
                 self.leading_tombstones += 1;

@@ -1,4 +1,5 @@
 use std::fmt;
+use std::iter::Take;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
@@ -92,6 +93,28 @@ impl<'a, K: Message, V> Range<'a, K, V> {
     /// Combine this with [`rev`](Iterator::rev) to page backwards.
     pub fn before(self, key: impl Into<Option<K>>) -> Self {
         self.narrow(key.into(), Keep::Before)
+    }
+
+    /// Yields at most `rows` rows like [`Iterator::take`], and reads no others from the table.
+    ///
+    /// This calls [`read_ahead`](Self::read_ahead) for you.
+    pub fn take(self, rows: usize) -> Take<Self> {
+        Iterator::take(self.read_ahead(rows), rows)
+    }
+
+    /// Hints that about `rows` rows will be consumed, from either end. This never affects results.
+    ///
+    /// A range reads its rows in batches, each of which costs a seek on disk. Without a hint, it
+    /// starts with a small batch and then guesses larger ones. With a hint, it reads the expected
+    /// rows at once, up to 256 rows or 1 MiB at a time.
+    ///
+    /// Use this if an adapter such as `rev` or `filter` comes before `take`, as in
+    /// `orders.iter().read_ahead(10).rev().take(10)`.
+    pub fn read_ahead(mut self, rows: usize) -> Self {
+        for source in self.sources() {
+            source.pairs.expect_rows(rows);
+        }
+        self
     }
 
     fn narrow(mut self, key: Option<K>, keep: Keep) -> Self {

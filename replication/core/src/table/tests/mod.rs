@@ -35,6 +35,8 @@ type Failed = Result<(), StorageError>;
 thread_local! {
     /// Entries that this thread's scans have read from a file.
     static VISITED: Cell<u64> = const { Cell::new(0) };
+    /// Scans of a file that this thread has started.
+    static SEEKS: Cell<u64> = const { Cell::new(0) };
 }
 
 /// An in-memory directory of table files.
@@ -136,6 +138,7 @@ impl Version for Fallible {
     }
 
     fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Failed {
+        SEEKS.set(SEEKS.get() + 1);
         self.contents()?.scan(table, scan, &mut |key, value| {
             VISITED.set(VISITED.get() + 1);
             each(key, value)

@@ -100,6 +100,60 @@ fn a_scan_reads_neither_beyond_its_end_nor_far_beyond_what_is_taken() {
     assert!(VISITED.get() <= 17, "deleted rows are not read ahead");
 }
 
+/// Returns the rows that `scan` yields, and the seeks and entries that they cost.
+fn cost(scan: impl Iterator) -> (usize, u64, u64) {
+    SEEKS.set(0);
+    VISITED.set(0);
+    (scan.count(), SEEKS.get(), VISITED.get())
+}
+
+#[test]
+fn a_scan_with_a_limit_seeks_once_per_full_page_and_reads_only_its_rows() {
+    let replica = with_backlog(1);
+    let table = replica.table();
+    for (rows, seeks) in [(0, 0), (1, 1), (10, 1), (100, 1), (256, 1), (257, 2)] {
+        let expected = (rows, seeks, rows as u64);
+        assert_eq!(cost(table.iter().take(rows)), expected);
+        let reversed = table.iter().read_ahead(rows).rev();
+        assert_eq!(cost(reversed.take(rows)), expected);
+    }
+
+    let all = JOBS as usize;
+    assert_eq!(table.with_prefix(&[1]).take(usize::MAX).count(), all);
+    assert_eq!(table.with_prefix(&[1]).read_ahead(3).count(), all);
+}
+
+#[test]
+fn large_rows_end_an_expected_page_only_at_a_mebibyte() {
+    let replica = with_backlog(16 << 10);
+    let table = replica.table();
+    assert_eq!(cost(table.iter().take(64)), (64, 1, 64));
+    assert_eq!(cost(table.iter().take(65)), (65, 2, 65));
+}
+
+#[test]
+fn a_typed_range_passes_its_limit_down() {
+    #[derive(Serialize, Deserialize)]
+    struct Orders(Table<u32, u32>);
+
+    impl Service for Orders {
+        unit_requests!();
+    }
+
+    let orders = Orders((0..JOBS).map(|number| (number, number)).collect());
+    let store = Store::open(Box::new(Disk::default()), 7).unwrap();
+    let applier = Applier::new(orders.into_state_machine(), ApplierConfig::new(NodeId(1)))
+        .with_store(Arc::clone(&store));
+    let replica = Replica { applier, store };
+    replica.checkpoint();
+
+    let service = replica.applier.service();
+    let Orders(table) = &service.downcast::<Typed<Orders>>().service;
+    assert_eq!(cost(table.iter().after(5).take(100)), (100, 1, 100));
+    let newest = table.iter().before(500).read_ahead(10).rev();
+    assert_eq!(cost(newest.take(10)), (10, 1, 10));
+}
+
 #[test]
 fn a_row_that_never_reached_the_file_leaves_no_tombstone() {
     let replica = with_backlog(1);
