@@ -356,6 +356,59 @@ fn a_replay_of_kv_under_load_reaches_the_hashes_of_the_cluster() {
 }
 
 #[test]
+fn the_tables_of_a_parallel_service_survive_a_restart_a_restore_and_a_lost_disk() {
+    let mut site = Site::with_config(
+        Build::Jobs("bank"),
+        ClusterConfig {
+            workers: Some(2),
+            ..unicast_config(3)
+        },
+    );
+    let data = site.nodes.config.data_dir.clone().unwrap();
+    // Each account is in its own partition.
+    let pay_from_each_account = |site: &Site, total: i64| {
+        let balances = [1, 2, 3].map(|from| {
+            site.call(json!({ "Transfer": { "from": from, "to": 0, "amount": from } }))
+        });
+        assert_eq!(balances[2], total);
+        assert_eq!(site.call(json!({ "Balance": 3 })), -total / 2);
+    };
+
+    pay_from_each_account(&site, 6);
+    site.nodes.cluster(&["snapshot"]).good();
+    until("all nodes have a checkpoint", || {
+        (1..=3).all(|id| site.nodes.counter(id, "node.checkpoints_saved") > 0)
+    });
+    pay_from_each_account(&site, 12);
+
+    site.nodes.kill_all();
+    (1..=3).for_each(|id| site.start_node(id));
+    pay_from_each_account(&site, 18);
+
+    site.run(&["cluster", "backup", "backup"]).good();
+    site.nodes.kill_all();
+    fs::remove_dir_all(&data).unwrap();
+    site.run(&["cluster", "restore", "backup"]).good();
+    (1..=3).for_each(|id| site.start_node(id));
+    pay_from_each_account(&site, 24);
+
+    // The log now starts after the backup, so an empty node needs a snapshot.
+    site.nodes.stop(3);
+    fs::remove_dir_all(data.join("node-3")).unwrap();
+    site.start_node(3);
+    until("node 3 votes with the tables of a peer", || {
+        site.nodes.counter(3, "node.snapshots_received") > 0
+            && site.nodes.role(3).as_deref() == Some("voter")
+    });
+    pay_from_each_account(&site, 30);
+    until("all nodes have the same state", || {
+        let status = site.nodes.status();
+        let hashes = [0, 1, 2].map(|index| &status["nodes"][index]["state_hash"]);
+        !hashes[0].is_null() && hashes.iter().all(|hash| *hash == hashes[0])
+    });
+}
+
+#[test]
 #[ignore = "second tier"]
 fn a_parallel_service_is_replayed_to_each_of_its_writes() {
     let mut site = Site::with_config(

@@ -1,22 +1,30 @@
 //! A parallel service whose transfers run on worker threads.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hovercraft::service::{Needs, ParallelService, Parts};
-use hovercraft::{Class, Context, QueryContext, Service};
+use hovercraft::{Class, Context, QueryContext, Service, Table};
 use serde::{Deserialize, Serialize};
 
 use super::first::class;
 
 /// Account balances in one partition.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Accounts(BTreeMap<u64, i64>);
+pub(super) struct Accounts(Table<u64, i64>);
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
     Balance(u64),
     Transfer { from: u64, to: u64, amount: u16 },
+}
+
+impl Accounts {
+    /// Returns the new balance.
+    fn add(&mut self, account: u64, amount: i64) -> i64 {
+        let balance = self.0.get(&account).unwrap_or(0) + amount;
+        self.0.put(&account, &balance);
+        balance
+    }
 }
 
 impl Service for Accounts {
@@ -36,7 +44,7 @@ impl Service for Accounts {
         let Request::Balance(account) = request else {
             unreachable!("there is no other read")
         };
-        self.0.get(&account).copied().unwrap_or(0)
+        self.0.get(&account).unwrap_or(0)
     }
 }
 
@@ -58,10 +66,7 @@ impl ParallelService for Accounts {
         let Request::Transfer { from, to, amount } = request else {
             unreachable!("there is no other write")
         };
-        *parts[from].0.entry(from).or_default() -= i64::from(amount);
-
-        let balance = parts[to].0.entry(to).or_default();
-        *balance += i64::from(amount);
-        *balance
+        parts[from].add(from, -i64::from(amount));
+        parts[to].add(to, amount.into())
     }
 }
