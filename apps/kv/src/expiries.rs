@@ -11,16 +11,19 @@ use hovercraft::service::ByteTable;
 use hovercraft::{Context, Instant, QueryContext};
 use serde::{Deserialize, Serialize};
 
-/// Each partition has a single timer rather than one per key, because timers are kept in memory.
+/// There is a single timer rather than one per key, because timers are kept in memory.
 const TIMER: u64 = 0;
 
-pub(super) const BATCH_MAX: usize = 16;
+/// With [`BATCH_PAUSE`], this lets the timer remove up to 128,000 values per second.
+pub(super) const TIMER_BATCH_MAX: usize = 128;
+/// Smaller than the timer's batch, because it delays the write's own reply.
+pub(super) const WRITE_BATCH_MAX: usize = 16;
 /// Minimum delay after catching up, so that nearby deadlines share one scan.
 const COALESCE_DELAY: Duration = Duration::from_millis(5);
 pub(super) const BATCH_PAUSE: Duration = Duration::from_millis(1);
 /// Writes remove one batch per this many new deadlines. It's less than a batch, so a backlog
 /// shrinks.
-const DEADLINES_PER_BATCH: u64 = BATCH_MAX as u64 / 2;
+const DEADLINES_PER_BATCH: u64 = WRITE_BATCH_MAX as u64 / 2;
 
 /// Deadlines are in log time, stored as 8 big-endian bytes of nanoseconds.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -89,40 +92,59 @@ impl Expiries {
         !self.deadlines.is_empty() && context.has_passed(Instant::from_nanos(self.earliest))
     }
 
-    /// Also rearms the timer. A write may thereby postpone an overdue timer, which is harmless
-    /// because the write has just done that timer's work.
-    pub(super) fn take_batch(&mut self, context: &mut Context<'_>) -> Vec<Bytes> {
-        let now = context.now();
-        let mut due_entries = Vec::new();
-        let mut next_deadline = None;
-        for (entry, _) in self.queue.range(&self.earliest.to_be_bytes()[..]..) {
-            let deadline = decode_deadline(&entry);
-            if deadline > now.as_nanos() || due_entries.len() == BATCH_MAX {
-                next_deadline = Some(deadline);
-                break;
-            }
-            due_entries.push(entry);
+    /// Removes up to `keys_max` deadlines that have passed, and returns their keys, oldest first.
+    ///
+    /// Each key is passed to `prefetch` before anything is deleted. A delete reads the old row, so
+    /// on a cold disk the batch would otherwise wait for one read after another.
+    pub(super) fn take_batch(
+        &mut self,
+        keys_max: usize,
+        context: &mut Context<'_>,
+        prefetch: impl Fn(&[u8]),
+    ) -> Vec<Bytes> {
+        let start = self.earliest.to_be_bytes();
+        let not_due = context.now().as_nanos().saturating_add(1).to_be_bytes();
+        let due = self.queue.range(&start[..]..&not_due[..]);
+        let mut entries = Vec::from_iter(due.take(keys_max + 1).map(|(entry, _)| entry));
+
+        let next_entry = if entries.len() > keys_max {
+            entries.pop()
+        } else {
+            let later = self.queue.range(&start.max(not_due)[..]..);
+            later.take(1).next().map(|(entry, _)| entry)
+        };
+        if let Some(entry) = next_entry {
+            self.earliest = decode_deadline(&entry);
         }
 
-        let mut batch = Vec::with_capacity(due_entries.len());
-        for entry in due_entries {
-            let key = entry.slice(size_of::<u64>()..);
-            self.deadlines.delete(&key);
-            self.dequeue(&entry, context);
-            batch.push(key);
+        let keys = Vec::from_iter(entries.iter().map(|entry| entry.slice(size_of::<u64>()..)));
+        for key in &keys {
+            self.deadlines.prefetch(key);
+        }
+        for key in &keys {
+            prefetch(key);
         }
 
-        if let Some(deadline) = next_deadline {
-            self.earliest = deadline;
-            let pause = if self.may_be_overdue(context) {
-                BATCH_PAUSE
-            } else {
-                COALESCE_DELAY
-            };
-            let wake_at = Instant::from_nanos(deadline).max(now + pause);
-            set_timer(wake_at, context);
+        for (entry, key) in entries.iter().zip(&keys) {
+            self.deadlines.delete(key);
+            self.dequeue(entry, context);
         }
-        batch
+        keys
+    }
+
+    /// Call this only after the timer's own batch. If writes postponed the timer after their
+    /// smaller batches, a steady stream of them would keep it from firing.
+    pub(super) fn rearm_timer(&self, context: &mut Context<'_>) {
+        if self.queue.is_empty() {
+            return;
+        }
+        let pause = if self.may_be_overdue(context) {
+            BATCH_PAUSE
+        } else {
+            COALESCE_DELAY
+        };
+        let wake_at = Instant::from_nanos(self.earliest).max(context.now() + pause);
+        set_timer(wake_at, context);
     }
 
     pub(super) fn prefetch(&self, key: &[u8]) {
@@ -134,7 +156,8 @@ impl Expiries {
     pub(super) fn read_view(&self) -> Option<Self> {
         Some(Self {
             deadlines: self.deadlines.read_view()?,
-            queue: self.queue.read_view()?,
+            // Reads don't use the queue.
+            queue: ByteTable::new(),
             ..*self
         })
     }
@@ -158,5 +181,5 @@ fn decode_deadline(entry: &[u8]) -> u64 {
 fn set_timer(at: Instant, context: &mut Context<'_>) {
     context
         .set_timer(TIMER, at)
-        .expect("a partition has only this timer");
+        .expect("the store has only this timer");
 }

@@ -18,51 +18,28 @@ mod scan;
 mod watches;
 
 use std::ops::Bound;
-use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft::service::{
-    BoxError, ByteTable, Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, StateMachine,
-    decode, encode, partition_of,
-};
+use hovercraft::service::{BoxError, ByteTable, Reply, StateMachine, decode, encode};
 use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
 use serde::{Deserialize, Serialize};
 
 pub use codec::{Change, CodecError, KEY_MAX, PAGE_MAX, Page, Request, Response, VALUE_MAX};
-use expiries::Expiries;
+use expiries::{Expiries, TIMER_BATCH_MAX, WRITE_BATCH_MAX};
 use watches::Watches;
 
 /// The key-value store.
-pub type Kv = Parallel<Partition, Bytewise>;
-
-/// One partition of the store. Keys are assigned by hash, while watches are copied to every
-/// partition.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Partition {
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Kv {
     pairs: ByteTable,
     expiries: Expiries,
     watches: Watches,
-    /// Unused. Older builds kept a quota here, so it's part of the layout and state hash in their
-    /// logs and backups.
-    reserved: u64,
 }
 
 const SNAPSHOT_MAGIC: &[u8; 8] = b"hcraftkv";
-const SNAPSHOT_VERSION: u32 = 3;
-const LEGACY_QUOTA: u64 = 8 << 30;
+const SNAPSHOT_VERSION: u32 = 4;
 
-impl Default for Partition {
-    fn default() -> Self {
-        Self {
-            pairs: ByteTable::default(),
-            expiries: Expiries::default(),
-            watches: Watches::default(),
-            reserved: LEGACY_QUOTA,
-        }
-    }
-}
-
-impl Partition {
+impl Kv {
     /// Executes a write.
     ///
     /// A failed write changes nothing, and its error text becomes the reply.
@@ -82,7 +59,7 @@ impl Partition {
                 self.expiries.remove(key, context);
                 self.expiries.insert(key, context.now() + ttl, context);
                 if self.expiries.should_remove_batch(context) {
-                    self.remove_expired(context);
+                    self.remove_expired(WRITE_BATCH_MAX, context);
                 }
                 Response::Stored
             }
@@ -168,101 +145,36 @@ impl Partition {
         }
     }
 
-    fn remove_expired(&mut self, context: &mut Context<'_>) {
-        for key in self.expiries.take_batch(context) {
+    fn remove_expired(&mut self, keys_max: usize, context: &mut Context<'_>) {
+        let keys = self
+            .expiries
+            .take_batch(keys_max, context, |key| self.pairs.prefetch(key));
+        for key in keys {
             self.del(&key, Change::Expired, context);
         }
     }
 
-    fn range(
+    fn scan(
         &self,
-        start: &[u8],
-        end: Option<&[u8]>,
+        (start, end): (&[u8], Option<&[u8]>),
+        limit: u64,
+        bytes_max: usize,
         context: &QueryContext,
-    ) -> impl Iterator<Item = (Bytes, Bytes)> {
+    ) -> Response {
         let bounds = (
             Bound::Included(start),
             end.map_or(Bound::Unbounded, Bound::Excluded),
         );
-        self.pairs
+        let pairs = self
+            .pairs
             .range(bounds)
-            .filter(move |(key, _)| !self.expiries.is_overdue(key, context))
-    }
-
-    fn usage(&self) -> u64 {
-        self.pairs.usage() + self.expiries.usage()
+            .read_ahead(scan::expected_rows(&self.pairs, limit, bytes_max))
+            .filter(|(key, _)| !self.expiries.is_overdue(key, context));
+        scan::first_page(pairs, limit, bytes_max)
     }
 }
 
-impl ParallelMachine for Partition {
-    /// Every scan merges all partitions, so more of them would slow down short scans.
-    const PARTITIONS: usize = 8;
-
-    #[inline]
-    fn cost(request: &[u8]) -> Duration {
-        const BYTES_PER_NS: u64 = 4;
-        const NS_PER_ROW: u64 = 200;
-
-        let copy_ns = request.len() as u64 / BYTES_PER_NS;
-        let scan_ns = Request::peek_scan_limit(request) * NS_PER_ROW;
-        Duration::from_nanos(copy_ns + scan_ns)
-    }
-
-    #[inline]
-    fn needs(request: &[u8]) -> Needs {
-        Request::peek_key(request).map_or(Needs::ALL, |key| Needs::one(partition_of(key)))
-    }
-
-    fn session_needs(_: ClientId, end: Option<SessionEnd>) -> Needs {
-        if end.is_some() {
-            Needs::ALL
-        } else {
-            Needs::NONE
-        }
-    }
-
-    /// Applies a `Watch` to every partition.
-    ///
-    /// All partitions give the same reply to a `Watch`, so only the last is kept.
-    fn apply_across(
-        parts: &mut Parts<Self>,
-        request: &Bytes,
-        context: &mut Context<'_>,
-        reply: &mut Reply,
-    ) {
-        for partition in parts.iter_mut() {
-            reply.clear();
-            partition.apply(request, context, reply);
-        }
-    }
-
-    fn query_across(
-        parts: &Parts<Self>,
-        request: &Bytes,
-        context: &QueryContext,
-        reply: &mut Reply,
-    ) {
-        let response = match Request::decode(request) {
-            Ok(Request::Scan { start, end, limit }) => {
-                let ranges = parts
-                    .iter()
-                    .map(|partition| partition.range(&start, end.as_deref(), context));
-                scan::scan(ranges, limit, reply.remaining())
-            }
-            Ok(Request::Quota { bytes: None }) => Response::Usage {
-                used: parts.iter().map(Self::usage).sum(),
-                quota: context.quota(),
-            },
-            _ => {
-                parts[0].query(request, context, reply);
-                return;
-            }
-        };
-        response.write(|bytes| reply.write(bytes));
-    }
-}
-
-impl StateMachine for Partition {
+impl StateMachine for Kv {
     /// Malformed requests count as writes, so their rejection is cached like any write's reply.
     fn classify(request: &[u8]) -> Class {
         if Request::is_valid_read(request) {
@@ -302,20 +214,25 @@ impl StateMachine for Partition {
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        match Request::read(&request[..]) {
+        let response = match Request::read(&request[..]) {
             Ok(Request::Get { key }) => {
                 let value = match self.pairs.get_pinned(key) {
                     Some(_) if self.expiries.is_overdue(key, context) => None,
                     value => value,
                 };
-                Response::write_value(value.as_deref(), |bytes| reply.write(bytes));
+                return Response::write_value(value.as_deref(), |bytes| reply.write(bytes));
             }
-            Ok(_) => {
-                let response = Response::Error("a write was ordered as a read".to_owned());
-                response.write(|bytes| reply.write(bytes));
+            Ok(Request::Scan { start, end, limit }) => {
+                self.scan((start, end), limit, reply.remaining(), context)
             }
-            Err(error) => refuse_malformed(&error, reply),
-        }
+            Ok(Request::Quota { bytes: None }) => Response::Usage {
+                used: self.pairs.usage() + self.expiries.usage(),
+                quota: context.quota(),
+            },
+            Ok(_) => Response::Error("a write was ordered as a read".to_owned()),
+            Err(error) => return refuse_malformed(&error, reply),
+        };
+        response.write(|bytes| reply.write(bytes));
     }
 
     #[inline]
@@ -330,7 +247,6 @@ impl StateMachine for Partition {
             pairs: self.pairs.read_view()?,
             expiries: self.expiries.read_view()?,
             watches: Watches::default(),
-            ..*self
         })
     }
 
@@ -342,7 +258,8 @@ impl StateMachine for Partition {
     }
 
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {
-        self.remove_expired(context);
+        self.remove_expired(TIMER_BATCH_MAX, context);
+        self.expiries.rearm_timer(context);
     }
 
     fn session_closed(&mut self, client: ClientId, _: SessionEnd, _: &mut Context<'_>) {
@@ -354,7 +271,6 @@ impl StateMachine for Partition {
             self.pairs.state_hash(),
             self.expiries.hash(),
             self.watches.hash(),
-            self.reserved,
         ];
         let hash = field_hashes
             .into_iter()

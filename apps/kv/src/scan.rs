@@ -1,13 +1,23 @@
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
-
 use bytes::Bytes;
+use hovercraft::service::ByteTable;
 
 use super::codec::{PAGE_MAX, Page, Response};
 
-/// Returns the first page of the merged `ranges`, limited to `limit` rows and `bytes_max` bytes.
-pub(super) fn scan(
-    ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
+/// Returns how many rows of `table` [`first_page`] will read, if they have the average size and
+/// none has expired.
+pub(super) fn expected_rows(table: &ByteTable, limit: u64, bytes_max: usize) -> usize {
+    let average_size = table.size().checked_div(table.len()).unwrap_or(0);
+    let pair_len = Page::pair_len(&[], &[]) + average_size as usize;
+    // A full reply ends at the row that doesn't fit, which is known only after peeking at the next.
+    let rows_by_size = bytes_max / pair_len + 2;
+    // The row after the limit becomes `next`.
+    let rows_by_limit = limit.min(PAGE_MAX) as usize + 1;
+    rows_by_limit.min(rows_by_size)
+}
+
+/// Returns the first page of `pairs`, limited to `limit` rows and `bytes_max` bytes.
+pub(super) fn first_page(
+    pairs: impl Iterator<Item = (Bytes, Bytes)>,
     limit: u64,
     bytes_max: usize,
 ) -> Response {
@@ -17,7 +27,7 @@ pub(super) fn scan(
 
     let mut page = Page::default();
     let mut page_len = Page::EMPTY_LEN;
-    let mut pairs = merge_sorted(ranges).peekable();
+    let mut pairs = pairs.peekable();
     while let Some((key, value)) = pairs.next() {
         if page.pairs.len() as u64 >= limit.min(PAGE_MAX) {
             page.next = Some(key);
@@ -44,27 +54,4 @@ pub(super) fn scan(
     }
 
     Response::Page(page)
-}
-
-/// Merges sorted ranges lazily, advancing a range only when the next row is requested.
-pub(super) fn merge_sorted(
-    ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
-) -> impl Iterator<Item = (Bytes, Bytes)> {
-    let mut ranges: Vec<_> = ranges.collect();
-    let mut heads = BinaryHeap::with_capacity(ranges.len());
-    // Indexes of the ranges that have no row in `heads`: all at first, then the one whose row was
-    // just returned.
-    let mut to_advance = 0..ranges.len();
-
-    std::iter::from_fn(move || {
-        for index in to_advance.by_ref() {
-            if let Some(pair) = ranges[index].next() {
-                heads.push(Reverse((pair, index)));
-            }
-        }
-
-        let Reverse((pair, index)) = heads.pop()?;
-        to_advance = index..index + 1;
-        Some(pair)
-    })
 }

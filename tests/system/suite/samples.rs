@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
 use bytes::Bytes;
-use hovercraft::command::from_hex;
+use hovercraft::command::{from_hex, to_hex};
 use hovercraft_config::keys::{KeySource, Keys};
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::admin::{AdminMessage, AdminReply};
@@ -18,7 +19,8 @@ use r2p2::Address;
 use r2p2::wire::{Header, Packet};
 use r2p2_seal::{PacketProtector, ProtectorConfig, SocketRole};
 use serde_json::Value;
-use system_tests::{Scratch, Up, finish, root, run, unicast_config};
+use system_tests::nodes::Nodes;
+use system_tests::{Finished, Scratch, Up, finish, program, root, run, unicast_config};
 
 /// Set this variable to regenerate the datagram descriptions. Their bytes are never rewritten.
 const UPDATE: &str = "HOVERCRAFT_UPDATE_DOCS";
@@ -142,10 +144,98 @@ pub(crate) fn restore_earlier_backup(app: &str) -> (Scratch, String) {
     (scratch, config)
 }
 
+/// Checks that a command refused a `kv` with partitions, and pointed to the way out.
+#[track_caller]
+fn assert_refuses_partitions(command: &Finished, code: i32) {
+    for expected in [
+        "`kv` with 8 partitions",
+        "docs/operations/backups.md#moving-data-with-a-client",
+    ] {
+        assert!(command.bad(code).contains(expected), "{command:?}");
+    }
+}
+
 #[test]
-fn a_backup_of_commit_6e648bc2_is_restored() {
-    let (_scratch, config) = restore_earlier_backup("kv");
-    assert_has_pairs(&Up::start(&["--config", &config]), "2");
+fn the_backups_of_kv_with_partitions_are_refused() {
+    for (file, backup) in [
+        ("earlier-backups.tar.gz", "kv"),
+        ("06caff1e.tar.gz", "backup"),
+        ("06caff1e.tar.gz", "archive"),
+    ] {
+        let scratch = unpack(&root().join("tests/fixtures/samples").join(file));
+        let config = configure(&scratch, 1, "restored");
+        let backup = scratch.path(backup);
+        let restore = run(["cluster", "restore", &backup, "--config", &config]);
+        assert_refuses_partitions(&restore, 1);
+        assert!(!Path::new(&scratch.path("restored/node-1")).exists());
+    }
+}
+
+#[test]
+fn the_logs_of_kv_with_partitions_are_refused() {
+    let scratch = unpack(&root().join("tests/fixtures/samples/06caff1e.tar.gz"));
+    // One node has a checkpoint, and the other only a WAL.
+    for data in ["data", "data-without-checkpoint"] {
+        let config = configure(&scratch, 1, data);
+        assert_refuses_partitions(&run(["node", "--id=1", "--config", &config]), 78);
+    }
+
+    let [archive, out, config] = ["archive", "out", "cluster.toml"].map(|name| scratch.path(name));
+    let replay = ["cluster", "replay", &archive, "--until=end", "--out", &out];
+    assert_refuses_partitions(&run([&replay[..], &["--config", &config]].concat()), 1);
+}
+
+/// The old binary isn't available here, so this build plays both parts. They have the same `kv`
+/// command and wire format.
+#[test]
+fn the_recipe_in_the_changelog_moves_a_key_value_store() {
+    let [old, new] = [(); 2].map(|()| {
+        let mut nodes = Nodes::new(unicast_config(1));
+        nodes.start(1);
+        nodes
+    });
+    let kv = |nodes: &Nodes, arguments: &[&str]| {
+        let config = nodes.path().to_string_lossy().into_owned();
+        let options = ["kv", "--hex", "--timeout=60", "--config", &config];
+        run([&options, arguments].concat()).good().to_owned()
+    };
+
+    // Each of the largest values fills a page.
+    let every_byte = to_hex(&Vec::from_iter(0..=u8::MAX));
+    let pairs = [
+        (String::new(), "00".to_owned()),
+        ("00".to_owned(), String::new()),
+        (every_byte.repeat(4), every_byte.repeat(240)),
+        ("090a".to_owned(), every_byte.repeat(240)),
+        ("2d".to_owned(), "2d".to_owned()),
+        ("ff".to_owned(), every_byte.repeat(240)),
+    ];
+    for (key, value) in &pairs {
+        kv(&old, &["set", key, value]);
+    }
+    kv(&old, &["set", "--ttl=3600", "01", "02"]);
+
+    let changelog = read(&root().join("CHANGELOG.md"));
+    let (_, section) = changelog.split_once("# Moving the key-value").unwrap();
+    let (_, block) = section.split_once("```sh\n").unwrap();
+    let (recipe, _) = block.split_once("```").unwrap();
+
+    let scratch = Scratch::new();
+    for name in ["hovercraft", "hovercraft-old"] {
+        symlink(program(), scratch.path(name)).unwrap();
+    }
+    fs::copy(old.path(), scratch.path("old.toml")).unwrap();
+    fs::copy(new.path(), scratch.path("new.toml")).unwrap();
+    new.cluster(&["wait"]).good();
+    let mut bash = Command::new("bash");
+    bash.current_dir(scratch.path(""))
+        .args(["-c", &format!("PATH=$PWD:$PATH\n{recipe}")]);
+    finish(bash, b"").good();
+
+    for (key, value) in &pairs {
+        assert_eq!(kv(&new, &["get", key]), *value);
+    }
+    assert_eq!(kv(&new, &["get", "01"]), "02");
 }
 
 fn unpack_commit_00f63028() -> Scratch {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use history::linearizability::kv::{KeyModel, KeyOp, Op};
 use hovercraft::simulator::{SimulatedClient, Simulation, check};
-use hovercraft_kv::{Kv, Request, Response, checked};
+use hovercraft_kv::{Kv, PAGE_MAX, Request, Response, checked};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -60,10 +60,16 @@ fn random_request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
         80..85 => Request::Del {
             key: random_key(any_prefix, rng),
         },
-        85..95 => Request::Scan {
+        85..92 => Request::Scan {
             start: random_key(any_prefix, rng),
             end: None,
             limit: rng.random_range(1..=5),
+        },
+        // This limit is large enough for the scan to run on a view.
+        92..95 => Request::Scan {
+            start: random_key(any_prefix, rng),
+            end: None,
+            limit: PAGE_MAX,
         },
         95..98 => Request::Watch {
             prefix: any_prefix.into(),

@@ -110,11 +110,14 @@ pub enum Incompatibility {
     },
     /// The partition counts differ.
     #[error(
-        "the cluster runs the service with {theirs} partitions, but this build has {ours} (0 \
-         means that the service is not parallel). That number cannot change during the life of a \
-         cluster; restore it"
+        "the cluster runs the service `{name}` with {theirs} partitions, but this build has {ours} \
+         (0 means that the service is not parallel). That number cannot change, even by restoring \
+         a backup. Use a build with {theirs} partitions, or copy the data to a new cluster as \
+         docs/operations/backups.md#moving-data-with-a-client describes"
     )]
     Partitions {
+        /// The service's name.
+        name: String,
         /// This binary's count, or 0 if its service isn't parallel.
         ours: usize,
         /// The cluster's count.
@@ -265,6 +268,7 @@ impl Versions {
         })?;
         if ours.partitions() != active.partitions() {
             return Err(Incompatibility::Partitions {
+                name: own.name().to_owned(),
                 ours: ours.partitions(),
                 theirs: active.partitions(),
             });

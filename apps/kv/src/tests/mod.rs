@@ -4,11 +4,14 @@ use std::time::Duration;
 use history::linearizability::Model;
 use history::linearizability::kv::{self as model, MapModel, Op, Ret};
 use hovercraft::client::CallErrorKind;
+use hovercraft::service::Bytewise;
 use hovercraft::testing::{Caller, Harness, Session};
 use proptest::prelude::*;
 
-use super::expiries::{BATCH_MAX, BATCH_PAUSE};
+use super::expiries::BATCH_PAUSE;
 use super::*;
+
+mod on_disk;
 
 #[test]
 fn set_get_del() {
@@ -212,12 +215,12 @@ fn the_error_for_a_newer_snapshot_names_its_version() {
         .position(|bytes| bytes == SNAPSHOT_MAGIC)
         .unwrap()
         + 8;
-    newer[at..at + 4].copy_from_slice(&4_u32.to_be_bytes());
+    newer[at..at + 4].copy_from_slice(&5_u32.to_be_bytes());
 
     let mut copy = copy_of(&kv);
     let error = copy.restore(&newer).unwrap_err().to_string();
     assert!(
-        error.contains("version 4, but this build reads 3"),
+        error.contains("version 5, but this build reads 4"),
         "{error}"
     );
     assert_eq!(pairs(&copy).len(), 1, "a rejected snapshot changes nothing");
@@ -400,14 +403,14 @@ fn values_expire_at_their_own_times() {
 #[test]
 fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_value() {
     let mut kv = store();
-    let count = 16 * Partition::PARTITIONS * BATCH_MAX;
+    let count = 16 * TIMER_BATCH_MAX;
     for n in 0..count {
         call(&mut kv, set_for(&n.to_string(), "7", 1));
     }
 
     kv.advance(Duration::from_secs(1));
     let left = pairs(kv.state());
-    assert_eq!(left.len(), count - Partition::PARTITIONS * BATCH_MAX);
+    assert_eq!(left.len(), count - 128);
 
     assert_eq!(
         call(
@@ -465,11 +468,7 @@ fn expiry_keeps_up_with_writes_that_are_faster_than_its_timer() {
             },
         );
         kv.advance(Duration::from_micros(1));
-        let stored: u64 = kv
-            .state()
-            .iter()
-            .map(|partition| partition.pairs.len())
-            .sum();
+        let stored = kv.state().pairs.len();
         assert!(stored < 1200, "{stored} values after {number} writes");
     }
 }
@@ -495,6 +494,40 @@ fn writes_remove_expired_values_and_notify_watchers_while_the_timer_is_late() {
     }
     assert_eq!(changes(&mut kv, watcher).len(), 1000);
     assert_eq!(pairs(kv.state()).len(), 1500);
+}
+
+#[test]
+fn writes_that_remove_expired_values_do_not_slow_down_the_timer() {
+    let mut kv = store();
+    for n in 0..20 * TIMER_BATCH_MAX {
+        call(&mut kv, set_for(&format!("old{n}"), "v", 1));
+    }
+    kv.advance(Duration::from_secs(1));
+
+    // Enough writes for one of their batches in each half of the timer's pause.
+    for round in 0..40 {
+        kv.advance(BATCH_PAUSE / 2);
+        for n in 0..WRITE_BATCH_MAX / 2 {
+            call(&mut kv, set_for(&format!("new{round}/{n}"), "v", 60));
+        }
+    }
+    assert_eq!(kv.state().pairs.with_prefix(b"old").count(), 0);
+}
+
+#[test]
+fn expiries_are_reported_in_the_order_of_their_deadlines() {
+    let mut kv = store();
+    let keys = Vec::from_iter((0..3 * TIMER_BATCH_MAX).rev().map(|n| format!("{n:03}")));
+    for key in &keys {
+        call(&mut kv, set_for(key, "v", 1));
+        kv.advance(Duration::from_nanos(1));
+    }
+    let watcher = kv.connect();
+    call_from(&mut kv, watcher, Request::Watch { prefix: "".into() });
+
+    kv.advance(Duration::from_secs(2));
+    let expected = Vec::from_iter(keys.into_iter().map(|key| Change::Expired(key.into())));
+    assert_eq!(changes(&mut kv, watcher), expected);
 }
 
 #[test]
@@ -724,5 +757,5 @@ fn set_for(key: &str, value: &str, seconds: u64) -> Request {
 }
 
 fn pairs(kv: &Kv) -> Vec<(Bytes, Bytes)> {
-    scan::merge_sorted(kv.iter().map(|partition| partition.pairs.iter())).collect()
+    kv.pairs.iter().collect()
 }
