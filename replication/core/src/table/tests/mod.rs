@@ -38,6 +38,8 @@ thread_local! {
     static VISITED: Cell<u64> = const { Cell::new(0) };
     /// Whether this thread's engines report all their rows as old.
     static ARE_ROWS_OLD: Cell<bool> = const { Cell::new(false) };
+    /// Scans of a file that this thread has started.
+    static SEEKS: Cell<u64> = const { Cell::new(0) };
 }
 
 /// An in-memory directory of table files.
@@ -150,6 +152,7 @@ impl Version for Fallible {
     }
 
     fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Failed {
+        SEEKS.set(SEEKS.get() + 1);
         self.contents()?.scan(table, scan, &mut |key, value| {
             VISITED.set(VISITED.get() + 1);
             each(key, value)
