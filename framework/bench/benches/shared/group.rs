@@ -277,7 +277,7 @@ impl Group {
                         Role::of_node(node).work(|| {
                             self.nodes[node]
                                 .node
-                                .handle_peer_packet(self.now, from, &packet)
+                                .handle_peer_packet(self.now, self.now, from, &packet)
                         });
                     }
                 }

@@ -194,7 +194,7 @@ impl Operator<dyn Transport + '_> {
                     return Err(no_reply());
                 };
                 last_reply_at = self.now();
-                window.on_received(last_reply_at, number);
+                window.on_received(last_reply_at, number, Duration::ZERO);
 
                 let report = decode_report(address, &reply)?;
                 if report.cluster != cluster.0 {

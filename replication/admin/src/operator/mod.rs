@@ -1893,8 +1893,10 @@ impl Operator<dyn Transport + '_> {
         let mut next_chunk = 0;
         let mut last_chunk_at = self.now();
         let mut window = ChunkWindow::new(CHUNKS_IN_FLIGHT_MAX);
+        let mut first_missing = 0;
 
-        while let Some(first_missing) = snapshot_store.next_missing(0) {
+        while let Some(number) = snapshot_store.next_missing(first_missing) {
+            first_missing = number;
             progress(first_missing, info.chunks());
             if self.now() >= deadline {
                 return Err(BackupError::Incomplete(
@@ -1902,10 +1904,13 @@ impl Operator<dyn Transport + '_> {
                 ));
             }
 
-            // Ignore the result, since the endpoint retransmits lost requests itself.
-            window.take_overtaken(self.now());
-            self.transport
-                .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
+            // The window runs on the endpoint's clock, because it needs the arrival times.
+            let requested_at = self.transport.with_endpoint(|endpoint, now| {
+                // Ignore the result, since the endpoint retransmits lost requests itself.
+                window.take_overtaken(now);
+                endpoint.set_admin_wait(window.round_trip() * 2);
+                now
+            });
 
             let free_slots = window
                 .available()
@@ -1925,7 +1930,7 @@ impl Operator<dyn Transport + '_> {
                     Err(error) => return Err(OperatorError::from(error).into()),
                 };
                 in_flight.insert(ticket, number);
-                window.on_requested(self.now(), number);
+                window.on_requested(requested_at, number);
                 next_chunk = number + 1;
             }
             if in_flight.is_empty() {
@@ -1933,11 +1938,15 @@ impl Operator<dyn Transport + '_> {
                 return Err(BackupError::Damaged(address));
             }
 
-            for completion in self.wait_for_completions(QUERY_TIMEOUT).await? {
+            let completions = self.wait_for_completions(QUERY_TIMEOUT).await?;
+            // Replies wait in the socket while we write earlier ones, which isn't congestion.
+            let (now, in_socket) = self
+                .transport
+                .with_endpoint(|endpoint, now| (now, now.since(endpoint.last_arrival())));
+            for completion in completions {
                 let Some(number) = in_flight.remove(&completion.ticket) else {
                     continue;
                 };
-                window.on_received(self.now(), number);
                 let Outcome::Ok(reply) = completion.outcome else {
                     return Err(no_reply().into());
                 };
@@ -1947,6 +1956,7 @@ impl Operator<dyn Transport + '_> {
                 }
                 let report =
                     ChunkReport::decode(reply).ok_or(OperatorError::Unreadable { address })?;
+                window.on_received(now, number, report.held + in_socket);
                 snapshot_store.receive(&report.chunk)?;
                 last_chunk_at = self.now();
             }

@@ -1,8 +1,10 @@
 //! Snapshot reports for backups, in fixed big-endian layouts.
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
+use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, held_micros};
 
 /// More than a node retains.
 const SNAPSHOTS_MAX: usize = 16;
@@ -14,18 +16,20 @@ pub struct SnapshotsReport {
     pub snapshots: Vec<SnapshotInfo>,
 }
 
-/// A snapshot chunk, encoded as 0xff, the snapshot info, the chunk's number and checksum (`u64`
-/// each), and its data.
+/// A snapshot chunk, encoded as 0xfe, the snapshot info, the chunk's number and checksum (`u64`
+/// each), the held time in microseconds (`u32`), and its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkReport {
     /// The snapshot that contains the chunk.
     pub info: SnapshotInfo,
     /// The chunk.
     pub chunk: Chunk,
+    /// How long the node had the request, so that its disk isn't mistaken for a network queue.
+    pub held: Duration,
 }
 
-/// Distinguishes a chunk from a protobuf refusal.
-const CHUNK_PREFIX: u8 = 0xff;
+/// Distinguishes a chunk from a protobuf refusal, and from the earlier layout that began with 0xff.
+const CHUNK_PREFIX: u8 = 0xfe;
 
 impl SnapshotsReport {
     /// Encodes the report.
@@ -58,11 +62,12 @@ impl ChunkReport {
             ref bytes,
         } = self.chunk;
 
-        let mut buf = Vec::with_capacity(1 + SnapshotInfo::LEN + 16 + bytes.len());
+        let mut buf = Vec::with_capacity(1 + SnapshotInfo::LEN + 20 + bytes.len());
         buf.put_u8(CHUNK_PREFIX);
         buf.put_slice(&self.info.emit());
         buf.put_u64(number);
         buf.put_u64(checksum);
+        buf.put_u32(held_micros(self.held));
         buf.put_slice(bytes);
         buf.into()
     }
@@ -78,6 +83,7 @@ impl ChunkReport {
         buf.advance(SnapshotInfo::LEN);
         let number = buf.try_get_u64().ok()?;
         let checksum = buf.try_get_u64().ok()?;
+        let held = Duration::from_micros(buf.try_get_u32().ok()?.into());
         if buf.len() > CHUNK_LEN {
             return None;
         }
@@ -87,7 +93,7 @@ impl ChunkReport {
             checksum,
             bytes: buf,
         };
-        Some(Self { info, chunk })
+        Some(Self { info, chunk, held })
     }
 }
 
@@ -120,7 +126,11 @@ mod tests {
                 checksum: 6,
                 bytes: vec![7; len].into(),
             };
-            let report = ChunkReport { info: INFO, chunk };
+            let report = ChunkReport {
+                info: INFO,
+                chunk,
+                held: Duration::from_micros(8),
+            };
             assert_eq!(ChunkReport::decode(report.encode()), Some(report.clone()));
             assert_eq!(
                 AdminReply::decode(&report.encode()),

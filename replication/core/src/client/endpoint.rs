@@ -30,6 +30,7 @@ pub struct Endpoint {
     /// The last output was a completion and no query is in flight, so `poll_output` can skip
     /// discovery.
     is_completing: bool,
+    last_arrival: Instant,
 }
 
 /// The information a client needs to bootstrap.
@@ -120,6 +121,7 @@ impl Endpoint {
             search,
             observations: Observations::default(),
             is_completing: false,
+            last_arrival: Instant::ZERO,
         }
     }
 
@@ -276,8 +278,14 @@ impl Endpoint {
         packet: &[u8],
     ) {
         self.observations.record_packet(now);
+        self.last_arrival = arrived;
         self.core
             .handle_waiting_datagram(now, arrived, from, packet);
+    }
+
+    /// When the latest datagram reached the socket.
+    pub const fn last_arrival(&self) -> Instant {
+        self.last_arrival
     }
 
     /// See [`Client::is_held_back`].

@@ -1,10 +1,12 @@
 //! Snapshot transfer.
 
+use std::time::Duration;
+
 use hovercraft_multicast::message::{Reader, Writer};
 
 use super::MessageError;
 use crate::id::{LogIndex, Term};
-use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
+use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, held_micros};
 
 /// Maximum chunks per request.
 pub const CHUNKS_MAX: u32 = 256;
@@ -29,16 +31,19 @@ pub struct SnapshotChunk {
     pub info: SnapshotInfo,
     /// The chunk. Parsing does not verify its checksum.
     pub chunk: Chunk,
+    /// How long the sender had the request, so that its disk isn't mistaken for a network queue.
+    pub held: Duration,
 }
 
-/// The requested snapshot is unavailable.
+/// The requested snapshot is unavailable, at least for now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotMissing {
     /// The requested id.
     pub id: u64,
     /// Bytes written of a snapshot in progress. The receiver waits while this grows.
     pub written: u64,
-    /// Whether a suitable snapshot is in progress, so the receiver should retry shortly.
+    /// Whether the sender is still taking a suitable snapshot or reading the requested chunks, so
+    /// the receiver should retry shortly.
     pub is_in_progress: bool,
 }
 
@@ -106,6 +111,7 @@ impl SnapshotChunk {
         to.bytes(&self.info.emit());
         to.u64(self.chunk.number);
         to.u64(self.chunk.checksum);
+        to.u32(held_micros(self.held));
         to.u32(self.chunk.bytes.len() as u32);
         to.bytes(&self.chunk.bytes);
     }
@@ -125,6 +131,7 @@ impl SnapshotChunk {
 
         let number = from.term_or_index()?;
         let checksum = from.u64()?;
+        let held = Duration::from_micros(from.u32()?.into());
         let len = from.u32()? as usize;
         if len > CHUNK_LEN {
             return Err(MessageError::BadValue("length of a chunk"));
@@ -132,6 +139,7 @@ impl SnapshotChunk {
 
         Ok(Self {
             info,
+            held,
             chunk: Chunk {
                 number,
                 checksum,

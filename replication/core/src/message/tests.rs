@@ -25,7 +25,7 @@ fn a_commit_notice_byte_by_byte() {
     };
     let bytes = Message::CommitNotice(CommitNotice { commit: 0x99 }).emit(&envelope);
     let expected: [u8; ENVELOPE_LEN + 8] = [
-        11, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22,
+        12, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22,
         0x22, 0x33, 0x33, 0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4,
         0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0x99,
     ];
@@ -429,17 +429,19 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         term,
         len,
     });
-    let chunk =
-        (info, number(), any::<u64>(), any_body()).prop_map(|(info, number, checksum, bytes)| {
+    let chunk = (info, number(), any::<(u64, u32)>(), any_body()).prop_map(
+        |(info, number, (checksum, held), bytes)| {
             Message::SnapshotChunk(SnapshotChunk {
                 info,
+                held: std::time::Duration::from_micros(held.into()),
                 chunk: Chunk {
                     number,
                     checksum,
                     bytes,
                 },
             })
-        });
+        },
+    );
     let fetch =
         (any::<u64>(), number(), number(), 0..=CHUNKS_MAX).prop_map(|(id, min, first, count)| {
             Message::SnapshotFetch(SnapshotFetch {
@@ -554,8 +556,10 @@ fn chunks_at_the_limit_and_one_past_it() {
             checksum: 0,
             bytes: vec![0; len].into(),
         };
-        let bytes =
-            Bytes::from(Message::SnapshotChunk(SnapshotChunk { info, chunk }).emit(&envelope()));
+        let held = std::time::Duration::ZERO;
+        let bytes = Bytes::from(
+            Message::SnapshotChunk(SnapshotChunk { info, chunk, held }).emit(&envelope()),
+        );
         assert_eq!(Message::parse(&bytes).is_ok(), good, "{len}");
     }
 }

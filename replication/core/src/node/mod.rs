@@ -413,12 +413,22 @@ impl Node {
     }
 
     /// Handles a datagram from another node or the aggregator.
-    pub fn handle_peer_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
+    ///
+    /// It has waited in the socket since `arrived`, which a snapshot transfer must not mistake for
+    /// a queue in the network.
+    pub fn handle_peer_packet(
+        &mut self,
+        now: Instant,
+        arrived: Instant,
+        from: Address,
+        packet: &[u8],
+    ) {
         if !self.begin_input(now) {
             return;
         }
 
         let parts = &mut self.parts;
+        parts.peer_packet_arrived_at = arrived;
         let received = parts
             .peers
             .receive(now, from, packet, &mut parts.replica, &mut parts.out);

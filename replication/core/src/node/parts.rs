@@ -39,6 +39,8 @@ use crate::storage::starts::{Start, Starts};
 pub(super) struct Parts {
     pub(super) config: Arc<NodeConfig>,
     pub(super) now: Instant,
+    /// When the latest datagram from a peer reached the socket.
+    pub(super) peer_packet_arrived_at: Instant,
     pub(super) next_tick: Instant,
     /// Whether the next poll has a batch of inputs to process.
     pub(super) has_work: bool,
@@ -106,6 +108,7 @@ impl Parts {
         let mut parts = Self {
             config: Arc::clone(config),
             now,
+            peer_packet_arrived_at: now,
             next_tick: now + config.timing.tick,
             // A durable node's first output is the batch that records its start.
             has_work: config.durable || snapshot.is_some(),

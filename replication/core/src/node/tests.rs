@@ -237,7 +237,7 @@ fn the_wal_is_compacted_only_up_to_its_last_record() {
     let mut held = Vec::new();
     for number in 0..info.chunks() {
         let chunk = source.read(info.id, number).unwrap().unwrap();
-        core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
+        core.receive(3, 2, &chunk_message(info, chunk));
     }
 
     for _ in 0..100 {
@@ -325,14 +325,7 @@ fn a_damaged_chunk_is_dropped_and_can_arrive_again() {
         ..chunk.clone()
     };
 
-    core.receive(
-        3,
-        2,
-        &Message::SnapshotChunk(SnapshotChunk {
-            info,
-            chunk: damaged,
-        }),
-    );
+    core.receive(3, 2, &chunk_message(info, damaged));
     assert!(
         !core
             .outputs()
@@ -341,7 +334,7 @@ fn a_damaged_chunk_is_dropped_and_can_arrive_again() {
     );
     assert_eq!(core.node.counters().snapshot_chunks_ignored_damaged, 1);
 
-    core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
+    core.receive(3, 2, &chunk_message(info, chunk));
     assert!(
         core.outputs()
             .iter()
@@ -723,7 +716,7 @@ impl Core {
         };
         write_packets(&head, &message.emit(&envelope), 60_000, &mut |packet| {
             self.node
-                .handle_peer_packet(self.now, addresses(from).peers, &packet);
+                .handle_peer_packet(self.now, self.now, addresses(from).peers, &packet);
         })
         .unwrap();
     }
@@ -839,11 +832,7 @@ impl Core {
         let mut outputs = Vec::new();
         for number in 0..info.chunks() {
             let chunk = source.read(info.id, number).unwrap().unwrap();
-            self.receive(
-                from,
-                2,
-                &Message::SnapshotChunk(SnapshotChunk { info, chunk }),
-            );
+            self.receive(from, 2, &chunk_message(info, chunk));
         }
 
         for _ in 0..100 {
@@ -902,4 +891,9 @@ fn records(terms: &[Term]) -> Vec<StoredRecord> {
             body: Bytes::new(),
         })
         .collect()
+}
+
+fn chunk_message(info: SnapshotInfo, chunk: crate::snapshot::Chunk) -> Message {
+    let held = std::time::Duration::ZERO;
+    Message::SnapshotChunk(SnapshotChunk { info, chunk, held })
 }

@@ -28,6 +28,7 @@ mod window;
 mod work;
 
 use std::io::{self, Read, Write};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -43,6 +44,12 @@ pub use work::{
     save_snapshot,
 };
 
+/// Bytes between syncs while a received snapshot or a backup is written.
+///
+/// A sync costs a cloud disk about 3 ms on top of the data, so much smaller steps would waste most
+/// of its bandwidth. Much larger ones would stall a WAL on the same disk.
+pub const RECEIVED_SYNC_BYTES: usize = 2 << 20;
+
 /// A part of a snapshot's stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Chunk {
@@ -52,6 +59,11 @@ pub struct Chunk {
     pub checksum: u64,
     /// The payload.
     pub bytes: Bytes,
+}
+
+/// Encodes how long a source had the request for a chunk. Saturates after about an hour.
+pub(crate) fn held_micros(held: Duration) -> u32 {
+    held.as_micros().try_into().unwrap_or(u32::MAX)
 }
 
 /// A point-in-time view of a service's state, returned by

@@ -15,7 +15,7 @@ use crate::storage::{StorageError, StoredRecord};
 pub const SCRUB_STEP_CHUNKS: u64 = (SCRUB_STEP_BYTES / CHUNK_LEN) as u64;
 
 /// Who requested a snapshot chunk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ChunkRequester {
     /// Another node.
     Peer(NodeId),
@@ -127,6 +127,8 @@ pub enum SnapshotStoreEvent {
         to: ChunkRequester,
         /// Id of the snapshot.
         id: u64,
+        /// Number of the chunk.
+        number: u64,
         /// The reason.
         error: StorageError,
     },

@@ -124,7 +124,12 @@ fn read_chunk(
     match snapshot_store.read(id, number) {
         Ok(Some(chunk)) => SnapshotStoreEvent::Read { to, info, chunk },
         Ok(None) => SnapshotStoreEvent::NotFound { to, id, number },
-        Err(error) => SnapshotStoreEvent::Unreadable { to, id, error },
+        Err(error) => SnapshotStoreEvent::Unreadable {
+            to,
+            id,
+            number,
+            error,
+        },
     }
 }
 

@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::{cmp, fs};
 
 use hovercraft_core::file_system::PAGE;
+use hovercraft_core::snapshot::RECEIVED_SYNC_BYTES;
 use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_platform::entropy;
 use lsm_tree::table::Writer;
@@ -41,7 +42,8 @@ const PADDING_MAX: u64 = 4096;
 /// there before verifying it, so a flipped bit would abort the process.
 const FOOTER_LEN: u64 = 512;
 
-/// Bytes between syncs and free-space checks, so that a WAL sync never waits for a whole file.
+/// Bytes between syncs and free-space checks, so that a WAL sync never waits for a whole file. An
+/// import syncs only every [`RECEIVED_SYNC_BYTES`], because its node is serving no writes yet.
 const SYNC_INTERVAL_BYTES: u64 = 256 << 10;
 
 pub(super) struct Entry {
@@ -377,7 +379,8 @@ pub(super) struct FileWriter {
     /// Dropped after the descriptors, so that an unfinished file's space is freed immediately.
     file: SortedFile,
     purpose: Purpose,
-    next_sync_weight: u64,
+    next_check_weight: u64,
+    synced_weight: u64,
 }
 
 impl FileWriter {
@@ -410,7 +413,8 @@ impl FileWriter {
             handle,
             file,
             purpose,
-            next_sync_weight: 0,
+            next_check_weight: 0,
+            synced_weight: 0,
         })
     }
 
@@ -435,7 +439,7 @@ impl FileWriter {
         entry.key[..].clone_into(&mut info.last_key);
         info.weight += entry.weight();
 
-        if info.weight >= self.next_sync_weight {
+        if info.weight >= self.next_check_weight {
             // Leave room for the index and filter, which exceed `ENTRY_OVERHEAD` with large keys.
             let claimed = (info.weight + SYNC_INTERVAL_BYTES) / 4 * 5;
             let written = self.handle.metadata().map_err(io_error)?.len();
@@ -444,10 +448,15 @@ impl FileWriter {
                 directory.claim_working_space(claimed - info.len);
                 info.len = claimed;
             }
-            if !is_first {
+            let sync_interval = match self.purpose {
+                Purpose::Working => SYNC_INTERVAL_BYTES,
+                Purpose::Import => RECEIVED_SYNC_BYTES as u64,
+            };
+            if !is_first && info.weight - self.synced_weight >= sync_interval {
                 directory.try_write(|| Ok(self.handle.sync_data()?))?;
+                self.synced_weight = info.weight;
             }
-            self.next_sync_weight = info.weight + SYNC_INTERVAL_BYTES;
+            self.next_check_weight = info.weight + SYNC_INTERVAL_BYTES;
         }
 
         let seqno = info.seqnos.end;

@@ -19,7 +19,8 @@ use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::reception::Reception;
 use hovercraft_core::snapshot::stream::{ChunkReader, SnapshotHasher, write_chunks};
 use hovercraft_core::snapshot::{
-    Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, chunk_checksum,
+    Chunk, Opened, RECEIVED_SYNC_BYTES, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore,
+    chunk_checksum,
 };
 use hovercraft_core::storage::{StorageError, io_error};
 
@@ -28,7 +29,7 @@ use self::format::{
     read_chunk, read_error,
 };
 pub use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
-use self::writer::{GradualWriter, SYNC_INTERVAL_BYTES};
+use self::writer::GradualWriter;
 use crate::Safety;
 use crate::directory::{create_directory, is_volume_metadata, lock, names_in, parent};
 use crate::space::{check_growth, check_reserve};
@@ -324,7 +325,7 @@ impl FileSnapshotStore {
             .map_err(io_error)?;
 
         receiving.unsynced += bytes.len();
-        if receiving.unsynced >= SYNC_INTERVAL_BYTES {
+        if receiving.unsynced >= RECEIVED_SYNC_BYTES {
             receiving.unsynced = 0;
             receiving.file.sync_data().map_err(io_error)?;
         }

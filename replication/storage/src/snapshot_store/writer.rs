@@ -11,7 +11,7 @@ use crate::space::check_growth;
 
 /// Bytes between syncs. A sync waits for all dirty data on the file system, so the WAL would
 /// otherwise stall behind a whole snapshot.
-pub(super) const SYNC_INTERVAL_BYTES: usize = 256 << 10;
+const SYNC_INTERVAL_BYTES: usize = 256 << 10;
 const BUFFER_LEN: usize = 64 << 10;
 
 pub(super) struct GradualWriter<'a> {

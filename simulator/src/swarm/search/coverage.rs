@@ -266,6 +266,10 @@ pub const STATES: &[(&str, &str)] = &[
         "snapshot reads refused: queue full",
         "snapshot_chunks_refused",
     ),
+    (
+        "snapshot chunks requested during their read",
+        "snapshot_chunks_awaited",
+    ),
     ("Appends refused: slow service", "appends_dropped_log_full"),
     ("sealed packets opened", "protector_opened"),
     ("sealed packets refused: copy", "protector_refused_copies"),

@@ -76,7 +76,7 @@ impl Imposter {
 
             let state_before = protected_state(node);
             let rejected_before = rejected_count(node);
-            node.handle_peer_packet(now, invalid.from, &invalid.packet);
+            node.handle_peer_packet(now, now, invalid.from, &invalid.packet);
             let went_uncounted = invalid.must_be_counted && rejected_count(node) == rejected_before;
             if protected_state(node) != state_before || went_uncounted {
                 return Err(Violation::InvalidMessageAccepted {

@@ -219,7 +219,7 @@ impl Process {
         }
 
         let before = FollowerState::capture(what, self.node.consensus());
-        let deliver = |node: &mut Node| node.handle_peer_packet(now, from, packet);
+        let deliver = |node: &mut Node| node.handle_peer_packet(now, arrived, from, packet);
         if let Some(checkers) = &mut self.checkers
             && ProcessCheckers::should_inspect(what)
             && let Some(message) = message(packet)

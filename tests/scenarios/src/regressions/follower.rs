@@ -95,7 +95,7 @@ fn receive_append(node: &mut Node, now: Instant, rid: u16, append: Append) {
         &Message::Append(append).emit(&envelope),
         1472,
         &mut |packet| {
-            node.handle_peer_packet(now, peer_address(2), &packet);
+            node.handle_peer_packet(now, now, peer_address(2), &packet);
         },
     )
     .unwrap();

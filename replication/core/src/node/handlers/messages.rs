@@ -112,6 +112,7 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
 
 /// Handles snapshot transfer messages, and counts anything else as unexpected.
 pub(super) fn handle_snapshot_transfer(parts: &mut Parts, from: MemberId, message: Message) {
+    let arrived_at = parts.peer_packet_arrived_at;
     let execution = &parts.execution;
     let cx = context!(parts);
     match message {
@@ -119,15 +120,22 @@ pub(super) fn handle_snapshot_transfer(parts: &mut Parts, from: MemberId, messag
             if parts.snapshots.needs_entry(&fetch, cx.raft, execution) {
                 commands::propose_tick_entry(parts, TickDemand::Now);
             }
-            parts
-                .snapshots
-                .handle_fetch(from, &fetch, &parts.execution, context!(parts));
+            parts.snapshots.handle_fetch(
+                from,
+                &fetch,
+                arrived_at,
+                &parts.execution,
+                context!(parts),
+            );
         }
-        Message::SnapshotChunk(chunk) => {
-            parts
-                .transfer
-                .handle_chunk(from, chunk, parts.snapshots.disk(), execution, cx)
-        }
+        Message::SnapshotChunk(chunk) => parts.transfer.handle_chunk(
+            from,
+            chunk,
+            arrived_at,
+            parts.snapshots.disk(),
+            execution,
+            cx,
+        ),
         Message::Hold(hold) => {
             parts.snapshots.handle_hold(cx.now, from, hold);
             parts.sync_holds();

@@ -35,10 +35,17 @@ pub(crate) fn handle_event(parts: &mut Parts, event: SnapshotStoreEvent) {
         SnapshotStoreEvent::Read { to, info, chunk } => {
             parts.snapshots.send_chunk(to, info, chunk, execution, cx)
         }
-        SnapshotStoreEvent::NotFound { to, id, .. } => parts.snapshots.refuse_chunk(to, id, cx),
-        SnapshotStoreEvent::Unreadable { to, id, error } => {
+        SnapshotStoreEvent::NotFound { to, id, number } => {
+            parts.snapshots.refuse_chunk(to, id, number, cx)
+        }
+        SnapshotStoreEvent::Unreadable {
+            to,
+            id,
+            number,
+            error,
+        } => {
             parts.snapshots.handle_damaged(id, &error, cx.out);
-            parts.snapshots.refuse_chunk(to, id, cx);
+            parts.snapshots.refuse_chunk(to, id, number, cx);
         }
         SnapshotStoreEvent::Scrubbed(id, result) => {
             parts.scrubber.finish_step(now);

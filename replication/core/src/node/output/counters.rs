@@ -242,11 +242,13 @@ r2p2::counters! {
     archive_bytes_sent,
     /// Snapshot chunk requests refused because too many reads were in flight.
     snapshot_chunks_refused,
+    /// Snapshot chunks that were requested again while this node was still reading them.
+    snapshot_chunks_awaited,
     /// Snapshot chunks requested, including retries.
     snapshot_chunks_requested,
     /// Snapshot chunks received.
     snapshot_chunks_received,
-    /// Snapshot chunk requests that timed out.
+    /// Snapshot chunks considered lost, because they had not arrived soon after a later one.
     snapshot_chunks_timed_out,
     /// Snapshot chunks received that were damaged or malformed.
     snapshot_chunks_ignored_damaged,

@@ -14,8 +14,9 @@ mod pacer;
 mod tests;
 mod transfer;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::Instant;
@@ -68,8 +69,16 @@ pub(super) struct Snapshots {
     pacer: Pacer,
     disk: Disk,
     is_execution_paused: bool,
-    /// Chunk reads in flight, which are limited so that replication takes priority.
-    reads_in_flight: usize,
+    /// Chunk reads in flight, with the arrival times of their requests. They are limited so that
+    /// replication takes priority.
+    reads: BTreeMap<ChunkRead, Instant>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct ChunkRead {
+    to: ChunkRequester,
+    id: u64,
+    number: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -112,7 +121,7 @@ impl Snapshots {
             pacer: Pacer::new(now, checkpoint_limits.after_bytes as u64),
             disk: Disk::default(),
             is_execution_paused: false,
-            reads_in_flight: 0,
+            reads: BTreeMap::new(),
         }
     }
 
@@ -219,7 +228,7 @@ impl Snapshots {
             Queue::new("snapshots", self.catalog.snapshots().len(), SNAPSHOTS_MAX),
             Queue::new(
                 "snapshot chunks read for others",
-                self.reads_in_flight,
+                self.reads.len(),
                 self.config.limits.snapshots.reads_in_flight_max,
             ),
         ]
@@ -640,6 +649,15 @@ impl Snapshots {
         let keep_after_use = self.config.limits.snapshots.keep_after_use;
         let lifetime = keep_after_use.max(transfer::HOLD_LIFETIME_MIN);
         self.disk.set_hold(from, hold.after, now + lifetime);
+
+        // A receiver requests nothing while its disk is behind, but still needs the snapshot.
+        let in_transfer: Vec<_> = self
+            .fetchable()
+            .filter(|info| Some(info.index) == hold.after)
+            .collect();
+        for info in in_transfer {
+            self.pin(now, info.id, PinOwner::Peer, 1);
+        }
     }
 
     pub(super) fn shortfall_for_file(&self) -> u64 {
@@ -711,11 +729,12 @@ impl Snapshots {
             && self.find_snapshot(fetch, execution).is_none()
     }
 
-    /// Starts reading the requested chunks, or replies that the snapshot is missing.
+    /// Starts reading the requested chunks, or replies that they are missing or will follow soon.
     pub(super) fn handle_fetch(
         &mut self,
         from: MemberId,
         fetch: &SnapshotFetch,
+        arrived_at: Instant,
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
@@ -746,10 +765,27 @@ impl Snapshots {
         };
 
         self.pin(cx.now, info.id, PinOwner::Peer, 1);
+        let mut is_reading = false;
         for number in (first..info.chunks()).take(count as usize) {
-            if !self.start_read(ChunkRequester::Peer(from.node()), info.id, number, cx.out) {
+            let read = ChunkRead {
+                to: ChunkRequester::Peer(from.node()),
+                id: info.id,
+                number,
+            };
+            is_reading |= self.reads.contains_key(&read);
+            if !self.start_read(read, arrived_at, cx.out) {
                 break;
             }
+        }
+
+        // The peer has timed out while we wait for the disk, and would take us for dead.
+        if is_reading {
+            let soon = SnapshotMissing {
+                id,
+                written: 0,
+                is_in_progress: true,
+            };
+            cx.send(from.node(), &Message::SnapshotMissing(soon));
         }
     }
 
@@ -778,18 +814,24 @@ impl Snapshots {
             key: request.key,
             nonce: request.nonce,
         };
-        self.start_read(to, id, number, out);
+        self.start_read(ChunkRead { to, id, number }, now, out);
     }
 
-    /// Starts reading a chunk.
+    /// Starts reading a chunk, unless an earlier copy of the request already has.
     ///
     /// Returns `false` if too many reads are in flight.
-    fn start_read(&mut self, to: ChunkRequester, id: u64, number: u64, out: &mut Outbox) -> bool {
-        if self.reads_in_flight >= self.config.limits.snapshots.reads_in_flight_max {
+    fn start_read(&mut self, read: ChunkRead, requested_at: Instant, out: &mut Outbox) -> bool {
+        if self.reads.contains_key(&read) {
+            out.counters_mut().snapshot_chunks_awaited += 1;
+            return true;
+        }
+        if self.reads.len() >= self.config.limits.snapshots.reads_in_flight_max {
             out.counters_mut().snapshot_chunks_refused += 1;
             return false;
         }
-        self.reads_in_flight += 1;
+
+        self.reads.insert(read, requested_at);
+        let ChunkRead { to, id, number } = read;
         out.snapshot_store(SnapshotStoreWork::Read { to, id, number });
         true
     }
@@ -805,16 +847,25 @@ impl Snapshots {
     ) {
         if info.index < execution.divergence().trusted_from() {
             guard!("chunk-of-diverged-state");
-            self.refuse_chunk(to, info.id, cx);
+            self.refuse_chunk(to, info.id, chunk.number, cx);
             return;
         }
 
-        self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
+        let read = ChunkRead {
+            to,
+            id: info.id,
+            number: chunk.number,
+        };
+        let requested_at = self.reads.remove(&read);
+        let held = requested_at.map_or(Duration::ZERO, |at| cx.now.since(at));
         cx.counters().snapshot_chunks_sent += 1;
 
         match to {
             ChunkRequester::Peer(to) => {
-                cx.send(to, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
+                cx.send(
+                    to,
+                    &Message::SnapshotChunk(SnapshotChunk { info, chunk, held }),
+                );
             }
             ChunkRequester::Operator {
                 from,
@@ -822,7 +873,7 @@ impl Snapshots {
                 key,
                 nonce,
             } => {
-                let reply = ChunkReport { info, chunk }.encode();
+                let reply = ChunkReport { info, chunk, held }.encode();
                 let request = AdminRequest {
                     from,
                     rid,
@@ -838,8 +889,14 @@ impl Snapshots {
 
     /// Tells `to` that snapshot `id` is unavailable, because it's damaged, possibly diverged, or
     /// gone.
-    pub(super) fn refuse_chunk(&mut self, to: ChunkRequester, id: u64, cx: &mut Context<'_>) {
-        self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
+    pub(super) fn refuse_chunk(
+        &mut self,
+        to: ChunkRequester,
+        id: u64,
+        number: u64,
+        cx: &mut Context<'_>,
+    ) {
+        self.reads.remove(&ChunkRead { to, id, number });
         match to {
             ChunkRequester::Peer(to) => {
                 let missing = SnapshotMissing {

@@ -276,6 +276,17 @@ fn chunks_that_are_read_at_the_limit_and_one_past_it() {
 }
 
 #[test]
+fn a_chunk_that_is_still_being_read_is_promised_and_not_read_again() {
+    let mut parts = executed(3);
+    parts.snapshots.register(START, INFO);
+    fetch(&mut parts, 3, 1);
+    assert!(matches!(parts.outputs()[..], [Output::SnapshotStore(_)]));
+
+    assert!(promises(&mut parts, 3));
+    assert_eq!(parts.snapshots.reads.len(), 1);
+}
+
+#[test]
 fn check_finds_a_snapshot_of_uncommitted_entries() {
     let mut parts = executed(3);
     assert!(saves(&mut parts, START));
@@ -337,9 +348,13 @@ fn fetch(parts: &mut Parts, min: LogIndex, count: u32) {
         first: 0,
         count,
     };
-    parts
-        .snapshots
-        .handle_fetch(member(3), &fetch, &parts.execution, context!(parts, START));
+    parts.snapshots.handle_fetch(
+        member(3),
+        &fetch,
+        START,
+        &parts.execution,
+        context!(parts, START),
+    );
 }
 
 /// Whether the node promises a peer a snapshot that covers `min`.

@@ -28,13 +28,17 @@ use crate::snapshot::{
 };
 use crate::table::EARLY_CHUNKS_MAX;
 
-/// Limit on chunks in flight from a source that has just timed out.
+/// Limit on chunks requested from a source that has just timed out.
 const PROBE_CHUNKS_MAX: usize = 2;
 
 const CONSECUTIVE_TIMEOUTS_MAX: u32 = 4;
 
-/// Polls of a source that's still taking its snapshot (about 7 s in total) before we assume that
-/// its disk is stuck and try another. Progress reports lower the count.
+/// Minimum silence before we leave a source. On a fast network, the timeouts alone add up to less
+/// than a busy machine can keep it waiting for a CPU.
+const SOURCE_SILENCE_MIN: Duration = Duration::from_millis(400);
+
+/// Polls of a source that's still taking its snapshot or reading a chunk (about 7 s in total)
+/// before we assume that its disk is stuck and try another. Progress reports lower the count.
 const INITIAL_POLL_LIMIT: u32 = 32;
 
 /// Cap on the poll limit (about a minute). The limit doubles whenever all sources were too slow.
@@ -202,12 +206,13 @@ impl Transfer {
         &mut self,
         from: MemberId,
         message: SnapshotChunk,
+        arrived_at: Instant,
         disk: &Disk,
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
         let now = cx.now;
-        let SnapshotChunk { info, chunk } = message;
+        let SnapshotChunk { info, chunk, held } = message;
         let useful_from = min_useful_index(cx.raft, execution);
         let chunks_max = self.config.limits.snapshots.chunks_in_flight_max;
         let number = chunk.number;
@@ -303,7 +308,9 @@ impl Transfer {
             chunks.window.forget(number);
         }
 
-        let round_trip = chunks.window.on_received(now, number);
+        let round_trip = chunks
+            .window
+            .on_received(now, number, held + now.since(arrived_at));
         let overtaken = chunks.window.take_overtaken(now);
         cx.counters().snapshot_chunks_timed_out += chunks.queue_retries(overtaken);
         receiver.record_chunk_received(now, round_trip);
@@ -313,7 +320,7 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Waits if the source is still taking its snapshot, and tries the next source otherwise.
+    /// Waits if the source is still busy with our request, and tries the next source otherwise.
     pub(crate) fn handle_missing(
         &mut self,
         from: MemberId,
@@ -327,6 +334,11 @@ impl Transfer {
         let id = receiver.chunks.as_ref().map_or(0, |chunks| chunks.info.id);
         if receiver.source() != Some(from) || missing.id != id {
             cx.counters().peer_messages_ignored_unexpected += 1;
+            return;
+        }
+
+        // During a download, only count one reply per timeout, since a probe can be two requests.
+        if missing.is_in_progress && id != 0 && receiver.consecutive_timeouts == 0 {
             return;
         }
 
@@ -430,6 +442,13 @@ impl Transfer {
             && commit > catch_up.commit
         {
             catch_up.commit = commit;
+            self.last_progress_at = now;
+        }
+
+        // Starting over wouldn't make our own disk any faster. The members' reserves limit what a
+        // stuck disk can make them keep.
+        let is_installing = self.catching_up.is_some() && execution.installing().is_some();
+        if is_installing || self.chunks().is_some_and(Download::is_waiting_for_store) {
             self.last_progress_at = now;
         }
 
@@ -576,8 +595,8 @@ impl Transfer {
         is_obsolete && !is_sealing
     }
 
-    /// Handles an expired timeout or pause. If no download has started yet, asks the current source
-    /// for any snapshot that is new enough.
+    /// Handles an expired timeout or pause. Probes the current source or, if no download has
+    /// started yet, asks it for any snapshot that is new enough.
     fn start_next_attempt(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else {
             return;
@@ -586,13 +605,15 @@ impl Transfer {
         let was_paused = std::mem::take(&mut receiver.is_paused);
         if !was_paused {
             receiver.record_timeout();
-            if let Some(chunks) = &mut receiver.chunks {
-                let lost = chunks.window.take_all(now);
-                out.counters_mut().snapshot_chunks_timed_out += chunks.queue_retries(lost);
-            }
-            if receiver.consecutive_timeouts > CONSECUTIVE_TIMEOUTS_MAX {
+            if receiver.is_source_silent() {
                 let is_missing = false;
                 self.change_source(now, is_missing, out);
+            } else if let Some(chunks) = &mut receiver.chunks {
+                let lost = chunks.window.take_overtaken(now);
+                out.counters_mut().snapshot_chunks_timed_out += chunks.queue_retries(lost);
+                let probes = chunks.window.probe(PROBE_CHUNKS_MAX);
+                receiver.start_timeout(now);
+                receiver.request(&probes, term, out);
             }
         }
 
@@ -630,9 +651,6 @@ impl Transfer {
         }
         receiver.is_paused = false;
 
-        let Some(source) = receiver.source() else {
-            return;
-        };
         let Some(chunks) = receiver.chunks.as_mut().filter(|chunks| !chunks.is_sealing) else {
             return;
         };
@@ -642,13 +660,12 @@ impl Transfer {
             return;
         }
 
-        let chunks_max = if receiver.consecutive_timeouts > 0 {
-            chunks.in_flight_max.min(PROBE_CHUNKS_MAX)
-        } else {
-            chunks.in_flight_max
-        };
-        let free_slots = chunks_max.saturating_sub(chunks.in_flight());
-        let numbers = chunks.take_next_requests(chunks.window.available().min(free_slots));
+        let free_slots = chunks.in_flight_max.saturating_sub(chunks.in_flight());
+        let mut count = chunks.window.available_within(free_slots);
+        if receiver.consecutive_timeouts > 0 {
+            count = count.min(PROBE_CHUNKS_MAX.saturating_sub(chunks.window.in_flight()));
+        }
+        let numbers = chunks.take_next_requests(count);
         if numbers.is_empty() {
             return;
         }
@@ -657,22 +674,10 @@ impl Transfer {
         for number in &numbers {
             chunks.window.on_requested(now, *number);
         }
-        let id = chunks.info.id;
-        let min = receiver.min_index;
         if was_idle {
             receiver.start_timeout(now);
         }
-
-        for ChunkRange { first, count } in group_into_ranges(&numbers) {
-            out.counters_mut().snapshot_chunks_requested += u64::from(count);
-            let fetch = SnapshotFetch {
-                id,
-                min,
-                first,
-                count,
-            };
-            out.send(source.node(), term, &Message::SnapshotFetch(fetch));
-        }
+        receiver.request(&numbers, term, out);
     }
 
     /// Switches to the next source, and discards the download if no source has the snapshot
@@ -732,7 +737,9 @@ struct Receiver {
     /// Whether any source in this round reported the snapshot missing.
     was_reported_missing: bool,
     consecutive_timeouts: u32,
-    /// How often the current source has replied that it's still taking its snapshot.
+    /// The sum of those timeouts.
+    silence: Duration,
+    /// How often the current source has replied that it's still busy with our request.
     polls: u32,
     source_bytes_written: u64,
     poll_limit: u32,
@@ -765,6 +772,7 @@ impl Receiver {
             failed_sources: 0,
             was_reported_missing: false,
             consecutive_timeouts: 0,
+            silence: Duration::ZERO,
             polls: 0,
             source_bytes_written: 0,
             poll_limit: INITIAL_POLL_LIMIT,
@@ -824,11 +832,12 @@ impl Receiver {
         self.polls = 0;
         self.poll_limit = INITIAL_POLL_LIMIT;
         self.slow_sources = 0;
+        self.is_paused = false;
         self.timeout = self.rtt.timeout();
         self.start_timeout(now);
     }
 
-    /// Returns whether to keep waiting for a source that's still taking its snapshot.
+    /// Returns whether to keep waiting for a source that's still busy with our request.
     fn try_schedule_poll(&mut self, now: Instant, written: u64) -> bool {
         if written > self.source_bytes_written {
             // The source is making progress, so give it more time. Resetting the count to zero
@@ -847,7 +856,9 @@ impl Receiver {
         // Start with short waits. A small snapshot is ready immediately, and becomes useless once
         // the leader drops the entries after it.
         let pause = CHUNK_TIMEOUT_MIN * 2u32.saturating_pow(self.polls);
-        self.pause_until(now + pause.min(POLL_INTERVAL_MAX));
+        self.next_attempt_at = now + pause.min(POLL_INTERVAL_MAX);
+        // During a download, the next timeout polls the source, and chunks may arrive before then.
+        self.is_paused = self.chunks.is_none();
         true
     }
 
@@ -870,7 +881,32 @@ impl Receiver {
         self.next_attempt_at = until;
     }
 
+    fn is_source_silent(&self) -> bool {
+        self.consecutive_timeouts > CONSECUTIVE_TIMEOUTS_MAX && self.silence >= SOURCE_SILENCE_MIN
+    }
+
+    /// Asks the current source for these chunks of the download.
+    fn request(&self, numbers: &[u64], term: Term, out: &mut Outbox) {
+        let (Some(source), Some(chunks)) = (self.source(), &self.chunks) else {
+            return;
+        };
+        for ChunkRange { first, count } in group_into_ranges(numbers) {
+            out.counters_mut().snapshot_chunks_requested += u64::from(count);
+            let fetch = SnapshotFetch {
+                id: chunks.info.id,
+                min: self.min_index,
+                first,
+                count,
+            };
+            out.send(source.node(), term, &Message::SnapshotFetch(fetch));
+        }
+    }
+
     fn record_timeout(&mut self) {
+        if self.consecutive_timeouts == 0 {
+            self.silence = Duration::ZERO;
+        }
+        self.silence += self.timeout;
         self.consecutive_timeouts += 1;
         self.has_retransmitted = true;
         let doubled = self.rtt.on_timeout(self.timeout);
@@ -968,6 +1004,10 @@ impl Download {
         self.window.in_flight() + self.writing.len()
     }
 
+    fn is_waiting_for_store(&self) -> bool {
+        self.is_sealing || !self.writing.is_empty()
+    }
+
     fn queue_retries(&mut self, numbers: Vec<u64>) -> u64 {
         self.retry_queue.extend(&numbers);
         numbers.len() as u64
@@ -1014,7 +1054,7 @@ struct ChunkRange {
     count: u32,
 }
 
-/// Groups ascending chunk numbers into ranges of at most [`CHUNKS_MAX`] chunks.
+/// Groups consecutive chunk numbers into ranges of at most [`CHUNKS_MAX`] chunks.
 fn group_into_ranges(numbers: &[u64]) -> Vec<ChunkRange> {
     let mut ranges: Vec<ChunkRange> = Vec::new();
     for number in numbers {
@@ -1148,7 +1188,12 @@ mod tests {
         };
         transfer.handle_chunk(
             member(from),
-            SnapshotChunk { info, chunk },
+            SnapshotChunk {
+                info,
+                chunk,
+                held: Duration::ZERO,
+            },
+            START,
             parts.snapshots.disk(),
             &parts.execution,
             context!(parts, START),

@@ -267,8 +267,9 @@ impl Group {
             );
         }
         for received in from_peers.iter() {
+            let arrived = received.arrived.unwrap_or(now);
             self.node
-                .handle_peer_packet(now, received.from, received.bytes);
+                .handle_peer_packet(now, arrived, received.from, received.bytes);
         }
 
         self.stale_store.sync_with(&self.node);

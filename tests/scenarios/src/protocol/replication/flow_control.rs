@@ -47,7 +47,10 @@ impl StateMachine for Ballast {
 
 /// Returns three durable nodes with the default timing, leader first. Clients have no congestion
 /// control, and datagrams arrive in order.
-fn cluster(state_len: usize, change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
+pub(super) fn cluster(
+    state_len: usize,
+    change: impl FnOnce(&mut WorldConfig),
+) -> (Scenario, [u16; 3]) {
     let setup = Scenario::cluster(3).clients_send_once().with(|config| {
         config.node.timing.tick = 5 * MS;
         config.node.durable = true;
@@ -68,7 +71,7 @@ fn body(len: usize) -> Bytes {
 }
 
 /// Executes `count` writes of `len` bytes, ten at a time.
-fn write(s: &mut Scenario, count: usize, len: usize) {
+pub(super) fn write(s: &mut Scenario, count: usize, len: usize) {
     for done in (0..count).step_by(10) {
         let count = (count - done).min(10);
         s.client(0).begin_many(count, (Class::Write, body(len)));
@@ -78,7 +81,7 @@ fn write(s: &mut Scenario, count: usize, len: usize) {
 
 /// Submits `count` writes of `len` bytes every millisecond, until `is_done` or for at most
 /// `millis`. Returns the elapsed time and the latencies of the replies so far.
-fn load(
+pub(super) fn load(
     s: &mut Scenario,
     (count, len): (usize, usize),
     millis: u32,
@@ -111,7 +114,13 @@ fn miss(s: &mut Scenario, id: u16, count: usize, len: usize, one_way: Duration) 
 }
 
 /// Like [`miss`], but a snapshot removes the missed entries from the leader's WAL.
-fn miss_a_snapshot(s: &mut Scenario, leader: u16, id: u16, count: usize, one_way: Duration) {
+pub(super) fn miss_a_snapshot(
+    s: &mut Scenario,
+    leader: u16,
+    id: u16,
+    count: usize,
+    one_way: Duration,
+) {
     s.node_mut(id).kill();
     write(s, count, 0);
     assert!(s.node_mut(leader).take_snapshot());

@@ -7,3 +7,4 @@ mod messages;
 mod normal_operation;
 mod packets;
 mod single_writes;
+mod transfers;

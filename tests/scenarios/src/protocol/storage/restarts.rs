@@ -377,7 +377,7 @@ impl Core {
         };
         write_packets(&head, &message.emit(&envelope), 1472, &mut |packet| {
             self.node
-                .handle_peer_packet(Instant::ZERO, peer_address(from), &packet);
+                .handle_peer_packet(Instant::ZERO, Instant::ZERO, peer_address(from), &packet);
         })
         .unwrap();
     }

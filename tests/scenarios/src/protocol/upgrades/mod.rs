@@ -407,7 +407,7 @@ fn a_peer_with_another_message_version_is_reported_once() {
             extensions,
         };
         write_packets(&head, &body, 1472, &mut |packet| {
-            node.handle_peer_packet(Instant::ZERO, peer_address(from), &packet);
+            node.handle_peer_packet(Instant::ZERO, Instant::ZERO, peer_address(from), &packet);
         })
         .expect("the message fits one packet");
         totals.push(warnings.load(Ordering::Relaxed));
