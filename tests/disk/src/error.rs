@@ -1,0 +1,34 @@
+use std::io;
+
+/// Why an emulated disk could not be created or controlled.
+#[derive(Debug, thiserror::Error)]
+pub enum DiskError {
+    /// This machine can't emulate a disk.
+    #[error("an emulated disk needs {0}")]
+    Missing(String),
+    /// A tool such as `mount` reported an error.
+    #[error("emulated disk: `{command}` failed: {message}")]
+    Tool {
+        /// The command line.
+        command: String,
+        /// What the tool printed to stderr.
+        message: String,
+    },
+    /// A system call failed.
+    #[error("emulated disk: cannot {action}: {error}")]
+    Io {
+        /// What was attempted.
+        action: String,
+        /// The system's error.
+        error: io::Error,
+    },
+}
+
+impl DiskError {
+    pub(crate) fn io(action: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        |error| Self::Io {
+            action: action.into(),
+            error,
+        }
+    }
+}
