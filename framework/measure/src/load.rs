@@ -344,6 +344,11 @@ impl Load {
         }
     }
 
+    /// Ends the measurement early. Operations in flight still count once they complete.
+    pub fn finish(&mut self, now: Instant) {
+        self.measured_until = self.measured_until.min(now);
+    }
+
     /// Whether all operations have been issued and completed.
     pub fn is_finished(&self, now: Instant) -> bool {
         (now >= self.measured_until || self.has_issued_all()) && self.in_flight == 0

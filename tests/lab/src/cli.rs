@@ -6,6 +6,7 @@ use hovercraft::App;
 use hovercraft::internal::ProgramExt;
 
 use crate::bench::aging::Jobs;
+use crate::bench::state::{PREFETCHING_ROWS, ROWS, Rows};
 use crate::{bench, swarm};
 
 /// The cargo alias that runs this build, as shown in help and replay commands.
@@ -31,5 +32,7 @@ pub fn main() -> ExitCode {
         .simulation(swarm::registers())
         .defined_command(bench::command())
         .app(App::new("jobs", Jobs::default).about("A job queue, for `bench aging`"))
+        .app(App::new(ROWS, Rows::<false>::default).about("One table, for `bench state`"))
+        .app(App::new(PREFETCHING_ROWS, Rows::<true>::default).about("The same, with `prefetch`"))
         .run()
 }

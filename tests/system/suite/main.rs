@@ -41,6 +41,7 @@ mod security;
 mod shop;
 mod sim;
 mod stale_stores;
+mod state;
 mod tables;
 mod timers;
 mod upgrades;

@@ -184,6 +184,11 @@ pub trait Observer {
     fn measurement_started(&mut self, _answered: u64) {}
     /// Called when the measurement ends.
     fn measurement_ended(&mut self, _answered: u64) {}
+    /// Whether to stop issuing operations early. The run still waits for those in flight, and
+    /// returns a report, but its rate assumes the planned duration.
+    fn should_finish(&mut self) -> bool {
+        false
+    }
     /// Whether to abort the run.
     fn should_abort(&mut self) -> bool {
         false
@@ -255,6 +260,7 @@ struct Shared<'a> {
     options: &'a Options,
     start: Instant,
     answered: AtomicU64,
+    finish: AtomicBool,
     stop: AtomicBool,
 }
 
@@ -282,6 +288,7 @@ pub fn run(
         options,
         start: options.clock.now(),
         answered: AtomicU64::new(0),
+        finish: AtomicBool::new(false),
         stop: AtomicBool::new(false),
     };
 
@@ -376,6 +383,9 @@ fn supervise<T>(
             }
         }
 
+        if observer.should_finish() {
+            shared.finish.store(true, Ordering::Relaxed);
+        }
         if observer.should_abort() {
             let was_stopping = shared.stop.swap(true, Ordering::Relaxed);
             if !was_stopping {
@@ -459,6 +469,28 @@ mod tests {
         );
         assert!(total.gaps.len() > 200);
         assert_eq!(total.lag.count(), total.offered - total.overrun);
+    }
+
+    #[test]
+    fn a_run_that_finishes_early_waits_for_the_operations_in_flight() {
+        struct Impatient;
+
+        impl Observer for Impatient {
+            fn should_finish(&mut self) -> bool {
+                true
+            }
+        }
+
+        let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+        let target = Target::Server {
+            address: Address::from(silent.local_addr().expect("a bound socket has an address")),
+            timeout: 5 * PROGRESS_INTERVAL,
+        };
+        let pace = Pace::Closed { window: 1 };
+        let options = options(target, pace, Duration::ZERO, LONG, None);
+        let report = run(&options, &|_| Box::new(Ping), &mut Impatient).expect("the load runs");
+        let total = &report.measured.total;
+        assert_eq!(total.timed_out, total.offered);
     }
 
     #[test]

@@ -216,6 +216,10 @@ impl<'a> Worker<'a> {
                 self.end_snapshot = Some(self.snapshot());
             }
 
+            if self.shared.finish.load(Ordering::Relaxed) {
+                self.load.finish(now);
+            }
+
             for client in &mut self.clients {
                 if now >= client.deadline {
                     client.endpoint.handle_timeout(now);

@@ -7,7 +7,8 @@ mod floor;
 mod peers;
 mod scale;
 mod servers;
-mod state;
+pub(crate) mod state;
+mod testbed;
 
 use std::process::ExitCode;
 

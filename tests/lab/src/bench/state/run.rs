@@ -1,0 +1,495 @@
+//! The phases of a run.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use emulated_disk::{Counters, Speed};
+use hovercraft_bench::failover::wait;
+use hovercraft_bench::trial::UNLIMITED_DURATION;
+use hovercraft_commands::output::{Failure, format_duration, format_size, group_digits};
+use hovercraft_commands::processes::Events;
+use hovercraft_commands::reports::counter;
+use hovercraft_config::ClientOptions;
+use hovercraft_measure::arrivals::Process;
+use hovercraft_measure::generator::{Options, Target};
+use hovercraft_measure::load::Pace;
+use hovercraft_measure::machine::disk_usage;
+use hovercraft_platform::process;
+use r2p2::Instant;
+use r2p2_udp::Clock;
+
+use super::load::Load;
+use super::report::Report;
+use super::table_files::TableFiles;
+use super::workload::{Dataset, Operation};
+use super::{Args, Phase};
+use crate::bench::testbed::Testbed;
+
+/// The data that the hot phases use. It fits into a node's cache.
+const HOT_BYTES: u64 = 10_000_000;
+const CLIENTS_MAX: u64 = 64;
+/// A scan costs about as much as this many reads, so fewer are kept in flight.
+const READS_PER_SCAN: u64 = 8;
+
+/// Few clients with large windows, so that their requests share datagrams.
+const BULK_CLIENTS: usize = 8;
+const BULK_ROWS_IN_FLIGHT: u64 = 1024;
+/// Bulk writes saturate the cluster on purpose, so they may wait much longer than others.
+const BULK_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long the steady load runs before an event, so that a rebooted node has entries to replay.
+const LEAD_IN: Duration = Duration::from_secs(3);
+/// Compaction counts as idle once no table file has been written for this long.
+const QUIET: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A step fails if it takes this long, plus the time to process the state at the following rate.
+const PATIENCE: Duration = Duration::from_secs(120);
+const SLOWEST_BYTES_PER_SECOND: u64 = 500_000;
+
+pub(super) struct Run<'a> {
+    args: &'a Args,
+    dataset: Dataset,
+    events: &'a Events,
+    clock: Clock,
+    testbed: Testbed,
+    report: &'a mut Report,
+}
+
+/// The state of a step that is being waited for.
+enum Step {
+    /// Has the completed fraction, and what is still missing.
+    Running(f64, String),
+    Done,
+}
+
+impl<'a> Run<'a> {
+    pub(super) fn new(
+        args: &'a Args,
+        events: &'a Events,
+        testbed: Testbed,
+        report: &'a mut Report,
+    ) -> Self {
+        Self {
+            args,
+            dataset: args.dataset(),
+            events,
+            clock: Clock::new(),
+            testbed,
+            report,
+        }
+    }
+
+    /// Fills the state and runs the phases. Reports the resources used even if that fails.
+    pub(super) fn measure(mut self) -> Result<(), Failure> {
+        let mut phases = self.args.phases().into_iter();
+        let result = self
+            .fill()
+            .and_then(|()| phases.try_for_each(|phase| self.phase(phase)));
+        self.resources();
+        result
+    }
+
+    fn phase(&mut self, phase: Phase) -> Result<(), Failure> {
+        self.report.begin(phase.name());
+        // A follower that is still catching up would disturb the measurement.
+        self.until_ready()?;
+        let all = self.dataset.rows();
+        let hot = self.dataset.rows_in(HOT_BYTES);
+        match phase {
+            Phase::Reads => self.saturate(Operation::Read { among: all }, self.args.evict),
+            Phase::Writes => self.saturate(Operation::Write { among: all }, self.args.evict),
+            Phase::Scans => self.saturate(Operation::Scan, self.args.evict),
+            Phase::HotReads => self.saturate(Operation::Read { among: hot }, false),
+            Phase::HotWrites => self.saturate(Operation::Write { among: hot }, false),
+            Phase::Compaction => self.compaction(),
+            Phase::Reboot => self.reboot(),
+            Phase::Backup => self.backup(),
+            Phase::Replacement => self.replacement(),
+        }
+    }
+
+    /// Writes all rows at unlimited disk speed, and waits until they have settled in table files.
+    fn fill(&mut self) -> Result<(), Failure> {
+        self.report.begin("fill");
+        let start = self.clock.now();
+        let batches = self.dataset.batches();
+        let load = self.bulk_load(Operation::Fill, batches);
+        self.until(|_| {
+            let share = load.succeeded() as f64 / batches as f64;
+            Ok(Step::unless(load.has_ended(), share, "writing rows"))
+        })?;
+        let time = self.clock.now().since(start);
+        let rate = self.dataset.rows() as f64 / time.as_secs_f64();
+        let note = format!("in {}", format_duration(time));
+        self.report.figure("rows", rate, "/s", &note);
+        self.report.failed("failed operations", &load.finish()?);
+        // The phases would only find the rows missing.
+        self.report.verdict()?;
+
+        self.until_ready()?;
+        let mut checkpoint = self.testbed.start_command("snapshot", &[])?;
+        self.until(|_| Ok(Step::unless(checkpoint.poll()?, 1.0, "checkpointing")))?;
+        self.until_quiet()?;
+        self.testbed.set_disk_speed(self.args.speed());
+        Ok(())
+    }
+
+    /// Measures a closed loop.
+    fn saturate(&mut self, operation: Operation, evict: bool) -> Result<(), Failure> {
+        let in_flight = match operation {
+            Operation::Scan => self.args.in_flight.div_ceil(READS_PER_SCAN),
+            _ => self.args.in_flight,
+        };
+        let clients = in_flight.min(CLIENTS_MAX);
+        let window = in_flight.div_ceil(clients);
+        let pace = Pace::Closed {
+            window: window as usize,
+        };
+        let options = Options {
+            warm_up: self.args.duration / 4,
+            ..self.options(self.testbed.client_options(), pace, clients as usize)
+        };
+        let warm_up = options.warm_up;
+        let load = Load::start(options, self.dataset, operation);
+
+        self.pause(warm_up, evict, "warming up")?;
+        let before = self.reading(&load);
+        self.pause(self.args.duration, evict, "measuring")?;
+        let after = self.reading(&load);
+
+        let seconds = after.at.since(before.at).as_secs_f64();
+        let operations = (after.operations - before.operations) as f64;
+        let note = format!("with {} in flight", clients * window);
+        self.report
+            .figure("operations", operations / seconds, "/s", &note);
+        self.report.outcome(&load.finish()?);
+
+        let nodes = self.testbed.cluster().nodes.len() as f64;
+        if let Operation::Write { .. } = operation {
+            let kilobytes = (after.bytes_written - before.bytes_written) / nodes / 1e3;
+            let note = "by each node, including its WAL";
+            self.report
+                .figure("written per operation", kilobytes / operations, "kB", note);
+        }
+        if let Some((after, before)) = after.disks.zip(before.disks) {
+            let io = after - before;
+            let reads = io.reads as f64;
+            let kilobytes = io.bytes_read as f64 / 1e3 / operations;
+            let note = format!("{kilobytes:.1} kB, on all nodes together");
+            self.report
+                .figure("disk reads per operation", reads / operations, "", &note);
+            self.report
+                .figure("reads in flight", io.reads_in_flight(), "", "per disk");
+            let per_disk = |total: u64| total as f64 / seconds / nodes;
+            let megabytes = per_disk(io.bytes_read + io.bytes_written) / 1e6;
+            let note = format!("per disk, {megabytes:.1} MB/s");
+            self.report
+                .figure("IOPS", per_disk(io.reads + io.writes), "", &note);
+        }
+        Ok(())
+    }
+
+    /// Creates garbage until every node starts to merge all its files, and measures those merges.
+    fn compaction(&mut self) -> Result<(), Failure> {
+        let old = table_files(&self.testbed);
+        self.testbed.set_disk_speed(Speed::UNLIMITED);
+        let rewrite = self.bulk_load(Operation::Rewrite, u64::MAX);
+        let batches = self.dataset.batches();
+        let speed = self.args.speed();
+        let mut is_slowed = false;
+        self.until(|testbed| {
+            let merging = old.iter().filter(|files| files.is_oldest_merged()).count();
+            // Otherwise the first node could finish before the last one starts.
+            if merging > 0 && !std::mem::replace(&mut is_slowed, true) {
+                testbed.set_disk_speed(speed);
+            }
+            // Merges start when about half of the rows have been overwritten.
+            let share = 2.0 * rewrite.succeeded() as f64 / batches as f64;
+            let is_done = merging == old.len() || rewrite.has_ended();
+            Ok(Step::unless(is_done, share, "creating garbage"))
+        })?;
+        self.report.failed("failed bulk writes", &rewrite.finish()?);
+
+        let load = self.steady_load(Duration::ZERO)?;
+        let start = self.clock.now();
+        let left = || old.iter().map(TableFiles::bytes_left).max().unwrap_or(0);
+        let total = left();
+        self.until(|_| {
+            let left = left();
+            let share = 1.0 - left as f64 / total as f64;
+            Ok(Step::unless(left == 0, share, "merging"))
+        })?;
+        let note = format!("to merge the last {} of old files", format_size(total));
+        self.report.time(self.clock.now().since(start), &note);
+        self.report.outcome(&load.finish()?);
+        Ok(())
+    }
+
+    fn reboot(&mut self) -> Result<(), Failure> {
+        let mut load = Some(self.steady_load(LEAD_IN)?);
+        // Nothing can answer while the only node is down.
+        if let Some(load) = load.take_if(|_| self.testbed.cluster().nodes.len() == 1) {
+            self.report.failed("failed operations", &load.finish()?);
+        }
+
+        let id = self.victim();
+        self.testbed.crash(id)?;
+        let (time, io) = self.restart(id)?;
+        let cache = match io {
+            Some(_) => "an empty page cache",
+            None => "its page cache intact",
+        };
+        self.report
+            .time(time, &format!("until n{id} answers, with {cache}"));
+        if let Some(io) = io {
+            self.reads(io);
+        }
+        if let Some(load) = load {
+            self.report.outcome(&load.finish()?);
+        }
+        Ok(())
+    }
+
+    fn backup(&mut self) -> Result<(), Failure> {
+        let load = self.steady_load(LEAD_IN)?;
+        let start = self.clock.now();
+        let expected = self.dataset.bytes() as f64;
+        let mut backup = self.testbed.start_backup()?;
+        self.until(|_| {
+            let share = backup.bytes_written() as f64 / expected;
+            Ok(Step::unless(backup.poll()?, share, "copying"))
+        })?;
+        self.transfer(self.clock.now().since(start), backup.bytes_written());
+        self.report.outcome(&load.finish()?);
+        Ok(())
+    }
+
+    fn replacement(&mut self) -> Result<(), Failure> {
+        let load = self.steady_load(LEAD_IN)?;
+        let id = self.victim();
+        self.testbed.erase(id)?;
+        let (time, _) = self.restart(id)?;
+        self.transfer(time, self.dataset.bytes());
+        self.report.outcome(&load.finish()?);
+        Ok(())
+    }
+
+    fn resources(&mut self) {
+        self.report.begin("resources");
+        let mut tables = 0;
+        let mut others = 0;
+        for id in self.testbed.cluster().nodes.keys() {
+            let directory = self.testbed.directory(*id);
+            let bytes = TableFiles::list(&directory).bytes_left();
+            tables = tables.max(bytes);
+            others = others.max(disk_usage(&directory).saturating_sub(bytes));
+        }
+        let data = self.dataset.bytes();
+        let note = format!("{} for {}", format_size(tables), format_size(data));
+        let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+        let anonymous = mib(self.testbed.take_memory_peak());
+        let total = self.testbed.memory_peak_with_cache().map_or(f64::NAN, mib);
+
+        let report = &mut self.report;
+        report.figure(
+            "tables against data",
+            tables as f64 / data as f64,
+            "x",
+            &note,
+        );
+        report.figure("WAL and other files", mib(others), "MiB", "");
+        report.figure("anonymous memory", anonymous, "MiB", "peak");
+        report.figure("total memory", total, "MiB", "peak, with page cache");
+    }
+
+    /// Starts a stopped node. Returns the time until it's ready, and its disk's I/O meanwhile.
+    fn restart(&mut self, id: u16) -> Result<(Duration, Option<Counters>), Failure> {
+        let mut before = self.testbed.disk_counters();
+        let start = self.clock.now();
+        self.testbed.restart(id)?;
+        let expected = self.dataset.bytes() as f64;
+        self.until(|testbed| {
+            let share = disk_usage(&testbed.directory(id)) as f64 / expected;
+            let unready = testbed.unready();
+            Ok(unready.map_or(Step::Done, |reason| Step::Running(share, reason)))
+        })?;
+        let time = self.clock.now().since(start);
+        let io = self.testbed.disk_counters().remove(&id);
+        let io = io.zip(before.remove(&id)).map(|(now, then)| now - then);
+        Ok((time, io))
+    }
+
+    /// Picks a follower if there is one, because `bench failover` already measures elections.
+    fn victim(&self) -> u16 {
+        let cluster = self.testbed.cluster();
+        let leader = cluster.leader();
+        let ids = cluster.nodes.keys().copied();
+        ids.max_by_key(|id| Some(*id) != leader)
+            .expect("a cluster has nodes")
+    }
+
+    fn reads(&mut self, io: Counters) {
+        let note = format_size(io.bytes_read);
+        let report = &mut self.report;
+        report.figure("disk reads", io.reads as f64, "", &note);
+        report.figure("reads in flight", io.reads_in_flight(), "", "");
+        report.figure("waiting for reads", io.time_reading.as_secs_f64(), "s", "");
+    }
+
+    fn transfer(&mut self, time: Duration, bytes: u64) {
+        let rate = bytes as f64 / 1e6 / time.as_secs_f64();
+        let note = format!(
+            "for {} MB, at {rate:.1} MB/s",
+            group_digits(bytes / 1_000_000)
+        );
+        self.report.time(time, &note);
+    }
+
+    /// Starts an open loop of uniform writes, and lets it run unmeasured for `lead_in`.
+    fn steady_load(&mut self, lead_in: Duration) -> Result<Load, Failure> {
+        let pace = Pace::Open {
+            process: Process::Poisson,
+            rate: self.args.rate,
+        };
+        let options = Options {
+            warm_up: lead_in,
+            ..self.options(self.testbed.client_options(), pace, CLIENTS_MAX as usize)
+        };
+        let among = self.dataset.rows();
+        let load = Load::start(options, self.dataset, Operation::Write { among });
+        self.pause(lead_in, false, "starting the load")?;
+        Ok(load)
+    }
+
+    fn bulk_load(&self, operation: Operation, requests: u64) -> Load {
+        let client = ClientOptions {
+            timeout: BULK_TIMEOUT,
+            ..self.testbed.client_options()
+        };
+        let in_flight = BULK_ROWS_IN_FLIGHT.div_ceil(self.dataset.batch_rows()) as usize;
+        let window = in_flight.div_ceil(BULK_CLIENTS);
+        let options = Options {
+            operations_max: Some(requests),
+            retries_unsent: true,
+            ..self.options(client, Pace::Closed { window }, BULK_CLIENTS)
+        };
+        Load::start(options, self.dataset, operation)
+    }
+
+    fn options(&self, client: ClientOptions, pace: Pace, clients: usize) -> Options {
+        let target = Target::Cluster(Box::new(client));
+        Options {
+            clock: self.clock,
+            // Each load needs its own seed, because the previous one's rows are still cached.
+            seed: self.clock.now().as_nanos(),
+            ..Options::new(target, pace, clients, UNLIMITED_DURATION)
+        }
+    }
+
+    fn reading(&self, load: &Load) -> Reading {
+        let disks = self.testbed.disk_counters();
+        let nodes = self.testbed.cluster().nodes.values();
+        let written = nodes.map(|node| process::written_bytes(node.pid()));
+        Reading {
+            at: self.clock.now(),
+            operations: load.succeeded(),
+            disks: (!disks.is_empty()).then(|| disks.into_values().sum()),
+            bytes_written: written.map(|it| it.map_or(f64::NAN, |it| it as f64)).sum(),
+        }
+    }
+
+    /// Lets a load run for `duration`. With `evict`, keeps the tables out of the page cache.
+    fn pause(&mut self, duration: Duration, evict: bool, what: &str) -> Result<(), Failure> {
+        let clock = self.clock;
+        let start = clock.now();
+        self.until_within(duration + PATIENCE, |testbed| {
+            if evict {
+                table_files(testbed).iter().for_each(TableFiles::evict);
+            }
+            let elapsed = clock.now().since(start);
+            let share = elapsed.div_duration_f64(duration);
+            Ok(Step::unless(elapsed >= duration, share, what))
+        })
+    }
+
+    fn until_ready(&mut self) -> Result<(), Failure> {
+        self.until(|testbed| {
+            let unready = testbed.unready();
+            Ok(unready.map_or(Step::Done, |reason| Step::Running(1.0, reason)))
+        })
+    }
+
+    fn until_quiet(&mut self) -> Result<(), Failure> {
+        let clock = self.clock;
+        let mut written = BTreeMap::new();
+        let mut changed_at = clock.now();
+        self.until(|testbed| {
+            for report in testbed.cluster().reports() {
+                let bytes = counter(&report, "tables.bytes_written");
+                if written.insert(report.node, bytes) != Some(bytes) {
+                    changed_at = clock.now();
+                }
+            }
+            let is_quiet = clock.now().since(changed_at) >= QUIET;
+            Ok(Step::unless(is_quiet, 1.0, "compacting"))
+        })
+    }
+
+    fn until(
+        &mut self,
+        poll: impl FnMut(&Testbed) -> Result<Step, Failure>,
+    ) -> Result<(), Failure> {
+        let for_state = Duration::from_secs(self.dataset.bytes() / SLOWEST_BYTES_PER_SECOND);
+        self.until_within(PATIENCE + for_state, poll)
+    }
+
+    /// Polls a step and shows its progress. Fails if a node exits or the user interrupts.
+    fn until_within(
+        &mut self,
+        timeout: Duration,
+        mut poll: impl FnMut(&Testbed) -> Result<Step, Failure>,
+    ) -> Result<(), Failure> {
+        let phase = self.report.phase();
+        let deadline = self.clock.now() + timeout;
+        loop {
+            // A dead node comes first, because it would explain any other failure.
+            self.testbed.watch(&format!("in the {phase} phase"))?;
+            let Step::Running(share, missing) = poll(&self.testbed)? else {
+                return Ok(());
+            };
+            if self.clock.now() > deadline {
+                return Err(Failure::new(format!(
+                    "the {phase} phase is stuck after {timeout:?}: {missing}"
+                )));
+            }
+            self.report.progress(share, &missing);
+            wait(self.events, self.clock, POLL_INTERVAL)?;
+        }
+    }
+}
+
+impl Step {
+    fn unless(is_done: bool, share: f64, missing: &str) -> Self {
+        if is_done {
+            Self::Done
+        } else {
+            Self::Running(share, missing.to_owned())
+        }
+    }
+}
+
+/// Running totals of all nodes together.
+struct Reading {
+    at: Instant,
+    operations: u64,
+    /// `None` unless the disks are emulated.
+    disks: Option<Counters>,
+    /// NaN if the system doesn't report it.
+    bytes_written: f64,
+}
+
+fn table_files(testbed: &Testbed) -> Vec<TableFiles> {
+    let ids = testbed.cluster().nodes.keys();
+    ids.map(|id| TableFiles::list(&testbed.directory(*id)))
+        .collect()
+}
