@@ -18,6 +18,8 @@ use super::setup::{Host, Setup};
 
 /// Limits the total rate, and with it the memory and time needed to check a round.
 const OPERATIONS_PER_SECOND_MAX: f64 = 20_000.0;
+/// Leaves the CPU to the table engine.
+const OPERATIONS_PER_SECOND_WITH_POWER_CUTS: f64 = 1_000.0;
 /// Timeout of the even-numbered clients. The others time out early.
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// Average number of turns before a client is replaced, abandoning its operations in flight.
@@ -44,8 +46,13 @@ pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
         })
     };
 
-    let may_submit = |progress: Progress| {
-        let allowed = (progress.elapsed.as_secs_f64() + 0.5) * OPERATIONS_PER_SECOND_MAX;
+    let rate = if setup.has_power_cuts() {
+        OPERATIONS_PER_SECOND_WITH_POWER_CUTS
+    } else {
+        OPERATIONS_PER_SECOND_MAX
+    };
+    let may_submit = move |progress: Progress| {
+        let allowed = (progress.elapsed.as_secs_f64() + 0.5) * rate;
         progress.submitted_total as f64 <= allowed
     };
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 use hovercraft_commands::processes::Process;
 use r2p2::Instant;
 
-use super::guard::View;
 use super::links::{Cast, Links, Rule};
 use super::namespaces::Delays;
+use super::power::Power;
 use super::report::FaultResult;
 use super::schedule::{Between, Direction, Fault, Kind, RoleFault, Target, Timed};
 use super::setup::Host;
@@ -37,6 +37,7 @@ struct ActiveFault {
 
 #[derive(Default)]
 pub(super) struct Faults {
+    pub(super) power: Power,
     links: Links,
     active: Vec<ActiveFault>,
 }
@@ -93,6 +94,10 @@ impl Faults {
             Fault::Role { role, role_fault } => {
                 self.inject_role_fault(testbed, role, role_fault)?
             }
+            Fault::PowerCut(cut) => {
+                self.power.begin(testbed, cut);
+                None
+            }
         };
 
         // Start the window after the fault, because killing a process can take seconds if its disk
@@ -104,7 +109,7 @@ impl Faults {
                 .expect_change(testbed.clock.now() + span);
         }
 
-        // Operator commands are counted when they finish.
+        // Operator commands and power cuts are counted when they finish.
         if let Some(result) = result {
             testbed.report.fault(timed.kind, result);
             if result == FaultResult::Skipped {
@@ -298,6 +303,7 @@ impl Faults {
 
     pub(super) fn heal(&mut self, testbed: &mut Testbed) -> io::Result<()> {
         testbed.log("heal all faults");
+        self.power.cancel();
         self.undo_due(testbed, Instant::FAR_FUTURE)?;
         testbed.group.clear_start_delays(testbed.clock.now());
         Ok(())
@@ -323,12 +329,6 @@ impl Faults {
     }
 }
 
-fn may_lose_state(testbed: &mut Testbed, supervisor: &Supervisor, id: u16) -> bool {
-    // A lost node has no state left to lose.
-    testbed.group.node(id).lost.is_some()
-        || supervisor.view(testbed).is_some_and(View::may_lose_one)
-}
-
 fn kill(
     testbed: &mut Testbed,
     supervisor: &Supervisor,
@@ -339,7 +339,7 @@ fn kill(
         return Ok(Some(FaultResult::Skipped));
     };
     if !testbed.is_durable() {
-        if !may_lose_state(testbed, supervisor, id) {
+        if !supervisor.may_lose_state(testbed, id) {
             return Ok(Some(FaultResult::Skipped));
         }
         testbed.mark_as_lost(id);
@@ -378,7 +378,7 @@ fn restart(testbed: &mut Testbed, supervisor: &Supervisor, target: Target) -> Op
         return Some(FaultResult::Skipped);
     }
     if !testbed.is_durable() {
-        if !may_lose_state(testbed, supervisor, id) {
+        if !supervisor.may_lose_state(testbed, id) {
             return Some(FaultResult::Skipped);
         }
         testbed.mark_as_lost(id);
@@ -407,7 +407,7 @@ fn wipe(
         return Ok(Some(FaultResult::Skipped));
     };
     // In memory mode, a wipe would be the same as a kill.
-    if !testbed.is_durable() || !may_lose_state(testbed, supervisor, id) {
+    if !testbed.is_durable() || !supervisor.may_lose_state(testbed, id) {
         return Ok(Some(FaultResult::Skipped));
     }
 

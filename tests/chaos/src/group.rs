@@ -4,10 +4,12 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
+use std::thread;
 
 use hovercraft_config::ClusterConfig;
 use r2p2::Instant;
 
+use super::machine::Machine;
 use super::process::Process;
 use super::setup::{Host, Setup};
 
@@ -18,6 +20,8 @@ pub struct Node {
     pub id: u16,
     /// The node's process.
     pub process: Process,
+    /// Only in a run with power cuts. Declared after the process, which uses its disk.
+    pub(super) machine: Option<Machine>,
     /// Whether the node should be running.
     pub wanted: bool,
     /// Latest incarnation seen as a voter, or 0 if none was.
@@ -28,6 +32,12 @@ pub struct Node {
     pub leaving: bool,
     /// Whether the node was removed and hasn't become a voter since.
     pub was_removed: bool,
+}
+
+impl Node {
+    pub(super) fn machine(&mut self) -> &mut Machine {
+        self.machine.as_mut().expect("the run has power cuts")
+    }
 }
 
 /// A process that exited without being killed.
@@ -54,10 +64,10 @@ pub struct Group {
 }
 
 impl Group {
-    /// Writes the configuration files, without starting any process.
+    /// Writes the configuration files and creates any emulated disks, without starting a process.
     ///
     /// # Errors
-    /// Fails if a file can't be written.
+    /// Fails if a file can't be written or a disk can't be mounted.
     pub fn new(
         setup: &Setup,
         config: &ClusterConfig,
@@ -72,17 +82,24 @@ impl Group {
             fs::write(config_of(host, directory), setup.with_names(&host_config))?;
         }
 
-        let node = |id| Node {
-            id,
-            process: Process::new(Host::Node(id), directory),
-            wanted: !setup.is_spare(id),
-            incarnation: u32::from(!setup.is_spare(id)),
-            lost: None,
-            leaving: false,
-            was_removed: false,
+        let machine = |id| {
+            let boot_id = directory.join(format!("n{id}.boot-id"));
+            Machine::new(data_of(id, directory), boot_id)
+        };
+        let node = |id| {
+            Ok(Node {
+                machine: setup.has_power_cuts().then(|| machine(id)).transpose()?,
+                id,
+                process: Process::new(Host::Node(id), directory),
+                wanted: !setup.is_spare(id),
+                incarnation: u32::from(!setup.is_spare(id)),
+                lost: None,
+                leaving: false,
+                was_removed: false,
+            })
         };
         Ok(Self {
-            nodes: setup.ids().map(node).collect(),
+            nodes: setup.ids().map(node).collect::<io::Result<_>>()?,
             roles: setup
                 .roles()
                 .into_iter()
@@ -123,6 +140,12 @@ impl Group {
             .collect()
     }
 
+    /// Whether every node that should be running has finished starting.
+    pub fn have_all_started(&self) -> bool {
+        let mut wanted = self.nodes.iter().filter(|node| node.wanted);
+        wanted.all(|node| node.process.is_running() && node.process.has_started)
+    }
+
     /// Returns the path of the configuration file for clients and operators.
     pub fn config(&self) -> &Path {
         &self.config
@@ -149,7 +172,9 @@ impl Group {
             }
             // Only a removed node needs a flag to rejoin.
             let options: &[&str] = if node.was_removed { &["--join"] } else { &[] };
+            let wrapper = node.machine.as_ref().map(Machine::enter);
             node.process.start(
+                &wrapper.unwrap_or_default(),
                 &self.program,
                 &config_of(node.process.host, &self.directory),
                 options,
@@ -158,7 +183,12 @@ impl Group {
         }
 
         for role in self.roles.iter_mut().filter(|role| is_due(role)) {
-            role.start(&self.program, &config_of(role.host, &self.directory), &[])?;
+            role.start(
+                &[],
+                &self.program,
+                &config_of(role.host, &self.directory),
+                &[],
+            )?;
             started.push(role.host);
         }
         Ok(started)
@@ -169,10 +199,28 @@ impl Group {
     /// # Errors
     /// Fails if the directory can't be removed.
     pub fn wipe(&mut self, id: u16) -> io::Result<()> {
-        match fs::remove_dir_all(self.directory.join("data").join(format!("node-{id}"))) {
+        if let Some(machine) = &mut self.node(id).machine {
+            return machine.replace_disk();
+        }
+        match fs::remove_dir_all(data_of(id, &self.directory)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
+    }
+
+    /// Recovers the file systems of the nodes that have lost power, in parallel to save time.
+    pub(super) fn power_on(&mut self, ids: &[u16]) -> io::Result<()> {
+        thread::scope(|scope| {
+            let mut boots = Vec::new();
+            for node in self.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
+                node.process.kill();
+                let machine = node.machine();
+                boots.push(scope.spawn(|| machine.power_on()));
+            }
+            boots
+                .into_iter()
+                .try_for_each(|boot| boot.join().expect("mounting does not panic"))
+        })
     }
 
     /// Returns the processes that exited on their own since the last call.
@@ -199,6 +247,10 @@ impl Group {
         }
         Ok(lines)
     }
+}
+
+fn data_of(id: u16, directory: &Path) -> PathBuf {
+    directory.join("data").join(format!("node-{id}"))
 }
 
 fn config_of(host: Host, directory: &Path) -> PathBuf {

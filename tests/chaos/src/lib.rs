@@ -1,7 +1,7 @@
 //! Chaos testing with real processes.
 //!
 //! Every node runs in its own network namespace and the clients share another, all connected by a
-//! bridge. Process and network faults are generated from a seed.
+//! bridge. Process, network and power faults are generated from a seed.
 //!
 //! - [`setup`]: the cluster and its load, generated from the seed.
 //! - [`schedule`]: the faults and their times, a pure function of seed and round.
@@ -14,6 +14,7 @@
 //! - [`run`]: the main loop.
 //! - [`leaders`]: detects leader changes that no fault explains.
 //! - [`rings`]: counts the datagrams that bypassed the kernel.
+//! - [`cuts`]: counts power cuts by what the nodes were doing.
 //! - [`report`]: the result of a run.
 //!
 //! The first four modules are pure and make the decisions; the others do the I/O.
@@ -30,16 +31,21 @@
 //! kills the others and removes the networks.
 
 pub mod clients;
+pub mod cuts;
 mod faults;
 pub mod group;
 pub mod guard;
 pub mod leaders;
 pub mod links;
+mod machine;
 pub mod namespaces;
 pub mod plan;
+mod power;
+mod probe;
 pub mod process;
 pub mod report;
 pub mod rings;
+mod rows;
 pub mod run;
 pub mod schedule;
 pub mod setup;

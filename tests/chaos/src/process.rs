@@ -1,5 +1,6 @@
 //! A process on one of the hosts, and its log.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -73,12 +74,20 @@ impl Process {
         self.current.as_ref().map(processes::Process::pid)
     }
 
-    /// Starts the process with `config` and additional command-line `options`.
+    /// Starts the process with `config` and additional command-line `options`, under the
+    /// command prefix `wrapper`.
     ///
     /// # Errors
     /// Fails if the log can't be opened or the process can't be spawned.
-    pub fn start(&mut self, program: &Path, config: &Path, options: &[&str]) -> io::Result<()> {
-        let mut command = processes::wrapped_command(&Namespaces::enter(self.host), program);
+    pub fn start(
+        &mut self,
+        wrapper: &[OsString],
+        program: &Path,
+        config: &Path,
+        options: &[&str],
+    ) -> io::Result<()> {
+        let wrapper = [&Namespaces::enter(self.host), wrapper].concat();
+        let mut command = processes::wrapped_command(&wrapper, program);
         command.args(self.role.arguments(config)).args(options);
 
         // Fail here if the log isn't writable; otherwise the log checks would pass vacuously.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use hovercraft_kv::checked::Findings;
 use serde_json::{Value, json};
 
+use super::cuts::Cuts;
 use super::leaders::Leaders;
 use super::links::Dropped;
 use super::rings::Rings;
@@ -84,6 +85,14 @@ pub struct Report {
     pub equal_states: u64,
     /// Number of snapshots that nodes installed.
     pub snapshots_installed: u64,
+    /// Power cuts, by where they landed.
+    pub power_cuts: Cuts,
+    /// Number of acknowledged writes to the bulk rows.
+    pub rows_written: u64,
+    /// Number of times that a bulk row was read back with the right value.
+    pub rows_verified: u64,
+    /// Number of nodes whose table files were checked in full at the end of the run.
+    pub tables_verified: u64,
     /// Violations other than those found in the histories.
     pub violations: Vec<String>,
 }
@@ -111,6 +120,10 @@ impl Report {
             leaders: Leaders::default(),
             equal_states: 0,
             snapshots_installed: 0,
+            power_cuts: Cuts::default(),
+            rows_written: 0,
+            rows_verified: 0,
+            tables_verified: 0,
             violations: Vec::new(),
         }
     }
@@ -137,7 +150,7 @@ impl Report {
                 .copied()
                 .unwrap_or(0)
         };
-        let mut missing = Vec::new();
+        let mut missing = self.power_cuts.missing(&self.setup);
 
         let cuts = done(Kind::Loss) + done(Kind::Partition);
         if cuts >= CUTS_WITH_EFFECT && self.dropped == Dropped::default() {
@@ -188,7 +201,7 @@ impl Report {
         }
 
         let findings = &self.findings;
-        json!({
+        let mut report = json!({
             "passed": self.passed(),
             "seed": self.setup.seed,
             "nodes": self.setup.nodes,
@@ -227,7 +240,14 @@ impl Report {
             "equal_states": self.equal_states,
             "snapshots_installed": self.snapshots_installed,
             "violations": self.all_violations(),
-        })
+        });
+        if self.setup.has_power_cuts() {
+            report["power_cuts"] = self.power_cuts.to_json();
+            report["rows_written"] = self.rows_written.into();
+            report["rows_verified"] = self.rows_verified.into();
+            report["tables_verified"] = self.tables_verified.into();
+        }
+        report
     }
 
     fn write_faults(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -327,6 +347,14 @@ impl fmt::Display for Report {
             self.took.as_secs_f64()
         )?;
         self.write_faults(f)?;
+        if self.setup.has_power_cuts() {
+            write!(f, "{}", self.power_cuts)?;
+            writeln!(
+                f,
+                "bulk rows        {} written, {} read back; table files of {} nodes verified",
+                self.rows_written, self.rows_verified, self.tables_verified
+            )?;
+        }
         self.write_network(f)?;
 
         let operations: Vec<_> = self

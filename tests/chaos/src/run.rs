@@ -17,6 +17,7 @@ use r2p2::Instant;
 use super::faults::Faults;
 use super::plan::Plan;
 use super::report::{FaultResult, Report, SHOWN_MAX};
+use super::rows::Rows;
 use super::supervisor::Supervisor;
 use super::testbed::Testbed;
 use super::{clients, schedule, stability};
@@ -41,6 +42,7 @@ pub fn run(plan: Plan, stop: &AtomicBool) -> io::Result<Report> {
     let mut round = 0;
     while !stop.load(Ordering::Relaxed)
         && !chaos.has_enough_violations()
+        && !chaos.has_enough_power_cuts()
         && (round == 0 || chaos.testbed.clock.now() < Instant::ZERO + chaos.testbed.plan.length)
     {
         chaos.round(round, stop)?;
@@ -52,6 +54,8 @@ pub fn run(plan: Plan, stop: &AtomicBool) -> io::Result<Report> {
 struct Chaos {
     testbed: Testbed,
     load: Clients,
+    /// Only in a run with power cuts.
+    rows: Option<Rows>,
     faults: Faults,
     supervisor: Supervisor,
     /// Never carries a message: only used to wait with a timeout.
@@ -69,7 +73,12 @@ struct PendingCheck {
 impl Chaos {
     fn start(plan: Plan) -> io::Result<Self> {
         let testbed = Testbed::start(plan)?;
-        Ok(Self {
+        let setup = &testbed.plan.setup;
+        let rows = setup
+            .has_power_cuts()
+            .then(|| Rows::new(&testbed.options, setup.seed));
+        let mut chaos = Self {
+            rows: rows.transpose()?,
             load: clients::start(&testbed.plan.setup, &testbed.options, testbed.clock),
             testbed,
             faults: Faults::default(),
@@ -77,15 +86,46 @@ impl Chaos {
             idle: mpsc::channel(),
             logs_due: Instant::ZERO,
             pending_check: None,
-        })
+        };
+        chaos.await_rows("the bulk rows are not written yet")?;
+        for node in &chaos.testbed.group.nodes {
+            if let Some(machine) = &node.machine
+                && node.process.has_started
+            {
+                machine.sync_build_stamp()?;
+            }
+        }
+        Ok(chaos)
     }
 
     fn has_enough_violations(&self) -> bool {
         self.testbed.report.violations.len() >= VIOLATIONS_MAX
     }
 
+    fn has_enough_power_cuts(&self) -> bool {
+        let Report {
+            setup, power_cuts, ..
+        } = &self.testbed.report;
+        setup.has_power_cuts() && power_cuts.missing(setup).is_empty()
+    }
+
+    fn await_rows(&mut self, violation: &str) -> io::Result<bool> {
+        self.until(violation, |chaos| {
+            Ok(chaos.rows.as_ref().is_none_or(Rows::is_idle))
+        })
+    }
+
     fn turn(&mut self) -> io::Result<()> {
-        _ = self.idle.1.recv_timeout(TURN_INTERVAL);
+        if let Some(rows) = &mut self.rows {
+            for violation in rows.turn(TURN_INTERVAL)? {
+                self.testbed.violation(violation);
+            }
+            self.faults
+                .power
+                .turn(&mut self.testbed, &self.supervisor, rows)?;
+        } else {
+            _ = self.idle.1.recv_timeout(TURN_INTERVAL);
+        }
         if self.testbed.clock.now() >= self.logs_due {
             self.logs_due = self.testbed.clock.now() + LOG_POLL_INTERVAL;
             self.testbed.read_logs()?;
@@ -105,17 +145,22 @@ impl Chaos {
         let started = self.testbed.clock.now();
         self.load
             .begin(&clients::load(&self.testbed.plan.setup, number));
+        if let Some(rows) = &mut self.rows {
+            rows.resume();
+        }
         let mut upcoming = schedule.iter().peekable();
         loop {
             self.turn()?;
             let elapsed = self.testbed.clock.now().since(started);
-            while let Some(timed) = upcoming.next_if(|timed| timed.at <= elapsed) {
+            let is_done = self.has_enough_power_cuts();
+            while !is_done && let Some(timed) = upcoming.next_if(|timed| timed.at <= elapsed) {
                 self.faults
                     .inject(&mut self.testbed, &mut self.supervisor, timed)?;
             }
             let now = self.testbed.clock.now();
             self.faults.undo_due(&mut self.testbed, now)?;
-            if elapsed >= length || stop.load(Ordering::Relaxed) || self.has_enough_violations() {
+            let is_over = (elapsed >= length || is_done) && self.faults.power.is_idle();
+            if is_over || stop.load(Ordering::Relaxed) || self.has_enough_violations() {
                 break;
             }
         }
@@ -169,10 +214,14 @@ impl Chaos {
         self.supervisor.abandon_replacement();
 
         self.load.pause();
+        if let Some(rows) = &mut self.rows {
+            rows.pause();
+        }
         let mut record = Record::default();
         self.until("some clients still have operations in flight", |chaos| {
             Ok(chaos.load.collect(&mut record))
         })?;
+        let are_rows_settled = self.await_rows("writes to the bulk rows are still in flight")?;
 
         let mut observed = String::new();
         let is_stable = served
@@ -194,6 +243,11 @@ impl Chaos {
             self.testbed.report.equal_states += 1;
         } else {
             stability::save_status(&self.testbed)?;
+        }
+
+        if are_rows_settled && let Some(rows) = &mut self.rows {
+            rows.read_back();
+            self.await_rows("the bulk rows are not read back yet")?;
         }
 
         self.testbed.read_logs()?;
@@ -329,6 +383,13 @@ impl Chaos {
     fn finish(mut self) -> io::Result<Report> {
         self.finish_pending_check();
         self.reread_keys()?;
+        if let Some(rows) = &self.rows {
+            self.testbed.report.rows_written = rows.writes();
+            self.testbed.report.rows_verified = rows.verified();
+            if !self.has_enough_violations() {
+                stability::verify_tables(&mut self.testbed)?;
+            }
+        }
         self.testbed.report.dropped = self.testbed.namespaces.dropped()?;
         self.testbed.report.delayed = self.testbed.namespaces.delayed()?;
         for what in self.testbed.report.missing_evidence() {

@@ -8,6 +8,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use hovercraft_config::Durability;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use simulator::streams::stream;
@@ -37,11 +38,12 @@ pub enum Kind {
     Snapshot,
     Aggregator,
     Gateway,
+    PowerCut,
 }
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Kill,
         Self::KillAll,
         Self::Restart,
@@ -57,6 +59,7 @@ impl Kind {
         Self::Snapshot,
         Self::Aggregator,
         Self::Gateway,
+        Self::PowerCut,
     ];
 
     /// Name in reports and on the command line.
@@ -77,6 +80,7 @@ impl Kind {
             Self::Snapshot => "snapshot",
             Self::Aggregator => "aggregator",
             Self::Gateway => "gateway",
+            Self::PowerCut => "power-cut",
         }
     }
 
@@ -85,6 +89,7 @@ impl Kind {
         match self {
             Self::Aggregator => setup.roles().contains(&Host::Aggregator),
             Self::Gateway => setup.roles().contains(&Host::Gateway),
+            Self::PowerCut => setup.has_power_cuts(),
             _ => true,
         }
     }
@@ -111,6 +116,8 @@ impl Kind {
             | Self::Aggregator
             | Self::Gateway => 800..=4_000,
             Self::Transfer | Self::Snapshot => 1_000..=5_000,
+            // Most of these are ignored, because the previous one is still waiting for its moment.
+            Self::PowerCut => 200..=400,
         }
     }
 }
@@ -144,6 +151,116 @@ pub enum Between {
     Clients,
     /// All other hosts.
     All,
+}
+
+/// What a node may be doing when it loses power.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Moment {
+    /// Writing its changed rows to the tables.
+    Checkpoint,
+    /// Merging table files.
+    Merge,
+    /// Receiving a snapshot that will replace its tables.
+    Transfer,
+    /// Loading its data after a start.
+    Recovery,
+}
+
+impl Moment {
+    /// All moments.
+    pub const ALL: [Self; 4] = [
+        Self::Checkpoint,
+        Self::Merge,
+        Self::Transfer,
+        Self::Recovery,
+    ];
+
+    /// Name in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "checkpoint",
+            Self::Merge => "merge",
+            Self::Transfer => "transfer",
+            Self::Recovery => "recovery",
+        }
+    }
+
+    /// Whether cuts aim at this moment. Without `sync`, a node gives up its data after a cut, so it
+    /// has no tables to recover or replace.
+    pub fn happens_to(self, setup: &Setup) -> bool {
+        setup.durability == Durability::Sync || matches!(self, Self::Checkpoint | Self::Merge)
+    }
+
+    /// Roughly how long the moment lasts.
+    fn span_ms(self) -> u64 {
+        match self {
+            Self::Checkpoint | Self::Merge => 50,
+            Self::Transfer => 1_000,
+            Self::Recovery => 150,
+        }
+    }
+}
+
+/// How many nodes lose power together.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Scope {
+    /// A single node.
+    One,
+    /// Just over half of them.
+    Majority,
+    /// All of them, so that no peer remembers what a disk has lost.
+    All,
+}
+
+impl Scope {
+    /// All scopes.
+    pub const ALL: [Self; 3] = [Self::One, Self::Majority, Self::All];
+
+    /// Name in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::One => "one",
+            Self::Majority => "majority",
+            Self::All => "all",
+        }
+    }
+
+    /// Whether the cluster is specified to survive such a cut.
+    pub fn happens_to(self, setup: &Setup) -> bool {
+        setup.durability == Durability::Sync || self == Self::One
+    }
+
+    /// How many of `nodes` lose power.
+    pub fn count_of(self, nodes: usize) -> usize {
+        match self {
+            Self::One => 1,
+            Self::Majority => nodes / 2 + 1,
+            Self::All => nodes,
+        }
+    }
+
+    /// Returns the widest scope that `count` of `nodes` amount to.
+    pub fn of(count: usize, nodes: usize) -> Self {
+        let is_reached = |scope: &Self| count >= scope.count_of(nodes);
+        Self::ALL.into_iter().rfind(is_reached).unwrap_or(Self::One)
+    }
+}
+
+/// Machines lose power, and boot again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PowerCut {
+    /// The node whose moment the cut waits for.
+    pub target: Target,
+    /// Which other nodes lose power with it.
+    pub scope: Scope,
+    /// The moment to wait for, if any.
+    pub aim: Option<Moment>,
+    /// How far into that moment the cut should land.
+    pub delay: Duration,
+    /// Delay before the restart.
+    pub down: Duration,
+    /// Decides which unflushed writes are lost.
+    pub seed: u64,
 }
 
 /// A fault.
@@ -239,6 +356,8 @@ pub enum Fault {
         /// The fault.
         role_fault: RoleFault,
     },
+    /// A power cut.
+    PowerCut(PowerCut),
 }
 
 /// A fault in a process without durable state.
@@ -272,7 +391,8 @@ pub enum RoleFault {
 impl Fault {
     /// How long the fault may cause a leader change, or `None` if it must not cause one.
     ///
-    /// The window of an operator command is extended for as long as the command runs.
+    /// The window of an operator command is extended for as long as the command runs, and
+    /// that of a power cut starts again when it happens.
     pub fn leader_change_window(&self) -> Option<Duration> {
         match *self {
             Self::Kill { down, .. } | Self::KillAll { down } | Self::Wipe { down, .. } => {
@@ -283,7 +403,8 @@ impl Fault {
             Self::Restart { .. }
             | Self::Move { .. }
             | Self::Transfer { .. }
-            | Self::Replace { .. } => Some(Duration::ZERO),
+            | Self::Replace { .. }
+            | Self::PowerCut(_) => Some(Duration::ZERO),
             Self::Hog { .. } | Self::Slow { .. } | Self::Snapshot | Self::Role { .. } => None,
         }
     }
@@ -405,6 +526,20 @@ fn generate(kind: Kind, rng: &mut SmallRng) -> Fault {
             role: Host::Gateway,
             role_fault: role_fault(rng),
         },
+        Kind::PowerCut => Fault::PowerCut(power_cut(rng)),
+    }
+}
+
+fn power_cut(rng: &mut SmallRng) -> PowerCut {
+    // One cut in five is not aimed.
+    let aim = Moment::ALL.get(rng.random_range(0..=Moment::ALL.len()));
+    PowerCut {
+        target: target(rng),
+        scope: [Scope::One, Scope::Majority, Scope::All, Scope::All][rng.random_range(0..4)],
+        aim: aim.copied(),
+        delay: random_ms(rng, 0, aim.map_or(0, |moment| moment.span_ms())),
+        down: random_ms(rng, 0, 200),
+        seed: rng.random(),
     }
 }
 

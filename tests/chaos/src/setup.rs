@@ -105,6 +105,9 @@ pub struct Setup {
     pub log_entries: usize,
     /// Log growth that triggers a snapshot.
     pub snapshot_bytes: usize,
+    /// How many machines must lose power. Unless this is 0, the nodes run on emulated disks, which
+    /// require root.
+    pub power_cuts: u64,
 }
 
 /// Command-line values that replace generated ones.
@@ -120,13 +123,15 @@ pub struct Overrides {
     pub durability: Option<Durability>,
     pub clients: Option<u64>,
     pub in_flight: Option<usize>,
+    pub power_cuts: u64,
 }
 
 impl Setup {
     /// Generates the setup for `seed`.
     ///
     /// An override doesn't affect the other values, except that a generated network falls back to a
-    /// bridge if it doesn't [support](Network::supports) the datapaths.
+    /// bridge if it doesn't [support](Network::supports) the datapaths, and that power cuts default
+    /// to three nodes with `sync` and a checkpoint every few hundred kilobytes.
     pub fn draw(seed: u64, overrides: Overrides) -> Self {
         let rng = |name| stream(seed, name, 0);
         let datapaths = [
@@ -158,10 +163,17 @@ impl Setup {
             Mode::Raft,
         ];
         let fan_outs = [FanOut::Auto, FanOut::Unicast];
-        let durabilities = [Durability::Memory, Durability::Os, Durability::Sync];
+        let (nodes, durabilities, snapshot_bytes): (&[_], &[_], &[_]) = match overrides.power_cuts {
+            0 => (
+                &[3, 3, 5],
+                &[Durability::Memory, Durability::Os, Durability::Sync],
+                &[500_000, 2_000_000, 16 << 20],
+            ),
+            _ => (&[3], &[Durability::Sync], &[4 << 20, 8 << 20, 16 << 20]),
+        };
         Self {
             seed,
-            nodes: overrides.nodes.unwrap_or(pick(rng("nodes"), &[3, 3, 5])),
+            nodes: overrides.nodes.unwrap_or(pick(rng("nodes"), nodes)),
             mode: overrides.mode.unwrap_or(pick(rng("mode"), &modes)),
             fan_out: overrides.fan_out.unwrap_or(pick(rng("fan-out"), &fan_outs)),
             network: overrides.network.unwrap_or(network),
@@ -171,7 +183,7 @@ impl Setup {
                 .unwrap_or_else(|| rng("gateway").random_ratio(1, 3)),
             durability: overrides
                 .durability
-                .unwrap_or(pick(rng("durability"), &durabilities)),
+                .unwrap_or(pick(rng("durability"), durabilities)),
             two_threads: rng("threads").random(),
             direct_reads: rng("direct-reads").random(),
             clients: overrides
@@ -181,8 +193,19 @@ impl Setup {
                 .in_flight
                 .unwrap_or(pick(rng("in-flight"), &[1, 4, 16])),
             log_entries: pick(rng("log"), &[4096, 8192, 65_536]),
-            snapshot_bytes: pick(rng("snapshot"), &[500_000, 2_000_000, 16 << 20]),
+            snapshot_bytes: pick(rng("snapshot"), snapshot_bytes),
+            power_cuts: overrides.power_cuts,
         }
+    }
+
+    /// Whether the nodes run on emulated disks, and hold bulk rows.
+    pub fn has_power_cuts(&self) -> bool {
+        self.power_cuts > 0
+    }
+
+    /// Whether any damage, staleness or repair is a violation.
+    pub fn forbids_repairs(&self) -> bool {
+        self.has_power_cuts() && self.durability == Durability::Sync
     }
 
     /// Ids of all nodes, including spares.
@@ -261,6 +284,10 @@ impl Setup {
         config.data_dir = Some(directory.join("data"));
         config.limits.log_entries_max = self.log_entries;
         config.limits.snapshot_bytes = self.snapshot_bytes;
+        if self.has_power_cuts() {
+            // This keeps the log in memory shorter than the WAL, which a lagging node must outlast.
+            config.limits.memory_bytes = Some(256 << 20);
+        }
 
         config.validate().expect("the configuration is valid");
         config

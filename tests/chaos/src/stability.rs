@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::membership::MemberRole;
+use hovercraft_core::snapshot::MemorySnapshotStore;
 use r2p2::Instant;
 
 use super::setup::{Host, XDP};
 use super::testbed::Testbed;
+use crate::HANG;
 
 /// Whether all members are running voters, and no other node is running.
 pub(super) fn membership_is_stable(
@@ -114,6 +116,24 @@ pub(super) fn replicas_are_equal(testbed: &mut Testbed, observed: &mut String) -
     Ok(states.iter().all(|state| {
         state.hash.is_some() && state.applied == states[0].applied && state.hash == states[0].hash
     }))
+}
+
+/// Takes a backup from every node.
+///
+/// A state hash is kept up to date without reading the table files, and a read reaches only one
+/// replica. For a backup, however, a node reads all its rows and compares them with its hashes.
+pub(super) fn verify_tables(testbed: &mut Testbed) -> io::Result<()> {
+    for id in testbed.group.running() {
+        let store = &mut MemorySnapshotStore::new();
+        match testbed
+            .operator
+            .backup(Some(NodeId(id)), store, HANG, |_, _| {})
+        {
+            Ok(_) => testbed.report.tables_verified += 1,
+            Err(error) => testbed.violation(format!("the backup of n{id} failed: {error}")),
+        }
+    }
+    testbed.read_logs()
 }
 
 /// Writes the status of every node to a file.

@@ -81,6 +81,11 @@ impl Supervisor {
         })
     }
 
+    pub(super) fn may_lose_state(&self, testbed: &mut Testbed, id: u16) -> bool {
+        // A lost node has no state left to lose.
+        testbed.group.node(id).lost.is_some() || self.view(testbed).is_some_and(View::may_lose_one)
+    }
+
     pub(super) fn transfer(
         &mut self,
         testbed: &mut Testbed,
@@ -256,7 +261,12 @@ fn update_incarnations(testbed: &mut Testbed, membership: &Membership) {
             continue;
         };
         let Some(lost) = node.lost else {
-            node.incarnation = node.incarnation.max(incarnation);
+            if incarnation > node.incarnation {
+                node.incarnation = incarnation;
+                if testbed.plan.setup.forbids_repairs() {
+                    testbed.violation(format!("n{id} gave up its data and rejoined"));
+                }
+            }
             continue;
         };
         if incarnation <= lost {

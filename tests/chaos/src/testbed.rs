@@ -12,6 +12,7 @@ use hovercraft_core::NodeId;
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
+use super::cuts;
 use super::group::Group;
 use super::namespaces::Namespaces;
 use super::plan::Plan;
@@ -128,7 +129,7 @@ impl Testbed {
         self.mark_as_lost(id);
     }
 
-    /// Scans new log lines for panics, leaders, installed snapshots and started nodes.
+    /// Scans new log lines for panics, damage, leaders, installed snapshots and started nodes.
     pub(super) fn read_logs(&mut self) -> io::Result<()> {
         let now = self.clock.now();
         let mut saw_leader = false;
@@ -137,7 +138,8 @@ impl Testbed {
                 let rest = &line[line.find(name)? + name.len()..];
                 rest.split([' ', ',']).next()?.parse().ok()
             };
-            if line.contains("panicked at") {
+            let is_harm = self.plan.setup.forbids_repairs() && cuts::reports_harm(&line);
+            if is_harm || line.contains("panicked at") {
                 self.violation(format!("{}: {line}", host.name()));
             } else if let Host::Node(id) = host
                 && line.contains("role=Leader")

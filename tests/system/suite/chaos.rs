@@ -99,6 +99,18 @@ fn short_run_with_xdp_uses_the_rings_and_suffers_the_network_faults() {
     assert!(count("frames_delayed") > 0, "{report}");
 }
 
+/// The run ends once cuts have landed in every kind of moment, and fails if they never do.
+#[test]
+#[ignore = "second tier"]
+fn power_cuts_with_sync_lose_nothing_and_need_no_repair() {
+    let arguments = ["--power-cuts", "12", "--minutes", "10"];
+    let Some(report) = short_run(emulated_disk::PREREQUISITE, &arguments) else {
+        return;
+    };
+    assert!(report["rows_verified"].as_u64() > Some(0), "{report}");
+    assert_eq!(report["tables_verified"], 3, "{report}");
+}
+
 /// Returns the report of a passing run, or `None` if `prerequisite` is missing.
 fn short_run(prerequisite: &str, arguments: &[&str]) -> Option<Value> {
     let scratch = Scratch::new();
@@ -266,6 +278,42 @@ fn lost_writes_are_reported() {
     let report = report_of(&output, 1);
     assert_ne!(report["lost_increments"], "0", "{report}");
     assert!(fs::exists(format!("{directory}/violation-0-0.txt")).expect("the path can be checked"));
+}
+
+/// Node 2 doesn't sync its table files. Its peers repair it, so no client ever notices.
+#[test]
+#[ignore = "second tier"]
+fn a_missing_sync_on_one_node_is_reported() {
+    prerequisites::require!(emulated_disk::PREREQUISITE, emulated_disk::check());
+    let scratch = Scratch::new();
+    let library = scratch.path("skip_sync.so");
+    let compiled = Command::new("cc")
+        .args(["-shared", "-fPIC", "-DUNSYNCED=\".sst\"", "-o", &library])
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/suite/skip_sync.c"))
+        .status();
+    assert!(compiled.is_ok_and(|status| status.success()));
+    let wrapper = wrapper(
+        &scratch,
+        &format!("case \"$*\" in \"node --id 2 \"*) export LD_PRELOAD={library};; esac"),
+    );
+    let mut chaos = start(
+        &scratch.path("run"),
+        &["--power-cuts", "12", "--json", "--program", &wrapper],
+    );
+    let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else {
+        return;
+    };
+
+    let report = report_of(&output, 1);
+    let names_a_table_file = |what: &Value| {
+        what.as_str()
+            .is_some_and(|what| what.starts_with("n2: ") && what.contains(".sst"))
+    };
+    assert!(
+        items(&report["violations"]).iter().any(names_a_table_file),
+        "{report}"
+    );
+    assert_eq!(report["lost_increments"], "0", "{report}");
 }
 
 /// Asserts the exit code of a run, and returns its report.

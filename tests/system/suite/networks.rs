@@ -384,7 +384,9 @@ impl Site {
             old.kill();
         }
         let mut process = Process::new(host, Path::new("/run"));
-        process.start(program(), Path::new(CONFIG), &[]).unwrap();
+        process
+            .start(&[], program(), Path::new(CONFIG), &[])
+            .unwrap();
         self.processes.push(process);
     }
 }

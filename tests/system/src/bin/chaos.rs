@@ -14,6 +14,7 @@ use chaos::schedule::Kind;
 use chaos::setup::{Datapaths, Network, Overrides, Setup};
 use chaos::{SKIPPED, namespaces, run};
 use clap::Parser;
+use clap::builder::ArgPredicate;
 use hovercraft_config::{Durability, FanOut};
 use hovercraft_core::Mode;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -24,7 +25,7 @@ use system_tests::{program, signal};
 /// contention. The network suffers packet loss, delays and one-way or two-way partitions,
 /// separately for multicast and unicast. Meanwhile, an operator restarts and replaces nodes,
 /// transfers leadership and takes snapshots. Clients send requests throughout, and their histories
-/// are checked.
+/// are checked. With --power-cuts, the nodes run on emulated disks that lose power.
 ///
 /// Requires iproute2, nftables, util-linux, and either root or unprivileged user namespaces. Ctrl-C
 /// stops injecting faults and checks the run so far. A second Ctrl-C exits immediately.
@@ -33,17 +34,24 @@ use system_tests::{program, signal};
     args_override_self = true,
     after_help = "Exit codes: 0 the run passed, 1 a check failed (the directory with logs and \
                   histories is kept and printed), 2 invalid arguments, 77 namespaces, tools or \
-                  the permissions for xdp are missing."
+                  the permissions for xdp or emulated disks are missing."
 )]
 struct Args {
     /// Seed for the fault schedule and for any cluster options not given.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Minutes after which no new round starts.
+    /// Minutes after which no new round starts. With --power-cuts, the default is 30.
     #[arg(long, default_value_t = 5.0)]
+    #[arg(default_value_if("power_cuts", ArgPredicate::IsPresent, "30"))]
     minutes: f64,
-    /// Seconds of fault injection per round, after which the cluster is healed and checked.
+    /// Run until this many machines have lost power, some of them during a checkpoint, a merge, a
+    /// transfer and a recovery. Injects no other faults unless --only lists them. Requires root.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    power_cuts: Option<u64>,
+    /// Seconds of fault injection per round, after which the cluster is healed and checked. With
+    /// --power-cuts, the default is 30.
     #[arg(long, default_value_t = 12.0)]
+    #[arg(default_value_if("power_cuts", ArgPredicate::IsPresent, "30"))]
     round: f64,
     /// Initial number of members: 3 to 7.
     #[arg(long, value_parser = clap::value_parser!(u16).range(3..=7))]
@@ -76,7 +84,8 @@ struct Args {
     #[arg(long, value_delimiter = ',', value_parser = Kind::parse)]
     only: Vec<Kind>,
     /// Inject all kinds of faults except these.
-    #[arg(long, value_delimiter = ',', value_parser = Kind::parse, conflicts_with = "only")]
+    #[arg(long, value_delimiter = ',', value_parser = Kind::parse)]
+    #[arg(conflicts_with_all = ["only", "power_cuts"])]
     without: Vec<Kind>,
     /// Print the report as one JSON object.
     #[arg(long)]
@@ -136,6 +145,11 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     }
 
+    if args.power_cuts.is_some() && args.durability == Some(Durability::Memory) {
+        eprintln!("chaos: --power-cuts needs disks; choose --durability sync or os");
+        return ExitCode::from(2);
+    }
+
     let result = if args.in_namespaces {
         run_in_namespaces(args)
     } else {
@@ -166,6 +180,12 @@ fn supervise(args: &Args) -> io::Result<ExitCode> {
         && let Err(why) = namespaces::check_xdp()
     {
         eprintln!("chaos skipped: the xdp datapath does not work here: {why}");
+        return Ok(ExitCode::from(SKIPPED));
+    }
+    if args.power_cuts.is_some()
+        && let Err(why) = emulated_disk::check()
+    {
+        eprintln!("chaos skipped: {why}");
         return Ok(ExitCode::from(SKIPPED));
     }
 
@@ -250,14 +270,17 @@ fn run_in_namespaces(args: Args) -> io::Result<ExitCode> {
         durability: args.durability,
         clients: args.clients,
         in_flight: args.in_flight,
+        power_cuts: args.power_cuts.unwrap_or(0),
     };
     let setup = Setup::draw(args.seed, overrides);
-    let always = !args.only.is_empty();
-    let wanted = if always {
-        args.only
-    } else {
-        Kind::ALL.to_vec()
-    };
+    let mut wanted = args.only;
+    if setup.has_power_cuts() && !wanted.contains(&Kind::PowerCut) {
+        wanted.push(Kind::PowerCut);
+    }
+    let always = !wanted.is_empty();
+    if !always {
+        wanted = Kind::ALL.to_vec();
+    }
     let is_enabled = |kind: &Kind| !args.without.contains(kind) && kind.happens_to(&setup);
     let kinds: Vec<Kind> = wanted.into_iter().filter(is_enabled).collect();
     if kinds.is_empty() {
