@@ -20,12 +20,17 @@ const HARM: [&str; 8] = [
     "is stale",
     "its stale store",
 ];
-/// A write that a cut interrupted was never acknowledged.
-const TORN_END: &str = "dropped an incomplete or damaged end of the WAL";
+const HARMLESS: [&str; 2] = [
+    // A write that a cut interrupted was never acknowledged.
+    "dropped an incomplete or damaged end of the WAL",
+    // The supervisor checks whether it asked for that.
+    "has been removed from the group",
+];
 
 /// Whether a line of a node's log reports something that a power cut must not cause with `sync`.
 pub fn reports_harm(line: &str) -> bool {
-    !line.contains(TORN_END) && HARM.iter().any(|words| line.contains(words))
+    let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| line.contains(phrase));
+    has_any(&HARM) && !has_any(&HARMLESS)
 }
 
 /// The power cuts of a run. Each machine counts, even if several lose power together.

@@ -195,6 +195,13 @@ impl Pending {
         supervisor: &Supervisor,
         victims: &[u16],
     ) -> io::Result<FaultResult> {
+        // A node may have been replaced while the cut was waiting.
+        let mut victims = victims.to_vec();
+        victims.retain(|id| testbed.group.node(*id).wanted);
+        let victims = &victims[..];
+        if victims.is_empty() {
+            return Ok(FaultResult::Skipped);
+        }
         if testbed.plan.setup.durability != Durability::Sync {
             for &id in victims {
                 if !supervisor.may_lose_state(testbed, id) {

@@ -386,7 +386,8 @@ impl Chaos {
         if let Some(rows) = &self.rows {
             self.testbed.report.rows_written = rows.writes();
             self.testbed.report.rows_verified = rows.verified();
-            if !self.has_enough_violations() {
+            // In a broken cluster, each backup would only wait for its timeout.
+            if self.testbed.report.violations.is_empty() {
                 stability::verify_tables(&mut self.testbed)?;
             }
         }
