@@ -23,7 +23,7 @@ fn figure(finished: &Finished, phase: &str, name: &str) -> f64 {
 #[ignore = "second tier"]
 fn three_nodes_on_cloud_disks_survive_maintenance_under_load() {
     require!(emulated_disk::PREREQUISITE, emulated_disk::check());
-    let phases = "compaction,reboot,backup,replacement";
+    let phases = "reboot,backup,replacement";
     let finished = bench(&format!(
         "--disk cloud --service typed-prefetch --rows 20000 --phases {phases}"
     ));
@@ -32,6 +32,18 @@ fn three_nodes_on_cloud_disks_survive_maintenance_under_load() {
         assert_eq!(figure(&finished, phase, "failed operations"), 0.0);
     }
     assert!(figure(&finished, "reboot", "disk reads") > 0.0);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_compaction_is_still_running_when_its_measurement_begins() {
+    require!(emulated_disk::PREREQUISITE, emulated_disk::check());
+    let finished = bench(
+        "--disk cloud --nodes 1 --service typed --rows 100000 --phases compaction \
+         --compaction-limit 2",
+    );
+    finished.good();
+    assert!(figure(&finished, "compaction", "time") > 0.0);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! A durable cluster whose nodes can each have their own memory limit and disk.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -175,24 +174,18 @@ impl Testbed {
     /// Starts `hovercraft cluster backup`, into a directory on the machine's own disk.
     pub(super) fn start_backup(&self) -> Result<Backup, Failure> {
         let directory = self.scratch.join("backup");
-        let command = self.start_command("backup", &[directory.as_os_str()])?;
-        Ok(Backup { command, directory })
-    }
-
-    /// Starts `hovercraft cluster NAME ARGUMENTS`.
-    pub(super) fn start_command(
-        &self,
-        name: &'static str,
-        arguments: &[&OsStr],
-    ) -> Result<ClusterCommand, Failure> {
-        let log = self.scratch.join(format!("{name}.log"));
+        let log = self.scratch.join("backup.log");
         let mut command = child::current_exe_command();
-        command.args(["cluster", name]).args(arguments);
+        command.args(["cluster", "backup"]).arg(&directory);
         command.arg("--config").arg(&self.config_file);
         let process = File::create(&log)
             .and_then(|log| Process::spawn(command.stdout(Stdio::null()).stderr(log)))
-            .map_err(|error| Failure::new(format!("cannot start `cluster {name}`: {error}")))?;
-        Ok(ClusterCommand { name, process, log })
+            .map_err(|error| Failure::new(format!("cannot start a backup: {error}")))?;
+        Ok(Backup {
+            process,
+            directory,
+            log,
+        })
     }
 }
 
@@ -205,38 +198,25 @@ impl Drop for Testbed {
     }
 }
 
-/// A running `hovercraft cluster` command.
-pub(super) struct ClusterCommand {
-    name: &'static str,
+/// A running backup. Dropping it deletes its files.
+pub(super) struct Backup {
     process: Process,
+    directory: PathBuf,
     log: PathBuf,
 }
 
-impl ClusterCommand {
-    /// Returns whether the command has succeeded, or `false` while it's running.
+impl Backup {
+    /// Returns whether the backup is complete.
     pub(super) fn poll(&mut self) -> Result<bool, Failure> {
         match self.process.status() {
             None => Ok(false),
             Some(status) if status.success() => Ok(true),
             Some(status) => {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
-                let what = format!("`cluster {}` failed with {status}", self.name);
-                Err(Failure::new(what).means(format!("It printed:\n{}", log.trim_end())))
+                Err(Failure::new(format!("a backup failed with {status}"))
+                    .means(format!("It printed:\n{}", log.trim_end())))
             }
         }
-    }
-}
-
-/// A running backup. Dropping it deletes its files.
-pub(super) struct Backup {
-    command: ClusterCommand,
-    directory: PathBuf,
-}
-
-impl Backup {
-    /// Returns whether the backup is complete.
-    pub(super) fn poll(&mut self) -> Result<bool, Failure> {
-        self.command.poll()
     }
 
     pub(super) fn bytes_written(&self) -> u64 {
@@ -246,7 +226,7 @@ impl Backup {
 
 impl Drop for Backup {
     fn drop(&mut self) {
-        self.command.process.kill();
+        self.process.kill();
         _ = fs::remove_dir_all(&self.directory);
     }
 }

@@ -136,6 +136,9 @@ pub(crate) struct Args {
         help_heading = "Load"
     )]
     rate: f64,
+    /// End the compaction phase after this many seconds, and leave the merge running.
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, help_heading = "Load")]
+    compaction_limit: Option<Duration>,
 }
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]

@@ -108,7 +108,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Writes all rows at unlimited disk speed, and waits until they have settled in table files.
+    /// Writes all rows at unlimited disk speed, and waits until compaction has caught up.
     fn fill(&mut self) -> Result<(), Failure> {
         self.report.begin("fill");
         let start = self.clock.now();
@@ -127,8 +127,8 @@ impl<'a> Run<'a> {
         self.report.verdict()?;
 
         self.until_ready()?;
-        let mut checkpoint = self.testbed.start_command("snapshot", &[])?;
-        self.until(|_| Ok(Step::unless(checkpoint.poll()?, 1.0, "checkpointing")))?;
+        // The last rows stay in memory. `cluster snapshot` would write them, but it also keeps the
+        // files on disk for a while, which would hide a merge from the `compaction` phase.
         self.until_quiet()?;
         self.testbed.set_disk_speed(self.args.speed());
         Ok(())
@@ -192,6 +192,10 @@ impl<'a> Run<'a> {
     /// Creates garbage until every node starts to merge all its files, and measures those merges.
     fn compaction(&mut self) -> Result<(), Failure> {
         let old = table_files(&self.testbed);
+        let left = || old.iter().map(TableFiles::bytes_left).max().unwrap_or(0);
+        if old.iter().any(|files| files.bytes_left() == 0) {
+            return Err(unobserved_merge("a node has no table files yet"));
+        }
         self.testbed.set_disk_speed(Speed::UNLIMITED);
         let rewrite = self.bulk_load(Operation::Rewrite, u64::MAX);
         let batches = self.dataset.batches();
@@ -212,14 +216,22 @@ impl<'a> Run<'a> {
 
         let load = self.steady_load(Duration::ZERO)?;
         let start = self.clock.now();
-        let left = || old.iter().map(TableFiles::bytes_left).max().unwrap_or(0);
         let total = left();
+        if total == 0 {
+            return Err(unobserved_merge("it ended before the steady load began"));
+        }
+        let (clock, limit) = (self.clock, self.args.compaction_limit);
         self.until(|_| {
             let left = left();
+            let is_late = limit.is_some_and(|limit| clock.now().since(start) >= limit);
             let share = 1.0 - left as f64 / total as f64;
-            Ok(Step::unless(left == 0, share, "merging"))
+            Ok(Step::unless(left == 0 || is_late, share, "merging"))
         })?;
-        let note = format!("to merge the last {} of old files", format_size(total));
+        let note = format!(
+            "to merge {} of the last {} of old files",
+            format_size(total - left()),
+            format_size(total)
+        );
         self.report.time(self.clock.now().since(start), &note);
         self.report.outcome(&load.finish()?);
         Ok(())
@@ -486,6 +498,11 @@ struct Reading {
     disks: Option<Counters>,
     /// NaN if the system doesn't report it.
     bytes_written: f64,
+}
+
+fn unobserved_merge(why: &str) -> Failure {
+    Failure::new(format!("cannot measure a compaction: {why}"))
+        .todo("Use more --rows, and run this phase before a backup or a replacement.")
 }
 
 fn table_files(testbed: &Testbed) -> Vec<TableFiles> {

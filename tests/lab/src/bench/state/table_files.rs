@@ -37,9 +37,23 @@ impl TableFiles {
         left.map(|(_, len)| len).sum()
     }
 
-    /// Whether a merge has reached the oldest sorted run, and so includes all the others too.
+    /// Whether a merge has reached the oldest sorted runs, and so includes all the others too.
+    ///
+    /// This looks at a quarter of the data, because the very first file can span all keys, and is
+    /// then deleted last.
     pub(super) fn is_oldest_merged(&self) -> bool {
-        self.files.first().is_some_and(|(path, _)| !path.exists())
+        let total: u64 = self.files.iter().map(|(_, len)| len).sum();
+        let mut seen = 0;
+        for (path, len) in &self.files {
+            if !path.exists() {
+                return true;
+            }
+            seen += len;
+            if seen > total / 4 {
+                break;
+            }
+        }
+        false
     }
 
     /// Drops the files from the page cache.
