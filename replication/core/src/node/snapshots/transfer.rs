@@ -61,6 +61,11 @@ const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum lifetime of a [`Hold`], so that it survives a few lost repetitions.
 pub(super) const HOLD_LIFETIME_MIN: Duration = Duration::from_secs(1);
 
+/// How long our own disk may take for one step before we stop renewing our hold, as a multiple of
+/// `keep_after_use`. A disk that hangs would otherwise make every member fill its disk down to the
+/// reserve again and again.
+const STORE_WAIT_PERIODS: u32 = 20;
+
 /// Pause, as a multiple of `retry_after`, before checking whether a snapshot that didn't fit has
 /// shrunk. That's expensive, because the source must read its whole state.
 const SIZE_RECHECK_PERIODS: u32 = 6;
@@ -71,6 +76,9 @@ pub(crate) struct Transfer {
     receiver: Option<Receiver>,
     catching_up: Option<CatchUp>,
     last_progress_at: Instant,
+    /// Since when we have been waiting for our own disk without an answer. This outlives a download,
+    /// because starting over doesn't unblock the disk.
+    store_wait_since: Option<Instant>,
     /// When to repeat our hold, if we have one.
     repeat_hold_at: Option<Instant>,
 }
@@ -89,6 +97,7 @@ impl Transfer {
             receiver: None,
             catching_up: None,
             last_progress_at: Instant::ZERO,
+            store_wait_since: None,
             repeat_hold_at: None,
         }
     }
@@ -362,6 +371,7 @@ impl Transfer {
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
+        self.store_wait_since = None;
         let Some(chunks) = self.chunks_mut() else {
             return;
         };
@@ -436,19 +446,13 @@ impl Transfer {
         let commit = cx.raft.commit();
         let missing_bytes = self.space_shortfall(disk);
 
+        self.count_disk_time_as_progress(now, execution);
         self.catching_up
             .take_if(|catch_up| execution.up_to_date_at() >= Some(catch_up.since));
         if let Some(catch_up) = &mut self.catching_up
             && commit > catch_up.commit
         {
             catch_up.commit = commit;
-            self.last_progress_at = now;
-        }
-
-        // Starting over wouldn't make our own disk any faster. The members' reserves limit what a
-        // stuck disk can make them keep.
-        let is_installing = self.catching_up.is_some() && execution.installing().is_some();
-        if is_installing || self.chunks().is_some_and(Download::is_waiting_for_store) {
             self.last_progress_at = now;
         }
 
@@ -479,6 +483,20 @@ impl Transfer {
         }
         self.repeat_hold_at = Some(now + HOLD_RENEWAL_INTERVAL);
         Some(Hold { after: hold_after })
+    }
+
+    /// Keeps our hold alive while we write, verify or load the snapshot, because starting over
+    /// wouldn't make our own disk any faster.
+    fn count_disk_time_as_progress(&mut self, now: Instant, execution: &Execution) {
+        let is_installing = self.catching_up.is_some() && execution.installing().is_some();
+        if is_installing || self.chunks().is_some_and(Download::is_waiting_for_store) {
+            let waited = now.since(*self.store_wait_since.get_or_insert(now));
+            if waited < self.config.limits.snapshots.keep_after_use * STORE_WAIT_PERIODS {
+                self.last_progress_at = now;
+            }
+        } else if self.catching_up.is_some() {
+            self.store_wait_since = None;
+        }
     }
 
     /// Handles a failed verification, by requesting missing chunks again or restarting from another
