@@ -324,14 +324,12 @@ fn check_table_reads(node: &Activity) -> Option<Finding> {
         share.min(1.0) * 100.0,
         node.rate("tables.slow_reads")
     );
-    // Scans prefetch by themselves, so a few prefetches don't prove that the service does.
-    let is_prefetching =
-        2 * node.increase("tables.prefetches") >= node.increase("tables.slow_reads");
-    let todo = if is_prefetching {
-        "The rows are already prefetched. Give the node more memory, or a disk with more IOPS."
+    let unprefetched_share = node.rate("tables.unprefetched_wait_us") / 1e6;
+    let todo = if unprefetched_share > share / 2.0 {
+        "Most of these reads happen one at a time. Prefetch their rows in `Service::prefetch` and \
+         `Service::prefetch_timer`, and run scans on a `read_view`. More memory helps too."
     } else {
-        "Most rows are read one at a time. Prefetch them in `Service::prefetch` and \
-         `Service::prefetch_timer`, or give the node more memory."
+        "The rows are already prefetched. Give the node more memory, or a disk with more IOPS."
     };
     Some(Advice.of("WaitingForTables", what).todo(todo))
 }
@@ -840,12 +838,12 @@ mod tests {
 
     #[test]
     fn the_advice_for_cold_tables_depends_on_whether_the_service_prefetches() {
-        let advice = |wait_us, prefetches| {
+        let advice = |wait_us, unprefetched_us| {
             let counters = [
                 ("process.uptime_us", 2_000_000),
                 ("tables.execution_wait_us", wait_us),
                 ("tables.slow_reads", 1800),
-                ("tables.prefetches", prefetches),
+                ("tables.unprefetched_wait_us", unprefetched_us),
             ];
             let mut node = Activity::default();
             node.now.counters = counters
@@ -857,9 +855,9 @@ mod tests {
             format!("{:?}", check_table_reads(&node))
         };
         assert_eq!(advice(1_000_000, 0), "None");
-        assert!(advice(1_800_000, 100).contains("90 % of the time, at 900 slow reads"));
-        assert!(advice(1_800_000, 100).contains("`Service::prefetch`"));
-        assert!(advice(1_800_000, 1800).contains("more IOPS"));
+        assert!(advice(1_800_000, 1_000_000).contains("90 % of the time, at 900 slow reads"));
+        assert!(advice(1_800_000, 1_000_000).contains("`Service::prefetch`"));
+        assert!(advice(1_800_000, 800_000).contains("more IOPS"));
     }
 
     #[test]

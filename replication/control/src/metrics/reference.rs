@@ -170,6 +170,7 @@ const EXPORTED: &[&str] = &[
     "hovercraft_tables_prefetches_total",
     "hovercraft_tables_reads_total",
     "hovercraft_tables_slow_reads_total",
+    "hovercraft_tables_unprefetched_wait_seconds_total",
     "hovercraft_tables_waits_for_space_total",
     "hovercraft_tables_warm_up_bytes_total",
 ];

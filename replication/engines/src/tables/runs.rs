@@ -10,6 +10,7 @@ use std::{fs, io};
 use bytes::Bytes;
 use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_core::table::{Scan, StoredValue, TableId, Version, Visit};
+use hovercraft_runtime::storage::Wait;
 use lsm_tree::Slice;
 use serde::{Deserialize, Serialize};
 
@@ -28,9 +29,6 @@ const TOMBSTONE_SCAN_COST_FACTOR: u64 = 4;
 /// Bytes that a merge can read and write for the cost of one seek on the disk. A cloud disk moves
 /// about 40 kB in the time of one I/O.
 const SEEK_COST: u64 = 16 << 10;
-
-/// Limits the [recent runs](Runs::recent) to what a cloud disk reads in two seconds.
-const RECENT_BYTES_MAX: u64 = 256 << 20;
 
 /// Non-overlapping files in key order.
 #[derive(Clone)]
@@ -242,12 +240,12 @@ impl Runs {
         }
     }
 
-    /// Returns how many of the newest runs a warm-up reads first, and within seconds. The values in
+    /// Returns how many of the newest runs a warm-up reads first. The values in
     /// all others are [old](StoredValue::is_old).
     pub(super) fn recent(&self) -> usize {
         *self.recent.get_or_init(|| {
             // The other half of the warm-up is for the indexes and filters of the older runs.
-            let bytes_max = RECENT_BYTES_MAX.min(self.directory.activity().warm_up_bytes_max() / 2);
+            let bytes_max = self.directory.activity().warm_up_bytes_max() / 2;
             let mut bytes = 0;
             let fitting = self.runs.iter().take_while(|run| {
                 bytes += run.weight();
@@ -428,7 +426,7 @@ impl Version for Runs {
             && let Some(value) = self
                 .directory
                 .activity()
-                .time_wait(|| self.resolve_prefetch(&lookup))
+                .time_wait(Wait::Prefetched, || self.resolve_prefetch(&lookup))
         {
             return Ok(value);
         }
@@ -460,7 +458,7 @@ impl Version for Runs {
         // Timing each block would slow down cached scans. After a cold seek, the rest of the scan
         // consists mostly of disk reads too.
         if is_cold {
-            self.directory.activity().time_wait(visit)
+            self.directory.activity().time_wait(Wait::OnDemand, visit)
         } else {
             visit()
         }

@@ -4,8 +4,8 @@
 //! (Ustiugov et al., ASPLOS 2021) exploits this by recording a working set and loading it in bulk.
 //! We need no recording, because the newest runs consist of the recently written rows.
 //!
-//! The warm-up only proceeds while reads wait for the disk, so a restart that keeps the page cache
-//! reads nothing.
+//! The warm-up only proceeds while reads wait for the disk, so it reads nothing after a restart
+//! that finds its working set in the page cache.
 
 use std::fs::File;
 use std::ops::Range;

@@ -116,6 +116,8 @@ r2p2::counters! {
     slow_reads,
     /// Time that execution has waited for reads from the table files.
     execution_wait_us,
+    /// Time that execution has waited for scans, and for rows that had not been prefetched.
+    unprefetched_wait_us,
     /// Bytes of the table files that were read sequentially after the start, to fill the page cache.
     warm_up_bytes,
     /// Lookups and seeks submitted for background prefetching.

@@ -36,11 +36,21 @@ pub struct Activity {
     reads: AtomicU64,
     slow_reads: AtomicU64,
     execution_wait_us: AtomicU64,
+    unprefetched_wait_us: AtomicU64,
     prefetches: AtomicU64,
     prefetches_dropped: AtomicU64,
     bytes_written: AtomicU64,
     waits_for_space: AtomicU64,
     working_space: Mutex<WorkingSpace>,
+}
+
+/// The kind of read that a thread waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Wait {
+    /// It was started ahead of time, so other reads are in flight too.
+    Prefetched,
+    /// It starts only now that its result is needed.
+    OnDemand,
 }
 
 /// Disk space used by running checkpoints and merges, in bytes.
@@ -70,6 +80,7 @@ impl Activity {
             reads: AtomicU64::new(0),
             slow_reads: AtomicU64::new(0),
             execution_wait_us: AtomicU64::new(0),
+            unprefetched_wait_us: AtomicU64::new(0),
             prefetches: AtomicU64::new(0),
             prefetches_dropped: AtomicU64::new(0),
             bytes_written: AtomicU64::new(0),
@@ -122,7 +133,7 @@ impl Activity {
             self.slow_reads.fetch_add(1, Ordering::Relaxed);
             self.cold_until
                 .store((now + COLD_PERIOD).as_nanos(), Ordering::Relaxed);
-            self.count_execution_wait(elapsed);
+            self.count_execution_wait(Wait::OnDemand, elapsed);
         }
         (result, has_blocked)
     }
@@ -131,7 +142,7 @@ impl Activity {
     ///
     /// Unlike [`time_read`](Self::time_read), this never makes the tables cold, because `wait` may
     /// be waiting for a thread that was only preempted.
-    pub fn time_wait<T>(&self, wait: impl FnOnce() -> T) -> T {
+    pub fn time_wait<T>(&self, kind: Wait, wait: impl FnOnce() -> T) -> T {
         // Any reads within `wait` must not be counted twice.
         let is_executing = IS_EXECUTING.replace(false);
         let started_at = self.clock.now();
@@ -140,15 +151,20 @@ impl Activity {
         IS_EXECUTING.set(is_executing);
 
         if elapsed >= SLOW_READ {
-            self.count_execution_wait(elapsed);
+            self.count_execution_wait(kind, elapsed);
         }
         result
     }
 
-    fn count_execution_wait(&self, elapsed: Duration) {
-        if IS_EXECUTING.get() {
-            self.execution_wait_us
-                .fetch_add(elapsed.as_micros() as u64, Ordering::Relaxed);
+    fn count_execution_wait(&self, kind: Wait, elapsed: Duration) {
+        if !IS_EXECUTING.get() {
+            return;
+        }
+        let micros = elapsed.as_micros() as u64;
+        self.execution_wait_us.fetch_add(micros, Ordering::Relaxed);
+        if kind == Wait::OnDemand {
+            self.unprefetched_wait_us
+                .fetch_add(micros, Ordering::Relaxed);
         }
     }
 
@@ -237,6 +253,7 @@ impl Activity {
             reads: value(&self.reads),
             slow_reads: value(&self.slow_reads),
             execution_wait_us: value(&self.execution_wait_us),
+            unprefetched_wait_us: value(&self.unprefetched_wait_us),
             warm_up_bytes: value(&self.warm_up_bytes),
             prefetches: value(&self.prefetches),
             prefetches_dropped: value(&self.prefetches_dropped),
