@@ -27,7 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes that compaction may write per committed byte while reads are waiting on the disk.
 /// Otherwise a large merge would hog it for minutes.
 const CREDIT_PER_BYTE: i64 = 4;
-const CREDIT_PER_POLL: i64 = 1 << 20;
+/// What it may write in any case. With the reads, that's a quarter of a cloud disk's bandwidth, and
+/// merges 4 GB in about four minutes.
+const CREDIT_PER_POLL: i64 = 16 << 20;
 
 pub(super) struct Tree {
     directory: Arc<Directory>,
@@ -317,11 +319,15 @@ impl Tree {
             && !is_urgent()
             && !self.is_closing()
         {
-            (progress, _) = self
+            let wait;
+            (progress, wait) = self
                 .progress_changed
                 .wait_timeout(progress, POLL_INTERVAL)
                 .unwrap_or_else(PoisonError::into_inner);
-            progress.credit += CREDIT_PER_POLL;
+            // A commit that wakes us early brings its own credit.
+            if wait.timed_out() {
+                progress.credit += CREDIT_PER_POLL;
+            }
         }
     }
 

@@ -1323,6 +1323,24 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_disk_keeps_the_hold_but_one_that_hangs_loses_it() {
+        let (mut parts, mut transfer) = asking();
+        assert!(receive(&mut parts, &mut transfer, 3, 3));
+        let period = parts.config.limits.snapshots.keep_after_use;
+
+        let mut is_held = |periods: u32| {
+            let now = START + period * periods;
+            let disk = parts.snapshots.disk();
+            let hold = transfer.tick(disk, &parts.execution, context!(parts, now));
+            hold.is_some_and(|hold| hold.after == Some(3))
+        };
+        assert_eq!(
+            (0..100).find(|periods| !is_held(*periods)),
+            Some(STORE_WAIT_PERIODS)
+        );
+    }
+
+    #[test]
     fn a_source_whose_chunks_are_another_snapshot_is_left() {
         let (mut parts, mut transfer) = asking();
         receive(&mut parts, &mut transfer, 3, 3);
