@@ -530,7 +530,9 @@ impl Progress {
             .hold
             .filter(|index| index + 1 >= cx.raft.log().oldest());
         let min_index = floor.min_snapshot_index(cx.raft, retained_after);
-        self.hold(min_index);
+        // Don't lower the hold to entries that are only in memory. Once they are evicted, the hold
+        // would look lost, and we would reject the snapshot that the follower is receiving.
+        self.hold(min_index.max(retained_after.unwrap_or(0)));
 
         cx.counters().snapshots_offered += 1;
         cx.send(
