@@ -221,8 +221,8 @@ impl Service for Ledger {
         }
     }
 
-    /// Holds that expire together are neighbors in their table, so reading them is cheap. It's their
-    /// accounts that are scattered.
+    /// Holds that expire together are neighbors in their table, so reading them is cheap. Their
+    /// accounts are scattered, though.
     fn prefetch_timer(&self, hold: u64) {
         if let Some((account, _)) = self.holds.get(&hold) {
             self.balances.prefetch(&account);

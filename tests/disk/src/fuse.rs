@@ -18,7 +18,7 @@ const MAX_IN_FLIGHT: u16 = 1024;
 /// Linux 6.15 and later abort the connection if a request takes this long. That frees a process
 /// that was killed together with its janitor (see `Mount`) while it was waiting for its own disk.
 const REQUEST_TIMEOUT_SECONDS: u16 = 120;
-/// Room for the largest write and its headers.
+/// Space for the largest write and its headers.
 pub(crate) const BUFFER_LEN: usize = MAX_IO_LEN as usize + BLOCK;
 
 const IN_HEADER_LEN: usize = 40;

@@ -10,7 +10,7 @@
 //! ```no_run
 //! use emulated_disk::{Disk, Speed, WriteCache};
 //!
-//! let mut disk = Disk::create("/tmp/n1", 1 << 30, WriteCache::Volatile)?;
+//! let mut disk = Disk::create("disk-1", 1 << 30, WriteCache::Volatile)?;
 //! disk.set_speed(Speed::CLOUD);
 //! std::fs::write(disk.path().join("unsynced"), "may be lost")?;
 //! disk.cut_power(7)?;

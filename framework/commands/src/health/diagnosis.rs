@@ -319,7 +319,7 @@ fn check_table_reads(node: &Activity) -> Option<Finding> {
     }
 
     let what = format!(
-        "execution on n{} waits for table reads {:.0} % of the time, at {:.0} slow reads per second",
+        "execution on n{} waits for table reads {:.0} % of the time, at {:.0} slow reads/s",
         node.now.node,
         share.min(1.0) * 100.0,
         node.rate("tables.slow_reads")

@@ -118,7 +118,7 @@ r2p2::counters! {
     execution_wait_us,
     /// Time that execution has waited for scans, and for rows that had not been prefetched.
     unprefetched_wait_us,
-    /// Bytes of the table files that were read sequentially after the start, to fill the page cache.
+    /// Bytes of the table files read sequentially after the start, to fill the page cache.
     warm_up_bytes,
     /// Lookups and seeks submitted for background prefetching.
     prefetches,

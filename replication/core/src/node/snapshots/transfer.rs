@@ -76,8 +76,8 @@ pub(crate) struct Transfer {
     receiver: Option<Receiver>,
     catching_up: Option<CatchUp>,
     last_progress_at: Instant,
-    /// Since when we have been waiting for our own disk without an answer. This outlives a download,
-    /// because starting over doesn't unblock the disk.
+    /// Since when we have been waiting for our own disk without an answer. This outlives a
+    /// download, because starting over doesn't unblock the disk.
     store_wait_since: Option<Instant>,
     /// When to repeat our hold, if we have one.
     repeat_hold_at: Option<Instant>,

@@ -220,7 +220,8 @@ impl<'a> Run<'a> {
         if total == 0 {
             return Err(unobserved_merge("it ended before the steady load began"));
         }
-        let (clock, limit) = (self.clock, self.args.compaction_limit);
+        let clock = self.clock;
+        let limit = self.args.compaction_limit;
         self.until(|_| {
             let left = left();
             let is_late = limit.is_some_and(|limit| clock.now().since(start) >= limit);

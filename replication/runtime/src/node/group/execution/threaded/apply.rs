@@ -43,7 +43,7 @@ pub(super) enum Item {
 /// The apply thread's end of its channels to the network thread.
 struct Inbox<'a> {
     items: &'a Receiver<Item>,
-    /// An item that was received while looking for more work, and has to wait for the current batch.
+    /// An item that turned up while looking for more work, and must wait for the current batch.
     lookahead: Option<Item>,
     returner: ReturnSender<Vec<Job>>,
 }
@@ -274,7 +274,7 @@ impl ApplyThread {
         Ok(true)
     }
 
-    /// Prefetches the last `count` jobs if the tables are cold, and returns how many are left to do.
+    /// Prefetches the last `count` jobs if the tables are cold, and returns how many are left.
     ///
     /// It also adds the work that has arrived since the batch began. Otherwise the disk's queue
     /// would run empty at the end of every batch.
