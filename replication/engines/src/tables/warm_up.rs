@@ -23,6 +23,10 @@ const READ_LEN: u64 = 256 << 10;
 /// How long the warm-up continues after a read has waited for the disk.
 const PERIOD_PER_MISS: Duration = Duration::from_millis(100);
 
+/// How much it may read for each such read. A few stray misses after an ordinary restart then don't
+/// make it go through gigabytes that are already cached.
+pub(super) const BYTES_PER_MISS: u64 = 1 << 20;
+
 /// A part of a file to read.
 #[derive(Debug)]
 pub(super) struct Extent {
@@ -63,11 +67,16 @@ pub(super) fn plan(runs: &Runs, bytes_max: u64) -> Vec<Extent> {
 /// Reads `extents`. The thread must be unparked after a slow read, and when the tree closes.
 pub(super) fn run(tree: &Tree, extents: Vec<Extent>) {
     let activity = tree.directory().activity();
+    let is_wanted = || {
+        let counters = activity.counters();
+        activity.was_cold_within(PERIOD_PER_MISS)
+            && counters.warm_up_bytes < counters.slow_reads.saturating_mul(BYTES_PER_MISS)
+    };
     let mut buffer = vec![0; READ_LEN as usize];
 
     for Extent { path, offsets } in extents {
         for offset in offsets.clone().step_by(READ_LEN as usize) {
-            while !activity.was_cold_within(PERIOD_PER_MISS) && !tree.is_closing() {
+            while !is_wanted() && !tree.is_closing() {
                 thread::park();
             }
             if tree.is_closing() {

@@ -107,14 +107,23 @@ fn a_warm_up_reads_recent_runs_then_indexes_then_older_rows_up_to_its_limit() {
 }
 
 #[test]
-fn a_warm_up_starts_only_when_reads_wait_for_the_disk() {
-    const LIMIT: u64 = 1_000_000;
+fn a_warm_up_proceeds_only_as_reads_wait_for_the_disk() {
+    const LIMIT: u64 = 1_500_000;
     let place = four_runs();
     let engine = open_with_warm_up(&place, LIMIT);
-    // Let the threads run for a while.
-    scrub(&engine).unwrap();
-    engine.tree.await_compaction(|_| false);
-    assert_eq!(counters(&engine).warm_up_bytes, 0);
+    // This also gives the warm-up's thread the time to run.
+    let warmed_up = || {
+        scrub(&engine).unwrap();
+        engine.tree.await_compaction(|_| false);
+        counters(&engine).warm_up_bytes
+    };
+    assert_eq!(warmed_up(), 0);
+
+    while counters(&engine).slow_reads == 0 {
+        on_slow_disk(&place, || engine.version().get(1, b"")).unwrap();
+    }
+    // The last read may overshoot by one of the test's small files.
+    assert!(warmed_up() < warm_up::BYTES_PER_MISS + 2 * SMALL_FILES.end());
 
     let is_complete = (0..10_000).any(|_| {
         miss(&place, &engine);
