@@ -326,12 +326,13 @@ fn check_table_reads(node: &Activity) -> Option<Finding> {
     );
     let unprefetched_share = node.rate("tables.unprefetched_wait_us") / 1e6;
     let todo = if unprefetched_share > share / 2.0 {
-        "Most of these reads happen one at a time. Prefetch their rows in `Service::prefetch` and \
-         `Service::prefetch_timer`, and run scans on a `read_view`. More memory helps too."
+        "Most of these reads happen one at a time. Call `Table::prefetch` for their rows, in \
+         `Service::prefetch`, in `prefetch_timer`, or before a loop over many rows. Run scans on a \
+         `read_view`. More memory helps too."
     } else {
         "The rows are already prefetched. Give the node more memory, or a disk with more IOPS."
     };
-    Some(Advice.of("WaitingForTables", what).todo(todo))
+    Some(Advice.of("TableReadsSlow", what).todo(todo))
 }
 
 pub(crate) fn check_disk_shortage(report: &StatusReport) -> Option<Finding> {
