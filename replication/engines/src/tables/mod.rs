@@ -36,7 +36,6 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle, Thread};
-use std::time::Duration;
 use std::{fmt, fs};
 
 use hovercraft_core::storage::{StorageError, io_error, io_error_at};
@@ -49,10 +48,6 @@ use self::scrub::Scrub;
 use self::tree::Tree;
 
 pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
-
-/// Prefetches are ignored unless a read has waited for the disk this recently. Handing a cached key
-/// to another thread costs more than reading it.
-const PREFETCH_PERIOD: Duration = Duration::from_secs(1);
 
 pub(super) struct Lsm {
     tree: Arc<Tree>,
@@ -158,10 +153,6 @@ impl Engine for Lsm {
 
     fn prefetch(&self, table: TableId, key: &[u8]) {
         let directory = self.tree.directory();
-        if !directory.activity().was_cold_within(PREFETCH_PERIOD) {
-            return;
-        }
-
         let runs = self.tree.newest();
         if let Some(lookup) = runs.register_prefetch(table, key) {
             // Errors are ignored, because the real read repeats the lookup.

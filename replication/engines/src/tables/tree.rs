@@ -315,7 +315,7 @@ impl Tree {
         let mut progress = self.progress();
         while progress.credit < 0
             && !progress.has_waiter
-            && self.directory.activity().was_cold_within(POLL_INTERVAL)
+            && self.directory.activity().has_recent_miss()
             && !is_urgent()
             && !self.is_closing()
         {

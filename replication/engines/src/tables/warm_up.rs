@@ -12,7 +12,6 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::thread;
-use std::time::Duration;
 
 use super::runs::Runs;
 use super::tree::Tree;
@@ -20,11 +19,8 @@ use super::tree::Tree;
 /// The largest I/O of common cloud disks.
 const READ_LEN: u64 = 256 << 10;
 
-/// How long the warm-up continues after a read has waited for the disk.
-const PERIOD_PER_MISS: Duration = Duration::from_millis(100);
-
-/// How much it may read for each such read. A few stray misses after an ordinary restart then don't
-/// make it go through gigabytes that are already cached.
+/// How much the warm-up may read for each read that has waited for the disk. A few stray misses
+/// after an ordinary restart then don't make it go through gigabytes that are already cached.
 pub(super) const BYTES_PER_MISS: u64 = 1 << 20;
 
 /// A part of a file to read.
@@ -69,7 +65,7 @@ pub(super) fn run(tree: &Tree, extents: Vec<Extent>) {
     let activity = tree.directory().activity();
     let is_wanted = || {
         let counters = activity.counters();
-        activity.was_cold_within(PERIOD_PER_MISS)
+        activity.has_recent_miss()
             && counters.warm_up_bytes < counters.slow_reads.saturating_mul(BYTES_PER_MISS)
     };
     let mut buffer = vec![0; READ_LEN as usize];

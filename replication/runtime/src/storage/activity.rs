@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use hovercraft_core::storage::DiskSpace;
 use hovercraft_platform::{machine, thread};
+use r2p2::Instant;
 use r2p2_udp::Clock;
 
 use crate::metrics::TableCounters;
@@ -15,8 +16,15 @@ use crate::metrics::TableCounters;
 const SLOW_READ: Duration = Duration::from_micros(40);
 /// How many reads a thread examines after a slow one; see [`Activity::time_read`].
 const EXAMINED_READS: u32 = 256;
-/// How long prefetching stays worthwhile after a slow read, since more are likely to follow.
-const COLD_PERIOD: Duration = Duration::from_millis(20);
+/// How long after a miss the node still expects more.
+const MISS_PERIOD: Duration = Duration::from_secs(1);
+/// The CPU time of handing one read to another thread. A miss pays for as many prefetches as fit
+/// into its wait, so the tables stay cold exactly while prefetching saves more than it costs.
+const PREFETCH_COST: Duration = Duration::from_micros(20);
+/// A miss counts as at most this long. The rest is spent queueing, which prefetching can't avoid.
+const MISS_WAIT_MAX: Duration = Duration::from_millis(1);
+/// After this many cached reads in a row, the tables are warm however many misses came before.
+const COLD_READS_MAX: u64 = 4096;
 
 thread_local! {
     static EXAMINED_READS_LEFT: Cell<u32> = const { Cell::new(EXAMINED_READS) };
@@ -29,7 +37,9 @@ thread_local! {
 pub struct Activity {
     clock: Clock,
     /// In nanoseconds of `clock`, or 0 if no read has waited yet.
-    cold_until: AtomicU64,
+    last_miss_at: AtomicU64,
+    /// The value of `reads` at which the misses so far no longer pay for prefetching.
+    cold_until_read: AtomicU64,
     cache_bytes: u64,
     warm_up_bytes_max: u64,
     warm_up_bytes: AtomicU64,
@@ -72,7 +82,8 @@ impl Activity {
     pub(super) fn new(cache_bytes: u64) -> Self {
         Self {
             clock: Clock::new(),
-            cold_until: AtomicU64::new(0),
+            last_miss_at: AtomicU64::new(0),
+            cold_until_read: AtomicU64::new(0),
             cache_bytes,
             // The other half is for the process itself, and for whatever else the machine runs.
             warm_up_bytes_max: machine::memory().unwrap_or(0) / 2,
@@ -130,12 +141,25 @@ impl Activity {
             Some(before) => before != thread::own_voluntary_switches(),
         };
         if has_blocked {
-            self.slow_reads.fetch_add(1, Ordering::Relaxed);
-            self.cold_until
-                .store((now + COLD_PERIOD).as_nanos(), Ordering::Relaxed);
-            self.count_execution_wait(Wait::OnDemand, elapsed);
+            self.count_miss(now, elapsed);
         }
         (result, has_blocked)
+    }
+
+    fn count_miss(&self, now: Instant, wait: Duration) {
+        self.slow_reads.fetch_add(1, Ordering::Relaxed);
+        self.last_miss_at.store(now.as_nanos(), Ordering::Relaxed);
+        self.count_execution_wait(Wait::OnDemand, wait);
+
+        // Concurrent misses may overwrite each other's update, which does no harm to an estimate.
+        let reads = self.reads.load(Ordering::Relaxed);
+        let left = self
+            .cold_until_read
+            .load(Ordering::Relaxed)
+            .saturating_sub(reads);
+        let earned = wait.min(MISS_WAIT_MAX).div_duration_f64(PREFETCH_COST) as u64;
+        self.cold_until_read
+            .store(reads + COLD_READS_MAX.min(left + earned), Ordering::Relaxed);
     }
 
     /// Calls `wait`, and counts all of its time as waiting for the disk if it is slow.
@@ -168,16 +192,17 @@ impl Activity {
         }
     }
 
-    /// Returns whether a recent read waited for the disk.
+    /// Returns whether enough reads wait for the disk to make prefetching worthwhile.
     pub fn is_cold(&self) -> bool {
-        self.was_cold_within(Duration::ZERO)
+        self.reads.load(Ordering::Relaxed) < self.cold_until_read.load(Ordering::Relaxed)
+            && self.has_recent_miss()
     }
 
-    /// Returns whether [`is_cold`](Self::is_cold) held at any point in the last `period`.
-    pub fn was_cold_within(&self, period: Duration) -> bool {
-        match self.cold_until.load(Ordering::Relaxed) {
+    /// Returns whether any read has waited for the disk in the last second.
+    pub fn has_recent_miss(&self) -> bool {
+        match self.last_miss_at.load(Ordering::Relaxed) {
             0 => false,
-            until => self.clock.now().as_nanos() < until + period.as_nanos() as u64,
+            at => self.clock.now() < Instant::from_nanos(at) + MISS_PERIOD,
         }
     }
 
@@ -260,5 +285,36 @@ impl Activity {
             bytes_written: value(&self.bytes_written),
             waits_for_space: value(&self.waits_for_space),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how many of 10,000 reads find the tables cold, if every `period`-th misses.
+    fn cold_reads(period: u32, wait: Duration) -> usize {
+        let activity = Activity::default();
+        // The misses then stay recent, however slowly the test runs.
+        let missed_at = activity.clock.now() + Duration::from_secs(3600);
+        let is_cold = |number: &u32| {
+            activity.reads.fetch_add(1, Ordering::Relaxed);
+            if number.is_multiple_of(period) {
+                activity.count_miss(missed_at, wait);
+            }
+            activity.is_cold()
+        };
+        (0..10_000).filter(is_cold).count()
+    }
+
+    #[test]
+    fn tables_are_cold_only_while_the_misses_pay_for_prefetching() {
+        let cloud = Duration::from_millis(1);
+        let local = Duration::from_micros(100);
+        assert_eq!(cold_reads(20, cloud), 10_000);
+        assert_eq!(cold_reads(1000, cloud), 500);
+        assert_eq!(cold_reads(1000, 100 * cloud), 500);
+        assert_eq!(cold_reads(2, local), 10_000);
+        assert_eq!(cold_reads(100, local), 500);
     }
 }

@@ -63,13 +63,13 @@ pub trait Engine: Debug + Send + Sync {
     /// Collects garbage, blocking until free space is above the floor or nothing more can be freed.
     fn reclaim(&self) {}
 
-    /// Returns whether recent reads have waited for the disk, which makes prefetching worthwhile.
+    /// Returns whether enough reads wait for the disk to make prefetching worthwhile.
     fn is_cold(&self) -> bool {
         false
     }
 
-    /// Hints that `key` should be loaded into the cache. Must not block, and should be cheap while
-    /// reads don't wait for the disk.
+    /// Hints that `key` should be loaded into the cache. Must not block. It's only called while the
+    /// engine [is cold](Self::is_cold).
     fn prefetch(&self, table: TableId, key: &[u8]) {
         let _ = (table, key);
     }

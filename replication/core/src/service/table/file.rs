@@ -169,6 +169,10 @@ impl Base {
         self.or_unwind(self.version().scan(self.id, scan, each));
     }
 
+    pub(super) fn is_cold(&self) -> bool {
+        self.file.engine.is_cold()
+    }
+
     pub(super) fn prefetch(&self, key: &[u8]) {
         self.file.engine.prefetch(self.id, key);
     }

@@ -137,17 +137,16 @@ impl Layers {
     }
 
     pub(super) fn prefetch(&self, key_bytes: &[u8]) {
-        let key = Key::new(key_bytes);
+        // Handing a cached key to another thread costs more than reading it.
         if let Some(base) = &self.base
-            && self.layers.iter().all(|layer| !layer.contains_key(&key))
+            && base.is_cold()
+            && find_change(&self.layers, &Key::new(key_bytes)).is_none()
         {
             base.prefetch(key_bytes);
         }
     }
 
-    /// Sets a key to `value`, or deletes it, and updates the totals.
-    ///
-    /// Sets or deletes a key, passing any old value to `on_old` first.
+    /// Sets or deletes a key and updates the totals, passing any old value to `on_old` first.
     #[inline(always)]
     pub(super) fn change(
         &mut self,

@@ -24,8 +24,8 @@ fn on_slow_disk<T>(place: &Place, read: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Makes the engine cold.
-pub(super) fn miss(place: &Place, engine: &Lsm) {
+/// Makes a read wait for the disk.
+fn miss(place: &Place, engine: &Lsm) {
     // The first slow read only makes its thread examine the following ones.
     for _ in 0..2 {
         on_slow_disk(place, || engine.version().get(1, b"")).unwrap();

@@ -387,7 +387,6 @@ fn a_key_that_was_read_ahead_has_the_value_of_the_version_that_is_asked() {
     let engine = place.open(false).unwrap();
     for round in 0..6 {
         let before = engine.version();
-        cold::miss(&place, &engine);
         for number in 0..KEYS {
             engine.prefetch(1, &key(number));
         }
