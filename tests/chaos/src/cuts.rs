@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::schedule::{Moment, Scope};
 use super::setup::Setup;
 
-/// What nodes say when their data is damaged, lost or stale. They go on to repair it from their
-/// peers, so clients would never notice.
+/// Log messages about damaged, lost or stale data. Nodes go on to repair that from their peers, so
+/// clients would never notice.
 const HARM: [&str; 8] = [
     " ERROR ",
     "Check the disk",

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::schedule::Kind;
 use super::setup::Setup;
 
-/// What to run, and where.
+/// The settings of a run.
 #[derive(Debug)]
 pub struct Plan {
     /// The cluster and its load.

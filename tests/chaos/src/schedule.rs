@@ -153,7 +153,7 @@ pub enum Between {
     All,
 }
 
-/// What a node may be doing when it loses power.
+/// A kind of work that a power cut can interrupt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Moment {
     /// Writing its changed rows to the tables.

@@ -11,13 +11,13 @@ pub enum DiskError {
     Tool {
         /// The command line.
         command: String,
-        /// What the tool printed to stderr.
+        /// The tool's stderr.
         message: String,
     },
     /// A system call failed.
     #[error("emulated disk: cannot {action}: {error}")]
     Io {
-        /// What was attempted.
+        /// The operation that failed.
         action: String,
         /// The system's error.
         error: io::Error,

@@ -41,7 +41,7 @@ const FALLOCATE: u32 = 43;
 #[derive(Clone, Copy)]
 pub(crate) struct RequestId(u64);
 
-/// What the loop device asks of the disk.
+/// A request from the loop device to the disk.
 pub(crate) enum Request<'a> {
     Read { offset: u64, len: u32 },
     Write { offset: u64, data: &'a [u8] },

@@ -90,15 +90,6 @@ pub fn memory(pid: u32) -> io::Result<u64> {
         .map_err(|_| io::Error::other(format!("`ps` reported no memory usage for process {pid}")))
 }
 
-/// Returns how many bytes a process has written to disk. Needs Linux.
-pub fn written_bytes(pid: u32) -> io::Result<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
-    let bytes = text
-        .lines()
-        .find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
-    bytes.ok_or_else(|| io::ErrorKind::InvalidData.into())
-}
-
 /// Returns a process's resident anonymous memory in bytes. Outside Linux, returns all resident
 /// memory.
 pub fn anonymous_memory(pid: u32) -> io::Result<u64> {

@@ -645,22 +645,14 @@ proptest! {
         let mut state = MapModel::init();
         for (op, request) in operations {
             let ret = match call(&mut kv, request) {
-                Response::Value(value) => Ret::Value(value),
-                Response::Stored => Ret::Stored,
-                Response::Deleted(existed) => Ret::Deleted(existed),
-                Response::Swapped => Ret::Swapped,
-                Response::Mismatch(found) => Ret::Mismatch(found),
-                Response::Number(sum) => Ret::Number(sum),
                 Response::Page(Page { pairs, next }) => Ret::Page(model::Page { pairs, next }),
-                Response::Watching | Response::Usage { .. } => {
-                    unreachable!("the model has no such request")
-                }
                 Response::Error(why) if why.contains("not a 64-bit decimal") => Ret::NotANumber,
                 Response::Error(why) if why.contains("overflows 64") => Ret::Overflow,
                 Response::Error(why) => {
                     prop_assert!(matches!(op, Op::Scan { .. }), "{}", why);
                     Ret::Refused
                 }
+                other => crate::checked::decode_reply(&other.encode()).unwrap(),
             };
             let next = MapModel::step(&state, &op, Some(&ret));
             prop_assert!(next.is_some(), "{:?} must not answer {:?} in {:?}", op, ret, state);

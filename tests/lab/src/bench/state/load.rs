@@ -21,7 +21,7 @@ pub(super) struct Load {
     thread: Option<JoinHandle<Result<Report, GeneratorError>>>,
 }
 
-/// What a load achieved.
+/// The results of a load.
 pub(super) struct Outcome {
     /// From when each operation was due, without the warm-up.
     pub(super) latencies: Latencies,

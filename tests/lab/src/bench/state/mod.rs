@@ -41,7 +41,7 @@ use super::testbed::Testbed;
   sudo target/release/lab bench state --disk cloud --rows 300000 --phases backup,replacement
   cargo lab bench state --rows 100000 --memory-mib 0 --duration 5")]
 pub(crate) struct Args {
-    /// What to measure after the fill, in this order [default: all that are possible].
+    /// Phases to run after the fill, in this order [default: all that are possible].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "LIST")]
     phases: Vec<Phase>,
     /// The service that the nodes run.

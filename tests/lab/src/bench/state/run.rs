@@ -14,7 +14,6 @@ use hovercraft_measure::arrivals::Process;
 use hovercraft_measure::generator::{Options, Target};
 use hovercraft_measure::load::Pace;
 use hovercraft_measure::machine::disk_usage;
-use hovercraft_platform::process;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -165,14 +164,14 @@ impl<'a> Run<'a> {
         self.report.outcome(&load.finish()?);
 
         let nodes = self.testbed.cluster().nodes.len() as f64;
-        if let Operation::Write { .. } = operation {
-            let kilobytes = (after.bytes_written - before.bytes_written) / nodes / 1e3;
-            let note = "by each node, including its WAL";
-            self.report
-                .figure("written per operation", kilobytes / operations, "kB", note);
-        }
         if let Some((after, before)) = after.disks.zip(before.disks) {
             let io = after - before;
+            if let Operation::Write { .. } = operation {
+                let kilobytes = io.bytes_written as f64 / 1e3 / nodes / operations;
+                let note = "by each node, including its WAL";
+                self.report
+                    .figure("written per operation", kilobytes, "kB", note);
+            }
             let reads = io.reads as f64;
             let kilobytes = io.bytes_read as f64 / 1e3 / operations;
             let note = format!("{kilobytes:.1} kB, on all nodes together");
@@ -401,13 +400,10 @@ impl<'a> Run<'a> {
 
     fn reading(&self, load: &Load) -> Reading {
         let disks = self.testbed.disk_counters();
-        let nodes = self.testbed.cluster().nodes.values();
-        let written = nodes.map(|node| process::written_bytes(node.pid()));
         Reading {
             at: self.clock.now(),
             operations: load.succeeded(),
             disks: (!disks.is_empty()).then(|| disks.into_values().sum()),
-            bytes_written: written.map(|it| it.map_or(f64::NAN, |it| it as f64)).sum(),
         }
     }
 
@@ -497,8 +493,6 @@ struct Reading {
     operations: u64,
     /// `None` unless the disks are emulated.
     disks: Option<Counters>,
-    /// NaN if the system doesn't report it.
-    bytes_written: f64,
 }
 
 fn unobserved_merge(why: &str) -> Failure {

@@ -46,7 +46,7 @@ impl ServiceKind {
     }
 }
 
-/// What each request of a load does. Rows are numbered in key order.
+/// The kind of request that a load sends. Rows are numbered in key order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Operation {
     /// Reads a random row among the first `among`.
