@@ -64,6 +64,9 @@ pub struct ClientOptions {
     /// Maximum number of operations in flight. As many again can be queued before `submit` fails
     /// with [`QueueFull`](hovercraft_core::client::CallErrorKind::QueueFull).
     pub outstanding_max: usize,
+    /// Replaces that limit on queued operations.
+    #[doc(hidden)]
+    pub held_max: Option<usize>,
     /// Maximum request size, in bytes.
     pub request_max: usize,
     /// Maximum reply size, in bytes.
@@ -288,7 +291,7 @@ impl ClientOptions {
             acts_for: self.acts_for,
             client_hello,
             outstanding_max: self.outstanding_max,
-            held_max: self.outstanding_max,
+            held_max: self.held_max.unwrap_or(self.outstanding_max),
             admin_max: hovercraft_admin::operator::CHUNKS_IN_FLIGHT_MAX,
             request_max: self.request_max,
             reply_max: self.reply_max,

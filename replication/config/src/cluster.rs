@@ -1202,6 +1202,7 @@ impl ClusterConfig {
             session_expiry: None,
             acts_for: ActsFor::Itself,
             outstanding_max: ClientConfig::default().outstanding_max,
+            held_max: None,
             request_max: self.limits.request_max,
             reply_max: self.limits.reply_max,
             datapath: datapath.to_owned(),

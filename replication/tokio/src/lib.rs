@@ -28,7 +28,7 @@ use r2p2::client::{Class, Completion, Event, Ticket};
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
+use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
 
 /// Buffer limit per subscription, beyond which events are only counted as missed. It's large
@@ -49,13 +49,18 @@ type CallResult = Result<Bytes, CallError>;
 /// different users, set [`ClientOptions::acts_for`] or give each user a client.
 ///
 /// # Backpressure
-/// The client sends only as fast as the group and the network allow, and holds at most
-/// [`ClientOptions::outstanding_max`] operations. Further calls wait in the order in which they
-/// were first polled, using no memory beyond their own futures.
+/// The client sends only as fast as the group and the network allow, with at most
+/// [`ClientOptions::outstanding_max`] operations in flight. Further calls wait in the order in
+/// which they were first polled, using about 200 bytes each besides the request. Only with more
+/// than 16 million of them does a call fail with [`CallErrorKind::QueueFull`].
 ///
-/// All waiting counts towards [`ClientOptions::timeout`]. If overload holds an operation back for
-/// half of that time, it fails with [`CallErrorKind::Overloaded`] instead of being sent. An
-/// operation that was never sent always reports [`Executed::No`].
+/// If calls keep arriving faster than the group answers, the newest are sent first, so that they
+/// are answered quickly. The first call that has waited for half of [`ClientOptions::timeout`]
+/// fails with [`CallErrorKind::Overloaded`], and for the rest of that overload, waiting calls do so
+/// within 0.5 s. To have a large job wait instead, limit the number of its concurrent calls.
+///
+/// All waiting counts towards the timeout. An operation that was never sent always reports
+/// [`Executed::No`].
 ///
 /// # Cancellation
 /// Futures do nothing until polled. Dropping one early, for example on a timeout or in `select!`,
@@ -106,7 +111,12 @@ impl<S: Interface> AsyncClient<S> {
     /// # Panics
     /// Panics outside a tokio runtime, or if the runtime doesn't have I/O and time enabled.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        let connection = Connection::open_for::<S>(options)?;
+        let connection = Connection::open_for::<S>(&ClientOptions {
+            // All calls wait in the core, because it can't detect an overload in a queue that it
+            // doesn't see. Each belongs to a future, so the application limits their number.
+            held_max: Some(usize::MAX),
+            ..options.clone()
+        })?;
         Ok(Self {
             driver: Arc::new(Driver::start(connection)?),
             interface: PhantomData,
@@ -393,8 +403,6 @@ struct Driver {
 struct Shared {
     state: Mutex<State>,
     wake_driver: Notify,
-    /// One permit per outstanding operation, sent or not.
-    permits: Semaphore,
 }
 
 #[derive(Debug)]
@@ -433,7 +441,6 @@ impl Driver {
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) };
         let socket = socket.map_err(|error| ConnectError::runtime(error.into()))?;
 
-        let permits = Semaphore::new(connection.core().core().config().outstanding_max);
         let state = State {
             connection,
             pending_calls: VecDeque::new(),
@@ -447,16 +454,14 @@ impl Driver {
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             wake_driver: Notify::new(),
-            permits,
         });
         let task = tokio::spawn(drive(ShutdownGuard(Arc::clone(&shared)), socket)).abort_handle();
         Ok(Self { shared, task })
     }
 
-    /// Waits for a slot, submits the operation and awaits its result.
+    /// Submits the operation and awaits its result.
     async fn run(&self, class: Class, request: Bytes) -> CallResult {
-        let (_permit, waited) = self.shared.acquire_permit().await;
-        let mut operation = Operation::submit(&self.shared, class, request, waited)?;
+        let mut operation = Operation::submit(&self.shared, class, request)?;
         let answer = (&mut operation.answer).await;
         operation.is_complete = true;
 
@@ -478,23 +483,6 @@ impl Drop for Driver {
 }
 
 impl Shared {
-    /// Returns a permit for one more operation, and the time spent waiting for it.
-    ///
-    /// No timeout is needed, because all permits are held by earlier calls, which time out first.
-    async fn acquire_permit(&self) -> (SemaphorePermit<'_>, Duration) {
-        if let Ok(permit) = self.permits.try_acquire() {
-            return (permit, Duration::ZERO);
-        }
-
-        let started_at = self.state().connection.now();
-        let permit = self
-            .permits
-            .acquire()
-            .await
-            .expect("the semaphore is never closed");
-        (permit, self.state().connection.now().since(started_at))
-    }
-
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -503,9 +491,18 @@ impl Shared {
 /// The driver task, which runs a turn whenever a caller, the socket or a timer needs one.
 async fn drive(shared: ShutdownGuard, socket: AsyncFd<OwnedFd>) {
     loop {
-        let timeout = shared.0.state().turn();
+        let (callers, timeout) = {
+            let mut state = shared.0.state();
+            (state.pending_calls.len(), state.turn())
+        };
         tokio::select! {
-            () = shared.0.wake_driver.notified() => {}
+            () = shared.0.wake_driver.notified() => {
+                // A multi-threaded runtime runs a woken task next, so we would send each call
+                // before the next caller has run. A lone caller has no one to wait for.
+                if callers > 1 {
+                    requeue().await;
+                }
+            }
             ready = socket.readable() => match ready {
                 // The next turn drains the socket.
                 Ok(mut ready) => ready.clear_ready(),
@@ -514,6 +511,22 @@ async fn drive(shared: ShutdownGuard, socket: AsyncFd<OwnedFd>) {
             () = tokio::time::sleep(timeout) => {}
         }
     }
+}
+
+/// Moves the current task to the back of its worker's run queue.
+///
+/// `tokio::task::yield_now` would wait until the worker next polls for I/O instead. That costs a
+/// system call, and takes dozens of turns of other tasks if the worker is busy.
+async fn requeue() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 /// Fails all operations when the driver task ends, so that no caller waits forever.
@@ -634,12 +647,7 @@ struct Operation<'a> {
 
 impl<'a> Operation<'a> {
     /// Queues an operation.
-    fn submit(
-        shared: &'a Shared,
-        class: Class,
-        request: Bytes,
-        waited: Duration,
-    ) -> Result<Self, CallError> {
+    fn submit(shared: &'a Shared, class: Class, request: Bytes) -> Result<Self, CallError> {
         let mut state = shared.state();
         if state.has_ended {
             return Err(CallError::new(
@@ -649,7 +657,7 @@ impl<'a> Operation<'a> {
             ));
         }
 
-        let ticket = state.connection.submit_after(waited, class, request)?;
+        let ticket = state.connection.submit(class, request)?;
         let (caller, answer) = oneshot::channel();
         state
             .pending_calls

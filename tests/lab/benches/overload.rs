@@ -15,7 +15,7 @@
 //! Each argument selects the rows that contain all of its words. Rows marked `*` count towards the
 //! last table, which shows the worst value of each figure.
 //!
-//! Latencies are measured from the first transmission, and include operations without a reply.
+//! Latencies are those of the answered operations, and count from their submission.
 //! Clients with a 10 s timeout build up a backlog, so their recovery time doesn't count towards
 //! that table.
 

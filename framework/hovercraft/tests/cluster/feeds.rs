@@ -206,7 +206,8 @@ fn a_stream_loses_nothing_if_its_futures_are_dropped() {
     let cluster = start(1);
     client(&cluster).call(&Request::Push(600)).unwrap();
 
-    Builder::new_current_thread()
+    Builder::new_multi_thread()
+        .worker_threads(2)
         .enable_all()
         .build()
         .unwrap()

@@ -5,7 +5,6 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::client::AsyncClient;
@@ -80,7 +79,7 @@ fn a_dropped_future_abandons_its_operation_and_frees_capacity_for_another() {
         waiting.abort();
         assert!(waiting.await.unwrap_err().is_cancelled());
         gate.open();
-        // The only permit is free again, and the next operation follows the dropped one.
+        // The only slot is free again, and the next operation follows the dropped one.
         assert_eq!(number(client.call(b"add a 1").await), 1);
     });
 }
@@ -149,38 +148,30 @@ fn a_dropped_call_that_the_window_has_held_back_is_not_executed() {
     });
 }
 
+/// Tokio runs a woken task next, so a driver that doesn't yield sends one or two writes per entry.
 #[test]
-fn the_wait_for_capacity_counts_towards_the_timeout_and_leaves_no_outcome_unknown() {
-    let (cluster, gate) = gated();
+fn the_calls_of_concurrent_tasks_share_log_entries() {
+    const TASKS: u64 = 64;
+    const CALLS: u64 = 100;
+    let cluster = Cluster::start_unicast(3);
     runtime().block_on(async {
-        let long_timeout = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
-        assert_eq!(number(long_timeout.call_as(Class::Read, b"get a").await), 0);
-
-        let options = ClientOptions {
-            outstanding_max: 1,
-            timeout: Duration::from_secs(2),
-            ..cluster.options()
+        let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let spawn_caller = |_| {
+            let client = client.clone();
+            tokio::spawn(async move {
+                for _ in 0..CALLS {
+                    number(client.call(b"add a 1").await);
+                }
+            })
         };
-        let client = AsyncClient::<Bytes>::connect(&options).unwrap();
-        while !client.renew().await {}
-
-        let sent = begin(client.call(b"wait")).await;
-        let waiting = begin(client.call(b"add a 1")).await;
-        assert_eq!(
-            failure(sent.await),
-            (CallErrorKind::Timeout, Executed::Maybe)
-        );
-
-        gate.open();
-        // The client could send the call now, and the group would answer it immediately.
-        let (kind, executed) = failure(waiting.await);
-        assert!(
-            matches!(kind, CallErrorKind::Overloaded | CallErrorKind::Unavailable),
-            "{kind:?}"
-        );
-        assert_eq!(executed, Executed::No);
-        assert_eq!(number(long_timeout.call_as(Class::Read, b"get a").await), 0);
+        for task in Vec::from_iter((0..TASKS).map(spawn_caller)) {
+            task.await.unwrap();
+        }
     });
+
+    cluster.converge();
+    let entries = cluster.status(0).applied;
+    assert!(TASKS * CALLS >= 4 * entries, "{entries} entries");
 }
 
 #[test]

@@ -137,19 +137,6 @@ impl Endpoint {
         self.core.submit(now, class, body)
     }
 
-    /// Submits an operation whose timeout started at `since`.
-    ///
-    /// See [`Client::submit_since`].
-    pub fn submit_since(
-        &mut self,
-        now: Instant,
-        since: Instant,
-        class: Class,
-        body: Bytes,
-    ) -> Result<Ticket, SubmitError> {
-        self.core.submit_since(now, since, class, body)
-    }
-
     /// Sends an admin request to one node.
     ///
     /// See [`Client::submit_admin`].

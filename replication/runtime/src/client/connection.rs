@@ -103,20 +103,9 @@ impl Connection {
 
     /// Queues an operation. Exactly one completion will carry the returned ticket.
     pub fn submit(&mut self, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
-        self.submit_after(Duration::ZERO, class, body)
-    }
-
-    /// Queues an operation that has already `waited` for a slot, which counts towards its timeout.
-    /// See [`Endpoint::submit_since`].
-    pub fn submit_after(
-        &mut self,
-        waited: Duration,
-        class: Class,
-        body: Bytes,
-    ) -> Result<Ticket, SubmitError> {
         let now = self.clock.now();
         self.update_key(now);
-        let ticket = self.core.submit_since(now, now - waited, class, body)?;
+        let ticket = self.core.submit(now, class, body)?;
         self.can_skip_receive = self.core.outstanding() == 1;
         if let Some(tracer) = &mut self.tracer {
             tracer.on_submitted(ticket, class);

@@ -403,9 +403,7 @@ impl Workload {
         if let Some(what) = self.find_class_mismatch(number, &request) {
             world.report(Violation::UpgradeUnsafe { what });
         }
-        let ticket = world
-            .client_mut(number)
-            .enqueue(Duration::ZERO, class, request.clone())?;
+        let ticket = world.client_mut(number).enqueue(class, request.clone())?;
 
         let client = &mut self.clients[number];
         let pending = Outstanding {

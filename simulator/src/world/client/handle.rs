@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::client::{
@@ -56,7 +54,7 @@ impl<'a> ClientMut<'a> {
         class: Class,
         body: impl Into<Bytes>,
     ) -> Result<Ticket, SubmitError> {
-        let submitted = self.enqueue(Duration::ZERO, class, body.into());
+        let submitted = self.enqueue(class, body.into());
         self.drive();
         submitted
     }
@@ -66,31 +64,22 @@ impl<'a> ClientMut<'a> {
         &mut self,
         operations: impl IntoIterator<Item = (Class, Bytes)>,
     ) -> Vec<Ticket> {
-        let submit = |(class, body)| self.enqueue(Duration::ZERO, class, body);
+        let submit = |(class, body)| self.enqueue(class, body);
         let tickets: Result<_, _> = operations.into_iter().map(submit).collect();
         self.drive();
         tickets.expect("the client has not reached its limits")
     }
 
-    /// Queues an operation with `waited` already counted against its deadline. Nothing is sent
-    /// until [`drive`](Self::drive).
-    pub fn enqueue(
-        &mut self,
-        waited: Duration,
-        class: Class,
-        body: Bytes,
-    ) -> Result<Ticket, SubmitError> {
+    /// Queues an operation. Nothing is sent until [`drive`](Self::drive).
+    pub fn enqueue(&mut self, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
         let client = self.number;
         let now = self.cx.now();
         let local = self.local_now();
-        let since = local - waited;
         let host = self.clients.host_mut(client);
-        let ticket = host
-            .endpoint_mut()
-            .submit_since(local, since, class, body.clone())?;
+        let ticket = host.endpoint_mut().submit(local, class, body.clone())?;
 
         if self.cx.config.checks {
-            let deadline = since + self.cx.config.client.timeout;
+            let deadline = local + self.cx.config.client.timeout;
             host.own_fate()
                 .on_submit(ticket, class, body.clone(), deadline);
         }

@@ -342,10 +342,10 @@ impl Experiment {
         body[..request.len()].copy_from_slice(&request);
         body[NUMBER_AT..SHORT].copy_from_slice(&(number as u64).to_be_bytes());
 
-        let submitted =
-            self.world
-                .client_mut(client)
-                .enqueue(Duration::ZERO, flow.class, body.into());
+        let submitted = self
+            .world
+            .client_mut(client)
+            .enqueue(flow.class, body.into());
         if !self.has_bundles() {
             self.world.client_mut(client).drive();
         }

@@ -29,8 +29,10 @@ pub struct Measurement {
     time: Duration,
     /// Replies per client, for every client that submitted or completed an operation.
     answers: BTreeMap<u32, u64>,
-    /// Sorted latencies of the operations first sent during the span.
+    /// Sorted times since submission of the operations answered during the span.
     latencies: Vec<Duration>,
+    /// Sorted times in flight of the operations first sent during the span.
+    flight_times: Vec<Duration>,
     outcomes: BTreeMap<&'static str, u64>,
     longest_hold: Duration,
 }
@@ -46,6 +48,7 @@ impl Measurement {
             time: span.end.since(span.start),
             answers: BTreeMap::new(),
             latencies: Vec::new(),
+            flight_times: Vec::new(),
             outcomes: BTreeMap::new(),
             longest_hold: Duration::ZERO,
         };
@@ -56,6 +59,8 @@ impl Measurement {
                 let answers = measurement.answers.entry(operation.client).or_default();
                 if has_ended && operation.outcome == OK {
                     *answers += 1;
+                    let latency = operation.ended.since(operation.submitted);
+                    measurement.latencies.push(latency);
                 }
             }
             if has_ended {
@@ -64,12 +69,13 @@ impl Measurement {
             if span.contains(&operation.sent) {
                 let hold = operation.sent.since(operation.submitted);
                 measurement.longest_hold = measurement.longest_hold.max(hold);
-                let latency = operation.ended.min(now).since(operation.sent);
-                measurement.latencies.push(latency);
+                let flight_time = operation.ended.min(now).since(operation.sent);
+                measurement.flight_times.push(flight_time);
             }
         }
 
         measurement.latencies.sort_unstable();
+        measurement.flight_times.sort_unstable();
         measurement
     }
 
@@ -83,15 +89,16 @@ impl Measurement {
         self.answered() as f64 / self.time.as_secs_f64()
     }
 
-    /// Returns a quantile (0 to 1) of the time from first transmission to completion, whatever the
-    /// outcome, or zero if nothing was sent.
+    /// Returns a quantile (0 to 1) of the time from submission to reply, or zero if nothing was
+    /// answered. This is what callers see.
     pub fn latency(&self, quantile: f64) -> Duration {
-        let index = (self.latencies.len() as f64 * quantile) as usize;
-        self.latencies
-            .get(index)
-            .or(self.latencies.last())
-            .copied()
-            .unwrap_or_default()
+        quantile_of(&self.latencies, quantile)
+    }
+
+    /// Returns a quantile (0 to 1) of the time from first transmission to completion, whatever the
+    /// outcome, or zero if nothing was sent. This shows the queues outside the clients.
+    pub fn flight_time(&self, quantile: f64) -> Duration {
+        quantile_of(&self.flight_times, quantile)
     }
 
     /// Returns the longest time that a client held an operation before sending it.
@@ -113,14 +120,22 @@ impl Measurement {
     }
 }
 
+fn quantile_of(sorted: &[Duration], quantile: f64) -> Duration {
+    let index = (sorted.len() as f64 * quantile) as usize;
+    let time = sorted.get(index).or(sorted.last());
+    time.copied().unwrap_or_default()
+}
+
 impl fmt::Display for Measurement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let goodput = self.goodput();
         let p50 = self.latency(0.5);
         let p99 = self.latency(0.99);
+        let in_flight = self.flight_time(0.9);
         write!(
             f,
-            "{goodput:.0}/s, p50 {p50:.1?}, p99 {p99:.1?}, fairness {:.2}, {:?}",
+            "{goodput:.0}/s, p50 {p50:.1?}, p99 {p99:.1?}, p90 in flight {in_flight:.1?}, \
+             fairness {:.2}, {:?}",
             self.fairness(),
             self.outcomes
         )
@@ -132,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_without_answers_counts_for_fairness_and_its_wait_for_latency() {
+    fn a_client_without_answers_counts_for_fairness_and_its_wait_for_the_flight_time() {
         let at = |millis| Instant::ZERO + Duration::from_millis(millis);
         let answered = Operation {
             client: 0,
@@ -151,8 +166,9 @@ mod tests {
         let measured = Measurement::new([answered, waiting].iter(), &(at(0)..at(500)), at(905));
         assert_eq!((measured.goodput(), measured.fairness()), (2.0, 0.5));
         assert_eq!(
-            [0.0, 1.0].map(|quantile| measured.latency(quantile).as_millis()),
+            [0.0, 1.0].map(|quantile| measured.flight_time(quantile).as_millis()),
             [1, 900]
         );
+        assert_eq!(measured.latency(1.0).as_millis(), 6);
     }
 }

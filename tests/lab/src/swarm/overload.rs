@@ -392,7 +392,7 @@ impl Overload {
             return Err(format!("the goodput is far below the peak of {peak:.0}/s"));
         }
         let bound = self.latency_max(setup);
-        if measured.latency(0.9) > bound {
+        if measured.flight_time(0.9) > bound {
             return Err(format!(
                 "a tenth of the sent operations take over {bound:.1?}"
             ));

@@ -76,9 +76,6 @@ pub(super) fn own_fates(site: &mut Site) {
         return;
     }
 
-    // Callers may claim to have waited already, which must not reach back before their clock
-    // started.
-    s.run_for(timeout / 2);
     let lost = s.pick(&["request", "response"]);
     let outage = s.between(timeout / 8..=timeout * 5 / 4);
     println!("each {lost} is lost for {outage:?}, and operations end after {timeout:?}");
@@ -110,22 +107,22 @@ pub(super) fn own_fates(site: &mut Site) {
     }
 }
 
-/// Submits some writes together, whose callers have already waited up to `waited_max`. Returns
-/// their registers.
-fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeMap<Ticket, u64> {
+/// Submits some writes over a period of up to `span`, and only then lets the client send them, so
+/// that a bundle has different deadlines. Returns their registers.
+fn submit_turn(s: &mut Scenario, next: &mut u64, mut span: Duration) -> BTreeMap<Ticket, u64> {
     let registers = *next..*next + s.rng().random_range(2..=BURST_MAX);
     *next = registers.end;
     let mut writes = BTreeMap::new();
 
     for register in registers {
-        let waited = if s.chance(0.3) {
-            s.between(Duration::ZERO..=waited_max)
-        } else {
-            Duration::ZERO
-        };
+        if !writes.is_empty() && s.chance(0.3) {
+            let pause = s.between(Duration::ZERO..=span);
+            span -= pause;
+            s.run_for(pause);
+        }
         let ticket = s
             .client_mut(LOADER)
-            .enqueue(waited, Class::Write, Add(register, 1).encode());
+            .enqueue(Class::Write, Add(register, 1).encode());
         writes.insert(
             ticket.expect("the client has no other operations"),
             register,

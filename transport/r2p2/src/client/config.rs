@@ -125,7 +125,7 @@ pub struct ClientConfig {
     pub updates_after: u32,
     /// Maximum number of operations in flight (1 to half of `rid_count`).
     pub outstanding_max: usize,
-    /// Maximum number of operations waiting to be sent (1 to 524,288).
+    /// Maximum number of operations waiting to be sent (1 to 16,777,216).
     pub held_max: usize,
     /// Maximum number of admin requests in flight (1 to 1,024, and at most a quarter of
     /// `rid_count`). They don't count as operations.
@@ -284,7 +284,7 @@ impl ClientConfig {
 
 const RETRANSMIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const RID_COUNT_MIN: usize = 16;
-const HELD_CEILING: usize = 1 << 19;
+const HELD_CEILING: usize = 1 << 24;
 const ADMIN_CEILING: usize = 1 << 10;
 const PACKET_FLOOR: usize = 136;
 const UDP_PAYLOAD_CEILING: usize = 65_507;

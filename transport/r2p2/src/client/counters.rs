@@ -30,8 +30,10 @@ crate::counters! {
     completed_cluster_replaced,
     /// Operations completed as `ServiceError`.
     completed_service_error,
-    /// Operations shed after being held for half of their timeout. Also counted as not executed.
+    /// Held operations that were failed because of overload. Also counted as not executed.
     shed,
+    /// Operations that were sent before older ones, because the queue kept growing.
+    sent_newest_first,
     /// Replies marked because the request met a standing queue in the servers.
     replies_marked,
     /// Transmissions that were paced because of network queueing.

@@ -5,6 +5,7 @@ use super::config::ClientConfig;
 use super::congestion::{Congestion, Length};
 use super::context::Context;
 use super::outcome::{Class, NotExecuted, Ticket};
+use super::overload::OverloadDetector;
 use super::request::Operation;
 use super::sender::Sender;
 use crate::Instant;
@@ -27,8 +28,8 @@ struct Timer {
     ticket: Ticket,
 }
 
-/// Operations that were accepted but not yet sent. They nearly always arrive and leave in timer
-/// order, so sorted queues replace trees.
+/// Operations that were accepted but not yet sent. They nearly always arrive in timer order and
+/// leave at either end, so sorted queues replace trees.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     /// Indexed by [`Length`], each in submission order.
@@ -36,6 +37,7 @@ pub(crate) struct Held {
     timers: VecDeque<Timer>,
     turns: Turns,
     is_held_back: bool,
+    overload: OverloadDetector,
 }
 
 /// Where an operation is in [`Held::queues`].
@@ -50,6 +52,10 @@ impl Held {
     }
 
     pub(crate) fn push(&mut self, length: Length, class: Class, operation: Operation) {
+        if self.len() == 0 {
+            self.overload.on_first_held(operation.submitted);
+        }
+
         let wake = operation.shed_at();
         self.insert_timer(Timer {
             wake_at: wake,
@@ -62,20 +68,34 @@ impl Held {
         });
     }
 
-    pub(crate) fn oldest(&self) -> Option<Ticket> {
+    pub(crate) fn oldest(&self) -> Option<&Operation> {
         self.queues
             .iter()
-            .filter_map(|queue| Some(queue.front()?.operation.ticket))
-            .min()
+            .filter_map(|queue| Some(&queue.front()?.operation))
+            .min_by_key(|operation| operation.ticket)
     }
 
-    fn oldest_of(&self, length: Length) -> Option<(Class, &Operation)> {
-        self.queues[length as usize]
-            .front()
-            .map(|entry| (entry.class, &entry.operation))
+    pub(crate) const fn overload(&self) -> &OverloadDetector {
+        &self.overload
     }
 
-    /// Picks the oldest operation that the windows admit, except that short ones may overtake.
+    pub(crate) const fn overload_mut(&mut self) -> &mut OverloadDetector {
+        &mut self.overload
+    }
+
+    /// Returns the oldest operation of this length, or the newest under overload. Not all can be
+    /// answered then, and those that are needn't wait for the rest to fail.
+    fn next_of(&self, length: Length) -> Option<(Class, &Operation)> {
+        let queue = &self.queues[length as usize];
+        let entry = if self.overload.is_overloaded() {
+            queue.back()
+        } else {
+            queue.front()
+        };
+        entry.map(|entry| (entry.class, &entry.operation))
+    }
+
+    /// Picks the next operation that the windows admit. Short ones may overtake long ones.
     #[inline]
     pub(crate) fn choose_next(
         &mut self,
@@ -84,7 +104,7 @@ impl Held {
         config: &ClientConfig,
     ) -> Option<Ticket> {
         let mut candidate = |length| {
-            let (class, operation) = self.oldest_of(length)?;
+            let (class, operation) = self.next_of(length)?;
             let len = operation.body.len();
             if !sender.admits(now, class, length, len, config) {
                 return None;
@@ -96,8 +116,10 @@ impl Held {
             return short;
         };
 
+        // Under overload the queues are served from the back, where the tickets say nothing about
+        // whose turn it is. A steady supply of either length must not starve the other.
         if let Some(short) = short
-            && (short < long
+            && (short < long && !self.overload.is_overloaded()
                 || self
                     .turns
                     .may_overtake(Length::packet_count(long_len, config)))
@@ -128,7 +150,7 @@ impl Held {
 
         let pause_end_for = |length| {
             let at = congestion.resume_at(length);
-            if now < at && self.oldest_of(length).is_some() {
+            if now < at && self.next_of(length).is_some() {
                 Some(at)
             } else {
                 None
@@ -168,8 +190,10 @@ impl Held {
                     self.postpone_next_to_deadline();
                     continue;
                 };
+            let ticket = operation.ticket;
             cx.counters.shed += 1;
-            return Some((operation.ticket, reason));
+            self.overload.on_shed();
+            return Some((ticket, reason));
         }
     }
 
@@ -254,7 +278,7 @@ impl Held {
 ///
 /// A recent reply counts as overload too, because no queue forms while the window is growing.
 /// Otherwise old operations would be sent, time out and keep the window small.
-pub(crate) fn is_overloaded(
+fn is_overloaded(
     now: Instant,
     since: Instant,
     congestion: &Congestion,
@@ -301,10 +325,10 @@ mod tests {
                 .map(|(wake, of)| (wake.as_nanos(), of.ticket.0))
         };
         assert_eq!(
-            (held.oldest(), next(&held)),
+            (held.oldest().map(|oldest| oldest.ticket), next(&held)),
             (Some(Ticket(1)), Some((60, 3)))
         );
-        assert_eq!(held.oldest_of(Length::Short).unwrap().1.ticket, Ticket(2));
+        assert_eq!(held.next_of(Length::Short).unwrap().1.ticket, Ticket(2));
         held.postpone_next_to_deadline();
         assert_eq!((next(&held), held.check()), (Some((70, 1)), Ok(())));
         assert_eq!(

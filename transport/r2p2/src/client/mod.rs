@@ -1,8 +1,8 @@
 //! The sans-IO client: sessions, retransmission, and matching replies to operations. All randomness
 //! comes from its seed.
 //!
-//! Each of these modules depends only on those after it: `receiver`, `held`, `sender`, `session`,
-//! `routing`, `context`, `request`, `congestion`.
+//! Each of these modules depends only on those after it: `receiver`, `held`, `overload`, `sender`,
+//! `session`, `routing`, `context`, `request`, `congestion`.
 
 mod config;
 mod congestion;
@@ -11,6 +11,7 @@ mod counters;
 mod held;
 mod ids;
 mod outcome;
+mod overload;
 mod receiver;
 mod request;
 mod routing;
@@ -78,9 +79,12 @@ use session::{Current, Sessions, UpdateKind};
 /// # Overload
 ///
 /// While the servers or the network have a standing queue, the client holds operations back and
-/// lets small ones overtake large ones (docs/internals/protocol/flow-control.md). An operation that
-/// is held for half of `timeout` fails with [`NotExecuted::Overloaded`]. Session updates and admin
-/// requests are never held. Large replies are pulled only as fast as the network allows.
+/// lets small ones overtake large ones (docs/internals/protocol/flow-control.md). Held operations are
+/// sent in order, unless their number keeps growing although the servers answer. The newest is then
+/// sent first. An operation that is held for half of `timeout` fails with
+/// [`NotExecuted::Overloaded`], and for the rest of that overload, others do after at most 0.5 s.
+/// Session updates and admin requests are never held. Large replies are pulled only as fast as the
+/// network allows.
 ///
 /// # Events
 ///
@@ -153,21 +157,6 @@ impl Client {
         class: Class,
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
-        self.submit_since(now, now, class, body)
-    }
-
-    /// Like [`submit`](Self::submit), but counts the timeout from `since`, for an operation that
-    /// has already waited in the caller's queue.
-    ///
-    /// If half of the timeout has passed, the operation fails as not executed rather than being
-    /// sent close to its deadline.
-    pub fn submit_since(
-        &mut self,
-        now: Instant,
-        since: Instant,
-        class: Class,
-        body: Bytes,
-    ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
         if self.held.len() >= self.cx.config.held_max
             || self.cx.output.is_completion_queue_full(&self.cx.config)
@@ -179,11 +168,8 @@ impl Client {
         }
 
         let length = Length::of(body.len(), &self.cx.config);
-        // Half of the timeout passed in the caller's queue: the operation gets a ticket, then fails
-        // below.
-        let is_stale = since < now && now.since(since) >= self.cx.config.timeout / 2;
         let mut is_admitted = false;
-        if !is_stale && self.held.len() == 0 && self.prepare_to_send(now) {
+        if self.held.len() == 0 && self.prepare_to_send(now) {
             is_admitted = self
                 .sender
                 .admits(now, class, length, body.len(), &self.cx.config);
@@ -191,31 +177,15 @@ impl Client {
         }
 
         self.cx.counters.submitted += 1;
-        let deadline = since + self.cx.config.timeout;
-        let operation = self.cx.new_operation(body, since, deadline);
+        let deadline = now + self.cx.config.timeout;
+        let operation = self.cx.new_operation(body, now, deadline);
         let ticket = operation.ticket;
         if is_admitted {
+            self.sender.record_hold_time(now, now, &self.cx.config);
             self.sender
                 .send_operation(now, class, operation, &mut self.sessions, &mut self.cx);
         } else {
             self.held.push(length, class, operation);
-        }
-
-        if is_stale {
-            let is_overloaded = held::is_overloaded(
-                now,
-                since,
-                self.sender.congestion(),
-                self.receiver.last_reply_at(),
-                &self.cx.config,
-            );
-            let reason = if is_overloaded {
-                NotExecuted::Overloaded
-            } else {
-                NotExecuted::NeverSent
-            };
-            self.cx.counters.shed += 1;
-            self.fail_held(ticket, reason);
         }
         Ok(ticket)
     }
@@ -253,7 +223,8 @@ impl Client {
         };
         let deadline = now + self.cx.config.timeout;
         let operation = self.cx.new_operation(body, now, deadline);
-        let id = self.sender.send_alone(
+        let ticket = operation.ticket;
+        self.sender.send_alone(
             now,
             role,
             Class::Read,
@@ -261,7 +232,7 @@ impl Client {
             &self.sessions,
             &mut self.cx,
         );
-        Ok(id.ticket())
+        Ok(ticket)
     }
 
     /// Cancels an operation, and returns whether it was outstanding.
@@ -269,6 +240,7 @@ impl Client {
     /// Its outcome is `NotExecuted(NeverSent)` if it was still held, and `Unknown` otherwise.
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
         if self.fail_held(ticket, NotExecuted::NeverSent) {
+            self.held.overload_mut().on_cancelled();
             return true;
         }
 
@@ -350,8 +322,8 @@ impl Client {
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
         self.receiver.set_key_refusal(Some(refusal));
         self.sessions.updates.set_renewal(None);
-        while let Some(ticket) = self.held.oldest() {
-            self.fail_held(ticket, NotExecuted::Key(refusal));
+        while let Some(oldest) = self.held.oldest() {
+            self.fail_held(oldest.ticket, NotExecuted::Key(refusal));
         }
         self.abandon_session();
     }
@@ -780,8 +752,33 @@ impl Client {
                 self.held.set_held_back(true);
                 return;
             };
+
+            // The newest operation has hardly waited, which would hide the backlog from the leader.
+            let mut held_since = operation.submitted;
+            if self.held.overload().is_overloaded() {
+                self.cx.counters.sent_newest_first += 1;
+                held_since = self.held.oldest().map_or(held_since, |it| it.submitted);
+            }
+            self.sender
+                .record_hold_time(now, held_since, &self.cx.config);
             self.sender
                 .send_operation(now, class, operation, &mut self.sessions, &mut self.cx);
+
+            let outstanding = self.outstanding();
+            if let Some(cutoff) = self.held.overload_mut().on_sent(now, outstanding) {
+                self.shed_held_before(cutoff);
+            }
+        }
+    }
+
+    #[cold]
+    fn shed_held_before(&mut self, cutoff: Instant) {
+        while let Some(oldest) = self.held.oldest()
+            && oldest.submitted < cutoff
+        {
+            self.fail_held(oldest.ticket, NotExecuted::Overloaded);
+            self.cx.counters.shed += 1;
+            self.held.overload_mut().on_shed();
         }
     }
 

@@ -113,8 +113,8 @@ pub enum NotExecuted {
     Dropped,
     /// The operation timed out or was cancelled before it was sent.
     NeverSent,
-    /// The operation was shed after being held for half of its timeout, because the servers or the
-    /// network are overloaded.
+    /// The operation was held and then shed, because the servers or the network are
+    /// [overloaded](super::Client#overload).
     Overloaded,
     /// The operation was not sent because the servers rejected the client's key.
     Key(KeyRefusal),

@@ -178,10 +178,12 @@ fn a_panic_of_the_state_hash_ends_no_node() {
 fn one_operation_times_out_and_the_others_are_answered() {
     let mut s = bundling(|config| config.client.timeout = 1000 * MS);
     let lost = s.lose("request");
-    for (write, waited) in WRITES.into_iter().zip([400, 0, 0, 0]) {
+    // The client isn't polled in between, so the writes still share a bundle.
+    for (write, pause) in WRITES.into_iter().zip([400, 0, 0, 0]) {
         s.client_mut(0)
-            .enqueue(waited * MS, Class::Write, write.encode())
+            .enqueue(Class::Write, write.encode())
             .unwrap();
+        s.run_for(pause * MS);
     }
 
     s.client_mut(0).drive();

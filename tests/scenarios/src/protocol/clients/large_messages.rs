@@ -64,7 +64,7 @@ fn a_long_reply_does_not_fill_the_queue_of_a_link() {
     let span = experiment.offer(&[long, short], 3 * SECOND);
     let [long, short] = [0, 1].map(|flow| experiment.measure(&span, flow));
     assert!(
-        long.answered() >= 6 && short.latency(0.99) < SECOND / 20,
+        long.answered() >= 6 && short.flight_time(0.99) < SECOND / 20,
         "{long}; {short}"
     );
 }

@@ -129,7 +129,7 @@ fn assert_short_queue(mut setup: Setup, goodput_min: f64) {
 
     let measured = experiment.measure(&span, 0);
     assert!(
-        measured.latency(0.5) < 15 * MS && measured.goodput() > goodput_min,
+        measured.flight_time(0.5) < 15 * MS && measured.goodput() > goodput_min,
         "{measured}"
     );
 }

@@ -1,5 +1,6 @@
 //! Network limits, overload, and the processes between clients and nodes.
 
+mod backlogs;
 mod capacity;
 mod congestion;
 mod gateway;

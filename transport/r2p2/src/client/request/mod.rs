@@ -30,6 +30,9 @@ pub(crate) struct Operation {
     pub(crate) ticket: Ticket,
     /// 0 without a session.
     pub(crate) seq: u64,
+    /// How many operations left the client before this one, or 0 while it is held. Tickets can't
+    /// tell, because held operations overtake each other.
+    pub(crate) send_order: u64,
     pub(crate) submitted: Instant,
     pub(crate) deadline: Instant,
     pub(crate) body: Bytes,
@@ -45,6 +48,7 @@ impl Operation {
         Self {
             ticket,
             seq: 0,
+            send_order: 0,
             submitted,
             deadline,
             body,
@@ -157,7 +161,7 @@ pub(crate) struct Request {
     role: Role,
     class: Class,
     rid: u16,
-    /// Pending operations, ordered by ticket and seq.
+    /// Pending operations, ordered by seq.
     operations: VecDeque<Operation>,
     was_answered: bool,
     digest: Option<Digest>,

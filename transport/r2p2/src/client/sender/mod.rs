@@ -13,7 +13,7 @@ use super::config::ClientConfig;
 use super::congestion::{Congestion, Length, Sample};
 use super::context::{Context, Datagram};
 use super::ids::RequestId;
-use super::outcome::{Class, Completion, NotExecuted, Outcome, Target, Ticket};
+use super::outcome::{Class, Completion, NotExecuted, Outcome, Target};
 use super::request::{Buffers, Destinations, Operation, Part, Path, Request, Role, Transmission};
 use super::routing::{DirectRead, Paths, Routing};
 use super::session::{Sessions, UPDATE_BATCH_DELAY};
@@ -115,6 +115,13 @@ impl Sender {
         self.congestion.admits(now, length, len) || self.bundles.can_join(class, len, config)
     }
 
+    /// Records since when the client has been holding operations back, for the next requests to
+    /// report.
+    #[inline]
+    pub(crate) fn record_hold_time(&mut self, now: Instant, since: Instant, config: &ClientConfig) {
+        self.congestion.record_hold_time(now, since, config.timeout);
+    }
+
     /// A bundled operation goes out only on the next poll.
     #[inline(always)]
     pub(crate) fn send_operation(
@@ -138,15 +145,13 @@ impl Sender {
 
         let len = operation.body.len();
         let length = Length::of(len, &cx.config);
-        self.congestion
-            .record_hold_time(now, operation.submitted, cx.config.timeout);
         let copies = self.paths.extra_copies(&cx.config);
         let claim = self
             .congestion
             .reserve(now, length, len, copies, operation.deadline);
 
         if cx.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
-            let id = self.create_request(now, operation.ticket, role, class, sessions, &cx.config);
+            let id = self.create_request(now, role, class, sessions, &cx.config);
             self.requests.append(id, operation, claim);
             self.transmit_first(now, id, sessions, cx);
             return;
@@ -158,7 +163,7 @@ impl Sender {
         {
             id
         } else {
-            let id = self.create_request(now, operation.ticket, role, class, sessions, &cx.config);
+            let id = self.create_request(now, role, class, sessions, &cx.config);
             self.bundles.open(id, class, &cx.config);
             id
         };
@@ -176,7 +181,7 @@ impl Sender {
         sessions: &Sessions,
         cx: &mut Context,
     ) -> RequestId {
-        let id = self.create_request(now, operation.ticket, role, class, sessions, &cx.config);
+        let id = self.create_request(now, role, class, sessions, &cx.config);
         self.requests.append(id, operation, None);
         self.transmit_first(now, id, sessions, cx);
         id
@@ -271,7 +276,6 @@ impl Sender {
     fn create_request(
         &mut self,
         now: Instant,
-        ticket: Ticket,
         role: Role,
         class: Class,
         sessions: &Sessions,
@@ -288,7 +292,7 @@ impl Sender {
         } else if role.is_admin() {
             wait = wait.max(self.admin_timeout_min);
         }
-        self.requests.start(now, ticket, role, class, wait)
+        self.requests.start(now, role, class, wait)
     }
 
     #[inline]
@@ -348,7 +352,7 @@ impl Sender {
             (_, Path::Reader(node)) if keeps_node => Destinations::reader(node),
             _ => self.routing.choose_destinations(
                 now,
-                id.ticket(),
+                request.operations()[0].ticket,
                 request,
                 direct,
                 self.paths.unreached(),

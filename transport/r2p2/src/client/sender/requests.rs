@@ -21,6 +21,8 @@ pub(crate) struct Requests {
     /// Operations, excluding admin and internal requests.
     in_flight: usize,
     admin_in_flight: usize,
+    /// The [`Operation::send_order`] of the next operation.
+    next_send_order: u64,
     rids: Rids,
     /// Requests split off from a bundle, by rid. `rids` maps that rid to another request.
     detached: BTreeSet<(u16, RequestId)>,
@@ -68,6 +70,7 @@ impl Requests {
             spare_buffers: Vec::new(),
             in_flight: 0,
             admin_in_flight: 0,
+            next_send_order: 0,
             rids: Rids::new(first_rid, rid_count),
             detached: BTreeSet::new(),
             timers: Timers::new(),
@@ -89,18 +92,17 @@ impl Requests {
         self.admin_in_flight
     }
 
-    /// Inserts an empty request, to which the caller must [append](Self::append) the operation
-    /// `ticket`. `wait` is the initial retransmission timeout.
+    /// Inserts an empty request, to which the caller must [append](Self::append) an operation
+    /// next. `wait` is the initial retransmission timeout.
     #[inline]
     pub(super) fn start(
         &mut self,
         now: Instant,
-        ticket: Ticket,
         role: Role,
         class: Class,
         wait: Duration,
     ) -> RequestId {
-        let (id, operations) = self.reserve(ticket);
+        let (id, operations) = self.reserve(self.next_send_order);
         let rid = self.rids.allocate(id);
         verify!(rid.is_some(), "at most half of all rids are in flight");
 
@@ -110,7 +112,9 @@ impl Requests {
     }
 
     #[inline(always)]
-    pub(super) fn append(&mut self, id: RequestId, operation: Operation, claim: Option<Claim>) {
+    pub(super) fn append(&mut self, id: RequestId, mut operation: Operation, claim: Option<Claim>) {
+        operation.send_order = self.next_send_order;
+        self.next_send_order += 1;
         let Some(request) = self.find_mut(id) else {
             return;
         };
@@ -154,18 +158,13 @@ impl Requests {
     ///
     /// Only cancellation needs this, so there's no index.
     pub(crate) fn find_by_ticket(&self, ticket: Ticket) -> Option<OperationRef> {
-        self.iter()
-            .filter(|(slot, _)| slot.id.ticket() <= ticket)
-            .find_map(|(slot, request)| {
-                let position = request
-                    .operations()
-                    .binary_search_by_key(&ticket, |operation| operation.ticket)
-                    .ok()?;
-                Some(OperationRef {
-                    id: slot.id,
-                    position,
-                })
+        self.iter().find_map(|(slot, request)| {
+            let mut operations = request.operations().iter();
+            Some(OperationRef {
+                id: slot.id,
+                position: operations.position(|operation| operation.ticket == ticket)?,
             })
+        })
     }
 
     pub(crate) fn was_issued(&self, rid: u16) -> bool {
@@ -221,11 +220,11 @@ impl Requests {
         let bundle = self
             .find(id)
             .filter(|request| request.operations().len() > 1);
-        let Some(ticket) = bundle.map(|bundle| bundle.operations()[position].ticket) else {
+        let Some(order) = bundle.map(|bundle| bundle.operations()[position].send_order) else {
             return id;
         };
 
-        let (detached_id, operations) = self.reserve(ticket);
+        let (detached_id, operations) = self.reserve(order);
         let request = self
             .find_mut(id)
             .map(|bundle| bundle.detach(position, operations));
@@ -411,14 +410,14 @@ impl Requests {
     }
 
     #[inline(always)]
-    fn reserve(&mut self, ticket: Ticket) -> (RequestId, VecDeque<Operation>) {
+    fn reserve(&mut self, send_order: u64) -> (RequestId, VecDeque<Operation>) {
         let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
         verify!(
             (slot as usize) < SLOTS_MAX,
             "the limits of the configuration bound the slots"
         );
 
-        let id = RequestId::new(ticket, slot);
+        let id = RequestId::new(send_order, slot);
         match self.slots.get_mut(slot as usize) {
             Some(slot) => slot.id = id,
             None => self.slots.push(Slot { id, request: None }),
@@ -464,13 +463,7 @@ mod tests {
             client: 1,
             seq: seqs[0],
         };
-        let id = requests.start(
-            Instant::ZERO,
-            Ticket(seqs[0]),
-            role,
-            Class::Read,
-            Duration::ZERO,
-        );
+        let id = requests.start(Instant::ZERO, role, Class::Read, Duration::ZERO);
         for &seq in seqs {
             let operation = Operation::new(
                 Ticket(seq),

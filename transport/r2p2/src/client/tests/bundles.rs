@@ -338,24 +338,17 @@ fn an_operation_that_is_cancelled_before_its_turn_ends_is_left_out() {
 #[test]
 fn each_operation_of_a_bundle_ends_at_its_own_deadline() {
     let mut world = World::bundling(3);
-    world.pass(ms(100));
     let now = world.now;
-    let timeout = config().timeout;
-    let since = [now - ms(20), now, now - ms(40)];
-    let tickets = since.map(|since| {
-        world
-            .client
-            .submit_since(now, since, Class::Write, "x".into())
-            .unwrap()
+    let timeouts = [20, 0, 40].map(|less| config().timeout - ms(less));
+    let tickets = timeouts.map(|timeout| {
+        world.client.cx.config.timeout = timeout;
+        world.client.submit(now, Class::Write, "x".into()).unwrap()
     });
     let request = world.only_sent();
-    assert_eq!(
-        request.head.extensions.timing.unwrap().left(),
-        timeout - ms(40)
-    );
+    assert_eq!(request.head.extensions.timing.unwrap().left(), timeouts[2]);
 
     for at in [2, 0, 1] {
-        world.run_to(since[at] + timeout);
+        world.run_to(now + timeouts[at]);
         assert_eq!(world.only_done().ticket, tickets[at]);
     }
 }

@@ -27,27 +27,44 @@ fn operations_in_flight_are_bounded() {
 }
 
 #[test]
-fn the_wait_of_a_caller_counts_towards_the_timeout() {
-    let mut world = World::open(config());
-    let half = config().timeout / 2;
-    world.pass(half);
-    world
-        .client
-        .submit_since(world.now, world.now - half, Class::Write, "old".into())
-        .unwrap();
-    assert_eq!(world.sent().len(), 0);
-    assert_eq!(
-        world.only_done().outcome,
-        Outcome::NotExecuted(NotExecuted::NeverSent)
-    );
+fn a_growing_queue_is_served_from_its_back_and_then_fails_quickly() {
+    let mut world = World::open(ClientConfig {
+        outstanding_max: 1,
+        timeout: ms(2000),
+        ..config()
+    });
+    world.submit("x");
+    // Each step submits two operations and answers one, and returns how long they all took.
+    let mut run_for = |steps| {
+        let mut latencies = (Vec::new(), Vec::new());
+        for _ in 0..steps {
+            world.pass(ms(2));
+            world.submit("x");
+            world.submit("x");
+            let sent = world.only_sent();
+            world.answer(&sent, NODES[0], b"");
+            world.client.handle_timeout(world.now);
+            for completion in world.done() {
+                let latency = world.now.since(completion.submitted);
+                match completion.outcome {
+                    Outcome::Ok(_) => latencies.0.push(latency),
+                    Outcome::NotExecuted(NotExecuted::Overloaded) => latencies.1.push(latency),
+                    other => panic!("{other:?}"),
+                }
+            }
+        }
+        latencies
+    };
 
-    let since = world.now - (half - ms(1));
-    world
-        .client
-        .submit_since(world.now, since, Class::Write, "young".into())
-        .unwrap();
-    world.run_to(since + config().timeout);
-    assert_eq!(world.only_done().outcome, Outcome::Unknown);
+    assert_eq!(run_for(200).1, []);
+    assert_eq!(run_for(200), (vec![ms(2); 200], Vec::new()));
+    assert_eq!(run_for(400).1[0], ms(1000), "the first failure");
+    let (answered, failed) = run_for(400);
+    assert_eq!((answered, failed.len()), (vec![ms(2); 400], 400));
+    assert!(failed.iter().all(|latency| *latency <= ms(500)));
+
+    let timing = world.only_sent().head.extensions.timing.unwrap();
+    assert!(wire::Pressure::from(timing.mark).in_client);
 }
 
 #[test]
@@ -107,7 +124,9 @@ fn a_session_request_cannot_be_cancelled() {
     let mut world = World::new(config());
     world.submit("a");
     let opening = world.client.sessions.table.opening().unwrap();
-    assert!(!world.client.cancel(world.now, opening.ticket()));
+    let request = world.client.sender.requests().find(opening).unwrap();
+    let ticket = request.operations()[0].ticket;
+    assert!(!world.client.cancel(world.now, ticket));
 }
 
 #[test]

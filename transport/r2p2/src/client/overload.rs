@@ -1,0 +1,197 @@
+//! Tells an overload from a queue that will drain. See docs/internals/protocol/flow-control.md.
+//!
+//! A long queue proves nothing. A burst, an outage and a thousand callers that each wait for their
+//! reply all have one, and all their operations succeed in arrival order. CoDel and adaptive LIFO
+//! judge by the queue's delay, and so fail many of those operations. Only under overload does the
+//! queue *keep growing while the cluster answers*.
+
+use std::time::Duration;
+
+use crate::Instant;
+
+/// How often the growth is judged. Only a send ends a period, so a whole outage counts as one.
+const PERIOD: Duration = Duration::from_millis(100);
+
+/// The score at which the client is overloaded. A burst or an outage scores only once or twice.
+const OVERLOAD_SCORE: u8 = 3;
+/// Limits how long a past overload is remembered, while riding out a few calm periods.
+const SCORE_MAX: u8 = 6;
+
+/// Growth and cancellations matter once they exceed one in this many sent operations. Slower growth
+/// may just be more callers joining.
+const SIGNIFICANT_ONE_IN: u64 = 8;
+
+/// Stale operations fail together, in one of this many periods. Callers that retry then refill the
+/// queue within one period, and the others show whether it still grows. If they failed one by one,
+/// their retries would look like growth forever.
+const PERIODS_PER_PURGE: u8 = 4;
+
+/// An overload is forgotten if nothing has been held for this long.
+const MEMORY: Duration = Duration::from_secs(1);
+
+/// Watches the growth of the queue of held operations.
+#[derive(Debug, Default)]
+pub(crate) struct OverloadDetector {
+    period_end: Instant,
+    /// Outstanding operations at the start of this period.
+    outstanding: u64,
+    /// Operations that left the queue in this period, by the way in which they left.
+    sent: u64,
+    shed: u64,
+    cancelled: u64,
+    /// Rises with each period in which the queue grew, and falls with every other.
+    score: u8,
+    /// `None` until operations have started to fail. Before that the queue may still drain in time,
+    /// so nothing is purged.
+    periods_since_purge: Option<u8>,
+}
+
+impl OverloadDetector {
+    pub(crate) const fn is_overloaded(&self) -> bool {
+        self.score >= OVERLOAD_SCORE
+    }
+
+    /// Records that an operation is held in a queue that was empty.
+    pub(crate) fn on_first_held(&mut self, now: Instant) {
+        if now > self.period_end + MEMORY {
+            *self = Self::default();
+        }
+    }
+
+    pub(crate) fn on_shed(&mut self) {
+        self.shed += 1;
+        self.periods_since_purge.get_or_insert(0);
+    }
+
+    pub(crate) const fn on_cancelled(&mut self) {
+        self.cancelled += 1;
+    }
+
+    /// Records that a held operation was sent, with `outstanding` operations held or in flight.
+    ///
+    /// Returns a time if the held operations that were submitted before it should be shed now.
+    #[inline]
+    pub(crate) fn on_sent(&mut self, now: Instant, outstanding: usize) -> Option<Instant> {
+        self.sent += 1;
+        if now < self.period_end {
+            return None;
+        }
+        self.end_period(now, outstanding as u64)
+    }
+
+    fn end_period(&mut self, now: Instant, outstanding: u64) -> Option<Instant> {
+        let significant = self.sent / SIGNIFICANT_ONE_IN;
+        // Callers with shorter timeouts of their own give up before we would shed anything.
+        if self.cancelled > significant {
+            self.periods_since_purge.get_or_insert(0);
+        }
+
+        // Failures limit the queue's length, so count the failed operations as still there.
+        let demand = outstanding + self.shed + self.cancelled;
+        let tolerated = match self.periods_since_purge {
+            Some(_) => 0,
+            None => significant,
+        };
+        let score = if demand > self.outstanding + tolerated {
+            SCORE_MAX.min(self.score + 1)
+        } else {
+            self.score.saturating_sub(1)
+        };
+        *self = Self {
+            period_end: now + PERIOD,
+            outstanding,
+            score,
+            periods_since_purge: self.periods_since_purge.filter(|_| score > 0),
+            ..Self::default()
+        };
+
+        if !self.is_overloaded() {
+            return None;
+        }
+        let periods = self.periods_since_purge.as_mut()?;
+        *periods = (*periods + 1) % PERIODS_PER_PURGE;
+        (*periods == 0).then(|| now - PERIOD)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A client that sends 80 operations per period.
+    struct Queue {
+        detector: OverloadDetector,
+        now: Instant,
+        len: usize,
+    }
+
+    impl Queue {
+        fn new() -> Self {
+            let mut detector = OverloadDetector::default();
+            detector.on_sent(Instant::ZERO, 0);
+            Self {
+                detector,
+                now: Instant::ZERO,
+                len: 0,
+            }
+        }
+
+        /// Runs one period in which the queue grows by `growth`. Returns `-` for arrival order, `n`
+        /// for newest first, and `P` for a purge.
+        fn period(&mut self, growth: usize) -> char {
+            for _ in 1..80 {
+                self.detector.on_sent(self.now, self.len);
+            }
+            self.now += PERIOD;
+            self.len += growth;
+            match self.detector.on_sent(self.now, self.len) {
+                Some(_) => 'P',
+                None if self.detector.is_overloaded() => 'n',
+                None => '-',
+            }
+        }
+
+        fn periods(&mut self, count: usize, growth: usize) -> String {
+            (0..count).map(|_| self.period(growth)).collect()
+        }
+    }
+
+    #[test]
+    fn a_long_or_slowly_growing_queue_is_no_overload() {
+        let mut queue = Queue::new();
+        assert_eq!(queue.periods(1, 100_000), "-");
+        assert_eq!(queue.periods(8, 10), "--------");
+    }
+
+    #[test]
+    fn growth_reverses_the_order_but_nothing_is_purged_before_the_first_failure() {
+        let mut queue = Queue::new();
+        assert_eq!(queue.periods(10, 80), "--nnnnnnnn");
+        queue.detector.on_shed();
+        assert_eq!(queue.periods(8, 1), "nnnPnnnP");
+        assert_eq!(queue.periods(6, 0), "nnn---");
+        assert_eq!(queue.periods(8, 80), "--nnnnnn", "a new overload");
+    }
+
+    #[test]
+    fn callers_that_give_up_count_as_growth_and_only_many_of_them_start_the_purges() {
+        for (cancelled, growth, expected) in [(40, 0, "--nnnPnn"), (1, 80, "--nnnnnn")] {
+            let mut queue = Queue::new();
+            let period = |_| {
+                (0..cancelled).for_each(|_| queue.detector.on_cancelled());
+                queue.period(growth)
+            };
+            assert_eq!(String::from_iter((0..8).map(period)), expected);
+        }
+    }
+
+    #[test]
+    fn an_overload_is_forgotten_once_nothing_is_held() {
+        let mut queue = Queue::new();
+        queue.periods(6, 80);
+        queue.detector.on_first_held(queue.now + PERIOD);
+        assert!(queue.detector.is_overloaded());
+        queue.detector.on_first_held(queue.now + 2 * MEMORY);
+        assert!(!queue.detector.is_overloaded());
+    }
+}
