@@ -652,7 +652,7 @@ proptest! {
                     prop_assert!(matches!(op, Op::Scan { .. }), "{}", why);
                     Ret::Refused
                 }
-                other => crate::checked::decode_reply(&other.encode()).unwrap(),
+                other => checked::decode_reply(&other.encode()).unwrap(),
             };
             let next = MapModel::step(&state, &op, Some(&ret));
             prop_assert!(next.is_some(), "{:?} must not answer {:?} in {:?}", op, ret, state);

@@ -109,7 +109,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::client::outcome::Ticket;
 
     proptest! {
         #[test]
@@ -122,7 +121,7 @@ mod tests {
             let mut timers = Timers::new();
             let mut model = BTreeMap::new();
             for (slot, nanos) in steps {
-                let id = RequestId::new(Ticket(u64::from(100 - slot)), slot);
+                let id = RequestId::new(u64::from(100 - slot), slot);
                 if let Some(at) = nanos.map(Instant::from_nanos) {
                     timers.set(id, at);
                     model.insert(id, Timer { at, id });
