@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::saved::Checkpoint;
-use super::{Scan, Version, stream};
+use super::{Version, stream};
 use crate::service::table::layers::Totals;
 use crate::snapshot::stream::SnapshotHasher;
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, chunk_checksum};
@@ -271,20 +271,16 @@ fn visit_items(
         }
 
         let mut wants_more = true;
-        version.scan(
-            table.id,
-            Scan::ascending_from(first_key),
-            &mut |key, value| {
-                let Some(value) = value else { return true };
-                let [key_len, value_len] = [key, value].map(stream::len_prefix);
-                wants_more = visit(Item {
-                    section,
-                    row: Some((key, value)),
-                    parts: &[&key_len, key, &value_len, value],
-                });
-                wants_more
-            },
-        )?;
+        version.export(table.id, first_key, &mut |key, value| {
+            let Some(value) = value else { return true };
+            let [key_len, value_len] = [key, value].map(stream::len_prefix);
+            wants_more = visit(Item {
+                section,
+                row: Some((key, value)),
+                parts: &[&key_len, key, &value_len, value],
+            });
+            wants_more
+        })?;
         if !wants_more {
             return Ok(());
         }

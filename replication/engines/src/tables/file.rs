@@ -211,6 +211,22 @@ impl SortedFile {
         })
     }
 
+    /// Estimates where the first entry from `key` on is stored, as if all entries had one size.
+    pub(super) fn estimate_offset(&self, key: &[u8]) -> Result<u64, StorageError> {
+        // This saves opening the file, and includes the padding.
+        if key <= &self.info.first_key[..] {
+            return Ok(0);
+        }
+
+        let seqnos = &self.info.seqnos;
+        let start: Slice = key[..key.len().min(LONG_KEY_LEN)].into();
+        let seqno = match self.try_read(|| self.table()?.range(start..).next().transpose())? {
+            Some(item) => self.check_seqno(&item)?,
+            None => seqnos.end,
+        };
+        Ok(self.info.index_offset() * (seqno - seqnos.start) / (seqnos.end - seqnos.start))
+    }
+
     pub(super) fn all_entries(self: &Arc<Self>) -> Result<Entries, StorageError> {
         let scanner = self.try_read(|| self.table()?.scan())?;
         Ok(self.decode_consecutive(

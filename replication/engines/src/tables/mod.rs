@@ -23,6 +23,7 @@ mod compactor;
 mod directory;
 mod file;
 mod prefetched;
+mod read_ahead;
 mod readers;
 mod runs;
 mod scrub;

@@ -19,6 +19,7 @@ use super::file::{
     Direction, ENTRY_OVERHEAD, Entries, Entry, FileInfo, SortedFile, bloom_hash, concat,
 };
 use super::prefetched::{Lookup, Prefetched};
+use super::read_ahead::ReadAhead;
 
 const FORMAT: u16 = 1;
 
@@ -147,6 +148,7 @@ pub(super) struct Runs {
     /// `None` until a commit has supplied it.
     pub(super) live: Option<Live>,
     prefetched: Prefetched,
+    read_ahead: ReadAhead,
     recent: OnceLock<usize>,
 }
 
@@ -227,6 +229,7 @@ impl Runs {
             runs: Vec::new(),
             live: None,
             prefetched: Prefetched::default(),
+            read_ahead: ReadAhead::default(),
             recent: OnceLock::new(),
         }
     }
@@ -462,6 +465,31 @@ impl Version for Runs {
         } else {
             visit()
         }
+    }
+
+    /// Counts neither misses nor wasted work. A merge or a warm-up wouldn't save an export any
+    /// reads, and would compete with it for the disk.
+    fn export(
+        &self,
+        table: TableId,
+        from: Option<&[u8]>,
+        each: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
+        let start = prefixed(table, from.unwrap_or_default());
+        self.read_ahead
+            .start(&self.directory, &self.runs, start.clone());
+
+        let end = prefixed(table + 1, &[]);
+        let keys = (Bound::Included(start), Bound::Excluded(end));
+        let seek = |run: &Run| run.seek(keys.clone(), Direction::Forward);
+        let mut merged =
+            MergeIterator::new(self.runs.iter().map(seek).collect(), Direction::Forward)?;
+        while let Some(Entry { key, value }) = merged.next()? {
+            if !each(&key[PREFIX_LEN..], value.as_deref()) {
+                break;
+            }
+        }
+        Ok(())
     }
 }
 

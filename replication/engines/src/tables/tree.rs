@@ -27,8 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes that compaction may write per committed byte while reads are waiting on the disk.
 /// Otherwise a large merge would hog it for minutes.
 const CREDIT_PER_BYTE: i64 = 4;
-/// Bytes per second that it may write in any case. With its reads, that's a quarter of a cloud
-/// disk's bandwidth, and merges 4 GB in about four minutes.
+/// Bytes that it may write in any case, after each pause of [`POLL_INTERVAL`]. With its reads,
+/// that's less than a quarter of a cloud disk's bandwidth.
 const CREDIT_PER_POLL: i64 = 16 << 20;
 
 pub(super) struct Tree {

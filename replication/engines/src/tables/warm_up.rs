@@ -17,7 +17,7 @@ use super::runs::Runs;
 use super::tree::Tree;
 
 /// The largest I/O of common cloud disks.
-const READ_LEN: u64 = 256 << 10;
+pub(super) const READ_LEN: u64 = 256 << 10;
 
 /// How much the warm-up may read for each read that has waited for the disk. A few stray misses
 /// after an ordinary restart then don't make it go through gigabytes that are already cached.

@@ -100,6 +100,18 @@ pub trait Version: Send + Sync {
         scan: Scan<'_>,
         each: &mut Visit<'_>,
     ) -> Result<(), StorageError>;
+
+    /// Scans upwards from the key `from`, as one step of a pass over all tables.
+    ///
+    /// The next step usually starts where this one stops, so an engine may read ahead.
+    fn export(
+        &self,
+        table: TableId,
+        from: Option<&[u8]>,
+        each: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
+        self.scan(table, Scan::ascending_from(from), each)
+    }
 }
 
 /// A value in a [`Version`].

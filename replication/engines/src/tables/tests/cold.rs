@@ -164,6 +164,63 @@ fn cold_scans_seek_all_runs_at_once_and_get_them_merged() {
 }
 
 #[test]
+fn an_export_causes_no_merge_and_no_warm_up() {
+    let place = four_runs();
+    let engine = place.open(false).unwrap();
+    let deleted = engine.commit(&mut |batch| {
+        let tombstone = |number: u64| (number.to_be_bytes().to_vec(), None::<Bytes>);
+        batch.write(1, &mut (0..ROWS).map(tombstone))
+    });
+    deleted.unwrap();
+
+    // As many scans would waste more work on the tombstones than a merge of all runs costs.
+    on_slow_disk(&place, || {
+        for _ in 0..50 {
+            let mut tombstones = 0;
+            let exported = engine.version().export(1, None, &mut |_, value| {
+                tombstones += u64::from(value.is_none());
+                value.is_none()
+            });
+            exported.unwrap();
+            assert_eq!(tombstones, ROWS);
+        }
+    });
+    engine.tree.await_compaction(|_| false);
+    assert_eq!(engine.tree.newest().runs.len(), 5);
+    assert_eq!(counters(&engine).slow_reads, 0);
+}
+
+#[test]
+fn each_pass_of_an_export_reads_every_byte_ahead_once() {
+    const AHEAD: u64 = 400_000;
+    let place = four_runs();
+    let engine = place.open(false).unwrap();
+    let runs = engine.tree.newest();
+    let lens = BTreeMap::from_iter(runs.files().map(|file| (file.path(), file.info().len)));
+
+    let mut positions = Vec::new();
+    for _pass in 0..2 {
+        let mut read: BTreeMap<PathBuf, u64> = BTreeMap::new();
+        for number in (0..4 * ROWS).step_by(50) {
+            let key = runs::prefixed(1, &number.to_be_bytes());
+            let extents = read_ahead::plan(&runs.runs, &key, AHEAD, &mut positions).unwrap();
+            for warm_up::Extent { path, offsets } in extents {
+                *read.entry(path).or_default() += offsets.end - offsets.start;
+            }
+
+            // The next 50 rows of each run take half of its share of `AHEAD`.
+            let soon = runs::prefixed(1, &(number + 200).to_be_bytes());
+            for file in runs.files() {
+                let is_needed = file.info().first_key[..] <= soon[..];
+                assert!(!is_needed || read.contains_key(&file.path()), "{number}");
+            }
+            assert!(number > 0 || read.len() < lens.len());
+        }
+        assert_eq!(read, lens);
+    }
+}
+
+#[test]
 fn only_the_waits_of_the_executing_thread_count_as_waits_of_execution() {
     let place = four_runs();
     let engine = place.open(false).unwrap();

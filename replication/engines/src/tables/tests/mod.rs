@@ -145,6 +145,10 @@ fn contents(version: &dyn Version, rounds: u64) -> Result<Vec<Option<Bytes>>, St
                 true
             })?;
         }
+        version.export(table, Some(&key(rounds % KEYS)), &mut |key, value| {
+            found.extend(value.map(|value| Some([key, value].concat().into())));
+            true
+        })?;
     }
     Ok(found)
 }
