@@ -1721,7 +1721,8 @@ impl Operator<dyn Transport + '_> {
     /// older snapshot is completed instead.
     ///
     /// Each chunk is verified on arrival, and the whole snapshot at the end. `progress` receives
-    /// the number of chunks copied and the total. The node keeps serving throughout.
+    /// the number of chunks before the first missing one, and the total. It starts from 0 with each
+    /// new snapshot. The node keeps serving throughout.
     ///
     /// # Errors
     /// Fails if the copy fails or is incomplete after `timeout`, or if there is no node to copy

@@ -30,7 +30,7 @@ use expiry::Expiry;
 use file::{EpochSecret, Hex, KeyFile, Owner};
 use hovercraft_platform::entropy;
 
-pub use backup::BackupSignatureError;
+pub use backup::{BackupSignatureError, EarlySignature};
 pub use file::KeyError;
 pub use issuing::{create_aggregator, create_client, create_cluster, create_gateway, rotate};
 pub use r2p2_seal::{Rotation, client_number};
@@ -303,8 +303,26 @@ impl Keys {
         directory: &Path,
         snapshot: &SnapshotInfo,
     ) -> Result<(), BackupSignatureError> {
+        self.sign_download(directory, snapshot, None)
+    }
+
+    /// Prepares to sign the snapshot that is about to be downloaded into the backup `directory`.
+    /// Returns `None` unless this is the cluster key file.
+    pub fn begin_signing(&self, directory: &Path) -> Option<EarlySignature> {
+        let secret = self.backup_secrets().next()?;
+        Some(EarlySignature::new(secret, directory))
+    }
+
+    /// Like [`sign_backup`](Self::sign_backup), but continues `early`, which must have followed the
+    /// download of this snapshot.
+    pub fn sign_download(
+        &self,
+        directory: &Path,
+        snapshot: &SnapshotInfo,
+        early: Option<EarlySignature>,
+    ) -> Result<(), BackupSignatureError> {
         match self.backup_secrets().next() {
-            Some(secret) => backup::sign(&secret, directory, snapshot),
+            Some(secret) => backup::sign(&secret, directory, snapshot, early),
             None => Ok(()),
         }
     }

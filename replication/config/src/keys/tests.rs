@@ -245,6 +245,57 @@ fn an_aggregator_cannot_send_feedback() {
 }
 
 #[test]
+fn a_signature_that_began_during_the_download_covers_the_final_file_with_the_current_key() {
+    use hovercraft_storage::snapshot_store::{RECEIVING, file_name};
+
+    let snapshot = SnapshotInfo {
+        id: 1,
+        index: 1,
+        term: 1,
+        len: 5,
+    };
+    // Each download has 2.4 MB, and is reported with these numbers of chunks.
+    let is_valid = |downloads: &[&[u64]], rotation: &[Rotation]| {
+        let directory = directory();
+        let key_file = directory.join("key");
+        create_cluster(&key_file).unwrap();
+        let keys = || Keys::read(&key_file).unwrap();
+
+        let partial = directory.join(RECEIVING);
+        let mut early = keys().begin_signing(&directory).unwrap();
+        for (number, reports) in downloads.iter().enumerate() {
+            _ = fs::remove_file(&partial);
+            fs::write(&partial, vec![number as u8; 2_400_000]).unwrap();
+            for chunks in *reports {
+                early.advance(*chunks);
+            }
+        }
+        fs::rename(&partial, directory.join(file_name(&snapshot))).unwrap();
+        for step in rotation {
+            rotate(&key_file, *step).unwrap();
+        }
+
+        keys()
+            .sign_download(&directory, &snapshot, Some(early))
+            .unwrap();
+        let verified = keys().verify_backup(&directory);
+        fs::remove_dir_all(&directory).unwrap();
+        verified.is_ok()
+    };
+
+    assert!(is_valid(&[&[0, 150, 293]], &[]));
+    assert!(is_valid(&[&[0, 150], &[0, 200]], &[]));
+    assert!(is_valid(
+        &[&[150]],
+        &[Rotation::Add, Rotation::Use, Rotation::Drop]
+    ));
+    assert!(
+        !is_valid(&[&[0, 150], &[]], &[]),
+        "the start of the file isn't hashed a second time"
+    );
+}
+
+#[test]
 fn a_removed_node_cannot_sign_backups() {
     let directory = directory();
     let path = directory.join("key");

@@ -108,8 +108,14 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         FileSnapshotStore::open_backups(&files(), &args.directory, args.resume)
             .map_err(Failure::new)?;
     let earlier_snapshots = snapshot_store.list();
+    // The keys may be rotated during the copy, so we load them again afterwards.
+    let keys = contact.config.key_source().load().map_err(Failure::new)?;
+    let mut signature = keys.and_then(|keys| keys.begin_signing(&args.directory));
     let mut bar = None;
     let on_progress = |copied, total| {
+        if let Some(signature) = &mut signature {
+            signature.advance(copied);
+        }
         bar.get_or_insert_with(|| ProgressBar::new("copying", total))
             .set_position(copied)
     };
@@ -152,7 +158,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
                  need --trust",
             );
         } else if is_new {
-            keys.sign_backup(&args.directory, &info)
+            keys.sign_download(&args.directory, &info, signature)
                 .map_err(Failure::new)?;
         } else {
             // The store kept an existing file, and anyone could have written that.
