@@ -126,7 +126,7 @@ impl Transfer {
 
         let is_too_old = |chunks: &Download| chunks.info.index < min;
         if self.chunks().is_some_and(is_too_old) {
-            cx.counters().snapshot_transfers_abandoned += 1;
+            self.report_abandoned("the leader no longer has the entries after it", cx.out);
             self.abandon(cx.out);
         }
 
@@ -517,8 +517,8 @@ impl Transfer {
                 chunks.next_unrequested = chunks.next_unrequested.min(first);
             }
             _ => {
-                cx.counters().snapshot_transfers_abandoned += 1;
                 receiver.chunks = None;
+                self.report_abandoned("it failed verification", cx.out);
                 let is_missing = true;
                 self.change_source(cx.now, is_missing, cx.out);
             }
@@ -599,6 +599,15 @@ impl Transfer {
         {
             out.snapshot_store(SnapshotStoreWork::Abandon);
         }
+    }
+
+    fn report_abandoned(&self, reason: &str, out: &mut Outbox) {
+        tracing::warn!(
+            node = %self.config.me.node(), reason,
+            "abandoned the download of a snapshot, and will start over. If this repeats, check the \
+             logs and the disk space of the other members"
+        );
+        out.counters_mut().snapshot_transfers_abandoned += 1;
     }
 
     fn is_obsolete(&self, raft: &Consensus, execution: &Execution) -> bool {
@@ -724,7 +733,7 @@ impl Transfer {
             // Rotate the first source, since one may keep offering a damaged snapshot.
             receiver.restarts += 1;
             receiver.source_index = receiver.restarts % receiver.sources.len().max(1);
-            out.counters_mut().snapshot_transfers_abandoned += 1;
+            self.report_abandoned("no member that answers has it anymore", out);
             out.snapshot_store(SnapshotStoreWork::Abandon);
         }
     }
