@@ -456,6 +456,10 @@ impl Transfer {
             self.last_progress_at = now;
         }
 
+        let keep_after_use = self.config.limits.snapshots.keep_after_use;
+        let is_pin_expiring = self
+            .chunks()
+            .is_some_and(|chunks| chunks.is_stalled_by_store(now, keep_after_use / 2));
         let hold_after = match &mut self.receiver {
             Some(receiver) if receiver.needed_space.is_some() => {
                 if missing_bytes == 0 && now >= receiver.check_space_at {
@@ -465,15 +469,17 @@ impl Transfer {
                 }
                 None
             }
-            Some(receiver) if receiver.index() > commit => Some(receiver.index()),
-            // A diverged node already has the log after the snapshot.
+            Some(receiver) if receiver.index() > commit || is_pin_expiring => {
+                Some(receiver.index())
+            }
+            // A diverged node already has the log after the snapshot. While it makes requests, they
+            // pin the snapshot, and a hold would only fill the members' disks.
             Some(_) => None,
             None if self.catching_up.is_some() => Some(commit),
             None => None,
         };
 
-        let has_progress =
-            now.since(self.last_progress_at) < self.config.limits.snapshots.keep_after_use;
+        let has_progress = now.since(self.last_progress_at) < keep_after_use;
         if hold_after.is_none() || !has_progress {
             return self.repeat_hold_at.take().map(|_| Hold { after: None });
         }
@@ -1035,6 +1041,12 @@ impl Download {
         self.is_sealing || !self.writing.is_empty()
     }
 
+    /// Whether we're waiting for our own disk, and have received no chunk for `duration`.
+    fn is_stalled_by_store(&self, now: Instant, duration: Duration) -> bool {
+        let is_old = |last: LastChunk| now.since(last.at) >= duration;
+        self.is_waiting_for_store() && self.last_received.is_some_and(is_old)
+    }
+
     fn queue_retries(&mut self, numbers: Vec<u64>) -> u64 {
         self.retry_queue.extend(&numbers);
         numbers.len() as u64
@@ -1347,6 +1359,23 @@ mod tests {
             (0..100).find(|periods| !is_held(*periods)),
             Some(STORE_WAIT_PERIODS)
         );
+    }
+
+    /// Only a diverged node goes on with a snapshot that its log has already committed.
+    #[test]
+    fn a_receiver_that_needs_no_log_holds_its_snapshot_only_while_its_disk_stalls() {
+        let (mut parts, mut transfer) = asking();
+        assert!(receive(&mut parts, &mut transfer, 3, 3));
+        parts.extend(blanks(3));
+        parts.commit();
+        let period = parts.config.limits.snapshots.keep_after_use;
+
+        let holds = [period / 4, period / 2].map(|waited| {
+            let now = START + waited;
+            let disk = parts.snapshots.disk();
+            transfer.tick(disk, &parts.execution, context!(parts, now))
+        });
+        assert_eq!(holds, [None, Some(Hold { after: Some(3) })]);
     }
 
     #[test]
