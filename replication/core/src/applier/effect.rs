@@ -124,6 +124,8 @@ r2p2::counters! {
     retransmissions_unanswered,
     /// Queries that panicked.
     reads_panicked,
+    /// Calls of the service's `prefetch` or `prefetch_timer` that panicked.
+    prefetches_panicked,
     /// Replies that exceeded `reply_max`.
     replies_too_long,
     /// REPLY GONE replies: the operation was executed, but its reply is no longer cached.
@@ -144,6 +146,22 @@ r2p2::counters! {
 }
 
 impl ApplierCounters {
+    /// Counts a prefetch if it has panicked. Only the first is logged, since a faulty `prefetch`
+    /// may panic for every request.
+    pub(super) fn record_prefetch(&mut self, result: Result<(), String>) {
+        let Err(panic) = result else {
+            return;
+        };
+        if self.prefetches_panicked == 0 {
+            tracing::warn!(
+                panic,
+                "the service panicked in `prefetch` or `prefetch_timer`. The state is unaffected, \
+                 but cold rows are read more slowly until you fix the service"
+            );
+        }
+        self.prefetches_panicked += 1;
+    }
+
     #[inline(always)]
     pub(super) fn count(&mut self, effect: Effect) {
         let counter = match effect {

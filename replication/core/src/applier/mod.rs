@@ -450,7 +450,8 @@ impl Applier {
                             || (operation.entry.replier == self.me && !operation.replayed)
                     };
                     for operation in committed.split().filter(is_executed_here) {
-                        _ = catch(|| self.service().prefetch(&operation.body));
+                        let result = catch(|| self.service().prefetch(&operation.body));
+                        self.counters.record_prefetch(result);
                     }
                 }
                 Work::Query(DirectRead { body, .. })
@@ -458,7 +459,8 @@ impl Applier {
                     query: LocalQuery::Request(body),
                     ..
                 } => {
-                    _ = catch(|| self.service().prefetch(body));
+                    let result = catch(|| self.service().prefetch(body));
+                    self.counters.record_prefetch(result);
                 }
                 _ => {}
             }

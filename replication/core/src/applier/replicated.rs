@@ -292,7 +292,7 @@ impl Replicated {
             if !has_prefetched && (position + 1).is_power_of_two() && is_cold() {
                 has_prefetched = true;
                 // Include the next tick's timers, so that the disk is busy while that tick commits.
-                self.prefetch_timers(now, 2 * usize::from(count_max));
+                self.prefetch_timers(now, 2 * usize::from(count_max), counters);
             }
 
             let Some(id) = self.effects.timers.take_due(now) else {
@@ -312,10 +312,10 @@ impl Replicated {
     }
 
     #[cold]
-    fn prefetch_timers(&self, now: Instant, count_max: usize) {
+    fn prefetch_timers(&self, now: Instant, count_max: usize, counters: &mut ApplierCounters) {
         let due = self.effects.timers.iter().take_while(|(at, _)| *at <= now);
         for (_, id) in due.take(count_max) {
-            _ = catch(|| self.service.prefetch_timer(id));
+            counters.record_prefetch(catch(|| self.service.prefetch_timer(id)));
         }
     }
 
@@ -1166,6 +1166,8 @@ mod tests {
             let counters = &mut ApplierCounters::default();
             let fired = state.fire_timers(entry_context, 3, Skip::default(), is_cold, counters);
             assert!(fired.is_ok());
+            let has_panicked = CALLS.with_borrow(|calls| calls.contains(&('p', 3)));
+            assert_eq!(counters.prefetches_panicked, u64::from(has_panicked));
             Vec::from_iter(CALLS.take().iter().map(|(kind, id)| format!("{kind}{id}"))).join(" ")
         };
         assert_eq!(calls(20, 99), "t1 t2 t3");

@@ -150,6 +150,9 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// in the background while earlier requests execute. This must have no other effect, because a
     /// node only calls it while table reads are waiting for the disk, and possibly before earlier
     /// requests have run.
+    ///
+    /// # Panics
+    /// A panic only ends this call, and is counted in `applier.prefetches_panicked`.
     fn prefetch(&self, request: &Self::Request) {
         let _ = request;
     }
