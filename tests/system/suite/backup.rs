@@ -50,7 +50,12 @@ fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
             assert!(old.cluster(&arguments.concat()).json()["bytes"].as_u64() > Some(20_000));
             old.incr("visits");
         }
-        old.cluster(&["backup", &backup]).good();
+        let resumed = old.cluster(&["backup", &backup, "--resume"]);
+        resumed.good();
+        assert!(
+            resumed.stderr.contains("no interrupted backup"),
+            "{resumed:?}"
+        );
         drop(old);
 
         // Restore to five nodes instead of three, on other ports.

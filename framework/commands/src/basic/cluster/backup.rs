@@ -52,7 +52,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "NODE", value_parser = parse_node)]
     from: Option<NodeId>,
     /// Resume an interrupted backup, if the node still has that snapshot. The result holds the
-    /// state from when the backup first started.
+    /// state from when the backup first started. Otherwise, print a note and take a new backup.
     #[arg(long)]
     resume: bool,
     /// Keep archiving log entries until Ctrl-C, with a new base backup about once a day.
@@ -108,6 +108,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         FileSnapshotStore::open_backups(&files(), &args.directory, args.resume)
             .map_err(Failure::new)?;
     let earlier_snapshots = snapshot_store.list();
+    let interrupted = snapshot_store.receiving();
+    if args.resume && interrupted.is_none() {
+        tell("note: the directory contains no interrupted backup, so this is a new one");
+    }
+
     // The keys may be rotated during the copy, so we load them again afterwards.
     let keys = contact.config.key_source().load().map_err(Failure::new)?;
     let mut signature = keys.and_then(|keys| keys.begin_signing(&args.directory));
@@ -134,6 +139,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         error => Failure::new(error),
     })?;
 
+    if interrupted.is_some_and(|interrupted| interrupted != info) {
+        tell(format_args!(
+            "note: {id} does not have the snapshot of the interrupted backup, so this is a new one"
+        ));
+    }
     if let Some(reason) = status.unready()
         && args.from.is_some()
     {
