@@ -167,6 +167,7 @@ fn the_backups_of_kv_with_partitions_are_refused() {
         let backup = scratch.path(backup);
         let restore = run(["cluster", "restore", &backup, "--config", &config]);
         assert_refuses_partitions(&restore, 1);
+        assert!(!restore.bad(1).contains("damaged"), "{restore:?}");
         assert!(!Path::new(&scratch.path("restored/node-1")).exists());
     }
 }

@@ -40,6 +40,7 @@ pub struct StoredState {
     /// The running cluster's active version, if a node has reported it.
     cluster_version: Option<Arc<Descriptor>>,
     lost_data: Option<String>,
+    has_found_damage: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -106,6 +107,7 @@ impl StoredState {
             stored_versions: core.consensus().log().services(),
             cluster_version: None,
             lost_data: core.lost_data(),
+            has_found_damage: false,
         })
     }
 
@@ -116,6 +118,11 @@ impl StoredState {
     /// Describes any unreadable data, which the node would have to fetch from its peers.
     pub fn lost_data(&self) -> Option<&str> {
         self.lost_data.as_deref()
+    }
+
+    /// Returns whether [`try_with`](Self::try_with) has failed because the state is damaged.
+    pub const fn has_found_damage(&self) -> bool {
+        self.has_found_damage
     }
 
     /// Returns the active version according to the running cluster, or else the stored data.
@@ -151,9 +158,10 @@ impl StoredState {
         let trial = || {
             let mut applier =
                 source.prepare_applier(Applier::new(service, config.applier_config(node)));
-            source
-                .restore(&mut applier)
-                .map_err(|error| error.to_string())?;
+            source.restore(&mut applier).map_err(|error| {
+                self.has_found_damage |= error.is_damage();
+                error.to_string()
+            })?;
             applier.try_upgrade(&own_version).map_err(|error| {
                 format!(
                     "cannot migrate the state to version {}: {error}",

@@ -232,9 +232,13 @@ fn test_load(
     let mut state = StoredState::of_backup(backup).map_err(Failure::new)?;
     match AnyApp::find_app_that_loads(catalog().apps_named(name), config, node, &mut state) {
         Ok((app, _)) => Ok(&app.name),
+        Err(error) if state.has_found_damage() => Err(Failure::new(format!(
+            "the backup is damaged, so nothing was restored: {error}"
+        ))
+        .todo("Restore another one.")),
         Err(error) => Err(Failure::new(format!(
             "this binary cannot load the backup, so nothing was restored: {error}"
         ))
-        .todo("Use the binary that wrote the backup. If the file is damaged, choose another one.")),
+        .todo("Use the binary that wrote the backup.")),
     }
 }
