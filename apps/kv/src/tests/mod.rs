@@ -515,6 +515,25 @@ fn writes_that_remove_expired_values_do_not_slow_down_the_timer() {
 }
 
 #[test]
+fn a_write_with_a_deadline_restarts_a_timer_that_was_skipped() {
+    let mut original = store();
+    call(&mut original, set_for("a", "1", 1));
+    // The framework keeps the timers, so a copy of the store has lost its timer as after a skip.
+    let snapshot = original.state().snapshot();
+    let mut kv: Store = Harness::new(move || {
+        let mut copy = Kv::default();
+        copy.restore(&snapshot).unwrap();
+        copy
+    });
+    kv.advance(Duration::from_secs(2));
+    assert_eq!(pairs(kv.state()).len(), 1);
+
+    call(&mut kv, set_for("b", "2", 60));
+    kv.advance(BATCH_PAUSE);
+    assert_eq!(pairs(kv.state()), [("b".into(), "2".into())]);
+}
+
+#[test]
 fn expiries_are_reported_in_the_order_of_their_deadlines() {
     let mut kv = store();
     let keys = Vec::from_iter((0..3 * TIMER_BATCH_MAX).rev().map(|n| format!("{n:03}")));

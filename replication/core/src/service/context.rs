@@ -637,6 +637,14 @@ impl<'a, E> Context<'a, E> {
         deadline.is_some_and(|at| at <= self.query_context.now)
     }
 
+    /// Returns whether timer `id` is set and hasn't fired yet, whether or not it is overdue.
+    ///
+    /// A service whose timer sets itself again can use this to restart it after an operator has
+    /// skipped it.
+    pub fn is_timer_pending(&self, id: u64) -> bool {
+        self.effects.timers.get(id).is_some()
+    }
+
     fn save_timer(&mut self, id: u64) {
         if let Some(saved) = &mut self.saved_timers {
             saved.push(self.effects.timers.save(id));
