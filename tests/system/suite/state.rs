@@ -46,6 +46,15 @@ fn a_compaction_is_still_running_when_its_measurement_begins() {
     assert!(figure(&finished, "compaction", "time") > 0.0);
 }
 
+/// The fill takes three rounds of bulk writes, and a read of a missing row fails the run.
+#[test]
+#[ignore = "second tier"]
+fn a_fill_of_several_rounds_writes_every_row() {
+    let finished = bench("--service typed --rows 70000 --durability os --phases reads");
+    finished.good();
+    assert!(figure(&finished, "reads", "operations") > 0.0);
+}
+
 #[test]
 #[ignore = "second tier"]
 fn only_cold_rows_are_read_from_the_disk() {

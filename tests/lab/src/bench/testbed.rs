@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -104,6 +105,16 @@ impl Testbed {
             };
             Some(format!("n{id} is not ready: {reason}"))
         })
+    }
+
+    /// Returns the lowest and highest applied index of the nodes, or `None` if one doesn't answer.
+    pub(super) fn applied(&self) -> Option<RangeInclusive<u64>> {
+        let reports = self.cluster.reports();
+        if reports.len() < self.cluster.nodes.len() {
+            return None;
+        }
+        let indexes = reports.iter().map(|report| report.applied);
+        Some(indexes.clone().min()?..=indexes.max()?)
     }
 
     /// Samples the nodes' memory usage. Fails if one has exited; `when` completes that message.

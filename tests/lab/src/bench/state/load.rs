@@ -41,8 +41,13 @@ struct Shared {
 }
 
 impl Load {
-    /// Takes options for a single thread.
-    pub(super) fn start(options: Options, dataset: Dataset, operation: Operation) -> Self {
+    /// Takes options for a single thread. The requests are numbered from `first`.
+    pub(super) fn start(
+        options: Options,
+        dataset: Dataset,
+        operation: Operation,
+        first: u64,
+    ) -> Self {
         let shared = Arc::<Shared>::default();
         let for_thread = Arc::clone(&shared);
         let thread = thread::spawn(move || {
@@ -51,7 +56,7 @@ impl Load {
                     dataset,
                     operation,
                     random: SmallRng::seed_from_u64(options.seed),
-                    drawn: 0,
+                    next: first,
                     shared: Arc::clone(&for_thread),
                 })
             };
@@ -116,7 +121,7 @@ struct Checked {
     dataset: Dataset,
     operation: Operation,
     random: SmallRng,
-    drawn: u64,
+    next: u64,
     shared: Arc<Shared>,
 }
 
@@ -124,8 +129,8 @@ impl Requests for Checked {
     fn draw(&mut self) -> Request {
         let (class, body) = self
             .dataset
-            .request(self.operation, self.drawn, &mut self.random);
-        self.drawn += 1;
+            .request(self.operation, self.next, &mut self.random);
+        self.next += 1;
         Request {
             class,
             body,

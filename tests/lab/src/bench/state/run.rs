@@ -1,6 +1,7 @@
 //! The phases of a run.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use emulated_disk::{Counters, Speed};
@@ -17,7 +18,7 @@ use hovercraft_measure::machine::disk_usage;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::load::Load;
+use super::load::{Load, Outcome};
 use super::report::Report;
 use super::table_files::TableFiles;
 use super::workload::{Dataset, Operation};
@@ -35,12 +36,21 @@ const BULK_CLIENTS: usize = 8;
 const BULK_ROWS_IN_FLIGHT: u64 = 1024;
 /// Bulk writes saturate the cluster on purpose, so they may wait much longer than others.
 const BULK_TIMEOUT: Duration = Duration::from_secs(120);
+/// Bulk writes let all nodes catch up after this much data. A node retains only 64 MiB of its WAL
+/// for the others, so a follower that is busy with a merge would end up fetching the whole state.
+const BULK_ROUND_BYTES: u64 = 32_000_000;
+/// A full merge is due after about half of the rows have been overwritten, or later if smaller
+/// merges have removed some of the garbage.
+const REWRITES_MAX: u64 = 4;
 
 /// How long the steady load runs before an event, so that a rebooted node has entries to replay.
 const LEAD_IN: Duration = Duration::from_secs(3);
-/// Compaction counts as idle once no table file has been written for this long.
-const QUIET: Duration = Duration::from_secs(1);
+/// Compaction counts as idle once no table file has been written for this long. On a busy machine,
+/// a large file can take more than a second.
+const QUIET: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A merge takes minutes, and each poll looks up about a thousand files.
+const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A step fails if it takes this long, plus the time to process the state at the following rate.
 const PATIENCE: Duration = Duration::from_secs(120);
 const SLOWEST_BYTES_PER_SECOND: u64 = 500_000;
@@ -111,17 +121,21 @@ impl<'a> Run<'a> {
     fn fill(&mut self) -> Result<(), Failure> {
         self.report.begin("fill");
         let start = self.clock.now();
+        // Scattered inserts search every run, which takes most of the time with small rows. That
+        // would be wasted if the first phase merges all runs into one.
+        let operation = match self.args.phases().first() {
+            Some(Phase::Compaction) => Operation::Rewrite,
+            _ => Operation::Fill,
+        };
         let batches = self.dataset.batches();
-        let load = self.bulk_load(Operation::Fill, batches);
-        self.until(|_| {
-            let share = load.succeeded() as f64 / batches as f64;
-            Ok(Step::unless(load.has_ended(), share, "writing rows"))
+        let outcome = self.write_in_bulk(operation, batches, |_, written| {
+            Step::Running(written as f64 / batches as f64, "writing rows".to_owned())
         })?;
         let time = self.clock.now().since(start);
         let rate = self.dataset.rows() as f64 / time.as_secs_f64();
         let note = format!("in {}", format_duration(time));
         self.report.figure("rows", rate, "/s", &note);
-        self.report.failed("failed operations", &load.finish()?);
+        self.report.failed("failed operations", &outcome);
         // The phases would only find the rows missing.
         self.report.verdict()?;
 
@@ -149,7 +163,7 @@ impl<'a> Run<'a> {
             ..self.options(self.testbed.client_options(), pace, clients as usize)
         };
         let warm_up = options.warm_up;
-        let load = Load::start(options, self.dataset, operation);
+        let load = Load::start(options, self.dataset, operation, 0);
 
         self.pause(warm_up, evict, "warming up")?;
         let before = self.reading(&load);
@@ -196,22 +210,25 @@ impl<'a> Run<'a> {
             return Err(unobserved_merge("a node has no table files yet"));
         }
         self.testbed.set_disk_speed(Speed::UNLIMITED);
-        let rewrite = self.bulk_load(Operation::Rewrite, u64::MAX);
         let batches = self.dataset.batches();
         let speed = self.args.speed();
         let mut is_slowed = false;
-        self.until(|testbed| {
+        let requests = REWRITES_MAX * batches;
+        let outcome = self.write_in_bulk(Operation::Rewrite, requests, |testbed, written| {
             let merging = old.iter().filter(|files| files.is_oldest_merged()).count();
             // Otherwise the first node could finish before the last one starts.
             if merging > 0 && !std::mem::replace(&mut is_slowed, true) {
                 testbed.set_disk_speed(speed);
             }
             // Merges start when about half of the rows have been overwritten.
-            let share = 2.0 * rewrite.succeeded() as f64 / batches as f64;
-            let is_done = merging == old.len() || rewrite.has_ended();
-            Ok(Step::unless(is_done, share, "creating garbage"))
+            let share = 2.0 * written as f64 / batches as f64;
+            Step::unless(merging == old.len(), share, "creating garbage")
         })?;
-        self.report.failed("failed bulk writes", &rewrite.finish()?);
+        self.report.failed("failed bulk writes", &outcome);
+        if !old.iter().all(TableFiles::is_oldest_merged) {
+            self.report.verdict()?;
+            return Err(unobserved_merge("a node has not merged its oldest files"));
+        }
 
         let load = self.steady_load(Duration::ZERO)?;
         let start = self.clock.now();
@@ -221,7 +238,7 @@ impl<'a> Run<'a> {
         }
         let clock = self.clock;
         let limit = self.args.compaction_limit;
-        self.until(|_| {
+        self.until_within(self.step_timeout(), MERGE_POLL_INTERVAL, |_| {
             let left = left();
             let is_late = limit.is_some_and(|limit| clock.now().since(start) >= limit);
             let share = 1.0 - left as f64 / total as f64;
@@ -368,12 +385,52 @@ impl<'a> Run<'a> {
             ..self.options(self.testbed.client_options(), pace, CLIENTS_MAX as usize)
         };
         let among = self.dataset.rows();
-        let load = Load::start(options, self.dataset, Operation::Write { among });
+        let load = Load::start(options, self.dataset, Operation::Write { among }, 0);
         self.pause(lead_in, false, "starting the load")?;
         Ok(load)
     }
 
-    fn bulk_load(&self, operation: Operation, requests: u64) -> Load {
+    /// Sends up to `requests` bulk requests, in [rounds](BULK_ROUND_BYTES), until one fails or
+    /// `poll` is done. That gets the number of requests completed so far, and must then stay done.
+    ///
+    /// Returns the outcome of the last round.
+    fn write_in_bulk(
+        &mut self,
+        operation: Operation,
+        requests: u64,
+        mut poll: impl FnMut(&Testbed, u64) -> Step,
+    ) -> Result<Outcome, Failure> {
+        let round_rows = self.dataset.rows_in(BULK_ROUND_BYTES);
+        let round_requests = round_rows.div_ceil(self.dataset.batch_rows());
+        let mut first = 0;
+        loop {
+            let end = requests.min(first + round_requests);
+            let load = self.bulk_load(operation, first..end);
+            self.until(|testbed| {
+                let step = poll(testbed, first + load.succeeded());
+                Ok(step.or_done(load.has_ended()))
+            })?;
+            let outcome = load.finish()?;
+            if outcome.failed > 0 || end == requests {
+                return Ok(outcome);
+            }
+
+            let mut target = None;
+            self.until(|testbed| {
+                let applied = testbed.applied();
+                // The newest index keeps growing, because the leader also proposes ticks.
+                target = target.or(applied.as_ref().map(|range| *range.end()));
+                let is_level = applied.is_some_and(|range| Some(*range.start()) >= target);
+                Ok(poll(testbed, end).or_done(is_level))
+            })?;
+            if matches!(poll(&self.testbed, end), Step::Done) {
+                return Ok(outcome);
+            }
+            first = end;
+        }
+    }
+
+    fn bulk_load(&self, operation: Operation, requests: Range<u64>) -> Load {
         let client = ClientOptions {
             timeout: BULK_TIMEOUT,
             ..self.testbed.client_options()
@@ -381,11 +438,11 @@ impl<'a> Run<'a> {
         let in_flight = BULK_ROWS_IN_FLIGHT.div_ceil(self.dataset.batch_rows()) as usize;
         let window = in_flight.div_ceil(BULK_CLIENTS);
         let options = Options {
-            operations_max: Some(requests),
+            operations_max: Some(requests.end - requests.start),
             retries_unsent: true,
             ..self.options(client, Pace::Closed { window }, BULK_CLIENTS)
         };
-        Load::start(options, self.dataset, operation)
+        Load::start(options, self.dataset, operation, requests.start)
     }
 
     fn options(&self, client: ClientOptions, pace: Pace, clients: usize) -> Options {
@@ -411,7 +468,7 @@ impl<'a> Run<'a> {
     fn pause(&mut self, duration: Duration, evict: bool, what: &str) -> Result<(), Failure> {
         let clock = self.clock;
         let start = clock.now();
-        self.until_within(duration + PATIENCE, |testbed| {
+        self.until_within(duration + PATIENCE, POLL_INTERVAL, |testbed| {
             if evict {
                 table_files(testbed).iter().for_each(TableFiles::evict);
             }
@@ -448,14 +505,18 @@ impl<'a> Run<'a> {
         &mut self,
         poll: impl FnMut(&Testbed) -> Result<Step, Failure>,
     ) -> Result<(), Failure> {
-        let for_state = Duration::from_secs(self.dataset.bytes() / SLOWEST_BYTES_PER_SECOND);
-        self.until_within(PATIENCE + for_state, poll)
+        self.until_within(self.step_timeout(), POLL_INTERVAL, poll)
+    }
+
+    fn step_timeout(&self) -> Duration {
+        PATIENCE + Duration::from_secs(self.dataset.bytes() / SLOWEST_BYTES_PER_SECOND)
     }
 
     /// Polls a step and shows its progress. Fails if a node exits or the user interrupts.
     fn until_within(
         &mut self,
         timeout: Duration,
+        interval: Duration,
         mut poll: impl FnMut(&Testbed) -> Result<Step, Failure>,
     ) -> Result<(), Failure> {
         let phase = self.report.phase();
@@ -472,7 +533,7 @@ impl<'a> Run<'a> {
                 )));
             }
             self.report.progress(share, &missing);
-            wait(self.events, self.clock, POLL_INTERVAL)?;
+            wait(self.events, self.clock, interval)?;
         }
     }
 }
@@ -484,6 +545,10 @@ impl Step {
         } else {
             Self::Running(share, missing.to_owned())
         }
+    }
+
+    fn or_done(self, is_done: bool) -> Self {
+        if is_done { Self::Done } else { self }
     }
 }
 

@@ -39,8 +39,9 @@ impl TableFiles {
 
     /// Whether a merge has reached the oldest sorted runs, and so includes all the others too.
     ///
-    /// This looks at a quarter of the data, because the very first file can span all keys, and is
-    /// then deleted last.
+    /// This looks at a tenth of the data, because the very first file can span all keys, and is
+    /// then deleted last. More could reach into the next run, since the oldest one may have only a
+    /// fifth of the data. A merge without that run would never delete all the files.
     pub(super) fn is_oldest_merged(&self) -> bool {
         let total: u64 = self.files.iter().map(|(_, len)| len).sum();
         let mut seen = 0;
@@ -49,7 +50,7 @@ impl TableFiles {
                 return true;
             }
             seen += len;
-            if seen > total / 4 {
+            if seen > total / 10 {
                 break;
             }
         }

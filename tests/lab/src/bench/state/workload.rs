@@ -58,7 +58,7 @@ pub(super) enum Operation {
     /// Writes each row once, in scattered order, so that the sorted runs overlap as they do with
     /// random keys.
     Fill,
-    /// Overwrites the rows in key order, which needs few disk reads, and then starts over.
+    /// Writes the rows in key order, which needs few disk reads, and then starts over.
     Rewrite,
 }
 
