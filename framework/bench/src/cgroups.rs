@@ -106,7 +106,8 @@ impl Controller {
         }
     }
 
-    pub(super) fn limit_cpu(&self, pid: u32, percent: u32) -> Result<Cgroup, Failure> {
+    /// Limits process `pid` to `percent` of a core.
+    pub fn limit_cpu(&self, pid: u32, percent: u32) -> Result<Cgroup, Failure> {
         self.create_cgroup(pid, self.version.cpu_limit_settings(percent))
     }
 

@@ -104,8 +104,6 @@ pub struct Extras {
     pub json: Vec<(&'static str, Value)>,
     /// A table to print first.
     pub before: Option<Table>,
-    /// A table to print last.
-    pub after: Option<Table>,
     /// Named reference CPU times in µs. Each system's CPU time is also shown as a multiple of
     /// these.
     pub baselines: Vec<(&'static str, Option<f64>)>,
@@ -215,7 +213,7 @@ pub fn report(
     ));
 
     let tables = rows::tables(rows, &extras.baselines);
-    for table in extras.before.into_iter().chain(tables).chain(extras.after) {
+    for table in extras.before.into_iter().chain(tables) {
         say(format_args!("\n{table}"));
     }
     if let Some(doubts) = rows::uncertainty_note(rows) {

@@ -20,7 +20,7 @@ pub mod placement;
 pub mod progress;
 pub mod run;
 pub mod scale;
-mod spread;
+pub mod spread;
 pub mod system;
 pub mod trial;
 pub mod workload;

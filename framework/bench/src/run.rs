@@ -187,7 +187,7 @@ fn print_latency(trial: &Trial) {
     let mut table = Table::new(&["latency, µs", "p50", "p90", "p99", "p99.9", "longest"]);
     for (name, latency) in [
         ("from due time", &trial.latency),
-        ("from sending", &trial.latency_from_sent),
+        ("from submission", &trial.latency_from_sent),
     ] {
         let values = [
             latency.p50_us,

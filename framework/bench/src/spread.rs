@@ -3,15 +3,20 @@
 use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
+/// The median and range of a figure.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
-pub(crate) struct Spread {
-    pub(crate) median: f64,
-    pub(crate) least: f64,
-    pub(crate) most: f64,
+pub struct Spread {
+    /// The median.
+    pub median: f64,
+    /// The minimum.
+    pub least: f64,
+    /// The maximum.
+    pub most: f64,
 }
 
 impl Spread {
-    pub(crate) fn of(values: &[f64]) -> Option<Self> {
+    /// Returns `None` if there are no values.
+    pub fn of(values: &[f64]) -> Option<Self> {
         if values.is_empty() {
             return None;
         }

@@ -20,8 +20,8 @@ const ABOUT: &str = "\
 The `hovercraft` binary, plus the project's own swarm and benchmarks
 
 Without --app, `sim` simulates a test service that exercises the whole protocol. `bench` also \
-                     measures the machine, other systems, long runs, large states and the \
-                     experiments of the paper.";
+                     measures the machine, the clients, other systems, long runs, large states and \
+                     the experiments of the paper.";
 
 /// Runs the command given in this process's arguments.
 pub fn main() -> ExitCode {

@@ -3,6 +3,7 @@
 mod aging;
 mod archive;
 mod backup;
+mod benchmarks;
 mod bootstrap;
 #[cfg(target_os = "linux")]
 mod capabilities;

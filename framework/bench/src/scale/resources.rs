@@ -10,7 +10,7 @@ const CPU_PERCENT: RangeInclusive<u32> = 10..=1600;
 const LINK_MBIT: RangeInclusive<u32> = 1..=10_000;
 
 /// A limit, or `None` for unlimited. The alias keeps clap from treating the argument as optional.
-type Allowance = Option<u32>;
+pub type Allowance = Option<u32>;
 
 /// Each node's CPU and bandwidth limits.
 #[derive(clap::Args, Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -42,7 +42,8 @@ impl fmt::Display for Resources {
     }
 }
 
-fn parse_cpu(text: &str) -> Result<Allowance, String> {
+/// Parses a share of a core, such as `15%` or `none`.
+pub fn parse_cpu(text: &str) -> Result<Allowance, String> {
     parse_limit(text, &[("%", 1)], &CPU_PERCENT)
         .ok_or_else(|| "expected 10% to 1600%, such as 15%, or none".to_owned())
 }

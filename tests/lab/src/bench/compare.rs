@@ -1,4 +1,4 @@
-//! `cargo lab bench compare`: the standard comparison, plus the machine's baseline costs and Redis.
+//! `cargo lab bench compare`: the standard comparison, plus the machine's baseline costs.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use hovercraft_commands::processes::Events;
 use hovercraft_measure::machine::Machine;
 use serde_json::json;
 
-use super::{HelpOrder, floor, peers};
+use super::{HelpOrder, floor};
 
 /// Compare modes and cluster sizes under the same load: throughput, latency, cost per operation.
 ///
@@ -22,16 +22,13 @@ use super::{HelpOrder, floor, peers};
 /// cross-core wake-ups would otherwise dominate the result.
 #[derive(clap::Args, Debug)]
 #[group(skip)]
-#[command(list_after("rounds", "floor"), list_after("one_core", "peers"))]
+#[command(list_after("rounds", "floor"))]
 pub(super) struct Args {
     #[command(flatten)]
     common: compare::Args,
     /// Duration of each floor measurement, in seconds; 0 skips them.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "1")]
     floor: Duration,
-    /// Also measure Redis, if it is installed, with the same number of connections.
-    #[arg(long)]
-    peers: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
@@ -42,9 +39,6 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ..
     } = &args.common;
     load.check()?;
-    if args.peers {
-        hovercraft_platform::require_linux("--peers").map_err(Failure::usage)?;
-    }
 
     let machine = Machine::current();
     let events = Events::listen()?;
@@ -61,27 +55,18 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let Some(rows) = compare::measure(&args.common, &events)? else {
         return Ok(ExitCode::from(EXIT_FAILED));
     };
-    let peers = if args.peers {
-        peers::run(load, placement, &events)?
-    } else {
-        Vec::new()
-    };
 
     let echo = floors
         .iter()
         .rfind(|floor| floor.name.starts_with("echo"))
         .map(|floor| floor.receiver_us);
     let mut extras = Extras {
-        json: vec![("floors", json!(floors)), ("peers", json!(peers))],
+        json: vec![("floors", json!(floors))],
         before: None,
-        after: None,
         baselines: vec![("echo", echo)],
     };
     if !floors.is_empty() {
         extras.before = Some(floor::table(&floors));
-    }
-    if !peers.is_empty() {
-        extras.after = Some(peers::table(&peers));
     }
     compare::report(&args.common, &machine, &rows, extras)
 }

@@ -1,10 +1,13 @@
-//! `cargo lab bench`: the standard benchmarks, plus our own for the machine's baseline, Redis, long
-//! runs, large states, and the paper's experiments.
+//! `cargo lab bench`: the standard benchmarks, plus our own for the machine's baseline, the
+//! clients, HTTP, Redis, long runs, large states, and the paper's experiments.
 
+mod against_redis;
 pub(crate) mod aging;
+mod clients;
 mod compare;
 mod floor;
-mod peers;
+mod http;
+mod rounds;
 mod scale;
 mod servers;
 pub(crate) mod state;
@@ -23,6 +26,12 @@ enum Command {
     Scale(scale::Args),
     Failover(failover::Args),
     Floor(floor::Args),
+    Clients(clients::Args),
+    Http(http::Args),
+    /// Run the server that `bench http` compares with.
+    #[command(hide = true)]
+    BareHttp,
+    AgainstRedis(against_redis::Args),
     Aging(aging::Args),
     State(state::Args),
 }
@@ -36,6 +45,10 @@ impl Subcommands for Command {
             Self::Scale(args) => scale::run(args),
             Self::Failover(args) => failover::run(args),
             Self::Floor(args) => floor::run(args),
+            Self::Clients(args) => clients::run(args),
+            Self::Http(args) => http::run(args),
+            Self::BareHttp => http::serve_bare(),
+            Self::AgainstRedis(args) => against_redis::run(args),
             Self::Aging(args) => aging::run(args),
             Self::State(args) => state::run(args),
         }
@@ -95,7 +108,7 @@ mod tests {
         for (name, options) in [
             (
                 "compare",
-                &["--rounds", "--floor", "--one-core", "--peers", "--out"][..],
+                &["--rounds", "--floor", "--one-core", "--out"][..],
             ),
             ("scale", &["--modes", "--standard", "--paper", "--cpu"]),
         ] {

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::Process;
 use r2p2::Address;
@@ -16,12 +15,8 @@ use r2p2_udp::Clock;
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Creates `directory` and starts a server on the nodes' cores.
-pub(super) fn spawn(
-    mut command: Command,
-    directory: &Path,
-    placement: &PlacementArgs,
-) -> Result<Process, Failure> {
+/// Creates `directory` and starts a server.
+pub(super) fn spawn(mut command: Command, directory: &Path) -> Result<Process, Failure> {
     let program = command.get_program().to_owned();
     let failure = |error| Failure::new(format!("cannot start {}: {error}", program.display()));
     hovercraft_config::trusted::create_directory(directory).map_err(failure)?;
@@ -29,9 +24,7 @@ pub(super) fn spawn(
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    placement
-        .on_node_cores(|| Process::spawn(&mut command))?
-        .map_err(failure)
+    Process::spawn(&mut command).map_err(failure)
 }
 
 /// A temporary directory, removed when dropped.
