@@ -1292,6 +1292,18 @@ pub(super) mod tests {
         }
     }
 
+    /// The cluster's client may reorder requests or shed them, but never has two of one connection.
+    #[test]
+    fn no_command_overtakes_one_that_has_to_be_sent_again() {
+        let mut client = Client::open();
+        assert_eq!(client.names("INCR a\n"), ["incr"]);
+        assert!(client.send("DEL a\n").is_none());
+
+        client.connection.complete(0, b"");
+        assert_eq!(client.names(""), ["incr", "del"]);
+        assert_eq!(client.take_output(), "");
+    }
+
     #[test]
     fn a_pipeline_shares_a_part_up_to_a_local_command_and_keeps_the_order_of_replies() {
         let mut client = Client::open();

@@ -64,6 +64,7 @@ pub(super) enum LinkEvent {
         parts: Parts,
         reply: Vec<u8>,
     },
+    /// The commands had no effect, and their connections should send them again.
     Retry(Parts),
     /// The service may have missed the [`Link::queue_leave`] calls for these connections.
     LeavesLost(Vec<u64>),
@@ -553,6 +554,8 @@ impl Link {
             }
             // A long partition ended the session. Reads are safe to retry in the next one.
             CallErrorKind::SessionExpired if !is_write => return LinkEvent::Retry(parts),
+            // The client has shed a request that it never sent, but Redis clients expect to wait.
+            CallErrorKind::Overloaded => return LinkEvent::Retry(parts),
             _ if is_write && error.executed() != Executed::No => {
                 let error = match self.client.last_error() {
                     LastError::NoReply => OUTCOME_UNKNOWN.to_owned(),
@@ -870,6 +873,23 @@ mod tests {
             outcome(true, Ok("no notices".into())),
             LinkEvent::Refused { .. }
         ));
+    }
+
+    #[test]
+    fn a_request_that_is_shed_under_overload_is_sent_again() {
+        let (link, _node) = link();
+        for is_write in [false, true] {
+            let sent = SentRequest {
+                is_write,
+                parts: vec![single(1)],
+                ..SentRequest::default()
+            };
+            let shed = CallError::new(CallErrorKind::Overloaded, Executed::No, "shed");
+            assert_eq!(
+                link.event_for_result(sent, Err(shed)),
+                LinkEvent::Retry(vec![single(1)])
+            );
+        }
     }
 
     #[test]

@@ -455,8 +455,8 @@ impl FrontEnd {
                     self.deliver_replies(part.connection, 0, b"");
                 }
             }
-            // Only resend the leaves of closed connections. An open one sent `RESET`, and gets an
-            // error instead.
+            // Only resend the leaves of closed connections. An open one sent `RESET`, which is
+            // refused or retried like any other command.
             LinkEvent::LeavesLost(ids) => {
                 for id in ids {
                     let is_open = self.modify(id, |_| {});
