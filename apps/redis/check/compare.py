@@ -9,6 +9,7 @@ The host's network is left untouched. docs/guide/redis/speed.md has the results.
 
 import json
 import os
+import signal
 import statistics
 import subprocess
 import sys
@@ -21,6 +22,8 @@ PROGRAM = os.path.abspath(sys.argv[1])
 CLIENT_TIMEOUT = 0.5
 # CPU quota for each machine's processes, in µs per 10 ms.
 QUOTA = 1500
+SIGNALS = {"the master is stopped": signal.SIGTERM, "the master is killed": signal.SIGKILL}
+SILENCE, PARTITION = "the leader's machine falls silent", "a partition cuts the leader off"
 
 
 def shell(command):
@@ -93,10 +96,14 @@ class HovercRaft(Machines):
         subprocess.run([PROGRAM, "key", "new", key], check=True, capture_output=True)
         for it in self.numbers:
             self.start(it, "node", PROGRAM, "node", "--app", "redis", "--id", it, *self.config)
-            self.start(it, "server", PROGRAM, "redis", "--listen", f"{host(it)}:6379", "--any-user", *self.config)
         for command in "init", "wait":
             subprocess.run([PROGRAM, "cluster", command, "--timeout", "60", *self.config], check=True, capture_output=True)
-        until(lambda: all(cli(it, 6379, "ping") == "PONG\n" for it in self.numbers))
+
+    def start_front_ends(self, order):
+        """Sentinel clients use the first one in `order` that is running."""
+        for it in order:
+            self.start(it, "server", PROGRAM, "redis", "--listen", f"{host(it)}:6379", "--any-user", *self.config)
+            until(lambda: cli(it, 6379, "ping") == "PONG\n")
 
     def leader(self):
         status = json.loads(subprocess.check_output([PROGRAM, "status", "--json", *self.config]))
@@ -135,8 +142,9 @@ def suffer(system, fault):
 
     leader = system.leader()
     others = [it for it in system.numbers if it != leader]
-    # The client uses the front end of the first machine in its list.
-    order = [*others, leader] if fault == "the leader's machine falls silent" else [leader, *others]
+    order = [*others, leader] if fault == SILENCE else [leader, *others]
+    if isinstance(system, HovercRaft):
+        system.start_front_ends(order)
     options = {"socket_timeout": CLIENT_TIMEOUT, "socket_connect_timeout": CLIENT_TIMEOUT, "retry": Retry(NoBackoff(), 0)}
     sentinels = [(host(it), system.port) for it in order]
     master = redis.Sentinel(sentinels, **options).master_for("mymaster", **options)
@@ -155,14 +163,14 @@ def suffer(system, fault):
     writer = threading.Thread(target=write)
     writer.start()
     time.sleep(1)
-    if fault == "the client's server is killed":
-        system.processes[leader, "server"].kill()
+    if fault in SIGNALS:
+        system.processes[leader, "server"].send_signal(SIGNALS[fault])
     else:
-        system.cut(leader, others + [100] * fault.endswith("silent"))
+        system.cut(leader, others + [100] * (fault == SILENCE))
     time.sleep(6)
     system.heal(leader)
     # Sentinel demotes an old master only after a while.
-    until(lambda: "killed" in fault or isinstance(system, HovercRaft) or "role:slave" in cli(leader, 6379, "info"))
+    until(lambda: fault in SIGNALS or isinstance(system, HovercRaft) or "role:slave" in cli(leader, 6379, "info"))
     time.sleep(1)
     stop.set()
     writer.join()
@@ -173,7 +181,7 @@ def suffer(system, fault):
 
 def faults(rounds):
     print("| fault | system | lost writes | longest pause, ms |\n|---|---|---|---|")
-    for fault in ["the client's server is killed", "the leader's machine falls silent", "a partition cuts the leader off"]:
+    for fault in [*SIGNALS, SILENCE, PARTITION]:
         results = {HovercRaft: [], Sentinel: []}
         for kind in list(results) * rounds:
             with kind() as system:
@@ -199,6 +207,7 @@ def get_rate(count):
     groups = {it: f"{root}/hovercraft-compare-{it}" for it in range(1, count + 1)}
     try:
         with HovercRaft(count) as system:
+            system.start_front_ends(system.numbers)
             cli(1, 6379, "set", "key", "x" * 24)
             for it, group in groups.items():
                 limit(group, [system.processes[it, role].pid for role in ("node", "server")])

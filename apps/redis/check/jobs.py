@@ -59,10 +59,10 @@ def blocked_workers(port):
     return sum(client["cmd"] == "brpop" and "b" in client["flags"] for client in clients)
 
 
-def push(count):
+def push(count, client):
     for number in itertools.islice(numbers, count):
         job = {"class": "Job", "args": [number], "jid": f"{number:024x}", "queue": "default", "retry": True}
-        master.lpush("queue:default", json.dumps(job))
+        client.lpush("queue:default", json.dumps(job))
         pushed.add(str(number))
 
 
@@ -79,9 +79,9 @@ def kill_leader():
     if leader == 1:
         leader = 2
         subprocess.run([PROGRAM, "cluster", "transfer", "2", "--timeout", str(HANG), *CONFIG], check=True)
-    push(100)
+    push(100, master)
     os.kill(nodes[leader], 9)
-    push(100)
+    push(100, master)
     drain()
     nodes[leader] = start(PROGRAM, "node", "--app", "redis", "--id", str(leader), *CONFIG, stderr=subprocess.DEVNULL).pid
     subprocess.run([PROGRAM, "cluster", "wait", "--timeout", str(HANG), *CONFIG], check=True, stdout=subprocess.DEVNULL)
@@ -92,7 +92,9 @@ def kill_front_end():
     port = max(front_ends, key=blocked_workers)
     front_ends[port].kill()
     front_ends[port].wait()
-    push(100)
+    # The sentinels still name the dead front end, whose workers must not be given these jobs.
+    survivor = next(other for other in front_ends if other != port)
+    push(100, redis.Redis("127.0.0.1", survivor, password="data"))
     drain()
     front_ends[port] = start_front_end(port)
 
@@ -105,12 +107,12 @@ with tempfile.TemporaryDirectory() as secrets:
         nodes = {node["id"]: node["pid"] for node in UP["nodes"]}
         front_ends = {port: start_front_end(port) for port in (free_port() for _ in range(3))}
         sentinel = redis.Sentinel([("127.0.0.1", port) for port in front_ends], sentinel_kwargs={"password": "sentinel"})
-        master = sentinel.master_for("shop", password="data", decode_responses=True, retry=Retry(ConstantBackoff(0.05), 100))
+        master = sentinel.master_for("shop", password="data", decode_responses=True, retry=Retry(ConstantBackoff(0.05), 400))
         numbers, pushed = itertools.count(), set()
         environment = {**os.environ, "PORTS": " ".join(map(str, front_ends))}
         start("sidekiq", "-c", "5", "-r", f"{HERE}/jobs.rb", env=environment)
         bullmq = start("node", f"{HERE}/jobs.cjs", env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        push(1)
+        push(1, master)
         drain()
         for fault in [kill_front_end, kill_leader] * 3:
             fault()

@@ -1,15 +1,10 @@
-//! A front end's address and client hosts, shared through the log with others that use its key.
-
-use std::collections::BTreeSet;
+//! A front end's address, shared through the log with others that use its key.
 
 use serde::{Deserialize, Serialize};
 
-/// A full set of hosts may be incomplete.
-pub(crate) const HOSTS_MAX: usize = 192;
 pub(crate) const NAME_LEN_MAX: usize = 255;
-
-/// A hash of a client's IP address. Collisions only cause extra messages.
-pub(crate) type Host = u16;
+/// Upper bound on the size of an encoded [`Listing`].
+pub(crate) const ENCODED_LEN_MAX: usize = 2 * NAME_LEN_MAX + 32;
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Listing {
@@ -18,10 +13,6 @@ pub(crate) struct Listing {
     pub(crate) machine: u64,
     pub(crate) reach: Reach,
     pub(crate) port: u16,
-    /// Hosts with a connection that accesses data.
-    pub(crate) users: BTreeSet<Host>,
-    /// Hosts that have queried the master and subscribed to Sentinel events.
-    pub(crate) listeners: BTreeSet<Host>,
 }
 
 /// Which clients can reach a front end, and at what address.
@@ -42,16 +33,11 @@ impl Listing {
         };
         host.len().max(self.master.len()) <= NAME_LEN_MAX
             && host.bytes().all(|byte| byte.is_ascii_graphic())
-            && self.users.len().max(self.listeners.len()) <= HOSTS_MAX
     }
 
     /// Whether the clients of `other` can fail over to this front end.
     pub(crate) fn is_peer_of(&self, other: &Self) -> bool {
         self.master == other.master
             && (matches!(self.reach, Reach::Everywhere(_)) || self.machine == other.machine)
-    }
-
-    pub(crate) fn max_encoded_len(&self) -> usize {
-        2 * NAME_LEN_MAX + 3 * (self.users.len() + self.listeners.len()) + 32
     }
 }

@@ -51,8 +51,11 @@ pub(crate) enum Notice {
     Counted(u64),
     /// The service's `INFO` counters, in reply to a report.
     Totals(Counts),
-    /// The other front ends and [`Status::listings_changed_at`], in reply to a report.
-    Peers(Vec<Listing>, u64),
+    /// The recipient and its peers, longest-listed first, and [`Status::listings_changed_at`], in
+    /// reply to a report.
+    Listings(Vec<Listing>, u64),
+    /// A peer that was listed before the recipient has gone, so the master may have changed.
+    PeerGone,
 }
 
 /// The part of the replicated state that front ends need.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::counters::Report;
-use crate::listing::Listing;
+use crate::listing::{self, Listing};
 use crate::resp::{Blob, Command, Pipeline, write};
 use crate::table::Kind;
 
@@ -201,7 +201,7 @@ impl Job {
                 watched.iter().map(|watched| watched.key.len() + 16).sum()
             }
             Self::Watch(keys) => keys.iter().map(|key| key.len() + 4).sum(),
-            Self::Report(report, listing) => report.max_encoded_len() + listing.max_encoded_len(),
+            Self::Report(report, _) => report.max_encoded_len() + listing::ENCODED_LEN_MAX,
             _ => 0,
         };
         let commands_len: usize = self

@@ -126,10 +126,10 @@ fn the_backup_of_every_release_is_restored_and_the_json_of_commands_keeps_its_fi
     }
 }
 
-/// Restores a pre-release backup of `app`. Returns the restored cluster's directory and the path of
-/// its configuration.
-pub(crate) fn restore_earlier_backup(app: &str) -> (Scratch, String) {
-    let scratch = unpack(&root().join("tests/fixtures/samples/earlier-backups.tar.gz"));
+/// Restores the pre-release backup of `app` in the sample `file`. Returns the restored cluster's
+/// directory and the path of its configuration.
+pub(crate) fn restore_earlier_backup(file: &str, app: &str) -> (Scratch, String) {
+    let scratch = unpack(&root().join("tests/fixtures/samples").join(file));
     let config = configure(&scratch, 3, "restored");
     run([
         "cluster",

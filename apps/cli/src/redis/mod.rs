@@ -19,9 +19,10 @@ use hovercraft_redis::{
 ///
 /// Existing clients and libraries work unchanged, over RESP2 or RESP3. Commands are linearizable,
 /// and a node failure only delays them. You can run any number of front ends;
-/// `hovercraft up --app redis` starts one. Redis Sentinel clients fail over between the front ends
-/// on their list. For its own requests, a front end uses the key in its configuration, which can be
-/// any client key with write permission.
+/// `hovercraft up --app redis` starts one. Front ends with the same key and master name send all
+/// Redis Sentinel clients to one of them, and to the next when that one stops. For its own
+/// requests, a front end uses the key in its configuration, which can be any client key with write
+/// permission.
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -59,8 +60,9 @@ pub(super) struct Args {
     /// Require the password in this file for SENTINEL commands [default: no AUTH needed].
     #[arg(long, value_name = "FILE")]
     sentinel_password: Option<PathBuf>,
-    /// Master address to announce to Redis Sentinel clients. Set it behind NAT, or to match the
-    /// name in a TLS certificate [default: the address the client connected to].
+    /// This front end's address for Redis Sentinel clients. Set it behind NAT, if they use another
+    /// network than the nodes, or to match the name in a TLS certificate [default: the --listen
+    /// address, with a wildcard replaced by the address that reaches the nodes].
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_host)]
     announce: Option<AnnouncedAddress>,
     /// Require TLS, using this certificate chain (PEM). If the file is replaced, new connections

@@ -13,12 +13,12 @@ use mio::event::Event;
 use super::listening::SentinelSubscriptions;
 use super::probe::Probe;
 use super::scripts::Scripts;
-use super::sentinel::{self, Changes, Cluster, SWITCH_MASTER, Sentinel, Usage};
+use super::sentinel::{self, Cluster, Sentinel};
 use super::stream::{Stream, Transferred};
 use super::tally::{CommandOutcome, Tally};
 use super::transaction::Transaction;
 use super::users::Users;
-use crate::listing::Host;
+use crate::listing::Listing;
 use crate::request::{BURST_MAX, DATABASES, Job, Mode, Part, Route, Watched, must_run_alone};
 use crate::resp::{Command, Parser, Pipeline, read, write};
 use crate::table::{Kind, is_keyword};
@@ -43,6 +43,8 @@ pub(super) struct Context<'a> {
     pub(super) len_max: usize,
     pub(super) nodes: usize,
     pub(super) allows_debugging: bool,
+    /// Whether the front end is about to exit, and so starts no more commands.
+    pub(super) is_stopping: bool,
     pub(super) users: &'a Users,
     pub(super) sentinel: &'a Sentinel,
     pub(super) probe: &'a Probe,
@@ -132,7 +134,6 @@ pub(super) struct Connection {
     id: u64,
     stream: Stream,
     peer: SocketAddr,
-    host: Host,
     stall: Option<Stall>,
     parser: Parser,
     queue: VecDeque<Input>,
@@ -151,7 +152,6 @@ pub(super) struct Connection {
     user: Option<usize>,
     initial_user: Option<usize>,
     is_sentinel_client: bool,
-    has_queried_master: bool,
     /// Whether the client has done anything that a Sentinel client wouldn't.
     uses_data: bool,
     sentinel_subscriptions: SentinelSubscriptions,
@@ -173,7 +173,6 @@ impl Connection {
         id: u64,
         stream: Stream,
         peer: SocketAddr,
-        host: Host,
         user: Option<usize>,
         now: Instant,
     ) -> Self {
@@ -181,7 +180,6 @@ impl Connection {
             id,
             stream,
             peer,
-            host,
             stall: None,
             parser: Parser::default(),
             queue: VecDeque::new(),
@@ -195,7 +193,6 @@ impl Connection {
             user,
             initial_user: user,
             is_sentinel_client: false,
-            has_queried_master: false,
             uses_data: false,
             sentinel_subscriptions: SentinelSubscriptions::default(),
             unrecorded_commands: Vec::new(),
@@ -242,14 +239,6 @@ impl Connection {
         self.subscriptions != [0; 3]
     }
 
-    pub(super) fn usage(&self) -> Usage {
-        Usage {
-            host: self.host,
-            is_user: self.uses_data,
-            is_listener: self.has_queried_master && !self.sentinel_subscriptions.is_empty(),
-        }
-    }
-
     /// Whether the client treats us as a Sentinel rather than as the master, which shares the port.
     fn expects_sentinel(&self) -> bool {
         self.is_sentinel_client && !self.uses_data
@@ -258,9 +247,7 @@ impl Connection {
     fn as_client(&self) -> sentinel::Client {
         sentinel::Client {
             connected_to: self.stream.local_address(),
-            host: self.host,
             resp3: self.mode.resp3,
-            has_queried_master: self.has_queried_master,
         }
     }
 
@@ -318,6 +305,10 @@ impl Connection {
 
     /// Executes commands until the connection has to wait.
     pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> ServeOutcome {
+        if context.is_stopping {
+            return ServeOutcome::Waiting;
+        }
+
         let yield_if = |has_more| {
             if has_more {
                 ServeOutcome::Yielded
@@ -789,12 +780,10 @@ impl Connection {
             }
             "hello" => self.execute_hello(arguments, context)?,
             "sentinel" => {
-                let client = self.as_client();
                 self.is_sentinel_client = true;
-                self.has_queried_master |= sentinel::is_address_query(arguments[0]);
                 context
                     .sentinel
-                    .execute(arguments, client, context.cluster())?
+                    .execute(arguments, self.as_client(), context.cluster())?
             }
             "role" => {
                 let offset = write::integer(context.probe.status().index);
@@ -823,7 +812,6 @@ impl Connection {
         self.subscriptions = [0; 3];
         self.labels.name = String::new();
         self.is_sentinel_client = false;
-        self.has_queried_master = false;
         self.uses_data = false;
         self.sentinel_subscriptions = SentinelSubscriptions::default();
     }
@@ -965,13 +953,12 @@ impl Connection {
         tally.add_traffic(self.stream.take_traffic());
     }
 
-    pub(super) fn publish_sentinel_events(&mut self, sentinel: &Sentinel, changes: &Changes) {
+    pub(super) fn publish_sentinel_events(&mut self, sentinel: &Sentinel, previous: &[Listing]) {
         if self.sentinel_subscriptions.is_empty() {
             return;
         }
 
-        let by_pattern = self.sentinel_subscriptions.has_pattern_for(SWITCH_MASTER);
-        for (channel, message) in sentinel.events_for(changes, self.as_client(), by_pattern) {
+        for (channel, message) in sentinel.events_for(previous, self.as_client()) {
             for encoded in self
                 .sentinel_subscriptions
                 .encode_messages(channel, &message)
@@ -1215,6 +1202,7 @@ pub(super) mod tests {
             len_max: 1000,
             nodes: 3,
             allows_debugging: false,
+            is_stopping: false,
             users,
             sentinel,
             probe,
@@ -1238,7 +1226,6 @@ pub(super) mod tests {
                 1,
                 Stream::new(socket, None),
                 peer,
-                0,
                 users.initial_user(),
                 Instant::ZERO,
             );
@@ -1264,7 +1251,8 @@ pub(super) mod tests {
             let users = &self.users;
             let probe = &self.probe;
             let scripts = &mut self.scripts;
-            let sentinel = &sentinel::tests::sentinel();
+            let sentinel = &mut sentinel::tests::sentinel();
+            sentinel.list_only_self();
             let served = self
                 .connection
                 .serve(&mut context(users, sentinel, probe, scripts), &mut []);
@@ -1292,18 +1280,6 @@ pub(super) mod tests {
         }
     }
 
-    /// The cluster's client may reorder requests or shed them, but never has two of one connection.
-    #[test]
-    fn no_command_overtakes_one_that_has_to_be_sent_again() {
-        let mut client = Client::open();
-        assert_eq!(client.names("INCR a\n"), ["incr"]);
-        assert!(client.send("DEL a\n").is_none());
-
-        client.connection.complete(0, b"");
-        assert_eq!(client.names(""), ["incr", "del"]);
-        assert_eq!(client.take_output(), "");
-    }
-
     #[test]
     fn a_pipeline_shares_a_part_up_to_a_local_command_and_keeps_the_order_of_replies() {
         let mut client = Client::open();
@@ -1323,6 +1299,18 @@ pub(super) mod tests {
         client.connection.complete(1, b"+second\r\n");
         assert_eq!(client.send("").unwrap().mode.db, 2);
         assert_eq!(client.take_output(), "+first\r\n+second\r\n+OK\r\n");
+    }
+
+    /// The cluster's client may reorder requests or shed them, but never has two of one connection.
+    #[test]
+    fn no_command_overtakes_one_that_has_to_be_sent_again() {
+        let mut client = Client::open();
+        assert_eq!(client.names("INCR a\n"), ["incr"]);
+        assert!(client.send("DEL a\n").is_none());
+
+        client.connection.complete(0, b"");
+        assert_eq!(client.names(""), ["incr", "del"]);
+        assert_eq!(client.take_output(), "");
     }
 
     #[test]

@@ -12,12 +12,10 @@ use super::connection::{Connection, Context, STALL_TIMEOUT, SYNTAX, ServeOutcome
 use super::exports::ExportRequest;
 use super::info;
 use super::probe::Probe;
-use super::sentinel::Usage;
 use super::stream::Stream;
 use super::tally::Tally;
 use super::tls::Certificate;
 use super::transfers::{Candidate, Transfers};
-use crate::listing::Host;
 use crate::request::Part;
 use crate::resp::{Command, read, write};
 use crate::table::is_keyword;
@@ -56,8 +54,6 @@ pub(super) struct Connections {
     /// Connections with full output, to be served again at `stalled_until`.
     stalled: BTreeSet<u64>,
     stalled_until: Instant,
-    /// Whether a connection's [`Usage`] is missing from our published listing.
-    is_listing_stale: bool,
     closed: VecDeque<Connection>,
     exports: Vec<ExportRequest>,
     count_max: usize,
@@ -81,7 +77,6 @@ impl Connections {
             ready: VecDeque::new(),
             stalled: BTreeSet::new(),
             stalled_until: Instant::default(),
-            is_listing_stale: false,
             closed: VecDeque::new(),
             exports: Vec::new(),
             count_max,
@@ -103,7 +98,7 @@ impl Connections {
     pub(super) fn admit(
         &mut self,
         mut socket: TcpStream,
-        (peer, host): (SocketAddr, Host),
+        peer: SocketAddr,
         refusal: Option<&str>,
         user: Option<usize>,
         registry: &Registry,
@@ -132,7 +127,7 @@ impl Connections {
         {
             self.last_id = id;
             self.tally.add("total_connections_received", 1);
-            let connection = Connection::new(id, Stream::new(socket, tls), peer, host, user, now);
+            let connection = Connection::new(id, Stream::new(socket, tls), peer, user, now);
             let entry = Entry {
                 connection,
                 is_ready: false,
@@ -232,15 +227,6 @@ impl Connections {
         }
     }
 
-    pub(super) fn is_listing_stale(&self) -> bool {
-        self.is_listing_stale
-    }
-
-    pub(super) fn take_usage(&mut self) -> impl Iterator<Item = Usage> {
-        self.is_listing_stale = false;
-        self.iter().map(Connection::usage)
-    }
-
     pub(super) fn tally(&mut self) -> &mut Tally {
         &mut self.tally
     }
@@ -277,20 +263,16 @@ impl Connections {
     /// Serves the next ready connection, and returns the part it wants to send, if any.
     pub(super) fn serve_next(&mut self, context: &mut Context<'_>) -> Option<Outgoing> {
         let id = self.ready.pop_front()?;
-        let (served, is_unlisted) = self.update(id, |entry, scratch| {
-            let usage_before = entry.connection.usage();
+        let served = self.update(id, |entry, scratch| {
             let served = entry.connection.serve(context, scratch);
-            let usage = entry.connection.usage();
-            let is_unlisted = usage != usage_before && !context.sentinel.is_listed(usage);
             entry.connection.flush();
             entry.is_ready = false;
             let has_work = matches!(served, ServeOutcome::Yielded);
             Updated {
-                result: (served, is_unlisted),
+                result: served,
                 has_work,
             }
         })?;
-        self.is_listing_stale |= is_unlisted;
 
         match served {
             ServeOutcome::Send(user, part) => return Some(Outgoing { user, part }),
@@ -592,14 +574,7 @@ mod tests {
         let poll = mio::Poll::new().unwrap();
         let admit = |&user| {
             let (socket, client, peer) = socket_pair();
-            connections.admit(
-                socket,
-                (peer, 0),
-                None,
-                user,
-                poll.registry(),
-                Instant::ZERO,
-            );
+            connections.admit(socket, peer, None, user, poll.registry(), Instant::ZERO);
             client
         };
         let clients = users.iter().map(admit).collect();

@@ -191,6 +191,18 @@ impl Link {
         self.client.nodes().iter().map(|(_, address)| *address)
     }
 
+    /// Whether all requests have been answered.
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.in_flight.is_empty()
+    }
+
+    /// Whether the cluster hasn't confirmed our session for [`SESSION_EXPIRY`].
+    pub(super) fn may_have_expired(&self) -> bool {
+        self.client
+            .session_until()
+            .is_none_or(|until| until <= self.client.now())
+    }
+
     /// Returns how soon [`receive`](Self::receive) must be called even if no packet arrives.
     pub(super) fn poll_after(&self) -> Duration {
         self.client.poll_after()
@@ -762,7 +774,7 @@ mod tests {
         let mut link =
             Link::open("default", None, &config.client_options(), Origin::default()).unwrap();
         let finish = |link: &mut Link| {
-            while !link.waiting.is_empty() || !link.in_flight.is_empty() {
+            while !link.is_idle() {
                 link.flush(link.client.now()).unwrap();
                 for completion in link.client.wait(Duration::from_millis(10)).unwrap() {
                     assert_eq!(completion.result, Ok(MAGIC[..].into()));

@@ -102,12 +102,6 @@ impl SentinelSubscriptions {
         self.0.is_empty()
     }
 
-    pub(super) fn has_pattern_for(&self, channel: &str) -> bool {
-        self.0
-            .iter()
-            .any(|existing| existing.is_pattern && glob_matches(&existing.name, channel.as_bytes()))
-    }
-
     pub(super) fn encode_messages(&self, channel: &str, message: &str) -> Vec<Vec<u8>> {
         let channel = channel.as_bytes();
         let message = message.as_bytes();

@@ -32,7 +32,7 @@ use hovercraft::client::ClientOptions;
 use mio::{Events, Poll, Token, Waker};
 use r2p2_udp::Clock;
 
-use crate::listing::NAME_LEN_MAX;
+use crate::listing::{Listing, NAME_LEN_MAX};
 use crate::notice::Notice;
 use crate::request::{OVERHEAD_MAX, PROBE_CONNECTION};
 use connection::{Connection, Context};
@@ -51,6 +51,13 @@ pub use users::{password, read_password};
 
 /// Keeps a connection flood from starving existing clients.
 const ACCEPTS_MAX: usize = 256;
+/// How long a stop waits for the commands in flight. A client can't tell whether an unanswered one
+/// was executed, and many libraries would send it again.
+const DRAIN_MAX: Duration = Duration::from_secs(3);
+/// Time for clients to read their last replies, before `+switch-master` makes them disconnect.
+const LINGER: Duration = Duration::from_millis(20);
+/// The event loop turns at least once a second, so a gap this long means that we weren't running.
+const SUSPENSION_MIN: Duration = Duration::from_secs(2);
 
 const LISTENER: Token = Token(usize::MAX);
 const LINKS: Token = Token(usize::MAX - 1);
@@ -73,7 +80,8 @@ pub struct Options {
     pub sentinel_password: Option<PathBuf>,
     /// The master name that Sentinel clients look up.
     pub master_name: String,
-    /// The master's host and port for Sentinel clients. Defaults to the address they connected to.
+    /// This front end's host and port for Sentinel clients. Defaults to `listen`, with a wildcard
+    /// replaced by the address that reaches the nodes.
     pub announce: Option<AnnouncedAddress>,
     /// If set, clients must use TLS.
     pub tls: Option<TlsFiles>,
@@ -129,6 +137,8 @@ pub struct FrontEnd {
     probe: Probe,
     sentinel: Sentinel,
     allows_debugging: bool,
+    /// Once a stop is requested, when to exit. It moves closer when no commands are in flight.
+    stop_deadline: Option<Instant>,
 }
 
 impl Options {
@@ -219,6 +229,7 @@ impl FrontEnd {
             probe: Probe::new(options.memory_max),
             sentinel,
             allows_debugging: options.allows_debugging,
+            stop_deadline: None,
         })
     }
 
@@ -236,7 +247,7 @@ impl FrontEnd {
         Ok(move || _ = waker.wake())
     }
 
-    /// Serves clients until stopped.
+    /// Serves clients until stopped, and then waits up to 3 s for the commands in flight.
     ///
     /// # Errors
     /// Fails if a socket to the cluster does.
@@ -262,12 +273,12 @@ impl FrontEnd {
                 result => result?,
             }
 
-            self.now = self.clock.now();
+            let last_turn_at = std::mem::replace(&mut self.now, self.clock.now());
+            let was_suspended = self.now.since(last_turn_at) >= SUSPENSION_MIN;
             let mut links_ready = link_timeout.is_zero();
             for event in &events {
                 match event.token() {
-                    // Close the sessions, or their subscriptions would last until they expire.
-                    STOP => return self.links.iter_mut().try_for_each(Link::close),
+                    STOP => _ = self.stop_deadline.get_or_insert(self.now + DRAIN_MAX),
                     LISTENER => self.listener.set_readable(),
                     LINKS => links_ready = true,
                     Token(id) => {
@@ -275,11 +286,38 @@ impl FrontEnd {
                     }
                 }
             }
-            self.run_once(links_ready)?;
+            self.run_once(links_ready, was_suspended)?;
             if cfg!(debug_assertions) {
                 self.check_invariants();
             }
+
+            if let Some(deadline) = self.stop_deadline {
+                if self.now >= deadline {
+                    return self.shut_down();
+                }
+                if self.is_drained() {
+                    self.stop_deadline = Some(deadline.min(self.now + LINGER));
+                }
+            }
         }
+    }
+
+    /// Whether the cluster has answered all our clients. The probe's requests don't matter.
+    fn is_drained(&self) -> bool {
+        self.links[..self.links.len() - 1].iter().all(Link::is_idle)
+    }
+
+    /// Hands our Sentinel clients over to the next master, and closes the sessions.
+    fn shut_down(&mut self) -> io::Result<()> {
+        // During a rolling restart, a client may not be listening to any other sentinel yet. We
+        // speak first, so that the others have the last word if our successor is stopping too.
+        let previous = self.sentinel.resign();
+        self.publish_sentinel_events(previous);
+        self.connections.modify_all(Connection::flush);
+
+        // Otherwise our listing and subscriptions would last until the sessions expire. The
+        // probe's goes first, so that our peers name the next master before we disconnect anyone.
+        self.links.iter_mut().rev().try_for_each(Link::close)
     }
 
     /// Returns how long the event loop may block before something is due.
@@ -291,7 +329,8 @@ impl FrontEnd {
         let mut deadline = self
             .probe
             .next_round_at()
-            .min(self.connections.next_deadline());
+            .min(self.connections.next_deadline())
+            .min(self.stop_deadline.unwrap_or(Instant::FAR_FUTURE));
         for held_until in self.links.iter().filter_map(Link::held_until) {
             deadline = deadline.min(held_until);
         }
@@ -299,7 +338,7 @@ impl FrontEnd {
     }
 
     /// Delivers the cluster's replies, accepts and serves connections, and sends their commands.
-    fn run_once(&mut self, links_ready: bool) -> io::Result<()> {
+    fn run_once(&mut self, links_ready: bool, was_suspended: bool) -> io::Result<()> {
         self.users.reload_files(self.now);
         for link in 0..self.links.len() {
             if links_ready {
@@ -309,6 +348,12 @@ impl FrontEnd {
                 self.on_link_event(link, unsent);
                 self.receive(link)?;
             }
+        }
+
+        // Another front end may have taken over while we weren't running. An unconfirmed session
+        // alone proves nothing, because busy servers don't confirm it either.
+        if was_suspended && self.probe_link().may_have_expired() {
+            self.refresh_listings();
         }
 
         for _ in 0..ACCEPTS_MAX {
@@ -340,10 +385,7 @@ impl FrontEnd {
         if self.probe.is_ready_to_report() {
             let probe_link = &self.links[self.links.len() - 1];
             let reach = self.listener.reach(probe_link.node_addresses());
-            self.sentinel
-                .rebuild_listing(reach, self.connections.take_usage());
-        } else if self.connections.is_listing_stale() {
-            self.probe.expedite();
+            self.sentinel.set_reach(reach);
         }
 
         let tally = self.connections.tally();
@@ -359,6 +401,24 @@ impl FrontEnd {
         self.links.last_mut().expect("the probe has a link")
     }
 
+    fn is_probe_link(&self, link: usize) -> bool {
+        link + 1 == self.links.len()
+    }
+
+    /// Stops naming a master until the service has sent the listings again.
+    fn refresh_listings(&mut self) {
+        self.sentinel.invalidate();
+        self.probe.expedite();
+    }
+
+    /// Tells Sentinel subscribers how the listings differ from the `previous` ones, if they do.
+    fn publish_sentinel_events(&mut self, previous: Option<Vec<Listing>>) {
+        let Some(previous) = previous else { return };
+        self.connections
+            .modify_all(|connection| connection.publish_sentinel_events(&self.sentinel, &previous));
+        self.release_closed();
+    }
+
     fn should_accept(&self) -> bool {
         self.listener.is_readable() && self.probe.has_completed_round()
     }
@@ -369,7 +429,6 @@ impl FrontEnd {
         };
 
         let refusal = self.listener.check_peer(&socket, peer);
-        let peer = (peer, self.sentinel.host_of(peer.ip()));
         self.connections.admit(
             socket,
             peer,
@@ -388,6 +447,7 @@ impl FrontEnd {
             len_max: self.len_max,
             nodes: self.probe_link().node_count(),
             allows_debugging: self.allows_debugging,
+            is_stopping: self.stop_deadline.is_some(),
             sentinel: &self.sentinel,
             users: &self.users,
             probe: &self.probe,
@@ -437,6 +497,11 @@ impl FrontEnd {
                 }
             }
             LinkEvent::ReadOnly { parts, reply } => {
+                // We can't be listed with a read-only key, but can still serve our own clients.
+                if self.is_probe_link(link) {
+                    let previous = self.sentinel.list_only_self();
+                    self.publish_sentinel_events(previous);
+                }
                 for part in parts {
                     let must_resend = self.connections.modify(part.connection, |connection| {
                         connection.separate_writes(part.commands)
@@ -483,6 +548,11 @@ impl FrontEnd {
 
         // A lost message may have been a wake-up, which the service won't repeat.
         self.links[link].queue_leave(COLLECT);
+
+        // If the probe's session has ended, so has our listing.
+        if self.is_probe_link(link) {
+            self.refresh_listings();
+        }
     }
 
     /// Applies a notice from the service to the connection or component that it concerns.
@@ -496,19 +566,15 @@ impl FrontEnd {
             Notice::WakeUp => self.links[link].queue_leave(COLLECT),
             Notice::Replaced => self.on_messages_lost(link, OUTCOME_UNKNOWN),
             Notice::Status(status) => {
-                let is_probe_link = link + 1 == self.links.len();
+                let is_probe_link = self.is_probe_link(link);
                 self.probe.set_status(status, is_probe_link);
                 self.scripts.set_threshold(self.probe.status().busy_millis);
             }
-            Notice::Peers(peers, changed_at) => {
-                let changes = self.sentinel.set_peers(peers, changed_at);
-                if !changes.is_empty() {
-                    self.connections.modify_all(|connection| {
-                        connection.publish_sentinel_events(&self.sentinel, &changes)
-                    });
-                }
-                self.release_closed();
+            Notice::Listings(listings, changed_at) => {
+                let previous = self.sentinel.set_listings(listings, changed_at);
+                self.publish_sentinel_events(previous);
             }
+            Notice::PeerGone => self.probe.expedite(),
             Notice::Node(node) => self.probe.set_node(node),
             Notice::Totals(totals) => self.probe.set_totals(totals, self.now),
             Notice::Counted(count) => {
@@ -572,6 +638,7 @@ impl FrontEnd {
             return;
         }
 
+        self.refresh_listings();
         let refusal = self.probe.unreachable_error().unwrap_or_default();
         let error = format!(
             "{OUTCOME_UNKNOWN} ({})",

@@ -23,7 +23,7 @@ use crate::request::{Job, Mode, PROBE_CONNECTION, Part};
 use crate::resp::{Command, Pipeline, read, write};
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Time between rounds if there's a memory limit, or our listing is out of date.
+/// Time between rounds if there's a memory limit.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Minimum time between reports, unless an `INFO` is waiting or the listings are out of date.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,7 +65,8 @@ pub(super) struct Probe {
     memory_max: Option<u64>,
     phase: Phase,
     next_round_at: Instant,
-    round_ended_at: Instant,
+    /// Whether the next round starts as soon as it can, instead of at `next_round_at`.
+    is_expedited: bool,
     last_report_at: Option<Instant>,
     held_infos: Held,
     has_completed_round: bool,
@@ -90,13 +91,15 @@ impl Probe {
     pub(super) fn next_round_at(&self) -> Instant {
         match self.phase {
             Phase::Reading | Phase::Reporting => Instant::FAR_FUTURE,
-            Phase::Idle if self.held_infos.is_empty() => self.next_round_at,
+            Phase::Idle if self.held_infos.is_empty() && !self.is_expedited => self.next_round_at,
             Phase::Idle | Phase::Read(_) => Instant::ZERO,
         }
     }
 
+    /// Asks for a new round. One that has already begun doesn't count, because it may have read
+    /// the status too early.
     pub(super) fn expedite(&mut self) {
-        self.next_round_at = self.next_round_at.min(self.round_ended_at + INTERVAL_MIN);
+        self.is_expedited = true;
     }
 
     pub(super) fn is_ready_to_report(&self) -> bool {
@@ -118,10 +121,10 @@ impl Probe {
         tally: &mut Tally,
         sentinel: &Sentinel,
     ) -> Option<Part> {
+        let is_due =
+            now >= self.next_round_at || self.is_expedited || !self.held_infos.next.is_empty();
         let job = match std::mem::take(&mut self.phase) {
-            Phase::Idle if now >= self.next_round_at || !self.held_infos.next.is_empty() => {
-                self.start_round()
-            }
+            Phase::Idle if is_due => self.start_round(),
             Phase::Read(report) => self.report_or_end_round(report, now, tally, sentinel)?,
             phase => {
                 self.phase = phase;
@@ -139,6 +142,7 @@ impl Probe {
 
     fn start_round(&mut self) -> Job {
         std::mem::swap(&mut self.held_infos.next, &mut self.held_infos.current);
+        self.is_expedited = false;
         self.phase = Phase::Reading;
         let info = Command::from_arguments(&[b"info", b"server", b"memory", b"stats", b"cpu"]);
         Job::Commands(Pipeline::One(info))
@@ -188,8 +192,9 @@ impl Probe {
             );
         } else if !self.has_completed_round && !is_reading && reply != write::OK {
             tracing::warn!(
-                "cannot report this front end, so it will be missing from the list of sentinels \
-                 and from INFO counters; its own key should permit writes: {why}"
+                "cannot report this front end, so the others don't list it as a sentinel or agree \
+                 with it on the master, and INFO counters omit it; its own key should permit \
+                 writes: {why}"
             );
         }
 
@@ -228,7 +233,6 @@ impl Probe {
             .append(&mut self.held_infos.current);
         self.phase = Phase::Idle;
         self.has_completed_round = true;
-        self.round_ended_at = now;
 
         let watches_memory = self.memory_max().is_some() && self.unreachable_error.is_none();
         let interval = if watches_memory {
@@ -326,7 +330,7 @@ pub(super) mod tests {
         let tally = &mut Tally::default();
         let mut sentinel = sentinel();
         if probe.last_report_at.is_some() {
-            sentinel.set_peers(Vec::new(), 0);
+            sentinel.set_listings(Vec::new(), 0);
         }
 
         assert!(probe.poll_request(now, tally, &sentinel).is_some());
@@ -392,6 +396,19 @@ pub(super) mod tests {
             );
             assert_eq!(probe.is_out_of_memory(), is_above);
         }
+    }
+
+    #[test]
+    fn a_round_that_is_expedited_during_another_follows_it_immediately() {
+        let mut probe = Probe::new(None);
+        let tally = &mut Tally::default();
+        probe.poll_request(START, tally, &sentinel()).unwrap();
+        probe.expedite();
+        probe.on_reply(ERROR, false, START);
+        assert_eq!(probe.next_round_at(), Instant::ZERO);
+
+        round(&mut probe, START, 1);
+        assert_eq!(probe.next_round_at(), START + INTERVAL);
     }
 
     #[test]

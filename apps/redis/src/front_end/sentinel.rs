@@ -1,28 +1,24 @@
 //! Emulates Redis Sentinel, so that client libraries can find a working front end.
 //!
-//! Every front end accepts writes, so each one reports itself as the master as long as it can reach
-//! the cluster. When it can't, it reports that there is no master. Clients then move on to their
-//! next address immediately, without waiting for failure detection.
+//! Every front end accepts writes, but Sentinel clients expect a single master. They take any other
+//! answer for a failover, and some then close busy connections and send their commands again.
 //!
-//! Front ends that use the same client key exchange [`Listing`]s through the log, and report each
-//! other as sentinels. A front end's listing includes the hosts that its clients connect from, for
-//! two reasons:
+//! Front ends with the same client key and master name therefore exchange [`Listing`]s through the
+//! log, and all name the longest-listed one that the asking client can reach. A listing lasts as
+//! long as its front end's session, and a new one goes last, so the answer changes only when that
+//! front end has gone or lost its majority.
 //!
-//! - When a client asks for the master repeatedly on one connection, we name the front end that its
-//!   host already uses. The Redisson library asks a random sentinel every second, and would
-//!   otherwise keep moving between front ends.
-//! - When a front end disappears, we send `+switch-master` only to clients that may have used it.
+//! A front end that can't be sure of the listings names no master, so clients ask the next one.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use r2p2::{DigestKey, digest_of};
 
 use super::AnnouncedAddress;
-use crate::listing::{HOSTS_MAX, Host, Listing, Reach};
+use crate::listing::{Listing, Reach};
 use crate::resp::{Command, write};
 
-pub(super) const SWITCH_MASTER: &str = "+switch-master";
+const SWITCH_MASTER: &str = "+switch-master";
 const NEW_SENTINEL: &str = "+sentinel";
 
 /// A host and port.
@@ -31,19 +27,19 @@ type Address = [String; 2];
 #[derive(Debug)]
 pub(super) struct Sentinel {
     listing: Listing,
-    /// Overrides the address that clients connected to.
-    announced_address: Option<AnnouncedAddress>,
-    peers: Vec<Listing>,
-    /// Log index of the last change reflected in `peers`, or `None` if we aren't listed yet.
+    /// Whether the operator has chosen the address in `listing`.
+    is_announced: bool,
+    /// Ours and our peers', longest-listed first. Outdated ones stay until they're replaced, so
+    /// that we can tell subscribers what has changed.
+    listings: Vec<Listing>,
+    /// Log index of the last change reflected in `listings`, or `None` if we may not be listed.
     listed_at: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Client {
     pub(super) connected_to: SocketAddr,
-    pub(super) host: Host,
     pub(super) resp3: bool,
-    pub(super) has_queried_master: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -53,26 +49,6 @@ pub(super) struct Cluster {
     pub(super) nodes: usize,
 }
 
-/// What a connection contributes to our [`Listing`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Usage {
-    pub(super) host: Host,
-    pub(super) is_user: bool,
-    pub(super) is_listener: bool,
-}
-
-#[derive(Debug)]
-pub(super) struct Changes {
-    added: Vec<Listing>,
-    removed: Vec<Listing>,
-}
-
-impl Changes {
-    pub(super) fn is_empty(&self) -> bool {
-        self.added.is_empty() && self.removed.is_empty()
-    }
-}
-
 impl Sentinel {
     pub(super) fn new(
         master: String,
@@ -80,69 +56,33 @@ impl Sentinel {
         machine: u64,
         port: u16,
     ) -> Self {
-        let port = announced.as_ref().map_or(port, |address| address.port);
-        let own = Listing {
-            master,
-            machine,
-            port,
-            ..Listing::default()
+        let is_announced = announced.is_some();
+        let (reach, port) = match announced {
+            Some(address) => (Reach::Everywhere(address.host), address.port),
+            None => (Reach::AnyAddress, port),
         };
         Self {
-            listing: own,
-            announced_address: announced,
-            peers: Vec::new(),
+            listing: Listing {
+                master,
+                machine,
+                reach,
+                port,
+            },
+            is_announced,
+            listings: Vec::new(),
             listed_at: None,
         }
     }
 
-    /// Hashes a client's address or, since loopback is the same everywhere, our machine id.
-    pub(super) fn host_of(&self, ip: IpAddr) -> Host {
-        let name = if ip.to_canonical().is_loopback() {
-            self.listing.machine.to_string()
-        } else {
-            ip.to_canonical().to_string()
-        };
-        digest_of(&DigestKey::default(), [0; 3], name.as_bytes()).0 as Host
-    }
-
-    pub(super) fn rebuild_listing(
-        &mut self,
-        reach: Reach,
-        connections: impl Iterator<Item = Usage>,
-    ) {
-        let reach = self
-            .announced_address
-            .as_ref()
-            .map_or(reach, |address| Reach::Everywhere(address.host.clone()));
-        let mut listing = Listing {
-            reach,
-            users: BTreeSet::new(),
-            listeners: BTreeSet::new(),
-            ..self.listing.clone()
-        };
-
-        for usage in connections {
-            if usage.is_user && listing.users.len() < HOSTS_MAX {
-                listing.users.insert(usage.host);
-            }
-            if usage.is_listener && listing.listeners.len() < HOSTS_MAX {
-                listing.listeners.insert(usage.host);
-            }
-        }
-
-        if listing != self.listing {
-            self.listing = listing;
-            self.listed_at = None;
+    pub(super) fn set_reach(&mut self, reach: Reach) {
+        if !self.is_announced && reach != self.listing.reach {
+            self.listing.reach = reach;
+            self.invalidate();
         }
     }
 
     pub(super) fn listing(&self) -> &Listing {
         &self.listing
-    }
-
-    pub(super) fn is_listed(&self, usage: Usage) -> bool {
-        (!usage.is_user || may_contain(&self.listing.users, usage.host))
-            && (!usage.is_listener || may_contain(&self.listing.listeners, usage.host))
     }
 
     /// Whether the service has our current listing, and our peers are up to date as of
@@ -151,118 +91,82 @@ impl Sentinel {
         self.listed_at == Some(changed_at)
     }
 
-    /// Replaces the peers. A restart at the same address doesn't count as a change.
-    pub(super) fn set_peers(&mut self, peers: Vec<Listing>, changed_at: u64) -> Changes {
-        let difference = |listings: &[Listing], others: &[Listing]| {
-            let is_in_others = |listing: &Listing| {
-                others
-                    .iter()
-                    .any(|other| other.reach == listing.reach && other.port == listing.port)
-            };
-            listings
-                .iter()
-                .filter(|listing| !is_in_others(listing))
-                .cloned()
-                .collect()
-        };
-        let changes = Changes {
-            added: difference(&peers, &self.peers),
-            removed: difference(&self.peers, &peers),
-        };
-
-        self.peers = peers;
-        self.listed_at = Some(changed_at);
-        changes
+    /// Stops naming a master until the next [`set_listings`](Self::set_listings).
+    pub(super) fn invalidate(&mut self) {
+        self.listed_at = None;
     }
 
-    /// Returns a subscriber's (channel, message) events. `by_pattern` says whether it subscribed to
-    /// [`SWITCH_MASTER`] with a pattern.
-    ///
-    /// Libraries use separate connections for events and data, so we match them up by host.
+    /// Replaces the listings. Returns the previous ones if they differ.
+    pub(super) fn set_listings(
+        &mut self,
+        listings: Vec<Listing>,
+        changed_at: u64,
+    ) -> Option<Vec<Listing>> {
+        self.listed_at = Some(changed_at);
+        let previous = std::mem::replace(&mut self.listings, listings);
+        (previous != self.listings).then_some(previous)
+    }
+
+    /// Like [`set_listings`](Self::set_listings), for a front end that can't learn of any peers.
+    pub(super) fn list_only_self(&mut self) -> Option<Vec<Listing>> {
+        self.set_listings(vec![self.listing.clone()], 0)
+    }
+
+    /// Removes our own listing and returns the previous listings, unless they may be outdated.
+    pub(super) fn resign(&mut self) -> Option<Vec<Listing>> {
+        let changed_at = self.listed_at?;
+        let mut others = self.listings.clone();
+        let own = others.iter().position(|other| *other == self.listing)?;
+        others.remove(own);
+        self.set_listings(others, changed_at)
+    }
+
+    /// Returns the (channel, message) events for a subscriber that knows the `previous` listings.
     pub(super) fn events_for(
         &self,
-        changes: &Changes,
+        previous: &[Listing],
         client: Client,
-        by_pattern: bool,
     ) -> Vec<(&'static str, String)> {
+        let Some(master) = first_reachable(&self.listings, client) else {
+            return Vec::new();
+        };
         let name = &self.listing.master;
-        let master = self.preferred_master(client).join(" ");
-        let uses_live_front_end = self
-            .peers
-            .iter()
-            .chain([&self.listing])
-            .any(|listing| listing.users.contains(&client.host));
+        let new = master.join(" ");
+        let mut events = Vec::new();
 
-        let needs_switch = |gone: &&Listing| {
-            if client.has_queried_master {
-                // Jedis queries each sentinel only once and then subscribes, so it needs the event
-                // even if it had no data connection.
-                may_contain(&gone.listeners, client.host)
-            } else {
-                // Lettuce subscribes by pattern and waits for the event. ioredis doesn't need it,
-                // and would drop a healthy connection.
-                may_contain(&gone.users, client.host) && (by_pattern || !uses_live_front_end)
-            }
-        };
-        let switch_event = |gone| {
-            let old = self
-                .address_of(gone, client)
-                .unwrap_or_else(|| self.own_address(client))
-                .join(" ");
-            (SWITCH_MASTER, format!("{name} {old} {master}"))
-        };
-        let new_sentinel_event = |new: Address| {
-            (
-                NEW_SENTINEL,
-                format!(
-                    "sentinel {} {} @ {name} {master}",
-                    run_id(&new),
-                    new.join(" ")
-                ),
-            )
-        };
-
-        let switches = changes
-            .removed
-            .iter()
-            .filter(needs_switch)
-            .map(switch_event);
-        let added = changes
-            .added
-            .iter()
-            .filter_map(|peer| self.address_of(peer, client));
-        switches.chain(added.map(new_sentinel_event)).collect()
-    }
-
-    fn own_address(
-        &self,
-        Client {
-            connected_to: at, ..
-        }: Client,
-    ) -> Address {
-        match &self.announced_address {
-            Some(address) => [address.host.clone(), address.port.to_string()],
-            None => [at.ip().to_canonical().to_string(), at.port().to_string()],
+        // Our first master counts as a switch too. A client that subscribed before we could name
+        // one may still be using a front end that no sentinel will mention again.
+        let old = first_reachable(previous, client);
+        if old != Some(master) {
+            let old = old.unwrap_or_else(|| self.own_address(client)).join(" ");
+            events.push((SWITCH_MASTER, format!("{name} {old} {new}")));
         }
+
+        let known = self.peer_addresses(previous, client);
+        for peer in self.peer_addresses(&self.listings, client) {
+            if !known.contains(&peer) {
+                let (id, address) = (run_id(&peer), peer.join(" "));
+                let message = format!("sentinel {id} {address} @ {name} {new}");
+                events.push((NEW_SENTINEL, message));
+            }
+        }
+        events
     }
 
-    /// Returns `None` if the client can't reach `peer`.
-    fn address_of(&self, peer: &Listing, client: Client) -> Option<Address> {
-        let at = client.connected_to.ip().to_canonical();
-        let host = match &peer.reach {
-            Reach::Everywhere(host) => host.clone(),
-            Reach::Loopback(host) if at.is_loopback() => host.clone(),
-            Reach::Loopback(_) => return None,
-            Reach::AnyAddress => at.to_string(),
-        };
-        Some([host, peer.port.to_string()])
+    /// Prefers the listed address to the one that the client connected to, because our peers name
+    /// us by the former, and clients compare the text.
+    fn own_address(&self, client: Client) -> Address {
+        address_of(&self.listing, client).unwrap_or_else(|| {
+            let at = client.connected_to;
+            [at.ip().to_canonical().to_string(), at.port().to_string()]
+        })
     }
 
-    fn peer_addresses(&self, client: Client) -> Vec<Address> {
-        // Our own address comes first, so that peers that share it are skipped.
+    fn peer_addresses(&self, listings: &[Listing], client: Client) -> Vec<Address> {
+        // Our own address comes first, so that every listing with that address is skipped.
         let mut others = vec![self.own_address(client)];
-        for peer in &self.peers {
-            if let Some(address) = self.address_of(peer, client)
+        for listing in listings {
+            if let Some(address) = address_of(listing, client)
                 && !others.contains(&address)
             {
                 others.push(address);
@@ -271,18 +175,13 @@ impl Sentinel {
         others.split_off(1)
     }
 
-    /// Returns the peer that the client's host already uses, or our own address if it uses us or no
-    /// one.
-    fn preferred_master(&self, client: Client) -> Address {
-        let is_used = |peer: &&Listing| {
-            peer.users.contains(&client.host) && !self.listing.users.contains(&client.host)
-        };
-        let used = self
-            .peers
-            .iter()
-            .filter(is_used)
-            .find_map(|peer| self.address_of(peer, client));
-        used.unwrap_or_else(|| self.own_address(client))
+    /// Returns the last known master. It's only current if we [know](Self::knows_master) it.
+    fn master_address(&self, client: Client) -> Address {
+        first_reachable(&self.listings, client).unwrap_or_else(|| self.own_address(client))
+    }
+
+    fn knows_master(&self, cluster: Cluster) -> bool {
+        cluster.is_serving && self.listed_at.is_some()
     }
 
     pub(super) fn execute(
@@ -295,16 +194,13 @@ impl Sentinel {
         let is_our_master = arguments.get(1) == Some(&self.listing.master.as_bytes());
 
         Ok(match (&*name, arguments.len()) {
-            (_, 2) if is_address_query(arguments[0]) && !(is_our_master && cluster.is_serving) => {
-                write::null_array(client.resp3)
-            }
-            (_, 2) if is_address_query(arguments[0]) => {
-                let master = if client.has_queried_master {
-                    self.preferred_master(client)
+            ("get-master-addr-by-name" | "get-primary-addr-by-name", 2) => {
+                if is_our_master && self.knows_master(cluster) {
+                    let master = self.master_address(client);
+                    write::array(&master.each_ref().map(String::as_bytes))
                 } else {
-                    self.own_address(client)
-                };
-                write::array(&master.each_ref().map(String::as_bytes))
+                    write::null_array(client.resp3)
+                }
             }
             ("masters" | "primaries", 1) => {
                 [b"*1\r\n", &self.describe_master(client, cluster)[..]].concat()
@@ -318,7 +214,7 @@ impl Sentinel {
             ("master" | "primary", 2) => self.describe_master(client, cluster),
             ("replicas" | "slaves", 2) => write::array(&[]),
             ("sentinels", 2) => {
-                let others = self.peer_addresses(client);
+                let others = self.peer_addresses(&self.listings, client);
                 let entries = others.iter().flat_map(|other| {
                     encode_entry(&run_id(other), other, "sentinel", &[], client.resp3)
                 });
@@ -345,7 +241,7 @@ impl Sentinel {
     /// Returns `num-other-sentinels`. Real sentinels also count dead peers, which clients may rely
     /// on, so we report at least one for every other node.
     fn other_sentinel_count(&self, client: Client, cluster: Cluster) -> usize {
-        self.peer_addresses(client)
+        self.peer_addresses(&self.listings, client)
             .len()
             .max(cluster.nodes.saturating_sub(1))
     }
@@ -361,14 +257,14 @@ impl Sentinel {
             ),
             ("quorum", &(cluster.nodes / 2 + 1).to_string()),
         ];
-        let flags = if cluster.is_serving {
+        let flags = if self.knows_master(cluster) {
             "master"
         } else {
             "s_down,o_down,master"
         };
         encode_entry(
             &self.listing.master,
-            &self.own_address(client),
+            &self.master_address(client),
             flags,
             &fields,
             client.resp3,
@@ -386,8 +282,13 @@ impl Sentinel {
         let count = self.other_sentinel_count(client, cluster) + 1;
         let id = run_id(&address);
         let name = &self.listing.master;
-        let [host, port] = address;
-        let status = if cluster.is_serving { "ok" } else { "odown" };
+        let [_, port] = address;
+        let master = self.master_address(client).join(":");
+        let status = if self.knows_master(cluster) {
+            "ok"
+        } else {
+            "odown"
+        };
 
         let sections = [
             (
@@ -401,7 +302,7 @@ impl Sentinel {
                 "Sentinel",
                 format!(
                     "sentinel_masters:1\r\nsentinel_tilt:0\r\nmaster0:name={name},status={status},\
-                     address={host}:{port},slaves=0,sentinels={count}"
+                     address={master},slaves=0,sentinels={count}"
                 ),
             ),
         ];
@@ -430,15 +331,22 @@ impl Sentinel {
     }
 }
 
-pub(super) fn is_address_query(name: &[u8]) -> bool {
-    [&b"get-master-addr-by-name"[..], b"get-primary-addr-by-name"]
-        .iter()
-        .any(|subcommand| name.eq_ignore_ascii_case(subcommand))
+/// Returns `None` if the client can't reach that front end.
+fn address_of(listing: &Listing, client: Client) -> Option<Address> {
+    let at = client.connected_to.ip().to_canonical();
+    let host = match &listing.reach {
+        Reach::Everywhere(host) => host.clone(),
+        Reach::Loopback(host) if at.is_loopback() => host.clone(),
+        Reach::Loopback(_) => return None,
+        Reach::AnyAddress => at.to_string(),
+    };
+    Some([host, listing.port.to_string()])
 }
 
-/// A full set may have been truncated, so it counts as containing every host.
-fn may_contain(hosts: &BTreeSet<Host>, host: Host) -> bool {
-    hosts.len() == HOSTS_MAX || hosts.contains(&host)
+fn first_reachable(listings: &[Listing], client: Client) -> Option<Address> {
+    listings
+        .iter()
+        .find_map(|listing| address_of(listing, client))
 }
 
 fn run_id(address: &Address) -> String {
@@ -472,7 +380,92 @@ fn encode_entry(
 pub(super) mod tests {
     use super::*;
 
-    const HOST: Host = 9;
+    const LOCAL: [u8; 4] = [127, 0, 0, 1];
+    const REMOTE: [u8; 4] = [10, 0, 0, 1];
+    const SERVING: Cluster = Cluster {
+        is_serving: true,
+        nodes: 3,
+    };
+
+    #[test]
+    fn an_address_on_loopback_is_listed_and_named_only_for_clients_on_loopback() {
+        let mut sentinel = sentinel();
+        let reaches = [
+            Reach::Loopback("::1".into()),
+            Reach::AnyAddress,
+            Reach::Everywhere("host".into()),
+        ];
+        sentinel.set_listings(reaches.map(listing).into(), 1);
+        let others = |ip| {
+            sentinel
+                .peer_addresses(&sentinel.listings, client(ip))
+                .concat()
+                .join(" ")
+        };
+        assert_eq!(
+            [LOCAL, REMOTE].map(others),
+            ["::1 7 127.0.0.1 7", "10.0.0.1 7"]
+        );
+        assert_eq!(
+            [LOCAL, REMOTE].map(|ip| named(&sentinel, ip)),
+            ["::1", "10.0.0.1"]
+        );
+    }
+
+    #[test]
+    fn every_reply_names_the_longest_listed_front_end() {
+        let mut sentinel = sentinel();
+        sentinel.set_listings(listings("old host new"), 1);
+        assert_eq!(named(&sentinel, REMOTE), "old");
+        for command in ["masters", "master main"] {
+            let reply = ask(&sentinel, command, REMOTE);
+            assert!(reply.contains("ip old port 7"), "{reply}");
+        }
+
+        let info = Command::from_arguments(&[b"info"]);
+        let info = sentinel.info(&info, "7", client(REMOTE), SERVING);
+        assert!(String::from_utf8_lossy(&info).contains("status=ok,address=old:7,"));
+    }
+
+    #[test]
+    fn the_master_names_itself_as_its_peers_do() {
+        let mut sentinel = Sentinel::new("main".to_owned(), None, 0, 7);
+        sentinel.set_reach(Reach::Everywhere("10.0.0.9".into()));
+        sentinel.list_only_self();
+        assert_eq!(named(&sentinel, LOCAL), "10.0.0.9");
+    }
+
+    #[test]
+    fn no_master_is_named_while_the_listings_are_unknown_or_in_doubt() {
+        let mut sentinel = sentinel();
+        assert_eq!(named(&sentinel, REMOTE), "");
+
+        sentinel.set_listings(listings("host other"), 1);
+        sentinel.invalidate();
+        assert_eq!(named(&sentinel, REMOTE), "");
+        assert!(ask(&sentinel, "masters", REMOTE).contains("o_down"));
+        assert_eq!(sentinel.resign(), None);
+
+        assert_eq!(sentinel.set_listings(listings("host other"), 1), None);
+        assert_eq!(named(&sentinel, REMOTE), "host");
+    }
+
+    #[test]
+    fn a_switch_is_announced_only_when_the_answer_changes() {
+        let mut sentinel = sentinel();
+        for (hosts, expected) in [
+            ("a b host", Some("main host 7 a 7")),
+            ("a b host c", None),
+            ("a host c", None),
+            ("host c a", Some("main a 7 host 7")),
+        ] {
+            let previous = sentinel.set_listings(listings(hosts), 1).unwrap();
+            assert_eq!(switch(&sentinel, &previous).as_deref(), expected, "{hosts}");
+        }
+
+        let previous = sentinel.resign().unwrap();
+        assert_eq!(switch(&sentinel, &previous).unwrap(), "main host 7 c 7");
+    }
 
     pub(in crate::front_end) fn sentinel() -> Sentinel {
         let announced = AnnouncedAddress {
@@ -482,98 +475,42 @@ pub(super) mod tests {
         Sentinel::new("main".to_owned(), Some(announced), 0, 0)
     }
 
-    fn client(ip: [u8; 4], has_queried_master: bool) -> Client {
+    fn client(ip: [u8; 4]) -> Client {
         Client {
             connected_to: (ip, 1).into(),
-            host: HOST,
             resp3: false,
-            has_queried_master,
         }
     }
 
-    fn peer(name: &str, users: &[Host], listeners: &[Host]) -> Listing {
-        let [users, listeners] = [users, listeners].map(|hosts| hosts.iter().copied().collect());
+    fn listing(reach: Reach) -> Listing {
         Listing {
-            reach: Reach::Everywhere(name.into()),
-            port: 1,
-            users,
-            listeners,
-            ..Listing::default()
+            reach,
+            ..sentinel().listing
         }
     }
 
-    #[test]
-    fn an_address_on_loopback_is_listed_only_for_clients_on_loopback() {
-        let mut sentinel = sentinel();
-        let reaches = [
-            Reach::Loopback("::1".into()),
-            Reach::AnyAddress,
-            Reach::Everywhere("host".into()),
-        ];
-        sentinel.set_peers(
-            reaches
-                .map(|reach| Listing {
-                    reach,
-                    port: 7,
-                    ..Listing::default()
-                })
-                .into(),
-            1,
-        );
-        let others = |ip| {
-            sentinel
-                .peer_addresses(client(ip, false))
-                .concat()
-                .join(" ")
-        };
-        assert_eq!(
-            [others([127, 0, 0, 1]), others([10, 0, 0, 1])],
-            ["::1 7 127.0.0.1 7", "10.0.0.1 7"]
-        );
+    fn listings(hosts: &str) -> Vec<Listing> {
+        hosts
+            .split(' ')
+            .map(|host| listing(Reach::Everywhere(host.into())))
+            .collect()
     }
 
-    #[test]
-    fn only_a_client_that_may_have_lost_its_master_hears_of_a_switch() {
-        // The three clients behave like Jedis, Lettuce and ioredis.
-        let told = |gone, stays: Listing| {
-            let mut sentinel = sentinel();
-            sentinel.set_peers(vec![gone, stays.clone()], 1);
-            let changes = sentinel.set_peers(vec![stays], 2);
-            [(true, false), (false, true), (false, false)].map(
-                |(has_queried_master, by_pattern)| {
-                    let mut events = sentinel.events_for(
-                        &changes,
-                        client([10, 0, 0, 1], has_queried_master),
-                        by_pattern,
-                    );
-                    events.pop().map(|(_, message)| message).unwrap_or_default()
-                },
-            )
-        };
+    /// Returns the strings in the reply to a `SENTINEL` command.
+    fn ask(sentinel: &Sentinel, command: &str, ip: [u8; 4]) -> String {
+        let arguments: Vec<_> = command.split(' ').map(str::as_bytes).collect();
+        let reply = sentinel.execute(&arguments, client(ip), SERVING).unwrap();
+        let reply = String::from_utf8(reply).unwrap();
+        Vec::from_iter(reply.lines().filter(|line| !line.starts_with(['*', '$']))).join(" ")
+    }
 
-        let to_self = "main old 1 host 7";
-        let to_other = "main old 1 other 1";
-        assert_eq!(
-            told(peer("old", &[HOST + 1], &[]), peer("other", &[], &[])),
-            ["", "", ""]
-        );
-        assert_eq!(
-            told(peer("old", &[HOST], &[]), peer("other", &[], &[])),
-            ["", to_self, to_self]
-        );
-        assert_eq!(
-            told(peer("old", &[HOST], &[HOST]), peer("other", &[HOST], &[])),
-            [to_other, to_other, ""]
-        );
-        assert_eq!(
-            told(peer("old", &[HOST], &[HOST]), peer("old", &[], &[])),
-            ["", "", ""],
-            "the peer has restarted"
-        );
-        let crowd = Vec::from_iter(100..100 + HOSTS_MAX as Host);
-        assert_eq!(
-            told(peer("old", &crowd, &crowd), peer("other", &[], &[])),
-            [to_self; 3]
-        );
+    /// Returns the master's host, or an empty string if there is none.
+    fn named(sentinel: &Sentinel, ip: [u8; 4]) -> String {
+        ask(sentinel, "get-master-addr-by-name main", ip).replace(" 7", "")
+    }
+
+    fn switch(sentinel: &Sentinel, previous: &[Listing]) -> Option<String> {
+        let mut events = sentinel.events_for(previous, client(REMOTE)).into_iter();
+        events.find_map(|(channel, message)| (channel == SWITCH_MASTER).then_some(message))
     }
 }

@@ -43,12 +43,13 @@ use crate::moving::step::{CHECK, STEP};
 use crate::request::{BURST_MAX, OVERHEAD_MAX, PIECE, Request};
 use crate::server::{Batch, Dump, Server};
 use plan::Plan;
-use state::{State, StateV2};
+use state::{State, StateV2, StateV3};
 use turn::Turn;
 
 /// Starts a snapshot, followed by the lengths of the [`State`] and of an import's staged file,
 /// their contents, and the RDB file.
-const FORMAT: [u8; 8] = *b"redis/3\n";
+const FORMAT: [u8; 8] = *b"redis/4\n";
+const FORMAT_V3: [u8; 8] = *b"redis/3\n";
 const FORMAT_V2: [u8; 8] = *b"redis/2\n";
 
 // The first byte of an encoded `Request` is its `is_write`.
@@ -291,10 +292,10 @@ impl StateMachine for Redis {
         let header = Header::read(reader)?;
         let mut state = Vec::new();
         reader.take(header.state_len).read_to_end(&mut state)?;
-        self.state = if header.format == FORMAT {
-            decode(&state)?
-        } else {
-            decode::<StateV2>(&state)?.into()
+        self.state = match header.format {
+            FORMAT_V2 => decode::<StateV2>(&state)?.upgrade(),
+            FORMAT_V3 => decode::<StateV3>(&state)?.upgrade(),
+            _ => decode(&state)?,
         };
         self.state.import.staged_mut().restore(reader)?;
 
@@ -316,7 +317,12 @@ impl Header {
     fn read(reader: &mut dyn Read) -> io::Result<Self> {
         let mut fields = [[0; 8]; 3];
         reader.read_exact(fields.as_flattened_mut())?;
-        let [format @ (FORMAT | FORMAT_V2), state_len, staged_len] = fields else {
+        let [
+            format @ (FORMAT | FORMAT_V3 | FORMAT_V2),
+            state_len,
+            staged_len,
+        ] = fields
+        else {
             return Err(io::Error::other(
                 "the snapshot was written by another service, or by another version of this one",
             ));

@@ -18,6 +18,7 @@ use super::uploads::Uploads;
 use super::waiters::Waiters;
 use super::wake_ups::WakeUps;
 use crate::counters::Totals;
+use crate::listing::Reach;
 use crate::notice::Status;
 use crate::request::{Job, Origin, Part, Request, must_run_alone};
 use crate::resp::{Blob, Command};
@@ -47,23 +48,29 @@ pub(super) struct State<S = Scripts, F = FrontEnds> {
 /// The state in `redis/2` backups, which don't distinguish `EVAL` from `SCRIPT LOAD` scripts.
 pub(super) type StateV2 = State<BTreeSet<Blob>, (BTreeMap<ClientId, Origin>, u64)>;
 
-impl From<StateV2> for State {
-    fn from(old: StateV2) -> Self {
-        Self {
-            micros: old.micros,
-            import: old.import,
-            changes: old.changes,
-            waiters: old.waiters,
-            subscriptions: old.subscriptions,
-            settings: old.settings,
-            uploads: old.uploads,
-            expiries: old.expiries,
-            scripts: old.scripts.into(),
-            lengths: old.lengths,
-            wake_ups: old.wake_ups,
+/// The state in `redis/3` backups, whose listings have no order, and end with two sets of hosts.
+pub(super) type StateV3 = State<Scripts, (BTreeMap<ClientId, SessionV3>, u64)>;
+type SessionV3 = (Origin, Option<u64>, Option<ListingV3>);
+type ListingV3 = (String, u64, Reach, u16, Vec<u16>, Vec<u16>);
+
+impl<S: Into<Scripts>, F> State<S, F> {
+    /// Converts an earlier format. Its front ends are dropped, because a restore ends all sessions.
+    pub(super) fn upgrade(self) -> State {
+        State {
+            micros: self.micros,
+            import: self.import,
+            changes: self.changes,
+            waiters: self.waiters,
+            subscriptions: self.subscriptions,
+            settings: self.settings,
+            uploads: self.uploads,
+            expiries: self.expiries,
+            scripts: self.scripts.into(),
+            lengths: self.lengths,
+            wake_ups: self.wake_ups,
             front_ends: FrontEnds::default(),
-            totals: old.totals,
-            first_report_at: old.first_report_at,
+            totals: self.totals,
+            first_report_at: self.first_report_at,
         }
     }
 }

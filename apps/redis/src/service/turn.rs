@@ -688,12 +688,12 @@ impl Turn<'_> {
     }
 
     fn merge_report(&mut self, connection: u64, report: &Report, listing: &Listing) {
-        let peers =
+        let listings =
             self.state
                 .front_ends
                 .update_listing(self.client(), listing, self.context.index());
         let changed_at = self.state.front_ends.changed_at();
-        self.add_to_reply(&Notice::Peers(peers, changed_at), b"");
+        self.add_to_reply(&Notice::Listings(listings, changed_at), b"");
 
         self.state.totals.merge(report);
         let mut totals = self.state.totals.counts().clone();
@@ -731,7 +731,11 @@ impl Turn<'_> {
     }
 
     pub(super) fn end_session(&mut self, client: ClientId) {
-        self.state.front_ends.remove(client, self.context.index());
+        // Their next poll would tell them too, but their clients have no master until then.
+        for peer in self.state.front_ends.remove(client, self.context.index()) {
+            self.push_message(peer, &Notice::PeerGone, b"");
+        }
+
         self.state.import.session_closed(client);
         let first = Owner {
             client,

@@ -81,17 +81,19 @@ fn await_digest(nodes: &[u32], digest: &str) {
 }
 
 #[test]
-fn a_backup_in_the_previous_format_is_restored_with_its_scripts() {
+fn backups_in_earlier_formats_are_restored_with_their_scripts() {
     let Some(()) = super::harness::require_server() else {
         return;
     };
-    let (_scratch, config) = crate::samples::restore_earlier_backup("redis");
-    let Some(cluster) = Cluster::start(&["--config", &config]) else {
-        return;
-    };
-    let mut client = cluster.connect();
-    client.expect("GET greeting", "hello");
-    client.expect("EVALSHA 59b6ab2fbe0ee4b25733de0f62e6cda4899ef8e9 0", "7");
+    for sample in ["earlier-backups.tar.gz", "00f63028-redis.tar.gz"] {
+        let (_scratch, config) = crate::samples::restore_earlier_backup(sample, "redis");
+        let Some(cluster) = Cluster::start(&["--config", &config]) else {
+            return;
+        };
+        let mut client = cluster.connect();
+        client.expect("GET greeting", "hello");
+        client.expect("EVALSHA 59b6ab2fbe0ee4b25733de0f62e6cda4899ef8e9 0", "7");
+    }
 }
 
 #[test]
