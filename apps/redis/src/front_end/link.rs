@@ -64,6 +64,7 @@ pub(super) enum LinkEvent {
         parts: Parts,
         reply: Vec<u8>,
     },
+    /// The commands had no effect, and their connections should send them again.
     Retry(Parts),
     /// The service may have missed the [`Link::queue_leave`] calls for these connections.
     LeavesLost(Vec<u64>),
@@ -188,6 +189,18 @@ impl Link {
 
     pub(super) fn node_addresses(&self) -> impl Iterator<Item = Address> {
         self.client.nodes().iter().map(|(_, address)| *address)
+    }
+
+    /// Whether all requests have been answered.
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.in_flight.is_empty()
+    }
+
+    /// Whether the cluster hasn't confirmed our session for [`SESSION_EXPIRY`].
+    pub(super) fn may_have_expired(&self) -> bool {
+        self.client
+            .session_until()
+            .is_none_or(|until| until <= self.client.now())
     }
 
     /// Returns how soon [`receive`](Self::receive) must be called even if no packet arrives.
@@ -553,6 +566,8 @@ impl Link {
             }
             // A long partition ended the session. Reads are safe to retry in the next one.
             CallErrorKind::SessionExpired if !is_write => return LinkEvent::Retry(parts),
+            // The client has shed a request that it never sent, but Redis clients expect to wait.
+            CallErrorKind::Overloaded => return LinkEvent::Retry(parts),
             _ if is_write && error.executed() != Executed::No => {
                 let error = match self.client.last_error() {
                     LastError::NoReply => OUTCOME_UNKNOWN.to_owned(),
@@ -759,7 +774,7 @@ mod tests {
         let mut link =
             Link::open("default", None, &config.client_options(), Origin::default()).unwrap();
         let finish = |link: &mut Link| {
-            while !link.waiting.is_empty() || !link.in_flight.is_empty() {
+            while !link.is_idle() {
                 link.flush(link.client.now()).unwrap();
                 for completion in link.client.wait(Duration::from_millis(10)).unwrap() {
                     assert_eq!(completion.result, Ok(MAGIC[..].into()));
@@ -870,6 +885,23 @@ mod tests {
             outcome(true, Ok("no notices".into())),
             LinkEvent::Refused { .. }
         ));
+    }
+
+    #[test]
+    fn a_request_that_is_shed_under_overload_is_sent_again() {
+        let (link, _node) = link();
+        for is_write in [false, true] {
+            let sent = SentRequest {
+                is_write,
+                parts: vec![single(1)],
+                ..SentRequest::default()
+            };
+            let shed = CallError::new(CallErrorKind::Overloaded, Executed::No, "shed");
+            assert_eq!(
+                link.event_for_result(sent, Err(shed)),
+                LinkEvent::Retry(vec![single(1)])
+            );
+        }
     }
 
     #[test]
