@@ -23,7 +23,7 @@ use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId, Term};
 /// other versions.
 ///
 /// Changing a layout requires a new version and a new [`Format`](crate::Format).
-pub const VERSION: u8 = 12;
+pub const VERSION: u8 = 13;
 
 /// Encoded length of an [`Envelope`], in bytes.
 pub const ENVELOPE_LEN: usize = 48;

@@ -29,7 +29,7 @@ use prost::Message as _;
 use crate::{ArchiveError, Signature, Signer, Verifier};
 
 const MAGIC: &[u8; 8] = b"hcraftlg";
-const VERSION: u16 = 3;
+const VERSION: u16 = 4;
 const PREFIX_LEN: usize = MAGIC.len() + 2 + 4;
 const SUFFIX: &str = ".log";
 const SET_ASIDE_SUFFIX: &str = ".unusable";

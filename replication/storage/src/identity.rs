@@ -14,7 +14,7 @@ use hovercraft_core::storage::{Identity, StorageError};
 
 use super::codec;
 
-pub(super) const VERSION: u16 = 5;
+pub(super) const VERSION: u16 = 6;
 
 pub(super) fn emit(identity: &Identity) -> Vec<u8> {
     let mut to = Vec::new();
@@ -109,10 +109,10 @@ mod tests {
             bytes.put_u64(sum);
             bytes
         };
-        for found in [4, 6] {
+        for found in [5, 7] {
             assert_eq!(
                 parse(&stored(found)),
-                Err(StorageError::Version { found, known: 5 })
+                Err(StorageError::Version { found, known: 6 })
             );
         }
     }

@@ -30,7 +30,7 @@ use hovercraft_core::storage::StorageError;
 
 use super::codec::{self, Payload};
 
-pub(super) const VERSION: u16 = 11;
+pub(super) const VERSION: u16 = 12;
 
 /// Batch number of a trailing record that only says which batches are persisted. The next batch
 /// overwrites it.

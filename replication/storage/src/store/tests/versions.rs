@@ -43,7 +43,7 @@ fn older_formats_are_refused_and_named() {
             directory.try_load(),
             Err(StorageError::Version {
                 found: version,
-                known: 11
+                known: 12
             })
         );
     }
