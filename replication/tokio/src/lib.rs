@@ -5,7 +5,7 @@
 //!
 //! Import it from `hovercraft::client`, with the `tokio` feature.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::os::fd::OwnedFd;
@@ -56,8 +56,8 @@ type CallResult = Result<Bytes, CallError>;
 ///
 /// If calls keep arriving faster than the group answers, the newest are sent first, so that they
 /// are answered quickly. The first call that has waited for half of [`ClientOptions::timeout`]
-/// fails with [`CallErrorKind::Overloaded`], and for the rest of that overload, waiting calls do so
-/// within 0.5 s. To have a large job wait instead, limit the number of its concurrent calls.
+/// fails with [`CallErrorKind::Overloaded`], and for the rest of that overload, most waiting calls do
+/// so within 0.5 s. To have a large job wait instead, limit the number of its concurrent calls.
 ///
 /// All waiting counts towards the timeout. An operation that was never sent always reports
 /// [`Executed::No`].
@@ -408,20 +408,13 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     connection: Connection,
-    /// Sorted by ticket.
-    pending_calls: VecDeque<PendingCall>,
+    pending_calls: HashMap<Ticket, oneshot::Sender<CallResult>>,
     pending_closes: Vec<oneshot::Sender<()>>,
     pending_renewals: Vec<Renewal>,
     queues: BTreeMap<u64, EventQueue>,
     last_subscription_id: u64,
     /// The driver task has ended, along with its runtime.
     has_ended: bool,
-}
-
-#[derive(Debug)]
-struct PendingCall {
-    ticket: Ticket,
-    caller: oneshot::Sender<CallResult>,
 }
 
 #[derive(Debug)]
@@ -443,7 +436,7 @@ impl Driver {
 
         let state = State {
             connection,
-            pending_calls: VecDeque::new(),
+            pending_calls: HashMap::new(),
             pending_closes: Vec::new(),
             pending_renewals: Vec::new(),
             queues: BTreeMap::new(),
@@ -601,21 +594,9 @@ impl State {
         has_any
     }
 
-    fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<CallResult>> {
-        // Fast path: most operations complete in ticket order.
-        let index = if self.pending_calls.front()?.ticket == ticket {
-            0
-        } else {
-            self.pending_calls
-                .binary_search_by_key(&ticket, |call| call.ticket)
-                .ok()?
-        };
-        self.pending_calls.remove(index).map(|call| call.caller)
-    }
-
     fn complete(&mut self, completions: Vec<Completion>) {
         for completion in completions {
-            if let Some(caller) = self.take_caller(completion.ticket) {
+            if let Some(caller) = self.pending_calls.remove(&completion.ticket) {
                 // The caller may have dropped its future.
                 _ = caller.send(self.connection.result(completion.outcome));
             }
@@ -625,9 +606,10 @@ impl State {
     /// Fails all operations. They are cancelled in the core, which knows which ones were never
     /// sent.
     fn cancel_all(&mut self, reason: &str) {
-        let tickets = self.pending_calls.iter().map(|call| call.ticket);
+        #[expect(clippy::disallowed_methods, reason = "the order doesn't matter")]
+        let tickets = self.pending_calls.keys().copied();
         for completion in self.connection.cancel_and_collect(tickets) {
-            if let Some(caller) = self.take_caller(completion.ticket) {
+            if let Some(caller) = self.pending_calls.remove(&completion.ticket) {
                 let answer = self
                     .connection
                     .result_of_cancelled(completion.outcome, reason);
@@ -659,9 +641,8 @@ impl<'a> Operation<'a> {
 
         let ticket = state.connection.submit(class, request)?;
         let (caller, answer) = oneshot::channel();
-        state
-            .pending_calls
-            .push_back(PendingCall { ticket, caller });
+        state.pending_calls.insert(ticket, caller);
+        drop(state);
         shared.wake_driver.notify_one();
         Ok(Self {
             shared,
@@ -679,11 +660,10 @@ impl Drop for Operation<'_> {
         }
 
         let mut state = self.shared.state();
-        if state.take_caller(self.ticket).is_some() {
-            let completions = state.connection.cancel_and_collect([self.ticket]);
-            state.complete(completions);
-            // The freed slot may have released another operation, whose timer the driver must see.
-            self.shared.wake_driver.notify_one();
+        // Don't wake the driver. A large job that is being dropped would free one slot after
+        // another, and all of it would be sent. The operation's reply or timer wakes it instead.
+        if state.pending_calls.remove(&self.ticket).is_some() {
+            state.connection.cancel(self.ticket);
         }
     }
 }

@@ -179,6 +179,12 @@ impl Link {
         self.client.close(Duration::from_secs(1))
     }
 
+    /// Closes the session without waiting. The next request opens a new one.
+    pub(super) fn begin_close(&mut self) {
+        // Without a wait there is no I/O that could fail.
+        _ = self.client.close(Duration::ZERO);
+    }
+
     pub(super) fn options(&self) -> &ClientOptions {
         &self.options
     }

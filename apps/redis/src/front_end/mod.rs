@@ -137,8 +137,10 @@ pub struct FrontEnd {
     probe: Probe,
     sentinel: Sentinel,
     allows_debugging: bool,
-    /// Once a stop is requested, when to exit. It moves closer when no commands are in flight.
+    /// Once a stop is requested, when to exit at the latest.
     stop_deadline: Option<Instant>,
+    /// While stopping with no commands in flight, when to exit if that remains so.
+    linger_until: Option<Instant>,
 }
 
 impl Options {
@@ -230,6 +232,7 @@ impl FrontEnd {
             sentinel,
             allows_debugging: options.allows_debugging,
             stop_deadline: None,
+            linger_until: None,
         })
     }
 
@@ -292,11 +295,15 @@ impl FrontEnd {
             }
 
             if let Some(deadline) = self.stop_deadline {
-                if self.now >= deadline {
+                // A blocked client may still collect an element, which it then has to receive.
+                let linger_until = self.linger_until.unwrap_or(self.now + LINGER);
+                self.linger_until = self.is_drained().then_some(linger_until);
+                if self.now
+                    >= self
+                        .linger_until
+                        .map_or(deadline, |until| until.min(deadline))
+                {
                     return self.shut_down();
-                }
-                if self.is_drained() {
-                    self.stop_deadline = Some(deadline.min(self.now + LINGER));
                 }
             }
         }
@@ -330,7 +337,8 @@ impl FrontEnd {
             .probe
             .next_round_at()
             .min(self.connections.next_deadline())
-            .min(self.stop_deadline.unwrap_or(Instant::FAR_FUTURE));
+            .min(self.stop_deadline.unwrap_or(Instant::FAR_FUTURE))
+            .min(self.linger_until.unwrap_or(Instant::FAR_FUTURE));
         for held_until in self.links.iter().filter_map(Link::held_until) {
             deadline = deadline.min(held_until);
         }
@@ -638,6 +646,9 @@ impl FrontEnd {
             return;
         }
 
+        // The nodes may still hear us although we can't hear them. Our keep-alives would then keep
+        // us listed as the master while we refuse all commands.
+        self.probe_link().begin_close();
         self.refresh_listings();
         let refusal = self.probe.unreachable_error().unwrap_or_default();
         let error = format!(

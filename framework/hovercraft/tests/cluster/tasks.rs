@@ -148,6 +148,27 @@ fn a_dropped_call_that_the_window_has_held_back_is_not_executed() {
     });
 }
 
+#[test]
+fn dropping_a_large_job_does_not_send_the_rest_of_it() {
+    const CALLS: u64 = 5000;
+    let (cluster, gate) = gated();
+    runtime().block_on(async {
+        let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let mut calls = vec![begin(client.call(b"wait")).await];
+        gate.until_waiting(1);
+        for _ in 0..CALLS {
+            calls.push(begin(client.call(b"add a 1")).await);
+        }
+        drop(calls);
+        gate.open();
+        number(client.call(b"add a 1").await);
+    });
+
+    // Retransmissions count too.
+    let received = counter(&cluster.status(0), "node.requests_received");
+    assert!(received < CALLS / 5, "{received} requests");
+}
+
 /// Tokio runs a woken task next, so a driver that doesn't yield sends one or two writes per entry.
 #[test]
 fn the_calls_of_concurrent_tasks_share_log_entries() {

@@ -118,8 +118,9 @@ impl Connection {
         self.core.submit_admin(self.clock.now(), node, body)
     }
 
-    /// Returns whether the operation was still outstanding. It produces a completion either way.
-    pub(super) fn cancel(&mut self, ticket: Ticket) -> bool {
+    /// Cancels an operation, and returns whether it was still outstanding. It produces a completion
+    /// either way.
+    pub fn cancel(&mut self, ticket: Ticket) -> bool {
         self.core.cancel(self.clock.now(), ticket)
     }
 

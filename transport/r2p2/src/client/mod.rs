@@ -1,8 +1,8 @@
 //! The sans-IO client: sessions, retransmission, and matching replies to operations. All randomness
 //! comes from its seed.
 //!
-//! Each of these modules depends only on those after it: `receiver`, `held`, `overload`, `sender`,
-//! `session`, `routing`, `context`, `request`, `congestion`.
+//! Each of these modules depends only on those after it: `receiver`, `held`, `sender`, `session`,
+//! `routing`, `context`, `request`, `congestion`.
 
 mod config;
 mod congestion;
@@ -11,7 +11,6 @@ mod counters;
 mod held;
 mod ids;
 mod outcome;
-mod overload;
 mod receiver;
 mod request;
 mod routing;
@@ -82,7 +81,7 @@ use session::{Current, Sessions, UpdateKind};
 /// lets small ones overtake large ones (docs/internals/protocol/flow-control.md). Held operations are
 /// sent in order, unless their number keeps growing although the servers answer. The newest is then
 /// sent first. An operation that is held for half of `timeout` fails with
-/// [`NotExecuted::Overloaded`], and for the rest of that overload, others do after at most 0.5 s.
+/// [`NotExecuted::Overloaded`], and for the rest of that overload, most others do within 0.5 s.
 /// Session updates and admin requests are never held. Large replies are pulled only as fast as the
 /// network allows.
 ///

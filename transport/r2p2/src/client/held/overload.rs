@@ -25,6 +25,10 @@ const SIGNIFICANT_ONE_IN: u64 = 8;
 /// queue within one period, and the others show whether it still grows. If they failed one by one,
 /// their retries would look like growth forever.
 const PERIODS_PER_PURGE: u8 = 4;
+/// Callers that retry after a backoff do look like growth for as long as purges keep failing them.
+/// So the last 2 s of each such cycle have no purge, which shows whether the queue levels off.
+const PERIODS_PER_CYCLE: u8 = 100;
+const PERIODS_WITH_PURGES: u8 = 80;
 
 /// An overload is forgotten if nothing has been held for this long.
 const MEMORY: Duration = Duration::from_secs(1);
@@ -33,17 +37,18 @@ const MEMORY: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct OverloadDetector {
     period_end: Instant,
-    /// Outstanding operations at the start of this period.
-    outstanding: u64,
+    /// The most outstanding operations while the score has been above 0, less those failed since.
+    /// A queue that merely fluctuates rarely exceeds that.
+    peak: u64,
     /// Operations that left the queue in this period, by the way in which they left.
     sent: u64,
     shed: u64,
     cancelled: u64,
     /// Rises with each period in which the queue grew, and falls with every other.
     score: u8,
-    /// `None` until operations have started to fail. Before that the queue may still drain in time,
-    /// so nothing is purged.
-    periods_since_purge: Option<u8>,
+    /// The position in the cycle of purges. `None` until operations have started to fail, because
+    /// before that the queue may still drain in time.
+    cycle_position: Option<u8>,
 }
 
 impl OverloadDetector {
@@ -60,7 +65,7 @@ impl OverloadDetector {
 
     pub(crate) fn on_shed(&mut self) {
         self.shed += 1;
-        self.periods_since_purge.get_or_insert(0);
+        self.cycle_position.get_or_insert(0);
     }
 
     pub(crate) const fn on_cancelled(&mut self) {
@@ -83,34 +88,39 @@ impl OverloadDetector {
         let significant = self.sent / SIGNIFICANT_ONE_IN;
         // Callers with shorter timeouts of their own give up before we would shed anything.
         if self.cancelled > significant {
-            self.periods_since_purge.get_or_insert(0);
+            self.cycle_position.get_or_insert(0);
         }
 
         // Failures limit the queue's length, so count the failed operations as still there.
-        let demand = outstanding + self.shed + self.cancelled;
-        let tolerated = match self.periods_since_purge {
+        let failed = self.shed + self.cancelled;
+        let tolerated = match self.cycle_position {
             Some(_) => 0,
             None => significant,
         };
-        let score = if demand > self.outstanding + tolerated {
+        let score = if outstanding + failed > self.peak + tolerated {
             SCORE_MAX.min(self.score + 1)
         } else {
             self.score.saturating_sub(1)
         };
+        let peak = match score {
+            0 => outstanding,
+            _ => outstanding.max(self.peak.saturating_sub(failed)),
+        };
         *self = Self {
             period_end: now + PERIOD,
-            outstanding,
+            peak,
             score,
-            periods_since_purge: self.periods_since_purge.filter(|_| score > 0),
+            cycle_position: self.cycle_position.filter(|_| score > 0),
             ..Self::default()
         };
 
         if !self.is_overloaded() {
             return None;
         }
-        let periods = self.periods_since_purge.as_mut()?;
-        *periods = (*periods + 1) % PERIODS_PER_PURGE;
-        (*periods == 0).then(|| now - PERIOD)
+        let position = self.cycle_position.as_mut()?;
+        *position = (*position + 1) % PERIODS_PER_CYCLE;
+        let is_due = position.is_multiple_of(PERIODS_PER_PURGE) && *position <= PERIODS_WITH_PURGES;
+        is_due.then(|| now - PERIOD)
     }
 }
 
@@ -183,6 +193,27 @@ mod tests {
             };
             assert_eq!(String::from_iter((0..8).map(period)), expected);
         }
+    }
+
+    #[test]
+    fn purges_pause_long_enough_for_callers_that_back_off_to_return() {
+        let mut queue = Queue::new();
+        queue.periods(6, 80);
+        queue.detector.on_shed();
+        assert_eq!(queue.periods(80, 80), "nnnP".repeat(20));
+        assert_eq!(queue.periods(24, 80), "n".repeat(19) + "PnnnP");
+    }
+
+    #[test]
+    fn a_queue_that_only_fluctuates_ends_an_overload() {
+        let mut queue = Queue::new();
+        queue.periods(6, 80);
+        queue.detector.on_shed();
+        let down_and_up = |_| {
+            queue.len -= 20;
+            [queue.period(0), queue.period(20)]
+        };
+        assert_eq!((0..4).map(down_and_up).last(), Some(['-'; 2]));
     }
 
     #[test]

@@ -1,11 +1,14 @@
-use std::collections::VecDeque;
+mod overload;
+mod queue;
+
 use std::time::Duration;
 
+use self::overload::OverloadDetector;
+use self::queue::Queue;
 use super::config::ClientConfig;
 use super::congestion::{Congestion, Length};
 use super::context::Context;
 use super::outcome::{Class, NotExecuted, Ticket};
-use super::overload::OverloadDetector;
 use super::request::Operation;
 use super::sender::Sender;
 use crate::Instant;
@@ -15,63 +18,32 @@ use crate::congestion::{PAUSE_MAX, Turns};
 /// than an outage.
 const OVERLOAD_GRACE_PERIOD: Duration = PAUSE_MAX.saturating_mul(2);
 
-#[derive(Debug)]
-struct Entry {
-    class: Class,
-    operation: Operation,
-    wake_at: Instant,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Timer {
-    wake_at: Instant,
-    ticket: Ticket,
-}
-
-/// Operations that were accepted but not yet sent. They nearly always arrive in timer order and
-/// leave at either end, so sorted queues replace trees.
+/// Operations that were accepted but not yet sent.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
-    /// Indexed by [`Length`], each in submission order.
-    queues: [VecDeque<Entry>; 2],
-    timers: VecDeque<Timer>,
+    /// Indexed by [`Length`].
+    queues: [Queue; 2],
     turns: Turns,
     is_held_back: bool,
     overload: OverloadDetector,
 }
 
-/// Where an operation is in [`Held::queues`].
-struct Location {
-    queue: usize,
-    position: usize,
-}
-
 impl Held {
-    pub(crate) fn len(&self) -> usize {
-        self.timers.len()
+    pub(crate) const fn len(&self) -> usize {
+        self.queues[0].len() + self.queues[1].len()
     }
 
     pub(crate) fn push(&mut self, length: Length, class: Class, operation: Operation) {
         if self.len() == 0 {
             self.overload.on_first_held(operation.submitted);
         }
-
-        let wake = operation.shed_at();
-        self.insert_timer(Timer {
-            wake_at: wake,
-            ticket: operation.ticket,
-        });
-        self.queues[length as usize].push_back(Entry {
-            class,
-            operation,
-            wake_at: wake,
-        });
+        self.queues[length as usize].push(class, operation);
     }
 
     pub(crate) fn oldest(&self) -> Option<&Operation> {
         self.queues
             .iter()
-            .filter_map(|queue| Some(&queue.front()?.operation))
+            .filter_map(|queue| Some(queue.oldest()?.1))
             .min_by_key(|operation| operation.ticket)
     }
 
@@ -87,12 +59,11 @@ impl Held {
     /// answered then, and those that are needn't wait for the rest to fail.
     fn next_of(&self, length: Length) -> Option<(Class, &Operation)> {
         let queue = &self.queues[length as usize];
-        let entry = if self.overload.is_overloaded() {
-            queue.back()
+        if self.overload.is_overloaded() {
+            queue.newest()
         } else {
-            queue.front()
-        };
-        entry.map(|entry| (entry.class, &entry.operation))
+            queue.oldest()
+        }
     }
 
     /// Picks the next operation that the windows admit. Short ones may overtake long ones.
@@ -179,6 +150,7 @@ impl Held {
                 return Some((operation.ticket, NotExecuted::NeverSent));
             }
 
+            let ticket = operation.ticket;
             let since = operation.submitted - cx.config.timeout;
             let may_shed = congestion.is_enabled();
             let reason =
@@ -187,10 +159,9 @@ impl Held {
                 } else if may_shed && congestion.has_abandoned_since(since) {
                     NotExecuted::NeverSent
                 } else {
-                    self.postpone_next_to_deadline();
+                    self.queues.iter_mut().for_each(|it| it.postpone(ticket));
                     continue;
                 };
-            let ticket = operation.ticket;
             cx.counters.shed += 1;
             self.overload.on_shed();
             return Some((ticket, reason));
@@ -199,78 +170,20 @@ impl Held {
 
     #[inline]
     pub(crate) fn next_timer(&self) -> Option<(Instant, &Operation)> {
-        let &Timer { wake_at, ticket } = self.timers.front()?;
-        let Location { queue, position } = self.locate(ticket)?;
-        Some((wake_at, &self.queues[queue][position].operation))
-    }
-
-    fn postpone_next_to_deadline(&mut self) {
-        let Some(Timer { ticket, .. }) = self.timers.pop_front() else {
-            return;
-        };
-        let Some(Location { queue, position }) = self.locate(ticket) else {
-            return;
-        };
-
-        let entry = &mut self.queues[queue][position];
-        let deadline = entry.operation.deadline;
-        entry.wake_at = deadline;
-        self.insert_timer(Timer {
-            wake_at: deadline,
-            ticket,
-        });
+        if self.len() == 0 {
+            return None;
+        }
+        let timers = self.queues.iter().filter_map(Queue::next_timer);
+        timers.min_by_key(|(at, operation)| (*at, operation.ticket))
     }
 
     pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<(Class, Operation)> {
-        let Location { queue, position } = self.locate(ticket)?;
-        let entry = self.queues[queue].remove(position)?;
-        let wanted = Timer {
-            wake_at: entry.wake_at,
-            ticket,
-        };
-        let timer = search_front_first(&self.timers, |timer| *timer, wanted)?;
-        self.timers.remove(timer);
-        Some((entry.class, entry.operation))
+        let [short, long] = &mut self.queues;
+        short.remove(ticket).or_else(|| long.remove(ticket))
     }
 
     pub(crate) fn check(&self) -> Result<(), String> {
-        let all = || self.queues.iter().flatten();
-        let mut timers: Vec<_> = all()
-            .map(|entry| Timer {
-                wake_at: entry.wake_at,
-                ticket: entry.operation.ticket,
-            })
-            .collect();
-        timers.sort_unstable();
-
-        invariant!(
-            self.timers == timers,
-            "timers {:?} do not match the held operations",
-            self.timers
-        );
-        invariant!(
-            all().all(|entry| entry.wake_at <= entry.operation.deadline),
-            "a held operation's timer is after its deadline"
-        );
-        Ok(())
-    }
-
-    fn insert_timer(&mut self, timer: Timer) {
-        match self.timers.back() {
-            Some(last) if *last > timer => {
-                let position = self.timers.partition_point(|other| *other < timer);
-                self.timers.insert(position, timer);
-            }
-            _ => self.timers.push_back(timer),
-        }
-    }
-
-    fn locate(&self, ticket: Ticket) -> Option<Location> {
-        (0..2).find_map(|queue| {
-            let position =
-                search_front_first(&self.queues[queue], |entry| entry.operation.ticket, ticket)?;
-            Some(Location { queue, position })
-        })
+        self.queues.iter().try_for_each(Queue::check)
     }
 }
 
@@ -287,57 +200,4 @@ fn is_overloaded(
 ) -> bool {
     congestion.was_overloaded_since(since.min(now - OVERLOAD_GRACE_PERIOD))
         || last_reply_at.is_some_and(|at| now.since(at) < config.timeout / 4)
-}
-
-fn search_front_first<T, K: Ord>(
-    queue: &VecDeque<T>,
-    key: impl Fn(&T) -> K,
-    wanted: K,
-) -> Option<usize> {
-    if key(queue.front()?) == wanted {
-        Some(0)
-    } else {
-        queue.binary_search_by_key(&wanted, key).ok()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn operations_leave_by_ticket_and_their_timers_fire_by_age() {
-        let mut held = Held::default();
-        let at = Instant::from_nanos;
-        for (ticket, since, length) in [
-            (1, 20, Length::Long),
-            (2, 30, Length::Short),
-            (3, 10, Length::Short),
-        ] {
-            held.push(
-                length,
-                Class::Write,
-                Operation::new(Ticket(ticket), "".into(), at(since), at(since + 100)),
-            );
-        }
-        let next = |held: &Held| {
-            held.next_timer()
-                .map(|(wake, of)| (wake.as_nanos(), of.ticket.0))
-        };
-        assert_eq!(
-            (held.oldest().map(|oldest| oldest.ticket), next(&held)),
-            (Some(Ticket(1)), Some((60, 3)))
-        );
-        assert_eq!(held.next_of(Length::Short).unwrap().1.ticket, Ticket(2));
-        held.postpone_next_to_deadline();
-        assert_eq!((next(&held), held.check()), (Some((70, 1)), Ok(())));
-        assert_eq!(
-            [2, 2, 1].map(|ticket| held.remove(Ticket(ticket)).is_some()),
-            [true, false, true]
-        );
-        assert_eq!(
-            (next(&held), held.len(), held.check()),
-            (Some((110, 3)), 1, Ok(()))
-        );
-    }
 }
