@@ -184,6 +184,7 @@ def faults(rounds):
     for fault in [*SIGNALS, SILENCE, PARTITION]:
         results = {HovercRaft: [], Sentinel: []}
         for kind in list(results) * rounds:
+            print(f"{fault}: {kind.__name__}", file=sys.stderr, flush=True)
             with kind() as system:
                 results[kind].append(suffer(system, fault))
         for kind, runs in results.items():
