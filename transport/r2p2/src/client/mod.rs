@@ -239,7 +239,6 @@ impl Client {
     /// Its outcome is `NotExecuted(NeverSent)` if it was still held, and `Unknown` otherwise.
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
         if self.fail_held(ticket, NotExecuted::NeverSent) {
-            self.held.overload_mut().on_cancelled();
             return true;
         }
 
@@ -772,12 +771,14 @@ impl Client {
 
     #[cold]
     fn shed_held_before(&mut self, cutoff: Instant) {
-        while let Some(oldest) = self.held.oldest()
-            && oldest.submitted < cutoff
+        while let Some(&Operation {
+            ticket, submitted, ..
+        }) = self.held.oldest()
+            && submitted < cutoff
         {
-            self.fail_held(oldest.ticket, NotExecuted::Overloaded);
+            self.fail_held(ticket, NotExecuted::Overloaded);
             self.cx.counters.shed += 1;
-            self.held.overload_mut().on_shed();
+            self.held.overload_mut().on_shed(submitted);
         }
     }
 

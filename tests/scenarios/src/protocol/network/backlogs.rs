@@ -68,6 +68,15 @@ fn a_lasting_overload_is_answered_quickly_and_ends_when_callers_wait() {
 }
 
 #[test]
+fn a_burst_soon_after_an_overload_fails_nothing() {
+    let mut backlog = Backlog::new(1);
+    backlog.offer(load(2.0), 7 * SECOND);
+    backlog.offer(load(0.2), 1200 * MS);
+    backlog.offer_without_failures(Pace::InFlight(2 * CAPACITY as usize), MS);
+    backlog.drain();
+}
+
+#[test]
 fn a_burst_of_three_seconds_of_work_fails_nothing() {
     let mut backlog = Backlog::new(1);
     backlog.offer_without_failures(Pace::InFlight(3 * CAPACITY as usize), MS);

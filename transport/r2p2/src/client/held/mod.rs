@@ -150,8 +150,8 @@ impl Held {
                 return Some((operation.ticket, NotExecuted::NeverSent));
             }
 
-            let ticket = operation.ticket;
-            let since = operation.submitted - cx.config.timeout;
+            let (ticket, submitted) = (operation.ticket, operation.submitted);
+            let since = submitted - cx.config.timeout;
             let may_shed = congestion.is_enabled();
             let reason =
                 if may_shed && is_overloaded(now, since, congestion, last_reply_at, &cx.config) {
@@ -163,7 +163,7 @@ impl Held {
                     continue;
                 };
             cx.counters.shed += 1;
-            self.overload.on_shed();
+            self.overload.on_shed(submitted);
             return Some((ticket, reason));
         }
     }

@@ -17,8 +17,8 @@ const OVERLOAD_SCORE: u8 = 3;
 /// Limits how long a past overload is remembered, while riding out a few calm periods.
 const SCORE_MAX: u8 = 6;
 
-/// Growth and cancellations matter once they exceed one in this many sent operations. Slower growth
-/// may just be more callers joining.
+/// Growth scores if it exceeds one in this many sent operations. Slower growth may just be more
+/// callers joining.
 const SIGNIFICANT_ONE_IN: u64 = 8;
 
 /// Stale operations fail together, in one of this many periods. Callers that retry then refill the
@@ -30,22 +30,20 @@ const PERIODS_PER_PURGE: u8 = 4;
 const PERIODS_PER_CYCLE: u8 = 100;
 const PERIODS_WITH_PURGES: u8 = 80;
 
-/// An overload is forgotten if nothing has been held for this long.
-const MEMORY: Duration = Duration::from_secs(1);
-
 /// Watches the growth of the queue of held operations.
 #[derive(Debug, Default)]
 pub(crate) struct OverloadDetector {
     period_end: Instant,
-    /// The most outstanding operations while the score has been above 0, less those failed since.
+    /// The most outstanding operations while the score has been above 0, less those shed since.
     /// A queue that merely fluctuates rarely exceeds that.
     peak: u64,
     /// Operations that left the queue in this period, by the way in which they left.
     sent: u64,
     shed: u64,
-    cancelled: u64,
     /// Rises with each period in which the queue grew, and falls with every other.
     score: u8,
+    /// When `score` last rose from 0.
+    growing_since: Instant,
     /// The position in the cycle of purges. `None` until operations have started to fail, because
     /// before that the queue may still drain in time.
     cycle_position: Option<u8>,
@@ -58,18 +56,27 @@ impl OverloadDetector {
 
     /// Records that an operation is held in a queue that was empty.
     pub(crate) fn on_first_held(&mut self, now: Instant) {
-        if now > self.period_end + MEMORY {
+        if self.score == 0 || now <= self.period_end {
+            return;
+        }
+
+        // No send has ended the periods with an empty queue, but they didn't grow either.
+        let calm_periods = now.since(self.period_end).div_duration_f32(PERIOD) as u8;
+        self.score = self.score.saturating_sub(calm_periods);
+        self.period_end += PERIOD * calm_periods.into();
+        if self.score == 0 {
             *self = Self::default();
         }
     }
 
-    pub(crate) fn on_shed(&mut self) {
+    /// Records that a held operation has failed, which was `submitted` at that time.
+    pub(crate) fn on_shed(&mut self, submitted: Instant) {
         self.shed += 1;
-        self.cycle_position.get_or_insert(0);
-    }
-
-    pub(crate) const fn on_cancelled(&mut self) {
-        self.cancelled += 1;
+        // The queue also grows for a moment after an outage, while the windows reopen. An operation
+        // that has waited through the outage says nothing about an overload.
+        if self.score > 0 && submitted >= self.growing_since {
+            self.cycle_position.get_or_insert(0);
+        }
     }
 
     /// Records that a held operation was sent, with `outstanding` operations held or in flight.
@@ -85,31 +92,30 @@ impl OverloadDetector {
     }
 
     fn end_period(&mut self, now: Instant, outstanding: u64) -> Option<Instant> {
-        let significant = self.sent / SIGNIFICANT_ONE_IN;
-        // Callers with shorter timeouts of their own give up before we would shed anything.
-        if self.cancelled > significant {
-            self.cycle_position.get_or_insert(0);
-        }
-
-        // Failures limit the queue's length, so count the failed operations as still there.
-        let failed = self.shed + self.cancelled;
         let tolerated = match self.cycle_position {
             Some(_) => 0,
-            None => significant,
+            None => self.sent / SIGNIFICANT_ONE_IN,
         };
-        let score = if outstanding + failed > self.peak + tolerated {
+        // Shedding limits the queue's length, so count those operations as still there. Cancelled
+        // ones don't count, or a few impatient callers would make the patient ones fail.
+        let score = if outstanding + self.shed > self.peak + tolerated {
             SCORE_MAX.min(self.score + 1)
         } else {
             self.score.saturating_sub(1)
         };
         let peak = match score {
             0 => outstanding,
-            _ => outstanding.max(self.peak.saturating_sub(failed)),
+            _ => outstanding.max(self.peak.saturating_sub(self.shed)),
         };
         *self = Self {
             period_end: now + PERIOD,
             peak,
             score,
+            growing_since: if self.score == 0 {
+                now
+            } else {
+                self.growing_since
+            },
             cycle_position: self.cycle_position.filter(|_| score > 0),
             ..Self::default()
         };
@@ -177,29 +183,27 @@ mod tests {
     fn growth_reverses_the_order_but_nothing_is_purged_before_the_first_failure() {
         let mut queue = Queue::new();
         assert_eq!(queue.periods(10, 80), "--nnnnnnnn");
-        queue.detector.on_shed();
+        queue.detector.on_shed(queue.now);
         assert_eq!(queue.periods(8, 1), "nnnPnnnP");
         assert_eq!(queue.periods(6, 0), "nnn---");
         assert_eq!(queue.periods(8, 80), "--nnnnnn", "a new overload");
     }
 
     #[test]
-    fn callers_that_give_up_count_as_growth_and_only_many_of_them_start_the_purges() {
-        for (cancelled, growth, expected) in [(40, 0, "--nnnPnn"), (1, 80, "--nnnnnn")] {
-            let mut queue = Queue::new();
-            let period = |_| {
-                (0..cancelled).for_each(|_| queue.detector.on_cancelled());
-                queue.period(growth)
-            };
-            assert_eq!(String::from_iter((0..8).map(period)), expected);
-        }
+    fn an_operation_that_has_waited_through_an_outage_starts_no_purges() {
+        let mut queue = Queue::new();
+        let submitted = queue.now + PERIOD;
+        queue.now += 60 * PERIOD;
+        assert_eq!(queue.periods(3, 80), "--n");
+        queue.detector.on_shed(submitted);
+        assert_eq!(queue.periods(8, 80), "nnnnnnnn");
     }
 
     #[test]
     fn purges_pause_long_enough_for_callers_that_back_off_to_return() {
         let mut queue = Queue::new();
         queue.periods(6, 80);
-        queue.detector.on_shed();
+        queue.detector.on_shed(queue.now);
         assert_eq!(queue.periods(80, 80), "nnnP".repeat(20));
         assert_eq!(queue.periods(24, 80), "n".repeat(19) + "PnnnP");
     }
@@ -208,7 +212,7 @@ mod tests {
     fn a_queue_that_only_fluctuates_ends_an_overload() {
         let mut queue = Queue::new();
         queue.periods(6, 80);
-        queue.detector.on_shed();
+        queue.detector.on_shed(queue.now);
         let down_and_up = |_| {
             queue.len -= 20;
             [queue.period(0), queue.period(20)]
@@ -220,9 +224,11 @@ mod tests {
     fn an_overload_is_forgotten_once_nothing_is_held() {
         let mut queue = Queue::new();
         queue.periods(6, 80);
-        queue.detector.on_first_held(queue.now + PERIOD);
-        assert!(queue.detector.is_overloaded());
-        queue.detector.on_first_held(queue.now + 2 * MEMORY);
-        assert!(!queue.detector.is_overloaded());
+        let mut is_overloaded_after = |periods: u32| {
+            let now = queue.now + periods * PERIOD + PERIOD / 2;
+            queue.detector.on_first_held(now);
+            queue.detector.is_overloaded()
+        };
+        assert_eq!([4, 4, 5].map(&mut is_overloaded_after), [true, true, false]);
     }
 }
