@@ -91,6 +91,13 @@ fn an_overload_that_ends_in_time_fails_nothing() {
 }
 
 #[test]
+fn clients_with_few_calls_ride_out_a_slight_overload() {
+    let mut backlog = Backlog::new(100);
+    backlog.offer_without_failures(load(1.08), 8 * SECOND);
+    backlog.drain();
+}
+
+#[test]
 fn many_callers_that_wait_for_their_replies_all_get_them() {
     let mut backlog = Backlog::new(1);
     backlog.offer_without_failures(Pace::InFlight(1000), 7 * SECOND);

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use crate::Instant;
+use crate::congestion::PAUSE_MAX;
 
 /// How often the growth is judged. Only a send ends a period, so a whole outage counts as one.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -20,6 +21,12 @@ const SCORE_MAX: u8 = 6;
 /// Growth scores if it exceeds one in this many sent operations. Slower growth may just be more
 /// callers joining.
 const SIGNIFICANT_ONE_IN: u64 = 8;
+/// It must also exceed this many operations. A client that makes a few calls per second sees less
+/// growth by chance, and would starve its oldest call during a slowdown that it could ride out.
+const GROWTH_BY_CHANCE: u64 = 4;
+
+/// Congestion control never pauses this long, so the cluster wasn't answering in such a period.
+const OUTAGE_MIN: Duration = PAUSE_MAX.saturating_mul(2);
 
 /// Stale operations fail together, in one of this many periods. Callers that retry then refill the
 /// queue within one period, and the others show whether it still grows. If they failed one by one,
@@ -42,8 +49,8 @@ pub(crate) struct OverloadDetector {
     shed: u64,
     /// Rises with each period in which the queue grew, and falls with every other.
     score: u8,
-    /// When `score` last rose from 0.
-    growing_since: Instant,
+    /// The end of the last outage.
+    resumed_at: Instant,
     /// The position in the cycle of purges. `None` until operations have started to fail, because
     /// before that the queue may still drain in time.
     cycle_position: Option<u8>,
@@ -74,7 +81,7 @@ impl OverloadDetector {
         self.shed += 1;
         // The queue also grows for a moment after an outage, while the windows reopen. An operation
         // that has waited through the outage says nothing about an overload.
-        if self.score > 0 && submitted >= self.growing_since {
+        if submitted >= self.resumed_at {
             self.cycle_position.get_or_insert(0);
         }
     }
@@ -94,7 +101,7 @@ impl OverloadDetector {
     fn end_period(&mut self, now: Instant, outstanding: u64) -> Option<Instant> {
         let tolerated = match self.cycle_position {
             Some(_) => 0,
-            None => self.sent / SIGNIFICANT_ONE_IN,
+            None => GROWTH_BY_CHANCE.max(self.sent / SIGNIFICANT_ONE_IN),
         };
         // Shedding limits the queue's length, so count those operations as still there. Cancelled
         // ones don't count, or a few impatient callers would make the patient ones fail.
@@ -107,15 +114,12 @@ impl OverloadDetector {
             0 => outstanding,
             _ => outstanding.max(self.peak.saturating_sub(self.shed)),
         };
+        let is_outage = now > self.period_end + OUTAGE_MIN;
         *self = Self {
             period_end: now + PERIOD,
             peak,
             score,
-            growing_since: if self.score == 0 {
-                now
-            } else {
-                self.growing_since
-            },
+            resumed_at: if is_outage { now } else { self.resumed_at },
             cycle_position: self.cycle_position.filter(|_| score > 0),
             ..Self::default()
         };
@@ -177,6 +181,21 @@ mod tests {
         let mut queue = Queue::new();
         assert_eq!(queue.periods(1, 100_000), "-");
         assert_eq!(queue.periods(8, 10), "--------");
+    }
+
+    #[test]
+    fn a_client_with_few_calls_keeps_their_order_until_one_has_failed() {
+        let mut detector = OverloadDetector::default();
+        let at = |period: usize| Instant::ZERO + PERIOD * period as u32;
+        for period in 0..10 {
+            detector.on_sent(at(period), 2 * period);
+            assert!(!detector.is_overloaded());
+        }
+        detector.on_shed(at(0));
+        for period in 10..13 {
+            detector.on_sent(at(period), 2 * period);
+        }
+        assert!(detector.is_overloaded());
     }
 
     #[test]
