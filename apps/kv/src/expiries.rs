@@ -18,8 +18,9 @@ const TIMER: u64 = 0;
 pub(super) const TIMER_BATCH_MAX: usize = 128;
 /// Smaller than the timer's batch, because it delays the write's own reply.
 pub(super) const WRITE_BATCH_MAX: usize = 16;
-/// Minimum delay after catching up, so that nearby deadlines share one scan.
-const COALESCE_DELAY: Duration = Duration::from_millis(5);
+/// Minimum delay after catching up, so that nearby deadlines share one firing. Each takes a log
+/// entry of its own, and thus a disk sync on every node.
+const COALESCE_DELAY: Duration = Duration::from_millis(50);
 pub(super) const BATCH_PAUSE: Duration = Duration::from_millis(1);
 /// Writes remove one batch per this many new deadlines. It's less than a batch, so a backlog
 /// shrinks.
