@@ -209,7 +209,7 @@ struct Run {
 }
 
 enum Cluster<'a> {
-    /// Each run starts, fills and stops its own cluster.
+    /// The binary starts, fills and stops its own cluster in each run.
     Hovercraft {
         binary: &'a Path,
     },

@@ -1,6 +1,4 @@
-//! The closed loop that drives every system: tokio tasks that each await one call at a time.
-//!
-//! A call's latency starts before the client sees it, so it includes any wait in the client.
+//! The closed loop that drives etcd and hiqlite, modeled on `hovercraft bench run --workload kv`.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -14,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// An operation fails after this long.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 const FILL_IN_FLIGHT: u64 = 256;
 
 /// Settings shared by all runs.
@@ -28,12 +26,12 @@ pub struct Workload {
         value_parser = clap::value_parser!(u16).range(1..=512)
     )]
     pub connections: u16,
-    /// Number of worker threads in a remote client. The default is one per core, as in tokio.
+    /// Number of threads in a remote client.
     #[arg(
         long,
         value_name = "N",
-        default_value_t = cores(),
-        value_parser = clap::value_parser!(u16).range(1..)
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u16).range(1..=64)
     )]
     pub load_threads: u16,
     /// Number of records, accessed uniformly.
@@ -63,10 +61,6 @@ pub struct Workload {
         value_parser = clap::value_parser!(u64).range(1..)
     )]
     pub duration_ms: u64,
-}
-
-fn cores() -> u16 {
-    std::thread::available_parallelism().map_or(1, |cores| cores.get() as u16)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]

@@ -178,7 +178,9 @@ fn the_logs_of_kv_with_partitions_are_refused() {
     // One node has a checkpoint, and the other only a WAL.
     for data in ["data", "data-without-checkpoint"] {
         let config = configure(&scratch, 1, data);
-        assert_refuses_partitions(&run(["node", "--id=1", "--config", &config]), 78);
+        // The file format has changed since, and is checked before the number of partitions.
+        let node = run(["node", "--id=1", "--config", &config]);
+        assert!(node.bad(78).contains("an older build"), "{node:?}");
     }
 
     let [archive, out, config] = ["archive", "out", "cluster.toml"].map(|name| scratch.path(name));

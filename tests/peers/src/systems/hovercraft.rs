@@ -1,24 +1,40 @@
-//! Three HovercRaft nodes, started by `hovercraft up` and called through `AsyncClient`.
+//! HovercRaft, driven by `hovercraft bench run`, which starts three node processes for each run.
 
 use std::path::Path;
-use std::process::Stdio;
 
-use anyhow::{Context, Result, bail, ensure};
-use hovercraft_config::{ClientOptions, ClusterConfig};
-use hovercraft_runtime::client::Class;
-use hovercraft_tokio::AsyncClient;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
+use anyhow::{Context, Result};
+use serde::Deserialize;
+use tokio::process::Command;
 
-use super::{Access, Case, Durability};
-use crate::load::{self, Load, Measurement, Store};
+use super::{Access, Case};
+use crate::load::{Load, Measurement, Operation, TIMEOUT};
 use crate::servers::{self, NODES};
 
-// The tags in apps/kv/src/codec/mod.rs. Depending on that crate would build most of the framework.
-const GET: u8 = 1;
-const SET: u8 = 2;
-const VALUE: u8 = 1;
-const STORED: u8 = 2;
+/// The part of `bench run --json` that we need.
+#[derive(Deserialize)]
+struct Document {
+    results: Results,
+}
+
+#[derive(Deserialize)]
+struct Results {
+    run: Run,
+}
+
+#[derive(Deserialize)]
+struct Run {
+    rate: f64,
+    latency: Latency,
+    timed_out: u64,
+    refused: u64,
+    failed: u64,
+}
+
+#[derive(Deserialize)]
+struct Latency {
+    p50_us: f64,
+    p99_us: f64,
+}
 
 pub fn version(binary: &Path) -> Result<String> {
     let output = std::process::Command::new(binary)
@@ -39,79 +55,101 @@ pub fn version(binary: &Path) -> Result<String> {
         .to_owned())
 }
 
-/// Starts a cluster for this run alone, because its frequent heartbeats would otherwise take CPU
-/// time from the other systems.
 pub async fn measure(binary: &Path, case: Case, load: Load) -> Result<Measurement> {
     let directory = servers::scratch()?;
-    let mut up = start(binary, case.durability, directory.path()).await?;
-
-    let config = ClusterConfig::load(directory.path().join("cluster/default.toml"))?;
-    let options = ClientOptions {
-        bundles: case.access != Access::Unbundled,
-        ..config.client_options()
-    };
-    let clients = (0..load.connections())
-        .map(|_| AsyncClient::connect(&options))
-        .collect::<Result<Vec<AsyncClient>, _>>()?;
-    load::fill(&clients[0], load.workload).await?;
-    let measurement = load::run(&clients, load).await?;
-
-    // The nodes die with their parent.
-    up.kill().await?;
-    Ok(measurement)
-}
-
-/// Runs `hovercraft up`, and waits for the line that it prints once the cluster is ready.
-async fn start(binary: &Path, durability: Durability, directory: &Path) -> Result<Child> {
     let mut command = Command::new(binary);
     command
-        .args(["up", "--nodes", &NODES.to_string(), "--dir"])
-        .arg(directory.join("cluster"))
-        .stdout(Stdio::piped());
-    if durability != Durability::Memory {
-        command
-            .args(["--durability", durability.name(), "--data"])
-            .arg(directory.join("data"));
-    }
-    let mut up = servers::spawn(&mut command, directory, 0)?;
+        .args(arguments(case, load).split_whitespace())
+        .env("TMPDIR", directory.path())
+        .kill_on_drop(true);
+    let output = command.output().await?;
 
-    let mut ready = String::new();
-    BufReader::new(up.stdout.as_mut().expect("stdout is a pipe"))
-        .read_line(&mut ready)
-        .await?;
-    ensure!(
-        !ready.is_empty(),
-        "`hovercraft up` exited{}",
-        servers::logs(directory)
-    );
-    Ok(up)
+    // Ignore the exit code, which is 1 if a statistical check fails. The other systems get no such
+    // checks, so any run with a result counts.
+    let document: Document = serde_json::from_slice(&output.stdout).with_context(|| {
+        format!(
+            "`hovercraft bench run` has no result ({}): {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        )
+    })?;
+    let run = document.results.run;
+    Ok(Measurement {
+        rate: run.rate,
+        p50_us: run.latency.p50_us,
+        p99_us: run.latency.p99_us,
+        failed: run.timed_out + run.refused + run.failed,
+    })
 }
 
-impl Store for AsyncClient {
-    async fn put(&mut self, key: String, value: Vec<u8>) -> Result<()> {
-        let request = encode(SET, &[key.as_bytes(), value.as_slice()]);
-        let reply = self.call_as(Class::Write, &request).await?;
-        ensure!(reply[..] == [STORED], "the reply to a write is {reply:?}");
-        Ok(())
-    }
+fn arguments(case: Case, load: Load) -> String {
+    let workload = load.workload;
+    let clients = load.connections();
+    let reads = match load.operation {
+        Operation::Write => "0%",
+        Operation::Read => "100%",
+    };
 
-    async fn get(&mut self, key: String) -> Result<bool> {
-        let request = encode(GET, &[key.as_bytes()]);
-        let reply = self.call_as(Class::Read, &request).await?;
-        match reply[..] {
-            [VALUE, exists, ..] => Ok(exists == 1),
-            _ => bail!("the reply to a read is {reply:?}"),
+    let mut arguments = vec![
+        format!(
+            "bench run --json --attempts 1 --nodes {NODES} --durability {}",
+            case.durability.name()
+        ),
+        format!(
+            "--workload kv --reads {reads} --records {} --value-size {}",
+            workload.records, workload.value_size
+        ),
+        format!("--clients {clients} --window {}", load.in_flight / clients),
+        format!(
+            "--load-threads {} --timeout {}",
+            workload.load_threads.min(clients),
+            TIMEOUT.as_secs()
+        ),
+        format!(
+            "--warm-up {} --duration {}",
+            workload.warm_up_ms as f64 / 1e3,
+            workload.duration_ms as f64 / 1e3
+        ),
+    ];
+    if case.access == Access::Unbundled {
+        arguments.push("--as-in-paper".to_owned());
+    }
+    arguments.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::load::Workload;
+    use crate::systems::{Durability, System};
+
+    #[test]
+    fn clients_and_window_give_the_number_in_flight() {
+        let workload = Workload {
+            connections: 4,
+            load_threads: 2,
+            records: 10,
+            value_size: 24,
+            warm_up_ms: 0,
+            duration_ms: 1,
+        };
+        let case = Case::all(System::Hovercraft, Durability::Sync)[0];
+        for (in_flight, expected) in [
+            (1, "--clients 1 --window 1 --load-threads 1 "),
+            (1024, "--clients 4 --window 256 --load-threads 2 "),
+        ] {
+            let arguments = arguments(
+                case,
+                Load {
+                    workload,
+                    operation: case.operation,
+                    in_flight,
+                },
+            );
+            assert!(
+                arguments.contains(expected) && arguments.contains("--durability sync"),
+                "{arguments}"
+            );
         }
     }
-}
-
-fn encode(tag: u8, fields: &[&[u8]]) -> Vec<u8> {
-    let len: usize = fields.iter().map(|field| 4 + field.len()).sum();
-    let mut request = Vec::with_capacity(1 + len);
-    request.push(tag);
-    for field in fields {
-        request.extend_from_slice(&(field.len() as u32).to_be_bytes());
-        request.extend_from_slice(field);
-    }
-    request
 }

@@ -82,7 +82,8 @@ impl Case {
                 operation,
             }));
         }
-        // The writes show the effect of bundles too.
+        // The option that disables bundles also sends reads through the log, which no user would
+        // do.
         cases.retain(|case| (case.access, case.operation) != (Access::Unbundled, Operation::Read));
         cases
     }

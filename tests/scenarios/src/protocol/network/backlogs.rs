@@ -90,11 +90,15 @@ fn an_overload_that_ends_in_time_fails_nothing() {
     backlog.drain();
 }
 
+/// Their queues grow by chance. Shares among so many clients are uneven, so one of them may fail a
+/// call even in arrival order, but not before half of the timeout has passed.
 #[test]
-fn clients_with_few_calls_ride_out_a_slight_overload() {
+fn clients_with_few_calls_keep_arrival_order_under_a_slight_overload() {
     let mut backlog = Backlog::new(100);
-    backlog.offer_without_failures(load(1.08), 8 * SECOND);
-    backlog.drain();
+    backlog.offer_without_failures(load(1.08), 5 * SECOND);
+    let clients = backlog.experiment.world().clients().iter();
+    let reordered = clients.map(|client| client.core().counters().sent_newest_first);
+    assert_eq!(reordered.sum::<u64>(), 0);
 }
 
 #[test]
