@@ -209,7 +209,7 @@ struct Run {
 }
 
 enum Cluster<'a> {
-    /// The binary starts, fills and stops its own cluster in each run.
+    /// Each run starts, fills and stops its own cluster.
     Hovercraft {
         binary: &'a Path,
     },

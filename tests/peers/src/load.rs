@@ -1,4 +1,4 @@
-//! The closed loop that drives etcd and hiqlite, modeled on `hovercraft bench run --workload kv`.
+//! The closed loop that drives every system: tokio tasks that each await one operation at a time.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -1,40 +1,18 @@
-//! HovercRaft, driven by `hovercraft bench run`, which starts three node processes for each run.
+//! Three nodes of HovercRaft's key-value store, called through `AsyncClient`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
+use hovercraft::{AsyncClient, Class, ClusterConfig};
+use hovercraft_kv::{Request, Response};
 use serde::Deserialize;
-use tokio::process::Command;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
 
-use super::{Access, Case};
-use crate::load::{Load, Measurement, Operation, TIMEOUT};
+use super::{Access, Case, Durability};
+use crate::load::{self, Load, Measurement, Store, TIMEOUT};
 use crate::servers::{self, NODES};
-
-/// The part of `bench run --json` that we need.
-#[derive(Deserialize)]
-struct Document {
-    results: Results,
-}
-
-#[derive(Deserialize)]
-struct Results {
-    run: Run,
-}
-
-#[derive(Deserialize)]
-struct Run {
-    rate: f64,
-    latency: Latency,
-    timed_out: u64,
-    refused: u64,
-    failed: u64,
-}
-
-#[derive(Deserialize)]
-struct Latency {
-    p50_us: f64,
-    p99_us: f64,
-}
 
 pub fn version(binary: &Path) -> Result<String> {
     let output = std::process::Command::new(binary)
@@ -55,101 +33,83 @@ pub fn version(binary: &Path) -> Result<String> {
         .to_owned())
 }
 
+/// Measures on a new cluster. It forms within a second, and if it stayed up between runs, its
+/// frequent heartbeats would take CPU time from the other systems.
 pub async fn measure(binary: &Path, case: Case, load: Load) -> Result<Measurement> {
     let directory = servers::scratch()?;
+    let (mut up, config) = start(binary, case.durability, directory.path()).await?;
+
+    let mut options = config.client_options();
+    options.timeout = TIMEOUT;
+    options.bundles = case.access != Access::Unbundled;
+
+    // Like the other systems, measure on connections that the fill hasn't warmed up.
+    let filler: AsyncClient = AsyncClient::connect(&options)?;
+    load::fill(&filler, load.workload).await?;
+    filler.close().await;
+
+    let connections = (0..load.connections())
+        .map(|_| AsyncClient::connect(&options))
+        .collect::<Result<Vec<AsyncClient>, _>>()?;
+    let measurement = load::run(&connections, load).await?;
+    for connection in connections {
+        connection.close().await;
+    }
+
+    // The nodes die with their parent.
+    up.kill().await?;
+    Ok(measurement)
+}
+
+/// Runs `hovercraft up`, and waits until its cluster is ready.
+async fn start(
+    binary: &Path,
+    durability: Durability,
+    directory: &Path,
+) -> Result<(Child, ClusterConfig)> {
+    #[derive(Deserialize)]
+    struct Ready {
+        config: PathBuf,
+    }
+
     let mut command = Command::new(binary);
     command
-        .args(arguments(case, load).split_whitespace())
-        .env("TMPDIR", directory.path())
-        .kill_on_drop(true);
-    let output = command.output().await?;
-
-    // Ignore the exit code, which is 1 if a statistical check fails. The other systems get no such
-    // checks, so any run with a result counts.
-    let document: Document = serde_json::from_slice(&output.stdout).with_context(|| {
-        format!(
-            "`hovercraft bench run` has no result ({}): {}",
-            output.status,
-            String::from_utf8_lossy(&output.stderr)
-        )
-    })?;
-    let run = document.results.run;
-    Ok(Measurement {
-        rate: run.rate,
-        p50_us: run.latency.p50_us,
-        p99_us: run.latency.p99_us,
-        failed: run.timed_out + run.refused + run.failed,
-    })
-}
-
-fn arguments(case: Case, load: Load) -> String {
-    let workload = load.workload;
-    let clients = load.connections();
-    let reads = match load.operation {
-        Operation::Write => "0%",
-        Operation::Read => "100%",
-    };
-
-    let mut arguments = vec![
-        format!(
-            "bench run --json --attempts 1 --nodes {NODES} --durability {}",
-            case.durability.name()
-        ),
-        format!(
-            "--workload kv --reads {reads} --records {} --value-size {}",
-            workload.records, workload.value_size
-        ),
-        format!("--clients {clients} --window {}", load.in_flight / clients),
-        format!(
-            "--load-threads {} --timeout {}",
-            workload.load_threads.min(clients),
-            TIMEOUT.as_secs()
-        ),
-        format!(
-            "--warm-up {} --duration {}",
-            workload.warm_up_ms as f64 / 1e3,
-            workload.duration_ms as f64 / 1e3
-        ),
-    ];
-    if case.access == Access::Unbundled {
-        arguments.push("--as-in-paper".to_owned());
+        .args(["up", "--json", "--nodes", &NODES.to_string(), "--dir"])
+        .arg(directory.join("run"))
+        .stdout(Stdio::piped());
+    if durability != Durability::Memory {
+        command
+            .args(["--durability", durability.name(), "--data"])
+            .arg(directory.join("data"));
     }
-    arguments.join(" ")
+    let mut up = servers::spawn(&mut command, directory, 0)?;
+
+    let stdout = up.stdout.as_mut().expect("it is piped");
+    let Some(line) = BufReader::new(stdout).lines().next_line().await? else {
+        bail!("`hovercraft up` has exited{}", servers::logs(directory));
+    };
+    let ready: Ready = serde_json::from_str(&line)?;
+    Ok((up, ClusterConfig::load(ready.config)?))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::load::Workload;
-    use crate::systems::{Durability, System};
-
-    #[test]
-    fn clients_and_window_give_the_number_in_flight() {
-        let workload = Workload {
-            connections: 4,
-            load_threads: 2,
-            records: 10,
-            value_size: 24,
-            warm_up_ms: 0,
-            duration_ms: 1,
+impl Store for AsyncClient {
+    async fn put(&mut self, key: String, value: Vec<u8>) -> Result<()> {
+        let request = Request::Set {
+            key: key.into(),
+            value: value.into(),
         };
-        let case = Case::all(System::Hovercraft, Durability::Sync)[0];
-        for (in_flight, expected) in [
-            (1, "--clients 1 --window 1 --load-threads 1 "),
-            (1024, "--clients 4 --window 256 --load-threads 2 "),
-        ] {
-            let arguments = arguments(
-                case,
-                Load {
-                    workload,
-                    operation: case.operation,
-                    in_flight,
-                },
-            );
-            assert!(
-                arguments.contains(expected) && arguments.contains("--durability sync"),
-                "{arguments}"
-            );
+        let reply = self.call_as(Class::Write, &request.encode()).await?;
+        let response = Response::decode(&reply)?;
+        ensure!(response == Response::Stored, "a set returned {response:?}");
+        Ok(())
+    }
+
+    async fn get(&mut self, key: String) -> Result<bool> {
+        let request = Request::Get { key: key.into() };
+        let reply = self.call_as(Class::Read, &request.encode()).await?;
+        match Response::decode(&reply)? {
+            Response::Value(value) => Ok(value.is_some()),
+            response => bail!("a get returned {response:?}"),
         }
     }
 }

@@ -82,8 +82,7 @@ impl Case {
                 operation,
             }));
         }
-        // The option that disables bundles also sends reads through the log, which no user would
-        // do.
+        // The writes already show the effect of bundles.
         cases.retain(|case| (case.access, case.operation) != (Access::Unbundled, Operation::Read));
         cases
     }
