@@ -491,7 +491,7 @@ async fn drive(shared: ShutdownGuard, socket: AsyncFd<OwnedFd>) {
         tokio::select! {
             () = shared.0.wake_driver.notified() => {
                 // A multi-threaded runtime runs a woken task next, so we would send each call
-                // before the next caller has run. A lone caller has no one to wait for.
+                // before the next caller has run. A single caller has no one to wait for.
                 if callers > 1 {
                     requeue().await;
                 }

@@ -12,7 +12,7 @@ fn every_kind_of_caller_is_measured() {
 
     assert_eq!(rounds.len(), 4);
     for round in &rounds {
-        // A lone caller has no one to share an entry with.
+        // A single caller has no one to share an entry with.
         let per_entry = round["writes_per_entry"].as_f64().unwrap_or(0.0);
         assert!(per_entry > 0.0 && per_entry <= 1.0, "{round}");
         assert!(round["front_us"].as_f64() > Some(0.0), "{round}");

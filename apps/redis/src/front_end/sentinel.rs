@@ -145,7 +145,8 @@ impl Sentinel {
         let known = self.peer_addresses(previous, client);
         for peer in self.peer_addresses(&self.listings, client) {
             if !known.contains(&peer) {
-                let (id, address) = (run_id(&peer), peer.join(" "));
+                let id = run_id(&peer);
+                let address = peer.join(" ");
                 let message = format!("sentinel {id} {address} @ {name} {new}");
                 events.push((NEW_SENTINEL, message));
             }

@@ -234,7 +234,8 @@ struct Pipelines {
 impl Pipelines {
     fn new(depth: usize, waits: bool) -> Self {
         let set = |key: String| {
-            let (key_len, value_len) = (key.len(), VALUE.len());
+            let key_len = key.len();
+            let value_len = VALUE.len();
             format!("*3\r\n$3\r\nSET\r\n${key_len}\r\n{key}\r\n${value_len}\r\n{VALUE}\r\n")
         };
         Self {

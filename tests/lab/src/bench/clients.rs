@@ -38,7 +38,7 @@ pub(super) struct Args {
         value_parser = clap::value_parser!(u16).range(1..=1024)
     )]
     in_flight: u16,
-    /// What to measure, separated by commas. Each is compared with the first.
+    /// Callers to measure, separated by commas. Each is compared with the first.
     #[arg(
         long,
         value_enum,
@@ -159,7 +159,8 @@ async fn write_from_tasks(
     let start = Instant::now();
     let mut callers = JoinSet::new();
     for task in 0..tasks {
-        let (client, sets) = (client.clone(), Arc::clone(sets));
+        let client = client.clone();
+        let sets = Arc::clone(sets);
         callers.spawn(async move {
             // A shared histogram would need a lock, and one per task wouldn't fit in the cache.
             let mut waits: Vec<Duration> = Vec::new();

@@ -1,4 +1,4 @@
-//! What `against-redis`, `clients` and `http` share: systems take turns at the same writes, and
+//! The rounds of `against-redis`, `clients` and `http`: systems take turns at the same writes, and
 //! each is compared with the first.
 
 use std::path::{Path, PathBuf};
@@ -15,6 +15,7 @@ use hovercraft_commands::cluster_files::ClusterFiles;
 use hovercraft_commands::local::{self, LocalCluster};
 use hovercraft_commands::output::{Failure, Table, group_digits, pluralize, say, tell};
 use hovercraft_commands::processes::{Events, NodeCommand, Process};
+use hovercraft_commands::reports;
 use hovercraft_config::ClientOptions;
 use hovercraft_kv::Request;
 use hovercraft_measure::latencies::Latencies;
@@ -36,7 +37,8 @@ pub(super) fn keys() -> impl Iterator<Item = String> {
 /// Returns a request to `kv` for each of the [`keys`].
 pub(super) fn sets() -> Vec<Bytes> {
     let set = |key: String| {
-        let (key, value) = (Bytes::from(key), Bytes::from_static(VALUE.as_bytes()));
+        let key = Bytes::from(key);
+        let value = Bytes::from_static(VALUE.as_bytes());
         Request::Set { key, value }.encode()
     };
     keys().map(set).collect()
@@ -165,7 +167,7 @@ fn cpu_times(pids: &[u32]) -> Result<Vec<Duration>, Failure> {
         .collect()
 }
 
-/// What a load reports. Its latencies count from submission.
+/// The results of a load. Its latencies count from submission.
 #[derive(Debug, Deserialize)]
 pub(super) struct Answers {
     writes: u64,
@@ -318,11 +320,7 @@ impl KvCluster {
         let mut entries = 0;
         // Any node may have been the leader.
         for report in local::query_statuses(&self.client_options(), &ids) {
-            for counter in report.map_err(Failure::new)?.counters {
-                if counter.name == "node.requests_ordered" {
-                    entries += counter.value;
-                }
-            }
+            entries += reports::counter(&report.map_err(Failure::new)?, "node.requests_ordered");
         }
         Ok(entries)
     }

@@ -1361,7 +1361,7 @@ mod tests {
         );
     }
 
-    /// Only a diverged node goes on with a snapshot that its log has already committed.
+    /// Only a diverged node installs a snapshot that its log has already committed.
     #[test]
     fn a_receiver_that_needs_no_log_holds_its_snapshot_only_while_its_disk_stalls() {
         let (mut parts, mut transfer) = asking();

@@ -150,7 +150,8 @@ impl Held {
                 return Some((operation.ticket, NotExecuted::NeverSent));
             }
 
-            let (ticket, submitted) = (operation.ticket, operation.submitted);
+            let ticket = operation.ticket;
+            let submitted = operation.submitted;
             let since = submitted - cx.config.timeout;
             let may_shed = congestion.is_enabled();
             let reason =
