@@ -148,6 +148,7 @@ pub mod feed;
 #[cfg(feature = "program")]
 #[doc(hidden)]
 pub mod internal;
+pub mod methods;
 pub mod node;
 #[cfg(feature = "program")]
 mod program;
@@ -194,5 +195,8 @@ pub use hovercraft_core::table::{MigratingTable, Table};
 pub use hovercraft_core::{
     Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime,
 };
+#[doc = include_str!("service.md")]
+#[doc(inline)]
+pub use hovercraft_macros::service;
 #[doc(inline)]
 pub use node::{Node, NodeError, init};

@@ -36,6 +36,7 @@ pub use hovercraft_runtime::node::{Role, RoleChanges};
 
 use crate::ClusterConfig;
 use crate::config::Address;
+use crate::methods::{Methods, Stale};
 
 /// A handle to a node that replicates the service `S` on background threads.
 ///
@@ -304,6 +305,30 @@ impl<S: Interface> Node<S> {
         let replica = self.supervisor.replica();
         let reply = replica.blocking_read(S::encode_request(request), position)?;
         decode_reply::<S>(reply)
+    }
+}
+
+/// Local reads through the clients that [`#[service]`](macro@crate::service) generates.
+impl<S: Methods> Node<S> {
+    /// Returns a client whose reads work like [`read_stale`](Self::read_stale), as in
+    /// `node.stale().get().await`.
+    pub fn stale(&self) -> S::AsyncClient<Stale<'_, S>> {
+        self.stale_after(Position::default())
+    }
+
+    /// Returns a client whose reads work like [`read_stale_after`](Self::read_stale_after).
+    pub fn stale_after(&self, position: Position) -> S::AsyncClient<Stale<'_, S>> {
+        Stale::new(self, position).into()
+    }
+
+    /// Like [`stale`](Self::stale), but the reads block the thread.
+    pub fn blocking_stale(&self) -> S::Client<Stale<'_, S>> {
+        self.blocking_stale_after(Position::default())
+    }
+
+    /// Like [`stale_after`](Self::stale_after), but the reads block the thread.
+    pub fn blocking_stale_after(&self, position: Position) -> S::Client<Stale<'_, S>> {
+        Stale::new(self, position).into()
     }
 }
 

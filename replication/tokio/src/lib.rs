@@ -262,10 +262,21 @@ impl<S: Service> AsyncClient<S> {
         key: &str,
         request: &S::Request,
     ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
-        self.run(
-            <S as Service>::classify(request),
-            encode_idempotent::<S>(key, request),
-        )
+        self.call_with_key(Some(key), request)
+    }
+
+    /// Gives calls with and without a key the same type of future, for the generated clients.
+    #[doc(hidden)]
+    pub fn call_with_key(
+        &self,
+        key: Option<&str>,
+        request: &S::Request,
+    ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
+        let encoded = match key {
+            Some(key) => encode_idempotent::<S>(key, request),
+            None => Ok(S::encode_request(request)),
+        };
+        self.run(<S as Service>::classify(request), encoded)
     }
 }
 

@@ -16,7 +16,7 @@ use system_tests::{
 
 /// The error for builds that insert a variant.
 const MOVED: &str =
-    "`Request::Drop` was variant 2 and is now variant 3; append new variants at the end";
+    "`Request::Drop` was variant 2 and is now variant 3; mark new methods with `#[since(…)]`";
 
 /// Where a restarted node finds its state.
 #[derive(Clone, Copy, PartialEq, Eq)]

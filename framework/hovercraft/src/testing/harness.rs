@@ -11,6 +11,7 @@ use hovercraft_runtime::client::{decode_reply, encode_idempotent};
 use super::caller::Caller;
 use super::late_timers::LateTimers;
 use super::replica::{Backup, Replica, Session};
+use crate::methods::{InSession, Methods};
 
 /// A type that a [`Harness`] can run. Implemented for every [`Service`] and [`StateMachine`].
 pub trait Testable<Kind>: IntoStateMachine<Kind> + 'static {
@@ -334,6 +335,13 @@ impl<S: Service> Harness<S> {
         let request = encode_idempotent::<S>(key, request)?;
         let reply = self.replica.get_mut().call(session, request)?;
         decode_reply::<S>(reply)
+    }
+}
+
+impl<S: Methods> Harness<S> {
+    /// Returns the service's [generated client](crate::methods) for calls in the given session.
+    pub fn in_session(&mut self, session: Session) -> S::Client<InSession<'_, S>> {
+        InSession::new(self, session).into()
     }
 }
 

@@ -18,6 +18,7 @@ mod context;
 mod idempotency;
 mod interface;
 mod machine;
+mod methods;
 mod metrics;
 mod nesting;
 mod parallel;
@@ -54,6 +55,8 @@ pub use idempotency::{
 };
 pub use interface::Interface;
 pub use machine::{Machine, is_read};
+#[doc(hidden)]
+pub use methods::{Form, Method, MethodTable};
 pub use metrics::{InvalidMetric, Labeled, MetricValue, Metrics};
 pub use nesting::NESTING_MAX;
 pub(crate) use parallel::{Access, Loan, PartitionSet};

@@ -2,8 +2,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    Class, ClientId, Context, Message, Metrics, Migration, Partitions, QueryContext, SessionEnd,
-    StateMachine, Typed,
+    Class, ClientId, Context, Message, Method, Metrics, Migration, Partitions, QueryContext,
+    SessionEnd, StateMachine, Typed,
 };
 
 /// A deterministic, replicated service. This is the trait that most applications implement.
@@ -53,6 +53,10 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
     #[doc(hidden)]
     const PARTITION_COUNT: usize = 0;
+
+    /// Empty unless the service uses `#[hovercraft::service]`. In the order of the source code.
+    #[doc(hidden)]
+    const METHODS: &'static [Method] = &[];
 
     /// Decides whether a request is a read or a write, based on the request alone.
     ///

@@ -12,8 +12,8 @@ use super::{
 use crate::service::adapter::{execute_read, refuse_unknown};
 use crate::service::codec::{decode_request, encode_reply};
 use crate::service::{
-    Class, ClientId, Context, Metrics, Migration, QueryContext, Reply, Service, SessionEnd, Timers,
-    Valuewise,
+    Class, ClientId, Context, Method, Metrics, Migration, QueryContext, Reply, Service, SessionEnd,
+    Timers, Valuewise,
 };
 
 /// A [`Service`] whose state is partitioned, so that writes can run in parallel.
@@ -105,6 +105,7 @@ impl<S: ParallelService> Service for Parallel<S> {
 
     const VERSION: u32 = S::VERSION;
     const PARTITION_COUNT: usize = S::PARTITIONS;
+    const METHODS: &'static [Method] = S::METHODS;
 
     fn classify(request: &S::Request) -> Class {
         S::classify(request)

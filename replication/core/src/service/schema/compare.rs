@@ -53,7 +53,7 @@ pub(crate) enum SchemaMismatch {
     },
     #[error(
         "the {kind} `{path}` is gone; keep it, or if it was only renamed, add `#[serde(alias = \
-         \"{alias}\")]`"
+         \"{alias}\")]`, or `#[was(…)]` for a method or an argument"
     )]
     Removed {
         kind: &'static str,
@@ -62,7 +62,10 @@ pub(crate) enum SchemaMismatch {
     },
     #[error("the field `{path}` has moved forward; keep the order of the fields")]
     FieldMoved { path: String },
-    #[error("`{path}` was variant {was} and is now variant {is}; append new variants at the end")]
+    #[error(
+        "`{path}` was variant {was} and is now variant {is}; mark new methods with `#[since(…)]`, \
+         and append other new variants at the end"
+    )]
     VariantMoved { path: String, was: usize, is: usize },
     #[error(
         "the field `{path}` is new, and the keys of the table `{table}` cannot get new fields; \
@@ -71,7 +74,7 @@ pub(crate) enum SchemaMismatch {
     NewKeyField { path: String, table: String },
     #[error(
         "the field `{path}` is new, and requests, replies and events cannot get new fields; \
-         append a new variant instead"
+         append a new variant instead, or mark a method's new argument with `#[since(…)]`"
     )]
     NewMessageField { path: String },
     #[error("the new field `{path}`{place} has no default; add `#[serde(default)]`")]

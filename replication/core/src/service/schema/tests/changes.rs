@@ -148,7 +148,8 @@ fn each_incompatible_change_is_named_with_its_remedy() {
         }};
     }
     refused!(Message, { Add { name: String, count: u32 }, Take, Peek, Drop(u64) },
-        "`Request::Drop` was variant 2 and is now variant 3; append new variants at the end");
+        "`Request::Drop` was variant 2 and is now variant 3; mark new methods with `#[since(…)]`, \
+         and append other new variants at the end");
     refused!(Message, { Add { name: String, count: u32 }, Pop, Drop(u64) },
         "the variant `Request::Take` is gone");
     refused!(Message, { Add { name: String, count: u64 }, Take, Drop(u64) },

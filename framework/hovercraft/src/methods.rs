@@ -1,0 +1,262 @@
+//! The ways in which the clients that [`#[service]`](macro@crate::service) generates can call it.
+//!
+//! For a service `Counter`, the attribute generates `CounterClient` and `AsyncCounterClient`. Each
+//! wraps a *channel*, which carries its calls:
+//!
+//! | To | Write | Channel |
+//! |---|---|---|
+//! | Call a cluster | `CounterClient::connect(&options)?` | [`Client`] |
+//! | Call it from tasks | `AsyncCounterClient::connect(&options)?` | `AsyncClient` |
+//! | Retry a write safely | `counter.idempotent("order-7")` | [`Idempotent`] |
+//! | Read an embedded node's replica | [`node.stale()`](crate::Node::stale) | [`Stale`] |
+//! | Test the service | `CounterClient::from(Harness::new(Counter::default))` | [`Harness`] |
+//! | Test it as another client | [`counter.in_session(ada)`](Harness::in_session) | [`InSession`] |
+//!
+//! A client dereferences to its channel, so `counter.position()` works too. If the service has a
+//! method of the same name, write `(*counter).position()` for the channel's.
+//!
+//! You only need the traits in this module for code that works with any channel, or to implement
+//! your own, such as one that retries.
+
+use hovercraft_core::{Position, Service};
+
+use crate::testing::{Harness, Session};
+use crate::{CallError, Client, Node};
+
+/// A service with generated clients. [`#[service]`](macro@crate::service) implements this.
+pub trait Methods: Service {
+    /// The blocking client, on the channel `C`.
+    type Client<C>: From<C>;
+    /// The async client, on the channel `C`.
+    type AsyncClient<C>: From<C>;
+}
+
+/// Carries the calls of a blocking client.
+pub trait Channel<S: Service> {
+    /// Sends `request` with an optional [idempotency key](Idempotent), and waits for the reply.
+    ///
+    /// # Errors
+    /// Fails if there is no reply.
+    fn send(&mut self, key: Option<&str>, request: &S::Request) -> Result<S::Reply, CallError>;
+}
+
+/// Carries the calls of an async client.
+pub trait AsyncChannel<S: Service> {
+    /// Like [`Channel::send`], but returns a future that borrows none of the arguments.
+    fn send(
+        &self,
+        key: Option<&str>,
+        request: &S::Request,
+    ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<Self, S>;
+}
+
+/// A channel that also carries writes. A client on any other channel has only the reads.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` only carries reads",
+    note = "writes must go through the cluster, so use a client from `connect`"
+)]
+pub trait Writable {}
+
+/// A channel that adds an idempotency key to a write, which is then executed only once.
+///
+/// A repetition gets the first reply, even if it comes from another process or the method returned
+/// `Err`. [`Client::call_idempotent`] has the limits.
+#[derive(Clone, Debug)]
+pub struct Idempotent<C> {
+    channel: C,
+    key: String,
+}
+
+impl<C> Idempotent<C> {
+    /// Wraps `channel`. The generated clients do this in their `idempotent` method.
+    pub fn new(channel: C, key: &str) -> Self {
+        Self {
+            channel,
+            key: key.to_owned(),
+        }
+    }
+}
+
+impl<S: Service, C: Channel<S>> Channel<S> for Idempotent<C> {
+    fn send(&mut self, key: Option<&str>, request: &S::Request) -> Result<S::Reply, CallError> {
+        self.channel.send(key.or(Some(&self.key)), request)
+    }
+}
+
+impl<S: Service, C: AsyncChannel<S>> AsyncChannel<S> for Idempotent<C> {
+    fn send(
+        &self,
+        key: Option<&str>,
+        request: &S::Request,
+    ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S, C> {
+        self.channel.send(key.or(Some(&self.key)), request)
+    }
+}
+
+impl<C: Writable> Writable for Idempotent<C> {}
+
+/// A channel for [local reads](Node::read_stale), which may be stale.
+#[derive(Debug)]
+pub struct Stale<'a, S> {
+    node: &'a Node<S>,
+    after: Position,
+}
+
+impl<'a, S> Stale<'a, S> {
+    pub(crate) fn new(node: &'a Node<S>, after: Position) -> Self {
+        Self { node, after }
+    }
+}
+
+impl<S: Service> Channel<S> for Stale<'_, S> {
+    fn send(&mut self, _: Option<&str>, request: &S::Request) -> Result<S::Reply, CallError> {
+        self.node.blocking_read_stale_after(self.after, request)
+    }
+}
+
+impl<'a, S: Service> AsyncChannel<S> for Stale<'a, S> {
+    fn send(
+        &self,
+        _: Option<&str>,
+        request: &S::Request,
+    ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<'a, S> {
+        self.node.read_stale_after(self.after, request)
+    }
+}
+
+/// A channel to a [`Harness`], in one of its sessions.
+#[derive(Debug)]
+pub struct InSession<'a, S> {
+    harness: &'a mut Harness<S>,
+    session: Session,
+}
+
+impl<'a, S> InSession<'a, S> {
+    pub(crate) fn new(harness: &'a mut Harness<S>, session: Session) -> Self {
+        Self { harness, session }
+    }
+}
+
+impl<S: Service> Channel<S> for InSession<'_, S> {
+    fn send(&mut self, key: Option<&str>, request: &S::Request) -> Result<S::Reply, CallError> {
+        match key {
+            Some(key) => self
+                .harness
+                .call_idempotent_from(self.session, key, request),
+            None => self.harness.call_from(self.session, request),
+        }
+    }
+}
+
+impl<S> Writable for InSession<'_, S> {}
+
+impl<S: Service> Channel<S> for Harness<S> {
+    fn send(&mut self, key: Option<&str>, request: &S::Request) -> Result<S::Reply, CallError> {
+        let session = self.session();
+        InSession::new(self, session).send(key, request)
+    }
+}
+
+impl<S> Writable for Harness<S> {}
+
+impl<S: Service> Channel<S> for Client<S> {
+    fn send(&mut self, key: Option<&str>, request: &S::Request) -> Result<S::Reply, CallError> {
+        match key {
+            Some(key) => self.call_idempotent(key, request),
+            None => self.call(request),
+        }
+    }
+}
+
+impl<S> Writable for Client<S> {}
+
+#[cfg(feature = "tokio")]
+impl<S: Service> AsyncChannel<S> for crate::AsyncClient<S> {
+    fn send(
+        &self,
+        key: Option<&str>,
+        request: &S::Request,
+    ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
+        self.call_with_key(key, request)
+    }
+}
+
+#[cfg(feature = "tokio")]
+impl<S> Writable for crate::AsyncClient<S> {}
+
+impl<S: Service, C: Channel<S>> Channel<S> for &mut C {
+    fn send(&mut self, key: Option<&str>, request: &S::Request) -> Result<S::Reply, CallError> {
+        C::send(self, key, request)
+    }
+}
+
+impl<C: Writable> Writable for &mut C {}
+
+/// Expands to its first block if this crate has the `tokio` feature. A `cfg` in the generated code
+/// would test the features of the user's crate instead.
+#[cfg(feature = "tokio")]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __if_tokio {
+    ({ $($with:tt)* } else { $($without:tt)* }) => { $($with)* };
+}
+
+#[cfg(not(feature = "tokio"))]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __if_tokio {
+    ({ $($with:tt)* } else { $($without:tt)* }) => { $($without)* };
+}
+
+/// What the generated code calls.
+#[doc(hidden)]
+pub mod __private {
+    use std::marker::PhantomData;
+
+    pub use hovercraft_core::service::{Form, Method};
+    pub use serde;
+
+    use crate::client::CallErrorKind;
+    use crate::{CallError, Context, Executed, Service};
+
+    /// Runs a write that returns `T`, in a transaction if that is a `Result`.
+    ///
+    /// The macro only sees how the type is spelled, which may be an alias. So rustc decides: it
+    /// prefers the inherent `run` below, and falls back on [`Infallible::run`].
+    #[derive(Debug)]
+    pub struct Write<T>(PhantomData<T>);
+
+    impl<T, E> Write<Result<T, E>> {
+        #[inline]
+        pub fn run<S: Service>(
+            state: &mut S,
+            context: &mut Context<'_, S::Event>,
+            write: impl FnOnce(&mut S, &mut Context<'_, S::Event>) -> Result<T, E>,
+        ) -> Result<T, E> {
+            context.transaction(state, write)
+        }
+    }
+
+    pub trait Infallible<T> {
+        #[inline]
+        fn run<S: Service>(
+            state: &mut S,
+            context: &mut Context<'_, S::Event>,
+            write: impl FnOnce(&mut S, &mut Context<'_, S::Event>) -> T,
+        ) -> T {
+            write(state, context)
+        }
+    }
+
+    impl<T> Infallible<T> for Write<T> {}
+
+    pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+        *value == T::default()
+    }
+
+    #[cold]
+    pub fn wrong_reply() -> CallError {
+        let reason = "the reply belongs to another method";
+        CallError::new(CallErrorKind::InvalidReply, Executed::Yes, reason)
+    }
+}

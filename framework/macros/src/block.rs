@@ -1,0 +1,236 @@
+//! The user's `impl` block, sorted into methods, their companions and items of the trait.
+
+use std::collections::BTreeMap;
+
+use proc_macro2::TokenStream;
+use quote::format_ident;
+use syn::ext::IdentExt as _;
+use syn::{Error, Ident, ImplItem, ImplItemFn, Item, ItemImpl, Result, Type, Visibility};
+
+use crate::companion::{Companion, Purpose};
+use crate::method::{Form, Method, remove_attributes};
+
+/// The functions that move to the `Service` implementation unchanged.
+const CALLBACKS: [&str; 8] = [
+    "timer",
+    "prefetch_timer",
+    "session_opened",
+    "session_closed",
+    "upgraded",
+    "migration",
+    "metrics",
+    "state_hash",
+];
+
+pub(crate) struct Block {
+    /// The block without our attributes and the trait's items.
+    inherent: ItemImpl,
+    /// The last segment of the service's path.
+    name: Ident,
+    /// In the order of the source.
+    methods: Vec<Method>,
+    companions: Vec<Companion>,
+    trait_items: Vec<ImplItem>,
+    errors: Vec<Error>,
+}
+
+impl Block {
+    /// Fails only if nothing can be generated. Other mistakes go to [`errors`](Self::errors).
+    pub(crate) fn parse(arguments: TokenStream, item: TokenStream) -> Result<Self> {
+        if !arguments.is_empty() {
+            let message = "`#[service]` takes no arguments";
+            return Err(Error::new_spanned(arguments, message));
+        }
+        let mut inherent = match syn::parse2(item)? {
+            Item::Impl(block) if block.trait_.is_none() => block,
+            other => {
+                let message = "`#[service]` belongs on the state's own `impl` block";
+                return Err(Error::new_spanned(other, message));
+            }
+        };
+
+        let items = std::mem::take(&mut inherent.items);
+        let mut block = Self {
+            name: service_name(&inherent)?,
+            inherent,
+            methods: Vec::new(),
+            companions: Vec::new(),
+            trait_items: Vec::new(),
+            errors: Vec::new(),
+        };
+        for item in items {
+            if let Err(error) = block.add(item) {
+                block.errors.push(error);
+            }
+        }
+        block.check();
+        Ok(block)
+    }
+
+    fn add(&mut self, item: ImplItem) -> Result<()> {
+        match item {
+            ImplItem::Const(mut version) if version.ident == "VERSION" => {
+                version.vis = Visibility::Inherited;
+                self.trait_items.push(version.into());
+            }
+            ImplItem::Type(event) if event.ident == "Event" => self.trait_items.push(event.into()),
+            ImplItem::Fn(callback) if CALLBACKS.iter().any(|name| callback.sig.ident == name) => {
+                return self.add_callback(callback);
+            }
+            ImplItem::Fn(mut function) => {
+                let result = self.add_function(&mut function);
+                self.inherent.items.push(function.into());
+                return result;
+            }
+            other => self.inherent.items.push(other),
+        }
+        Ok(())
+    }
+
+    fn add_callback(&mut self, callback: ImplItemFn) -> Result<()> {
+        // Guessing either way would be silent: clients could fire timers, or no timer would fire.
+        if !matches!(callback.vis, Visibility::Inherited) {
+            let name = &callback.sig.ident;
+            let message = format!(
+                "`{name}` is the name of a callback; remove `pub` to implement it, or choose \
+                 another name for this method"
+            );
+            return Err(Error::new_spanned(name, message));
+        }
+        self.trait_items.push(callback.into());
+        Ok(())
+    }
+
+    fn add_function(&mut self, function: &mut ImplItemFn) -> Result<()> {
+        if let Some(companion) = Companion::parse(function) {
+            self.companions.push(companion?);
+            return Ok(());
+        }
+
+        let is_public = matches!(function.vis, Visibility::Public(_));
+        if is_public && function.sig.receiver().is_some() {
+            self.methods.push(Method::parse(function)?);
+            return Ok(());
+        }
+
+        let name = function.sig.ident.clone();
+        if name == "prefetch" || name == "read_view" {
+            let message = format!("name the methods that this is for, as in `#[{name}(method)]`");
+            return Err(Error::new_spanned(name, message));
+        }
+        match remove_attributes(function) {
+            Some(attribute) => {
+                let message = "this only applies to a `pub` method that takes `self`";
+                Err(Error::new_spanned(attribute, message))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks what involves several items, and drops those that would cause further errors.
+    fn check(&mut self) {
+        let mut owners = BTreeMap::new();
+        for method in std::mem::take(&mut self.methods) {
+            match claim_names(&method, &mut owners) {
+                Ok(()) => self.methods.push(method),
+                Err(error) => self.errors.push(error),
+            }
+        }
+
+        // An invalid method is missing from the list, which must not be reported again.
+        let is_complete = self.errors.is_empty();
+        for companion in std::mem::take(&mut self.companions) {
+            match companion.check(&self.methods, &self.companions) {
+                Ok(()) => self.companions.push(companion),
+                Err(error) if is_complete => self.errors.push(error),
+                Err(_) => {}
+            }
+        }
+        if is_complete && self.methods.is_empty() {
+            let message = "clients call the `pub` methods of this block, but it has none";
+            self.errors.push(Error::new_spanned(&self.name, message));
+        }
+    }
+
+    pub(crate) fn errors(&self) -> &[Error] {
+        &self.errors
+    }
+
+    pub(crate) fn inherent(&self) -> &ItemImpl {
+        &self.inherent
+    }
+
+    pub(crate) fn state(&self) -> &Type {
+        &self.inherent.self_ty
+    }
+
+    pub(crate) fn name(&self) -> &Ident {
+        &self.name
+    }
+
+    pub(crate) fn request(&self) -> Ident {
+        format_ident!("{}Request", self.name)
+    }
+
+    pub(crate) fn reply(&self) -> Ident {
+        format_ident!("{}Reply", self.name)
+    }
+
+    pub(crate) fn methods(&self) -> &[Method] {
+        &self.methods
+    }
+
+    /// Returns the forms of all methods, in the order of the request's variants.
+    pub(crate) fn forms(&self) -> Vec<Form<'_>> {
+        let mut forms: Vec<_> = self.methods.iter().flat_map(Method::forms).collect();
+        forms.sort_by_cached_key(|form| form.sort_key());
+        forms
+    }
+
+    pub(crate) fn companion(&self, purpose: Purpose, method: &Method) -> Option<&Companion> {
+        self.companions.iter().find(|it| it.serves(purpose, method))
+    }
+
+    pub(crate) fn trait_items(&self) -> &[ImplItem] {
+        &self.trait_items
+    }
+}
+
+fn service_name(block: &ItemImpl) -> Result<Ident> {
+    if !block.generics.params.is_empty() {
+        let message = "a service can't be generic; implement the `Service` trait instead";
+        return Err(Error::new_spanned(&block.generics, message));
+    }
+
+    let mut state = &*block.self_ty;
+    // A type that comes from `macro_rules!` is wrapped in an invisible group.
+    while let Type::Group(group) = state {
+        state = &group.elem;
+    }
+    if let Type::Path(path) = state
+        && let Some(last) = path.path.segments.last()
+    {
+        return Ok(last.ident.clone());
+    }
+    Err(Error::new_spanned(state, "expected the state's type"))
+}
+
+/// Records the routes and variants of `method`, and fails if another method has one of them.
+fn claim_names(method: &Method, owners: &mut BTreeMap<String, Ident>) -> Result<()> {
+    let name = method.name();
+    let routes = method.former_names().iter().cloned();
+    let variants = method
+        .forms()
+        .flat_map(|form| [form.variant().to_string(), form.wire_name()]);
+
+    for claimed in routes.chain([name.unraw().to_string()]).chain(variants) {
+        let owner = owners
+            .entry(claimed.clone())
+            .or_insert_with(|| name.clone());
+        if owner != name {
+            let message = format!("`{name}` and `{owner}` would both be called `{claimed}`");
+            return Err(Error::new_spanned(name, message));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,248 @@
+//! Generates the typed clients.
+//!
+//! They are wrappers rather than extension traits, because a service's methods would otherwise
+//! lose against the client's own, such as `close` and `renew`. There are two, because a blocking
+//! call needs `&mut self`, whereas tasks share an async client.
+
+use proc_macro2::TokenStream;
+use quote::{format_ident, quote};
+use syn::Ident;
+
+use crate::block::Block;
+use crate::messages::{allow_lints, parameters};
+use crate::method::{Argument, Method};
+
+pub(crate) fn generate(block: &Block) -> TokenStream {
+    let state = block.state();
+    let blocking = format_ident!("{}Client", block.name());
+    let asynchronous = format_ident!("Async{}Client", block.name());
+    let blocking_client = blocking_client(block, &blocking);
+    let async_client = async_client(block, &asynchronous);
+    quote! {
+        #blocking_client
+        #async_client
+
+        impl ::hovercraft::methods::Methods for #state {
+            type Client<C> = #blocking<C>;
+            type AsyncClient<C> = #asynchronous<C>;
+        }
+    }
+}
+
+fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
+    let state = block.state();
+    let doc = format!(
+        "A blocking client with the methods of `{}`.\n\nUse `connect` to call a cluster, or `from` \
+         to wrap a [`Harness`](hovercraft::testing::Harness) or another \
+         [`Channel`](hovercraft::methods::Channel). The client dereferences to what it wraps.\n\n\
+         Each call returns what the method returned, or a [`CallError`](hovercraft::CallError) if \
+         there was no reply.",
+        block.name()
+    );
+    let (reads, writes) = stubs(block, |method, request, unwrap| {
+        let name = method.name();
+        let parameters = parameters(method);
+        let output = method.output();
+        quote! {
+            pub fn #name(&mut self, #parameters)
+                -> ::core::result::Result<#output, ::hovercraft::CallError>
+            {
+                let __reply = ::hovercraft::methods::Channel::send(
+                    &mut self.0,
+                    ::core::option::Option::None,
+                    &#request,
+                )?;
+                #unwrap
+            }
+        }
+    });
+
+    let allow = allow_lints();
+    let connect = connect(block, client, &quote!(::hovercraft::Client));
+    let conversions = conversions(client);
+    quote! {
+        #[doc = #doc]
+        #allow
+        #[derive(Clone, Debug)]
+        pub struct #client<C = ::hovercraft::Client<#state>>(C);
+
+        #connect
+
+        /// # Reads
+        #allow
+        impl<C: ::hovercraft::methods::Channel<#state>> #client<C> { #(#reads)* }
+
+        /// # Writes
+        #allow
+        impl<C> #client<C>
+        where
+            C: ::hovercraft::methods::Channel<#state> + ::hovercraft::methods::Writable,
+        {
+            #(#writes)*
+
+            /// Returns a client for one write, which is executed only once however often it is
+            /// sent with this `key`. See [`Idempotent`](hovercraft::methods::Idempotent).
+            pub fn idempotent(
+                &mut self,
+                key: &str,
+            ) -> #client<::hovercraft::methods::Idempotent<&mut C>> {
+                #client(::hovercraft::methods::Idempotent::new(&mut self.0, key))
+            }
+        }
+
+        #conversions
+    }
+}
+
+fn async_client(block: &Block, client: &Ident) -> TokenStream {
+    let state = block.state();
+    let doc = format!(
+        "An async client with the methods of `{}`.\n\nUse `connect` to call a cluster. Clones are \
+         cheap and share one session. The client dereferences to the \
+         [`AsyncChannel`](hovercraft::methods::AsyncChannel) that it wraps.\n\nEach call returns \
+         what the method returned, or a [`CallError`](hovercraft::CallError) if there was no \
+         reply. Its future borrows neither the client nor the arguments, so it can be spawned.",
+        block.name()
+    );
+    let (reads, writes) = stubs(block, |method, request, unwrap| {
+        let name = method.name();
+        let parameters = parameters(method);
+        let output = method.output();
+        quote! {
+            pub fn #name(&self, #parameters) -> impl ::core::future::Future<
+                Output = ::core::result::Result<#output, ::hovercraft::CallError>,
+            > + ::core::marker::Send + use<C> {
+                let __call = ::hovercraft::methods::AsyncChannel::send(
+                    &self.0,
+                    ::core::option::Option::None,
+                    &#request,
+                );
+                async move {
+                    let __reply = __call.await?;
+                    #unwrap
+                }
+            }
+        }
+    });
+
+    let allow = allow_lints();
+    let connect = connect(block, client, &quote!(::hovercraft::AsyncClient));
+    let conversions = conversions(client);
+    let definition = quote!(#[doc = #doc] #allow #[derive(Clone, Debug)] pub struct #client);
+    quote! {
+        // Local reads are async without tokio.
+        ::hovercraft::__if_tokio! {
+            { #definition<C = ::hovercraft::AsyncClient<#state>>(C); #connect }
+            else
+            { #definition<C>(C); }
+        }
+
+        /// # Reads
+        #allow
+        impl<C: ::hovercraft::methods::AsyncChannel<#state>> #client<C> { #(#reads)* }
+
+        /// # Writes
+        #allow
+        impl<C> #client<C>
+        where
+            C: ::hovercraft::methods::AsyncChannel<#state> + ::hovercraft::methods::Writable,
+        {
+            #(#writes)*
+
+            /// Returns a client for one write, which is executed only once however often it is
+            /// sent with this `key`. See [`Idempotent`](hovercraft::methods::Idempotent).
+            pub fn idempotent(&self, key: &str) -> #client<::hovercraft::methods::Idempotent<C>>
+            where
+                C: ::core::clone::Clone,
+            {
+                let channel = ::core::clone::Clone::clone(&self.0);
+                #client(::hovercraft::methods::Idempotent::new(channel, key))
+            }
+        }
+
+        #conversions
+    }
+}
+
+/// Returns the client's functions for the reads and for the writes.
+///
+/// `stub` receives the method, the expression for its request, and one that unwraps `__reply`.
+fn stubs(
+    block: &Block,
+    stub: impl Fn(&Method, TokenStream, TokenStream) -> TokenStream,
+) -> (Vec<TokenStream>, Vec<TokenStream>) {
+    let request = block.request();
+    let reply = block.reply();
+    let mut reads = Vec::new();
+    let mut writes = Vec::new();
+
+    for method in block.methods() {
+        let name = method.name();
+        let arguments = method.arguments().iter().map(Argument::name);
+        let variant = method.first_form().variant();
+        let unwrap = quote! {
+            match __reply {
+                #reply::#variant(__value) => ::core::result::Result::Ok(__value),
+                _ => ::core::result::Result::Err(::hovercraft::methods::__private::wrong_reply()),
+            }
+        };
+
+        let docs = method.docs();
+        let stub = stub(method, quote!(#request::#name(#(#arguments),*)), unwrap);
+        let list = if method.is_write() {
+            &mut writes
+        } else {
+            &mut reads
+        };
+        list.push(quote!(#(#docs)* #stub));
+    }
+    (reads, writes)
+}
+
+/// Returns the constructor, unless the service needs its name. `from` works in any case.
+fn connect(block: &Block, client: &Ident, untyped: &TokenStream) -> Option<TokenStream> {
+    if block.methods().iter().any(|it| it.name() == "connect") {
+        return None;
+    }
+
+    let state = block.state();
+    let allow = allow_lints();
+    Some(quote! {
+        #allow
+        impl #client {
+            /// Opens a socket without contacting the cluster, which happens on the first call.
+            ///
+            /// # Errors
+            /// Fails if the key file is unusable, or no socket can send to the cluster.
+            pub fn connect(
+                options: &::hovercraft::client::ClientOptions,
+            ) -> ::core::result::Result<Self, ::hovercraft::client::ConnectError> {
+                #untyped::<#state>::connect(options).map(Self)
+            }
+        }
+    })
+}
+
+fn conversions(client: &Ident) -> TokenStream {
+    quote! {
+        impl<C> ::core::convert::From<C> for #client<C> {
+            fn from(channel: C) -> Self {
+                Self(channel)
+            }
+        }
+
+        impl<C> ::core::ops::Deref for #client<C> {
+            type Target = C;
+
+            fn deref(&self) -> &C {
+                &self.0
+            }
+        }
+
+        impl<C> ::core::ops::DerefMut for #client<C> {
+            fn deref_mut(&mut self) -> &mut C {
+                &mut self.0
+            }
+        }
+    }
+}

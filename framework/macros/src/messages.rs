@@ -1,0 +1,131 @@
+//! Generates the request and reply enums.
+
+use proc_macro2::TokenStream;
+use quote::{quote, quote_spanned};
+use syn::spanned::Spanned as _;
+
+use crate::block::Block;
+use crate::method::{Argument, Form, Method};
+
+/// The generated items are public, because we can't see whether the state is. A binary rarely uses
+/// all of them, and the user can't act on lints about their style.
+pub(crate) fn allow_lints() -> TokenStream {
+    quote! {
+        #[allow(dead_code, missing_docs, private_bounds, private_interfaces, unreachable_patterns)]
+        #[allow(unreachable_code, unreachable_pub, unused_qualifications, unused_variables)]
+        #[allow(clippy::all, clippy::pedantic, clippy::nursery)]
+    }
+}
+
+pub(crate) fn generate(block: &Block) -> TokenStream {
+    let request = block.request();
+    let reply = block.reply();
+    let name = block.name();
+    let request_doc = format!(
+        "A call of a method of `{name}`.\n\nThe clients build these for you. Where you need one, \
+         such as in a simulation's generator, use the function with the method's name."
+    );
+    let reply_doc = format!("What a method of `{name}` has returned.");
+
+    let requests = block.forms().into_iter().map(request_variant);
+    let mut first_forms: Vec<_> = block.methods().iter().map(Method::first_form).collect();
+    first_forms.sort_by_cached_key(|form| form.sort_key());
+    let replies = first_forms.into_iter().map(reply_variant);
+    let constructors = block.methods().iter().map(|it| constructor(block, it));
+
+    let allow = allow_lints();
+    let derive = quote! {
+        #[derive(::hovercraft::methods::__private::serde::Serialize)]
+        #[derive(::hovercraft::methods::__private::serde::Deserialize)]
+        #[serde(crate = "::hovercraft::methods::__private::serde")]
+    };
+    quote! {
+        #[doc = #request_doc]
+        #allow
+        #derive
+        pub enum #request { #(#requests),* }
+
+        #allow
+        impl #request { #(#constructors)* }
+
+        #[doc = #reply_doc]
+        #allow
+        #derive
+        pub enum #reply { #(#replies),* }
+    }
+}
+
+/// Returns the variant with its fields bound to the arguments' names, as a pattern or a value.
+pub(crate) fn bind(block: &Block, form: Form<'_>) -> TokenStream {
+    let request = block.request();
+    let variant = form.variant();
+    let names = form.arguments().map(Argument::name);
+    quote!(#request::#variant { #(#names),* })
+}
+
+/// Returns the method's parameters, without `self` and the context.
+pub(crate) fn parameters(method: &Method) -> TokenStream {
+    let names = method.arguments().iter().map(Argument::name);
+    let types = method.arguments().iter().map(Argument::declared);
+    quote!(#(#names: #types),*)
+}
+
+fn request_variant(form: Form<'_>) -> TokenStream {
+    let variant = form.variant();
+    let wire_name = form.wire_name();
+    let field = |argument: &Argument| {
+        let name = argument.name();
+        let wire_name = argument.wire_name();
+        let owned = argument.owned();
+        let serde = argument.serde_attributes();
+        // A JSON client may give a later argument without the earlier ones.
+        let is_added = !form.method().first_form().has(argument);
+        let default = is_added.then(|| quote!(#[serde(default)]));
+        quote!(#[serde(rename = #wire_name)] #default #(#serde)* #name: #owned)
+    };
+
+    let fields: Vec<_> = form.arguments().map(field).collect();
+    let fields = (!fields.is_empty()).then(|| quote!({ #(#fields),* }));
+    quote!(#[serde(rename = #wire_name)] #variant #fields)
+}
+
+fn reply_variant(form: Form<'_>) -> TokenStream {
+    let variant = form.variant();
+    let wire_name = form.wire_name();
+    let output = form.method().output();
+    quote!(#[serde(rename = #wire_name)] #variant(#output))
+}
+
+/// The constructor picks the oldest form that can carry the arguments, so that a new client also
+/// works before the cluster has switched to its version.
+fn constructor(block: &Block, method: &Method) -> TokenStream {
+    let mut request = bind(block, method.first_form());
+    for form in method.forms().skip(1) {
+        let added = form.arguments().filter(|it| it.since() == form.version());
+        let is_default = added.map(|argument| {
+            let name = argument.name();
+            let span = argument.declared().span();
+            quote_spanned!(span=> ::hovercraft::methods::__private::is_default(&#name))
+        });
+        let newer = bind(block, form);
+        request = quote!(if #(#is_default)&&* { #request } else { #newer });
+    }
+
+    let borrowed = method.arguments().iter().filter(|it| it.is_borrowed());
+    let copies = borrowed.map(|argument| {
+        let name = argument.name();
+        let span = argument.declared().span();
+        quote_spanned!(span=> let #name = ::std::borrow::ToOwned::to_owned(#name);)
+    });
+
+    let name = method.name();
+    let doc = format!("Returns the request that calls `{name}`.");
+    let parameters = parameters(method);
+    quote! {
+        #[doc = #doc]
+        pub fn #name(#parameters) -> Self {
+            #(#copies)*
+            #request
+        }
+    }
+}

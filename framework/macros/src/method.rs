@@ -1,0 +1,409 @@
+//! A method that clients can call, and its arguments.
+
+use std::collections::BTreeSet;
+
+use heck::ToUpperCamelCase as _;
+use proc_macro2::{Span, TokenStream, TokenTree};
+use quote::ToTokens;
+use syn::ext::IdentExt as _;
+use syn::punctuated::Punctuated;
+use syn::spanned::Spanned as _;
+use syn::{
+    Attribute, Error, FnArg, Ident, ImplItemFn, LitInt, Pat, PatType, Result, ReturnType,
+    Signature, Token, Type, parse_quote, parse_quote_spanned,
+};
+
+pub(crate) struct Method {
+    name: Ident,
+    /// The names in `#[was(…)]`, oldest first.
+    former_names: Vec<String>,
+    docs: Vec<Attribute>,
+    since: u32,
+    is_write: bool,
+    is_allowed_over_quota: bool,
+    arguments: Vec<Argument>,
+    /// Where the context parameter is, if there is one.
+    context: Option<Span>,
+    output: Type,
+}
+
+pub(crate) struct Argument {
+    name: Ident,
+    wire_name: String,
+    /// The type as the method declares it, which may be a reference.
+    declared: Type,
+    /// The type in the request.
+    owned: Type,
+    since: u32,
+    serde: Vec<Attribute>,
+}
+
+/// The arguments that a method had in one version. Each form is a variant of the request.
+#[derive(Clone, Copy)]
+pub(crate) struct Form<'a> {
+    method: &'a Method,
+    version: u32,
+}
+
+impl Method {
+    /// Parses `function`, and removes our attributes from it, even if it is invalid.
+    pub(crate) fn parse(function: &mut ImplItemFn) -> Result<Self> {
+        let original = function.clone();
+        remove_attributes(function);
+        let ImplItemFn { attrs, sig, .. } = original;
+
+        check_signature(&sig)?;
+        if let Some(cfg) = find(&attrs, "cfg") {
+            let message = "a method can't be conditional, because every build of a service must \
+                           accept the same requests";
+            return Err(Error::new_spanned(cfg, message));
+        }
+
+        let since = parse_since(&attrs)?.unwrap_or(1);
+        let is_write = sig.receiver().is_some_and(|this| this.mutability.is_some());
+        let over_quota = find(&attrs, "over_quota");
+        if let Some(attribute) = over_quota.filter(|_| !is_write) {
+            let message = "only writes need this, because the quota never refuses a read";
+            return Err(Error::new_spanned(attribute, message));
+        }
+
+        let mut parameters = typed_parameters(&sig);
+        let context = parameters.pop_if(|last| is_context(&last.ty));
+        if let Some(context) = context.filter(|context| !is_write && !is_read_only(&context.ty)) {
+            let message = "a read takes `&QueryContext`; to set timers or send events, make this \
+                           method a write with `&mut self`";
+            return Err(Error::new_spanned(&context.ty, message));
+        }
+
+        let output = match &sig.output {
+            ReturnType::Default => parse_quote!(()),
+            ReturnType::Type(_, output) => Type::clone(output),
+        };
+        check_owned(output.to_token_stream())?;
+
+        Ok(Self {
+            name: sig.ident.clone(),
+            former_names: parse_former_names(&attrs)?,
+            docs: filter(&attrs, "doc"),
+            since,
+            is_write,
+            is_allowed_over_quota: over_quota.is_some(),
+            arguments: parameters
+                .into_iter()
+                .map(|parameter| Argument::parse(parameter, since))
+                .collect::<Result<_>>()?,
+            context: context.map(|context| context.ty.span()),
+            output,
+        })
+    }
+
+    pub(crate) fn name(&self) -> &Ident {
+        &self.name
+    }
+
+    pub(crate) fn former_names(&self) -> &[String] {
+        &self.former_names
+    }
+
+    pub(crate) fn docs(&self) -> &[Attribute] {
+        &self.docs
+    }
+
+    pub(crate) fn is_write(&self) -> bool {
+        self.is_write
+    }
+
+    pub(crate) fn is_allowed_over_quota(&self) -> bool {
+        self.is_allowed_over_quota
+    }
+
+    pub(crate) fn arguments(&self) -> &[Argument] {
+        &self.arguments
+    }
+
+    pub(crate) fn context(&self) -> Option<Span> {
+        self.context
+    }
+
+    pub(crate) fn output(&self) -> &Type {
+        &self.output
+    }
+
+    /// Returns the original form, whose names are also those of the reply's variant.
+    pub(crate) fn first_form(&self) -> Form<'_> {
+        Form {
+            method: self,
+            version: self.since,
+        }
+    }
+
+    /// Returns the original form, followed by one for each version that added an argument.
+    pub(crate) fn forms(&self) -> impl Iterator<Item = Form<'_>> {
+        let versions = self.arguments.iter().map(|argument| argument.since);
+        let versions: BTreeSet<u32> = versions.chain([self.since]).collect();
+        versions.into_iter().map(|version| Form {
+            method: self,
+            version,
+        })
+    }
+}
+
+impl Argument {
+    fn parse(parameter: &PatType, method_since: u32) -> Result<Self> {
+        let Pat::Ident(pattern) = &*parameter.pat else {
+            let message = "an argument needs a name, which HTTP clients use";
+            return Err(Error::new_spanned(&parameter.pat, message));
+        };
+        if is_context(&parameter.ty) {
+            let message = "only the context can be borrowed mutably, and it must come last";
+            return Err(Error::new_spanned(&parameter.ty, message));
+        }
+
+        let owned = match &*parameter.ty {
+            Type::Reference(reference) => owned_type(&reference.elem),
+            other => other.clone(),
+        };
+        check_owned(owned.to_token_stream())?;
+
+        let name = pattern.ident.clone();
+        let first_name = parse_former_names(&parameter.attrs)?.into_iter().next();
+        // An argument that a version stops using gets an underscore, which isn't a rename.
+        let current_name = name.unraw().to_string().trim_start_matches('_').to_owned();
+        Ok(Self {
+            name,
+            wire_name: first_name.unwrap_or(current_name),
+            declared: Type::clone(&parameter.ty),
+            owned,
+            since: parse_since(&parameter.attrs)?
+                .unwrap_or(1)
+                .max(method_since),
+            serde: filter(&parameter.attrs, "serde"),
+        })
+    }
+
+    pub(crate) fn name(&self) -> &Ident {
+        &self.name
+    }
+
+    pub(crate) fn wire_name(&self) -> &str {
+        &self.wire_name
+    }
+
+    pub(crate) fn declared(&self) -> &Type {
+        &self.declared
+    }
+
+    pub(crate) fn owned(&self) -> &Type {
+        &self.owned
+    }
+
+    pub(crate) fn is_borrowed(&self) -> bool {
+        matches!(self.declared, Type::Reference(_))
+    }
+
+    pub(crate) fn since(&self) -> u32 {
+        self.since
+    }
+
+    pub(crate) fn serde_attributes(&self) -> &[Attribute] {
+        &self.serde
+    }
+}
+
+impl<'a> Form<'a> {
+    pub(crate) fn method(self) -> &'a Method {
+        self.method
+    }
+
+    pub(crate) fn version(self) -> u32 {
+        self.version
+    }
+
+    pub(crate) fn has(self, argument: &Argument) -> bool {
+        argument.since <= self.version
+    }
+
+    pub(crate) fn arguments(self) -> impl Iterator<Item = &'a Argument> {
+        let arguments = self.method.arguments.iter();
+        arguments.filter(move |argument| self.has(argument))
+    }
+
+    /// Returns the variant's name in Rust.
+    pub(crate) fn variant(self) -> Ident {
+        let name = &self.method.name;
+        Ident::new(&self.variant_name(&name.unraw().to_string()), name.span())
+    }
+
+    /// Returns the variant's name for serde, which a rename doesn't change.
+    pub(crate) fn wire_name(self) -> String {
+        match self.method.former_names.first() {
+            Some(first) => self.variant_name(first),
+            None => self.variant().to_string(),
+        }
+    }
+
+    /// Postcard encodes a variant by its position, so that must not depend on the source's order,
+    /// and the variants of a new version must come last.
+    pub(crate) fn sort_key(self) -> (u32, String) {
+        (self.version, self.wire_name())
+    }
+
+    fn variant_name(self, method: &str) -> String {
+        let name = method.to_upper_camel_case();
+        if self.version == self.method.since {
+            name
+        } else {
+            format!("{name}V{}", self.version)
+        }
+    }
+}
+
+/// Our attributes on a method. Rust only knows them inside the block.
+const METHOD_ATTRIBUTES: [&str; 3] = ["since", "was", "over_quota"];
+const ARGUMENT_ATTRIBUTES: [&str; 3] = ["since", "was", "serde"];
+
+/// Removes our attributes from `function`, and returns the first of them.
+pub(crate) fn remove_attributes(function: &mut ImplItemFn) -> Option<Attribute> {
+    let mut removed = Vec::new();
+    let mut remove = |attributes: &mut Vec<Attribute>, names: [&str; 3]| {
+        let is_ours = |it: &mut Attribute| names.iter().any(|name| it.path().is_ident(name));
+        removed.extend(attributes.extract_if(.., is_ours));
+    };
+
+    remove(&mut function.attrs, METHOD_ATTRIBUTES);
+    for input in &mut function.sig.inputs {
+        if let FnArg::Typed(parameter) = input {
+            remove(&mut parameter.attrs, ARGUMENT_ATTRIBUTES);
+        }
+    }
+    removed.into_iter().next()
+}
+
+/// Returns the parameters after `self`.
+pub(crate) fn typed_parameters(signature: &Signature) -> Vec<&PatType> {
+    let typed = signature.inputs.iter().filter_map(|input| match input {
+        FnArg::Typed(parameter) => Some(parameter),
+        FnArg::Receiver(_) => None,
+    });
+    typed.collect()
+}
+
+/// Parses the names in an attribute such as `#[was(a, b)]`.
+pub(crate) fn parse_names(attribute: &Attribute) -> Result<Vec<Ident>> {
+    let names = attribute.parse_args_with(Punctuated::<Ident, Token![,]>::parse_terminated)?;
+    if names.is_empty() {
+        return Err(Error::new_spanned(attribute, "expected a name"));
+    }
+    Ok(names.into_iter().collect())
+}
+
+fn check_signature(signature: &Signature) -> Result<()> {
+    if let Some(keyword) = signature.asyncness {
+        let message = "a replicated method can't be `async`; push to a `Feed`, and let its \
+                       consumer do the I/O";
+        return Err(Error::new_spanned(keyword, message));
+    }
+    if let Some(this) = signature.receiver().filter(|this| this.reference.is_none()) {
+        let message = "a read takes `&self`, and a write takes `&mut self`";
+        return Err(Error::new_spanned(this, message));
+    }
+    if !signature.generics.params.is_empty() {
+        let message = "a method can't be generic, because its requests need one type";
+        return Err(Error::new_spanned(&signature.generics, message));
+    }
+
+    let name = signature.ident.unraw().to_string();
+    if !name.starts_with(char::is_alphabetic) || name == "self_" {
+        let message = "clients can't use this name; start it with a letter, and avoid `self`";
+        return Err(Error::new_spanned(&signature.ident, message));
+    }
+    Ok(())
+}
+
+/// Rejects types that can't be part of a message, which rustc would report inside generated code.
+fn check_owned(tokens: TokenStream) -> Result<()> {
+    for token in tokens {
+        let message = match &token {
+            TokenTree::Group(group) => {
+                check_owned(group.stream())?;
+                continue;
+            }
+            TokenTree::Punct(punct) if matches!(punct.as_char(), '&' | '\'') => {
+                "this value is sent over the network, so it can't borrow; use an owned type such \
+                 as `String` or `Vec`"
+            }
+            TokenTree::Ident(name) if name == "impl" || name == "dyn" => {
+                "this value is sent over the network, so it needs a concrete type"
+            }
+            TokenTree::Ident(name) if name == "Self" => {
+                "clients use this type too, so write the service's name instead of `Self`"
+            }
+            _ => continue,
+        };
+        return Err(Error::new(token.span(), message));
+    }
+    Ok(())
+}
+
+fn owned_type(borrowed: &Type) -> Type {
+    let span = borrowed.span();
+    match borrowed {
+        Type::Path(path) if path.path.is_ident("str") => {
+            parse_quote_spanned!(span=> ::std::string::String)
+        }
+        Type::Slice(slice) => {
+            let item = &slice.elem;
+            parse_quote_spanned!(span=> ::std::vec::Vec<#item>)
+        }
+        other => other.clone(),
+    }
+}
+
+/// No argument can be borrowed mutably, so this also recognizes an alias of `Context`.
+fn is_context(ty: &Type) -> bool {
+    matches!(ty, Type::Reference(reference) if reference.mutability.is_some())
+        || refers_to(ty, "Context")
+        || refers_to(ty, "QueryContext")
+}
+
+fn is_read_only(context: &Type) -> bool {
+    matches!(context, Type::Reference(reference) if reference.mutability.is_none())
+        && refers_to(context, "QueryContext")
+}
+
+fn refers_to(ty: &Type, name: &str) -> bool {
+    let Type::Reference(reference) = ty else {
+        return false;
+    };
+    let Type::Path(path) = &*reference.elem else {
+        return false;
+    };
+    let last = path.path.segments.last();
+    last.is_some_and(|segment| segment.ident == name)
+}
+
+fn parse_since(attributes: &[Attribute]) -> Result<Option<u32>> {
+    let Some(attribute) = find(attributes, "since") else {
+        return Ok(None);
+    };
+    let literal: LitInt = attribute.parse_args()?;
+    match literal.base10_parse()? {
+        0 => Err(Error::new_spanned(literal, "versions start at 1")),
+        version => Ok(Some(version)),
+    }
+}
+
+fn parse_former_names(attributes: &[Attribute]) -> Result<Vec<String>> {
+    let names = find(attributes, "was").map(parse_names).transpose()?;
+    let names = names.into_iter().flatten();
+    Ok(names.map(|name| name.unraw().to_string()).collect())
+}
+
+fn find<'a>(attributes: &'a [Attribute], name: &str) -> Option<&'a Attribute> {
+    attributes.iter().find(|it| it.path().is_ident(name))
+}
+
+fn filter(attributes: &[Attribute], name: &str) -> Vec<Attribute> {
+    let matching = attributes.iter().filter(|it| it.path().is_ident(name));
+    matching.cloned().collect()
+}
