@@ -129,6 +129,7 @@
 //! | `tokio` | `AsyncClient` and `feed::AsyncConsumer`. |
 //! | `conformance` | `datapath::Suite`, for testing a datapath. |
 //! | `xdp` | Kernel bypass on Linux, through `datapath = "xdp"` and `datapath::register_xdp`. |
+//! | `unified` (default) | The features that axum and tokio need in our dependencies, so that adding them doesn't rebuild this crate. |
 //! | `opentelemetry` | Exporting spans to a collector. |
 //!
 //! Every feature that adds a command implies `program`. Nodes and blocking clients work without any

@@ -9,6 +9,8 @@ mod forwarders;
 mod harness;
 mod ledger;
 mod local_reads;
+#[cfg(not(loom))]
+mod methods;
 mod requests;
 mod restarts;
 mod slow_reads;
