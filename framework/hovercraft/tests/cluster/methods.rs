@@ -177,7 +177,10 @@ fn every_client_reaches_a_cluster() -> Result<(), Box<dyn std::error::Error>> {
         let stock = AsyncStockClient::connect(&cluster.options())?;
         assert_eq!(stock.idempotent("first").add("bolt", 3).await?, 3);
         let reused = stock.idempotent("first").add("nut", 1).await;
-        assert_eq!(reused.unwrap_err().kind(), CallErrorKind::KeyReused);
+        assert_eq!(
+            reused.unwrap_err().kind(),
+            CallErrorKind::IdempotencyKeyReused
+        );
 
         // Neither the client nor the argument outlives this statement.
         let call = stock.clone().take(&"BOLT".to_lowercase(), 1);
