@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Subcommand;
 use hovercraft::Class;
-use hovercraft::client::{Event, LastError};
+use hovercraft::client::{LastError, Notification};
 use hovercraft::command::{
     ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex,
 };
@@ -431,14 +431,16 @@ impl Store {
 
         while !has_stdout_failed() {
             match self.connection.next_event(WATCH_EXPIRY)? {
-                Some(Event::Message { body, .. }) => {
+                Some(Notification::Event { body, .. }) => {
                     let change = Change::decode(&body).map_err(|_| unexpected_reply())?;
                     self.format.print_change(change);
                 }
-                Some(Event::Unreadable { .. }) => return Err(unexpected_reply()),
-                Some(Event::Missed { count }) => return Err(missed_changes(count)),
-                Some(Event::ContactLost { silence }) => return Err(self.contact_lost(silence)),
-                Some(Event::SessionEnded) => return Err(self.session_ended()),
+                Some(Notification::Unreadable { .. }) => return Err(unexpected_reply()),
+                Some(Notification::Missed { count }) => return Err(missed_changes(count)),
+                Some(Notification::ContactLost { silence }) => {
+                    return Err(self.contact_lost(silence));
+                }
+                Some(Notification::SessionEnded) => return Err(self.session_ended()),
                 Some(_) | None => {}
             }
         }

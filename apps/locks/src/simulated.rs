@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hovercraft::Class;
 use hovercraft::Instant;
-use hovercraft::client::{Event, Ticket};
+use hovercraft::client::{Notification, Ticket};
 use hovercraft::service::{IntoStateMachine, decode, encode};
 use prerequisites::{is_full_sweep, sample};
 use r2p2::client::Outcome;
@@ -235,10 +235,10 @@ impl Actor {
 
         for (_, event) in world.client_mut(number).take_events() {
             match event {
-                Event::Message { body, .. } => self
+                Notification::Event { body, .. } => self
                     .claim
                     .handle_event(now, &decode(&body).expect("the event is valid")),
-                Event::ContactLost { .. } => {}
+                Notification::ContactLost { .. } => {}
                 _ => self.claim.check(now),
             }
         }

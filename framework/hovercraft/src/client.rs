@@ -54,8 +54,8 @@ pub use hovercraft_config::ClientOptions;
 pub use hovercraft_core::{ParsePositionError, Position};
 #[doc(inline)]
 pub use hovercraft_runtime::client::{
-    ActsFor, CallError, CallErrorKind, Client, Completion, ConnectError, ConnectErrorKind, Event,
-    Executed, KeyRefusal, LastError, PipelinedClient, Ticket,
+    ActsFor, CallError, CallErrorKind, Client, Completion, ConnectError, ConnectErrorKind,
+    Executed, KeyRefusal, LastError, Notification, PipelinedClient, Ticket,
 };
 #[cfg(feature = "tokio")]
 #[doc(inline)]

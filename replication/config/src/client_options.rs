@@ -75,8 +75,8 @@ pub struct ClientOptions {
     /// 120 s.
     ///
     /// The client sends keep-alives while the caller is waiting in one of its methods, and reports
-    /// [`Event::ContactLost`](r2p2::client::Event::ContactLost) if they fail. `None` uses the
-    /// group's expiry and sends no keep-alives.
+    /// [`Notification::ContactLost`](r2p2::client::Notification::ContactLost) if they fail. `None`
+    /// uses the group's expiry and sends no keep-alives.
     pub session_expiry: Option<Duration>,
     /// On whose behalf the client acts. A server whose users share one client needs
     /// [`ActsFor::Anyone`]; otherwise the service sees them as a single client holding the same

@@ -24,7 +24,7 @@ use hovercraft_runtime::client::{
     decode_reply, encode_idempotent,
 };
 use r2p2::Instant;
-use r2p2::client::{Class, Completion, Event, Ticket};
+use r2p2::client::{Class, Completion, Notification, Ticket};
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -152,8 +152,8 @@ impl<S: Interface> AsyncClient<S> {
     /// told how many it missed.
     ///
     /// With [`ClientOptions::session_expiry`] set, the client keeps its session alive even while
-    /// only waiting for events, and reports [`Event::ContactLost`] if it can't. Otherwise the
-    /// cluster ends the session after a period without operations.
+    /// only waiting for events, and reports [`Notification::ContactLost`] if it can't. Otherwise
+    /// the cluster ends the session after a period without operations.
     pub fn subscribe(&self) -> Subscription<S> {
         let mut state = self.driver.shared.state();
         state.last_subscription_id += 1;
@@ -235,7 +235,7 @@ impl<S: Interface> AsyncClient<S> {
 
     /// Returns the client's best explanation for not receiving replies.
     ///
-    /// Call this after [`Event::ContactLost`]. A [`CallError`] already includes it.
+    /// Call this after [`Notification::ContactLost`]. A [`CallError`] already includes it.
     pub fn last_error(&self) -> LastError {
         self.driver.shared.state().connection.last_error()
     }
@@ -308,13 +308,13 @@ impl<S: Interface> Subscription<S> {
     /// Returns the next event, or `None` once the client's runtime has shut down.
     ///
     /// This method is cancel safe: dropping the future doesn't lose an event.
-    pub async fn next(&mut self) -> Option<Event<S::Event>> {
+    pub async fn next(&mut self) -> Option<Notification<S::Event>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 }
 
 impl<S: Interface> Stream for Subscription<S> {
-    type Item = Event<S::Event>;
+    type Item = Notification<S::Event>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.driver.shared.state();
@@ -339,61 +339,61 @@ impl<S> Drop for Subscription<S> {
 
 #[derive(Debug, Default)]
 struct EventQueue {
-    events: VecDeque<Event>,
+    events: VecDeque<Notification>,
     bytes: usize,
     /// Events lost after those in `events`, to overflow or as reported by the session.
     missed: u64,
     has_session_ended: bool,
-    /// Set if the most recent event is [`Event::ContactLost`].
+    /// Set if the most recent event is [`Notification::ContactLost`].
     silence: Option<Duration>,
     waker: Option<Waker>,
 }
 
 impl EventQueue {
-    fn cost(event: &Event) -> usize {
+    fn cost(event: &Notification) -> usize {
         match event {
-            Event::Message { body, .. } => MESSAGE_COST + body.len(),
+            Notification::Event { body, .. } => MESSAGE_COST + body.len(),
             _ => MESSAGE_COST,
         }
     }
 
     /// Queues `event`, or only records its loss if the queue is full. After a loss, nothing is
     /// queued until the subscriber has been told, which keeps events in order.
-    fn push(&mut self, event: Event) {
+    fn push(&mut self, event: Notification) {
         let has_capacity =
             self.bytes < QUEUE_BYTES_MAX && self.missed == 0 && !self.has_session_ended;
 
         self.silence = None;
         match event {
-            Event::ContactLost { silence } => self.silence = Some(silence),
+            Notification::ContactLost { silence } => self.silence = Some(silence),
             event if has_capacity => {
                 self.bytes += Self::cost(&event);
                 self.events.push_back(event);
             }
-            Event::Missed { count } => self.missed += count,
-            Event::SessionEnded => self.has_session_ended = true,
+            Notification::Missed { count } => self.missed += count,
+            Notification::SessionEnded => self.has_session_ended = true,
             _ => self.missed += 1,
         }
         self.wake();
     }
 
     /// Returns the next queued event, followed by what was recorded instead of queued.
-    fn pop(&mut self) -> Option<Event> {
+    fn pop(&mut self) -> Option<Notification> {
         if let Some(event) = self.events.pop_front() {
             self.bytes -= Self::cost(&event);
             return Some(event);
         }
         if self.missed > 0 {
-            return Some(Event::Missed {
+            return Some(Notification::Missed {
                 count: std::mem::take(&mut self.missed),
             });
         }
         if std::mem::take(&mut self.has_session_ended) {
-            return Some(Event::SessionEnded);
+            return Some(Notification::SessionEnded);
         }
         self.silence
             .take()
-            .map(|silence| Event::ContactLost { silence })
+            .map(|silence| Notification::ContactLost { silence })
     }
 
     fn wake(&mut self) {
@@ -687,27 +687,27 @@ mod tests {
     fn a_slow_subscription_learns_what_it_has_missed() {
         let mut queue = EventQueue::default();
         let fitting = (QUEUE_BYTES_MAX / MESSAGE_COST) as u64;
-        let message = |number| Event::Message {
+        let message = |number| Notification::Event {
             number,
             body: Bytes::new(),
         };
         for number in 1..=fitting + 2 {
             queue.push(message(number));
         }
-        queue.push(Event::Missed { count: 3 });
-        queue.push(Event::SessionEnded);
+        queue.push(Notification::Missed { count: 3 });
+        queue.push(Notification::SessionEnded);
 
         for number in 1..=fitting {
             assert_eq!(queue.pop(), Some(message(number)));
         }
-        assert_eq!(queue.pop(), Some(Event::Missed { count: 5 }));
+        assert_eq!(queue.pop(), Some(Notification::Missed { count: 5 }));
         assert_eq!(
             (queue.pop(), queue.pop()),
-            (Some(Event::SessionEnded), None)
+            (Some(Notification::SessionEnded), None)
         );
 
         queue.push(message(1));
-        let lost = |seconds| Event::ContactLost {
+        let lost = |seconds| Notification::ContactLost {
             silence: Duration::from_secs(seconds),
         };
         queue.push(lost(1));

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use r2p2::Instant;
-use r2p2::client::{Client, ClientConfig, Event, Outcome};
+use r2p2::client::{Client, ClientConfig, Notification, Outcome};
 use r2p2::wire::{Header, MessageType, Packet, Policy, ReplyStatus, Sack};
 
 use super::outcomes::FirstPacket;
@@ -234,13 +234,13 @@ impl SessionUse {
     }
 
     /// Records that the application consumes an event.
-    pub fn event_consumed(&mut self, session: Option<u64>, event: &Event) {
+    pub fn event_consumed(&mut self, session: Option<u64>, event: &Notification) {
         let count = match event {
-            Event::Message { .. } => 1,
-            Event::Missed { count } => *count,
+            Notification::Event { .. } => 1,
+            Notification::Missed { count } => *count,
             _ => 0,
         };
-        self.is_end_event_due &= *event != Event::SessionEnded;
+        self.is_end_event_due &= *event != Notification::SessionEnded;
         if let Some(session) = session.and_then(|id| self.sessions.get_mut(&id)) {
             session.events_consumed = session.events_consumed.saturating_add(count);
         }

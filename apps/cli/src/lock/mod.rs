@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use hovercraft::Instant;
 use hovercraft::client::{
-    CallError, CallErrorKind, Client, ClientOptions, Event, LastError, PipelinedClient,
+    CallError, CallErrorKind, Client, ClientOptions, LastError, Notification, PipelinedClient,
 };
 use hovercraft::command::{ClusterArgs, Failure, say, tell};
 use hovercraft_commands::command::{Table, is_ignored};
@@ -426,9 +426,9 @@ impl Holder {
             let event = self.client.next_event(timeout).map_err(socket_failure)?;
             let now = self.client.now();
             match event {
-                Some(Event::Message { body, .. }) => self.claim.handle_event(now, &body),
-                Some(Event::Unreadable { .. }) => return Err(wrong_service_failure()),
-                Some(Event::ContactLost { silence }) => {
+                Some(Notification::Event { body, .. }) => self.claim.handle_event(now, &body),
+                Some(Notification::Unreadable { .. }) => return Err(wrong_service_failure()),
+                Some(Notification::ContactLost { silence }) => {
                     self.silent_since.get_or_insert(now - silence);
                 }
                 Some(_) => self.claim.check(now),

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use hovercraft::Class;
 use hovercraft::Instant;
 use hovercraft::client::{
-    CallError, CallErrorKind, ClientOptions, Event, Executed, LastError, PipelinedClient, Ticket,
+    CallError, CallErrorKind, ClientOptions, Executed, LastError, Notification, PipelinedClient,
+    Ticket,
 };
 use hovercraft::config::Address;
 use hovercraft::service::encode;
@@ -505,18 +506,20 @@ impl Link {
     }
 
     /// Handles a message from the service, or an event that may mean that messages were lost.
-    fn on_session_event(&mut self, event: Event) -> Option<LinkEvent> {
+    fn on_session_event(&mut self, event: Notification) -> Option<LinkEvent> {
         let error = match (event, self.client.last_error()) {
-            (Event::Message { body, .. }, _) => {
+            (Notification::Event { body, .. }, _) => {
                 let notices = self.reassemble(&body)?;
                 return Some(LinkEvent::Notices(notices.into()));
             }
             // Busy servers publish nothing, and the session survives their silence.
-            (Event::ContactLost { silence }, LastError::NoReply) if silence < CALL_TIMEOUT => {
+            (Notification::ContactLost { silence }, LastError::NoReply)
+                if silence < CALL_TIMEOUT =>
+            {
                 return None;
             }
-            (Event::ContactLost { .. }, last_error)
-            | (Event::SessionEnded, last_error @ LastError::Key(_)) => {
+            (Notification::ContactLost { .. }, last_error)
+            | (Notification::SessionEnded, last_error @ LastError::Key(_)) => {
                 tracing::warn!(
                     user = self.user,
                     "this front end lost contact with the cluster: {last_error}"

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_commands::any_app::Codec;
 use hovercraft_config::{ClientOptions, Frontend};
-use hovercraft_runtime::client::{ActsFor, Event, Executed, LastError};
+use hovercraft_runtime::client::{ActsFor, Executed, LastError, Notification};
 use hovercraft_tokio::{AsyncClient, Subscription};
 use hyper::StatusCode;
 use serde_json::json;
@@ -245,20 +245,22 @@ impl Session {
 
     /// Handles an event from the cluster client. Returns the number of bytes buffered, or the
     /// reason to end the session.
-    fn handle_event(&self, event: Option<Event>) -> Result<usize, EndReason> {
+    fn handle_event(&self, event: Option<Notification>) -> Result<usize, EndReason> {
         let codec = *lock(&self.codec);
         match event.ok_or(EndReason::Stopping)? {
-            Event::Message { number, body } => {
+            Notification::Event { number, body } => {
                 Ok(self.buffer_event(number, (codec.show_event)(&body)))
             }
-            Event::Unreadable { number, reason } => Ok(self.buffer_event(number, Err(reason))),
-            Event::Missed { count } => {
+            Notification::Unreadable { number, reason } => {
+                Ok(self.buffer_event(number, Err(reason)))
+            }
+            Notification::Missed { count } => {
                 self.state
                     .send_modify(|progress| progress.backlog.record_missed(count));
                 Ok(0)
             }
-            Event::ContactLost { .. } => Err(EndReason::Lost(self.client.last_error())),
-            Event::SessionEnded => match self.client.last_error() {
+            Notification::ContactLost { .. } => Err(EndReason::Lost(self.client.last_error())),
+            Notification::SessionEnded => match self.client.last_error() {
                 error @ LastError::Key(_) => Err(EndReason::Lost(error)),
                 _ => Err(EndReason::ExpiredByCluster),
             },

@@ -9,7 +9,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use hovercraft::client::AsyncClient;
 use hovercraft_config::{ClientOptions, FanOut, Threads};
-use hovercraft_runtime::client::{CallErrorKind, Class, Event, Executed};
+use hovercraft_runtime::client::{CallErrorKind, Class, Executed, Notification};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::harness::{Cluster, config, counter, failure, number};
@@ -205,7 +205,7 @@ fn every_subscription_gets_every_event_once_and_the_end_of_the_session() {
         let mut first = client.subscribe();
         assert_eq!(
             first.next().await,
-            Some(Event::Message {
+            Some(Notification::Event {
                 number: 1,
                 body: "one".into()
             })
@@ -216,7 +216,7 @@ fn every_subscription_gets_every_event_once_and_the_end_of_the_session() {
         for subscription in &mut subscriptions {
             assert_eq!(
                 subscription.next().await,
-                Some(Event::Message {
+                Some(Notification::Event {
                     number: 2,
                     body: "two".into()
                 })
@@ -225,14 +225,14 @@ fn every_subscription_gets_every_event_once_and_the_end_of_the_session() {
 
         client.close().await;
         for subscription in &mut subscriptions {
-            assert_eq!(subscription.next().await, Some(Event::SessionEnded));
+            assert_eq!(subscription.next().await, Some(Notification::SessionEnded));
         }
 
         assert_eq!(number(client.call(b"tell three").await), 1);
         let [first, _] = &mut subscriptions;
         assert_eq!(
             first.next().await,
-            Some(Event::Message {
+            Some(Notification::Event {
                 number: 1,
                 body: "three".into()
             })

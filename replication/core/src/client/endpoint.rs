@@ -7,8 +7,8 @@
 
 use bytes::Bytes;
 use r2p2::client::{
-    Class, Client, ClientConfig, ClientCounters, ClientOutput, Completion, Delivery, Event,
-    KeyRefusal, NewestEntry, Outcome, Probing, SubmitError, Target, Ticket,
+    Class, Client, ClientConfig, ClientCounters, ClientOutput, Completion, Delivery, KeyRefusal,
+    NewestEntry, Notification, Outcome, Probing, SubmitError, Target, Ticket,
 };
 use r2p2::{Address, Instant};
 
@@ -182,7 +182,7 @@ impl Endpoint {
     }
 
     /// See [`Client::poll_event`].
-    pub fn poll_event(&mut self) -> Option<Event> {
+    pub fn poll_event(&mut self) -> Option<Notification> {
         self.core.poll_event()
     }
 
@@ -211,7 +211,7 @@ impl Endpoint {
         self.core.session_until()
     }
 
-    /// Diagnoses an operation that got no reply, or an [`Event::ContactLost`].
+    /// Diagnoses an operation that got no reply, or a [`Notification::ContactLost`].
     pub fn last_error(&self, now: Instant) -> LastError {
         match self.core.key_refusal() {
             Some(refusal) => LastError::Key(refusal),

@@ -16,7 +16,8 @@ pub use endpoint::{Contacts, Endpoint, EndpointOutput, Recipient};
 pub use key_change::KeyChange;
 pub use last_error::LastError;
 pub use r2p2::client::{
-    Class, ClientCounters, Completion, Event, KeyRefusal, NotExecuted, Outcome, SubmitError, Ticket,
+    Class, ClientCounters, Completion, KeyRefusal, NotExecuted, Notification, Outcome, SubmitError,
+    Ticket,
 };
 pub use search::SearchCounters;
 

@@ -8,7 +8,7 @@ use hovercraft_config::ClientOptions;
 use hovercraft_core::Position;
 use hovercraft_core::service::{Interface, Service};
 use r2p2::Instant;
-use r2p2::client::{Class, ClientCounters, Event};
+use r2p2::client::{Class, ClientCounters, Notification};
 
 use super::{CallError, ConnectError, LastError, PipelinedClient};
 
@@ -54,7 +54,7 @@ impl<S: Interface> Client<S> {
     }
 
     /// Waits up to `timeout` for an event from the service. See [`PipelinedClient::next_event`].
-    pub fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event<S::Event>>> {
+    pub fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Notification<S::Event>>> {
         self.pipelined.next_event(timeout)
     }
 
@@ -76,7 +76,7 @@ impl<S: Interface> Client<S> {
 
     /// Returns the client's best explanation for not receiving replies.
     ///
-    /// Call this after [`Event::ContactLost`]. A [`CallError`] already includes it.
+    /// Call this after [`Notification::ContactLost`]. A [`CallError`] already includes it.
     pub fn last_error(&self) -> LastError {
         self.pipelined.last_error()
     }

@@ -13,7 +13,7 @@ use hovercraft_core::client::{
 };
 use hovercraft_core::service::Interface;
 use hovercraft_platform::entropy;
-use r2p2::client::{Class, Completion, Event, NotExecuted, Outcome, SubmitError, Ticket};
+use r2p2::client::{Class, Completion, NotExecuted, Notification, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_seal::PacketProtector;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
@@ -185,7 +185,7 @@ impl Connection {
     }
 
     /// Waits up to `timeout` for an event, or until the waker is called.
-    pub(super) fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
+    pub(super) fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Notification>> {
         let deadline = self.clock.now() + timeout;
         let mut is_woken = false;
         loop {
@@ -218,7 +218,7 @@ impl Connection {
     }
 
     /// Returns the next event, if any. The next `flush` or `poll` acknowledges it.
-    pub fn poll_event(&mut self) -> Option<Event> {
+    pub fn poll_event(&mut self) -> Option<Notification> {
         self.core.poll_event()
     }
 

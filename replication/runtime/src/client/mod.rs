@@ -33,7 +33,7 @@ pub use error::{ConnectError, ConnectErrorKind};
 pub use hovercraft_admin::operator::{Accepted, BackupError, Copied, OperatorError, TransferError};
 pub use hovercraft_core::client::{CallError, CallErrorKind, Executed, LastError};
 pub use pipelined::{Completion, PipelinedClient};
-pub use r2p2::client::{ActsFor, Class, ClientCounters, Event, KeyRefusal, Ticket};
+pub use r2p2::client::{ActsFor, Class, ClientCounters, KeyRefusal, Notification, Ticket};
 
 /// Encodes a request of `S` with an idempotency key. Fails if the key is invalid.
 pub fn encode_idempotent<S: Service>(key: &str, request: &S::Request) -> Result<Bytes, CallError> {
@@ -52,7 +52,7 @@ pub fn decode_reply<S: Interface>(reply: Bytes) -> Result<S::Reply, CallError> {
     })
 }
 
-/// Decodes a service event, or turns it into [`Event::Unreadable`].
-pub fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
+/// Decodes a service event, or turns it into [`Notification::Unreadable`].
+pub fn decode_event<S: Interface>(event: Notification) -> Notification<S::Event> {
     event.decoded(|body| S::decode_event(body).map_err(|error| error.to_string()))
 }

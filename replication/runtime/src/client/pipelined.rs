@@ -11,7 +11,7 @@ use hovercraft_core::Position;
 use hovercraft_core::client::{CallError, LastError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{Interface, Service};
-use r2p2::client::{Class, ClientCounters, Event, Ticket};
+use r2p2::client::{Class, ClientCounters, Notification, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::Waker;
 use r2p2_udp::datapath::SocketCounters;
@@ -194,7 +194,7 @@ impl<S: Interface> PipelinedClient<S> {
     ///
     /// Completions that arrive in the meantime are kept for the next [`wait`](Self::wait). Returns
     /// `None` early if the [`waker`](Self::waker) is used.
-    pub fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event<S::Event>>> {
+    pub fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Notification<S::Event>>> {
         Ok(self.connection.next_event(timeout)?.map(decode_event::<S>))
     }
 
@@ -219,8 +219,8 @@ impl<S: Interface> PipelinedClient<S> {
 
     /// Returns the client's best explanation for not receiving replies.
     ///
-    /// Call this after [`Event::ContactLost`] or while operations are pending. A [`CallError`]
-    /// already includes it.
+    /// Call this after [`Notification::ContactLost`] or while operations are pending. A
+    /// [`CallError`] already includes it.
     pub fn last_error(&self) -> LastError {
         self.connection.last_error()
     }
@@ -238,7 +238,7 @@ impl<S: Interface> PipelinedClient<S> {
 
     /// Returns the next event, if one has arrived. The next [`flush`](Self::flush) or
     /// [`poll`](Self::poll) acknowledges it.
-    pub fn poll_event(&mut self) -> Option<Event<S::Event>> {
+    pub fn poll_event(&mut self) -> Option<Notification<S::Event>> {
         self.connection.poll_event().map(decode_event::<S>)
     }
 

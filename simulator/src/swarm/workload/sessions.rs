@@ -14,7 +14,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use hovercraft_core::{Limits, LogIndex, QueryContext, SessionEnd};
-use r2p2::client::Event;
+use r2p2::client::Notification;
 use r2p2::wire::MESSAGE_COST;
 
 use crate::checkers::{Result, Violation};
@@ -221,7 +221,7 @@ impl Sessions {
 
     /// Checks that session `id` receives the next event that was sent, or misses only events that
     /// may be dropped.
-    fn check_event(&mut self, id: u64, event: &Event, is_outdated: bool) -> Result {
+    fn check_event(&mut self, id: u64, event: &Notification, is_outdated: bool) -> Result {
         let Session { sent, taken, .. } = self.all.entry(id).or_default();
         let may_miss = |at: usize| {
             let is_displaced = is_outdated || self.event_bytes > LOSSLESS_EVENT_BYTES;
@@ -230,13 +230,13 @@ impl Sessions {
         };
 
         match event {
-            Event::SessionEnded | Event::ContactLost { .. } => {}
-            Event::Message { number, body }
+            Notification::SessionEnded | Notification::ContactLost { .. } => {}
+            Notification::Event { number, body }
                 if *number == *taken as u64 + 1 && sent.get(*taken) == Some(body) =>
             {
                 *taken += 1
             }
-            Event::Missed { count } if (*taken..*taken + *count as usize).all(may_miss) => {
+            Notification::Missed { count } if (*taken..*taken + *count as usize).all(may_miss) => {
                 *taken += *count as usize
             }
             _ => {

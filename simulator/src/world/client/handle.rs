@@ -1,7 +1,8 @@
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::client::{
-    Class, Completion, Endpoint, EndpointOutput, Event, Receivers, Recipient, SubmitError, Ticket,
+    Class, Completion, Endpoint, EndpointOutput, Notification, Receivers, Recipient, SubmitError,
+    Ticket,
 };
 use r2p2::Instant;
 use r2p2::server::Via;
@@ -119,7 +120,7 @@ impl<'a> ClientMut<'a> {
     }
 
     /// Drains the timestamped events from the service.
-    pub fn take_events(&mut self) -> Vec<(Instant, Event)> {
+    pub fn take_events(&mut self) -> Vec<(Instant, Notification)> {
         self.take_events_with_sessions()
             .into_iter()
             .map(|consumed| (consumed.at, consumed.event))

@@ -3,7 +3,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_admin::operator::CHUNKS_IN_FLIGHT_MAX;
 use hovercraft_core::NodeId;
-use hovercraft_core::client::{Completion, Contacts, Endpoint, EndpointOutput, Event, Receivers};
+use hovercraft_core::client::{
+    Completion, Contacts, Endpoint, EndpointOutput, Notification, Receivers,
+};
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
 use rand::Rng;
@@ -24,7 +26,7 @@ use crate::{bundles, checkers};
 pub(crate) struct ConsumedEvent {
     pub(crate) at: Instant,
     pub(crate) session: Option<u64>,
-    pub(crate) event: Event,
+    pub(crate) event: Notification,
 }
 
 pub(crate) struct ClientHost {

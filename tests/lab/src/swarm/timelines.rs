@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_admin::operator::{Copied, OperatorError};
 use hovercraft_core::admin::AdminCommand;
-use hovercraft_core::client::{Class, Event, Ticket};
+use hovercraft_core::client::{Class, Notification, Ticket};
 use hovercraft_core::service::encode;
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
@@ -423,7 +423,7 @@ impl<'a> Phase<'a> {
             let events = self.world.client_mut(client).take_events();
             let ends = events
                 .into_iter()
-                .filter(|(_, event)| *event == Event::SessionEnded);
+                .filter(|(_, event)| *event == Notification::SessionEnded);
             let mut ends = ends.map(|(at, _)| at).peekable();
             for (at, completion) in self.world.client_mut(client).take_completions() {
                 while ends.next_if(|end| *end < at).is_some() {

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use hovercraft_core::client::Event;
+use hovercraft_core::client::Notification;
 use r2p2::wire::{MESSAGE_COST, UNASKED_PACKETS};
 use rand::Rng;
 
@@ -40,7 +40,7 @@ fn takes_all(s: &mut Scenario, count: usize, limit: Duration) {
         s.run_for(TICK);
         for (_, event) in s.client_mut(CALLER).take_events() {
             taken += 1;
-            let is_next = matches!(event, Event::Message { number, .. } if number == taken);
+            let is_next = matches!(event, Notification::Event { number, .. } if number == taken);
             assert!(
                 is_next,
                 "the watcher received {event:?} instead of event {taken}"

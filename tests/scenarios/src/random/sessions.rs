@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use hovercraft_core::client::{Event, GATEWAY_BYPASS_TIMEOUTS};
+use hovercraft_core::client::{GATEWAY_BYPASS_TIMEOUTS, Notification};
 use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Route;
 use rand::Rng;
@@ -136,7 +136,7 @@ pub(super) fn dead_client(site: &mut Site) {
         .client_mut(CALLER)
         .take_events()
         .iter()
-        .any(|(_, event)| matches!(event, Event::ContactLost { .. }));
+        .any(|(_, event)| matches!(event, Notification::ContactLost { .. }));
     assert!(
         is_told,
         "the application was not told that the nodes are silent"

@@ -35,7 +35,7 @@ pub use outcome::{
     Class, ClientOutput, Completion, KeyRefusal, NotExecuted, Outcome, SubmitError, Target, Ticket,
 };
 pub use receiver::{NewestEntry, NewestEpoch};
-pub use session::Event;
+pub use session::Notification;
 
 use congestion::Length;
 use context::{Context, Datagram};
@@ -89,7 +89,7 @@ use session::{Current, Sessions, UpdateKind};
 ///
 /// A service can push events to its clients, and [`poll_event`](Self::poll_event) returns each of
 /// them once, in order. If [`session_expiry`](ClientConfig::session_expiry) is set, the client
-/// keeps its session alive while idle, and reports [`Event::ContactLost`] if it can't.
+/// keeps its session alive while idle, and reports [`Notification::ContactLost`] if it can't.
 ///
 /// # Without sessions
 ///
@@ -357,15 +357,15 @@ impl Client {
     /// This acknowledges the event. The servers buffer only a limited number of unacknowledged
     /// events, so poll only when the application is ready for one, and then call
     /// [`poll_output`](Self::poll_output).
-    pub fn poll_event(&mut self) -> Option<Event> {
+    pub fn poll_event(&mut self) -> Option<Notification> {
         self.sessions.updates.take_event()
     }
 
     /// Closes the session, if there is one.
     ///
-    /// [`Event::SessionEnded`] follows once the servers confirm, or after `timeout`. Operations in
-    /// flight may complete with [`Outcome::Expired`]. The next operation opens a new session,
-    /// except with `ActsFor::OneCaller`.
+    /// [`Notification::SessionEnded`] follows once the servers confirm, or after `timeout`.
+    /// Operations in flight may complete with [`Outcome::Expired`]. The next operation opens a new
+    /// session, except with `ActsFor::OneCaller`.
     pub fn close(&mut self, now: Instant) {
         self.end_session(now, UpdateKind::Closed);
     }

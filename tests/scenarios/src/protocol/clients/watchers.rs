@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hovercraft_core::applier::{ApplierCounters, MESSAGE_BYTES_MAX};
-use hovercraft_core::client::Event;
+use hovercraft_core::client::Notification;
 use hovercraft_core::service::{Typed, encode};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, Timing};
 use prerequisites::sample;
@@ -147,12 +147,12 @@ impl Watch {
             self.world.run_for(10 * MS);
             for (at, event) in self.world.client_mut(WATCHER).take_events() {
                 match event {
-                    Event::Message { number, body } => {
+                    Notification::Event { number, body } => {
                         assert_eq!((number, &body[..8]), (next, &next.to_be_bytes()[..]));
                         delays.push(at.since(self.published[next as usize - 1]));
                         next += 1;
                     }
-                    Event::Missed { count } => next += count,
+                    Notification::Missed { count } => next += count,
                     other => panic!("{other:?}"),
                 }
             }

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::client::Event;
+use hovercraft_core::client::Notification;
 use hovercraft_core::service::{BoxError, Typed, decode, encode};
 use hovercraft_core::{
     Class, ClientId, Context, QueryContext, Reply, Service, SessionEnd, StateMachine, Timing,
@@ -287,9 +287,9 @@ pub(super) fn desk(world: &Office) -> &Desk {
     &world.service::<Hashed>(world.running()[0]).0.service
 }
 
-pub(super) fn notes(events: Vec<(Instant, Event)>) -> Vec<(Instant, Note)> {
-    let note = |(at, event): (Instant, Event)| match event {
-        Event::Message { body, .. } => (at, decode(&body).expect("the note is valid")),
+pub(super) fn notes(events: Vec<(Instant, Notification)>) -> Vec<(Instant, Note)> {
+    let note = |(at, event): (Instant, Notification)| match event {
+        Notification::Event { body, .. } => (at, decode(&body).expect("the note is valid")),
         other => panic!("{other:?}"),
     };
     events.into_iter().map(note).collect()

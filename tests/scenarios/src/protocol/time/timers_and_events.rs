@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hovercraft_core::client::Event;
+use hovercraft_core::client::Notification;
 use hovercraft_core::service::{decode, encode};
 use hovercraft_core::{ClientId, Mode, UnixTime};
 use r2p2::Instant;
@@ -317,7 +317,7 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     assert!(
         matches!(
             world.client_mut(0).take_events()[..],
-            [(_, Event::ContactLost { .. })]
+            [(_, Notification::ContactLost { .. })]
         ),
         "the client notices without needing a reply"
     );
@@ -326,7 +326,7 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     world.run_for(1000 * MS);
     assert!(matches!(
         world.client_mut(0).take_events()[..],
-        [(_, Event::SessionEnded)]
+        [(_, Notification::SessionEnded)]
     ));
 
     // A session that its client closes ends immediately.
@@ -342,7 +342,7 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     );
     assert!(matches!(
         world.client_mut(1).take_events()[..],
-        [(_, Event::SessionEnded)]
+        [(_, Notification::SessionEnded)]
     ));
 }
 
@@ -580,16 +580,16 @@ fn events_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
             let mut taken = vec![Vec::new()];
             for (_, event) in world.client_mut(client).take_events() {
                 match event {
-                    Event::Message { number, body } => {
+                    Notification::Event { number, body } => {
                         let session: &mut Vec<Note> = taken.last_mut().expect("there is a session");
                         session.push(decode(&body).expect("the note is valid"));
                         assert_eq!(number, session.len() as u64, "seed {seed}, client {client}");
                     }
-                    Event::Missed { count } => {
+                    Notification::Missed { count } => {
                         panic!("seed {seed}: client {client} has missed {count} messages")
                     }
-                    Event::SessionEnded => taken.push(Vec::new()),
-                    Event::ContactLost { .. } => {}
+                    Notification::SessionEnded => taken.push(Vec::new()),
+                    Notification::ContactLost { .. } => {}
                     other => unreachable!("the client takes bytes, but got {other:?}"),
                 }
             }

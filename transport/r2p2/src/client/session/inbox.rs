@@ -7,29 +7,29 @@ use bytes::Bytes;
 
 use crate::wire::{INBOX_BYTES, MESSAGE_COST, Sack};
 
-/// A message pushed by the service, or a notification about messages or the session.
+/// An event from the service, or news about missing events or the session.
 ///
-/// `M` is the message type. This client returns bytes, which higher layers may decode.
+/// `M` is the event type. This client returns bytes, which higher layers may decode.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub enum Event<M = Bytes> {
-    /// A message pushed by the service.
-    Message {
+pub enum Notification<M = Bytes> {
+    /// An event that the service has sent.
+    Event {
         /// Position in the session, starting at 1.
         number: u64,
         /// The payload.
         body: M,
     },
-    /// The servers dropped messages before delivering them.
+    /// The servers dropped events before delivering them.
     ///
-    /// They evict the oldest unacknowledged messages when the total for all clients exceeds a size
-    /// limit. They also drop messages that are too large, or that this client would misread because
-    /// the service's types have changed. The event doesn't say which happened.
+    /// They evict the oldest unacknowledged events when the total for all clients exceeds a size
+    /// limit. They also drop events that are too large, or that this client would misread because
+    /// the service's types have changed. The notification doesn't say which happened.
     Missed {
-        /// Number of missed messages.
+        /// Number of missed events.
         count: u64,
     },
-    /// A message couldn't be decoded, probably because the service is newer than the client. Never
+    /// An event couldn't be decoded, probably because the service is newer than the client. Never
     /// occurs when receiving raw bytes.
     Unreadable {
         /// Position in the session, starting at 1.
@@ -38,32 +38,32 @@ pub enum Event<M = Bytes> {
         reason: String,
     },
     /// The session expired or was closed, or its cluster was replaced. The service knows this too,
-    /// and later events are for a new session.
+    /// and later notifications are for a new session.
     SessionEnded,
-    /// No server has confirmed the session for its whole expiry time, so messages may be missing.
+    /// No server has confirmed the session for its whole expiry time, so events may be missing.
     ///
-    /// The client keeps trying, and repeats this event every expiry period. Once it reconnects,
-    /// either the messages resume without a gap or another event reports the loss. Only clients
-    /// that set an expiry get this event.
+    /// The client keeps trying, and repeats this every expiry period. Once it reconnects, either
+    /// the events resume without a gap or another notification reports the loss. Only clients that
+    /// set an expiry get this notification.
     ContactLost {
         /// Time since the servers last confirmed the session.
         silence: Duration,
     },
 }
 
-impl<M> Event<M> {
-    /// Converts the body of a message. If `decode` fails, the event becomes [`Event::Unreadable`].
+impl<M> Notification<M> {
+    /// Converts the body of an event. If `decode` fails, returns [`Notification::Unreadable`].
     #[doc(hidden)]
-    pub fn decoded<T>(self, decode: impl FnOnce(M) -> Result<T, String>) -> Event<T> {
+    pub fn decoded<T>(self, decode: impl FnOnce(M) -> Result<T, String>) -> Notification<T> {
         match self {
-            Self::Message { number, body } => match decode(body) {
-                Ok(body) => Event::Message { number, body },
-                Err(reason) => Event::Unreadable { number, reason },
+            Self::Event { number, body } => match decode(body) {
+                Ok(body) => Notification::Event { number, body },
+                Err(reason) => Notification::Unreadable { number, reason },
             },
-            Self::Missed { count } => Event::Missed { count },
-            Self::Unreadable { number, reason } => Event::Unreadable { number, reason },
-            Self::SessionEnded => Event::SessionEnded,
-            Self::ContactLost { silence } => Event::ContactLost { silence },
+            Self::Missed { count } => Notification::Missed { count },
+            Self::Unreadable { number, reason } => Notification::Unreadable { number, reason },
+            Self::SessionEnded => Notification::SessionEnded,
+            Self::ContactLost { silence } => Notification::ContactLost { silence },
         }
     }
 }
@@ -73,7 +73,7 @@ struct Ready {
     /// Last message that the event delivers or reports missed, or 0 if it is from an earlier
     /// session.
     last: u64,
-    event: Event,
+    event: Notification,
 }
 
 /// Reorders messages and buffers them until the application polls them.
@@ -195,9 +195,9 @@ impl Inbox {
         }
     }
 
-    pub(super) fn pop_event(&mut self) -> Option<Event> {
+    pub(super) fn pop_event(&mut self) -> Option<Notification> {
         let Ready { last, event } = self.ready.pop_front()?;
-        if let Event::Message { body, .. } = &event {
+        if let Notification::Event { body, .. } = &event {
             self.bytes -= cost(Some(body));
         }
         self.last_polled = self.last_polled.max(last);
@@ -235,7 +235,7 @@ impl Inbox {
     pub(super) fn end_session(&mut self) {
         self.reset();
 
-        let event = Event::SessionEnded;
+        let event = Notification::SessionEnded;
         if self.ready.back().is_none_or(|ready| ready.event != event) {
             self.ready.push_back(Ready { last: 0, event });
         }
@@ -274,7 +274,7 @@ impl Inbox {
         );
 
         let ready = self.ready.iter().filter_map(|ready| match &ready.event {
-            Event::Message { body, .. } => Some(body),
+            Notification::Event { body, .. } => Some(body),
             _ => None,
         });
         let bytes: usize = ready
@@ -295,7 +295,7 @@ impl Inbox {
             match body {
                 Some(body) => {
                     let number = self.next_expected;
-                    let event = Event::Message { number, body };
+                    let event = Notification::Event { number, body };
                     self.ready.push_back(Ready {
                         last: number,
                         event,
@@ -325,12 +325,12 @@ impl Inbox {
 
     fn report_missed(&mut self, last: u64, count: u64) {
         if let Some(previous) = self.ready.back_mut()
-            && let Event::Missed { count: total } = &mut previous.event
+            && let Notification::Missed { count: total } = &mut previous.event
         {
             previous.last = last;
             *total += count;
         } else {
-            let event = Event::Missed { count };
+            let event = Notification::Missed { count };
             self.ready.push_back(Ready { last, event });
         }
     }
@@ -340,8 +340,8 @@ impl Inbox {
 mod tests {
     use super::*;
 
-    fn message(number: u64) -> Event {
-        Event::Message {
+    fn message(number: u64) -> Notification {
+        Notification::Event {
             number,
             body: Bytes::from(number.to_string()),
         }
@@ -351,7 +351,7 @@ mod tests {
         inbox.accept(number, first, Some(number.to_string().into()))
     }
 
-    fn all(inbox: &mut Inbox) -> Vec<Event> {
+    fn all(inbox: &mut Inbox) -> Vec<Notification> {
         assert_eq!(inbox.check(), Ok(()));
         std::iter::from_fn(|| inbox.pop_event()).collect()
     }
@@ -380,22 +380,25 @@ mod tests {
         assert_eq!(
             all(&mut inbox),
             [
-                Event::Missed { count: 2 },
+                Notification::Missed { count: 2 },
                 message(3),
-                Event::Missed { count: 2 }
+                Notification::Missed { count: 2 }
             ]
         );
         assert_eq!(inbox.last_polled(), 5);
 
         assert!(inbox.accept(6, 6, None));
-        assert_eq!(all(&mut inbox), [Event::Missed { count: 1 }, message(7)]);
+        assert_eq!(
+            all(&mut inbox),
+            [Notification::Missed { count: 1 }, message(7)]
+        );
 
         // The servers have dropped all messages, and say so with the number of the last one.
         assert!(!inbox.accept(u64::MAX - 1, u64::MAX, None));
         assert_eq!(
             (all(&mut inbox), inbox.last_polled()),
             (
-                vec![Event::Missed {
+                vec![Notification::Missed {
                     count: u64::MAX - 8
                 }],
                 u64::MAX - 1
@@ -460,7 +463,7 @@ mod tests {
         assert_eq!(inbox.pop_event(), Some(message(1)));
         assert_eq!(
             (inbox.pop_event(), inbox.last_polled()),
-            (Some(Event::SessionEnded), 0)
+            (Some(Notification::SessionEnded), 0)
         );
         assert_eq!(
             (all(&mut inbox), inbox.last_polled()),

@@ -11,7 +11,7 @@ use super::request::Role;
 use crate::Instant;
 use crate::wire::Header;
 
-pub use inbox::Event;
+pub use inbox::Notification;
 pub(crate) use table::{Current, SessionTable};
 pub(crate) use updates::{UPDATE_BATCH_DELAY, UpdateKind};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::contact::Contact;
-use super::inbox::{Event, Inbox};
+use super::inbox::{Inbox, Notification};
 use super::sacks::Sacks;
 use super::table::SessionTable;
 use crate::Instant;
@@ -114,12 +114,12 @@ impl SessionUpdates {
         self.sacks.take_due(now, &self.inbox, next_number)
     }
 
-    pub(crate) fn take_event(&mut self) -> Option<Event> {
+    pub(crate) fn take_event(&mut self) -> Option<Notification> {
         if let Some(event) = self.inbox.pop_event() {
             return Some(event);
         }
         let silence = self.contact.take_report()?;
-        Some(Event::ContactLost { silence })
+        Some(Notification::ContactLost { silence })
     }
 
     pub(crate) fn has_event(&self) -> bool {
@@ -220,7 +220,8 @@ impl SessionUpdates {
         self.sacks = Sacks::default();
     }
 
-    /// Queues [`Event::SessionEnded`] if the application has received messages or chosen an expiry.
+    /// Queues [`Notification::SessionEnded`] if the application has received events or chosen an
+    /// expiry.
     pub(crate) fn on_session_ended(&mut self) {
         if self.expiry.is_some() || self.inbox.is_used() {
             self.inbox.end_session();
@@ -345,7 +346,7 @@ mod tests {
         );
         assert_eq!(
             updates.take_event(),
-            Some(Event::ContactLost { silence: EXPIRY })
+            Some(Notification::ContactLost { silence: EXPIRY })
         );
     }
 
@@ -357,7 +358,7 @@ mod tests {
         updates.on_update_completed();
         assert_eq!(
             (updates.is_closing(), updates.take_event()),
-            (false, Some(Event::SessionEnded))
+            (false, Some(Notification::SessionEnded))
         );
     }
 }

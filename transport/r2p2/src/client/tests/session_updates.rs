@@ -19,8 +19,8 @@ fn event(client: u64, number: u64, first: u64, body: &'static [u8]) -> Bytes {
     .remove(0)
 }
 
-fn message(number: u64, body: &'static str) -> Event {
-    Event::Message {
+fn message(number: u64, body: &'static str) -> Notification {
+    Notification::Event {
         number,
         body: body.into(),
     }
@@ -85,7 +85,7 @@ fn a_session_is_kept_alive_acknowledged_and_closed_by_updates() {
     world.answer(&close, NODES[0], b"");
     assert_eq!(
         (world.client.poll_event(), world.done().len()),
-        (Some(Event::SessionEnded), 0)
+        (Some(Notification::SessionEnded), 0)
     );
     assert_eq!(world.timeout().0, Instant::FAR_FUTURE);
 }
@@ -102,7 +102,7 @@ fn the_application_learns_that_its_session_has_expired() {
     world.answer_status(&alive, NODES[1], ReplyStatus::Expired, b"");
     assert_eq!(
         (world.client.poll_event(), world.client.poll_event()),
-        (Some(message(1, "a")), Some(Event::SessionEnded))
+        (Some(message(1, "a")), Some(Notification::SessionEnded))
     );
     assert_eq!(
         (world.client.session(), world.client.session_until()),
@@ -172,7 +172,7 @@ fn a_client_without_answers_says_so_once_for_each_expiry_time() {
         assert_eq!(wait_for_event(&mut world), ms(2000));
         assert_eq!(
             world.client.poll_event(),
-            Some(Event::ContactLost {
+            Some(Notification::ContactLost {
                 silence: ms(silence)
             })
         );
@@ -231,7 +231,7 @@ fn a_refused_key_ends_the_session_and_only_unsent_operations_for_certain() {
             (sent, Outcome::Unknown)
         ]
     );
-    assert_eq!(world.client.poll_event(), Some(Event::SessionEnded));
+    assert_eq!(world.client.poll_event(), Some(Notification::SessionEnded));
 
     world.submit("c");
     let open = world.only_sent();
