@@ -3,67 +3,51 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use hovercraft::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
-/// The replicated state: how many of each item are in stock. Every node has a copy.
+/// The replicated state. Every node has a copy.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Book(BTreeMap<String, u32>);
-
-#[derive(Debug, Serialize, Deserialize)]
-enum Request {
-    Add { item: String, count: u32 },
-    Take { item: String, count: u32 },
-    Show,
+struct Book {
+    stock: BTreeMap<String, u32>,
 }
 
+/// There are fewer items in stock than the caller asked for.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-enum Reply {
-    Left(u32),
-    NotEnough(u32),
-    Stock(BTreeMap<String, u32>),
+struct NotEnough {
+    left: u32,
 }
 
-impl Service for Book {
-    type Request = Request;
-    type Reply = Reply;
-    type Event = ();
-
+// Clients call the `pub` methods. One with `&self` is a read, and runs on a single node. One with
+// `&mut self` is a write. Every node runs the same writes in the same order, so a write must depend
+// only on the state and its arguments.
+#[hovercraft::service]
+impl Book {
     /// Increase this when the types or behaviour change, then run `cargo run -- record`.
     const VERSION: u32 = 1;
 
-    fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Show) {
-            Class::Read
-        } else {
-            Class::Write
-        }
+    /// Adds items to the stock, and returns how many there are now.
+    pub fn add(&mut self, item: String, count: u32) -> u32 {
+        let left = self.stock.entry(item).or_default();
+        *left = left.saturating_add(count);
+        *left
     }
 
-    /// Executes a write. Every node runs the same writes in the same order, so the result must
-    /// depend only on the state, the request and the context.
-    fn apply(&mut self, request: Request, _: &mut Context<'_>) -> Reply {
-        match request {
-            Request::Add { item, count } => {
-                let left = self.0.entry(item).or_default();
-                *left = left.saturating_add(count);
-                Reply::Left(*left)
-            }
-            Request::Take { item, count } => {
-                let left = self.0.entry(item).or_default();
-                if *left < count {
-                    return Reply::NotEnough(*left);
-                }
-                *left -= count;
-                Reply::Left(*left)
-            }
-            Request::Show => Reply::Stock(self.0.clone()),
+    /// Takes items from the stock if there are enough, and returns how many are left.
+    pub fn take(&mut self, item: &str, count: u32) -> Result<u32, NotEnough> {
+        let left = self.stock.get(item).copied().unwrap_or(0);
+        if left < count {
+            return Err(NotEnough { left });
         }
+
+        // An `Err` rolls back tables, timers and events, but not other fields such as this map. So
+        // change it only after the last step that can fail.
+        self.stock.insert(item.to_owned(), left - count);
+        Ok(left - count)
     }
 
-    /// Executes a read, on a single node.
-    fn query(&self, _: Request, _: &QueryContext) -> Reply {
-        Reply::Stock(self.0.clone())
+    /// Returns how many of each item are in stock.
+    pub fn show(&self) -> BTreeMap<String, u32> {
+        self.stock.clone()
     }
 }
 
@@ -73,28 +57,24 @@ fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft::simulator;
     use hovercraft::testing::Harness;
+    use hovercraft::{CallError, simulator};
 
     use super::*;
 
     #[test]
-    fn nothing_is_taken_that_is_not_there() {
-        let mut service = Harness::new(Book::default);
-        let add = |count| Request::Add {
-            item: "bolt".to_owned(),
-            count,
-        };
-        let take = |count| Request::Take {
-            item: "bolt".to_owned(),
-            count,
-        };
+    fn nothing_is_taken_that_is_not_there() -> Result<(), CallError> {
+        // With a cluster, this would be `BookClient::connect(&options)?`.
+        let mut client = BookClient::from(Harness::new(Book::default));
 
-        assert_eq!(service.call(&add(3)), Ok(Reply::Left(3)));
-        assert_eq!(service.call(&take(4)), Ok(Reply::NotEnough(3)));
+        assert_eq!(client.add("bolt".to_owned(), 3)?, 3);
+        assert_eq!(client.take("bolt", 4)?, Err(NotEnough { left: 3 }));
+        assert_eq!(client.take("nut", 1)?, Err(NotEnough { left: 0 }));
 
-        service.restart();
-        assert_eq!(service.call(&take(3)), Ok(Reply::Left(0)));
+        client.restart();
+        assert_eq!(client.take("bolt", 2)?, Ok(1));
+        assert_eq!(client.show()?, BTreeMap::from([("bolt".to_owned(), 1)]));
+        Ok(())
     }
 
     /// Simulates whole clusters under random faults and checks every reply. A failure is shrunk to

@@ -10,7 +10,7 @@ use hovercraft_template::{FILES, MAIN};
 
 /// Create a project for your own replicated service.
 ///
-/// The project contains a service with typed requests, its tests, and a binary with the standard
+/// The project contains a service with a few methods, its tests, and a binary with the standard
 /// `hovercraft` commands. It depends on this version of HovercRaft.
 #[derive(clap::Args, Debug)]
 #[command(
@@ -109,6 +109,20 @@ fn type_name(name: &str) -> String {
 /// Package names that would shadow the toolchain's crates.
 const RESERVED: [&str; 5] = ["alloc", "core", "proc-macro", "std", "test"];
 
+/// Names that the state can't have: a keyword, and the generated clients' type parameter.
+const RESERVED_TYPES: [&str; 2] = ["Self", "C"];
+
+/// The state, and the types that `#[hovercraft::service]` generates for it.
+fn defined_types(state: &str) -> [String; 5] {
+    [
+        state.to_owned(),
+        format!("{state}Request"),
+        format!("{state}Reply"),
+        format!("{state}Client"),
+        format!("Async{state}Client"),
+    ]
+}
+
 fn parse_name(text: &str) -> Result<String, String> {
     let is_valid = text.starts_with(|c: char| c.is_ascii_lowercase())
         && text
@@ -120,12 +134,14 @@ fn parse_name(text: &str) -> Result<String, String> {
         );
     }
 
-    // The template's `Book` type is renamed after the project, so it must not clash with another
-    // word there.
-    let type_name = type_name(text);
+    // `Book` and the types named after it are renamed, so they must not clash with another word in
+    // the template.
+    let types = defined_types(&type_name(text));
     let is_taken = MAIN
         .split(|c: char| !c.is_ascii_alphanumeric())
-        .any(|word| word == type_name && word != "Book");
+        .filter(|word| !word.contains("Book"))
+        .chain(RESERVED_TYPES)
+        .any(|word| types.iter().any(|name| name == word));
     if is_taken || RESERVED.contains(&text.replace('_', "-").as_str()) {
         return Err("this name is reserved; choose another, such as my-service".to_owned());
     }
@@ -153,7 +169,8 @@ mod tests {
         );
         let main = fill_template(main, "order-shelf", "");
         assert!(
-            main.contains("struct OrderShelf(")
+            main.contains("struct OrderShelf {")
+                && main.contains("OrderShelfClient::from(")
                 && main.contains("hovercraft::main(\"order-shelf\", OrderShelf::default)")
         );
     }
@@ -167,7 +184,7 @@ mod tests {
 
     #[test]
     fn only_names_that_cargo_accepts_are_taken() {
-        for right in ["book", "order-book", "x2", "a_b"] {
+        for right in ["book", "order-book", "book-client", "client", "x2", "a_b"] {
             assert_eq!(parse_name(right).as_deref(), Ok(right));
         }
         for wrong in [
@@ -176,8 +193,10 @@ mod tests {
             "Book",
             "my book",
             "../x",
-            "service",
-            "query_context",
+            "harness",
+            "not_enough",
+            "self",
+            "c",
             "string",
             "core",
         ] {

@@ -249,14 +249,14 @@ fn a_backup_of_a_typed_service_is_read_only_by_its_own_binary() {
         )
     };
 
-    call(&[r#"{"Add": {"item": "bolt", "count": 3}}"#]).good();
+    call(&["add", "bolt", "3"]).good();
     up.cluster(&["backup", &backup]).good();
-    call(&[r#"{"Take": {"item": "bolt", "count": 2}}"#]).good();
+    call(&["take", "bolt", "2"]).good();
     assert_eq!(
-        call(&["--backup", &backup, "Show"]).json(),
-        json!({ "Stock": { "bolt": 3 } })
+        call(&["--backup", &backup, "show"]).json(),
+        json!({ "bolt": 3 })
     );
-    assert_eq!(call(&["Show"]).json(), json!({ "Stock": { "bolt": 1 } }));
+    assert_eq!(call(&["show"]).json(), json!({ "bolt": 1 }));
 
     let foreign = run([
         "call",

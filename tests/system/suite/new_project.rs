@@ -7,33 +7,27 @@ use serde_json::{Value, json};
 use system_tests::{Scratch, Up, book, root, run, run_book};
 
 #[test]
-fn another_binary_runs_the_nodes_and_its_requests_are_json() {
+fn another_binary_runs_the_nodes_and_calls_its_methods() {
     let scratch = Scratch::new();
     let temporary = PathBuf::from(scratch.path(""));
     let up = Up::start(&["--exec", book().to_str().expect("the path is valid UTF-8")]);
     assert_eq!(up.ready["app"], "book");
     let config = up.config_path().to_string_lossy().into_owned();
 
-    let call = |request: &str| {
+    let call = |arguments: &[&str]| {
         run_book(
             &temporary,
-            ["call", "--timeout=30", "--config", &config, request],
+            [&["call", "--timeout=30", "--config", &config], arguments].concat(),
         )
     };
-    assert_eq!(
-        call(r#"{"Add": {"item": "bolt", "count": 3}}"#).json(),
-        json!({ "Left": 3 })
-    );
-    assert_eq!(
-        call(r#"{"Take": {"item": "bolt", "count": 4}}"#).json(),
-        json!({ "NotEnough": 3 })
-    );
-    assert_eq!(call("Show").json(), json!({ "Stock": { "bolt": 3 } }));
-    let why = call("Hide");
-    assert!(
-        why.bad(2).contains("unknown variant `Hide`") && why.stderr.contains("Nothing was sent"),
-        "{why:?}"
-    );
+    assert_eq!(call(&["add", "bolt", "3"]).json(), json!(3));
+    assert_eq!(call(&["add", "item=bolt", "count=2"]).json(), json!(5));
+    call(&["take", "bolt", "1"]).good();
+    let refused = call(&["take", "bolt", "9"]);
+    assert!(refused.code.is_some_and(|code| code != 0), "{refused:?}");
+    assert_eq!(call(&["show"]).json(), json!({ "bolt": 4 }));
+    let unknown = call(&["hide"]);
+    assert!(unknown.bad(2).contains("hide"), "{unknown:?}");
 
     // Placeholders adapt `--exec` to a binary with a different command line.
     let command = format!("{} node --id={{id}} --config={{config}}", book().display());

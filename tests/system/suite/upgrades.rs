@@ -280,7 +280,7 @@ fn incompatible_builds_change_no_file_and_their_clients_no_state() {
         }
     }
 
-    // The cluster could decode all of these requests. The first one encodes like `Drop`.
+    // The cluster could decode the first two of these requests. The first one encodes like `Drop`.
     until("a refusal names the difference", || {
         cluster
             .refusal("inserted", r#"{"Peek": "1"}"#)
@@ -289,10 +289,7 @@ fn incompatible_builds_change_no_file_and_their_clients_no_state() {
     cluster.refusal("other", "0");
     assert!(
         cluster
-            .refusal(
-                "book",
-                r#"{"Take": {"item": "sixteen letters!", "count": 0}}"#
-            )
+            .refusal("book", r#"{"Take": {"item": "bolt", "count": 0}}"#)
             .contains("jobs")
     );
     cluster.assert_jobs_on_all_nodes("first");
