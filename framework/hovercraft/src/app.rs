@@ -25,9 +25,12 @@ use crate::subcommand::Command;
 ///
 /// ```no_run
 /// # use hovercraft::App;
-/// # use simulator::Registers;
+/// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { count: u64 }
+/// # #[hovercraft::service]
+/// # impl Counter { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
 /// # fn main() -> std::process::ExitCode {
-/// App::new("registers", Registers::default).suggest("status").run()
+/// App::new("counter", Counter::default).suggest("status").run()
 /// # }
 /// ```
 #[must_use = "an `App` does nothing until it runs, or is added to a `Program`"]
@@ -134,13 +137,14 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// There is no default for an app that is [added to a `Program`](crate::Program::app).
     ///
     /// ```no_run
-    /// # use hovercraft::App;
-    /// # use simulator::Registers;
+    /// # use hovercraft::{App, simulator::check};
+    /// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Counter { count: u64 }
+    /// # #[hovercraft::service]
+    /// # impl Counter { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
     /// # fn main() -> std::process::ExitCode {
-    /// App::new("registers", Registers::default)
-    ///     .simulation(
-    ///         simulator::check(Registers::default).invariant(|registers| registers.value(7) == 0),
-    ///     )
+    /// App::new("counter", Counter::default)
+    ///     .simulation(check(Counter::default).invariant(|counter| counter.count < 1_000_000))
     ///     .run()
     /// # }
     /// ```

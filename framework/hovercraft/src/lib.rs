@@ -1,75 +1,54 @@
 //! Fault-tolerant services through Raft-based state machine replication.
 //!
-//! You write a deterministic [`Service`] as if it ran on a single server, and HovercRaft replicates
-//! it. Clients get linearizable reads and writes as long as a majority of the nodes are up.
+//! You write a deterministic service as if it ran on a single server, and HovercRaft replicates it.
+//! Clients get linearizable reads and writes as long as a majority of the nodes are up.
 //!
 //! # Writing a service
 //!
-//! A service is a state machine. [`classify`](Service::classify) separates reads from writes,
-//! [`apply`](Service::apply) executes a write, and [`query`](Service::query) answers a read.
+//! A service is a struct that holds the state. With [`#[service]`](macro@service), clients can call
+//! its `pub` methods: those with `&self` are reads, and those with `&mut self` are writes.
 //!
 //! ```
-//! use hovercraft::{Class, Context, QueryContext, Service};
-//! use serde::{Deserialize, Serialize};
-//!
-//! #[derive(Default, Serialize, Deserialize)]
-//! struct Counter(u64);
-//!
-//! #[derive(Serialize, Deserialize)]
-//! enum Request {
-//!     Get,
-//!     Add(u64),
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Counter {
+//!     count: u64,
 //! }
 //!
-//! impl Service for Counter {
-//!     type Request = Request;
-//!     type Reply = u64;
-//!     type Event = ();
-//!
-//!     fn classify(request: &Request) -> Class {
-//!         match request {
-//!             Request::Get => Class::Read,
-//!             Request::Add(_) => Class::Write,
-//!         }
+//! #[hovercraft::service]
+//! impl Counter {
+//!     pub fn get(&self) -> u64 {
+//!         self.count
 //!     }
 //!
-//!     fn apply(&mut self, request: Request, _: &mut Context) -> u64 {
-//!         if let Request::Add(amount) = request {
-//!             self.0 += amount;
-//!         }
-//!         self.0
-//!     }
-//!
-//!     fn query(&self, _: Request, _: &QueryContext) -> u64 {
-//!         self.0
+//!     pub fn add(&mut self, amount: u64) -> u64 {
+//!         self.count = self.count.saturating_add(amount);
+//!         self.count
 //!     }
 //! }
 //! ```
 //!
-//! Every node applies the same writes in the same order. To keep their states identical, `apply`
+//! Every node executes the same writes in the same order. To keep their states identical, a write
 //! must depend only on the state and its arguments, never on the system clock or a random number
-//! generator. It can get the time from the [`Context`].
+//! generator. It can get the time from a [`Context`], as its last parameter.
+//!
+//! A write that returns `Err` rolls back its changes to [tables](Table), timers and events, **but
+//! not to other fields.**
+//!
+//! The attribute implements the [`Service`] trait. Partitioned and byte-level services implement
+//! [the traits](mod@service) themselves.
 //!
 //! # Running a cluster
 //!
 //! Nodes and clients all [load](ClusterConfig::load) the same [configuration](config). In
-//! production each [`Node`] has its own machine, but you can try three nodes and a [`Client`] in
-//! one process:
+//! production each [`Node`] has its own machine, but you can try three nodes and the
+//! [generated client](methods) in one process:
 //!
 //! ```no_run
-//! # use hovercraft::{Class, Client, ClusterConfig, Context, Node, NodeId, QueryContext, Service};
+//! # use hovercraft::{ClusterConfig, Node, NodeId};
 //! # #[derive(Default, serde::Serialize, serde::Deserialize)]
-//! # struct Counter(u64);
-//! # #[derive(serde::Serialize, serde::Deserialize)]
-//! # enum Request { Add(u64) }
-//! # impl Service for Counter {
-//! #     type Request = Request;
-//! #     type Reply = u64;
-//! #     type Event = ();
-//! #     fn classify(_: &Request) -> Class { Class::Write }
-//! #     fn apply(&mut self, _: Request, _: &mut Context) -> u64 { 0 }
-//! #     fn query(&self, _: Request, _: &QueryContext) -> u64 { 0 }
-//! # }
+//! # struct Counter { count: u64 }
+//! # #[hovercraft::service]
+//! # impl Counter { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let config = ClusterConfig::default();
 //! let spawn = |id| Node::spawn(&config, NodeId(id), "counter", Counter::default);
@@ -78,8 +57,8 @@
 //! // A new cluster has to be initialized once.
 //! hovercraft::init(&config, std::time::Duration::from_secs(10))?;
 //!
-//! let mut client = Client::<Counter>::connect(&config.client_options())?;
-//! let count = client.call(&Request::Add(1))?;
+//! let mut counter = CounterClient::connect(&config.client_options())?;
+//! let count = counter.add(1)?;
 //! println!("the counter is {count}");
 //! # drop(nodes); Ok(()) }
 //! ```
@@ -98,12 +77,13 @@
 //!
 //! | Topic | Page | API |
 //! |---|---|---|
-//! | Your first service | `docs/guide/tutorial.md` | [`Service`] |
-//! | Determinism, timers and sessions | `docs/guide/services.md` | [`Context`] |
+//! | Your first service | `docs/guide/tutorial.md` | [`#[service]`](macro@service) |
+//! | Methods, errors, timers and events | `docs/guide/services.md` | [`Context`], [`methods`] |
 //! | Embedding a node in your application | `docs/guide/embedding.md` | [`node`], [`client`] |
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
 //! | Side effects and projections | `docs/guide/feeds.md` | [`feed`] |
-//! | Expensive requests | `docs/guide/parallel.md` | [`Service::read_view`] |
+//! | Expensive requests | `docs/guide/parallel.md` | [`Table::read_view`] |
+//! | Hand-written and byte-level services | `docs/guide/trait.md` | [`Service`], [`service`](mod@service) |
 //! | Upgrading a service | `docs/guide/upgrading.md` | [`Service::VERSION`], [`Migration`] |
 //! | Testing | `docs/guide/test-your-service.md` | [`testing`] |
 //! | Custom network I/O | `docs/guide/datapaths.md` | [`datapath`] |

@@ -16,9 +16,12 @@ use crate::subcommand::Command;
 /// for invalid arguments or configuration.
 ///
 /// ```no_run
-/// # use simulator::Registers;
+/// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { count: u64 }
+/// # #[hovercraft::service]
+/// # impl Counter { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
 /// fn main() -> std::process::ExitCode {
-///     hovercraft::main("registers", Registers::default)
+///     hovercraft::main("counter", Counter::default)
 /// }
 /// ```
 pub fn main<K: 'static, S: Runnable<K> + 'static>(
@@ -34,11 +37,14 @@ pub fn main<K: 'static, S: Runnable<K> + 'static>(
 ///
 /// ```no_run
 /// # use hovercraft::{App, Program};
-/// # use simulator::Registers;
+/// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { count: u64 }
+/// # #[hovercraft::service]
+/// # impl Counter { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
 /// # fn main() -> std::process::ExitCode {
 /// Program::new("store")
-///     .about("Replicated registers.")
-///     .app(App::new("registers", Registers::default))
+///     .about("A replicated counter.")
+///     .app(App::new("counter", Counter::default))
 ///     .run()
 /// # }
 /// ```
@@ -137,9 +143,12 @@ impl Program {
     ///
     /// ```no_run
     /// # use hovercraft::{App, Program};
-    /// # use simulator::Registers;
+    /// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Counter { count: u64 }
+    /// # #[hovercraft::service]
+    /// # impl Counter { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
     /// # fn main() -> std::process::ExitCode {
-    /// let program = Program::new("store").app(App::new("registers", Registers::default));
+    /// let program = Program::new("store").app(App::new("counter", Counter::default));
     /// program.run_from(["store", "up", "--nodes", "5"])
     /// # }
     /// ```

@@ -1,8 +1,11 @@
-//! Traits beyond [`Service`], for expensive requests and custom encodings.
+//! Traits beyond [`Service`], for expensive writes and custom encodings.
+//!
+//! Most services need only [the attribute](macro@crate::service) of the same name. These traits are
+//! for those that don't use it (`docs/guide/trait.md`):
 //!
 //! | If | Implement |
 //! |---|---|
-//! | Some requests take 50 µs or more | [`ParallelService`], in addition to `Service` |
+//! | Some writes take 50 µs or more | [`ParallelService`], in addition to `Service` |
 //! | Requests have their own encoding | [`StateMachine`], instead of `Service` |
 //! | Both apply | [`ParallelMachine`], in addition to `StateMachine` |
 //!
@@ -59,7 +62,9 @@
 //!
 //! /// The client that has booked each room.
 //! #[derive(Default, serde::Serialize, serde::Deserialize)]
-//! struct Rooms(BTreeMap<String, Option<ClientId>>);
+//! struct Rooms {
+//!     owners: BTreeMap<String, Option<ClientId>>,
+//! }
 //!
 //! impl Service for Rooms {
 //!     type Request = String;
@@ -70,13 +75,13 @@
 //!         Class::Write
 //!     }
 //!     fn apply(&mut self, room: String, context: &mut Context) -> bool {
-//!         *self.0.entry(room).or_insert(context.client()) == context.client()
+//!         *self.owners.entry(room).or_insert(context.client()) == context.client()
 //!     }
 //!     fn query(&self, room: String, _: &QueryContext) -> bool {
-//!         self.0.contains_key(&room)
+//!         self.owners.contains_key(&room)
 //!     }
 //!     fn session_closed(&mut self, client: ClientId, _: SessionEnd, _: &mut Context) {
-//!         self.0.retain(|_, owner| *owner != Some(client));
+//!         self.owners.retain(|_, owner| *owner != Some(client));
 //!     }
 //! }
 //!

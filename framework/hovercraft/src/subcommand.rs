@@ -9,7 +9,10 @@ use crate::contents::optional_commands;
 /// arguments and runs it:
 ///
 /// ```no_run
-/// # use simulator::Registers as Shop;
+/// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// # struct Shop { count: u64 }
+/// # #[hovercraft::service]
+/// # impl Shop { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
 /// # fn serve() -> ExitCode { ExitCode::SUCCESS }
 /// use std::process::ExitCode;
 ///

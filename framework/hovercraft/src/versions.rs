@@ -24,9 +24,12 @@ use hovercraft_commands::versions::{Candidate, check};
 /// [`App::requests`](crate::App::requests).
 ///
 /// ```no_run
-/// # use simulator::Registers;
+/// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { count: u64 }
+/// # #[hovercraft::service]
+/// # impl Counter { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
 /// // Put this in a #[test].
-/// hovercraft::check_versions(Registers::default, "versions");
+/// hovercraft::check_versions(Counter::default, "versions");
 /// ```
 ///
 /// # Panics

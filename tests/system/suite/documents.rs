@@ -118,6 +118,8 @@ fn every_relative_link_has_a_target() {
         documents.contains(&root.join("docs/README.md")),
         "{documents:?}"
     );
+    // This is rustdoc, whose links name items. `cargo doc` checks them.
+    documents.retain(|document| !document.ends_with("framework/hovercraft/src/service.md"));
 
     let mut broken = Vec::new();
     for document in &documents {

@@ -59,7 +59,7 @@ pub(crate) struct Backlog {
 impl Backlogs {
     pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self {
-            memory: Slots::new("bytes of messages", bytes_max),
+            memory: Slots::new("bytes of events", bytes_max),
             table: Mutex::default(),
         })
     }

@@ -355,7 +355,7 @@ impl Session {
         let newest = self.state.borrow().backlog.newest_number();
         if last > newest {
             return Err(Problem::invalid(format!(
-                "Last-Event-ID is {last}, but this session has had {newest} messages"
+                "Last-Event-ID is {last}, but this session has had {newest} events"
             )));
         }
 

@@ -658,8 +658,8 @@ impl<'a, E> Context<'a, E> {
     /// the oldest events if too many are unacknowledged, and any event larger than
     /// `limits.reply_max`. Events that it hasn't received when its session ends are lost without a
     /// count, and sending to a closed session is a no-op.
-    pub fn send_bytes(&mut self, client: ClientId, message: impl Into<Bytes>) {
-        self.effects.messages.push((client, message.into()));
+    pub fn send_bytes(&mut self, client: ClientId, event: impl Into<Bytes>) {
+        self.effects.messages.push((client, event.into()));
     }
 
     /// Sends an event to a client.

@@ -6,7 +6,11 @@ use super::{
     SessionEnd, StateMachine, Typed,
 };
 
-/// A deterministic, replicated service. This is the trait that most applications implement.
+/// A deterministic, replicated service.
+///
+/// Most applications let `#[hovercraft::service]` implement this trait from their methods, and add
+/// only callbacks such as [`timer`](Self::timer). Implement it yourself for a generic or
+/// [partitioned](super::ParallelService) service (`docs/guide/trait.md` in the source repository).
 ///
 /// Every node runs a replica of the service. Writes go through a shared log, so all replicas
 /// execute them in the same order, and one replica answers the client. A read runs on a single
@@ -15,8 +19,8 @@ use super::{
 /// The implementing type is the state: a snapshot contains whichever fields serde serializes.
 ///
 /// # Determinism
-/// [`apply`](Self::apply) must depend only on the state, the request and the [`Context`], or the
-/// replicas will diverge. In particular, avoid:
+/// A write must depend only on the state, the request and the [`Context`], or the replicas will
+/// diverge. In particular, avoid:
 ///
 /// - clocks: use [`Context::now`](QueryContext::now);
 /// - self-seeded random number generators: use [`Context::seed`](QueryContext::seed);
