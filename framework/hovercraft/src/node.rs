@@ -3,13 +3,16 @@
 //! Start a [`Node`], wait until it's ready, and shut it down with the rest of your application:
 //!
 //! ```no_run
-//! # use simulator::Registers;
+//! # #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! # struct Counter { count: u64 }
+//! # #[hovercraft::service]
+//! # impl Counter { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
 //! use hovercraft::{ClusterConfig, Node, NodeId};
 //!
 //! # async fn serve_until_ctrl_c() {}
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 //! let config = ClusterConfig::load("cluster.toml")?;
-//! let node = Node::spawn(&config, NodeId(1), "registers", Registers::default)?;
+//! let node = Node::spawn(&config, NodeId(1), "counter", Counter::default)?;
 //! node.ready().await?;
 //!
 //! tokio::select! {

@@ -4,34 +4,23 @@
 //! hold:
 //!
 //! ```
-//! # use hovercraft::{Class, Context, QueryContext, Service};
-//! # use serde::{Deserialize, Serialize};
-//! # #[derive(Default, Serialize, Deserialize)]
-//! # struct Counter(u64);
-//! # #[derive(Serialize, Deserialize)]
-//! # enum Request { Get, Add(u64) }
-//! # impl Service for Counter {
-//! #     type Request = Request;
-//! #     type Reply = u64;
-//! #     type Event = ();
-//! #     fn classify(request: &Request) -> Class {
-//! #         if matches!(request, Request::Get) { Class::Read } else { Class::Write }
-//! #     }
-//! #     fn apply(&mut self, request: Request, _: &mut Context) -> u64 {
-//! #         if let Request::Add(amount) = request { self.0 += amount; }
-//! #         self.0
-//! #     }
-//! #     fn query(&self, _: Request, _: &QueryContext) -> u64 { self.0 }
+//! # #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! # struct Counter { count: u64 }
+//! # #[hovercraft::service]
+//! # impl Counter {
+//! #     pub fn get(&self) -> u64 { self.count }
+//! #     pub fn add(&mut self, amount: u64) -> u64 { self.count += amount; self.count }
 //! # }
 //! use hovercraft::simulator;
 //! use hovercraft::simulator::rand::Rng;
 //!
 //! // Put this in a #[test]. More runs find more bugs; 200 take about a minute.
 //! simulator::check(Counter::default)
-//!     .requests(|rng, _client| {
-//!         if rng.random() { Request::Get } else { Request::Add(rng.random_range(1..9)) }
+//!     .requests(|rng, _client| match rng.random_range(0..9) {
+//!         0..4 => CounterRequest::get(),
+//!         amount => CounterRequest::add(amount),
 //!     })
-//!     .invariant(|counter| counter.0 < 1_000_000)
+//!     .invariant(|counter| counter.count < 1_000_000)
 //!     .runs(3);
 //! ```
 //!
