@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use hovercraft_core::snapshot::SnapshotInfo;
 use hovercraft_multicast::message::{is_for_aggregator, may_come_from_aggregator};
-use r2p2::wire::KeyEpochs;
+use r2p2::wire::{ClientKey, KeyEpochs};
 use r2p2::{Address, DigestKey};
 use r2p2_seal::{
     AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, Gates, GatewayKeys,
@@ -176,6 +176,16 @@ impl Keys {
         self.client
             .as_ref()
             .map(|client| client.request.name.number)
+    }
+
+    /// Returns the identity and permissions that nodes see in this client's requests.
+    pub fn client_key(&self) -> Option<ClientKey> {
+        let name = &self.client.as_ref()?.request.name;
+        Some(ClientKey {
+            number: name.number,
+            rights: name.rights,
+            epoch: name.epoch,
+        })
     }
 
     fn expiry(&self) -> Option<Expiry> {

@@ -15,6 +15,7 @@ use hovercraft_core::storage::{StorageError, io_error_at};
 use hovercraft_core::table::peek_tables;
 use hovercraft_platform::file::TemporaryDirectory;
 use hovercraft_runtime::storage::{Tables, engines};
+use r2p2::wire::ClientKey;
 
 use super::factory::ServiceFactory;
 use super::stored_state::on_service_stack;
@@ -89,12 +90,13 @@ impl Offline {
         on_service_stack(replay).map_err(OfflineError::Thread)?
     }
 
-    /// Loads `backup`, which was read from `path`, and executes the read `request` as a sessionless
-    /// operator. The request is validated first.
+    /// Loads `backup`, which was read from `path`, and executes the read `request` without a
+    /// session, as the holder of `key` or else as an operator. The request is validated first.
     pub fn read(
         &self,
         path: &Path,
         mut backup: Opened,
+        key: Option<ClientKey>,
         request: Bytes,
     ) -> Result<Bytes, OfflineError> {
         let read = || {
@@ -107,7 +109,7 @@ impl Offline {
                 None
             };
             let replay = self.load(service, path, backup, directory.as_ref())?;
-            query(replay.into_applier(), &request)
+            query(replay.into_applier(), key, &request)
         };
         on_service_stack(read).map_err(OfflineError::Thread)?
     }
@@ -185,8 +187,12 @@ fn create_table_directory() -> Result<Option<TemporaryDirectory>, StorageError> 
         .map_err(|error| io_error_at(&std::env::temp_dir(), error))
 }
 
-fn query(mut applier: Applier, request: &Bytes) -> Result<Bytes, OfflineError> {
-    let reply = applier.read_as_operator(request);
+fn query(
+    mut applier: Applier,
+    key: Option<ClientKey>,
+    request: &Bytes,
+) -> Result<Bytes, OfflineError> {
+    let reply = applier.read_as(key, request);
     // A failed table read would otherwise look like a service panic.
     if let Some(store) = applier.store() {
         store.check()?;

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::wire::{ReplyStatus, Session};
+use r2p2::wire::{ClientKey, ReplyStatus, Session};
 use r2p2::{Address, Handle};
 
 pub use crate::applier::digests::StateDigest;
@@ -1127,17 +1127,26 @@ impl Applier {
         self.count_effect(Effect::ReadLocally)
     }
 
-    /// Executes a read with operator permissions, for callers that loaded a backup and therefore
-    /// have all the data already.
+    /// Executes a read as the holder of `key`, or as an operator without one. The key isn't
+    /// verified, because the caller has loaded a backup and therefore has all the data already.
     ///
     /// # Panics
     /// After an earlier error, or unless [`is_at_index`](Self::is_at_index).
-    pub fn read_as_operator(&mut self, request: &Bytes) -> Result<Bytes, LocalReadError> {
+    pub fn read_as(
+        &mut self,
+        key: Option<ClientKey>,
+        request: &Bytes,
+    ) -> Result<Bytes, LocalReadError> {
         assert!(
             self.health.is_healthy() && self.is_at_index(),
             "only the state after a whole entry can be read"
         );
-        self.query_locally(&self.context_of(Caller::OPERATOR), request, false);
+        let caller = key.map_or(Caller::OPERATOR, |key| Caller {
+            client: None,
+            key: key.number,
+            is_operator: key.rights & ClientKey::OPERATE != 0,
+        });
+        self.query_locally(&self.context_of(caller), request, false);
         local::reply_to_result(self.last_reply())
     }
 

@@ -6,11 +6,12 @@ use hovercraft_control::node::OfflineError;
 use hovercraft_core::storage::StorageError;
 use hovercraft_runtime::storage::backups::{Backup, choose};
 use hovercraft_runtime::storage::files;
+use r2p2::wire::ClientKey;
 
 use crate::any_app::AnyApp;
 use crate::backups::{self, TrustArgs, describe};
 use crate::command::ClientArgs;
-use crate::output::Failure;
+use crate::output::{Failure, tell};
 use crate::signals::StopSignals;
 
 /// Options for reading a backup.
@@ -28,6 +29,8 @@ pub(super) struct BackupArgs {
 pub(super) struct VerifiedBackup {
     backup: Backup,
     config: ClusterConfig,
+    /// The key that the service sees.
+    reader: Option<ClientKey>,
 }
 
 impl VerifiedBackup {
@@ -46,15 +49,25 @@ impl VerifiedBackup {
             )));
         }
 
-        let config = client.config_or_default()?;
+        let configured = client.config_or_default()?;
         let config = args
             .trust
-            .load(&config)?
-            .verify_and_configure(path, &config)
+            .load(&configured)?
+            .verify_and_configure(path, &configured)
             .map_err(Failure::new)?;
         let backup = latest_backup(path)?;
         backups::mention_later_entries(path, &backup);
-        Ok(Some(Self { backup, config }))
+
+        // Without a configured key, as on a new machine, read with the one from `--key`.
+        let mut reader = client_key(&configured);
+        if reader.is_none() && config.key_source() != configured.key_source() {
+            reader = client_key(&config);
+        }
+        Ok(Some(Self {
+            backup,
+            config,
+            reader,
+        }))
     }
 
     pub(super) fn service(&self) -> Option<&str> {
@@ -69,7 +82,7 @@ impl VerifiedBackup {
 
         let read = |opened| {
             app.offline(&self.config)
-                .read(&self.backup.path, opened, request)
+                .read(&self.backup.path, opened, self.reader, request)
         };
         backups::open(&self.backup, &stop)
             .and_then(read)
@@ -78,6 +91,20 @@ impl VerifiedBackup {
                 OfflineError::Call(error) => error.into(),
                 error => backups::load_failure(&self.backup, &stop, &error),
             })
+    }
+}
+
+/// Returns the key with which a client would call the cluster. An unusable key file is no error,
+/// because backups are often read after the original files were lost.
+fn client_key(config: &ClusterConfig) -> Option<ClientKey> {
+    match config.key_source().peek() {
+        Ok(keys) => keys?.client_key(),
+        Err(error) => {
+            tell(format_args!(
+                "warning: the read does not use the configured key: {error}"
+            ));
+            None
+        }
     }
 }
 

@@ -180,7 +180,7 @@ fn only_the_reader_of_a_backup_is_an_operator() {
     let mut applier = Applier::new(Text::default(), config(1));
     let request = Bytes::from_static(b"read operator");
     assert_eq!(
-        applier.read_as_operator(&request),
+        applier.read_as(None, &request),
         Ok(Bytes::from_static(&[1]))
     );
 
@@ -194,6 +194,23 @@ fn only_the_reader_of_a_backup_is_an_operator() {
         reply.result,
         Ok(LocalAnswer::Reply(Bytes::from_static(&[0])))
     );
+}
+
+#[test]
+fn the_reader_of_a_backup_has_the_permissions_of_its_key() {
+    let mut applier = Applier::new(Text::default(), config(1));
+    let request = Bytes::from_static(b"read operator");
+    for (rights, is_operator) in [(ClientKey::WRITE, 0_u8), (ClientKey::OPERATE, 1)] {
+        let key = ClientKey {
+            number: 7,
+            rights,
+            epoch: 0,
+        };
+        assert_eq!(
+            applier.read_as(Some(key), &request),
+            Ok(Bytes::from(vec![is_operator]))
+        );
+    }
 }
 
 #[test]
