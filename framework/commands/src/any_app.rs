@@ -1,6 +1,6 @@
 //! The type-erased interface through which the commands use a service.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
 use history::subject::Subject;
@@ -8,7 +8,7 @@ use hovercraft_config::ClientOptions;
 use hovercraft_config::ClusterConfig;
 use hovercraft_control::node::{Offline, ServiceFactory, StoredState, TrialService};
 use hovercraft_core::service::schema::Schema;
-use hovercraft_core::service::{ClientHello, Descriptor, Fit, Message};
+use hovercraft_core::service::{ClientHello, Descriptor, Fit, Message, Method};
 use hovercraft_core::{Class, NodeId, StateMachine};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -20,6 +20,7 @@ use crate::checked::CheckedLoad;
 use crate::checked::recorded::Recorded;
 use crate::checked::replay::Replay;
 use crate::health::Finding;
+use crate::methods::{JsonMethod, JsonMethods};
 use crate::output::Failure;
 use crate::replica::Replica;
 use crate::requests::RequestGenerator;
@@ -69,6 +70,23 @@ pub struct Codec {
     pub show_event: fn(&Bytes) -> Result<Bytes, String>,
     /// The request, reply and event schemas, in that order, if the text form is JSON.
     pub schemas: LazyLock<Option<[Schema; 3]>>,
+    declared_methods: &'static [Method],
+    methods: OnceLock<JsonMethods>,
+}
+
+impl Codec {
+    /// Returns the service's methods, whose shapes refer to [`schemas`](Self::schemas).
+    pub fn methods(&self) -> &JsonMethods {
+        self.methods.get_or_init(|| {
+            // Don't trace the schemas unless they're needed.
+            if !self.declared_methods.is_empty()
+                && let Some([request, reply, _]) = &*self.schemas
+            {
+                return JsonMethods::new(self.declared_methods, request, reply);
+            }
+            JsonMethods::default()
+        })
+    }
 }
 
 /// A JSON interface for a service whose requests and replies are raw bytes.
@@ -158,6 +176,8 @@ impl AnyApp {
                 with_key: S::with_key,
                 schemas: LazyLock::new(S::schemas),
                 media_type: S::MEDIA_TYPE,
+                declared_methods: S::declared_methods(),
+                methods: OnceLock::new(),
             },
             json: None,
             audit_form: S::audit_form(),
@@ -228,6 +248,8 @@ impl AnyApp {
                     Schema::of_text::<F::Event>(),
                 ])
             }),
+            declared_methods: &[],
+            methods: OnceLock::new(),
         });
     }
 
@@ -336,8 +358,19 @@ impl AnyApp {
     pub(crate) fn suggested_command(&self) -> String {
         self.suggestion
             .clone()
+            .or_else(|| self.method_call())
             .or_else(|| self.sample_call())
             .unwrap_or_else(|| "status".to_owned())
+    }
+
+    /// Returns a `call` of a read that needs no arguments, or else one that lists the methods.
+    fn method_call(&self) -> Option<String> {
+        let methods = self.codec().methods().all();
+        let is_simple = |it: &&JsonMethod| it.class() == Class::Read && !it.requires_arguments();
+        match methods.iter().find(is_simple) {
+            Some(method) => Some(format!("call {}", method.name())),
+            None => (!methods.is_empty()).then(|| "call".to_owned()),
+        }
     }
 
     /// Returns a `call` with a short random request. Prefers a read, since the cluster may hold

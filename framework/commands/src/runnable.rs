@@ -3,7 +3,7 @@ use history::subject::Subject;
 use hovercraft_core::Service;
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{
-    Bytewise, ClientHello, StateMachine, Valuewise, decode_message, encode, with_key,
+    Bytewise, ClientHello, Method, StateMachine, Valuewise, decode_message, encode, with_key,
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -46,6 +46,10 @@ pub trait Runnable<Kind>: Subject<Kind> {
     /// Returns the request, reply and event schemas, or `None` for raw bytes.
     #[doc(hidden)]
     fn schemas() -> Option<[Schema; 3]>;
+
+    /// Returns the methods of a service that uses `#[hovercraft::service]`.
+    #[doc(hidden)]
+    fn declared_methods() -> &'static [Method];
 
     /// Returns the decoders for `cluster log`.
     #[doc(hidden)]
@@ -94,6 +98,10 @@ impl<S: Service> Runnable<Valuewise> for S {
         ])
     }
 
+    fn declared_methods() -> &'static [Method] {
+        <S as Service>::METHODS
+    }
+
     fn audit_form() -> AuditForm {
         AuditForm::typed::<S>()
     }
@@ -128,6 +136,10 @@ impl<M: StateMachine> Runnable<Bytewise> for M {
 
     fn schemas() -> Option<[Schema; 3]> {
         None
+    }
+
+    fn declared_methods() -> &'static [Method] {
+        &[]
     }
 
     fn audit_form() -> AuditForm {

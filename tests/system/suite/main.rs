@@ -5,6 +5,7 @@ mod archive;
 mod backup;
 mod benchmarks;
 mod bootstrap;
+mod call;
 #[cfg(target_os = "linux")]
 mod capabilities;
 mod chaos;

@@ -283,7 +283,7 @@ impl Schema {
     }
 
     /// Formats a type in Rust syntax, showing structs and enums by name only.
-    pub(super) fn format_type(&self, id: ShapeId) -> String {
+    pub fn format_type(&self, id: ShapeId) -> String {
         self.format_type_within(id, &Cell::new(FORMATTED_SHAPES_MAX))
     }
 

@@ -15,6 +15,7 @@
 //! | `rows-1` to `rows-3` | 1 to 3 | a table whose rows gain a field in each version |
 //! | `blobs` | 1 | a table of strings |
 //! | `shop`, `shop-2`, `shop-3` | 1 to 3 | a feed of orders |
+//! | `till` | 2 | uses `#[hovercraft::service]` |
 //! | `bank` | 1 | a parallel service with accounts |
 //! | `alarms` | 1 | slow timers that are due together |
 //! | `host` | 1 | nests the commands in its own clap parser |
@@ -25,6 +26,7 @@ mod first;
 mod host;
 mod rows;
 mod shop;
+mod till;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -339,6 +341,7 @@ fn main() -> ExitCode {
         "shop" => run::<shop::Shop<1>>(),
         "shop-2" => run::<shop::Shop<2>>(),
         "shop-3" => run::<shop::Shop<3>>(),
+        "till" => run::<till::Till>(),
         "alarms" => run::<alarms::Alarms>(),
         "bank" => run::<hovercraft::service::Parallel<bank::Accounts>>(),
         "rows-1" => run::<rows::Rows<rows::First>>(),

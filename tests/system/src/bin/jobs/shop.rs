@@ -1,4 +1,4 @@
-//! The shop from docs/guide/feeds.md, used by the Python consumer in docs/guide/http.md.
+//! A feed of orders, in several versions.
 
 use hovercraft::feed::{Cursor, Page};
 use hovercraft::{CLUSTER_KEY, Class, Context, Feed, QueryContext, Service, client_key_of};
